@@ -133,7 +133,7 @@ class CompressedBackend::Exchange {
 
   std::span<float> Decoded(const Compression& how, const std::byte* coded, std::size_t elements) {
     const auto values = std::span(decoded_).first(elements);
-    Decode(how, coded, values);
+    Check(Decode(how, coded, values), "ranks send what the codec makes");
     return values;
   }
 

@@ -2,8 +2,6 @@
 
 #include <algorithm>
 #include <array>
-#include <cstdint>
-#include <cstring>
 
 #include "hora/kernels/coding.h"
 
@@ -19,16 +17,6 @@ bool ForEachChunk(std::size_t elements, Visit&& visit) {
   return true;
 }
 
-// Of kTopK: a chunk begins with the places of its numbers, which are half of it.
-bool AreInside(std::span<const std::byte> places, std::size_t elements) {
-  for (std::size_t at = 0; at < places.size(); at += sizeof(std::uint16_t)) {
-    std::uint16_t place = 0;
-    std::memcpy(&place, places.data() + at, sizeof(place));
-    if (place >= elements) return false;
-  }
-  return true;
-}
-
 }  // namespace
 
 std::size_t CodedVectorBytes(const Compression& how, std::size_t elements) {
@@ -38,20 +26,17 @@ std::size_t CodedVectorBytes(const Compression& how, std::size_t elements) {
 
 void EncodeVector(const Compression& how, std::span<const float> values, std::span<float> lost,
                   std::byte* to) {
-  std::array<float, kChunkElements> wanted;  // NOLINT(*-member-init): written below
-  std::array<float, kChunkElements> sent;    // NOLINT(*-member-init): written below
+  std::array<float, kChunkElements> sent;  // NOLINT(*-member-init): written below
   ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
     const std::span<const float> chunk = values.subspan(first, count);
     if (lost.empty()) {
       Encode(how, chunk, to);
     } else {
-      const std::span<float> all = std::span(wanted).first(count);
-      const std::span<float> rest = lost.subspan(first, count);
-      std::ranges::copy(chunk, all.begin());
-      Add(rest, all);
-      Encode(how, all, to);
+      const std::span<float> wanted = lost.subspan(first, count);
+      Add(chunk, wanted);
+      Encode(how, wanted, to);
       Decode(how, to, std::span(sent).first(count));
-      KeepLost(all, std::span(sent).first(count), rest);
+      KeepLost(wanted, std::span(sent).first(count), wanted);
     }
     to += CodedBytes(how, count);
     return true;
@@ -64,9 +49,7 @@ bool DecodeVector(const Compression& how, std::span<const std::byte> from,
   return ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
     const std::span<const std::byte> chunk = from.first(CodedBytes(how, count));
     from = from.subspan(chunk.size());
-    if (how.codec == Codec::kTopK && !AreInside(chunk.first(chunk.size() / 2), count)) return false;
-    Decode(how, chunk.data(), values.subspan(first, count));
-    return true;
+    return Decode(how, chunk.data(), values.subspan(first, count));
   });
 }
 

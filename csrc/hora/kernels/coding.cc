@@ -6,11 +6,11 @@
 #include <cmath>
 #include <cstdint>
 #include <cstring>
-#include <functional>
 #include <numeric>
 
 #include "hora/base/check.h"
 #include "hora/kernels/cloned.h"
+#include "hora/kernels/largest.h"
 #include "hora/kernels/quantise.h"
 #include "hora/kernels/quantise_block.h"
 #include "hora/tensor/half.h"
@@ -112,67 +112,11 @@ void DecodeSigns(const std::byte* from, std::span<float> values) {
   }
 }
 
-// --- Top k: the places of the largest magnitudes, ascending, and then their values ---------------
+static_assert(kChunkElements <= kMostToChooseFrom);
 
 std::size_t Kept(const Compression& how, std::size_t elements) {
   const double wanted = std::ceil(static_cast<double>(how.share) * static_cast<double>(elements));
   return std::min(elements, static_cast<std::size_t>(wanted));
-}
-
-// The `kept`th largest of MagnitudeBits, and how many beyond it are above: by counting the upper
-// bits first, so that few need to be ordered.
-struct Threshold {
-  std::uint32_t magnitude = 0;
-  std::size_t above = 0;
-};
-Threshold ThresholdOf(std::span<const float> values, std::size_t kept) {
-  constexpr int kLowerBits = 20;
-  std::array<std::uint16_t, std::size_t{1} << (31 - kLowerBits)> counts{};
-  for (const float value : values) ++counts[MagnitudeBits(value) >> kLowerBits];
-  std::size_t above = 0, bucket = counts.size() - 1;
-  while (above + counts[bucket] < kept) above += counts[bucket--];
-  std::array<std::uint32_t, kChunkElements> inside;  // NOLINT(*-member-init): written below
-  std::size_t count = 0;
-  for (const float value : values) {
-    const std::uint32_t magnitude = MagnitudeBits(value);
-    if (magnitude >> kLowerBits == bucket) inside[count++] = magnitude;
-  }
-  const auto wanted = inside.begin() + static_cast<std::ptrdiff_t>(kept - above - 1);
-  const auto end = inside.begin() + static_cast<std::ptrdiff_t>(count);
-  std::nth_element(inside.begin(), wanted, end, std::greater<>());
-  above += static_cast<std::size_t>(
-      std::count_if(inside.begin(), wanted, [&](std::uint32_t each) { return each > *wanted; }));
-  return {*wanted, above};
-}
-
-void EncodeLargest(const Compression& how, std::span<const float> values, std::byte* to) {
-  const std::size_t kept = Kept(how, values.size());
-  if (kept == 0) return;
-  const Threshold threshold = ThresholdOf(values, kept);
-  std::size_t equal = kept - threshold.above;  // of those at the threshold, the first
-  std::byte* value_to = to + 2 * kept;
-  for (std::size_t i = 0; i < values.size(); ++i) {
-    const std::uint32_t magnitude = MagnitudeBits(values[i]);
-    if (magnitude < threshold.magnitude) continue;
-    if (magnitude == threshold.magnitude) {
-      if (equal == 0) continue;
-      --equal;
-    }
-    PutBits(static_cast<std::uint16_t>(i), to);
-    PutBits(FloatToBFloat16(values[i]), value_to);
-    to += 2;
-    value_to += 2;
-  }
-}
-
-void DecodeLargest(const Compression& how, const std::byte* from, std::span<float> values) {
-  const std::size_t kept = Kept(how, values.size());
-  std::ranges::fill(values, 0.0f);
-  for (std::size_t i = 0; i < kept; ++i) {
-    const std::size_t place = BitsAt(from + 2 * i);
-    Check(place < values.size(), "a number has its place in the chunk");
-    values[place] = BFloat16ToFloat(BitsAt(from + 2 * (kept + i)));
-  }
 }
 
 template <auto narrow>
@@ -184,6 +128,10 @@ template <auto widen>
 HORA_CLONED void DecodeEach(const std::byte* __restrict from, float* __restrict to,
                             std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) to[i] = widen(BitsAt(from + 2 * i));
+}
+
+HORA_CLONED void Multiply(std::span<float> values, float factor) {
+  for (float& value : values) value *= factor;
 }
 
 }  // namespace
@@ -201,7 +149,7 @@ std::size_t CodedBytes(const Compression& how, std::size_t elements) {
     case Codec::kOneBit:
       return SignBytes(elements);
     case Codec::kTopK:
-      return 4 * Kept(how, elements);
+      return LargestBytes(Kept(how, elements), elements);
   }
   return 0;
 }
@@ -222,27 +170,33 @@ void Encode(const Compression& how, std::span<const float> chunk, std::byte* to)
     case Codec::kOneBit:
       return EncodeSigns(chunk, to);
     case Codec::kTopK:
-      return EncodeLargest(how, chunk, to);
+      return EncodeLargest(Kept(how, chunk.size()), chunk, to);
   }
 }
 
-void Decode(const Compression& how, const std::byte* from, std::span<float> chunk) {
+bool Decode(const Compression& how, const std::byte* from, std::span<float> chunk) {
   switch (how.codec) {
     case Codec::kNone:
-      return LoadFloats(DType::kFloat32, from, 1.0f, chunk);
+      LoadFloats(DType::kFloat32, from, 1.0f, chunk);
+      break;
     case Codec::kBFloat16:
-      return DecodeEach<BFloat16ToFloat>(from, chunk.data(), chunk.size());
+      LoadFloats(DType::kBFloat16, from, 1.0f, chunk);
+      break;
     case Codec::kFloat16:
-      return DecodeEach<HalfToFloat>(from, chunk.data(), chunk.size());
+      LoadFloats(DType::kFloat16, from, 1.0f, chunk);
+      break;
     case Codec::kInt8:
     case Codec::kInt4:
-      return Dequantise(FormatOf(how.codec), DType::kFloat32, from,
-                        std::as_writable_bytes(chunk).data(), chunk.size());
+      Dequantise(FormatOf(how.codec), DType::kFloat32, from, std::as_writable_bytes(chunk).data(),
+                 chunk.size());
+      break;
     case Codec::kOneBit:
-      return DecodeSigns(from, chunk);
+      DecodeSigns(from, chunk);
+      break;
     case Codec::kTopK:
-      return DecodeLargest(how, from, chunk);
+      return DecodeLargest(Kept(how, chunk.size()), from, chunk);
   }
+  return true;
 }
 
 bool IsFinite(const Compression& how, const std::byte* from, std::size_t elements) {
@@ -262,10 +216,8 @@ bool IsFinite(const Compression& how, const std::byte* from, std::size_t element
     }
     case Codec::kOneBit:
       return AllFinite(from, blocks(kSignBlock), SignBytes(kSignBlock), kExponentOfBFloat16);
-    case Codec::kTopK: {
-      const std::size_t kept = Kept(how, elements);
-      return AllFinite(from + 2 * kept, kept, 2, kExponentOfBFloat16);
-    }
+    case Codec::kTopK:
+      return AllFinite(from, Kept(how, elements), 2, kExponentOfBFloat16);
   }
   return true;
 }
@@ -285,7 +237,7 @@ void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<floa
       Check(false, "only compressible types are read as floats");
   }
   if (factor == 1.0f) return;
-  for (float& value : to) value *= factor;
+  Multiply(to, factor);
 }
 
 HORA_CLONED void Add(std::span<const float> values, std::span<float> sum) {
@@ -296,9 +248,9 @@ HORA_CLONED void Add(std::span<const float> values, std::span<float> sum) {
 
 HORA_CLONED void KeepLost(std::span<const float> wanted, std::span<const float> sent,
                           std::span<float> lost) {
-  const float* __restrict const all = wanted.data();
+  const float* const all = wanted.data();
   const float* __restrict const gone = sent.data();
-  float* __restrict const to = lost.data();
+  float* const to = lost.data();  // may be the same
   for (std::size_t i = 0; i < lost.size(); ++i) {
     const float difference = all[i] - gone[i];
     to[i] = std::fabs(difference) < 0x1p-100f ? 0.0f : difference;

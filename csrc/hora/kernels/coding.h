@@ -16,9 +16,10 @@ inline constexpr std::size_t kChunkElements = 4096;
 std::size_t CodedBytes(const Compression& how, std::size_t elements);
 
 // A block with an infinity or a NaN comes back as NaNs, and as what it was from the 16-bit codecs
-// and kTopK. Blocks whose numbers are all below 2^-100 are zeros. Neither allocates nor fails.
+// and kTopK. Blocks whose numbers are all below 2^-100 are zeros. Neither allocates.
 void Encode(const Compression& how, std::span<const float> chunk, std::byte* to);
-void Decode(const Compression& how, const std::byte* from, std::span<float> chunk);
+// False: Encode makes no such bytes.
+bool Decode(const Compression& how, const std::byte* from, std::span<float> chunk);
 
 // Whether a chunk of `elements` has neither infinities nor NaNs, without decoding it.
 bool IsFinite(const Compression& how, const std::byte* from, std::size_t elements);

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cmath>
 #include <cstring>
 #include <limits>
 
@@ -47,9 +48,11 @@ std::size_t PayloadBytes(const QuantisedFormat& format, std::size_t elements) {
   return format.bits == 8 ? elements : (elements + 1) / 2;
 }
 
-template <class Element, int bits>
+// A block is so short that it pays to know its length, `known`, where that is not 0.
+template <class Element, int bits, std::size_t known>
 HORA_CLONED void QuantiseBlock(const std::byte* __restrict from, std::byte* __restrict to,
                                std::size_t elements) {
+  if (known != 0) elements = known;
   std::uint32_t largest = 0;
   for (std::size_t i = 0; i < elements; ++i) {
     largest = std::max(largest, MagnitudeBits(Load<Element>(from, i)));
@@ -73,15 +76,13 @@ HORA_CLONED void QuantiseBlock(const std::byte* __restrict from, std::byte* __re
   }
 }
 
-template <class Element, int bits>
-HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __restrict to,
-                                 std::size_t elements) {
-  std::uint16_t scale = 0;
-  std::memcpy(&scale, from, sizeof(scale));
-  from += sizeof(scale);
+template <class Element, int bits, class Value>
+[[gnu::always_inline]] inline void Expand(const std::byte* __restrict from,
+                                          std::byte* __restrict to, std::size_t elements,
+                                          Value value) {
   const auto put = [&](std::size_t i, unsigned top) {  // with the sign in bit 7
     const int quantised = static_cast<std::int8_t>(top) >> (8 - bits);
-    const auto result = Element::Narrow(DequantisedValue(quantised, scale, Element::kLargest));
+    const auto result = Element::Narrow(value(quantised));
     std::memcpy(to + i * sizeof(result), &result, sizeof(result));
   };
   if constexpr (bits == 8) {
@@ -97,6 +98,23 @@ HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __
   }
 }
 
+template <class Element, int bits, std::size_t known>
+HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __restrict to,
+                                 std::size_t elements) {
+  if (known != 0) elements = known;
+  std::uint16_t scale = 0;
+  std::memcpy(&scale, from, sizeof(scale));
+  const float factor = ScaleValue(scale);
+  if (std::fabs(factor) <= Element::kLargest / 128) {  // no value has to be limited
+    Expand<Element, bits>(from + sizeof(scale), to, elements,
+                          [=](int each) { return static_cast<float>(each) * factor; });
+  } else {
+    Expand<Element, bits>(from + sizeof(scale), to, elements, [=](int each) {
+      return DequantisedValue(each, scale, Element::kLargest);
+    });
+  }
+}
+
 using BlockKernel = void (*)(const std::byte*, std::byte*, std::size_t);
 
 struct Kernels {
@@ -105,19 +123,27 @@ struct Kernels {
   std::size_t element_bytes;
 };
 
+template <class Element, int bits, std::size_t known = 0>
+constexpr Kernels kKernels{&QuantiseBlock<Element, bits, known>,
+                           &DequantiseBlock<Element, bits, known>,
+                           sizeof(typename Element::Stored)};
+
 template <class Element>
 Kernels Of(int bits) {
-  constexpr std::size_t kBytes = sizeof(typename Element::Stored);
-  if (bits == 8) return {&QuantiseBlock<Element, 8>, &DequantiseBlock<Element, 8>, kBytes};
-  return {&QuantiseBlock<Element, 4>, &DequantiseBlock<Element, 4>, kBytes};
+  return bits == 8 ? kKernels<Element, 8> : kKernels<Element, 4>;
 }
 
-Kernels KernelsOf(const QuantisedFormat& format, DType dtype) {
+Kernels KernelsOf(const QuantisedFormat& format, DType dtype, std::size_t elements) {
   Check((format.bits == 8 || format.bits == 4) && format.block > 0 && format.block % 2 == 0 &&
             format.block <= kLargestBlock,
         "quantised blocks are of 8 or 4 bits, of whole bytes, and not too large");
+  const std::size_t block = elements % format.block == 0 ? format.block : 0;  // of all of them
   switch (dtype) {
     case DType::kFloat32:
+      if (format.bits == 8 && block == kInt8Blocks.block)
+        return kKernels<Float32, 8, kInt8Blocks.block>;
+      if (format.bits == 4 && block == kInt4Blocks.block)
+        return kKernels<Float32, 4, kInt4Blocks.block>;
       return Of<Float32>(format.bits);
     case DType::kFloat16:
       return Of<Float16>(format.bits);
@@ -139,21 +165,21 @@ std::size_t QuantisedBytes(const QuantisedFormat& format, std::size_t elements) 
 
 void Quantise(const QuantisedFormat& format, DType dtype, const std::byte* from, std::byte* to,
               std::size_t elements) {
-  const Kernels kernels = KernelsOf(format, dtype);
+  const Kernels kernels = KernelsOf(format, dtype, elements);
   for (std::size_t at = 0; at < elements; at += format.block) {
     const std::size_t count = std::min(format.block, elements - at);
     kernels.quantise(from + at * kernels.element_bytes, to, count);
-    to += QuantisedBytes(format, count);
+    to += sizeof(std::uint16_t) + PayloadBytes(format, count);
   }
 }
 
 void Dequantise(const QuantisedFormat& format, DType dtype, const std::byte* from, std::byte* to,
                 std::size_t elements) {
-  const Kernels kernels = KernelsOf(format, dtype);
+  const Kernels kernels = KernelsOf(format, dtype, elements);
   for (std::size_t at = 0; at < elements; at += format.block) {
     const std::size_t count = std::min(format.block, elements - at);
     kernels.dequantise(from, to + at * kernels.element_bytes, count);
-    from += QuantisedBytes(format, count);
+    from += sizeof(std::uint16_t) + PayloadBytes(format, count);
   }
 }
 

@@ -66,8 +66,9 @@ TEST(CodedVector, WhatNobodyEncodesIsRefused) {
   }
   const Compression top{.codec = Codec::kTopK, .share = 0.1f};
   std::vector<std::byte> coded(CodedVectorBytes(top, values.size()));
+  EncodeVector(top, values, {}, coded.data());
   EXPECT_TRUE(DecodeVector(top, coded, values));
-  coded[1] = std::byte{0x10};  // place 4096
+  coded.back() = std::byte{0};  // the last number has no place
   EXPECT_FALSE(DecodeVector(top, coded, values));
 }
 

@@ -72,7 +72,7 @@ TEST(Coding, TakesTheBytesThatItsBitsNeed) {
   EXPECT_GT(ratio(kInt8), 3.9);
   EXPECT_GT(ratio(kInt4), 7.3);
   EXPECT_GT(ratio(kOneBit), 25);
-  EXPECT_GT(ratio({.codec = Codec::kTopK, .share = 0.01f}), 95);
+  EXPECT_GT(ratio({.codec = Codec::kTopK, .share = 0.01f}), 129);
 }
 
 TEST(Coding, WorksForEveryNumberOfElements) {

@@ -1,0 +1,63 @@
+#include "hora/kernels/largest.h"
+
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <numeric>
+#include <random>
+#include <vector>
+
+#include "hora/tensor/half.h"
+
+namespace hora {
+namespace {
+
+void ExpectWhatSortingKeeps(const std::vector<float>& values, std::size_t kept) {
+  std::vector<std::size_t> order(values.size());
+  std::iota(order.begin(), order.end(), 0);
+  std::ranges::stable_sort(order, std::greater<>(),
+                           [&](std::size_t i) { return std::fabs(values[i]); });
+  std::vector<float> expected(values.size()), back(values.size(), -1.0f);
+  for (const std::size_t i : std::span(order).first(kept)) {
+    expected[i] = BFloat16ToFloat(FloatToBFloat16(values[i]));
+  }
+  constexpr std::byte kBehind{0xA5};
+  std::vector<std::byte> coded(LargestBytes(kept, values.size()) + 1, kBehind);
+  EncodeLargest(kept, values, coded.data());
+  EXPECT_EQ(coded.back(), kBehind);
+  EXPECT_TRUE(DecodeLargest(kept, coded.data(), back));
+  EXPECT_EQ(back, expected) << kept << " of " << values.size();
+}
+
+TEST(Largest, AreThoseThatSortingFinds) {
+  std::mt19937 random(1);
+  std::normal_distribution<float> normal;
+  for (int round = 0; round < 200; ++round) {
+    std::vector<float> values(1 + random() % (kMostToChooseFrom >> round % 9));
+    for (float& value : values) value = round % 2 ? normal(random) : std::round(normal(random));
+    ExpectWhatSortingKeeps(values, 1 + (random() % values.size() >> round % 7));
+  }
+}
+
+TEST(Largest, FitWhereverTheyLie) {
+  std::vector<float> values(kMostToChooseFrom);
+  std::iota(values.begin(), values.end(), 1.0f);
+  for (const std::size_t kept : {0u, 1u, 41u, 1024u, 1025u, 2048u, 2049u, 4096u}) {
+    ExpectWhatSortingKeeps(values, kept);  // behind one long gap
+    ExpectWhatSortingKeeps({values.rbegin(), values.rend()}, kept);
+  }
+}
+
+TEST(Largest, PlacesThatAreMissingOrOutsideAreRefused) {
+  std::vector<float> values(100);
+  std::vector<std::byte> coded(LargestBytes(1, values.size()));
+  EXPECT_FALSE(DecodeLargest(1, coded.data(), values));
+  coded[2] = std::byte{35 << 2 | 0b10};  // 64 + 35
+  EXPECT_TRUE(DecodeLargest(1, coded.data(), values));
+  coded[2] = std::byte{36 << 2 | 0b10};
+  EXPECT_FALSE(DecodeLargest(1, coded.data(), values));
+}
+
+}  // namespace
+}  // namespace hora
