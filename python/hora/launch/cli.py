@@ -20,13 +20,14 @@ from hora.launch.handover import (
 from hora.launch.job import EXIT_CANNOT_START, Job
 from hora.launch.options.command import resolve_command
 from hora.launch.options.config_file import config_words
-from hora.launch.options.elastic_options import elastic_of
+from hora.launch.options.elastic_options import elastic_of, refuse_adoption
 from hora.launch.options.flags import notes_on, settings_of
 from hora.launch.options.host_options import notes_on_one_host, place_ranks
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
 from hora.launch.options.outline import outline
 from hora.launch.options.parser import OptionParser, build_parser, split_command
 from hora.launch.output.streams import OutputStyle, rank_folder
+from hora.launch.ranks.adoption import adopt, open_door
 from hora.launch.ranks.commit_memory import CommitMemory
 from hora.launch.ranks.guardian import guarded
 from hora.launch.servers.beside import servers_beside
@@ -75,6 +76,7 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
             "--servers is for ranks that horarun starts: for others, start 'hora server' on any "
             "host, and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
+    refuse_adoption(args)
     if args.slurm or args.mpi:
         hand_over = hand_over_to_srun if args.slurm else hand_over_to_mpirun
         handover = hand_over(args, command, settings, os.environ)
@@ -99,6 +101,7 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
     spec = JobSpec(
         placement, command, settings, style, float(args.grace_period), args.verbose, notes,
         horovod=args.horovod, where=where, elastic=elastic, servers=int(args.servers or 0),
+        adoption_s=seconds_of(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
     if not args.dry_run:
         return spec
@@ -113,8 +116,11 @@ def main(
 
     ``call_folder``: as of ``JobSpec``.
     """
+    door = None
     try:
         spec = read_line(sys.argv[1:] if argv is None else argv, program)
+        if isinstance(spec, JobSpec) and spec.adoption_s and not (door := open_door(spec.command)):
+            return adopt(spec.command)
     except UsageError as error:
         print(f"{program}: {error}\nTry '{program} --help'.", file=sys.stderr)
         return EXIT_USAGE
@@ -126,7 +132,7 @@ def main(
         with servers_beside(replace(spec, call_folder=call_folder)) as job:
             is_kept = job.elastic is not None and job.where is None
             memory = CommitMemory(range(job.size)) if is_kept else None
-            return guarded(lambda lifeline: Job(job, lifeline, memory).run(), goes_on=is_kept)
+            return guarded(lambda lifeline: Job(job, lifeline, memory, door).run(), goes_on=is_kept)
     except HoraError as error:
         print(f"{program}: no parameter server can run here: {error}", file=sys.stderr)
         return EXIT_CANNOT_START

@@ -5,6 +5,7 @@ from __future__ import annotations
 import selectors
 import shlex
 import signal
+import socket
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -25,6 +26,7 @@ from hora.launch.ranks.fates import (
     summarise,
 )
 from hora.launch.ranks.generations import soonest
+from hora.launch.ranks.lifeline import Lifeline
 from hora.launch.ranks.one_host import OneHostCrew
 from hora.launch.ranks.recovery import Recovery
 from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
@@ -47,8 +49,17 @@ class Job:
     for a reader that is slow; every other wait has a deadline.
     """
 
-    def __init__(self, spec: JobSpec, lifeline: int, memory: CommitMemory | None = None) -> None:
-        """``memory``: of an elastic job on this host, which goes on from what is there."""
+    def __init__(
+        self,
+        spec: JobSpec,
+        lifeline: int,
+        memory: CommitMemory | None = None,
+        door: socket.socket | None = None,
+    ) -> None:
+        """``memory``: of an elastic job on this host, which goes on from what is there.
+
+        ``door``: where another launcher comes to adopt the job.
+        """
         self._spec = spec
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
@@ -71,8 +82,9 @@ class Job:
         self._abandoned = False
         self._oom_kills_before = count_oom_kills()
         self._selector.register(self._signals, selectors.EVENT_READ, self._take_signals)
-        self._selector.register(lifeline, selectors.EVENT_READ, self._lifeline_cut)
-        self._lifeline = lifeline
+        self._lifeline = Lifeline(lifeline, self._selector, self._screen, self._lifeline_cut)
+        if door:
+            self._lifeline.allow_adoption(door, spec.adoption_s or 0)
 
     def run(self) -> int:
         """Runs the job to its end and returns the launcher's exit code."""
@@ -97,13 +109,15 @@ class Job:
         self._report()
         self._escalation.plan(*[(self._spec.grace_s, Step.ABANDON)] * self._interrupted)
         self._screen.flush()
-        while self._screen.backlog_bytes and not self._abandoned:
+        while (self._screen.backlog_bytes or self._lifeline.is_loose) and not self._abandoned:
             self._turn()
+        self._lifeline.close(self._exit_code or 0)
         return self._exit_code or 0
 
     def _turn(self) -> None:
         waits = (self._escalation.seconds_left(), self._crew.seconds_left())
-        handle_ready(self._selector, soonest(*waits))
+        handle_ready(self._selector, soonest(*waits, self._lifeline.seconds_left()))
+        self._lifeline.tick()
         self._crew.tick()
         step = self._escalation.take_due()
         if step is Step.BLAME:
@@ -231,7 +245,6 @@ class Job:
         self._end(128 + signum, (self._spec.grace_s, Step.KILL))
 
     def _lifeline_cut(self) -> None:
-        self._selector.unregister(self._lifeline)
         self._end(128 + signal.SIGKILL)
         self._kill()
 

@@ -57,7 +57,23 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="how many ranks a host has room for where the script gives no number (default 1)",
     )
+    group.add_argument(
+        "--adopt", action="store_true",
+        help="when horarun is killed, the ranks go on for --elastic-timeout seconds; the same "
+        "command in the same folder then takes them over, with their output",
+    )  # fmt: skip
     add_settings(group, _SETTINGS)
+
+
+def refuse_adoption(args: argparse.Namespace) -> None:
+    """Raises UsageError where ``--adopt`` cannot work."""
+    if args.adopt and (args.slurm or args.mpi):
+        raise UsageError("--adopt is for ranks that horarun starts, not srun or mpirun")
+    if args.adopt and args.servers:
+        raise UsageError(
+            "--adopt with --servers: their key ends with horarun; start 'hora server' by itself, "
+            "and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
+        )
 
 
 def script_of(args: argparse.Namespace) -> HostScript | None:

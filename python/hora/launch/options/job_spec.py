@@ -96,6 +96,7 @@ class JobSpec:
     elastic: Elastic | None = None  # None: the first rank that fails ends the job
     job_id: str = field(default_factory=draw_id)
     call_folder: Path | None = None
+    adoption_s: float | None = None  # how long it goes on when its launcher is killed
 
     @property
     def size(self) -> int:

@@ -13,7 +13,7 @@ import re
 import select
 import selectors
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 STDOUT, STDERR = 1, 2
 _ERASE_LINE = b"\r\x1b[K"
@@ -62,11 +62,12 @@ class DescriptorWriter:
             self._on_error(self._fd, error)
         self._wait_for_room(bool(self._buffer))
 
-    def abandon(self) -> None:
-        """Drops what is not written, and all that comes; called before the descriptor closes."""
+    def abandon(self) -> bytes:
+        """Returns what is not written, and drops all that comes; before the descriptor closes."""
         self._is_broken = True
-        self._buffer.clear()
+        unwritten, self._buffer = bytes(self._buffer), bytearray()
         self._wait_for_room(False)
+        return unwritten
 
     def _wait_for_room(self, wait: bool) -> None:
         if wait and not self._is_waiting:
@@ -84,6 +85,7 @@ class Terminal:
     """
 
     def __init__(self, selector: selectors.BaseSelector, on_closed: Callable[[], None]) -> None:
+        self._selector = selector
         self._on_closed = on_closed
         self._writers = {fd: DescriptorWriter(fd, selector, self._failed) for fd in (1, 2)}
         self._is_tty = {fd: os.isatty(fd) for fd in (STDOUT, STDERR)}
@@ -128,6 +130,26 @@ class Terminal:
     def note(self, text: str) -> None:
         """The launcher's own message, on stderr."""
         self.line(STDERR, f"hora: {text}".encode(errors="replace"))
+
+    def keep_for_later(self) -> None:
+        """Lets go of stdout and stderr; what is said from now on stays in memory."""
+        self._live = b""
+        for fd in (STDOUT, STDERR):
+            memory = os.memfd_create("hora-output")
+            self._replace(fd, memory, b"")
+            os.close(memory)
+
+    def go_on_with(self, outputs: Sequence[int]) -> None:
+        """Takes copies of these as stdout and stderr; they first get what was kept for later."""
+        for fd, output in zip((STDOUT, STDERR), outputs, strict=True):
+            self._replace(fd, output, os.pread(fd, os.fstat(fd).st_size, 0))
+
+    def _replace(self, fd: int, other: int, first: bytes) -> None:
+        unwritten = self._writers[fd].abandon()
+        os.dup2(other, fd)
+        self._is_tty[fd] = os.isatty(fd)
+        self._writers[fd] = DescriptorWriter(fd, self._selector, self._failed)
+        self._writers[fd].write(first + unwritten)
 
     def _failed(self, fd: int, error: OSError) -> None:
         if error.errno == errno.EPIPE:

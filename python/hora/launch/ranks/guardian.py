@@ -1,7 +1,9 @@
 """The outer of the launcher's two processes: it watches the inner one and cleans up after it.
 
 The guardian is the process the user sees and signals. It holds one end of a pipe (the lifeline):
-when the guardian is killed, even by SIGKILL, the inner process reads end of file and ends the job.
+when the guardian is killed, even by SIGKILL, the inner process reads end of file and ends the job,
+or waits for another launcher to adopt it.
+
 When the inner process is killed, the kernel ends the ranks (parent-death signal), and the guardian,
 being the next subreaper up, adopts and ends what they leave behind. Of an elastic job it has the
 memory of the commits, and starts another inner process, whose ranks go on from there.
