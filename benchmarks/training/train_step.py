@@ -10,7 +10,7 @@ By turns, on the same ranks in one run, so that a noisy machine is noisy for all
     views     DistributedOptimizer(gradient_as_bucket_view=True)
     gloo      DistributedDataParallel on torch.distributed's gloo
     ddp       the same on hora
-    free      the same without any communication: what remains is DDP itself
+    free      the same without any communication, each step with the time of its slowest rank
 
 Every process computes the same local batch in all of them. Times are the median over turns of rank
 0's mean time per step in a turn. ``lockstep`` is made of ``apart``: each step counted with the time
@@ -46,9 +46,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("-np", "--num-proc", type=int, default=2, help="ranks (%(default)s)")
     parser.add_argument("--model", choices=WORKLOADS, default="digits", help="(%(default)s)")
     parser.add_argument("--modes", default=",".join(MODES), help="those to compare (%(default)s)")
-    parser.add_argument("--turns", type=int, default=12, help="of each mode (%(default)s)")
+    parser.add_argument("--turns", type=int, default=30, help="of each mode (%(default)s)")
     parser.add_argument(
-        "--seconds", type=float, default=0.3, help="of one turn, roughly (%(default)s)"
+        "--seconds", type=float, default=0.1, help="of one turn, roughly (%(default)s)"
     )
     parser.add_argument("--output", type=Path, help="JSONL to append to")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
@@ -131,7 +131,7 @@ def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, 
     for mode, step in steps_of.items():  # warms up, and agrees on the number of steps
         step_times(step, 10)
         longest = hvd.allreduce(step_times(step, 10).mean(), op=hvd.Max).item()
-        count[mode] = max(3, int(seconds / longest))
+        count[mode] = max(2, int(seconds / longest))
     means: dict[str, list[float]] = {mode: [] for mode in steps_of}
     means["lockstep"] = []
     for _ in range(turns):
@@ -139,7 +139,9 @@ def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, 
             hvd.barrier()
             if mode == "alone" and hvd.rank() != 0:
                 continue
-            times = step_times(step, count[mode])
+            times = step_times(step, 1 + count[mode])[1:]  # the first one fills the caches
+            if mode == "free":
+                times = hvd.allreduce(times, op=hvd.Max)
             means[mode].append(times.mean().item())
             if mode == "apart":
                 means["lockstep"].append(hvd.allreduce(times, op=hvd.Max).mean().item())

@@ -1,5 +1,6 @@
 #include "hora/engine/executor.h"
 
+#include <functional>
 #include <numeric>
 #include <utility>
 
@@ -37,6 +38,20 @@ std::vector<std::int64_t> RowsByRank(const Response& response, std::size_t tenso
     rows.push_back(response.first_dims[i]);
   }
   return rows;
+}
+
+// Whether rows may come straight into the output that the caller has given. Of an allgather,
+// those that begin at byte `own` may be the input itself.
+bool Fits(const MemberBuffers& given, const TensorView& result, OpKind kind, std::size_t own) {
+  const auto& [input, output] = given;
+  if (output.data == nullptr || output.device.type != DeviceType::kCpu ||
+      output.dtype != result.dtype || output.nbytes() != result.nbytes()) {
+    return false;
+  }
+  const std::less_equal<> precedes;
+  return precedes(input.data + input.nbytes(), output.data) ||
+         precedes(output.data + output.nbytes(), input.data) ||
+         (kind == OpKind::kAllgather && input.data == output.data + own);
 }
 
 }  // namespace
@@ -193,9 +208,8 @@ Status Executor::FindBuffers(const Batch& batch) {
     }
     if (batch.params.kind != OpKind::kAllgather) continue;
     const Response& response = *agreed_[member.response];
-    TensorView& output = buffers_.back().output = ViewOf(response.params, member.tensor);
-    Result<std::shared_ptr<Gathered>> gathered =
-        Allocate(RowsByRank(response, member.tensor), output);
+    Result<std::shared_ptr<Gathered>> gathered = FindRoom(
+        response.params, member.tensor, RowsByRank(response, member.tensor), buffers_.back());
     if (!gathered) return gathered.error();
     auto& results = in_flight_[member.response].gathered;
     results.resize(response.params.tensor_count());
@@ -204,9 +218,19 @@ Status Executor::FindBuffers(const Batch& batch) {
   return Status::Ok();
 }
 
-Result<std::shared_ptr<Gathered>> Executor::Allocate(std::vector<std::int64_t> rows,
-                                                     TensorView& view) {
-  view.shape = view.shape.WithFirstDim(std::accumulate(rows.begin(), rows.end(), std::int64_t{0}));
+// Makes `buffers.output` the place for so many rows of each rank.
+Result<std::shared_ptr<Gathered>> Executor::FindRoom(const OpParams& params, std::size_t tensor,
+                                                     std::vector<std::int64_t> rows,
+                                                     MemberBuffers& buffers) {
+  const MemberBuffers given = buffers;
+  TensorView& view = buffers.output = ViewOf(params, tensor);
+  view.shape = view.shape.WithFirstDim(std::reduce(rows.begin(), rows.begin() + options_.rank));
+  const std::size_t own = view.nbytes();
+  view.shape = view.shape.WithFirstDim(std::reduce(rows.begin(), rows.end()));
+  if (Fits(given, view, params.kind, own)) {
+    view.data = given.output.data;
+    return std::make_shared<Gathered>(std::move(rows), 0, nullptr);
+  }
   std::shared_ptr<Gathered> gathered;
   if (view.device.type == DeviceType::kCpu) {
     gathered = std::make_shared<Gathered>(std::move(rows), view.nbytes(), options_.result_memory);
@@ -261,16 +285,16 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
     return Status::Ok();
   }
 
-  TensorView output = ViewOf(response.params, 0);
+  MemberBuffers buffers{input, entry.output};
   std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
-  Result<std::shared_ptr<Gathered>> gathered = Allocate(received, output);
+  Result<std::shared_ptr<Gathered>> gathered = FindRoom(response.params, 0, received, buffers);
   if (!gathered) return gathered.error();
   in_flight.gathered.push_back(std::move(*gathered));
   CollectiveCall call{.params = batch.params,
                       .size = options_.size,
                       .bytes_per_rank = std::move(*bytes),
                       .inputs = SplitByRows(input, entry.splits),
-                      .outputs = SplitByRows(output, received)};
+                      .outputs = SplitByRows(buffers.output, received)};
   return Run(call, batch, response);
 }
 

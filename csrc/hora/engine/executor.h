@@ -83,7 +83,9 @@ class Executor {
   Status MakeScratch(const Batch& batch);
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Memory for `rows` together, whose number only became known with the agreement.
-  Result<std::shared_ptr<Gathered>> Allocate(std::vector<std::int64_t> rows, TensorView& view);
+  Result<std::shared_ptr<Gathered>> FindRoom(const OpParams& params, std::size_t tensor,
+                                             std::vector<std::int64_t> rows,
+                                             MemberBuffers& buffers);
   void BatchDone(const Batch& batch);
   bool IsWorthPlacing(const CollectiveCall& call) const;
   ByteStream ErrorsOf(const Batch& batch) const;

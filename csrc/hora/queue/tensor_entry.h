@@ -14,8 +14,10 @@ namespace hora {
 
 // One tensor of a submission.
 struct TensorPair {
-  TensorView input;   // data is null for barrier and join, and for broadcast on other ranks
-  TensorView output;  // data is null for allgather, alltoall, barrier and join
+  TensorView input;  // data is null for barrier and join, and for broadcast on other ranks
+  // Data is null for barrier and join. Allgather and alltoall need none, but use one that fits what
+  // comes: their Gathered then has no bytes.
+  TensorView output;
 };
 
 // One submission. The submitter keeps the memory behind the views alive until the handle is done;

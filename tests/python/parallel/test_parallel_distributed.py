@@ -97,6 +97,58 @@ def test_one_tensor_in_parts(rank, size):
     assert part.tolist() == [float(rank * size)] * 2
 
 
+@pytest.mark.parametrize("count", [2, 300_000])
+@pytest.mark.parametrize("shift", [0, 1])
+def test_operands_may_lie_in_their_outputs(rank, size, count, shift):
+    """FSDP's lie where they belong."""
+    numbers = torch.arange(size * count).view(size, count)
+    whole = torch.zeros_like(numbers)
+    part = whole[(rank + shift) % size].copy_(numbers[rank])
+    dist.all_gather_into_tensor(whole, part)
+    assert torch.equal(whole, numbers)
+    dist.reduce_scatter_tensor(part, whole)
+    assert torch.equal(part, size * numbers[rank])
+    dist.all_to_all_single(whole, whole.copy_(numbers))
+    assert torch.equal(whole, numbers[rank].expand(size, -1))
+
+
+def test_results_come_straight_into_their_outputs(rank, size, monkeypatch):
+    monkeypatch.delattr("hora.torch.distributed.collectives.fill")
+    whole, other = torch.full((size,), rank), torch.full((size,), -1)
+    dist.all_gather_into_tensor(whole, whole[rank : rank + 1])
+    dist.all_to_all_single(other, whole)
+    assert (whole.tolist(), other.tolist()) == (list(range(size)), [rank] * size)
+    dist.reduce_scatter_tensor(other[:1], whole)
+    assert other[0] == rank * size
+
+
+def test_an_output_of_another_size_than_what_comes_stays_as_it_is(size):
+    output = torch.zeros(size)
+    with pytest.raises(UsageError, match=f"{2 * size} elements have come for outputs that hold"):
+        dist.all_to_all_single(output, torch.ones(2 * size))
+    assert not output.any()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("static_graph", [False, True])
+@pytest.mark.parametrize("at_once", [False, True])
+def test_ddp_raises_what_has_ended_the_group_in_its_backward_pass(rank, static_graph, at_once):
+    group = dist.new_group()
+    group._finisher.works_at_once = at_once
+    model = torch.nn.parallel.DistributedDataParallel(
+        torch.nn.Linear(300, 300), process_group=group, static_graph=static_graph
+    )
+    loss = model(torch.ones(300)).sum()
+    dist.barrier()
+    if rank == 1:
+        group._members.leave()
+    else:
+        with pytest.raises(RuntimeError, match="rank 1 "):
+            loss.backward()
+    dist.barrier()
+    dist.destroy_process_group(group)
+
+
 def test_reduced_parts_of_different_sizes(rank, size):
     output = torch.empty(rank + 1)
     dist.reduce_scatter(output, [torch.ones(other + 1) for other in range(size)])

@@ -30,11 +30,12 @@ from hora.torch.distributed.messages import ANY_RANK, Messages
 from hora.torch.distributed.monitored import monitored_barrier
 from hora.torch.distributed.names import in_job
 from hora.torch.distributed.reductions import bitwise, op_of, reducing, sums
-from hora.torch.distributed.work import Finisher, Work, fill
+from hora.torch.distributed.work import Finisher, Work, fill, is_in_backward
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.profiling import profiling
 from hora.torch.operations.submission import (
-    Gathering,
     Options,
+    gathered_tensor,
     start,
     start_gathering,
     start_group_in_place,
@@ -44,6 +45,7 @@ from hora.torch.operations.submission import (
 __all__ = ["Collectives"]
 
 Tensors = list[torch.Tensor]
+_FOR_A_BUCKET_S = 0.02  # how long a backward pass waits for other ranks before it goes on
 
 
 class Collectives:
@@ -63,7 +65,8 @@ class Collectives:
         """``number`` is what the engine calls the group."""
         self._membership = membership
         self._group = self.number = number
-        self._finisher = Finisher(membership.ranks)
+        is_on_one_host = self._members is not None and self._members.is_on_one_host
+        self._finisher = Finisher(membership.ranks, is_on_one_host=is_on_one_host)
         self._messages = Messages(membership, self._group, self._finisher)
         self._gathering = Options(_core.ALLGATHER, process_set=self._group)
         self._sums = sums(self._group)
@@ -131,9 +134,9 @@ class Collectives:
         """In place; one tensor, or several at once."""
         tensors = tensors if isinstance(tensors, list) else [tensors]
         opts = opts or AllreduceOptions()
-        waits = _waits(opts)
-        if len(tensors) == 1 and (work := self._summed(tensors, opts, waits)):
+        if len(tensors) == 1 and (work := self._summed(tensors, opts)) is not None:
             return work
+        waits = _waits(opts)
         op = op_of(opts)
         if combine := bitwise(op):
             return self._combined(tensors, combine)
@@ -155,19 +158,23 @@ class Collectives:
         handles = [start_group_in_place(name, group, options) for name, group, options in parts]
         return self._work(handles, outputs)
 
-    def _summed(self, tensors: Tensors, opts: Any, waits: bool) -> Work | None:
+    def _summed(self, tensors: Tensors, opts: Any) -> Work | None:
         """Most calls are sums of one tensor, and small: those take the shortest way.
 
         None, with nothing done, for all others.
         """
-        op = getattr(opts, "reduceOp", opts)
-        options = next((options for known, options in self._sums if op == known), None)
+        options = self._sums.get(hash(getattr(opts, "reduceOp", opts)))
         if options is None:
             return None
         (tensor,) = tensors
-        if not waits:
-            handle = _core.submit(None, tensor, tensor, options)
-            return None if handle is None else self._work([handle], tensors)
+        if getattr(opts, "asyncOp", True):
+            at_once = self._finisher.works_at_once and tensor.is_cpu and is_in_backward()
+            at_once = at_once and not profiling()  # there the engine would wait without a limit
+            handle = _core.submit(None, tensor, tensor, options, False, at_once)
+            work = None if handle is None else self._work([handle], tensors)
+            if at_once and work is not None:
+                work.is_done_within(_FOR_A_BUCKET_S)
+            return work
         try:  # without a handle, or a work
             if _core.run(None, tensor, tensor, options) is None:
                 return None
@@ -199,7 +206,11 @@ class Collectives:
             summed = rows.clone()
             work = self._combined([summed], combine)
             return work.then(lambda: fill(output, summed[self.rank()]))
-        handle = start(None, rows, reducing(_core.REDUCESCATTER, opts, self._group))
+        options, waits = reducing(_core.REDUCESCATTER, opts, self._group), _waits(opts)
+        if _can_take(output, rows) and _are_apart(output, rows):
+            row = _values(output).view(1, -1)
+            return self._work([_core.submit(None, rows, row, options, False, waits)], [output])
+        handle = start(None, rows, options, blocking=waits)
         return self._work([handle], [output], lambda: fill(output, handle.wait()))
 
     _reduce_scatter_base = reduce_scatter_single
@@ -260,13 +271,14 @@ class Collectives:
         opts = opts or BroadcastOptions()
         (tensor,) = tensors
         options = Options(_core.BROADCAST, root_rank=opts.rootRank, process_set=self._group)
-        return self._work([start_in_place(None, _values(tensor), options)], tensors)
+        handle = start_in_place(None, _values(tensor), options, blocking=_waits(opts))
+        return self._work([handle], tensors)
 
     def allgather(self, outputs: list[Tensors], operands: Tensors, opts: Any = None) -> Work:
         """A tensor of every rank, whose sizes may differ."""
         return self._together(
             [
-                self._gathered(operand, output)
+                self._gathered(operand, output, opts)
                 for output, operand in zip(outputs, operands, strict=True)
             ]
         )
@@ -283,7 +295,7 @@ class Collectives:
     ) -> Work:
         """The tensors of all ranks, one after the other in ``output``."""
         self._check_parts(output, operand, "all_gather")
-        return self._gathered(operand, [output])
+        return self._gathered(operand, [output], opts)
 
     _allgather_base = all_gather_single
 
@@ -296,9 +308,8 @@ class Collectives:
 
     allgather_into_tensor_coalesced = all_gather_single_coalesced
 
-    def _gathered(self, operand: torch.Tensor, outputs: Tensors) -> Work:
-        handle = start_gathering(None, _flat([operand]), self._gathering)
-        return self._work([handle], outputs, lambda: _deal(handle, outputs))
+    def _gathered(self, operand: torch.Tensor, outputs: Tensors, opts: Any) -> Work:
+        return self._received(_values(operand).reshape(-1), self._gathering, outputs, opts)
 
     def all_to_all_single(
         self,
@@ -315,21 +326,21 @@ class Collectives:
                 f"all_to_all_single: {rows.shape[0]} rows cannot be split evenly among "
                 f"{self.size()} ranks; give input_split_sizes"
             )
-        return self._exchanged(rows, list(input_splits) or None, [output])
+        return self._exchanged(rows, list(input_splits) or None, [output], opts)
 
     alltoall_base = all_to_all_single
 
     def alltoall(self, outputs: Tensors, operands: Tensors, opts: Any = None) -> Work:
         """A tensor to each rank, and one from each."""
         sizes = [operand.numel() for operand in operands]
-        return self._exchanged(torch.cat(_flat(operands)), sizes, outputs)
+        return self._exchanged(torch.cat(_flat(operands)), sizes, outputs, opts)
 
     def gather(self, outputs: list[Tensors], operands: Tensors, opts: Any = None) -> Work:
         """A tensor of every rank, to the root."""
         root = (opts or GatherOptions()).rootRank
         (operand,) = _flat(operands)
         sizes = [operand.numel() if rank == root else 0 for rank in range(self.size())]
-        return self._exchanged(operand, sizes, outputs[0] if outputs else [])
+        return self._exchanged(operand, sizes, outputs[0] if outputs else [], opts)
 
     def gather_single(self, output: torch.Tensor, operand: torch.Tensor, opts: Any = None) -> Work:
         """A tensor of every rank, to the root, one after the other in ``output``."""
@@ -344,12 +355,28 @@ class Collectives:
     def scatter(self, outputs: Tensors, operands: list[Tensors], opts: Any = None) -> Work:
         """A tensor to every rank, from the root."""
         parts = _flat(operands[0]) if operands else [outputs[0].new_empty(0)] * self.size()
-        return self._exchanged(torch.cat(parts), [part.numel() for part in parts], outputs)
+        return self._exchanged(torch.cat(parts), [part.numel() for part in parts], outputs, opts)
 
-    def _exchanged(self, rows: torch.Tensor, sizes: list[int] | None, outputs: Tensors) -> Work:
+    def _exchanged(
+        self, rows: torch.Tensor, sizes: list[int] | None, outputs: Tensors, opts: Any
+    ) -> Work:
         options = Options(_core.ALLTOALL, process_set=self._group, splits=sizes)
-        handle = start_gathering(None, [rows], options)
-        return self._work([handle], outputs, lambda: _deal(handle, outputs))
+        return self._received(rows, options, outputs, opts)
+
+    def _received(self, rows: torch.Tensor, options: Options, outputs: Tensors, opts: Any) -> Work:
+        """Of an allgather or alltoall. What fits a single output goes there without a copy."""
+        is_direct = len(outputs) == 1 and _can_take(outputs[0], rows)
+        if not is_direct:
+            handle = start_gathering(None, [rows], options, blocking=_waits(opts))
+            return self._work([handle], outputs, lambda: _deal(handle.wait()[0].tensor, outputs))
+        direct = _core.submit(None, rows, outputs[0], options, False, _waits(opts))
+
+        def finish() -> None:
+            (come,) = direct.gathered()
+            if come.nbytes or not any(come.first_dims):
+                _deal(gathered_tensor(come, rows.dtype, rows.shape[1:], rows.device), outputs)
+
+        return self._work([direct], outputs, finish)
 
     def barrier(self, opts: Any = None) -> Work:
         """Blocks until all ranks have come."""
@@ -419,10 +446,18 @@ def _flat(tensors: Tensors) -> Tensors:
     return [_values(tensor).reshape(-1) for tensor in tensors]
 
 
-def _deal(handle: Handle[list[Gathering]], outputs: Tensors) -> None:
+def _can_take(output: torch.Tensor, rows: torch.Tensor) -> bool:
+    """Whether the engine can write there what it makes of these."""
+    return all(one.is_cpu and one.numel() and _core.can_read(one) for one in (output, rows))
+
+
+def _are_apart(one: torch.Tensor, other: torch.Tensor) -> bool:
+    return not -one.nbytes < one.data_ptr() - other.data_ptr() < other.nbytes
+
+
+def _deal(gathered: torch.Tensor, outputs: Tensors) -> None:
     """Fills the outputs with what has come, one after the other."""
-    (gathered,) = handle.wait()
-    come, begin = gathered.tensor.reshape(-1), 0
+    come, begin = gathered.reshape(-1), 0
     room = sum(output.numel() for output in outputs)
     if outputs and come.numel() != room:
         raise UsageError(f"{come.numel()} elements have come for outputs that hold {room}")

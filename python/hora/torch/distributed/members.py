@@ -70,6 +70,7 @@ class Members:
         self.number = _core.join_group(
             _core.Topology(*place.numbers), *place.meeting, membership.patience_s
         )
+        self.is_on_one_host = place.local_size == place.size
         if kept is not None:
             kept.have_met()
         self._kept = kept

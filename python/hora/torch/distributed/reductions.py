@@ -31,12 +31,12 @@ _BITWISE: dict[Any, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 }
 
 
-def sums(group: int) -> list[tuple[Any, Options]]:
-    """The most usual reductions, each with the options of its allreduce.
+def sums(group: int) -> dict[int, Options]:
+    """The options of the most usual allreduces, by the hash of PyTorch's ``ReduceOp``.
 
-    To compare with two of them is quicker than to look up PyTorch's ``ReduceOp`` in a dictionary.
+    That is its number, and the quickest thing to ask it for.
     """
-    return [(op, reducing(_core.ALLREDUCE, op, group)) for op in (TorchOp.SUM, TorchOp.AVG)]
+    return {hash(op): reducing(_core.ALLREDUCE, op, group) for op in (TorchOp.SUM, TorchOp.AVG)}
 
 
 def op_of(opts: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections.abc import Callable, Sequence
@@ -15,10 +16,11 @@ from torch._C._distributed_c10d import _register_work
 from hora.errors import HoraError, WaitTimeoutError
 from hora.torch.distributed.names import in_job
 
-__all__ = ["Finisher", "Work", "fill"]
+__all__ = ["Finisher", "Work", "fill", "is_in_backward"]
 
 _NO_TIMEOUT = timedelta(0)
 _MOMENT_S = 0.0003
+_FEW_ELEMENTS = 1 << 15
 
 
 class Operation(Protocol):
@@ -154,33 +156,44 @@ class Work(TorchWork):
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         """Is completed by a thread of the group, in the order in which futures were asked for."""
         if self._future is None:
-            devices = {str(one.device) for one in self._outputs if one.is_cuda}
-            self._future = torch.futures.Future(devices=[*devices])
-            self._finisher.add(self, self._future)
+            self._future = self._finisher.future_of(self)
         return self._future
 
 
 class Finisher:
     """Completes futures. Its thread begins with the first one."""
 
-    def __init__(self, ranks: Sequence[int]) -> None:
+    def __init__(self, ranks: Sequence[int], *, is_on_one_host: bool = False) -> None:
         """``ranks`` are the group's numbers in the job."""
         self.ranks = ranks
+        # No line and no other core can move the bytes while the caller computes.
+        self.works_at_once = is_on_one_host and len(os.sched_getaffinity(0)) <= len(ranks)
         self._tasks: queue.SimpleQueue[tuple[Work, torch.futures.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
         self._thread: threading.Thread | None = None
         self._is_busy = False
 
-    def add(self, work: Work, future: torch.futures.Future[Any]) -> None:
+    def future_of(self, work: Work) -> torch.futures.Future[list[torch.Tensor]]:
         """Blocks for a moment at most.
 
         Where the other ranks are there as well, this thread does the work: on busy cores, to wake
-        another one for it takes longer than a small operation.
+        another one for it takes longer than the operation.
         """
-        if self._tasks.empty() and not self._is_busy and work.is_done_within(_MOMENT_S):
-            _complete(work, future)
-            return
+        outputs = work.result()
+        devices = {str(one.device) for one in outputs if one.is_cuda}
+        future: torch.futures.Future[Any] = torch.futures.Future(devices=[*devices])
+        is_quick = self.works_at_once or sum(one.numel() for one in outputs) <= _FEW_ELEMENTS
+        is_next = self._tasks.empty() and not self._is_busy
+        if not (is_next and is_quick and work.is_done_within(_MOMENT_S)):
+            self._hand_over(work, future)
+        elif _complete(work, future):
+            return future
+        # To C++, an exception that Python has set is a result, and DDP crashes on it. It does know
+        # one that a callback raises.
+        return future.then(lambda done: done.value()) if is_in_backward() else future
+
+    def _hand_over(self, work: Work, future: torch.futures.Future[Any]) -> None:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="hora-futures", daemon=True)
             self._thread.start()
@@ -201,13 +214,20 @@ class Finisher:
             del task
 
 
-def _complete(work: Work, future: torch.futures.Future[Any]) -> None:
+def is_in_backward() -> bool:
+    """Whether autograd has called, as it does for DDP's buckets."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def _complete(work: Work, future: torch.futures.Future[Any]) -> bool:
+    """Whether it has a result then, and no error."""
     try:
         work.wait()
     except Exception as error:
         future.set_exception(error)
-    else:
-        future.set_result(work.result())
+        return False
+    future.set_result(work.result())
+    return True
 
 
 def fill(output: torch.Tensor, result: torch.Tensor) -> None:
