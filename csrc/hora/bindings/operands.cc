@@ -9,6 +9,7 @@
 #include "hora/bindings/tensor_access.h"
 #include "hora/bindings/torch_calls.h"
 #include "hora/fusion/fusion_plan.h"
+#include "hora/tensor/result_memory.h"
 
 namespace hora::bindings {
 namespace {
@@ -68,7 +69,10 @@ bool ReadPair(py::handle input, py::object& output, const ProcessSet& set, const
     if (input.is_none() || !HasOutput(params.kind)) return true;
     output = NewOutput(input, input_memory.shape, params.kind, set);
   }
-  return ReadTensor(output, output_memory, is_new);
+  if (!ReadTensor(output, output_memory, is_new)) return false;
+  if (is_new && output_memory.device.type == DeviceType::kCpu)
+    AskForHugePages(output_memory.bytes());
+  return true;
 }
 
 }  // namespace

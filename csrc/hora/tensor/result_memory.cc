@@ -13,6 +13,7 @@ namespace {
 
 constexpr std::size_t kPage = 4096;
 constexpr std::size_t kMaxPieces = 256;
+constexpr std::size_t kAlwaysMappedBytes = 32u << 20;  // by malloc, which uses smaller ones again
 
 // Huge pages where the kernel gives them on demand: five hundred faults become one.
 std::byte* Map(std::size_t bytes) {
@@ -31,6 +32,13 @@ std::byte* Map(std::size_t bytes) {
 }
 
 }  // namespace
+
+void AskForHugePages(std::span<std::byte> fresh) {
+  if (fresh.size() < kAlwaysMappedBytes) return;
+  const auto at = reinterpret_cast<std::uintptr_t>(fresh.data());
+  fresh = fresh.subspan(RoundUp(at, kHugePage) - at);
+  madvise(fresh.data(), fresh.size() / kHugePage * kHugePage, MADV_HUGEPAGE);
+}
 
 ResultMemory::ResultMemory(std::size_t limit_bytes) : limit_bytes_(limit_bytes) {
   kept_.reserve(std::min(limit_bytes / kMinKeptBytes, kMaxPieces));

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <memory>
 #include <mutex>
+#include <span>
 #include <vector>
 
 namespace hora {
@@ -54,5 +55,9 @@ class ResultMemory {
   std::vector<Kept> kept_;  // mutex_; by age, its memory reserved
   std::size_t kept_bytes_ = 0;
 };
+
+// For a result that somebody else has just allocated: the page faults of a large one take longer
+// than the operation.
+void AskForHugePages(std::span<std::byte> fresh);
 
 }  // namespace hora

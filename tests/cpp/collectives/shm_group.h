@@ -23,7 +23,7 @@ class ShmGroup {
   using Body = std::function<Status(int rank, ShmBackend& backend)>;
 
   ShmGroup(int size, std::size_t window_bytes, Duration patience = std::chrono::seconds(60),
-           std::uint64_t direct_copy_bytes = kDefaultDirectCopyBytes) {
+           std::uint64_t direct_copy_bytes = kDirectCopyBytes) {
     board_ = Board::Create({.size = size, .window_bytes = window_bytes}).value();
     for (int rank = 0; rank < size; ++rank) {
       const ShmLaneOptions options{.rank = rank,

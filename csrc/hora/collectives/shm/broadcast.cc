@@ -1,6 +1,7 @@
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
+#include "hora/collectives/shm/streaming.h"
 
 namespace hora {
 namespace {
@@ -25,7 +26,12 @@ Status Receive(StepWindows& windows, CollectiveCall& call, const Chunks& chunks,
   const int root = call.params.root_rank;
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
     if (Status status = windows.AwaitCopied(root, first + k); !status.ok()) return status;
-    call.outputs[0].Scatter(chunks.Offset(k), {windows.Window(root, first + k), chunks.BytesAt(k)});
+    const std::span<const std::byte> window{windows.Window(root, first + k), chunks.BytesAt(k)};
+    if (chunks.total >= kPastCachesBytes) {
+      ScatterPastCaches(call.outputs[0], chunks.Offset(k), window);
+    } else {
+      call.outputs[0].Scatter(chunks.Offset(k), window);
+    }
     windows.PublishReduced(first + k);
   }
   return Status::Ok();

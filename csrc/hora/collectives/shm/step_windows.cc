@@ -1,6 +1,7 @@
 #include "hora/collectives/shm/step_windows.h"
 
 #include <algorithm>
+#include <limits>
 #include <utility>
 
 #include "hora/base/check.h"
@@ -27,6 +28,13 @@ inline void PrefetchForWriting(const std::byte* line) {
 }
 
 }  // namespace
+
+std::uint64_t DirectCopyBytesHere() {
+#if defined(__x86_64__)
+  if (__builtin_cpu_is("amd")) return std::numeric_limits<std::uint64_t>::max();
+#endif
+  return kDirectCopyBytes;
+}
 
 bool StepWindows::Peer::HasCopied(std::uint64_t count) {
   if (copied < count) copied = flags->copied.load();

@@ -20,8 +20,9 @@ namespace hora {
 inline constexpr std::size_t kLineBytes = sizeof(InlineLine::payload);
 
 // In what the rank that sends most sends to others. Below, two meetings and a call of the kernel
-// cost more than a second copy.
-inline constexpr std::uint64_t kDefaultDirectCopyBytes = 64u << 10;
+// cost more than a second copy; on AMD's processors they always do.
+inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
+std::uint64_t DirectCopyBytesHere();
 
 // One rank's end of a lane.
 struct ShmLaneOptions {
@@ -32,7 +33,7 @@ struct ShmLaneOptions {
   RankNames names;                                // of the board's ranks, for errors
   Interruption interruption;                      // may be empty
   // From here on ranks read each other's memory, where they may.
-  std::uint64_t direct_copy_bytes = kDefaultDirectCopyBytes;
+  std::uint64_t direct_copy_bytes = DirectCopyBytesHere();
 };
 
 // Collectives run in steps. Steps are numbered through the life of a lane, all ranks number them
