@@ -22,6 +22,7 @@ TABLE = {
     "_core": "",
     "pickling": "",
     "plugins": "",
+    "whereabouts": "",
     "saved_text": "",
     "gpu_probe": "",
     "settings": "errors",

@@ -1,16 +1,22 @@
 #include <pybind11/stl.h>
 
+#include <atomic>
 #include <chrono>
 #include <memory>
 #include <optional>
 #include <string>
+#include <system_error>
+#include <thread>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
+#include "hora/bindings/inside_python.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/collectives/shm/step_windows.h"
 #include "hora/collectives/shm/streaming.h"
+#include "hora/engine/stall_log.h"
 #include "hora/kernels/cpu_features.h"
 
 namespace hora::bindings {
@@ -54,6 +60,8 @@ py::dict Processor() {
   py::dict chosen;
   chosen["kernels"] = ToString(ActiveCpuLevel());
   chosen["copies"] = by_turns ? "pages by turns" : "page after page";
+  const bool is_direct = DirectCopyBytesHere() == kDirectCopyBytes;
+  chosen["gathers"] = is_direct ? "from each other's memory" : "through shared memory";
   return chosen;
 }
 
@@ -64,6 +72,31 @@ void SetLevel(const std::string& name) {
                 "'{}' is no log level; trace, debug, info, warning, error and off are", name));
   }
   SetLogLevel(*level);
+}
+
+void LogStack(int rank) {
+  const InsidePython python;
+  if (!python.ok()) return;
+  try {
+    const py::object where = py::module_::import("hora.whereabouts").attr("of_main_thread")();
+    Log(LogLevel::kWarning, rank, where.cast<std::string>());
+  } catch (const std::exception& failure) {
+    Log(LogLevel::kDebug, rank, failure.what());
+  }
+}
+
+// On a thread of its own: whatever keeps the rank away may keep the GIL, too.
+void LogStackSoon(int rank) {
+  static std::atomic<bool> is_asked{false};
+  if (is_asked.exchange(true)) return;
+  try {
+    std::thread([rank] {
+      LogStack(rank);
+      is_asked.store(false);
+    }).detach();
+  } catch (const std::system_error&) {
+    is_asked.store(false);
+  }
 }
 
 void StartTimeline(const std::string& path, bool mark_cycles) {
@@ -87,6 +120,7 @@ void StopTimeline() {
 }  // namespace
 
 void BindObservation(py::module_& module) {
+  WhenMissed(&LogStackSoon);
   module.def("metrics", &MetricValues);
   module.def("processor", &Processor);
   module.def("pending", &Pending);

@@ -1,6 +1,7 @@
 #include "hora/engine/stall_log.h"
 
 #include <algorithm>
+#include <atomic>
 #include <string>
 
 #include "hora/base/config.h"
@@ -12,6 +13,8 @@ namespace hora {
 namespace {
 
 constexpr std::size_t kMostLines = 5;
+
+std::atomic<void (*)(int)> when_missed{nullptr};
 
 std::string Describe(int process_set, const RankNames& names, const StallSummary& stall) {
   const std::string missing = RanksText(names.Of(stall.missing));
@@ -39,6 +42,11 @@ void LogStalls(int process_set, int rank, const RankNames& names, Duration abort
                     "longer, as for an evaluation, set HORA_STALL_ABORT_SECONDS=0",
                     std::chrono::duration<double>(abort).count()));
   }
+  const auto misses = [&](const StallSummary& one) { return names.Of(one.missing).Contains(rank); };
+  if (std::ranges::none_of(stalls, misses) || !LogEnabled(LogLevel::kWarning)) return;
+  if (const auto say_where = when_missed.load()) say_where(rank);
 }
+
+void WhenMissed(void (*say_where)(int rank)) { when_missed.store(say_where); }
 
 }  // namespace hora

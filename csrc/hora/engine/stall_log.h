@@ -14,4 +14,8 @@ namespace hora {
 void LogStalls(int process_set, int rank, const RankNames& names, Duration abort,
                std::span<const StallSummary> stalls);
 
+// After such warnings, a rank that they miss calls this with its number, to add where its program
+// is. It must not block. For the whole process, as the log is; null: nothing is called.
+void WhenMissed(void (*say_where)(int rank));
+
 }  // namespace hora

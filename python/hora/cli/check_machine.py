@@ -97,6 +97,7 @@ def _check_simd() -> Finding:
         chosen = core.processor()
         if chosen["kernels"] != "scalar":
             detail = f"{chosen['kernels']}; large copies are written {chosen['copies']}"
+            detail += f"; ranks gather {chosen['gathers']}"
             return Finding("simd", "SIMD", "ok", detail)
     if platform.machine() == "aarch64":
         return Finding("simd", "SIMD", "ok", "neon")

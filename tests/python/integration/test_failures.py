@@ -283,7 +283,8 @@ def test_stall_is_reported_by_every_rank_and_ends() -> None:
     code, output = run(
         BARE + "import time\n"
         "hvd.init()\n"
-        "if hvd.rank() == 2: time.sleep(2)  # busy elsewhere\n"
+        "def evaluate(): time.sleep(2)\n"
+        "if hvd.rank() == 2: evaluate()\n"
         "else: hvd.allreduce_(ones(1), name='lost')\n"
         "hvd.allreduce_(ones(1), name='late')\n",
         3,
@@ -293,6 +294,8 @@ def test_stall_is_reported_by_every_rank_and_ends() -> None:
     assert code != 0
     for rank in range(3):
         assert re.search(rf"rank {rank}\] warning.*'lost'.*missing on rank 2", output), output
+    assert set(re.findall(r"rank (\d)\] warning: others wait for this rank", output)) == {"2"}
+    assert re.search(r"\[2\].*line \d+, in evaluate", output), output
     error = r".*StallError: rank 2 never submitted.*'lost'"
     assert re.search(rf"ranks 0-1 showed the same traceback:{error}", output), output
     assert re.search(rf"\[2\]{error}", output), output
