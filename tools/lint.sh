@@ -11,9 +11,10 @@ mapfile -t cpp < <(find csrc tests benchmarks -name third_party -prune \
   -o \( -name '*.h' -o -name '*.cc' -o -name '*.cu' \) -print 2>/dev/null | sort)
 
 if [ "${1:-}" = --fix ]; then
-  ruff check --quiet --fix "${folders[@]}"
-  ruff format --quiet "${folders[@]}"
   clang-format -i "${cpp[@]}"
+  ruff check --quiet --fix-only "${folders[@]}"
+  ruff format --quiet "${folders[@]}"
+  ruff check --quiet "${folders[@]}"
 else
   ruff check --quiet "${folders[@]}"
   ruff format --quiet --check "${folders[@]}"
