@@ -1,7 +1,5 @@
 """The C++ engine of this process. Users see it through ``hora.torch``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
@@ -103,7 +101,7 @@ class Gathered:
     """Bytes of all ranks in rank order, owned by C++ until the last tensor over them is gone."""
 
     first_dims: list[int]  # rows from every rank of the set; of an alltoall, the received splits
-    nbytes: int
+    nbytes: int  # 0 where they have gone into the output that the operation was given
     memory: Any  # on a GPU: the tensor that the allocator of set_device_calls gave; else None
     def __dlpack__(self, **kwargs: Any) -> Any:
         """A one-dimensional uint8 tensor; view it as the dtype that was gathered."""
@@ -125,14 +123,9 @@ class Topology:
     cross_rank: int
     cross_size: int
     def __init__(
-        self,
-        rank: int,
-        size: int,
-        local_rank: int,
-        local_size: int,
-        cross_rank: int,
+        self, rank: int, size: int, local_rank: int, local_size: int, cross_rank: int,
         cross_size: int,
-    ) -> None: ...
+    ) -> None: ...  # fmt: skip
 
 def init(
     topology: Topology,
@@ -240,6 +233,12 @@ def encode(codec: CodecTerms, values: Any, to: Any) -> None:
 
 def decode(codec: CodecTerms, message: Any, values: Any) -> None:
     """Does the opposite. Raises ValueError for what ``encode`` makes of no such tensor."""
+
+def copy_past_caches(to: Any, source: Any) -> bool:
+    """False, with nothing done, unless both tensors are dense, on the CPU and of as many bytes."""
+
+def checksum(tensors: Sequence[Any]) -> int:
+    """The sum of the CRC-32C of those that are dense and on the CPU."""
 
 def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
     """A message to another rank of the set, given by its place there.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 __all__ = [
+    "DivergenceWarning",
     "HoraError",
     "HorovodVersionMismatchError",
     "HostsUpdatedInterrupt",
@@ -89,6 +90,10 @@ class ResourceError(HoraError):
 
 class InternalError(HoraError):
     """A broken invariant of hora itself: please report it."""
+
+
+class DivergenceWarning(RuntimeWarning):
+    """Ranks have committed different parameters, although they train them together."""
 
 
 class HostsUpdatedInterrupt(RuntimeError):

@@ -14,6 +14,7 @@ void BindEngine(pybind11::module_& module);
 void BindProcessSets(pybind11::module_& module);
 void BindNetwork(pybind11::module_& module);
 void BindObservation(pybind11::module_& module);
+void BindMemory(pybind11::module_& module);
 void BindMessages(pybind11::module_& module);
 void BindOperations(pybind11::module_& module);
 void BindParameters(pybind11::module_& module);

@@ -38,6 +38,7 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindProcessSets(module);
   hora::bindings::BindObservation(module);
   hora::bindings::BindOperations(module);
+  hora::bindings::BindMemory(module);
   hora::bindings::BindMessages(module);
   hora::bindings::BindGradients(module);
   hora::bindings::BindParameters(module);

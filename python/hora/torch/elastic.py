@@ -17,21 +17,24 @@ from __future__ import annotations
 
 import copy
 import os
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 
-from hora import runtime
+from hora import _core, runtime
 from hora.data import ElasticSampler
 from hora.elastic import run
-from hora.errors import HostsUpdatedInterrupt, UsageError
+from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
 from hora.torch.host_copies import HostCopies, StateKey, put_back, take_out
+from hora.torch.mirrors import inherited, mirrored
 from hora.torch.objects import allgather_object, broadcast_object
-from hora.torch.operations.allreduces import Max, allreduce
+from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer import DistributedOptimizer
+from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import differs_by_rank, load_optimizer_state, resume_optimizer
 from hora.torch.plain_data import encode
 from hora.torch.shards import Shards
@@ -42,6 +45,7 @@ from hora.torch.state_files import StateFiles
 __all__ = ["ElasticSampler", "ObjectState", "Shards", "State", "TorchState", "run"]
 
 _SHARED = "_shared"  # says in a snapshot under which key the ranks of the host have copied the rest
+_MIRRORED = "_mirrored"  # in a snapshot: what this rank keeps for those of another host
 
 
 class State:
@@ -49,6 +53,8 @@ class State:
 
     The arguments are there for Horovod's sake.
     """
+
+    _has_diverged = False  # this group has said so
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
         del bcast_object, get_rank
@@ -64,6 +70,7 @@ class State:
 
     def on_reset(self) -> None:
         """The ranks have formed another group."""
+        self._has_diverged = False
         self.reset()
         for callback in self._reset_callbacks:
             callback()
@@ -85,9 +92,18 @@ class State:
         """Raises ``HostsUpdatedInterrupt`` on all ranks when another process waits to join."""
         if not detect.is_elastic():
             return
-        awaited = torch.tensor(float(detect.is_awaited()))
-        if allreduce(awaited, op=Max, name="hora.elastic.awaited"):
+        digest = self._digest()
+        words = torch.tensor([detect.is_awaited(), digest, -digest], device="cpu")
+        is_awaited, most, least = allreduce_(words, op=Max, name="hora.elastic.awaited").tolist()
+        if most != -least and not self._has_diverged:
+            self._has_diverged = True
+            _warn_of_divergence(digest, self._commits)
+        if is_awaited:
             raise HostsUpdatedInterrupt
+
+    def _digest(self) -> int:
+        """Of what has just been committed and must be the same on all ranks."""
+        return 0
 
     def newest_rank(self) -> int:
         """The first of those that have committed most: the others may have missed the last one."""
@@ -155,6 +171,7 @@ class TorchState(ObjectState):
     """
 
     _memory_is_taken = False
+    _is_mirrored = False
     _group: int
 
     def __init__(
@@ -195,6 +212,14 @@ class TorchState(ObjectState):
         encode(self._data(), "the state")
         self._files = StateFiles(directory, every)
 
+    def keep_on_another_host(self) -> None:
+        """Lets each commit send what only this rank knows to the next host.
+
+        When a host is lost, ranks that join the next group take that up. Call it before the
+        training function, on all ranks. Where all ranks have the same state, nothing is sent.
+        """
+        self._is_mirrored = True
+
     def commit(self) -> None:
         """As of ``State``. Ranks of a host share the work where their states are the same."""
         # Who returns from the check knows that all have saved.
@@ -209,6 +234,16 @@ class TorchState(ObjectState):
         data = self._data()
         number = self._commits + 1
         own = self._share(number, data)
+        if self._is_mirrored and self._is_together and self._differs_by_rank():
+            learners = (torch.nn.Module, DistributedOptimizer)
+            names = [name for name in self._stateful if isinstance(getattr(self, name), learners)]
+            own[_MIRRORED] = mirrored({name: data[name] for name in names})
+        self._write(number, own)
+        if self._files is not None and runtime.rank() == 0:
+            self._files.offer(self._commits, data)
+
+    def _write(self, number: int, data: dict[str, Any]) -> None:
+        own = dict(data)
         others = {name: copy.deepcopy(own.pop(name)) for name in self._opaque & own.keys()}
         try:
             self._snapshot.write(number, own)
@@ -216,11 +251,9 @@ class TorchState(ObjectState):
             if self._files is not None:
                 raise
             self._opaque |= {name for name, value in own.items() if not _is_plain(value)}
-            self.save()
+            self._write(number, data)
             return
         self._others = {number: others, number - 1: self._others.get(number - 1, {})}
-        if self._files is not None and runtime.rank() == 0:
-            self._files.offer(self._commits, data)
 
     def _share(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
         """Copies this rank's part of what all know alike; returns what is left for it alone."""
@@ -235,25 +268,32 @@ class TorchState(ObjectState):
 
     def _alike(self) -> set[int]:
         """Where tensors begin that are the same on all ranks: they have learnt them together."""
-        if self._differs_by_rank():
-            return set()
-        values = [getattr(self, name) for name in self._stateful]
-        has_shards = any(isinstance(value, Shards) for value in values)
         found: list[Any] = []
-        for value in values:
-            is_common = isinstance(value, DistributedOptimizer) and (
-                value.process_set.size() == runtime.size()
-            )
-            if is_common or (has_shards and isinstance(value, torch.optim.Optimizer)):
-                found += [one for group in value.param_groups for one in group["params"]]
-                found += [one for state in value.state.values() for one in state.values()]
+        for optimizer in self._in_step():
+            found += parameters_of(optimizer)
+            found += [one for state in optimizer.state.values() for one in state.values()]
         return {one.data_ptr() for one in found if isinstance(one, torch.Tensor)} - {0}
+
+    def _digest(self) -> int:
+        optimizers = self._in_step() if self._is_together else []
+        return _core.checksum([one for each in optimizers for one in parameters_of(each)])
+
+    def _in_step(self) -> list[torch.optim.Optimizer]:
+        """The optimizers that take the same steps on all ranks."""
+        if self._differs_by_rank():
+            return []
+        values = [getattr(self, name) for name in self._stateful]
+        if any(isinstance(value, Shards) for value in values):
+            return [value for value in values if isinstance(value, torch.optim.Optimizer)]
+        ours = [value for value in values if isinstance(value, DistributedOptimizer)]
+        return [one for one in ours if one.process_set.size() == runtime.size()]
 
     def restore(self) -> None:
         """Loads what was saved."""
         data = self._saved_last()
         number = self._snapshot.number if data else 1
         self._commits = number - 1
+        data.pop(_MIRRORED, None)
         self._load({"_group": 0} | data | copy.deepcopy(self._others.get(number, {})))
 
     def _saved_last(self) -> dict[str, Any]:
@@ -345,6 +385,8 @@ class TorchState(ObjectState):
 
     def _take_from(self, root: int) -> None:
         own = self._saved_last() if self._has_own else {}
+        if self._is_mirrored and self._is_resumed and self._differs_by_rank():
+            own = inherited(own.get(_MIRRORED)) | own
         super()._take_from(root)
         for name in self._stateful:
             value = getattr(self, name)
@@ -359,6 +401,20 @@ class TorchState(ObjectState):
             else:
                 state = broadcast_object(value.state_dict(), root, name=f"hora.elastic.{name}")
                 value.load_state_dict(state)
+
+
+def _warn_of_divergence(digest: int, commit: int) -> None:
+    """Names the ranks whose digest is not the usual one. Collective."""
+    digests = allgather_object(digest, "hora.elastic.digests", allow_pickle=False)
+    usual = max(digests, key=digests.count)
+    odd = ", ".join(f"rank {rank}" for rank, one in enumerate(digests) if one != usual)
+    warnings.warn(
+        f"since commit {commit}, the parameters of {odd} differ from those of rank "
+        f"{digests.index(usual)}. Does the script change them on some ranks only? Do hosts have "
+        "different processors or versions of PyTorch? state.sync() makes them equal again",
+        DivergenceWarning,
+        stacklevel=5,
+    )
 
 
 def _refuse_others(names: list[list[str]]) -> None:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hora.torch.mapped_memory import MappedMemory, aligned
+from hora.torch.mapped_memory import MappedMemory, aligned, put_away
 
 __all__ = ["HostCopies", "StateKey", "put_back", "take_out"]
 
@@ -53,9 +53,8 @@ class HostCopies:
             plan = self._plans[id(memory)] = _planned(memory, specs, rank, key.ranks)
         entry = rank * _ENTRY.size
         _ENTRY.pack_into(memory.bytes, entry, *_NOTHING)
-        with torch.no_grad():
-            for name, rows, place in plan.parts:
-                place.copy_(tensors[name] if rows is None else tensors[name][rows])
+        for name, rows, place in plan.parts:
+            put_away(place, tensors[name] if rows is None else tensors[name][rows])
         _ENTRY.pack_into(memory.bytes, entry, *key, plan.layout)
 
     def read(self, key: StateKey, specs: _Specs) -> dict[str, torch.Tensor] | None:

@@ -7,14 +7,23 @@ import os
 
 import torch
 
-__all__ = ["MappedMemory", "aligned"]
+from hora import _core
+
+__all__ = ["MappedMemory", "aligned", "put_away"]
 
 _ALIGNMENT = 64
+_PAST_CACHES_BYTES = 1 << 16
 
 
 def aligned(size: int) -> int:
     """Where the next tensor may begin after so many bytes."""
     return -(-size // _ALIGNMENT) * _ALIGNMENT
+
+
+def put_away(place: torch.Tensor, tensor: torch.Tensor) -> None:
+    """Copies a tensor to a place of its dtype and shape that nobody will read soon."""
+    if place.nbytes < _PAST_CACHES_BYTES or not _core.copy_past_caches(place, tensor):
+        place.copy_(tensor.detach())
 
 
 class MappedMemory:

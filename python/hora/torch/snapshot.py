@@ -10,7 +10,7 @@ import os
 import struct
 from typing import Any
 
-from hora.torch.mapped_memory import MappedMemory, aligned
+from hora.torch.mapped_memory import MappedMemory, aligned, put_away
 from hora.torch.plain_data import decode, encode, fill
 
 __all__ = ["Snapshot"]
@@ -51,7 +51,7 @@ class Snapshot:
         self._memory.bytes[start : start + len(text)] = text
         position = start + aligned(len(text))
         for tensor, step in zip(tensors, sizes, strict=True):
-            self._memory.view(position, tensor.dtype, tensor.shape).copy_(tensor.detach())
+            put_away(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
             position += step
         other = 1 - which
         _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, number, start, len(text), size)

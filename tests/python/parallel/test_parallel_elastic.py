@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from hora.errors import DivergenceWarning
 from rank_values import same_bits
 from torch import nn
 
@@ -101,6 +102,43 @@ def test_ranks_learn_as_if_none_had_been_replaced(hvd, start, request):
         torch.testing.assert_close(training.values(), expected.values())
     else:
         assert same_bits(training.values(), expected.values())
+
+
+@pytest.mark.parametrize("start", ["TopK", "PowerSGD", "LocalSGD", "Gossip"], indirect=True)
+@pytest.mark.parametrize("lost", [0, 1])
+def test_what_a_lost_host_knew_comes_back_from_another(hvd, start, lost, monkeypatch):
+    monkeypatch.setattr("hora.runtime.local_rank", lambda: 0)  # each rank is a host
+
+    def begin():
+        training = start()
+        training.state.keep_on_another_host()
+        training.state.sync()
+        return training
+
+    expected = begin().run(11)
+    regroup(hvd)
+    training = begin().run(6)
+    training.fail()
+    regroup(hvd)
+    if hvd.rank() == lost:
+        training = begin()
+    else:
+        training.state.on_reset()
+        training.state.sync()
+    assert same_bits(training.run(11).values(), expected.values())
+
+
+@pytest.mark.filterwarnings("error::hora.errors.DivergenceWarning")
+def test_a_commit_names_the_rank_whose_parameters_differ_by_a_bit(hvd, monkeypatch):
+    regroup(hvd)
+    monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
+    training = Training(hvd, {}).run(3)
+    if hvd.rank() == 1:
+        training.model[2].bias.data.view(torch.int32)[3] ^= 1
+    with pytest.warns(DivergenceWarning, match="commit 4, the parameters of rank 1 differ") as said:
+        training.state.commit()
+    assert said[0].filename == __file__
+    training.run(5)  # once is enough
 
 
 def test_a_rank_without_a_past_joins(hvd, start):

@@ -9,6 +9,7 @@ from hora.errors import HoraError, UsageError
 
 torch = pytest.importorskip("torch")
 
+from hora.torch.mirrors import keeper_of  # noqa: E402
 from hora.torch.snapshot import Snapshot  # noqa: E402
 
 
@@ -186,3 +187,15 @@ def test_hosts_of_a_script(tmp_path):
             ask(text)
     with pytest.raises(UsageError, match="No such file"):
         HostScript("/no/such").ask()
+
+
+@pytest.mark.parametrize(
+    ("local_ranks", "keepers"),
+    [
+        ([0, 1], [None, None]),
+        ([0, 1, 0, 1], [2, 3, 0, 1]),
+        ([0, 1, 2, 0, 1, 0], [3, 4, 3, 5, 5, 0]),
+    ],
+)
+def test_the_ranks_of_the_next_host_keep_the_mirrors(local_ranks, keepers):
+    assert [keeper_of(rank, local_ranks) for rank in range(len(keepers))] == keepers
