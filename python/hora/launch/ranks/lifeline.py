@@ -34,6 +34,8 @@ class Lifeline:
         self._door: socket.socket | None = None
         self._patience_s = 0.0
         self._is_adopted = False
+        self._fd: int | None = None
+        self._deadline: float | None = None  # while there is no launcher
         self._tie(fd)
 
     def allow_adoption(self, door: socket.socket, patience_s: float) -> None:
@@ -65,8 +67,7 @@ class Lifeline:
                 os.write(self._fd, str(exit_code).encode())
 
     def _tie(self, fd: int) -> None:
-        self._fd: int | None = fd
-        self._deadline: float | None = None
+        self._fd, self._deadline = fd, None
         self._selector.register(fd, selectors.EVENT_READ, partial(self._listen, fd))
 
     def _listen(self, fd: int) -> None:
