@@ -335,6 +335,10 @@ Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
 }
 
 CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
+  // Codecs run on the host. Layers pass it on their way between hosts, NCCL alone never does.
+  const Compression& how = params.compression;
+  const bool is_coded = how.is_on() && (how.inside_hosts || options_.layout.hosts() > 1);
+  if (is_coded && opened_->direct.get() == opened_->nccl) return *opened_->staged;
   if (opened_->direct != nullptr && opened_->direct->Supports(params)) return *opened_->direct;
   return *opened_->staged;
 }

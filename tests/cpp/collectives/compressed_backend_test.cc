@@ -1,5 +1,6 @@
 #include "hora/collectives/compressed_backend.h"
 
+#include <array>
 #include <cmath>
 #include <limits>
 #include <numeric>
@@ -25,17 +26,22 @@ constexpr Compression kCodecs[] = {
     {.codec = Codec::kOneBit, .feedback = true, .inside_hosts = true},
     kTop};
 
-// A backend that belongs to the group.
+// A backend that belongs to the group; counts the bytes that all ranks send each other.
 class Borrowed final : public CollectiveBackend {
  public:
-  explicit Borrowed(CollectiveBackend& backend) : backend_(backend) {}
+  Borrowed(CollectiveBackend& backend, std::uint64_t& sent) : backend_(backend), sent_(sent) {}
   std::string_view name() const override { return backend_.name(); }
   bool Supports(const OpParams& params) const override { return backend_.Supports(params); }
   void Retune(const Tuning& tuning) override { backend_.Retune(tuning); }
-  Status Execute(CollectiveCall& call) override { return backend_.Execute(call); }
+  Status Execute(CollectiveCall& call) override {
+    const int copies = call.params.kind == OpKind::kAllgather ? call.size - 1 : 1;
+    sent_ += copies * std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end());
+    return backend_.Execute(call);
+  }
 
  private:
   CollectiveBackend& backend_;
+  std::uint64_t& sent_;
 };
 
 // Ranks that add up tensors of these sizes, again and again.
@@ -44,8 +50,8 @@ class Ranks {
   Ranks(int size, std::vector<std::size_t> tensors, bool inside_host = true)
       : group_(size, 64u << 10), tensors_(std::move(tensors)) {
     group_.RunOk([&](int rank, ShmBackend& backend) {
-      backends_[rank] = std::make_unique<CompressedBackend>(std::make_unique<Borrowed>(backend),
-                                                            rank, inside_host);
+      backends_[rank] = std::make_unique<CompressedBackend>(
+          std::make_unique<Borrowed>(backend, sent_[rank]), rank, inside_host);
       return Status::Ok();
     });
     errors_.assign(static_cast<std::size_t>(size), Floats(elements()));
@@ -55,6 +61,7 @@ class Ranks {
     return std::accumulate(tensors_.begin(), tensors_.end(), std::size_t{0});
   }
   const ByRank& errors() const { return errors_; }
+  std::uint64_t sent() const { return sent_[0]; }
 
   // The average, which must have the same bits on all ranks.
   Floats Average(const Compression& how, const ByRank& operands, const RankSet& absent = {}) {
@@ -106,6 +113,7 @@ class Ranks {
   std::vector<std::unique_ptr<CompressedBackend>> backends_ =
       std::vector<std::unique_ptr<CompressedBackend>>(16);
   ByRank errors_;
+  std::array<std::uint64_t, 16> sent_{};
 };
 
 // As gradients do, they have something in common.
@@ -145,6 +153,22 @@ TEST(CompressedBackend, TheLargestNumbersOfAllRanksAreInTheSum) {
   for (std::size_t rank = 0; rank < 4; ++rank) operands[rank][rank] = 1;
   const Floats average = ranks.Average(kTop, operands);  // each rank brings one number of a slice
   for (std::size_t i = 0; i < 80; ++i) EXPECT_EQ(average[i], i < 4 ? 0.25f : 0.0f) << i;
+}
+
+TEST(CompressedBackend, SendsFewerBytesThanARingOfFloats) {
+  const auto saved = [](int size, Codec codec) {
+    Ranks ranks(size, {1u << 16});
+    const float share = codec == Codec::kTopK ? 0.01f : 0;
+    ranks.Average({.codec = codec, .inside_hosts = true, .share = share},
+                  Operands(size, ranks.elements(), 1));
+    return 2.0 * (size - 1) * sizeof(float) * ranks.elements() / ranks.sent();
+  };
+  EXPECT_EQ(saved(4, Codec::kBFloat16), 2);
+  EXPECT_GE(saved(4, Codec::kInt8), 3.9);
+  EXPECT_GE(saved(4, Codec::kInt4), 7.3);
+  EXPECT_GE(saved(4, Codec::kOneBit), 25);
+  EXPECT_GE(saved(4, Codec::kTopK), 55);
+  EXPECT_GE(saved(8, Codec::kTopK), 55);
 }
 
 TEST(CompressedBackend, AllRanksGetTheSameBits) {

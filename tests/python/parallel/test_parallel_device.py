@@ -108,6 +108,33 @@ def test_one_event_for_a_group(hvd, gpu):
         assert torch.equal(operand.values, torch.full((4,), float(i * hvd.size())))
 
 
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("codec", ["Int4", "TopK"])
+def test_codecs_work_as_on_the_cpu(hvd, gpu, codec):
+    """A block lies in one tensor, and what one step loses comes with the next."""
+    terms = getattr(hvd, codec)(inside_hosts=True).terms
+    random = torch.Generator().manual_seed(hvd.rank())
+    for _ in range(3):
+        values = [scale * torch.randn(5003, generator=random) for scale in (1e3, 1e-3, 1)]
+        group = [GpuTensor(one.clone()) for one in values]
+        start(_core.ALLREDUCE, f"{codec} there", group, compression=terms).wait()
+        start(_core.ALLREDUCE, f"{codec} here", values, compression=terms).wait()
+        gpu.synchronize()
+        assert torch.equal(torch.cat([one.values for one in group]), torch.cat(values))
+
+
+@pytest.mark.ranks(2)
+def test_a_codec_loses_nothing_of_a_tensor_that_is_staged_in_pieces(hvd, gpu):
+    terms = hvd.TopK(share=0.5, inside_hosts=True).terms
+    values = 1 + torch.arange(3 << 19).float() % 7
+    steps = GpuTensor(values.clone()), GpuTensor(torch.zeros_like(values))
+    for operand in steps:
+        start(_core.ALLREDUCE, "in pieces", operand, compression=terms).wait()
+    gpu.synchronize()
+    assert steps[1].values.any()
+    assert torch.equal(steps[0].values + steps[1].values, hvd.size() * values)
+
+
 def test_operands_are_let_go_when_the_stream_is_behind_them(hvd, gpu, tensor):
     operand = tensor(torch.ones(10))
     dropped = weakref.ref(operand)

@@ -9,6 +9,7 @@
 #include "hora/base/format.h"
 #include "hora/collectives/adasum.h"
 #include "hora/collectives/check_call.h"
+#include "hora/collectives/hierarchical/column_shares.h"
 #include "hora/collectives/staged/transfers.h"
 #include "hora/collectives/steps.h"
 
@@ -66,6 +67,16 @@ bool IsSameMemory(ByteStream& a, ByteStream& b) {
   return std::ranges::equal(of_a, of_b, [](auto left, auto right) {
     return left.data() == right.data() && left.size() == right.size();
   });
+}
+
+// The copy of a part of `tensors`, cut where they end: no block of a codec lies in two of them.
+ByteStream CutLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
+  std::vector<std::span<std::byte>> parts;
+  tensors.ForEachPiece(offset, copy.size(), [&](std::span<std::byte> piece) {
+    parts.push_back(copy.first(piece.size()));
+    copy = copy.subspan(piece.size());
+  });
+  return ByteStream(std::move(parts));
 }
 
 // Everything of it but the memory and the bytes.
@@ -151,7 +162,8 @@ class StagedBackend::State {
       if (Status status = bring_down(piece + 1); !status.ok()) return status;
       StagingArea& area = *areas[piece % kAreas];
       if (Status status = transfers_.Await(area); !status.ok()) return status;
-      if (Status status = WorkOn(memory_of(piece), call, brings); !status.ok()) return status;
+      if (Status status = WorkOn(memory_of(piece), share.OffsetAt(piece), call); !status.ok())
+        return status;
       if (keeps) continue;
       copies_.clear();
       AddUp(memory_of(piece), call.outputs[0], share.OffsetAt(piece), copies_);
@@ -160,11 +172,16 @@ class StagedBackend::State {
     return Status::Ok();
   }
 
-  Status WorkOn(std::span<std::byte> piece, const CollectiveCall& call, bool brings) {
+  Status WorkOn(std::span<std::byte> piece, std::uint64_t offset, CollectiveCall& call) {
     CollectiveCall host = OnHost(call);
     host.bytes_per_rank = {piece.size()};
-    if (brings) host.inputs.push_back(ByteStream({piece}));
-    host.outputs.push_back(ByteStream({piece}));
+    const bool is_coded = call.params.compression.is_on();
+    host.outputs = {is_coded ? CutLike(call.outputs[0], offset, piece) : ByteStream({piece})};
+    if (Brings(call)) host.inputs = host.outputs;
+    if (!call.errors.empty()) {
+      host.errors =
+          PartOf(call.errors, ErrorsOf({offset, offset + piece.size()}, call.params.dtype));
+    }
     return inner_.Execute(host);
   }
 
