@@ -10,7 +10,7 @@ import torch
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import place_in
-from hora.torch.algorithms.links import fits
+from hora.torch.algorithms.links import refuse_unfit
 from hora.torch.algorithms.neighbours import Neighbours
 from hora.torch.algorithms.topologies import Topology, chosen_topology
 from hora.torch.optimizer.gradient_forms import GradientForms
@@ -63,11 +63,8 @@ class Gossip(Strategy):
         refuse_gradient_options(settings, "Gossip exchanges parameters")
         if settings.op != ReduceOp.AVERAGE:
             raise UsageError("Gossip averages parameters: no other op")
-        if settings.is_compressed and not fits(settings.compression):
-            raise UsageError(
-                "Gossip sends parameters, and for them there are BF16(), FP16(), Int8() and "
-                f"Int4(), not compression={settings.compression!r}"
-            )
+        if settings.is_compressed:
+            refuse_unfit(settings.compression)
         super().attach(optimizer, reducer, settings)
         self._exact = GradientForms(settings.terms())
         self._process_set = settings.process_set

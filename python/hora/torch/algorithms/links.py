@@ -6,13 +6,18 @@ import torch
 
 from hora import _core
 from hora.codecs import BF16, FP16, Codec, Int4, Int8
+from hora.errors import UsageError
 
-__all__ = ["Link", "fits"]
+__all__ = ["Link", "refuse_unfit"]
 
 
-def fits(compression: object) -> bool:
-    """Whether it is a codec, and loses so little of differences that they become small."""
-    return isinstance(compression, (BF16, FP16, Int8, Int4))
+def refuse_unfit(compression: object) -> None:
+    """Raises UsageError unless it is a codec that loses so little that differences become small."""
+    if not isinstance(compression, (BF16, FP16, Int8, Int4)):
+        raise UsageError(
+            "Gossip sends parameters, and for them there are BF16(), FP16(), Int8() and "
+            f"Int4(), not compression={compression!r}"
+        )
 
 
 class Link:

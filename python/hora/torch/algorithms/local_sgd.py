@@ -75,6 +75,7 @@ class LocalSGD(Strategy):
         """Begins before the first step."""
         refuse_gradient_options(settings, "LocalSGD exchanges parameters")
         super().attach(optimizer, reducer, settings)
+        self._process_set = settings.process_set
         self._steps = 0
         self._shared = SharedParameters(reducer, self.outer)
         self._weights = [0.0] * self.fragments  # of the steps since the last exchange
@@ -108,6 +109,7 @@ class LocalSGD(Strategy):
         while self._under_way:
             self._shared.end(self._under_way.popleft()[1])
         self._average()
+        self._shared.settle(self._process_set)
 
     def state_dict(self) -> dict[str, Any]:
         """What all ranks have in common; what is under way is sent again."""

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Literal
 
 import torch
 
 from hora import _core
-from hora.codecs import Codec
 from hora.errors import UsageError
-from hora.ops import Numbers, ReduceOp
+from hora.ops import Numbers
 from hora.torch.algorithms.served_parameters import (
     Change,
     Learnt,
@@ -19,10 +18,10 @@ from hora.torch.algorithms.served_parameters import (
     on_host,
     server_addresses,
 )
-from hora.torch.algorithms.server_rules import ADDING, rules_of
+from hora.torch.algorithms.server_rules import ADDING, refuse_settings, rules_of
 from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
+from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ParameterServer"]
 
@@ -75,14 +74,7 @@ class ParameterServer(Strategy):
         settings: OptimizerSettings,
     ) -> None:
         """Begins before the first step."""
-        refuse_gradient_options(settings, "ParameterServer sends each parameter by itself")
-        if settings.op != ReduceOp.AVERAGE:
-            raise UsageError("ParameterServer averages what it gets: no other op")
-        if settings.is_compressed and not isinstance(settings.compression, (Codec, Mapping)):
-            raise UsageError(
-                "ParameterServer pushes by codecs, such as hvd.BF16(), not "
-                f"compression={settings.compression!r}"
-            )
+        refuse_settings(settings)
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._forms = settings.forms(reducer.names)

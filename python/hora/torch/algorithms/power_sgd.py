@@ -8,9 +8,11 @@ from typing import Any, NamedTuple
 import torch
 
 from hora.errors import UsageError
+from hora.torch.operations.allreduces import Average, Sum, allreduce_
 from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
+from hora.torch.optimizer.weights import mean_weight, multiply
 
 __all__ = ["PowerSGD"]
 
@@ -58,8 +60,10 @@ class PowerSGD(Strategy):
     ) -> None:
         """Begins before the first step."""
         refuse_gradient_options(settings, "PowerSGD sends each gradient by itself")
+        if settings.op not in (Average, Sum):
+            raise UsageError("PowerSGD adds up gradients: op is Average or Sum")
         super().attach(optimizer, reducer, settings)
-        self._steps = 0
+        self._settings, self._steps = settings, 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
         self._errors: dict[str, torch.Tensor] = {}
 
@@ -72,7 +76,10 @@ class PowerSGD(Strategy):
     def before_step(self) -> bool:
         """Puts the mean gradients in place; False where one of a rank is not finite."""
         self._steps += 1
-        keys = self.reducer.names_by_parameter
+        keys, weight = self.reducer.names_by_parameter, self.reducer.weight
+        # Only new gradients have a weight: what is kept counts alike in any step.
+        equal = None if weight is None else 1.0
+        share = 1 if weight is None else weight / mean_weight("", weight, self._settings.terms())
         factored: list[_Factored] = []
         plain: list[tuple[str, torch.Tensor]] = []
         for name, parameter in self.reducer.named_parameters():
@@ -80,20 +87,22 @@ class PowerSGD(Strategy):
                 parameter.grad = torch.zeros_like(parameter)
             if parameter.grad.is_sparse:
                 raise UsageError(f"PowerSGD needs dense gradients; that of '{name}' is sparse")
+            multiply(parameter.grad, share)
             if self._steps > self.warmup and self._pays(parameter):
                 factored.append(self._factor(name, keys[parameter], parameter.grad))
             else:
                 plain.append((name, parameter.grad))
-        self.reducer.combine(plain + [(f"{each.name}.left", each.left) for each in factored])
+        self.reducer.combine(plain + [(f"{one.name}.left", one.left) for one in factored], equal)
         sums = [each.left.sum() for each in factored] + [gradient.sum() for _, gradient in plain]
         if not all(map(torch.isfinite, sums)):
             return False
-        self._multiply(factored)
+        self._multiply(factored, equal)
         return True
 
     def flush(self) -> None:
         """Shares out what is yet to be sent."""
-        self.reducer.combine((f"PowerSGD.{key}", error) for key, error in self._errors.items())
+        for _, error in sorted(self._errors.items()):
+            allreduce_(error, process_set=self._settings.process_set)
 
     def state_dict(self) -> dict[str, Any]:
         """The matrices to go on from, and what is yet to be sent."""
@@ -123,13 +132,14 @@ class PowerSGD(Strategy):
             self._rights[key] = start.to(matrix)
         return _Factored(name, key, gradient, matrix, matrix @ self._rights[key])
 
-    def _multiply(self, factored: list[_Factored]) -> None:
+    def _multiply(self, factored: list[_Factored], weight: float | None) -> None:
         lefts = [torch.linalg.qr(each.left.float()).Q.to(each.left) for each in factored]
         rights = [each.matrix.T @ left for each, left in zip(factored, lefts, strict=True)]
         names = [f"{each.name}.right" for each in factored]
-        self.reducer.combine(zip(names, rights, strict=True))
+        self.reducer.combine(zip(names, rights, strict=True), weight)
+        parts = self._settings.process_set.size() if self._settings.op == Sum else 1
         for each, left, right in zip(factored, lefts, rights, strict=True):
             mean = left @ right.T
-            self._errors[each.key] = each.matrix - mean
+            self._errors[each.key] = each.matrix.sub(mean, alpha=1 / (parts or 1))
             self._rights[each.key] = right
             each.gradient.copy_(mean.view_as(each.gradient))

@@ -7,13 +7,29 @@ from typing import Any
 
 import torch
 
+from hora.codecs import Codec
 from hora.errors import UsageError
+from hora.ops import ReduceOp
+from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.strategy import refuse_gradient_options
 
-__all__ = ["ADDING", "Rule", "rules_of"]
+__all__ = ["ADDING", "Rule", "refuse_settings", "rules_of"]
 
 Rule = tuple[int, float, float, float, float, float]  # see _core.ParameterClient
 
 ADDING: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # a push is a change of the parameter
+
+
+def refuse_settings(settings: OptimizerSettings) -> None:
+    """Raises UsageError for those that servers cannot follow."""
+    refuse_gradient_options(settings, "ParameterServer sends each parameter by itself")
+    if settings.op != ReduceOp.AVERAGE:
+        raise UsageError("ParameterServer averages what it gets: no other op")
+    if settings.is_compressed and not isinstance(settings.compression, (Codec, Mapping)):
+        raise UsageError(
+            "ParameterServer pushes by codecs, such as hvd.BF16(), not "
+            f"compression={settings.compression!r}"
+        )
 
 
 def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hora.process_sets import ProcessSet
+from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.gradients import GradientReducer
 
 __all__ = ["Exchange", "MakeOptimizer", "SharedParameters"]
@@ -90,6 +92,18 @@ class SharedParameters:
                 parameter.copy_(shared)
             else:
                 parameter.add_(shared - before)
+
+    def settle(self, process_set: ProcessSet) -> None:
+        """Adds what exchanges leave out: what a codec holds back, and what is frozen by now."""
+        operations = {parameter: name for name, parameter in self._reducer.named_parameters()}
+        for parameter in sorted(self._copies, key=self._reducer.names_by_parameter.__getitem__):
+            now, shared = parameter.detach(), self._copies[parameter]
+            if parameter in operations:
+                missing = self._reducer.errors.take(operations[parameter], shared)
+            else:
+                missing = allreduce_(shared - now, process_set=process_set)
+            if missing is not None:
+                now.copy_(shared.sub_(missing))
 
     def state_dict(self) -> dict[str, Any]:
         """The copies by name, and the outer optimizer's state."""

@@ -7,10 +7,11 @@ from collections.abc import Sequence
 
 import torch
 
+from hora import _core
 from hora.codecs import Codec
 from hora.torch.operations.kinds import Options, compressed
 
-__all__ = ["Coding"]
+__all__ = ["Coding", "LossScale", "multiply_errors"]
 
 
 class Coding:
@@ -39,3 +40,26 @@ class Coding:
             self._sent[name] += 1
             return self._plain
         return self._coded
+
+
+class LossScale:
+    """Keeps what codecs have yet to send in the unit of the gradients, which a scaler changes."""
+
+    def __init__(self, scaler: torch.amp.GradScaler, process_set: int, prefix: str) -> None:
+        """For operations whose names begin with ``prefix``; their errors have today's scale."""
+        self._scaler, self._scale = scaler, scaler.get_scale()
+        self._operations = process_set, prefix
+
+    def follow(self) -> None:
+        """Called while none of them is under way."""
+        before, self._scale = self._scale, self._scaler.get_scale()
+        if before not in (0, self._scale):
+            multiply_errors(*self._operations, self._scale / before)
+
+
+def multiply_errors(process_set: int, prefix: str, factor: float) -> None:
+    """Changes what codecs have yet to send for the operations whose names begin so."""
+    for name, place, values in _core.compression_errors(process_set, prefix):
+        if values:
+            error = torch.frombuffer(bytearray(values), dtype=torch.float32)
+            _core.set_compression_errors(process_set, name, place, error.mul_(factor).numpy())

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import torch
 
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.operations.allreduces import allreduce
+from hora.torch.operations.allreduces import Sum, allreduce
+from hora.torch.operations.coding import LossScale, multiply_errors
 
 __all__ = ["CompressionErrors"]
+
+_MOST_CALLERS = 6  # trainers put objects of their own between a scaler and its optimizer
 
 
 class CompressionErrors:
@@ -27,6 +33,9 @@ class CompressionErrors:
         self._sent = sent
         self._prefix: str | None = None
         self._loaded: dict[str, Any] = {}
+        self._has_sent = False  # gradients that may leave errors
+        self._scale: LossScale | None = None
+        self._is_relative = True  # or, as in older checkpoints, multiplied by the mean weight
 
     def begin(self, prefix: str) -> None:
         """Operations have names that begin so from now on."""
@@ -39,6 +48,34 @@ class CompressionErrors:
                     self._put(name, place, error * share)
             for name, count in loaded.get("sent", {}).items():
                 self._sent[f"{prefix}{name}"] = count
+
+    def follow_scaler(self) -> None:
+        """Finds the GradScaler among the callers: it does not tell optimizers its next scale."""
+        if self._scale is not None or not self._has_sent:
+            return
+        for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MOST_CALLERS):
+            if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
+                self._scale = LossScale(scaler, id_of(self._process_set), str(self._prefix))
+                return
+
+    def adapt(self, mean_weight: float) -> None:
+        """Gives them the unit of the gradients that are about to be sent."""
+        self._has_sent = True
+        if self._scale is not None:
+            self._scale.follow()
+        if not self._is_relative:
+            self._is_relative = True
+            multiply_errors(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
+
+    def take(self, operation: str, like: torch.Tensor) -> torch.Tensor | None:
+        """All that is missing from the results of a tensor that travels whole. Collective."""
+        wanted = operation.removeprefix(self._prefix or "")
+        for name, place, error in self._all(wanted):
+            if name == wanted and error.numel() == like.numel():
+                self._put(name, place, torch.zeros_like(error))
+                missing = allreduce(error, op=Sum, process_set=self._process_set)
+                return missing.view_as(like).to(like)
+        return None
 
     def share(self) -> None:
         """Gives every rank as much as the others; what is missing in all stays the same.
@@ -56,6 +93,8 @@ class CompressionErrors:
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's; nothing where gradients go uncompressed."""
+        if self._scale is not None and _core.is_initialized():
+            self._scale.follow()
         errors: dict[str, list[torch.Tensor]] = {}
         for name, _, error in self._all():
             errors.setdefault(name, []).append(error)
@@ -63,11 +102,15 @@ class CompressionErrors:
             return {}
         sent = {name.removeprefix(self._prefix or ""): n for name, n in self._sent.items()}
         ranks = self._process_set.size() if errors else 1
-        return {"ranks": ranks, "errors": errors, "sent": sent}
+        return {"ranks": ranks, "errors": errors, "sent": sent, "relative": self._is_relative}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Takes up what ``state_dict`` gave on any rank, after ``share``."""
-        self._loaded = state
+        for name, place, error in self._all():
+            self._put(name, place, torch.zeros_like(error))
+        self._sent.clear()
+        self._loaded, self._scale = state, None
+        self._is_relative = state.get("relative", not state)
         if self._prefix is not None:
             self.begin(self._prefix)
 

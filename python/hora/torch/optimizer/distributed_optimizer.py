@@ -236,6 +236,8 @@ class DistributedOptimizer(WrappedOptimizer):
         # the wrapped one would never see them. So GradScaler unscales the reduced gradients itself.
         # Where they are each rank's own, every rank has to step, and is told here what was found.
         self._need_gradients("GradScaler")  # which asks for this before it steps
+        if self._strategy.reduces_gradients:
+            self._reducer.errors.follow_scaler()
         return not self._strategy.reduces_gradients
 
     def _before_gradients_are_read(self) -> None:

@@ -94,7 +94,12 @@ class GradientForms:
     @property
     def are_plain(self) -> bool:
         """Whether a dense gradient is reduced as it is."""
-        return self._compression is None and self.codec is None and self._masks is None
+        return not self.are_lossy and self._masks is None
+
+    @property
+    def are_lossy(self) -> bool:
+        """Whether numbers travel in fewer bits."""
+        return self._compression is not None or self.codec is not None
 
     def terms_of(self, name: str, payloads: Sequence[torch.Tensor]) -> Options:
         """On what ranks agree for these gradients, which travel under one name."""

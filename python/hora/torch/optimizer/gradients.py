@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -28,6 +27,7 @@ from hora.torch.optimizer.compression_errors import CompressionErrors
 from hora.torch.optimizer.gradient_forms import GradientForms
 from hora.torch.optimizer.gradient_slots import Group, Slot, counted_apart
 from hora.torch.optimizer.gradient_troubles import changed, spoilt, too_often
+from hora.torch.optimizer.sending import Sending
 from hora.torch.optimizer.weak_method import WeakMethod
 from hora.torch.optimizer.weights import explained, start_each, start_one, start_together
 
@@ -84,12 +84,12 @@ class GradientReducer:
         self._forms = forms
         self.errors = errors
         self._active = active
-        self._overlaps = overlaps
         self._place = place
         self._listener = None if listener is None else WeakMethod(listener)
         self.weight: float | None = None
         self._unplaced: list[Slot] = []  # whose gradients have no memory to lie in yet
         self._slots: list[Slot] = []
+        self._sending = Sending(self._slots, terms, errors, overlaps)
         self._unwatched: list[Slot] = []  # frozen so far, or without memory
         self._groups: list[Group] = []
         self._overrun: set[str] = set()  # gradients that hold a backward pass too many …
@@ -222,7 +222,7 @@ class GradientReducer:
                 self._collector.set_key(slot.index, self._key(slot))
             self._is_named = True
             self.errors.begin(self._prefix)
-            self._collector.early = self._listener is not None or self._starts_early()
+            self._choose_start()
 
     def place(self) -> None:
         """Gives the gradients their memory, where there is to be some; collective if there is."""
@@ -250,9 +250,9 @@ class GradientReducer:
             raise UsageError(
                 "set_weight() comes before the backward pass, not between it and step()"
             )
-        if self.weight is None:
+        before, self.weight = self.weight, float(weight)
+        if before is None:
             self._see_all()
-        self.weight = float(weight)
 
     @property
     def codec(self) -> Codec | None:
@@ -318,7 +318,8 @@ class GradientReducer:
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
     ) -> Callable[[], None]:
         """Does the same without blocking: what it returns waits for the end, once."""
-        weight = self.weight if weight is None else weight
+        self.name_now()
+        weight = self._sending.factor(self._prefix, self.weight if weight is None else weight)
         forms = {self._key(slot): slot.forms for slot in self._slots}
         return start_each(tensors, lambda name: forms.get(name, self._forms), weight)
 
@@ -344,7 +345,8 @@ class GradientReducer:
         try:
             key = f"{self._prefix}{group.name}"
             forms = [slot.forms for slot, _ in dense]
-            handle, restores = start_together(key, gradients, forms, self.weight)
+            factor = self._sending.factor_of_step(self._prefix, self.weight)
+            handle, restores = start_together(key, gradients, forms, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._forget()
             raise
@@ -379,20 +381,11 @@ class GradientReducer:
         """No gradient goes to the engine without Python from now on."""
         for slot in self._slots:
             self._collector.set_direct(slot.index, False)
+        self._choose_start()
 
-    def _starts_early(self) -> bool:
-        """Whether gradients are submitted by the hooks.
-
-        Another thread then reduces them while the backward pass goes on. Where every core computes,
-        that thread would take its core from the backward pass, and the caches too; what waits for
-        step() costs less there, as one crossing into the engine submits all.
-        """
-        if self._overlaps is not None or not _core.is_initialized():
-            return bool(self._overlaps)
-        if any(slot.parameter.is_cuda for slot in self._slots):
-            return True  # the backward pass leaves the cores alone
-        ranks = _core.topology().local_size
-        return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
+    def _choose_start(self) -> None:
+        if self._is_named and self._listener is None:
+            self._collector.early = self._sending.starts_early(self.weight)
 
     def _key(self, slot: Slot) -> str:
         """The name under which ranks meet."""
@@ -440,7 +433,8 @@ class GradientReducer:
         self.name_now()
         try:
             gradient = slot.gradient_to_reduce(self._collector.view(slot.index))
-            reduction = start_one(self._key(slot), counted_apart(gradient), slot.forms, self.weight)
+            factor = self._sending.factor_of_step(self._prefix, self.weight)
+            reduction = start_one(self._key(slot), counted_apart(gradient), slot.forms, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._forget()  # the group is gone, and with it every operation: leave nothing pending
             raise
@@ -484,6 +478,7 @@ class GradientReducer:
 
     def _forget(self) -> None:
         self._collector.forget()
+        self._sending.end_step()
         self._atoned = set(self._overrun)
         for group in self._groups:
             group.count_anew()

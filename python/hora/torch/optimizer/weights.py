@@ -3,6 +3,8 @@
 The weights travel in the operation that they are for, as one more tensor with a number for each
 rank. So they need no meeting of their own, everybody sees whose weight makes no sense, and a rank
 that has none is refused at once, because it brings fewer tensors than the others.
+
+Only where the size of the numbers matters do they meet before, too: see ``mean_weight``.
 """
 
 from __future__ import annotations
@@ -22,7 +24,16 @@ from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.optimizer.gradient_forms import GradientForms, Restore
 
-__all__ = ["Started", "agreed_loss", "explained", "start_each", "start_one", "start_together"]
+__all__ = [
+    "Started",
+    "agreed_loss",
+    "explained",
+    "mean_weight",
+    "multiply",
+    "start_each",
+    "start_one",
+    "start_together",
+]
 
 # An operation under way, and what is to be done for each of its tensors after it.
 Started = tuple[Handle[Any], list[Restore | None]]
@@ -42,7 +53,7 @@ def start_together(
     """
     if weight is not None:
         for tensor in tensors:
-            _multiply(tensor, weight)
+            multiply(tensor, weight)
     packed = [each.pack(tensor) for each, tensor in zip(forms, tensors, strict=True)]
     payloads = [payload for some, _ in packed for payload in some]
     restores = [restore for _, restore in packed]
@@ -109,6 +120,17 @@ def start_each(
     return finish
 
 
+def mean_weight(prefix: str, weight: float, terms: Options) -> float:
+    """That of all ranks, which this waits for. Raises UsageError on all for what makes no sense.
+
+    Divided by it, weights keep gradients as large as they are. So they fit into 16 bits, and what a
+    codec holds back counts the same in a step with more samples or fewer.
+    """
+    weights = _Weights(weight, terms)
+    start_group_in_place(f"{prefix}set_weight()", [weights.tensor], terms, blocking=True).wait()
+    return weights.mean(weights.tensor)
+
+
 def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
     """The mean of the ranks' losses, detached, in the form it came: tensor, number or None."""
     if loss is None:
@@ -118,11 +140,12 @@ def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any
         return float(agreed_loss(number, weight, process_set))
     if weight is None:
         return allreduce(loss.detach(), process_set=process_set)
-    weighted = loss.detach() * weight if weight else torch.zeros_like(loss)
+    wide = loss.detach().to(torch.promote_types(loss.dtype, torch.float32))
+    weighted = wide * weight if weight else torch.zeros_like(wide)
     total, weights = allreduce(
         torch.stack([weighted, torch.full_like(weighted, weight)]), process_set=process_set
     )
-    return total / weights
+    return (total / weights).to(loss.dtype)
 
 
 def explained(problem: MismatchError) -> MismatchError:
@@ -152,10 +175,14 @@ class _Weights:
 
     def divide(self, total: torch.Tensor, averages: torch.Tensor) -> torch.Tensor:
         """Makes an average of weighted tensors the weighted average."""
-        weights = averages.tolist()
+        with torch.no_grad():
+            return total.div_(self.mean(averages))
+
+    def mean(self, averages: torch.Tensor) -> float:
+        """Of the weights that have met."""
+        weights: list[float] = averages.tolist()
         if min(weights) >= 0 and 0 < sum(weights) < math.inf:
-            with torch.no_grad():
-                return total.div_(sum(weights))
+            return sum(weights)
         wrong = [
             f"that of rank {rank} is {weight * len(weights):g}"
             for rank, weight in zip(self._ranks, weights, strict=True)
@@ -171,7 +198,7 @@ class _Weights:
         """A sparse gradient with a row more for each rank, of which each fills its own."""
         gradient = gradient.coalesce()
         indices, values = gradient.indices(), gradient.values()
-        _multiply(values, self._weight)
+        multiply(values, self._weight)
         index = indices.new_zeros((len(indices), 1))
         index[0] = len(gradient) + self._place
         return torch.sparse_coo_tensor(
@@ -195,7 +222,8 @@ class _Weights:
         )
 
 
-def _multiply(tensor: torch.Tensor, weight: float) -> None:
+def multiply(tensor: torch.Tensor, weight: float) -> None:
+    """In place."""
     with torch.no_grad():
         if weight == 0:
             tensor.zero_()  # also where the loss of no data was no number
