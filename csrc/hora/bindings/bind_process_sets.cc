@@ -37,7 +37,7 @@ void Remove(int id) {
 }
 
 std::shared_ptr<ProcessSet> Find(int id) {
-  Result<std::shared_ptr<ProcessSet>> set = CurrentEngine()->Find(id);
+  Result<std::shared_ptr<ProcessSet>> set = FindSet(id);
   if (!set) Raise(set.error());
   return std::move(*set);
 }

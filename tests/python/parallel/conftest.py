@@ -6,10 +6,12 @@ horarun -np 2 python -m pytest tests/python/parallel
 from __future__ import annotations
 
 import os
+from datetime import timedelta
 
 import pytest
 import simulated_gpu
 import torch
+import torch.distributed as dist
 
 
 def pytest_addoption(parser):
@@ -40,6 +42,16 @@ def group(pytestconfig):
 @pytest.fixture
 def hvd(group):
     return group
+
+
+@pytest.fixture(scope="module")
+def world(group, tmp_path_factory):
+    """The same ranks as the default group of ``torch.distributed``."""
+    folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
+    where = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
+    dist.init_process_group("hora", init_method=f"file://{folder}/file", **where)
+    yield
+    dist.destroy_process_group()
 
 
 @pytest.fixture(scope="module")

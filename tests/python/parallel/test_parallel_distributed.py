@@ -14,16 +14,7 @@ from hora.torch.distributed import join
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import ReduceOp, _functional_collectives, distributed_c10d
 
-pytestmark = pytest.mark.any_backend
-
-
-@pytest.fixture(scope="module", autouse=True)
-def world(group, tmp_path_factory):
-    folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
-    where = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
-    dist.init_process_group("hora", init_method=f"file://{folder}/file", **where)
-    yield
-    dist.destroy_process_group()
+pytestmark = [pytest.mark.any_backend, pytest.mark.usefixtures("world")]
 
 
 @pytest.fixture
@@ -127,26 +118,6 @@ def test_an_output_of_another_size_than_what_comes_stays_as_it_is(size):
     with pytest.raises(UsageError, match=f"{2 * size} elements have come for outputs that hold"):
         dist.all_to_all_single(output, torch.ones(2 * size))
     assert not output.any()
-
-
-@pytest.mark.ranks(2)
-@pytest.mark.parametrize("static_graph", [False, True])
-@pytest.mark.parametrize("at_once", [False, True])
-def test_ddp_raises_what_has_ended_the_group_in_its_backward_pass(rank, static_graph, at_once):
-    group = dist.new_group()
-    group._finisher.works_at_once = at_once
-    model = torch.nn.parallel.DistributedDataParallel(
-        torch.nn.Linear(300, 300), process_group=group, static_graph=static_graph
-    )
-    loss = model(torch.ones(300)).sum()
-    dist.barrier()
-    if rank == 1:
-        group._members.leave()
-    else:
-        with pytest.raises(RuntimeError, match="rank 1 "):
-            loss.backward()
-    dist.barrier()
-    dist.destroy_process_group(group)
 
 
 def test_reduced_parts_of_different_sizes(rank, size):

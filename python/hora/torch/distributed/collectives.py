@@ -6,6 +6,7 @@ the n-th of every other rank. Methods that PyTorch 2.13 has renamed are here und
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -67,7 +68,9 @@ class Collectives:
         self._group = self.number = number
         is_on_one_host = self._members is not None and self._members.is_on_one_host
         self._finisher = Finisher(membership.ranks, is_on_one_host=is_on_one_host)
-        self._messages = Messages(membership, self._group, self._finisher)
+        self._of_messages = Finisher(membership.ranks)  # one may be awaited for long
+        self._messages = Messages(membership, self._group, self._of_messages)
+        self.models = itertools.count()  # numbers for those that name their operations
         self._gathering = Options(_core.ALLGATHER, process_set=self._group)
         self._sums = sums(self._group)
         self._done = Work(self._finisher, [], [])
@@ -121,6 +124,7 @@ class Collectives:
         if self._members is not None:
             self._members.leave()
         self._finisher.close()
+        self._of_messages.close()
 
     def abort(self) -> None:
         """Ends what is open, on all ranks."""
@@ -205,11 +209,12 @@ class Collectives:
         if combine := bitwise(op_of(opts)):
             summed = rows.clone()
             work = self._combined([summed], combine)
-            return work.then(lambda: fill(output, summed[self.rank()]))
+            return work.into(output, summed[self.rank()])
         options, waits = reducing(_core.REDUCESCATTER, opts, self._group), _waits(opts)
         if _can_take(output, rows) and _are_apart(output, rows):
             row = _values(output).view(1, -1)
-            return self._work([_core.submit(None, rows, row, options, False, waits)], [output])
+            if (direct := _core.submit(None, rows, row, options, False, waits)) is not None:
+                return self._work([direct], [output])
         handle = start(None, rows, options, blocking=waits)
         return self._work([handle], [output], lambda: fill(output, handle.wait()))
 
@@ -223,7 +228,7 @@ class Collectives:
         whole = torch.cat(_flat(parts))
         begin = sum(part.numel() for part in parts[: self.rank()])
         work = self.allreduce([whole], opts or ReduceScatterOptions())
-        return work.then(lambda: fill(output, whole[begin : begin + output.numel()]))
+        return work.into(output, whole[begin : begin + output.numel()])
 
     def reduce_scatter_single_coalesced(
         self, outputs: Tensors, operands: Tensors, opts: Any = None
@@ -379,10 +384,17 @@ class Collectives:
         return self._work([direct], outputs, finish)
 
     def barrier(self, opts: Any = None) -> Work:
-        """Blocks until all ranks have come."""
+        """Blocks until all ranks have come, and the collectives before it are done on the CPU."""
+        earlier = list(self._finisher.open.values())
+
+        def finish() -> None:
+            for work in earlier:
+                work.is_done_within(None)
+                work.is_completed()
+
         options = Options(_core.BARRIER, process_set=self._group)
         handle = _core.submit(None, None, None, options)
-        return self._work([handle], [torch.empty(0)])
+        return self._work([handle], [torch.empty(0)], finish)
 
     # --- messages between two ranks --------------------------------------------------------------
 

@@ -15,20 +15,23 @@ from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reductions import reducing
-from hora.torch.operations.coding import Coding
+from hora.torch.operations.coding import Coding, LossScale
 from hora.torch.operations.fastest_codec import fastest_codec
 
 __all__ = ["compress_gradients"]
 
 
 def compress_gradients(
-    model: DistributedDataParallel, codec: Codec | Mapping[str, Codec | None] | Literal["auto"]
+    model: DistributedDataParallel,
+    codec: Codec | Mapping[str, Codec | None] | Literal["auto"],
+    scaler: torch.amp.GradScaler | None = None,
 ) -> None:
     """Lets the gradients of ``model``, whose process group is hora's, travel between hosts so.
 
     To be called once, on every rank, before the first backward pass. Codecs may be given by regular
     expressions for the names of ``model.module``'s parameters, and "auto" chooses one, as for
-    ``DistributedOptimizer``.
+    ``DistributedOptimizer``. Give the ``scaler`` of mixed precision, if there is one: what a codec
+    has yet to send follows its scale.
     """
     group = model.process_group
     if not isinstance(group, HoraProcessGroup):
@@ -43,32 +46,33 @@ def compress_gradients(
         chosen = {parameter: by_name.of(name) for name, parameter in named.items()}
     else:
         chosen = dict.fromkeys(named.values(), fastest_codec(plain) if codec == "auto" else codec)
-    codings = {each: Coding(plain, each) for each in {None, *chosen.values()}}
-    model.register_comm_hook(_Sending(group, chosen, codings), _average)
+    prefix = f"model.{next(group.models)}."
+    ways = {one: (f"{prefix}{name}", Coding(plain, chosen[one])) for name, one in named.items()}
+    scale = None if scaler is None else LossScale(scaler, group.number, prefix)
+    model.register_comm_hook(_Sending(group, ways, scale), _average)
 
 
 class _Sending(NamedTuple):
     """What the hook needs to know; DDP calls it for one bucket after the other."""
 
     group: HoraProcessGroup
-    chosen: dict[torch.Tensor, Codec | None]  # by parameter
-    codings: dict[Codec | None, Coding]
+    ways: dict[torch.Tensor, tuple[str, Coding]]  # by parameter
+    scale: LossScale | None
 
 
 def _average(sending: _Sending, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """Gradients that travel alike are one operation."""
-    alike: dict[Codec | None, list[torch.Tensor]] = {}
-    for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
-        codec = sending.chosen[parameter]
-        codec = codec if codec is not None and codec.takes(gradient) else None
-        alike.setdefault(codec, []).append(gradient)
-    # DDP forms other buckets after the first step.
-    name = f"gradients.{bucket.index()}.{bucket.buffer().numel()}"
-    parts = []
-    for number, (codec, gradients) in enumerate(alike.items()):
-        key = f"{name}.{number}"
-        parts.append((key, gradients, sending.codings[codec].terms(key, gradients)))
-    work = sending.group.reduce_parts(parts, [bucket.buffer()])
+    """Each gradient travels under its own name, which stays when DDP forms other buckets."""
+    if sending.scale is not None and bucket.index() == 0:
+        sending.scale.follow()
+    group, whole = sending.group, bucket.buffer()
+    if whole.is_sparse or bucket.parameters()[0].is_complex():  # no codec takes them
+        work = group.allreduce([whole.div_(group.size())])
+    else:
+        parts = []
+        for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
+            name, coding = sending.ways[parameter]
+            parts.append((name, [gradient], coding.terms(name, [gradient])))
+        work = group.reduce_parts(parts, [whole])
     future: torch.futures.Future[torch.Tensor] = work.get_future().then(
         lambda done: done.value()[0]
     )

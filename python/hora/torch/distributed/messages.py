@@ -10,7 +10,7 @@ from hora import _core
 from hora.errors import StallError, UsageError, WaitTimeoutError
 from hora.torch.distributed.device_messages import DeviceMessages
 from hora.torch.distributed.members import Membership
-from hora.torch.distributed.work import Finisher, Work, fill
+from hora.torch.distributed.work import Finisher, Work
 
 __all__ = ["ANY_RANK", "Messages"]
 
@@ -47,7 +47,7 @@ class Messages:
         problem = f"no message with tag {tag} has come from {who}"
         come = tensor if _core.can_read(tensor) else _dense(tensor)
         work = self._work(_core.receive(come, source, tag, self._group), tensor, problem)
-        return work if come is tensor else work.then(lambda: fill(tensor, come))
+        return work if come is tensor else work.into(tensor, come)
 
     def apply_patience(self) -> None:
         """After that of the group has changed."""

@@ -6,6 +6,7 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -61,25 +62,30 @@ class Work(TorchWork):
         if finish is not None:
             self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
+        if number and outputs and outputs[0].is_cpu:
+            finisher.keep(self)
 
     def wait(self, timeout: timedelta = _NO_TIMEOUT) -> bool:
         """Blocks until the results are there; raises what went wrong."""
-        limit = timeout.total_seconds() if timeout > _NO_TIMEOUT else None
-        try:
-            for handle in self._handles:
-                handle.wait(limit)
-        except HoraError as error:
-            raise in_job(error, self._finisher.ranks) from None
-        if self._finish is not None:
-            with self._lock:
-                if self._finish is not None:
-                    self._finish()
-                    self._finish = None
+        self._take(timeout.total_seconds() if timeout > _NO_TIMEOUT else None)
         if self._is_registered:
             self._is_registered = False
             for output in self._outputs:
                 torch.ops._c10d_functional.wait_tensor(output)  # which forgets it
         return True
+
+    def _take(self, limit: float | None) -> None:
+        try:
+            for handle in self._handles:
+                handle.wait(limit)
+        except HoraError as error:
+            raise in_job(error, self._finisher.ranks) from None
+        self._finisher.open.pop(id(self), None)
+        if self._finish is not None:
+            with self._lock:
+                if self._finish is not None:
+                    self._finish()
+                    self._finish = None
 
     def register(self) -> None:
         """Lets compiled functions that take the outputs wait for this."""
@@ -99,24 +105,28 @@ class Work(TorchWork):
         outputs = [one for work in works for one in work._outputs]
         return cls(finisher, handles, outputs, finish, works[-1]._number)
 
-    def then(self, finish: Callable[[], None]) -> Work:
-        """The same operation, after which ``finish`` puts its results in place."""
+    def into(self, output: torch.Tensor, result: torch.Tensor) -> Work:
+        """The same operation, after which ``output`` gets what it has left in ``result``."""
 
-        def finish_both() -> None:
+        def finish() -> None:
             self.wait()
-            finish()
+            fill(output, result)
 
-        return type(self)(self._finisher, self._handles, self._outputs, finish_both, self._number)
+        return type(self)(self._finisher, self._handles, [output], finish, self._number)
 
     def synchronize(self) -> None:
         """The same as ``wait()``."""
         self.wait()
 
     def is_completed(self) -> bool:
-        """Whether ``wait()`` would not block."""
-        return all(handle.completed() for handle in self._handles)
+        """Whether ``wait()`` would not block; results are in place then."""
+        is_over = all(handle.completed() for handle in self._handles)
+        if is_over:
+            with suppress(RuntimeError):  # whoever waits hears of it
+                self._take(None)
+        return is_over
 
-    def is_done_within(self, seconds: float) -> bool:
+    def is_done_within(self, seconds: float | None) -> bool:
         """Works on it for so long."""
         try:
             for handle in self._handles:
@@ -161,7 +171,7 @@ class Work(TorchWork):
 
 
 class Finisher:
-    """Completes futures. Its thread begins with the first one."""
+    """Sees to works for which no caller waits. Its thread begins with the first future."""
 
     def __init__(self, ranks: Sequence[int], *, is_on_one_host: bool = False) -> None:
         """``ranks`` are the group's numbers in the job."""
@@ -173,6 +183,14 @@ class Finisher:
         )
         self._thread: threading.Thread | None = None
         self._is_busy = False
+        self.open: dict[int, Work] = {}  # collectives that nobody has waited for, by id, in order
+
+    def keep(self, work: Work) -> None:
+        """Keeps it for the next barrier, unless somebody waits for it before, or it is done."""
+        with suppress(RuntimeError):  # another thread has changed them just now
+            while (oldest := next(iter(self.open.values()), None)) and oldest.is_completed():
+                self.open.pop(id(oldest), None)
+        self.open[id(work)] = work
 
     def future_of(self, work: Work) -> torch.futures.Future[list[torch.Tensor]]:
         """Blocks for a moment at most.
@@ -185,7 +203,8 @@ class Finisher:
         future: torch.futures.Future[Any] = torch.futures.Future(devices=[*devices])
         is_quick = self.works_at_once or sum(one.numel() for one in outputs) <= _FEW_ELEMENTS
         is_next = self._tasks.empty() and not self._is_busy
-        if not (is_next and is_quick and work.is_done_within(_MOMENT_S)):
+        in_callback = threading.current_thread() is self._thread  # which may wait for this one
+        if not (in_callback or (is_next and is_quick and work.is_done_within(_MOMENT_S))):
             self._hand_over(work, future)
         elif _complete(work, future):
             return future
@@ -201,6 +220,7 @@ class Finisher:
 
     def close(self) -> None:
         """Called when the engine has ended all operations."""
+        self.open.clear()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._tasks.put(None)
             self._thread.join()
@@ -232,5 +252,5 @@ def _complete(work: Work, future: torch.futures.Future[Any]) -> bool:
 
 def fill(output: torch.Tensor, result: torch.Tensor) -> None:
     """Puts a result where the caller wants it, behind autograd's back."""
-    with torch.no_grad():
+    with torch.inference_mode() if output.is_inference() else torch.no_grad():
         output.copy_(result.reshape(output.shape))
