@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from statistics import median
 from time import perf_counter
@@ -15,6 +16,7 @@ from torch.utils.data import Sampler
 from hora import runtime
 from hora.arrays import allgather
 from hora.data.sampler import DistributedSampler
+from hora.ops import Numbers
 from hora.pace import stopwatch
 
 __all__ = ["BalancedBatches", "in_proportion"]
@@ -23,6 +25,15 @@ _COMPARED_EVERY = 20  # steps
 _MEASURED = 5  # the first ones of these
 
 _Batch = TypeVar("_Batch")
+_groups = Numbers()  # its `forgotten` tells one group of ranks from the next
+
+
+@dataclass
+class _Pass:
+    """Each has its own: a look at a first batch leaves the others alone."""
+
+    next_speeds: tuple[int, Sequence[float]]  # from which batch on, and those of the ranks
+    sizes: deque[int]  # of the parts that were not handed out yet
 
 
 class BalancedBatches(Sampler[list[int]]):
@@ -38,6 +49,8 @@ class BalancedBatches(Sampler[list[int]]):
         ahead: how many batches may have been asked for and not been handed out yet.
     """
 
+    _found: tuple[int, Sequence[float]] = 0, ()  # in which group, and the speeds of its ranks
+
     def __init__(
         self, order: DistributedSampler, batch_size: int, drop_last: bool, ahead: int
     ) -> None:
@@ -45,9 +58,6 @@ class BalancedBatches(Sampler[list[int]]):
         self._batch_size = batch_size
         self._drop_last = drop_last
         self._ahead = ahead
-        self._speeds = [1.0]  # of the ranks
-        self._next_speeds = 0, self._speeds  # from this batch of the pass on
-        self._sizes: deque[int] = deque()  # of the parts that were not handed out yet
 
     @property
     def global_size(self) -> int:
@@ -59,15 +69,17 @@ class BalancedBatches(Sampler[list[int]]):
         return full + (more > 0 and not self._drop_last)
 
     def __iter__(self) -> Iterator[list[int]]:
+        group, speeds = self._found
+        if group != _groups.forgotten or len(speeds) != runtime.size():  # these are other ranks
+            speeds = [1.0] * runtime.size()
+        self._pass = _Pass((0, speeds), deque())
+        return self._parts(self._pass)
+
+    def _parts(self, this: _Pass) -> Iterator[list[int]]:
         deck = list(self._order)
         size, rank = runtime.size(), runtime.rank()
-        speeds = self._next_speeds[1]
-        if len(speeds) != size:  # these are other ranks
-            speeds = [1.0] * size
-        self._next_speeds = 0, speeds
-        sizes = self._sizes = deque()
         for number in range(len(self)):
-            first_step, known = self._next_speeds
+            first_step, known = this.next_speeds
             if number >= first_step:
                 speeds = known
             batch = deck[number * self.global_size : (number + 1) * self.global_size]
@@ -75,11 +87,12 @@ class BalancedBatches(Sampler[list[int]]):
             batch += (deck * size)[: size - len(batch)] if len(batch) < size else []
             ends = list(accumulate(in_proportion(len(batch), speeds), initial=0))
             mine = batch[ends[rank] : ends[rank + 1]]
-            sizes.append(len(mine))
+            this.sizes.append(len(mine))
             yield mine
 
     def measured(self, batches: Iterator[_Batch]) -> Iterator[_Batch]:
         """The same batches, while this rank's speed is measured and compared with the others'."""
+        this = self._pass
         compares_at = min(_MEASURED, len(self)) - 1
         speeds: list[float] = []
         asked = perf_counter()
@@ -91,23 +104,24 @@ class BalancedBatches(Sampler[list[int]]):
                 yield batch
                 now = perf_counter()
                 own_s, asked = now - asked - stopwatch.waited_s, now
-                size = self._sizes.popleft()
+                size = this.sizes.popleft()
                 if place < _MEASURED:
                     speeds.append(size / max(own_s, 1e-9))
                 if place == compares_at:
                     # Not before all ranks go by what they have found out last.
-                    if number + 1 >= self._next_speeds[0]:
-                        self._compare(number + 1, median(speeds))
+                    if number + 1 >= this.next_speeds[0]:
+                        self._compare(this, number + 1, median(speeds))
                     speeds = []
                     asked = perf_counter()
         finally:
             stopwatch.is_running = False
 
-    def _compare(self, done: int, speed: float) -> None:
+    def _compare(self, this: _Pass, done: int, speed: float) -> None:
         """Agrees with the other ranks, which have all ``done`` as many steps."""
         mine = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
         speeds, ahead = allgather(mine, name="hora.data.speeds").T.tolist()
-        self._next_speeds = done + int(max(ahead)), speeds
+        self._found = _groups.forgotten, speeds
+        this.next_speeds = done + int(max(ahead)), speeds
 
 
 def in_proportion(count: int, speeds: Sequence[float]) -> list[int]:

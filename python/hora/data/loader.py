@@ -31,7 +31,8 @@ class DistributedDataLoader(DataLoader[T_co]):
     ``drop_last=True`` every batch is full and no sample comes twice (see ``DistributedSampler``).
 
     ``state_dict`` in the middle of an epoch counts the batches that the loop has had; a loader with
-    another number of ranks, or another batch size, goes on from there.
+    another number of ranks, or another batch size, goes on from there. That holds after a
+    ``break``, too, while the loader that was left begins the next epoch.
 
     Args:
         dataset: a map-style data set, the same on all ranks.
@@ -55,6 +56,7 @@ class DistributedDataLoader(DataLoader[T_co]):
 
     # Here, since loaders that were pickled by 0.1.0 have none of these.
     _read_ahead = 0
+    _states = 0  # how many were saved or loaded
     _balanced: BalancedBatches | None = None
 
     def __init__(
@@ -113,20 +115,20 @@ class DistributedDataLoader(DataLoader[T_co]):
         super().__init__(dataset, **options)
 
     def __iter__(self) -> Any:
-        epoch = self._next_epoch
+        epoch, states, undo = self._next_epoch, self._states, self._order.bookmark()
         self._order.set_epoch(epoch)
+        go_to_start = self._order.bookmark()
         is_counted = False
         try:
             for number, batch in enumerate(self._batches()):
                 if number == 1:
                     is_counted = self._count(epoch)
-                # From the start of the pass: somebody may have looked at a first batch meanwhile.
-                self._order.set_epoch(epoch)
+                go_to_start()  # somebody may have begun another pass meanwhile
                 self._order.record((number + 1) * self._recorded_size)
                 yield batch
         except GeneratorExit:
-            if not is_counted:
-                self._order.set_epoch(epoch)
+            if not is_counted and states == self._states:  # it was only a look
+                undo()
             raise
         if not is_counted:
             self._count(epoch)
@@ -152,9 +154,12 @@ class DistributedDataLoader(DataLoader[T_co]):
     def set_epoch(self, epoch: int) -> None:
         """Makes the next pass epoch ``epoch``, as when training resumes; later ones count on."""
         self._next_epoch = epoch
+        if epoch != self._order.epoch:
+            self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
         """Where training is, the same on all ranks: epoch, seed, samples that all have had."""
+        self._states += 1
         return self._order.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -164,6 +169,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         """
         if not self._balanced and runtime.is_initialized():
             self._order.num_replicas, self._order.rank = runtime.size(), runtime.rank()
+        self._states += 1
         self._order.load_state_dict(state)
         self._next_epoch = self._order.epoch
 

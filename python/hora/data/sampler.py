@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any
 
 import torch
@@ -38,7 +38,7 @@ class DistributedSampler(Sampler[int]):
     Args:
         dataset: anything that has a length.
         num_replicas: how many ranks share it; ``hvd.size()`` when None.
-        rank: whose samples; ``hvd.rank()`` when None.
+        rank: whose samples; ``hvd.rank()`` when None. Without both, it follows an elastic group.
         shuffle: in a new order each epoch, see ``set_epoch``.
         seed: the same on all ranks.
         drop_last: leave samples out instead of repeating some.
@@ -56,6 +56,7 @@ class DistributedSampler(Sampler[int]):
     # Here, since samplers that were pickled by 0.1.0 have none of these.
     processed_num = 0
     _first = 0
+    _place: tuple[int, int] | None = None  # size and rank that it has of the group; None: given
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
 
@@ -77,6 +78,8 @@ class DistributedSampler(Sampler[int]):
     ) -> None:
         self.num_replicas = runtime.size() if num_replicas is None else num_replicas
         self.rank = runtime.rank() if rank is None else rank
+        if num_replicas is None and rank is None:
+            self._place = self.num_replicas, self.rank
         if not 0 <= self.rank < self.num_replicas:
             raise UsageError(f"rank={self.rank} is not below num_replicas={self.num_replicas}")
         if not hasattr(dataset, "__len__"):
@@ -106,6 +109,7 @@ class DistributedSampler(Sampler[int]):
         self.epoch = 0
 
     def __len__(self) -> int:
+        self._follow_group()
         count = self._epoch_length() - self._first
         if not self.even:
             return (count - self.rank + self.num_replicas - 1) // self.num_replicas
@@ -114,11 +118,18 @@ class DistributedSampler(Sampler[int]):
         return (count + self.num_replicas - 1) // self.num_replicas
 
     def __iter__(self) -> Iterator[int]:
+        self._follow_group()
         deck = self._shuffled() if self.shuffle else range(len(self.dataset))
         # The deck starts anew where it is too short: len() says how many this rank takes.
         first = self._first + self.rank
         for turn in range(len(self)):
             yield deck[(first + turn * self.num_replicas) % len(deck)]
+
+    def _follow_group(self) -> None:
+        if self._place and runtime.is_initialized():
+            before, self._place = self._place, (runtime.size(), runtime.rank())
+            if before != self._place:
+                self.num_replicas, self.rank = self._place
 
     def _epoch_length(self) -> int:
         """Of all ranks together, without what is dealt a second time."""
@@ -154,6 +165,15 @@ class DistributedSampler(Sampler[int]):
         """
         done = self.processed_num + samples * self.num_replicas
         self.processed_num = min(done, self._epoch_length())
+
+    def bookmark(self) -> Callable[[], None]:
+        """What it returns goes back to this pass, and this place in it."""
+        here = self.epoch, self._first, self.processed_num
+
+        def go_back() -> None:
+            self.epoch, self._first, self.processed_num = here
+
+        return go_back
 
     def state_dict(self) -> dict[str, Any]:
         """Where training is, the same on all ranks: epoch, seed, samples that all have had."""

@@ -91,6 +91,25 @@ def test_it_goes_on_in_the_middle_with_equal_ranks(hvd, clock):
     assert total.total() - len(total) < 3 * hvd.size()
 
 
+@pytest.mark.any_backend
+@pytest.mark.any_size
+def test_ranks_agree_after_one_has_looked_and_after_one_was_replaced(hvd, clock):
+    data = torch.arange(BATCH * hvd.size() * STEPS)
+    loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
+    for _ in range(2):
+        seen = []
+        for batch in loader:
+            clock.now += len(batch) * (1 + 3 * hvd.rank())
+            seen.append(batch)
+            if hvd.rank() == 0:
+                next(iter(loader))
+        assert torch.equal(hvd.allgather(torch.cat(seen)).sort().values, data)
+        hvd.shutdown()
+        hvd.init()
+        if hvd.rank() == 0:
+            loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
+
+
 def test_a_last_batch_smaller_than_the_group_is_filled_up(hvd, clock):
     samples = torch.arange(2 * hvd.size() + 1)
     loader = hvd.DistributedDataLoader(samples, 2, balance=True)

@@ -157,3 +157,30 @@ def test_the_elastic_sampler_deals_what_is_left_to_todays_ranks(core, hvd):
     group(2, 3)
     sampler.load_state_dict({name: saved[name] for name in ("epoch", "processed_num")})
     assert list(sampler) == order[14::3]
+
+
+def test_what_was_given_no_rank_follows_the_group(core, hvd):
+    data = torch.arange(6)
+    sampler, fixed = (hvd.DistributedSampler(data, *place, shuffle=False) for place in ((), (2, 0)))
+    loader = hvd.DistributedDataLoader(data, 2, shuffle=False)
+    core.topology().rank, core.topology().size = 1, 3
+    assert list(sampler) == torch.cat(list(loader)).tolist() == [1, 4]
+    assert list(fixed) == [0, 2, 4]
+
+
+def test_a_first_batch_that_was_committed_is_no_look(hvd):
+    loader = hvd.DistributedDataLoader(torch.arange(20), 4)
+    for _ in loader:
+        committed = loader.state_dict()
+        break  # as when a rank joins
+    assert loader.state_dict() == committed
+    loader.set_epoch(7)
+    assert loader.state_dict() == {"epoch": 7, "seed": 0, "processed_num": 0}
+
+
+def test_a_look_in_the_middle_of_a_resumed_epoch_changes_nothing(hvd):
+    loader = hvd.DistributedDataLoader(torch.arange(20), 4)
+    loader.load_state_dict({"epoch": 0, "processed_num": 4})
+    for done, _ in zip((8, 12, 16, 20), loader, strict=True):
+        next(iter(loader))
+        assert loader.state_dict() == {"epoch": 0, "seed": 0, "processed_num": done}
