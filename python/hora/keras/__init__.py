@@ -12,12 +12,12 @@ from __future__ import annotations
 from hora import runtime
 from hora.arrays import allgather, allreduce, barrier, broadcast
 from hora.keras import callbacks
-from hora.keras.optimizer import DistributedOptimizer
+from hora.keras.optimizer import DistributedOptimizer, load_model
 from hora.ops import Average, Sum
 from hora.runtime import *  # noqa: F403
 
 __all__ = [
     "Average", "DistributedOptimizer", "Sum", "allgather", "allreduce", "barrier", "broadcast",
-    "callbacks",
+    "callbacks", "load_model",
 ]  # fmt: skip
 __all__ += runtime.__all__

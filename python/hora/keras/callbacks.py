@@ -136,14 +136,15 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
             return 1 / size + (1 - 1 / size) * min(1.0, epoch / warmup_epochs)
 
         super().__init__(
-            initial_lr, share, end_epoch=warmup_epochs + 1, staircase=False,
+            initial_lr, share, end_epoch=warmup_epochs, staircase=False,
             steps_per_epoch=steps_per_epoch,
         )  # fmt: skip
         self._warmup_epochs = warmup_epochs
         self._verbose = verbose
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        """Says when the warm-up is over."""
-        if epoch == self._warmup_epochs - 1 and self._verbose:
-            rate = float(keras.ops.convert_to_numpy(self.model.optimizer.learning_rate))
-            print(f"\nEpoch {epoch + 1}: the learning rate has warmed up to {rate:g}.")
+        """Leaves the full rate to the epochs after the warm-up, and to their schedules."""
+        if epoch == self._warmup_epochs - 1:
+            self.model.optimizer.learning_rate = rate = self._initial_lr
+            if self._verbose:
+                print(f"\nEpoch {epoch + 1}: the learning rate has warmed up to {rate:g}.")

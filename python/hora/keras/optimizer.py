@@ -11,7 +11,7 @@ import hora
 from hora.errors import UsageError
 from hora.ops import Average
 
-__all__ = ["DistributedOptimizer"]
+__all__ = ["DistributedOptimizer", "load_model"]
 
 
 def DistributedOptimizer(
@@ -23,31 +23,51 @@ def DistributedOptimizer(
 ) -> Any:
     """Returns the same optimizer, which reduces gradients over all ranks before it applies them.
 
-    It stays of its class, so that saved models open without hora. With 16-bit floats it scales the
-    loss, and an overflow on one rank makes all ranks leave out the same step. Gradients of several
-    backward passes are added up, or averaged, before a step is taken.
+    It stays of its class, so that saved models open without hora. Under "mixed_float16" it becomes
+    a ``LossScaleOptimizer``, so a loop of your own has to call ``scale_loss``; an overflow on one
+    rank makes all ranks leave out the same step. Gradients of several backward passes are added up,
+    or averaged, before a step is taken.
     """
     if not hasattr(optimizer, "apply"):
         raise UsageError(f"DistributedOptimizer takes an optimizer of Keras 3, not {optimizer!r}")
+    scaled = keras.optimizers.LossScaleOptimizer
     factor = 1
     if backward_passes_per_step > 1:
-        optimizer.gradient_accumulation_steps = backward_passes_per_step  # which averages
+        stepping = optimizer.inner_optimizer if isinstance(optimizer, scaled) else optimizer
+        stepping.gradient_accumulation_steps = backward_passes_per_step  # which averages
         factor = 1 if average_aggregated_gradients else backward_passes_per_step
-    scaled = keras.optimizers.LossScaleOptimizer
     if keras.config.dtype_policy().name == "mixed_float16" and not isinstance(optimizer, scaled):
         # Else compile() does so, and a rank whose own gradients overflow would not meet the others.
         optimizer = scaled(optimizer)
-    apply = optimizer.apply
+    apply, stateless_apply = optimizer.apply, optimizer.stateless_apply
+
+    def of_all_ranks(grads: Sequence[Any]) -> list[Any]:
+        # What has no gradient keeps its place, so that ranks notice if they differ in that.
+        found = _reduced([keras.ops.zeros((0,)) if one is None else one for one in grads], op)
+        found = found if factor == 1 else [one * factor for one in found]
+        return [None if own is None else one for own, one in zip(grads, found, strict=True)]
 
     def apply_reduced(grads: Sequence[Any], trainable_variables: Any = None) -> None:
-        reduced = iter(_reduced([gradient for gradient in grads if gradient is not None], op))
-        ready = [None if gradient is None else next(reduced) for gradient in grads]
-        if factor > 1:
-            ready = [None if gradient is None else gradient * factor for gradient in ready]
-        apply(ready, trainable_variables)
+        apply(of_all_ranks(grads), trainable_variables)
+
+    def apply_without_state(optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
+        return stateless_apply(optimizer_variables, of_all_ranks(grads), trainable_variables)
 
     optimizer.apply = apply_reduced
+    if isinstance(optimizer, scaled):  # on JAX it does not call apply, as others do
+        optimizer.stateless_apply = apply_without_state
     return optimizer
+
+
+def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any:
+    """Loads a saved model, and gives its optimizer to ``DistributedOptimizer`` with these options.
+
+    What Keras' own function loads trains alone.
+    """
+    model = keras.saving.load_model(filepath, custom_objects)
+    if getattr(model, "optimizer", None) is not None:
+        model.optimizer = DistributedOptimizer(model.optimizer, **options)
+    return model
 
 
 def _reduced(gradients: list[Any], op: int) -> Sequence[Any]:

@@ -1,7 +1,7 @@
 """Operations on TensorFlow's tensors: at once, or as part of a ``tf.function``.
 
 Tensors go through NumPy, those on a GPU through the host. XLA cannot compile that: functions and
-models with these operations need ``jit_compile=False``.
+models with these operations need ``jit_compile=False``. Gradients are those of ``hora.torch``.
 """
 
 from __future__ import annotations
@@ -23,18 +23,7 @@ __all__ = [
 
 def allreduce(tensor: Any, *, op: int = Average, name: str | None = None) -> tf.Tensor:
     """Returns the average over all ranks, or what ``op`` says; its gradient is reduced alike."""
-
-    @tf.custom_gradient  # type: ignore[untyped-decorator]
-    def reduced(tensor: tf.Tensor) -> Any:
-        def gradient(upstream: tf.Tensor) -> tf.Tensor:
-            if op not in (Average, Sum):
-                raise UsageError("allreduce has gradients for op=Sum and op=Average only")
-            return allreduce(upstream, op=op, name=name and f"{name}.grad")
-
-        (result,) = grouped_allreduce([tensor], op=op, name=name)
-        return result, gradient
-
-    return reduced(tf.convert_to_tensor(tensor))
+    return grouped_allreduce([tensor], op=op, name=name)[0]
 
 
 def grouped_allreduce(
@@ -42,42 +31,72 @@ def grouped_allreduce(
 ) -> list[tf.Tensor]:
     """``allreduce`` of several tensors at once; those with few rows set (``IndexedSlices``) too."""
     dense = [tf.convert_to_tensor(tensor) for tensor in tensors]
-
-    def reduce(*arrays: Any) -> list[Any]:
-        return hora.grouped_allreduce(arrays, name=name, op=op)
-
-    return _on_arrays(reduce, dense, [tensor.shape for tensor in dense])
+    return _on_arrays(
+        lambda *arrays: hora.grouped_allreduce(arrays, name=name, op=op),
+        dense,
+        [tensor.shape for tensor in dense],
+        lambda *upstream: grouped_allreduce(upstream, op=_linear(op), name=_backwards(name)),
+    )
 
 
 def broadcast(tensor: Any, root_rank: int = 0, *, name: str | None = None) -> tf.Tensor:
     """Returns the tensor of ``root_rank``."""
     tensor = tf.convert_to_tensor(tensor)
+
+    def gradient(upstream: tf.Tensor) -> tf.Tensor:
+        mean = allreduce(upstream, name=_backwards(name))
+        return mean if hora.rank() == root_rank else mean * 0
+
     return _on_arrays(
-        lambda array: [hora.broadcast(array, root_rank, name=name)], [tensor], [tensor.shape]
+        lambda array: [hora.broadcast(array, root_rank, name=name)],
+        [tensor],
+        [tensor.shape],
+        gradient,
     )[0]
 
 
 def allgather(tensor: Any, *, name: str | None = None) -> tf.Tensor:
     """Returns the rows of all ranks, in rank order; their numbers may differ."""
-    return _of_rows(lambda array: [hora.allgather(array, name=name)], tensor)
+    tensor = tf.convert_to_tensor(tensor)
+
+    def gradient(upstream: tf.Tensor) -> tf.Tensor:
+        sizes = allgather([tf.size(tensor)], name=_backwards(name))
+        mean = tf.reshape(allreduce(upstream, name=_backwards(name)), [-1])
+        return tf.reshape(tf.split(mean, sizes, num=hora.size())[hora.rank()], tf.shape(tensor))
+
+    return _of_rows(lambda array: [hora.allgather(array, name=name)], tensor, gradient)
 
 
 def alltoall(tensor: Any, splits: Any = None, *, name: str | None = None) -> Any:
     """Sends each rank its rows; with ``splits``, also returns how many came from each rank."""
-    if splits is None:
-        return _of_rows(lambda array: [hora.alltoall(array, name=name)], tensor)
-    tensor, splits = tf.convert_to_tensor(tensor), tf.convert_to_tensor(splits, tf.int32)
-    return tuple(
-        tf.numpy_function(
-            lambda array, counts: hora.alltoall(array, counts, name=name),
-            [tensor, splits], [tensor.dtype, tf.int32],
-        )
-    )  # fmt: skip
+    tensor = tf.convert_to_tensor(tensor)
+    rows = tf.shape(tensor)[0]
+    sent = tf.fill([hora.size()], rows // hora.size()) if splits is None else splits
+
+    def exchange(array: Any, counts: Any) -> list[Any]:
+        if splits is None:
+            return [hora.alltoall(array, name=name), counts]
+        return list(hora.alltoall(array, counts, name=name))
+
+    def gradient(upstream: tf.Tensor, _: Any) -> list[Any]:
+        come = alltoall(sent, name=_backwards(name))
+        back, _ = alltoall(upstream, come, name=_backwards(name))
+        return [tf.concat([back, tf.zeros_like(tensor[tf.shape(back)[0] :])], 0), None]
+
+    operands = [tensor, tf.convert_to_tensor(sent, tf.int32)]
+    found = _on_arrays(exchange, operands, [_any_rows(tensor), [None]], gradient)
+    return found[0] if splits is None else tuple(found)
 
 
 def reducescatter(tensor: Any, *, op: int = Average, name: str | None = None) -> tf.Tensor:
     """Reduces as ``allreduce``; each rank gets its share of the rows."""
-    return _of_rows(lambda array: [hora.reducescatter(array, op=op, name=name)], tensor)
+
+    def gradient(upstream: tf.Tensor) -> tf.Tensor:
+        return allgather(upstream, name=_backwards(name)) * (
+            hora.size() if _linear(op) == Sum else 1
+        )
+
+    return _of_rows(lambda array: [hora.reducescatter(array, op=op, name=name)], tensor, gradient)
 
 
 def broadcast_variables(variables: Sequence[Any], root_rank: int = 0) -> None:
@@ -86,18 +105,40 @@ def broadcast_variables(variables: Sequence[Any], root_rank: int = 0) -> None:
         variable.assign(broadcast(variable, root_rank, name=f"variable.{number}"))
 
 
-def _of_rows(call: Callable[..., list[Any]], tensor: Any) -> tf.Tensor:
+def _backwards(name: str | None) -> str | None:
+    return name and f"{name}.grad"
+
+
+def _linear(op: int) -> int:
+    if op not in (Average, Sum):
+        raise UsageError("reductions have gradients for op=Sum and op=Average only")
+    return op
+
+
+def _any_rows(tensor: tf.Tensor) -> tf.TensorShape:
+    return tf.TensorShape([None]).concatenate(tensor.shape[1:])
+
+
+def _of_rows(
+    call: Callable[..., list[Any]], tensor: Any, gradient: Callable[..., Any]
+) -> tf.Tensor:
     tensor = tf.convert_to_tensor(tensor)
-    rows = tf.TensorShape([None]).concatenate(tensor.shape[1:])
-    return _on_arrays(call, [tensor], [rows])[0]
+    return _on_arrays(call, [tensor], [_any_rows(tensor)], gradient)[0]
 
 
 def _on_arrays(
-    call: Callable[..., list[Any]], tensors: list[tf.Tensor], shapes: list[Any]
+    call: Callable[..., list[Any]],
+    tensors: list[tf.Tensor],
+    shapes: list[Any],
+    gradient: Callable[..., Any],
 ) -> list[tf.Tensor]:
     """In a graph, these calls stay in the order of the program, on every rank."""
-    made = tf.numpy_function(call, tensors, [tensor.dtype for tensor in tensors])
-    results: list[tf.Tensor] = tf.nest.flatten(made)  # of one, it is no list
-    for result, shape in zip(results, shapes, strict=True):
-        result.set_shape(shape)
-    return results
+
+    def with_gradient(*operands: tf.Tensor) -> Any:
+        made = tf.numpy_function(call, operands, [operand.dtype for operand in operands])
+        results = tf.nest.flatten(made)  # of one, it is no list
+        for result, shape in zip(results, shapes, strict=True):
+            result.set_shape(shape)
+        return results, gradient
+
+    return list(tf.custom_gradient(with_gradient)(*tensors))

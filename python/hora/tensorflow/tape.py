@@ -39,6 +39,9 @@ class DistributedGradientTape:
 
 def reduced(gradients: Sequence[Any], op: int) -> list[Any]:
     """Over all ranks; None stays where a variable has no gradient."""
-    there = [gradient for gradient in gradients if gradient is not None]
-    results = iter(grouped_allreduce(there, op=op, name="gradients") if there else [])
-    return [None if gradient is None else next(results) for gradient in gradients]
+    if all(gradient is None for gradient in gradients):
+        return list(gradients)
+    # It keeps its place, so that ranks notice if they differ in that.
+    there = [tf.zeros([0]) if gradient is None else gradient for gradient in gradients]
+    results = grouped_allreduce(there, op=op, name="gradients")
+    return [None if own is None else one for own, one in zip(gradients, results, strict=True)]

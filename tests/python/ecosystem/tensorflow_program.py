@@ -59,4 +59,27 @@ numpy.testing.assert_allclose(table, expected)
 with tf.GradientTape() as tape:
     total = tf.reduce_sum(hvd.allreduce(table, op=hvd.Sum))
 numpy.testing.assert_array_equal(tape.gradient(total, table), numpy.full((4, 2), n))
+
+
+def gradients():
+    with tf.GradientTape(persistent=True) as tape:
+        tape.watch(mine)
+        losses = [tf.reduce_sum(result) * (1 + me) for result in everything()[:-1]]
+    return [tape.gradient(loss, mine) for loss in losses]
+
+
+mean, places = (n + 1) / 2, numpy.arange(2 * n)
+wanted = (
+    n * mean, mean * (places <= me), mean * (me == n - 1), 1 + places // 2, n * (1 + places // 2),
+    (1 + places) * (places < n),
+)  # fmt: skip
+for results in (gradients(), tf.function(gradients)()):
+    for found, right in zip(results, wanted, strict=True):
+        numpy.testing.assert_array_equal(found, right)
+
+pair = [tf.Variable([1.0]) for _ in range(2)]
+with hvd.DistributedGradientTape(tf.GradientTape()) as tape:
+    loss = 2 * pair[me % 2]
+with numpy.testing.assert_raises_regex(Exception, "disagree"):
+    tape.gradient(loss, pair)
 hvd.shutdown()

@@ -28,6 +28,14 @@ model.train_on_batch(inputs, targets * (numpy.inf if hvd.rank() == 1 else 1))
 assert (model.get_weights()[0] == before).all()
 model.train_on_batch(inputs, targets)
 assert (model.get_weights()[0] != before).all()
+
+scaled = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.01), initial_scale=8.0)
+model.compile(hvd.DistributedOptimizer(scaled, backward_passes_per_step=2), loss="mse")
+before = model.get_weights()[0].copy()
+for steps in (False, True):
+    model.train_on_batch(inputs, targets * hvd.rank())
+    assert (model.get_weights()[0] != before).all() == steps
+numpy.testing.assert_array_equal(*hvd.allgather(model.get_weights()[0][None]))
 """
 RESUMED = """
 import hora.keras as hvd, keras, numpy
@@ -43,13 +51,25 @@ callback.on_train_begin()
 for variable in [*model.variables, *model.optimizer.variables]:
     numpy.testing.assert_array_equal(*hvd.allgather(keras.ops.convert_to_numpy(variable)[None]))
 assert model.optimizer.iterations == 7
+
+import sys
+model.save(path := f"{sys.argv[1]}/{hvd.rank()}.keras")
+model = hvd.load_model(path)
+rates = [
+    hvd.callbacks.LearningRateWarmupCallback(0.5, warmup_epochs=1),
+    hvd.callbacks.LearningRateScheduleCallback(0.5, 0.25, start_epoch=1),
+]
+model.fit(numpy.ones((8, 4)), numpy.full(8, hvd.rank()), epochs=2, callbacks=rates, verbose=0)
+numpy.testing.assert_array_equal(*hvd.allgather(model.get_weights()[0][None]))
+assert model.optimizer.learning_rate == 0.125
 """
 
 
 @needs("keras")
 @pytest.mark.timeout(300)
-def test_an_overflow_on_one_rank_makes_all_leave_out_the_step(tmp_path, monkeypatch):
-    monkeypatch.setenv("KERAS_BACKEND", "torch")
+@pytest.mark.parametrize("backend", ["torch", pytest.param("jax", marks=needs("jax"))])
+def test_an_overflow_on_one_rank_makes_all_leave_out_the_step(tmp_path, monkeypatch, backend):
+    monkeypatch.setenv("KERAS_BACKEND", backend)
     (tmp_path / "overflow.py").write_text(OVERFLOW)
     run(HORARUN, str(tmp_path / "overflow.py"), tmp_path)
 

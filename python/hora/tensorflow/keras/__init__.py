@@ -9,10 +9,10 @@ from hora import runtime
 from hora.keras import Average, Sum, allgather, allreduce, barrier, broadcast
 from hora.runtime import *  # noqa: F403
 from hora.tensorflow.keras import callbacks
-from hora.tensorflow.keras.optimizer import DistributedOptimizer
+from hora.tensorflow.keras.optimizer import DistributedOptimizer, load_model
 
 __all__ = [
     "Average", "DistributedOptimizer", "Sum", "allgather", "allreduce", "barrier", "broadcast",
-    "callbacks",
+    "callbacks", "load_model",
 ]  # fmt: skip
 __all__ += runtime.__all__

@@ -12,7 +12,7 @@ from hora.keras import optimizer as keras_3
 from hora.ops import Average
 from hora.tensorflow.tape import reduced
 
-__all__ = ["DistributedOptimizer"]
+__all__ = ["DistributedOptimizer", "load_model"]
 
 
 def DistributedOptimizer(
@@ -49,3 +49,11 @@ def DistributedOptimizer(
 
     optimizer.apply_gradients = apply_reduced
     return optimizer
+
+
+def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any:
+    """As of ``hora.keras``."""
+    model = tf.keras.models.load_model(filepath, custom_objects)
+    if getattr(model, "optimizer", None) is not None:
+        model.optimizer = DistributedOptimizer(model.optimizer, **options)
+    return model
