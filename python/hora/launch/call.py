@@ -38,15 +38,23 @@ def call(folder: Path, rank: int) -> None:
     An exception is left as text and goes on, so that the job ends and the other ranks learn why.
     """
     try:
-        search_path, document = pickle.loads((folder / "call").read_bytes())
-        sys.path += [entry for entry in search_path if entry not in sys.path]
+        python, search_path, document = pickle.loads((folder / "call").read_bytes())
+        # The same modules as the caller's; but another Python has a library of its own.
+        first = search_path if python == sys.executable else []
+        sys.path[:] = dict.fromkeys([*first, *sys.path, *search_path])
         func, args, kwargs = pickle.loads(document)
         value = _pickled(func(*args, **kwargs))
     except BaseException as error:
         if not isinstance(error, SystemExit):
             _leave(folder, rank, _failure(error))
         raise
-    _leave(folder, rank, {"value": value})
+    _leave(folder, rank, {"value": value, "rank": _last_rank(rank)})
+
+
+def _last_rank(first: int) -> int:
+    """Ranks of an elastic job get other numbers."""
+    numbers = getattr(sys.modules.get("hora.runtime"), "_numbers", ())
+    return numbers[0] if numbers else first
 
 
 def _pickled(value: object) -> bytes:

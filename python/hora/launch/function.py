@@ -154,7 +154,7 @@ def _write_call(
             f"{name} or one of its arguments cannot be pickled ({error}): open what belongs to "
             "this process, such as a file or a lock, inside the function"
         ) from error
-    (folder / "call").write_bytes(pickle.dumps((list(sys.path), call)))
+    (folder / "call").write_bytes(pickle.dumps((sys.executable, list(sys.path), call)))
 
 
 def _launch(words: Sequence[str]) -> int:
@@ -186,7 +186,8 @@ def _results_of_any(folder: Path) -> list[Any]:
     """The values of an elastic job that ended well: ranks may have gone, and others come."""
     files = sorted(folder.glob("result.*"), key=lambda file: int(file.suffix[1:]))
     outcomes = [pickle.loads(file.read_bytes()) for file in files]
-    return [pickle.loads(outcome["value"]) for outcome in outcomes if "value" in outcome]
+    ended = sorted((one for one in outcomes if "value" in one), key=lambda one: one["rank"])
+    return [pickle.loads(one["value"]) for one in ended]
 
 
 def _results(folder: Path, size: int, code: int) -> list[Any]:

@@ -157,3 +157,11 @@ def test_a_function_returns_what_the_ranks_that_are_left_say():
 
     nothing = SimpleNamespace(sync=int, restore=int, on_reset=int)
     assert hora.run(lambda: elastic.run(train)(nothing), np=2, min_np=1) == ["done"]
+
+
+def test_results_are_in_the_order_of_the_last_group(tmp_path):
+    def train():
+        ledger.train(ledger.State(ledger.Plan(str(tmp_path), {"0 5": "kill"})), 2)
+        return runtime.rank()
+
+    assert hora.run(train, np=2, min_np=1) == [0, 1]

@@ -265,3 +265,12 @@ def test_ranks_end_with_the_caller(tmp_path, signum, code):
         caller.kill()
         caller.wait(DEADLINE_S)
         caller.stdout.close()
+
+
+def test_ranks_import_the_modules_that_the_caller_would(tmp_path, monkeypatch):
+    for name in ("project", "working"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "twice.py").write_text(f"where = {name!r}")
+    monkeypatch.syspath_prepend(tmp_path / "project")
+    monkeypatch.chdir(tmp_path / "working")
+    assert hora.run(lambda: __import__("twice").where) == ["project"]
