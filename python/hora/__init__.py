@@ -22,6 +22,10 @@ if TYPE_CHECKING:
     from hora.ops import Min as Min
     from hora.ops import Product as Product
     from hora.ops import Sum as Sum
+    from hora.process_sets import ProcessSet as ProcessSet
+    from hora.process_sets import add_process_set as add_process_set
+    from hora.process_sets import global_process_set as global_process_set
+    from hora.process_sets import remove_process_set as remove_process_set
     from hora.runtime import *  # noqa: F403
 
 
@@ -50,6 +54,9 @@ _MODULES = {
     ),
     "hora.launch.function": ("RankError", "run"),
     "hora.ops": ("Adasum", "Average", "Max", "Min", "Product", "Sum"),
+    "hora.process_sets": (
+        "ProcessSet", "add_process_set", "global_process_set", "remove_process_set",
+    ),
     "hora.runtime": (
         "cross_rank", "cross_size", "init", "is_initialized", "local_rank", "local_size", "rank",
         "shutdown", "size",

@@ -65,6 +65,8 @@ def _of_any_library(
     @wraps(operation)
     def of_any(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
         if (tensor := _as_tensor(array)) is not None:
+            if word == "broadcast" and not args:
+                kwargs.setdefault("root_rank", 0)  # hora.torch has no default
             result = getattr(import_module("hora.torch"), word)(tensor, *args, **kwargs)
         else:
             result = operation(_as_numpy(array, word), *args, **kwargs)

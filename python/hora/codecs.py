@@ -109,7 +109,7 @@ class OneBit(Codec):
 
 @dataclass(frozen=True)
 class TopK(Codec):
-    """The largest numbers only: with a ``share`` of 0.01, 1/65 to 1/40 of the bytes."""
+    """The largest numbers only: with a ``share`` of 0.01, 1/88 to 1/55 of the bytes."""
 
     share: float = 0.01
 

@@ -254,7 +254,7 @@ def _pytorch_job(given: argparse.Namespace, command: Sequence[str]) -> list[Mani
             "apiVersion": "kubeflow.org/v1", "kind": "PyTorchJob", "metadata": {"name": given.name},
             "spec": {
                 "nprocPerNode": str(given.per_pod),
-                "runPolicy": {"backoffLimit": given.restarts},
+                "runPolicy": {"backoffLimit": given.restarts * pods},  # of all pods together
                 "pytorchReplicaSpecs": parts,
             },
         }

@@ -118,6 +118,8 @@ class RayExecutor:
         """Calls the function on every rank, and returns the results; raises what a rank raises."""
         import ray
 
+        if not (self._actors or self._elastic):
+            raise UsageError("RayExecutor.run() needs actors: call start() first")
         call = Call.of(fn, args, kwargs or {}, len(self._bundles))
         if self._elastic:
             return list(self._elastic.run(call))
@@ -149,7 +151,11 @@ class RayExecutor:
             self._group = None
 
     def __enter__(self) -> RayExecutor:
-        self.start()
+        try:
+            self.start()
+        except BaseException:  # Ctrl-C, while it waits for room
+            self.shutdown()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:

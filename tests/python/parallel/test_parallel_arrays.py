@@ -125,3 +125,7 @@ def test_what_cannot_travel_is_refused(hvd, array, reason):
     with pytest.raises(UsageError, match="has no rows"):
         hora.reducescatter(numpy.ones(()))
     assert hora.allreduce(numpy.ones(1), op=hora.Sum) == [hora.size()]
+
+
+def test_tensors_have_the_defaults_of_arrays(hvd):
+    assert hora.broadcast(torch.tensor([hvd.rank()]), process_set=hora.global_process_set) == 0

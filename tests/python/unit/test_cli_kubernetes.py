@@ -111,3 +111,8 @@ def test_what_cannot_run_is_refused(capsys, words, reason):
     with pytest.raises(SystemExit, match="2"):
         main(["kubernetes", "--image", "x", *words])
     assert reason in capsys.readouterr().err
+
+
+def test_a_pytorchjob_counts_the_restarts_of_all_pods(capsys):
+    (job,) = written(capsys, "--kind", "pytorchjob", "-np", "4", "--restarts", "2")
+    assert job["spec"]["runPolicy"]["backoffLimit"] == 8
