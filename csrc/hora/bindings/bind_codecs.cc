@@ -6,6 +6,7 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/options_object.h"
 #include "hora/bindings/tensor_access.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/kernels/coded_vector.h"
 
 namespace hora::bindings {
@@ -24,7 +25,7 @@ void Encode(const py::object& codec, const py::object& values, const py::object&
   if (bytes.size() != CodedVectorBytes(how, numbers.size())) {
     throw py::value_error("the codec makes another number of bytes of these values");
   }
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   EncodeVector(how, numbers, {}, bytes.data());
 }
 
@@ -33,7 +34,7 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
   const std::span<const std::byte> bytes = HostBytesOf(from, DType::kUInt8);
   const std::span<float> numbers = FloatsOf(values);
   const bool is_done = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return DecodeVector(how, bytes, numbers);
   }();
   if (!is_done) throw py::value_error("the codec makes no such bytes of so many values");

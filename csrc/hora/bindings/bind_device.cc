@@ -8,6 +8,7 @@
 #include "hora/bindings/inside_python.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -17,7 +18,7 @@ namespace py = pybind11;
 void Choose(int index) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->device().Choose(index);
   }();
   RaiseIfError(status);

@@ -17,6 +17,7 @@
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/raise.h"
 #include "hora/bindings/unnamed.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/engine/job_settings.h"
 #include "hora/membership/job_group.h"
 
@@ -49,7 +50,7 @@ Result<JobGroup> Form(const Topology& topology, const Config& config, const Meet
     JobGroupOptions options = JobGroupOptionsOf(topology, config, meet.store);
     options.credentials = {.job_id = meet.job_id, .key = key};
     options.interfaces = meet.interfaces;
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return FormJobGroup(options);
   }
   const HostGroupOptions options{.rank = topology.rank,
@@ -59,7 +60,7 @@ Result<JobGroup> Form(const Topology& topology, const Config& config, const Meet
                                  .listen_fd = meet.listen_fd,
                                  .tunables = TunablesOf(config),
                                  .timeout = config.start_timeout};
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   Result<HostGroup> group = FormHostGroup(options);
   if (!group) return Fail(std::move(group.error()));
   return JobGroup::OnOneHost(std::move(*group));
@@ -83,7 +84,7 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());
   {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     engine = Engine::Start(topology, *config, std::move(*group));
   }
   if (!engine) Raise(engine.error());
@@ -98,7 +99,7 @@ void Init(const Topology& topology, const Meet& meet) {
 void Leave(std::shared_ptr<Engine> engine) {
   if (engine == nullptr) return;
   {
-    const py::gil_scoped_release release;  // for results on a GPU, threads of the engine take it
+    const WithoutGil release;  // for results on a GPU, threads of the engine take it
     // A thread that is stuck in it still uses it.
     if (!engine->Shutdown().ok()) static_cast<void>(new std::shared_ptr<Engine>(engine));
     engine.reset();
@@ -107,7 +108,7 @@ void Leave(std::shared_ptr<Engine> engine) {
 }
 
 void Abort(std::shared_ptr<Engine> engine, const std::string& message) {
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   engine->Abort(Status(StatusCode::kPeerFailed, message));
 }
 

@@ -3,6 +3,7 @@
 
 #include "hora/bindings/bind.h"
 #include "hora/bindings/tensor_access.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/collectives/shm/streaming.h"
 #include "hora/kernels/crc32c.h"
 
@@ -20,7 +21,7 @@ std::optional<std::span<std::byte>> BytesOnHost(py::handle tensor) {
 bool CopyTensor(py::handle to, py::handle from) {
   const auto target = BytesOnHost(to), source = BytesOnHost(from);
   if (!target || !source || source->empty() || target->size() != source->size()) return false;
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   CopyPastCaches(target->data(), source->data(), source->size());
   return true;
 }

@@ -15,6 +15,7 @@
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/raise.h"
 #include "hora/bindings/tell_peers.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "hora/engine/job_settings.h"
 #include "hora/membership/store_server.h"
@@ -55,7 +56,7 @@ class Server {
   const std::string& address() const { return address_; }
   void Close() {
     std::erase(Living(), this);
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     server_.reset();
   }
 
@@ -98,7 +99,7 @@ py::list Interfaces() {
 std::string DescribePlugin(const std::string& name, const std::string& directory) {
   Result<Plugin> plugin = Fail(Status());
   {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     plugin = OpenPlugin(name, directory);
   }
   if (!plugin) Raise(plugin.error());
@@ -136,7 +137,7 @@ void BindNetwork(py::module_& module) {
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
          const py::bytes& key, int rank, const std::string& problem) {
         const MeetingPlace place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
-        const py::gil_scoped_release release;
+        const WithoutGil release;
         TellPeers(place, rank, problem);
       },
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),

@@ -14,6 +14,7 @@
 #include "hora/bindings/inside_python.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/collectives/shm/step_windows.h"
 #include "hora/collectives/shm/streaming.h"
 #include "hora/engine/stall_log.h"
@@ -102,7 +103,7 @@ void LogStackSoon(int rank) {
 void StartTimeline(const std::string& path, bool mark_cycles) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->timeline().Start(path, mark_cycles);
   }();
   RaiseIfError(status);
@@ -111,7 +112,7 @@ void StartTimeline(const std::string& path, bool mark_cycles) {
 void StopTimeline() {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->timeline().Stop();
   }();
   RaiseIfError(status);

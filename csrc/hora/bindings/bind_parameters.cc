@@ -16,6 +16,7 @@
 #include "hora/bindings/options_object.h"
 #include "hora/bindings/raise.h"
 #include "hora/bindings/tensor_access.h"
+#include "hora/bindings/without_gil.h"
 #include "hora/engine/job_settings.h"
 #include "hora/server/parameter_client.h"
 #include "hora/server/parameter_server.h"
@@ -106,7 +107,7 @@ class ClientOfParameters {
     return updates;
   }
   void Rest() {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     client_.Rest();
   }
   std::uint64_t staleness() const { return client_.staleness(); }
@@ -126,7 +127,7 @@ class ClientOfParameters {
   static void Call(auto&& call) {
     Status status;
     {
-      const py::gil_scoped_release release;
+      const WithoutGil release;
       status = call();
     }
     if (PyErr_Occurred() != nullptr) throw py::error_already_set();
@@ -158,7 +159,7 @@ class ServerOfParameters {
 
   const std::string& address() const { return address_; }
   void Close() {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     server_.reset();
   }
 

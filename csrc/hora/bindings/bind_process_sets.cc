@@ -11,6 +11,7 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -20,7 +21,7 @@ namespace py = pybind11;
 int Add(const std::vector<int>& ranks) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Result<int> id = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->AddProcessSet(ranks);
   }();
   if (!id) Raise(id.error());
@@ -30,7 +31,7 @@ int Add(const std::vector<int>& ranks) {
 void Remove(int id) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->RemoveProcessSet(id);
   }();
   RaiseIfError(status);

@@ -8,6 +8,7 @@
 #include "hora/bindings/dlpack_lease.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -18,7 +19,7 @@ std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
                                           const std::string& what) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   Result<std::shared_ptr<SymmetricMemory>> memory = [&] {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     return engine->AllocateSymmetric(process_set, bytes, what);
   }();
   if (!memory) Raise(memory.error());

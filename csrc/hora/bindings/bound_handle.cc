@@ -8,6 +8,7 @@
 #include "hora/bindings/device_calls.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -72,7 +73,7 @@ bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
     const TimePoint now = SteadyClock::Instance().Now();
     if (now >= deadline) return false;
     {
-      const py::gil_scoped_release release;
+      const WithoutGil release;
       set.Wait(handle, std::min(deadline, now + kSignalCheckInterval));
     }
     if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();

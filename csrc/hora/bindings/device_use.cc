@@ -7,6 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/device_calls.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -29,7 +30,7 @@ DeviceStream DeviceUse::stream_now() const { return CurrentStream(query_, index_
 Result<std::shared_ptr<DeviceUse>> DeviceUse::Begin(RankDevice& device, int index,
                                                     StreamQuery query, EventPool::Lease& ready) {
   if (device.index() != index) {
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     if (Status status = device.Choose(index); !status.ok()) return Fail(std::move(status));
   }
   const DeviceStream stream = CurrentStream(query, index);

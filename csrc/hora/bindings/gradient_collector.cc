@@ -9,6 +9,7 @@
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
 #include "hora/bindings/tensor_access.h"
+#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -201,7 +202,7 @@ void GradientCollector::Wait() {
     const Handle& handle = slot.handle->handle();
     while (!handle.done()) {
       {
-        const py::gil_scoped_release release;
+        const WithoutGil release;
         set_->Wait(handle, SteadyClock::Instance().Now() + kSignalCheckInterval);
       }
       if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();

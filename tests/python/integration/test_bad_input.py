@@ -143,6 +143,23 @@ if hvd.rank() == 0:
     threading.Thread(target=wait, daemon=True).start()
 """
     ),
+    "B50 a thread that comes back from the engine while Python ends": Job(
+        """
+import array, threading, time
+from hora import _core
+class Slow:
+    def __del__(self, sleep=time.sleep):
+        sleep(0.3)
+sys.modules["slow"], runs = Slow(), threading.Event()
+def work(values=ones(1 << 22), coded=hvd.Tensor(array.array("B", bytes(1 << 23)))):
+    while True:
+        _core.encode((1, False, False, 0.0), values, coded)
+        runs.set()
+threading.Thread(target=work, daemon=True).start()
+runs.wait()
+""",
+        ranks=1,
+    ),
     "B50 an exit that skips all": Job(
         """
 import os
