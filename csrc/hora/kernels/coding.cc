@@ -69,18 +69,29 @@ HORA_CLONED void PutSigns(std::span<const float> block, std::byte* __restrict to
   to[whole] = static_cast<std::byte>(signs);
 }
 
-void EncodeSigns(std::span<const float> values, std::byte* to) {
-  constexpr std::size_t kSums = 8;  // side by side
+// The mean magnitude loses least in one step. But it shortens the block, so that with feedback the
+// errors pile up and come late: then the root of the mean square, which keeps the length, is
+// better.
+HORA_CLONED float MagnitudeOfSigns(std::span<const float> block, bool feedback) {
+  constexpr std::size_t kSums = 16;  // side by side
+  std::array<double, kSums> sums{};
+  const auto term = [=](double value) { return feedback ? value * value : std::fabs(value); };
+  const std::size_t whole = block.size() / kSums * kSums;
+  for (std::size_t begin = 0; begin < whole; begin += kSums) {
+    for (std::size_t i = 0; i < kSums; ++i) sums[i] += term(block[begin + i]);
+  }
+  for (const float value : block.subspan(whole)) sums[0] += term(value);
+  const double mean =
+      std::accumulate(sums.begin(), sums.end(), 0.0) / static_cast<double>(block.size());
+  return static_cast<float>(feedback ? std::sqrt(mean) : mean);
+}
+
+void EncodeSigns(const Compression& how, std::span<const float> values, std::byte* to) {
   for (std::size_t begin = 0; begin < values.size(); begin += kSignBlock) {
     const auto block = values.subspan(begin, std::min(kSignBlock, values.size() - begin));
-    std::array<float, kSums> sums{};
-    std::uint32_t largest = 0;
-    for (std::size_t i = 0; i < block.size(); ++i) {
-      sums[i % kSums] += std::fabs(block[i]) / static_cast<float>(block.size());
-      largest = std::max(largest, MagnitudeBits(block[i]));
-    }
-    const float mean = std::accumulate(sums.begin(), sums.end(), 0.0f);
-    const bool is_nothing = largest < MagnitudeBits(0x1p-100f);
+    const float mean = MagnitudeOfSigns(block, how.feedback);
+    const bool is_nothing =
+        std::ranges::all_of(block, [](float one) { return std::fabs(one) < 0x1p-100f; });
     PutBits(!std::isfinite(mean) ? kQuantisedNan : is_nothing ? 0 : FloatToBFloat16(mean), to);
     to += 2;
     PutSigns(block, to);
@@ -168,7 +179,7 @@ void Encode(const Compression& how, std::span<const float> chunk, std::byte* to)
       return Quantise(FormatOf(how.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
                       chunk.size());
     case Codec::kOneBit:
-      return EncodeSigns(chunk, to);
+      return EncodeSigns(how, chunk, to);
     case Codec::kTopK:
       return EncodeLargest(Kept(how, chunk.size()), chunk, to);
   }

@@ -101,6 +101,11 @@ TEST(Coding, KeepsTheLargestAndOfEqualOnesTheFirst) {
   }
 }
 
+TEST(Coding, SignsKeepTheLengthOfABlockWhereErrorsAreKept) {
+  EXPECT_EQ(ThereAndBack(kOneBit, {1, -7}), (Floats{4, -4}));
+  EXPECT_EQ(ThereAndBack({.codec = Codec::kOneBit, .feedback = true}, {1, -7}), (Floats{5, -5}));
+}
+
 TEST(Coding, TellsWhatIsNotFinite) {
   for (const Compression& how : kCodecs) {
     for (const float odd :
