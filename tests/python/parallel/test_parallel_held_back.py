@@ -111,7 +111,7 @@ def test_a_checkpoint_whose_errors_have_the_weights_in_them(hvd):
 
 
 def test_flush_of_local_sgd(hvd):
-    walk = Walk(hvd, algorithm=LocalSGD(every=2), compression=QUARTER).step(1, times=3)
+    walk = Walk(hvd, algorithm=LocalSGD(every=4), compression=QUARTER).step(1, times=3)
     walk.optimizer.flush()
     walk.has_come(3)
     walk.step(0, times=ENOUGH).has_come(3)

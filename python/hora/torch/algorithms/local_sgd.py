@@ -105,11 +105,14 @@ class LocalSGD(Strategy):
             self._shared.end(self._under_way.popleft()[1])
 
     def flush(self) -> None:
-        """Averages what was learnt since the last exchange."""
+        """Averages what was learnt since the last exchange, without compression.
+
+        What a codec has held back stays so: much of it is the same change, learnt again and again.
+        """
         while self._under_way:
             self._shared.end(self._under_way.popleft()[1])
-        self._average()
-        self._shared.settle(self._process_set)
+        self._average(exact=True)
+        self._shared.average_frozen(self._process_set)
 
     def state_dict(self) -> dict[str, Any]:
         """What all ranks have in common; what is under way is sent again."""
@@ -125,13 +128,15 @@ class LocalSGD(Strategy):
         self._weights = list(state.get("weights", [0.0] * self.fragments))
         self._shared.load_state_dict(state)
 
-    def _average(self) -> None:
-        parts = [self._begin(part, keeps_training=False) for part in range(self.fragments)]
+    def _average(self, *, exact: bool = False) -> None:
+        parts = [self._begin(part, exact=exact) for part in range(self.fragments)]
         for exchange in parts:
             self._shared.end(exchange, plainly=True)
 
-    def _begin(self, fragment: int, *, keeps_training: bool) -> Exchange:
+    def _begin(
+        self, fragment: int, *, keeps_training: bool = False, exact: bool = False
+    ) -> Exchange:
         weight = None if self.reducer.weight is None else self._weights[fragment] or _HARDLY
         self._weights[fragment] = 0.0
         part = slice(fragment, None, self.fragments)
-        return self._shared.begin(part, weight, keeps_training=keeps_training)
+        return self._shared.begin(part, weight, keeps_training=keeps_training, exact=exact)

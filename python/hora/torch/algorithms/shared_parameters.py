@@ -61,7 +61,9 @@ class SharedParameters:
         self._copies = {p: self._copies[p] for p in self._reducer.parameters if p in self._copies}
         self._outer = None
 
-    def begin(self, part: slice, weight: float | None, *, keeps_training: bool) -> Exchange:
+    def begin(
+        self, part: slice, weight: float | None, *, keeps_training: bool, exact: bool = False
+    ) -> Exchange:
         """Starts to average the changes of a part of the parameters, which are sorted by name."""
         changes: list[_Change] = []
         named = [pair for pair in self._reducer.named_parameters() if pair[1] in self._copies]
@@ -73,7 +75,7 @@ class SharedParameters:
                 changes.append(_Change(now, shared, shared - now, before))
                 yield name, changes[-1].change
 
-        return Exchange(self._reducer.start_combining(changed(), weight), changes)
+        return Exchange(self._reducer.start_combining(changed(), weight, exact), changes)
 
     def end(self, exchange: Exchange, *, plainly: bool = False) -> None:
         """Waits, and gives this rank what all have learnt; ``plainly``: without outer optimizer."""
@@ -93,17 +95,13 @@ class SharedParameters:
             else:
                 parameter.add_(shared - before)
 
-    def settle(self, process_set: ProcessSet) -> None:
-        """Adds what exchanges leave out: what a codec holds back, and what is frozen by now."""
-        operations = {parameter: name for name, parameter in self._reducer.named_parameters()}
+    def average_frozen(self, process_set: ProcessSet) -> None:
+        """Exchanges leave out what is frozen by now, but may have been trained before."""
         for parameter in sorted(self._copies, key=self._reducer.names_by_parameter.__getitem__):
-            now, shared = parameter.detach(), self._copies[parameter]
-            if parameter in operations:
-                missing = self._reducer.errors.take(operations[parameter], shared)
-            else:
-                missing = allreduce_(shared - now, process_set=process_set)
-            if missing is not None:
-                now.copy_(shared.sub_(missing))
+            if not parameter.requires_grad:
+                shared = self._copies[parameter]
+                shared.sub_(allreduce_(shared - parameter, process_set=process_set))
+                parameter.copy_(shared)
 
     def state_dict(self) -> dict[str, Any]:
         """The copies by name, and the outer optimizer's state."""

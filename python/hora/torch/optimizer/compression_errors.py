@@ -13,7 +13,7 @@ import torch
 
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.operations.allreduces import Sum, allreduce
+from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.coding import LossScale, multiply_errors
 
 __all__ = ["CompressionErrors"]
@@ -66,16 +66,6 @@ class CompressionErrors:
         if not self._is_relative:
             self._is_relative = True
             multiply_errors(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
-
-    def take(self, operation: str, like: torch.Tensor) -> torch.Tensor | None:
-        """All that is missing from the results of a tensor that travels whole. Collective."""
-        wanted = operation.removeprefix(self._prefix or "")
-        for name, place, error in self._all(wanted):
-            if name == wanted and error.numel() == like.numel():
-                self._put(name, place, torch.zeros_like(error))
-                missing = allreduce(error, op=Sum, process_set=self._process_set)
-                return missing.view_as(like).to(like)
-        return None
 
     def share(self) -> None:
         """Gives every rank as much as the others; what is missing in all stays the same.

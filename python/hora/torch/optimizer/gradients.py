@@ -315,11 +315,14 @@ class GradientReducer:
         self.start_combining(tensors, weight)()
 
     def start_combining(
-        self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
-    ) -> Callable[[], None]:
-        """Does the same without blocking: what it returns waits for the end, once."""
+        self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None,
+        exact: bool = False,
+    ) -> Callable[[], None]:  # fmt: skip
+        """The same; what it returns waits for the end, once. ``exact``: without compression."""
         self.name_now()
         weight = self._sending.factor(self._prefix, self.weight if weight is None else weight)
+        if exact:
+            return start_each(tensors, lambda _: GradientForms(self._sending.terms), weight)
         forms = {self._key(slot): slot.forms for slot in self._slots}
         return start_each(tensors, lambda name: forms.get(name, self._forms), weight)
 

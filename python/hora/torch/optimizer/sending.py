@@ -26,7 +26,7 @@ class Sending:
         errors: CompressionErrors,
         overlaps: bool | None,
     ) -> None:
-        self._slots, self._terms, self._errors, self._overlaps = slots, terms, errors, overlaps
+        self._slots, self.terms, self._errors, self._overlaps = slots, terms, errors, overlaps
         self._of_step: list[float | None] = []
 
     def starts_early(self, weight: float | None) -> bool:
@@ -49,7 +49,7 @@ class Sending:
         """What tensors of this weight are to be multiplied by. It may wait for the other ranks."""
         if not self._needs_unit():
             return weight
-        mean = 1.0 if weight is None else mean_weight(prefix, weight, self._terms)
+        mean = 1.0 if weight is None else mean_weight(prefix, weight, self.terms)
         self._errors.adapt(mean)
         return None if weight is None else weight / mean
 
