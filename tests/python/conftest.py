@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from importlib import import_module
 
 import pytest
@@ -11,6 +12,10 @@ def pytest_configure(config):
     config.addinivalue_line(
         "markers", "unhurried: computes, and has no limit of time but its deadline"
     )
+
+
+def pytest_collection_finish():
+    gc.freeze()  # what was imported stays: no collection needs to look at it again
 
 
 @pytest.fixture

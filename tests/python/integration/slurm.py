@@ -78,6 +78,12 @@ class Slurm:
         )
         return done.returncode, done.stdout, done.stderr
 
+    def end_of(self, job: str, limit_s: float) -> str:
+        """Its last state. ``sbatch --wait`` looks only after 2, 10 and 42 seconds."""
+        ask = "squeue", "--noheader", "--format=%T"
+        self._wait_for(f"end of job {job}", lambda: not self.run(*ask)[1], limit_s)
+        return self.run(*ask, "--states=all", f"--jobs={job}")[1].strip()
+
     def _start(self) -> None:
         folder = self._folder
         folder.mkdir(mode=0o755)
@@ -136,12 +142,14 @@ class Slurm:
         _, out, _ = self.run("sinfo", "-h", "-o", "%D %t", limit_s=20)
         return out.split() == ["2", "idle"]
 
-    def _wait_for(self, what: str, is_there: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + _READY_LIMIT_S
+    def _wait_for(
+        self, what: str, is_there: Callable[[], bool], limit_s: float = _READY_LIMIT_S
+    ) -> None:
+        deadline = time.monotonic() + limit_s
         while not is_there():
             if time.monotonic() > deadline:
                 logs = [path.read_text()[-2000:] for path in self._folder.glob("*.out")]
-                raise AssertionError(f"no {what} within {_READY_LIMIT_S:g} s: {logs}")
+                raise AssertionError(f"no {what} within {limit_s:g} s: {logs}")
             time.sleep(_POLL_S)
 
 

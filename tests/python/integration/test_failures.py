@@ -161,8 +161,8 @@ def test_a_failure_is_told_before_the_ranks_own_threads_end(
         "hvd.init()\n"
         f"told = {str(tmp_path / 'told')!r}\n"
         "if hvd.rank() == 1:\n"
-        "    threading.Thread(target=lambda: open(told).read()).start()\n"
-        "    ThreadPoolExecutor().submit(lambda: open(told).read())\n"
+        "    reading = ThreadPoolExecutor().submit(lambda: open(told).read())\n"
+        "    threading.Thread(target=reading.result).start()\n"
         f"    {end}\n"
         "try: hvd.allreduce_(ones(1), name='x')\n"
         "finally: open(told, 'w').close()\n",

@@ -118,12 +118,12 @@ def test_the_batch_script_of_the_examples(slurm, tmp_path, meeting):
     pytest.importorskip("sklearn")
     output, root = tmp_path / "output", Path(__file__).parents[3]
     meeting |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    words = ("sbatch", "--wait", "--overcommit", f"--chdir={root}", f"--output={output}")
-    code, out, err = slurm.run(
-        *words, "examples/slurm.sbatch", "--epochs", "1", limit_s=300, env=meeting
-    )
+    words = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
+    code, out, err = slurm.run(*words, "examples/slurm.sbatch", "--epochs", "1", env=meeting)
+    assert code == 0, out + err
+    state = slurm.end_of(out.strip(), limit_s=300)
     printed = output.read_text()
-    assert code == 0, out + err + printed
+    assert state == "COMPLETED", printed
     assert "0: 4 ranks against 1 process" in printed
     assert float(re.search(r"largest parameter difference (\S+),", printed)[1]) <= 1e-5
 
