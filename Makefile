@@ -80,7 +80,7 @@ test: check lint $(INSTALL) ## Run every check and test
 
 test-slow: $(INSTALL) ## Test how well models learn by each algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \
-	  --slow -m slow tests/python/parallel
+	  -s --slow -m slow tests/python/parallel
 
 chaos: MINUTES := 15
 chaos: $(INSTALL) ## Kill and stop ranks of elastic jobs at random, MINUTES=15, and see what is lost
@@ -168,6 +168,8 @@ bench-codecs: $(INSTALL) ## Measure codecs between two hosts with a slow line (n
 	$(BIN)/python benchmarks/algorithms/slow_links.py
 
 bench-algorithms: $(INSTALL) ## The goals of algorithms and codecs, or ROWS="A4 S2" of them (needs root)
+	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
+	cmake --build build/release --target codec_bench
 	$(BIN)/python benchmarks/algorithms/algorithm_goals.py $(ROWS)
 
 bench-ways: $(INSTALL) ## Draw into docs/ what each algorithm and codec sends and learns (needs root)

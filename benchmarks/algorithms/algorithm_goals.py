@@ -75,9 +75,9 @@ def ratio(one: str, other: str) -> Callable[[list[Record]], float]:
     return lambda records: float(records[-1][one] / max(records[-1][other], 1e-9))
 
 
-def gigabytes_per_s(field: str) -> Callable[[list[Record]], float]:
-    """Of a single record, which says how many seconds its bytes took."""
-    return lambda records: float(records[-1]["bytes"] / records[-1][field] / 1e9)
+def field(name: str) -> Callable[[list[Record]], float]:
+    """Of a single record."""
+    return lambda records: float(records[-1][name])
 
 
 def ahead(slow: str, way: str) -> Callable[[list[Record]], float]:
@@ -96,9 +96,8 @@ DDP, HALVES = "DDP on gloo", "DDP on gloo, fp16 hook"
 SLOW, FAST = (("slow_links.py", "--mbit", mbit) for mbit in ("100", "1000"))
 OVERLAP = ("exchanges.py", "overlap", "--mbit", "100")
 AUTO = beside_the_fastest("hora auto", "hora", "hora Int8", "hora Int4")
-LANES, GOSSIP, ALLREDUCE, CODECS = (
-    ("exchanges.py", what) for what in ("lanes", "gossip", "allreduce", "codecs")
-)
+LANES, GOSSIP, ALLREDUCE = (("exchanges.py", what) for what in ("lanes", "gossip", "allreduce"))
+KERNELS = ("codec_kernels.py",)
 
 SERVERS, OFTEN, ALWAYS = ("stragglers.py",), "a tenth of the steps", "one rank"
 
@@ -125,11 +124,11 @@ GOALS = (
     Goal("S2", "32 MiB at 1 Gbit/s with Int4", ALLREDUCE, 4, ratio("none_s", "int4_s")),
     Goal("S2", "step at 1 Gbit/s with Int8, beside DDP", FAST, 1.5, faster("hora Int8", DDP)),
     Goal("S2", "the same, beside DDP in 16 bits", FAST, 1, faster("hora Int8", HALVES)),
-    # 6 GB/s there and 20 back, or 5 to find the largest; here with all else that an allreduce does.
     Goal("S3", '"auto" at 100 Mbit/s, beside the best', SLOW, 0.97, AUTO),
     Goal("S3", "the same at 1 Gbit/s", FAST, 0.97, AUTO),
-    Goal("S4", "GB/s through Int8 and back", CODECS, 4.6, gigabytes_per_s("int8_s")),
-    Goal("S4", "GB/s through TopK and back", CODECS, 5, gigabytes_per_s("topk_s")),
+    Goal("S4", "GB/s into Int8, with feedback", KERNELS, 6, field("Encoding/int8_with_feedback")),
+    Goal("S4", "GB/s out of Int8, added up", KERNELS, 20, field("DecodingAndAdding/int8")),
+    Goal("S4", "GB/s into TopK 1 %", KERNELS, 5, field("Encoding/topk")),
 )  # fmt: skip
 
 

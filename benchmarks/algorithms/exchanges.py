@@ -5,8 +5,7 @@
 overlap: how long LocalSGD waits for an exchange, with and without steps that go on meanwhile.
 lanes: an allreduce of 4 KiB while one of 64 MiB is under way.
 gossip: the bytes that a rank sends for a round, beside an allreduce; who waits for a rank that
-pauses. allreduce: 32 MiB with codecs. codecs: 16 MiB inside one host, where nothing is slow but the
-codecs.
+pauses. allreduce: 32 MiB with codecs.
 """
 
 from __future__ import annotations
@@ -14,8 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -133,16 +130,17 @@ def gossip(turns: int) -> Record:
     return sent | {"pause_s": pause_s, "neighbour_s": times[0].item(), "other_s": times[1].item()}
 
 
-def allreduce(turns: int, inside_hosts: bool = False, nbytes: int = 32 * MIB) -> Record:
+def allreduce(turns: int) -> Record:
     import hora.torch as hvd
     import torch
 
+    nbytes = 32 * MIB
     values = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(1))
     codecs = {
         "none": hvd.Compression.none,
-        "int8": hvd.Int8(inside_hosts=inside_hosts),
-        "int4": hvd.Int4(inside_hosts=inside_hosts),
-        "topk": hvd.TopK(share=0.01, inside_hosts=inside_hosts),
+        "int8": hvd.Int8(),
+        "int4": hvd.Int4(),
+        "topk": hvd.TopK(share=0.01),
     }
     calls = {
         name: lambda name=name, codec=codec: hvd.allreduce(values, name=name, compression=codec)
@@ -152,12 +150,7 @@ def allreduce(turns: int, inside_hosts: bool = False, nbytes: int = 32 * MIB) ->
     return {"bytes": nbytes} | {f"{name}_s": time for name, time in times.items()}
 
 
-def codecs(turns: int) -> Record:
-    # Results that are larger get new memory from the system each time, which takes as long.
-    return allreduce(turns, inside_hosts=True, nbytes=16 * MIB)
-
-
-WAYS = {way.__name__: way for way in (overlap, lanes, gossip, allreduce, codecs)}
+WAYS = {way.__name__: way for way in (overlap, lanes, gossip, allreduce)}
 
 
 def work(args: argparse.Namespace) -> None:
@@ -178,18 +171,11 @@ def main() -> None:
     if args.worker:
         return work(args)
     words = (args.what, "--worker", "--turns", str(args.turns))
-    if args.what == "codecs":
-        launch = (sys.executable, "-m", "hora.launch", "-np", "2", "--no-prefix", "--")
-        job = [*launch, sys.executable, __file__, *words]
-        done = subprocess.run(job, stdout=subprocess.PIPE, text=True, check=True, timeout=600)
-        record = json.loads(done.stdout)
-    elif reason := two_hosts.why_impossible():
+    if reason := two_hosts.why_impossible():
         raise SystemExit(f"no hosts can be made here: {reason}")
-    else:
-        # For gossip each rank is a host of its own, so that all that it sends is seen.
-        backend = "flat-tcp" if args.what == "gossip" else "tcp"
-        record = two_hosts.run(__file__, words, args.mbit, backend)[-1]
-    report(record, args.output)
+    # For gossip each rank is a host of its own, so that all that it sends is seen.
+    backend = "flat-tcp" if args.what == "gossip" else "tcp"
+    report(two_hosts.run(__file__, words, args.mbit, backend)[-1], args.output)
     return None
 
 

@@ -62,13 +62,16 @@ def validation_loss(hvd, algorithm=None, **options):
         optimizer.step()
     optimizer.flush()
     with torch.no_grad():
-        return model.loss(validation[: 500 * (LENGTH + 1)].view(500, -1)).item()
+        loss = model.loss(validation[: 500 * (LENGTH + 1)].view(500, -1)).item()
+    hvd.print_rank0(f"language: loss {loss:.3f} by {type(algorithm).__name__} {options}")
+    return loss
 
 
 def diloco(parameters):
     return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True)
 
 
+@pytest.mark.timeout(600)
 def test_seldom_is_enough(hvd):
     in_step = validation_loss(hvd)
     assert validation_loss(hvd, hvd.LocalSGD(10, diloco)) <= in_step + 0.02
@@ -77,3 +80,6 @@ def test_seldom_is_enough(hvd):
     assert alone <= in_step + 0.06
     four_bits = hvd.Int4(inside_hosts=True)
     assert validation_loss(hvd, hvd.LocalSGD(30), compression=four_bits) <= alone + 0.02
+    # Ten exchanges of 2 % cannot bring every parameter even once.
+    largest = hvd.TopK(share=0.02, inside_hosts=True)
+    assert validation_loss(hvd, hvd.LocalSGD(30), compression=largest) <= alone + 0.3

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
+import time
 from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
@@ -25,16 +26,19 @@ SIZES = 64, 128, 64, 10
 
 
 class Networks(nn.Module):
-    """``SEEDS`` networks of three layers."""
+    """``SEEDS`` networks of three layers; ``apart``: each has matrices of its own."""
 
-    def __init__(self):
+    def __init__(self, apart):
         super().__init__()
         torch.manual_seed(1)
         layers = list(pairwise(SIZES))
         bounds = [fan_in**-0.5 for fan_in, _ in layers]
-        self.weights = nn.ParameterList(
+        weights = [
             torch.empty(SEEDS, *layer).uniform_(-bound, bound)
             for layer, bound in zip(layers, bounds, strict=True)
+        ]
+        self.weights = nn.ModuleList(
+            nn.ParameterList(map(torch.clone, layer if apart else [layer])) for layer in weights
         )
         self.biases = nn.ParameterList(
             torch.empty(SEEDS, 1, layer[1]).uniform_(-bound, bound)
@@ -42,9 +46,10 @@ class Networks(nn.Module):
         )
 
     def forward(self, pixels):
-        for weight, bias in zip(self.weights[:-1], self.biases[:-1], strict=True):
-            pixels = torch.baddbmm(bias, pixels, weight).relu()
-        return torch.baddbmm(self.biases[-1], pixels, self.weights[-1])
+        for layer, bias in zip(self.weights, self.biases, strict=True):
+            weight = layer[0] if len(layer) == 1 else torch.stack(list(layer))
+            pixels = torch.baddbmm(bias, pixels.relu(), weight)
+        return pixels
 
 
 @functools.cache
@@ -59,26 +64,38 @@ def digits():
     return rows[:, :-1] / 16, rows[:, -1].long()
 
 
-def accuracy(hvd, algorithm=None, codec=None):
+def with_momentum(parameters):
+    return torch.optim.SGD(parameters, lr=0.05, momentum=0.9)
+
+
+def adam(parameters):
+    return torch.optim.Adam(parameters, lr=3e-3)
+
+
+def accuracy(hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slowness=1):
     """In percent, of the mean over the seeds; on images that were not trained on."""
     pixels, labels = digits()
-    model = Networks()
+    model = Networks(apart=isinstance(algorithm, hvd.PowerSGD))
+    # In one group, gradients are rounded alike in every run.
+    options = {"compression": codec, "groups": 1} if codec else {"algorithm": algorithm}
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9),
-        algorithm=algorithm,
-        compression=codec or hvd.Compression.none,
+        make_optimizer(model.parameters()), model.named_parameters(), **options
     )
     generator = torch.Generator().manual_seed(hvd.rank())
     for _ in range(STEPS):
+        began = time.perf_counter()
         chosen = torch.randint(TESTED, len(labels), (SEEDS, BATCH), generator=generator)
         optimizer.zero_grad()
         scores = model(pixels[chosen]).flatten(0, 1)
         (SEEDS * cross_entropy(scores, labels[chosen].flatten())).backward()
         optimizer.step()
+        time.sleep((slowness - 1) * (time.perf_counter() - began))
     optimizer.flush()
     with torch.no_grad():
         found = model(pixels[:TESTED].expand(SEEDS, -1, -1)).argmax(-1)
-    return 100 * (found == labels[:TESTED]).float().mean().item()
+    percent = 100 * (found == labels[:TESTED]).float().mean().item()
+    hvd.print_rank0(f"digits: {percent:.2f} % by {type(algorithm or codec).__name__}")
+    return percent
 
 
 def test_local_sgd(hvd):
@@ -86,15 +103,18 @@ def test_local_sgd(hvd):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("servers")
 def test_beside_all_gradients(hvd):
     """How much worse a way may be than sending every gradient, in points."""
     in_step = accuracy(hvd, hvd.AllReduce())
     assert in_step >= 96.0
     ways = {hvd.LocalSGD(every=4): 0.8, hvd.LocalSGD(every=16): 0.8, hvd.Gossip("exp2"): 0.4}
-    ways[hvd.ParameterServer(staleness=math.inf)] = 0.5
+    ways[hvd.PowerSGD(rank=2)] = 0.4
     for way, worse in ways.items():
         assert accuracy(hvd, way) >= in_step - worse, way
+    free = hvd.ParameterServer(staleness=math.inf)
+    assert accuracy(hvd, free, slowness=4 if hvd.rank() == 1 else 1) >= in_step - 0.5
     all_of_it = {"inside_hosts": True, "min_numel": 1}
     codecs = {
         hvd.BF16(**all_of_it): 0.3,
@@ -105,3 +125,10 @@ def test_beside_all_gradients(hvd):
     }
     for codec, worse in codecs.items():
         assert accuracy(hvd, codec=codec) >= in_step - worse, codec
+
+
+@pytest.mark.slow
+def test_signs_with_adam(hvd):
+    signs = hvd.OneBit(warmup=STEPS // 10, inside_hosts=True)
+    exact = accuracy(hvd, hvd.AllReduce(), make_optimizer=adam)
+    assert accuracy(hvd, codec=signs, make_optimizer=adam) >= exact - 0.9

@@ -1,0 +1,81 @@
+"""The share of its time in which an elastic job trains, while ranks are killed one after the other.
+
+    python benchmarks/training/goodput.py -np 4 --every 15
+
+All ranks are needed, so the others wait for the spare that takes a place. A step sleeps for 100 ms,
+as a host does while its GPU computes; then 10 MB of gradients travel, and 30 MB are committed.
+Goodput is the number of steps times their median time, over the whole time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from itertools import pairwise
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("-np", "--num-proc", type=int, default=4, help="ranks (%(default)s)")
+    parser.add_argument("--every", type=float, default=15, help="seconds (%(default)s)")
+    parser.add_argument("--kills", type=int, default=4, help="(%(default)s)")
+    parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
+    return parser.parse_args()
+
+
+def work(args: argparse.Namespace) -> None:
+    """What every rank runs."""
+    import hora.torch as hvd
+    import torch
+
+    model = torch.nn.Sequential(*(torch.nn.Linear(500, 500) for _ in range(10)))
+    adam = torch.optim.Adam(model.parameters(), fused=True)
+    optimizer = hvd.DistributedOptimizer(adam, model.named_parameters())
+    state = hvd.elastic.TorchState(model, optimizer, ends=[], kills=0)
+
+    @hvd.elastic.run
+    def train(state: hvd.elastic.TorchState) -> None:
+        periods = 0.0
+        while periods < args.kills + 1:  # the first one only warms up
+            time.sleep(0.1)
+            optimizer.zero_grad()
+            model(torch.randn(4, 500)).square().mean().backward()
+            optimizer.step()
+            state.ends.append(hvd.broadcast_object(time.monotonic()))
+            periods = (state.ends[-1] - state.ends[0]) / args.every
+            is_due = state.kills < int(periods) <= args.kills
+            state.kills += is_due
+            state.commit()
+            if is_due and hvd.rank() == state.kills % hvd.size():
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    train(state)
+    begin = state.ends[0] + args.every
+    steps = [end - before for before, end in pairwise(state.ends) if end >= begin]
+    usual = statistics.median(steps)
+    hvd.print_rank0(
+        f"{state.kills} kills, {len(steps)} steps of {usual:.3f} s, the longest {max(steps):.2f} s:"
+        f" goodput {len(steps) * usual / sum(steps):.1%}"
+    )
+
+
+def main() -> int:
+    args = parse_arguments()
+    if args.worker:
+        work(args)
+        return 0
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    size = str(args.num_proc)
+    launch = [sys.executable, "-m", "hora.launch", "-np", size, "--min-np", size, "--no-prefix"]
+    return subprocess.call([*launch, sys.executable, *sys.argv, "--worker"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())
