@@ -82,4 +82,4 @@ def test_seldom_is_enough(hvd):
     assert validation_loss(hvd, hvd.LocalSGD(30), compression=four_bits) <= alone + 0.02
     # Ten exchanges of 2 % cannot bring every parameter even once.
     largest = hvd.TopK(share=0.02, inside_hosts=True)
-    assert validation_loss(hvd, hvd.LocalSGD(30), compression=largest) <= alone + 0.3
+    assert validation_loss(hvd, hvd.LocalSGD(30), compression=largest) <= alone + 0.15
