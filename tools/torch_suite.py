@@ -32,6 +32,8 @@ BACKENDS = ("gloo", "hora")
 LIMIT_S = 16  # for one test
 # They end a process, or hang, on purpose.
 LEFT_OUT = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
+# They make their model only for backends whose names they know, on whatever group there is.
+ASK_FOR_GLOO = "test_accumulate_gradients_no_sync"
 # What hora does and Gloo does not, in the words of PyTorch's tests for any backend.
 MORE_ABILITIES = {"supports_gather_single": True, "supports_dropped_p2p_work": True}
 PASSED, SKIPPED = "passed", "skipped"
@@ -68,9 +70,14 @@ def run_on(backend: str, ranks: int, shared: Path | None, words: list[str]) -> d
         with Path(folder, "log").open("w") as log:
             subprocess.run(words, env=environ, stdout=log, stderr=log, check=False)
         outcomes = [json.loads(path.read_text()) for path in Path(folder).glob("outcome.*")]
+        if not outcomes:
+            raise SystemExit(
+                f"{Path(folder, 'log').read_text()}\n{backend}: no test has run. Does one have "
+                "such a name? PyTorch's tests also need: pip install expecttest"
+            )
     return {
         name: max((one.get(name, "did not run") for one in outcomes), key=_weight)
-        for name in (outcomes[0] if outcomes else ())
+        for name in outcomes[0]
     }
 
 
@@ -128,6 +135,7 @@ def _tests_of_package() -> Iterator[tuple[str, Test]]:
             timeout=datetime.timedelta(seconds=LIMIT_S / 2),
         )
         dist.barrier()  # a rank that skips the test would end the group before the other is there
+        tests.BACKEND = "gloo" if name.startswith(ASK_FOR_GLOO) else os.environ["BACKEND"]
         _run_test(kind, name, file)
 
     for name in sorted(dir(kind)):
