@@ -46,6 +46,43 @@ def test_ranks_that_torchrun_starts_anew_on_all_hosts(two, tmp_path):
     assert lines == sorted([f"{rank} of 2: 2" for rank in range(2)] * 2)
 
 
+_GROWS = f"""{BARE}
+import os, signal
+for _ in range(2):
+    hvd.shutdown()
+    hvd.init()
+    total = hvd.allreduce_(hvd.ones(1), name="total").tolist()
+os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}: {{total[0]:g}}\\n".encode())
+if hvd.size() == 2:
+    signal.pause()  # at work, until torchrun ends it
+"""
+
+
+def test_torchrun_starts_anew_with_another_number_of_ranks(two):
+    def start(host, ranks):
+        words = (
+            *TORCHRUN, "--nnodes", "1:2", "--nproc-per-node", ranks, "--monitor-interval", "0.1",
+            "--rdzv-backend", "c10d", "--rdzv-id", "job", "--rdzv-conf", "last_call_timeout=1",
+            "--rdzv-endpoint", f"{two.address('h1')}:29507", sys.executable, "-c", _GROWS,
+        )  # fmt: skip
+        # Or torchrun never tells a node that comes later where the ranks' store is.
+        return two.start(host, words, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
+
+    jobs = [start("h1", "2")]
+    try:
+        assert {jobs[0].stdout.readline() for _ in range(2)} == {"0 of 2: 2\n", "1 of 2: 2\n"}
+        jobs.append(start("h2", "1"))
+        said = [jobs[0].communicate(timeout=DEADLINE_S)]
+        assert jobs[0].returncode == 0, said[0][1]
+        said.append(jobs[1].communicate(timeout=DEADLINE_S))
+    finally:
+        for job in jobs:
+            job.kill()
+    assert jobs[1].returncode == 0, said[1][1]
+    lines = {line for out, _ in said for line in out.splitlines() if "of 3" in line}
+    assert lines == {f"{rank} of 3: 3" for rank in range(3)}
+
+
 _FAILS_FIRST = f"""
 import os, sys
 from pathlib import Path
