@@ -137,6 +137,8 @@ class Job:
         """A rank runs."""
         if self._recovery:
             self._recovery.started(rank)
+            if not rank.is_member and self._exit_code is None:
+                self._recover(self._recovery, [])  # ends it if the others are done
         if self._spec.verbose:
             self._screen.note(f"rank {rank.rank} is {rank.where}")
 
@@ -196,6 +198,7 @@ class Job:
             if not rank.last_words.is_consequence:
                 self._describe(rank)
         goes_on = self._crew.members > 0 or (recovery.was_killed and self._crew.keeps_state)
+        goes_on |= self._crew.awaits_hosts
         for rank in places if goes_on else ():
             self._start_again(rank)
         if failed and not (goes_on and recovery.is_enough(self._crew.members + self._coming)):

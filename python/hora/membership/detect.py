@@ -179,8 +179,10 @@ def lasting_memory() -> list[int]:
 
 
 def is_awaited() -> bool:
-    """Whether another process waits to join, once the ranks form another group. Never blocks."""
+    """Asked at each commit: whether another process waits to join the next group. Never blocks."""
     try:
+        for launcher in _own_launchers():
+            launcher.count_commit()
         return any(launcher.is_awaited for launcher in _own_launchers())
     except HoraError:  # the launcher has ended, and soon ends this process
         return False

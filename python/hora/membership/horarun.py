@@ -87,6 +87,7 @@ class Launcher:
         atexit.register(self._socket.detach)  # open until the process is gone, as it has to be
         _rank_pid = os.getpid()
         self._is_awaited = False
+        self._commits = 0  # in the group of today
         self.place = read_document(*told)
 
     def next(self, left: Bootstrap | None, timeout: float) -> Bootstrap:
@@ -99,7 +100,7 @@ class Launcher:
         while told := self._receive():  # for a call that was interrupted
             if b'"version"' in told[0]:
                 self._move(*told)
-        self._is_awaited = False
+        self._is_awaited, self._commits = False, 0
         self._say(knows=self.place.generation, has_met=self.place is left)
         message, listen_fd = self._await(timeout)
         answer = json.loads(message)
@@ -125,6 +126,12 @@ class Launcher:
         while told := self._receive():
             self._note(told[0])
         return self._is_awaited
+
+    def count_commit(self) -> None:
+        """Between two commits, this process has brought the job forward. Raises HoraError."""
+        self._commits += 1
+        if self._commits == 2:
+            self._say(has_worked=True)
 
     def say_met(self) -> None:
         """The ranks are together: none of them waits for this one to come. Raises HoraError."""

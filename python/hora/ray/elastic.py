@@ -233,6 +233,7 @@ class ElasticWorkers:
             return
         said = json.loads(text)
         worker.has_met |= bool(said.get("has_met"))
+        worker.last_words.has_worked |= "has_worked" in said
         if "knows" in said or "gives_up" in said:
             self._generations.hear(worker.rank, said)
         self._listen(worker)

@@ -132,16 +132,60 @@ def test_two_hosts(two, tmp_path, hosts, faults, places):
     ledger.check(out, places, len(places))
 
 
-def test_ranks_come_and_go_with_the_hosts_that_a_script_names(two, tmp_path):
-    (tmp_path / "hosts").write_text("h1:2\n")
-    script = tmp_path / "discover"
-    script.write_text(f"#!/bin/sh\ncat {tmp_path}/hosts\n")
+def discovering(two, folder, hosts, *words):
+    """Runs a job on the hosts that the file "hosts" names; these at first."""
+    (folder / "hosts").write_text(hosts)
+    script = folder / "discover"
+    script.write_text(f"#!/bin/sh\ncat {folder}/hosts\n")
     script.chmod(0o755)
-    changes = {"0 5": "hosts h1:2 h2:1", "0 regroups": "hosts h1:2"}
-    words = ledger.program(tmp_path, 2, changes)
     options = ("--min-np", "1", "--max-np", "4", "--network-interfaces", "10.0.0.0/8")
     line = two.horarun("--no-prefix", "--host-discovery-script", str(script), *options, *words)
-    code, out, err = two.run("h1", line, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
+    return two.run("h1", line, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
+
+
+def test_a_lost_host_that_is_still_named_comes_back(two, tmp_path):
+    words = ledger.program(tmp_path, 3, {"2 5": "lose host"})
+    code, out, err = discovering(two, tmp_path, "h1:2\nh2:1", *words)
+    assert code == 0, err
+    assert ledger.check(out, [0, 1, 3], 3)[0]["groups"] == [3, 2, 3]
+
+
+_ON_A_DISK = """
+import os, signal, sys, time
+import hora.torch as hvd
+state = hvd.elastic.TorchState(step=0)
+state.keep_in(sys.argv[1], every=5)
+@hvd.elastic.run
+def train(state):
+    if state.step:
+        return print("goes on from", state.step)
+    for state.step in range(1, 8):
+        state.commit()
+    while not os.path.exists(sys.argv[1] + "/commit-5.safetensors"):
+        time.sleep(0.01)
+    os.kill(os.getppid(), signal.SIGKILL)
+    signal.pause()
+train(state)
+"""
+
+
+def test_all_hosts_vanish_and_training_goes_on_from_the_disk(two, tmp_path):
+    words = sys.executable, "-c", _ON_A_DISK, str(tmp_path / "states")
+    code, out, err = discovering(two, tmp_path, "h2:1", *words)
+    assert (code, out) == (0, "goes on from 5\n"), err
+    assert "no rank is left" in err
+
+
+def test_hosts_that_have_vanished_are_not_awaited_for_ever(two, tmp_path):
+    words = ledger.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
+    code, _, err = discovering(two, tmp_path, "h2:1", "--elastic-timeout", "2", *words)
+    assert code == 69, err
+    assert "no host has come within 2 s (--elastic-timeout)" in err
+
+
+def test_ranks_come_and_go_with_the_hosts_that_a_script_names(two, tmp_path):
+    changes = {"0 5": "hosts h1:2 h2:1", "0 regroups": "hosts h1:2"}
+    code, out, err = discovering(two, tmp_path, "h1:2", *ledger.program(tmp_path, 2, changes))
     assert code == 0, err
     ledger.check(out, [0, 1], 2)
     assert json.loads(out.splitlines()[0])["groups"] == [2, 3, 2]

@@ -251,7 +251,15 @@ def test_when_all_are_gone_those_in_their_places_begin_together():
 
 
 def failed(place: int, code: int = -9, is_member: bool = True) -> SimpleNamespace:
-    return SimpleNamespace(rank=place, exit_code=code, is_member=is_member)
+    return SimpleNamespace(rank=place, exit_code=code, is_member=is_member, last_words=LastWords())
+
+
+def test_a_place_whose_processes_have_worked_is_always_taken_again():
+    recovery, rank = Recovery(Elastic(1)), failed(0)
+    rank.last_words.hear({"has_worked": True})
+    for _ in range(10):
+        recovery.started(rank)
+        assert recovery.replaces(rank)
 
 
 def test_a_place_whose_processes_end_early_again_and_again_stays_empty(monkeypatch):

@@ -74,6 +74,10 @@ class Crew(Protocol):
     def keeps_state(self) -> bool:
         """Whether others can go on from what ranks have committed, when none of these is left."""
 
+    @property
+    def awaits_hosts(self) -> bool:
+        """Whether all members were lost with their hosts, and others may come."""
+
     def start(self) -> None:
         """Starts the ranks, or begins to."""
 

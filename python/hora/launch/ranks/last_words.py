@@ -15,6 +15,7 @@ class LastWords:
     is_consequence: bool = False  # it fails because another rank has
     of: int | None = None  # which one, by its number in the group of today, if it knows
     ended_because: str = ""  # the launcher has ended it, for others that waited for it
+    has_worked: bool = False  # another process in its place would begin further on
 
     def hear(self, said: Mapping[str, Any]) -> bool:
         """Takes note of a message; whether it was about this."""
@@ -22,6 +23,8 @@ class LastWords:
             self.exit_code = int(said["fails_with"])
         elif "ended_because" in said:
             self.ended_because = str(said["ended_because"])
+        elif "has_worked" in said:
+            self.has_worked = True
         elif said.get("is_consequence"):
             self.is_consequence, self.of = True, said.get("of")
         else:

@@ -38,6 +38,8 @@ from hora.membership.store import (
 class OneHostCrew(LocalRanks):
     """A ``Crew``: the ranks are this process's children."""
 
+    awaits_hosts = False
+
     def __init__(
         self,
         spec: JobSpec,

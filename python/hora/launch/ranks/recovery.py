@@ -15,7 +15,7 @@ _EARLY_S = 60.0  # after the start of a process
 class Recovery:
     """Remembers what was outlived since the ranks last met. Main thread only.
 
-    A place whose processes fail again and again soon after their start stays empty.
+    A place whose processes fail again and again, soon and before they have worked, stays empty.
     """
 
     def __init__(self, elastic: Elastic) -> None:
@@ -38,7 +38,7 @@ class Recovery:
         """Whether another process is to take the place of this one, which has failed."""
         if rank.is_member:
             self._outlived.append(rank)
-        if time.monotonic() - self._started[rank.rank] > _EARLY_S:
+        if rank.last_words.has_worked or time.monotonic() - self._started[rank.rank] > _EARLY_S:
             self._early_ends[rank.rank] = 0
         self._early_ends[rank.rank] += 1
         return self._early_ends[rank.rank] < _MOST_EARLY_ENDS

@@ -22,20 +22,18 @@ _MOST_BYTES = 1 << 20
 class Discovery:
     """Owns the running script. Main thread only; nothing blocks.
 
-    ``found`` gets the hosts whenever they are others than before; ``note`` a line when the script
+    ``found`` gets the hosts each time that it has named them; ``note`` a line when the script
     begins to fail: the hosts of the last time then hold on.
     """
 
     def __init__(
         self,
         script: HostScript,
-        known: Sequence[Host],
         selector: selectors.BaseSelector,
         found: Callable[[Sequence[Host]], None],
         note: Callable[[str], None],
     ) -> None:
         self._script = script
-        self._known = known
         self._selector = selector
         self._found = found
         self._note = note
@@ -89,9 +87,7 @@ class Discovery:
             self._fail(str(error))
             return
         self._problem = ""
-        if hosts != self._known:
-            self._known = hosts
-            self._found(hosts)
+        self._found(hosts)
 
     def close(self) -> None:
         """Ends the script if it runs."""

@@ -20,7 +20,8 @@ from hora.launch.ranks.crew import CrewEvents, Rank
 from hora.launch.ranks.generations import Generation, Generations, soonest
 from hora.launch.ranks.local_ranks import PeerNotice
 from hora.launch.ranks.process_tree import reap_children
-from hora.launch.ranks.signals import PASSED_ON
+from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON
+from hora.launch.remote.absences import Absences
 from hora.launch.remote.agent_host import AgentHost, RemoteRank, Stage
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.call_folder import CALL, parts_of, result_of, take_part
@@ -28,9 +29,15 @@ from hora.launch.remote.discovery import Discovery
 from hora.launch.remote.messages import KEEPS_SERVERS, silence_limit
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import agent_words, ssh_words
+from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.document import ENDED_EARLY, MeetingPoint
+from hora.variables import seconds_of
 
 _ENDING_LIMIT_S = 5.0  # between telling agents to kill their ranks and cutting the connections
+_NOBODY_LEFT = (
+    "no rank is left; waiting {:g} s for hosts. Their ranks go on from what state.keep_in has "
+    "written; without that, the script begins anew"
+)
 
 
 class HostsCrew:
@@ -63,7 +70,9 @@ class HostsCrew:
         least = spec.elastic.least if spec.elastic else None
         self._generations = Generations(spec.placement, self, least, spec.start_timeout_s)
         self._discovery = self._discover(spec)
+        self._absences = Absences(seconds_of(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
         self._notice: PeerNotice | None = None  # for a group that has formed anew
+        self._spent: set[str] = set()  # hosts whose ranks have ended, until they are named anew
         self._has_started = self._is_killing = False
 
     @property
@@ -79,8 +88,8 @@ class HostsCrew:
 
     @property
     def is_gone(self) -> bool:
-        """Whether no agent is left."""
-        return not any(agent.is_running for agent in self._agents)
+        """Whether no agent is left, and none is awaited."""
+        return not self.awaits_hosts and not any(agent.is_running for agent in self._agents)
 
     @property
     def has_only_leftovers(self) -> bool:
@@ -172,14 +181,21 @@ class HostsCrew:
     # --- hosts that come and go ------------------------------------------------------------------
 
     def _discover(self, spec: JobSpec) -> Discovery | None:
-        assert isinstance(spec.where, SeveralHosts)
         if spec.elastic is None or spec.elastic.script is None:
             return None
-        script, known = spec.elastic.script, spec.where.hosts
-        return Discovery(script, known, self._selector, self._change_hosts, self._screen.note)
+        return Discovery(spec.elastic.script, self._selector, self._change_hosts, self._screen.note)
+
+    def _stop_discovery(self) -> None:
+        """The job ends: it takes no more hosts, and waits for none."""
+        self._absences.stop_waiting()
+        if self._discovery:
+            self._discovery.close()
+        self._discovery = None
 
     def _change_hosts(self, hosts: Sequence[Host]) -> None:
         """Starts agents on new ones, and lets the ranks of others go."""
+        if not self._discovers:  # any more
+            return
         used = {agent.name: agent for agent in self._agents if agent.is_used}
         wanted = {host.name for host in hosts}
         for name in used.keys() - wanted:
@@ -187,18 +203,30 @@ class HostsCrew:
             used[name].is_released = True
             self._generations.release(used[name].expected)
         most = self._spec.elastic.most if self._spec.elastic else None
-        aside = {agent.name for agent in self._agents if agent.is_set_aside}
+        aside = {agent.name for agent in self._agents if agent.is_set_aside or agent.is_running}
+        self._spent &= wanted
         for host in hosts:
             taken = sum(len(agent.expected) for agent in self._agents if agent.is_used)
             slots = host.slots if most is None else min(host.slots, most - taken)
-            if host.name in used.keys() | aside or slots < 1:
-                continue
-            first = sum(len(agent.expected) for agent in self._agents)  # numbers are never reused
-            ranks = range(first, first + slots)
-            agent = AgentHost(host, len(self._agents), ranks, is_late=True)
+            if (
+                slots > 0
+                and host.name not in aside | self._spent
+                and self._absences.may_try(host.name)
+            ):
+                self._add_host(host, slots)
+
+    def _add_host(self, host: Host, slots: int) -> None:
+        """Its ranks get numbers that no rank has had: those of its last try, if that has failed."""
+        tries = [one for one in self._agents if one.name == host.name and one.stage < Stage.RUNNING]
+        if last := next((one for one in tries if len(one.expected) == slots), None):
+            agent = AgentHost(host, last.index, last.expected, is_late=True)
+            self._agents[agent.index] = agent
+        else:
+            first = sum(len(agent.expected) for agent in self._agents)
+            agent = AgentHost(host, len(self._agents), range(first, first + slots), is_late=True)
             self._agents.append(agent)
             self._generations.add_host(agent.expected)
-            self._connect(agent)
+        self._connect(agent)
 
     def _show_progress(self) -> None:
         """On a terminal: which hosts have yet to answer."""
@@ -301,6 +329,7 @@ class HostsCrew:
 
     def begin(self, generation: Generation) -> None:
         """Has the agents tell their ranks."""
+        self._absences.stop_waiting()
         self._events.ranks_regroup(generation.size)
         for rank in self.ranks:
             rank.is_member |= rank.rank in itertools.chain(*generation.hosts)
@@ -318,7 +347,12 @@ class HostsCrew:
     @property
     def _discovers(self) -> bool:
         """Whether it matters which hosts there are."""
-        return self._has_started and not self._is_killing and self.members > 0
+        return self._has_started and (self.members > 0 or self.awaits_hosts)
+
+    @property
+    def awaits_hosts(self) -> bool:
+        """Whether all members were lost with their hosts, and others may come."""
+        return self._absences.seconds_left() is not None
 
     # --- events ----------------------------------------------------------------------------------
 
@@ -339,7 +373,10 @@ class HostsCrew:
             rank.is_lost = True
         is_complete = len(agent.ranks) == len(agent.expected) and not lost
         if self._is_killing or (agent.stage is Stage.ENDED and (is_complete or agent.has_failed)):
+            if not agent.is_released:
+                self._spent.add(agent.name)
             return
+        self._absences.lose(agent.name)
         if agent.stage < Stage.RUNNING and agent.is_late:
             if not agent.problems:
                 agent.fail(problem)
@@ -350,15 +387,22 @@ class HostsCrew:
             for number in numbers:
                 if self._notice and number is not None:
                     self._notice.send(number, f"on {agent.name} was lost {ENDED_EARLY}")
+            may_come = self._discovery is not None and self._discovers and not agent.is_set_aside
             self._generations.ended(lost)
-            self._events.host_lost(f"{agent.name} is lost with ranks {names}: {problem}")
+            reason = f"{agent.name} is lost with ranks {names}: {problem}"
+            if may_come and self.members == 0:
+                self._absences.wait()
+                self._screen.note(reason)
+                self._screen.note(_NOBODY_LEFT.format(self._absences.patience_s))
+            else:
+                self._events.host_lost(reason)
         elif not agent.problems:
             agent.fail(problem)
             self._go_on()
 
     def seconds_left(self) -> float | None:
         """Until the next sign of life is due, or a host's time is over."""
-        waits: list[float | None] = [self._generations.seconds_left()]
+        waits = [self._generations.seconds_left(), self._absences.seconds_left()]
         if self._discovery and self._discovers:
             waits.append(self._discovery.seconds_left())
         for agent in self._agents:
@@ -369,11 +413,17 @@ class HostsCrew:
     def tick(self) -> None:
         """Keeps the connections alive, and ends the wait for hosts that do not answer."""
         self._generations.go_on()
+        if self._absences.seconds_left() == 0:
+            self._absences.stop_waiting()
+            patience_s = self._absences.patience_s
+            self._events.host_lost(f"no host has come within {patience_s:g} s (--elastic-timeout)")
         if self._discovery and self._discovers:
             self._discovery.tick()
         for agent in self._agents:
             if agent.link is None or not agent.is_running:
                 continue
+            if agent.is_late and not agent.is_settled and not self._discovers:
+                agent.link.kill()  # the job has ended without it
             agent.link.listen(self._outputs.is_reading or self._is_killing)
             agent.link.tick(self._generations.wait_for(agent.expected))
             if agent.seconds_left() == 0:
@@ -386,6 +436,8 @@ class HostsCrew:
 
     def signal(self, signum: int) -> None:
         """Passes it on; before the ranks are there, an ending signal ends the start."""
+        if signum not in (*PASSED_ON, *JOB_CONTROL.values()):
+            self._stop_discovery()
         if self._has_started:
             for agent in self._agents:
                 agent.send("signal", number=signum)
@@ -394,6 +446,7 @@ class HostsCrew:
 
     def terminate(self) -> None:
         """Sends SIGTERM to every rank."""
+        self._stop_discovery()
         if not self._has_started:
             self.kill()
         for agent in self._agents:
@@ -403,6 +456,7 @@ class HostsCrew:
     def kill(self) -> None:
         """Has the agents kill every descendant; those that do not obey are cut off."""
         self._is_killing = True
+        self._stop_discovery()
         self._screen.live(STDERR, b"")
         for agent in self._agents:
             if agent.link is None:
@@ -422,8 +476,7 @@ class HostsCrew:
 
     def close(self) -> None:
         """Cuts what is left of the connections, and ends the store."""
-        if self._discovery:
-            self._discovery.close()
+        self._stop_discovery()
         if self._notice:
             self._notice.close()
         for agent in self._agents:
