@@ -346,6 +346,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable("HORA_TIMELINE", "none", "a file",
                  "rank 0 writes its timeline there, rank 1 beside it to `….rank1.json`",
                  _timeline),
+        _switch("HORA_CHECK_TENSORS", "names tensors that are touched while an operation uses "
+                "them, and NaN and infinities in reductions; slow"),
         _switch("HORA_TIMELINE_MARK_CYCLES", "the timeline has a mark for each decision"),
     ),
     "Set by `horarun`, `hora.ray` and `hora.spark` for their ranks": (

@@ -319,7 +319,8 @@ ELSEWHERE = {
     "B34 more than 2 GiB": """
         test_parallel_layouts.py::test_more_than_2_to_the_31_bytes""",
     "B37 infinities and what is no number": """
-        test_parallel_operations.py::test_infinities_and_nan""",
+        test_parallel_operations.py::test_infinities_and_nan
+        test_checks.py::test_an_infinity_is_named_with_rank_tensor_and_index""",
     "B38 sums of 16 bits that overflow": """
         test_parallel_operations.py::test_16_bit_sums_accumulate_in_32_bits
         Half.OverflowsToInfinity""",
@@ -328,6 +329,8 @@ ELSEWHERE = {
         Reduce.AMeanOfIntegersNeverWraps""",
     "B40 a tensor that is dropped under way": """
         test_parallel_native_calls.py::test_a_dropped_handle_keeps_its_tensors_until_it_is_done""",
+    "B41 a tensor that is resized under way: only with HORA_CHECK_TENSORS": """
+        test_checks.py::test_a_mistake_is_named""",
     "B42 a gradient that is changed under way": """
         test_torch_optimizer.py::test_gradients_changed_while_they_travel""",
     "B44 a call before init and after shutdown": """
@@ -377,7 +380,8 @@ ELSEWHERE = {
         test_elastic_state.py::test_hosts_of_a_script
         test_saved_text.py::test_a_line_that_cannot_be_read_names_the_cause""",
     "B71 hosts that all go and come back": """
-        test_elastic.py::test_ranks_come_and_go_with_the_hosts_that_a_script_names""",
+        test_elastic.py::test_all_hosts_vanish_and_training_goes_on_from_the_disk
+        test_elastic.py::test_hosts_that_have_vanished_are_not_awaited_for_ever""",
     "B72 too few ranks for a while": """
         test_generations.py::test_too_few_wait_for_others""",
     "B73 a size that changes again and again": """
@@ -400,13 +404,6 @@ def names() -> frozenset[str]:
         cases = re.findall(r"^TEST\w*\((\w+),\s+(\w+)\)", file.read_text(), re.MULTILINE)
         found += [".".join(one) for one in cases]
     return frozenset(found)
-
-
-@pytest.mark.parametrize(
-    "what", ["B41 a tensor that is resized, or gets other memory, while an operation uses it"]
-)
-def test_is_forbidden(what):
-    pytest.skip("as in PyTorch, this process may crash, and the others are told")
 
 
 @pytest.mark.parametrize("what", ELSEWHERE)

@@ -22,11 +22,11 @@ from collections.abc import Sequence
 import torch
 from torch.compiler import is_dynamo_compiling
 
-from hora import _core
 from hora.codecs import Codec
 from hora.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
+from hora.torch.operations import checks
 from hora.torch.operations.autograd import (
     Gradient,
     differentiable,
@@ -54,8 +54,8 @@ __all__ = [
 
 # These calls are the latency that users see: what they need is at hand, and a tensor that needs no
 # preparation goes straight to the engine.
-_run = _core.run
-_submit = _core.submit
+_run = checks.run
+_submit = checks.submit
 _no_compression = Compression.none
 
 

@@ -21,6 +21,7 @@ from torch.utils.dlpack import from_dlpack
 
 from hora import _core
 from hora.errors import UsageError
+from hora.torch.operations import checks
 from hora.torch.operations.devices import used_on_current_stream
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.kinds import Options, check_operand, title
@@ -59,7 +60,7 @@ def start(
     name: str | None, tensor: torch.Tensor, options: Options, *, blocking: bool = False
 ) -> Handle:
     """Starts an operation with a new, row-major, detached tensor as its result."""
-    handle: Handle | None = _core.submit(name, tensor, None, options, False, blocking)
+    handle: Handle | None = checks.submit(name, tensor, None, options, False, blocking)
     if handle is not None:
         return handle
     return _start_copies(name, [tensor], options, blocking).then(_only)
@@ -69,7 +70,7 @@ def start_in_place(
     name: str | None, tensor: torch.Tensor, options: Options, *, blocking: bool = False
 ) -> Handle:
     """Starts an operation whose result replaces the tensor's values, whatever its strides."""
-    handle: Handle | None = _core.submit(name, tensor, tensor, options, False, blocking)
+    handle: Handle | None = checks.submit(name, tensor, tensor, options, False, blocking)
     if handle is not None:
         return handle
     return _start_on_copies(name, [tensor], options, blocking).then(_only)
@@ -176,7 +177,7 @@ def _submit(
     blocking: bool,
 ) -> Handle[Any] | None:
     """None, with nothing done: there is a tensor that has to be prepared."""
-    handle: Handle[Any] | None = _core.submit(name, sources, targets, options, True, blocking)
+    handle: Handle[Any] | None = checks.submit(name, sources, targets, options, True, blocking)
     return handle
 
 

@@ -22,6 +22,7 @@ from hora.errors import (
     UsageError,
 )
 from hora.ops import ReduceOp
+from hora.torch.operations import checks
 from hora.torch.operations.submission import Options
 from hora.torch.optimizer.compression_errors import CompressionErrors
 from hora.torch.optimizer.gradient_forms import GradientForms
@@ -154,7 +155,7 @@ class GradientReducer:
         """
         slot = Slot(len(self._slots), name, parameter, sparse_dim, self._forms.of(name, parameter))
         is_direct = slot.forms.are_plain and self._listener is None and self.weight is None
-        self._collector.add(parameter, is_direct)
+        self._collector.add(parameter, is_direct and not checks.ARE_ON)
         if self._is_named:
             self._collector.set_key(slot.index, self._key(slot))
         self._slots.append(slot)
