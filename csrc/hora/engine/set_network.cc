@@ -7,6 +7,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/collectives/cause_of_loss.h"
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/messages/channel_stream.h"
@@ -16,19 +17,26 @@
 namespace hora {
 namespace {
 
-// A backend that somebody else can reach, too, to end what it does.
+// A backend that somebody else can reach, too, to end what it does. A library knows only that
+// a connection broke; `lost` names the rank.
 class SharedBackend final : public CollectiveBackend {
  public:
-  explicit SharedBackend(std::shared_ptr<CollectiveBackend> backend)
-      : backend_(std::move(backend)) {}
+  SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> lost)
+      : backend_(std::move(backend)), lost_(std::move(lost)) {}
 
   std::string_view name() const override { return backend_->name(); }
   bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
   void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
-  Status Execute(CollectiveCall& call) override { return backend_->Execute(call); }
+  Status Execute(CollectiveCall& call) override {
+    Status status = backend_->Execute(call);
+    if (status.code() != StatusCode::kPeerFailed) return status;
+    const Status why = AwaitCauseOfLoss(lost_);
+    return why.ok() ? status : why;
+  }
 
  private:
   std::shared_ptr<CollectiveBackend> backend_;
+  std::function<Status()> lost_;
 };
 
 Purpose DataOf(int set, Lane lane) {
@@ -137,7 +145,7 @@ std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(
   const std::vector<int> group = Group();
   std::unique_ptr<CollectiveBackend> across;
   if (ends.library != nullptr) {
-    across = std::make_unique<SharedBackend>(ends.library);
+    across = std::make_unique<SharedBackend>(ends.library, std::move(options.lost));
   } else if (group.size() > 1) {
     options.rank = PlaceInGroup();
     options.names = options_.names.Part(group);

@@ -5,6 +5,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/collectives/cause_of_loss.h"
 
 namespace hora {
 namespace {
@@ -16,8 +17,6 @@ constexpr int kSleepMs = 10;
 constexpr int kSpinsPerLook = 8;
 // Although bytes move, the group may have ended.
 constexpr unsigned kLooksPerQuestion = 64;
-// Whoever has ended the group may say so a little later than the sockets.
-constexpr Duration kTimeToLearnWhy = std::chrono::seconds(1);
 
 }  // namespace
 
@@ -194,14 +193,10 @@ void TcpExchange::Sleep() {
 }
 
 Status TcpExchange::Broken(int peer, const Status& cause) {
-  Status why;
-  const SteadyClock& clock = SteadyClock::Instance();
-  const TimePoint end = clock.Now() + kTimeToLearnWhy;
   for (const Peer& other : peers_) {
     if (other.channel) other.channel->Abort();
   }
-  while ((why = Lost()).ok() && options_.lost && clock.Now() < end) poll(nullptr, 0, 1);
-  if (!why.ok()) return why;
+  if (Status why = AwaitCauseOfLoss(options_.lost); !why.ok()) return why;
   return Error(
       StatusCode::kPeerFailed,
       "{}: rank {} has lost its connection with rank {}: {}. Look at what that rank or its "
