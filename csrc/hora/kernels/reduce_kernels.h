@@ -146,6 +146,25 @@ class ReduceKernels {
     }
   }
 
+  // What two ranks, or two hosts, ask for. With their number known, the addresses stay in registers
+  // and a block has no loop. Returns how far it has come.
+  template <class Element, int lanes, std::size_t destinations>
+  static std::size_t SumOfTwo(ReduceCall call, std::size_t end) {
+    const std::byte* const from[] = {call.sources[0], call.sources[1]};
+    std::byte* const to[] = {call.destinations[0], call.destinations[destinations - 1]};
+    call.sources = from;
+    call.source_count = 2;
+    call.destinations = to;
+    call.destination_count = destinations;
+    call.prescale = 1.0;
+    constexpr std::size_t kLine = 64;
+    std::size_t at = 0;
+    for (; at + kLine <= end; at += kLine) {
+      Block<Element, Combine::kSum, lanes, kLine / Simd::kVectorBytes>(call, at);
+    }
+    return at;
+  }
+
   template <class Element, Combine combine>
   static void Kernel(const ReduceCall& shared_call) {
     const ReduceCall call = shared_call;  // no store can alias it: it stays in registers
@@ -154,6 +173,13 @@ class ReduceKernels {
     constexpr std::size_t kGroup = kLanes * kBytes;
     const std::size_t end = call.count * kBytes;
     std::size_t at = 0;
+    if constexpr (combine == Combine::kSum && kLanes > 1 &&
+                  std::is_same_v<typename Element::Value, float>) {
+      if (call.source_count == 2 && call.prescale == 1.0) {
+        if (call.destination_count == 1) at = SumOfTwo<Element, kLanes, 1>(call, end);
+        if (call.destination_count == 2) at = SumOfTwo<Element, kLanes, 2>(call, end);
+      }
+    }
     for (; at + kGroups * kGroup <= end; at += kGroups * kGroup) {
       Block<Element, combine, kLanes, kGroups>(call, at);
     }
