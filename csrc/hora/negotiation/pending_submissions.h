@@ -2,9 +2,7 @@
 #pragma once
 
 #include <cstddef>
-#include <deque>
 #include <string>
-#include <string_view>
 #include <unordered_map>
 #include <vector>
 
@@ -63,10 +61,10 @@ class PendingSubmissions {
   void Append(int index, TimePoint now);
   void Unlink(int index);
 
-  std::deque<Record> records_;  // never move: by_name_ refers to the names in them
+  std::vector<Record> records_;
   std::vector<int> free_;
   std::vector<int> by_slot_;
-  std::unordered_map<std::string_view, int> by_name_;
+  std::unordered_map<std::string, int> by_name_;
   std::size_t size_ = 0;
   int oldest_ = -1;
   int newest_ = -1;

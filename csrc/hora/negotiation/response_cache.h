@@ -2,7 +2,6 @@
 #pragma once
 
 #include <cstdint>
-#include <deque>
 #include <functional>
 #include <queue>
 #include <string_view>
@@ -62,9 +61,9 @@ class ResponseCache {
   void SetUsed(int slot, bool used);
 
   std::uint32_t capacity_;
-  std::deque<Entry> entries_;        // never moves: slots_ refers to the names in it
-  std::vector<std::uint64_t> used_;  // a bit per slot
-  std::unordered_map<std::string_view, int> slots_;
+  std::vector<Entry> entries_;
+  std::vector<std::uint64_t> used_;                  // a bit per slot
+  std::unordered_map<std::string_view, int> slots_;  // refers to the names in the responses
   std::priority_queue<int, std::vector<int>, std::greater<>> free_;
   int oldest_ = -1;
   int newest_ = -1;
