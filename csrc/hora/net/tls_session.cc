@@ -16,7 +16,8 @@ constexpr std::string_view kIdentity = "hora";  // the key itself depends on the
 constexpr std::size_t kTlsPayload = 16u << 10;
 constexpr std::size_t kRecordRoom = kTlsPayload + 512;  // what a record and a key update take
 constexpr std::size_t kTlsBufferBytes = 8 * kRecordRoom;
-constexpr std::size_t kReadAhead = 128u << 10;
+// After each record, OpenSSL moves all that it has read ahead to the front of its buffer.
+constexpr std::size_t kReadAhead = 2 * kRecordRoom;
 // AES-GCM is good for 2^24.5 full records under one key (RFC 8446, 5.5).
 constexpr std::uint64_t kRecordsPerKey = 1u << 22;
 
