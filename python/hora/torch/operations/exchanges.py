@@ -114,17 +114,15 @@ def alltoall(
         )
         return result
     if not needs_grad(tensor):
-        received, counts = _started(
-            tensor, splits, name, process_set, priority, blocking=True
-        ).wait()
-        return received if splits is None else (received, counts)
+        gathered = _started(tensor, splits, name, process_set, priority, blocking=True).wait()
+        return gathered[0].tensor if splits is None else _with_counts(gathered, splits)
     received_splits = torch.empty(0)
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         nonlocal received_splits
         handle = _started(tensor, splits, name, process_set, priority, blocking=True)
         name_of_gradient = f"{handle.name}.grad"
-        result, received_splits = handle.wait()
+        result, received_splits = _with_counts(handle.wait(), splits)
         rows, shape = received_splits.tolist(), tensor.shape
 
         def gradient(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -147,7 +145,16 @@ def alltoall_async(
     priority: int = 0,
 ) -> Handle[tuple[torch.Tensor, torch.Tensor]]:
     """Starts ``alltoall``; the handle's result is always the pair, as in Horovod."""
-    return _started(tensor, splits, name, process_set, priority)
+    handle = _started(tensor, splits, name, process_set, priority)
+    return handle.then(lambda gathered: _with_counts(gathered, splits))
+
+
+def _with_counts(
+    gathered: list[Gathering], splits: _Splits | None
+) -> tuple[torch.Tensor, torch.Tensor]:
+    (one,) = gathered
+    device = splits.device if isinstance(splits, torch.Tensor) else "cpu"
+    return one.tensor, torch.tensor(one.rows, dtype=torch.int32, device=device)
 
 
 def _started(
@@ -158,7 +165,7 @@ def _started(
     priority: int,
     *,
     blocking: bool = False,
-) -> Handle[tuple[torch.Tensor, torch.Tensor]]:
+) -> Handle[list[Gathering]]:
     what = title(ALLTOALL, name)
     check_tensor(tensor, what, MOVABLE)
     if tensor.dim() == 0:
@@ -171,14 +178,8 @@ def _started(
     counts = None if splits is None else _checked_splits(what, splits, tensor.shape[0], size)
     if counts is not None and sum(counts) < tensor.shape[0]:
         tensor = tensor[: sum(counts)]
-    device = splits.device if isinstance(splits, torch.Tensor) else torch.device("cpu")
     options = Options(ALLTOALL, process_set=process_set, splits=counts, priority=priority)
-
-    def pair(gathered: list[Gathering]) -> tuple[torch.Tensor, torch.Tensor]:
-        (one,) = gathered
-        return one.tensor, torch.tensor(one.rows, dtype=torch.int32, device=device)
-
-    return start_gathering(name, [tensor], options, blocking=blocking).then(pair)
+    return start_gathering(name, [tensor], options, blocking=blocking)
 
 
 def reducescatter(  # noqa: PLR0917 - Horovod's signature
