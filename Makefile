@@ -84,7 +84,8 @@ test-slow: $(INSTALL) ## Test how well models learn by each algorithm (10 minute
 
 chaos: MINUTES := 15
 chaos: $(INSTALL) ## Kill and stop ranks of elastic jobs at random, MINUTES=15, and see what is lost
-	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --cause ranks --minutes $(MINUTES)
+	OMP_NUM_THREADS=1 $(BIN)/python tests/chaos/chaos.py --cause shm tcp gloo points ranks \
+	  --minutes $(MINUTES)
 
 soak: MINUTES := 60
 soak: $(INSTALL) ## The same with all that may happen: failing system calls, lost hosts, …, MINUTES=60

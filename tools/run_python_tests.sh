@@ -128,6 +128,6 @@ run_over_mpi openmpi brief --oversubscribe --bind-to none
 run_over_mpi mpich brief
 # Whole jobs: those with time limits mostly wait, so there are three at once; then come those that
 # compute, and have time. Of trainers, those that are installed.
-jobs=(--dist loadfile tests/python/integration tests/python/ecosystem)
+jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
 run_here jobs -n 3 -m "not unhurried" "${jobs[@]}"
 run_here unhurried_jobs -n "$cores" --maxprocesses 4 --timeout 330 -m unhurried "${jobs[@]}"

@@ -11,7 +11,7 @@ wanted=(g++ cmake ninja-build libfmt-dev libexpected-dev libflatbuffers-dev flat
 if [ "$purpose" = test ]; then wanted+=(libgtest-dev libbenchmark-dev); fi
 # For the tests of several hosts on one machine, which are skipped without them. Only on request:
 # the package also starts a daemon that lets people log in.
-if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client iproute2); fi
+if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client iproute2 strace); fi
 # Plugins are built for those that are there; nothing needs them.
 optional=()
 if [ "$purpose" = test ]; then

@@ -14,14 +14,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
 
+import hora
 import ledger
 from hosts import LOSE_WAY, Hosts
 from hosts import why_impossible as why_no_hosts
+from storm import Storm
+from table import Fault
 
 LIMIT_S = 120.0
 SILENCE_S = 20.0  # ten heartbeats, and some time
@@ -33,7 +37,7 @@ _OPTIONS = ("--no-prefix", "--min-np", "1", "--heartbeat", "1", "--start-timeout
 class Cause(NamedTuple):
     """``why_not`` says why this machine does not have it; empty where it has."""
 
-    run: Callable[[int, int, Path], tuple[str, float]]  # seed, ranks, folder
+    run: Callable[[int, int, Path], list[Fault]]  # seed, ranks, folder
     why_not: str
 
 
@@ -78,11 +82,32 @@ def label(faults: Mapping[str, str]) -> str:
     return kinds[0] if len(kinds) == 1 else "several"
 
 
-def ranks(seed: int, size: int, folder: Path) -> tuple[str, float]:
+def ranks(seed: int, size: int, folder: Path) -> list[Fault]:
     """Ranks are killed, stopped, leave or raise."""
     faults = draw(seed, size)
     line = horarun("-np", str(size), *ledger.program(folder, size, faults))
-    return label(faults), longest(finish(folder, line), size)
+    return [Fault(label(faults), longest(finish(folder, line), size))]
+
+
+# --- storms -------------------------------------------------------------------------------------
+
+BACKENDS = {"shm": "tcp", "tcp": "flat-tcp", "gloo": "flat-gloo"}  # by what moves the bytes
+
+
+def storm(seed: int, size: int, folder: Path, way: str, count: int = 40) -> list[Fault]:
+    """Many faults in one job, most of them within an operation."""
+    return Storm(horarun("--backend", BACKENDS[way]), size, seed, folder).run(count)
+
+
+def crowded(seed: int, size: int, folder: Path) -> list[Fault]:
+    """The same while eight other processes compute. Nobody may be taken for lost who is slow."""
+    burners = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(8)]
+    try:
+        return storm(seed, size, folder, "shm", count=5)
+    finally:
+        for burner in burners:
+            burner.kill()
+            burner.wait()
 
 
 # --- memory -------------------------------------------------------------------------------------
@@ -90,12 +115,12 @@ def ranks(seed: int, size: int, folder: Path) -> tuple[str, float]:
 _FULL = 'mount -t tmpfs -o size=64k none /dev/shm && exec "$@"'
 
 
-def memory(seed: int, size: int, folder: Path) -> tuple[str, float]:
+def memory(seed: int, size: int, folder: Path) -> list[Fault]:
     """The same where /dev/shm has room for nothing."""
     faults = draw(seed, size)
     line = horarun("-np", str(size), *ledger.program(folder, size, faults))
     output = finish(folder, ["unshare", "--mount", "sh", "-c", _FULL, "sh", *line])
-    return label(faults), longest(output, size)
+    return [Fault(label(faults), longest(output, size))]
 
 
 # --- system calls -------------------------------------------------------------------------------
@@ -105,26 +130,41 @@ _CALLS = (
     ("socket", "EMFILE", 8), ("connect", "ECONNREFUSED", 4), ("sendmsg", "ENOBUFS", 12),
     ("recvmsg", "ENOMEM", 12), ("memfd_create", "ENFILE", 3), ("fallocate", "ENOSPC", 3),
     ("ftruncate", "EIO", 3), ("clone3", "EAGAIN", 4), ("poll", "ENOMEM", 20),
-    ("mmap", "ENOMEM", 400), ("openat", "EMFILE", 400), ("futex", "EINTR", 40),
+    ("sendto", "ENOBUFS", 8), ("mmap", "ENOMEM", 400), ("openat", "EMFILE", 400),
+    ("futex", "EINTR", 40),
 )  # fmt: skip
-# Only the first process in the last place, or another one would fail in the same way.
+# Only the first process in its place, or another one would fail in the same way.
 _TRACED = """
 if [ "$RANK" = "$1" ] && mkdir "$2"; then shift 2; exec "$@"; fi
 while [ "$1" != -- ]; do shift; done; shift; exec "$@"
 """
 
 
-def calls(seed: int, size: int, folder: Path) -> tuple[str, float]:
+def traced(folder: Path, size: int, rank: int, inject: str, way: str = "shm") -> float:
+    """The standstill of a job where strace does this to a system call of one rank."""
+    call = inject.partition(":")[0]
+    trace = ("strace", "-D", "-f", "-qqq", "-o", "/dev/null", "-e", f"trace={call}", "-e")
+    words = (*trace, f"inject={inject}", "--", *ledger.program(folder, size, {}))
+    place = ("sh", "-c", _TRACED, "sh", str(rank), str(folder / "traced"))
+    line = horarun("-np", str(size), "--backend", BACKENDS[way], *place, *words)
+    return longest(finish(folder, line), size)
+
+
+def calls(seed: int, size: int, folder: Path) -> list[Fault]:
     """The n-th system call of its kind fails in one rank, wherever that is."""
     chance = random.Random(seed)
     call, error, most = chance.choice(_CALLS)
     inject = f"{call}:error={error}:when={chance.randint(1, most)}"
-    trace = ("strace", "-D", "-f", "-qqq", "-o", "/dev/null", "-e", f"trace={call}", "-e")
-    words = (*trace, f"inject={inject}", "--", *ledger.program(folder, size, {}))
-    place = ("sh", "-c", _TRACED, "sh", str(size - 1), str(folder / "traced"))
-    return f"{call} {error}", longest(
-        finish(folder, horarun("-np", str(size), *place, *words)), size
-    )
+    return [Fault(error, traced(folder, size, chance.randrange(size), inject))]
+
+
+def points(seed: int, size: int, folder: Path) -> list[Fault]:
+    """A rank is killed in such a call: while ranks meet, prove their key, share memory, …"""
+    chance = random.Random(seed)
+    call, _, most = chance.choice(_CALLS)
+    inject = f"{call}:signal=KILL:when={chance.randint(1, most)}"
+    pause = traced(folder, size, chance.randrange(size), inject, chance.choice(["shm", "tcp"]))
+    return [Fault("kill", pause)] if "SIGKILL" in (folder / "output").read_text() else []
 
 
 # --- hosts --------------------------------------------------------------------------------------
@@ -136,7 +176,7 @@ _CUTS = {
 }
 
 
-def hosts(seed: int, size: int, folder: Path) -> tuple[str, float]:
+def hosts(seed: int, size: int, folder: Path) -> list[Fault]:
     """The second of two hosts is cut off from the first, which goes on; or for a moment only."""
     chance = random.Random(seed)
     kind = chance.choice(list(_CUTS))
@@ -154,13 +194,13 @@ def hosts(seed: int, size: int, folder: Path) -> tuple[str, float]:
         finally:
             for state in ("down", "up"):  # for its sshd, which else waits for its client
                 both.set_link("h2", state)
-        return kind, pause
+        return [Fault(kind, pause)]
 
 
 # --- bits ---------------------------------------------------------------------------------------
 
 
-def bits(seed: int, size: int, folder: Path) -> tuple[str, float]:
+def bits(seed: int, size: int, folder: Path) -> list[Fault]:
     """Ranks that train are killed; what they have learnt has the bits of a run without failures."""
     chance = random.Random(seed)
     program = [sys.executable, str(Path(__file__).with_name("learning.py")), str(folder)]
@@ -172,13 +212,20 @@ def bits(seed: int, size: int, folder: Path) -> tuple[str, float]:
     digests = finish(folder, line).split()
     assert not [moment for moment in killed if (folder / moment).exists()], killed
     assert len({*undisturbed[::2], *digests[::2]}) == 1, (undisturbed, digests)
-    return "kill", max(map(float, digests[1::2]))
+    return [Fault("kill", max(map(float, digests[1::2])))]
 
 
+_NO_STRACE = "" if shutil.which("strace") else "strace is not installed"
+_NO_GLOO = "" if Path(hora.__file__).with_name("hora_gloo.so").exists() else "Gloo is not built"
 CAUSES = {
+    "shm": Cause(partial(storm, way="shm"), ""),
+    "tcp": Cause(partial(storm, way="tcp"), ""),
+    "gloo": Cause(partial(storm, way="gloo"), _NO_GLOO),
+    "crowded": Cause(crowded, ""),
+    "points": Cause(points, _NO_STRACE),
     "ranks": Cause(ranks, ""),
     "memory": Cause(memory, "" if os.geteuid() == 0 else "needs root"),
-    "calls": Cause(calls, "" if shutil.which("strace") else "strace is not installed"),
+    "calls": Cause(calls, _NO_STRACE),
     "hosts": Cause(hosts, why_no_hosts()),
     "bits": Cause(bits, ""),
 }

@@ -3,7 +3,7 @@
 
 Each job has faults of one cause, drawn from its seed. Afterwards every sample must have counted
 once, and nothing of the job may be left: no file, process or port. A table says how long the other
-ranks stood still. The output of a job that fails is kept, and --cause and --seed run it again.
+ranks stood still. A job that fails shows its output, and --cause and --seed run it again.
 
 With --against torchrun, it trains once under each of both with the same kills, and compares them.
 
@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import random
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -27,10 +26,11 @@ from pathlib import Path
 import census
 import rivals
 from causes import CAUSES
+from table import Fault, markdown
 
 
-def run(cause: str, seed: int, size: int, is_shown: bool) -> tuple[str, float] | None:
-    """What went wrong in one job, and the longest standstill; None if the job has failed."""
+def run(cause: str, seed: int, size: int, is_shown: bool) -> list[Fault] | None:
+    """What went wrong in one job; None if the job has not outlived it."""
     before = census.take()
     folder = Path(tempfile.mkdtemp(prefix="hora-chaos-"))
     try:
@@ -38,7 +38,9 @@ def run(cause: str, seed: int, size: int, is_shown: bool) -> tuple[str, float] |
         left = census.left_since(before, folder)
         assert not left, f"still there: {left}"
     except (AssertionError, subprocess.TimeoutExpired) as error:
-        print(f"chaos: FAILED: --cause {cause} --np {size} --seed {seed}\n{error}\n{folder}")
+        if (folder / "output").exists():
+            print(*(folder / "output").read_text().splitlines()[-60:], sep="\n")
+        print(f"chaos: FAILED: --cause {cause} --np {size} --seed {seed}\n{error}")
         return None
     if is_shown:
         print((folder / "output").read_text())
@@ -67,21 +69,23 @@ def main() -> int:
         print(f"chaos: {one}: skipped: {CAUSES[one].why_not}")
     first = random.SystemRandom().randrange(1 << 30) if given.seed is None else given.seed
     ending = time.monotonic() + (60 * given.minutes if given.seed is None else 0)
-    pauses: dict[tuple[str, str], list[float]] = defaultdict(list)
+    faults: dict[str, list[Fault]] = defaultdict(list)
+    spent = dict.fromkeys(causes, 0.0)  # seconds; each cause gets as many
     count = 0
     while count < len(causes) or time.monotonic() < ending:
-        cause = causes[count % len(causes)]
+        cause = min(causes, key=spent.__getitem__)
         seed = first + (count if given.seed is None else 0)
         count += 1
+        began = time.monotonic()
         found = run(cause, seed, given.size, is_shown=given.seed is not None)
         if found is None:
             return 1
-        pauses[cause, found[0]].append(found[1])
+        spent[cause] += time.monotonic() - began
+        faults[cause] += found
+        if sys.stderr.isatty():
+            print(f"\r{count} jobs, {ending - began:.0f} s left ", end="\r", file=sys.stderr)
     print(f"chaos: {count} jobs from seed {first}: no sample lost or twice, nothing left")
-    print(f"{'cause':8} {'fault':20} {'jobs':>5} {'median':>8} {'most':>8}   standstill in s")
-    for (cause, fault), times in sorted(pauses.items()):
-        middle, most = statistics.median(times), max(times)
-        print(f"{cause:8} {fault:20} {len(times):5} {middle:8.2f} {most:8.2f}")
+    print(markdown(faults))
     return 0
 
 

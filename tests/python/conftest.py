@@ -8,12 +8,6 @@ from importlib import import_module
 import pytest
 
 
-def pytest_configure(config):
-    config.addinivalue_line(
-        "markers", "unhurried: computes, and has no limit of time but its deadline"
-    )
-
-
 def pytest_collection_finish():
     gc.freeze()  # what was imported stays: no collection needs to look at it again
 

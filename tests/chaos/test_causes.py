@@ -1,0 +1,36 @@
+"""What ``make chaos`` does, at its smallest size."""
+
+from __future__ import annotations
+
+import causes
+import pytest
+from storm import KINDS
+from table import Fault, markdown
+
+pytestmark = pytest.mark.unhurried
+
+
+def skip_without(cause: str) -> None:
+    if reason := causes.CAUSES[cause].why_not:
+        pytest.skip(reason)
+
+
+@pytest.mark.parametrize("way", causes.BACKENDS)
+def test_ranks_are_struck_within_operations_and_recoveries(tmp_path, way):
+    skip_without(way)
+    faults = causes.storm(0, 4, tmp_path, way, count=3)
+    print(markdown({way: faults}))
+    assert {fault.kind for fault in faults} == set(KINDS)
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("call", ["recvmsg", "sendto", "clone3"])
+def test_a_rank_is_killed_in_a_system_call(tmp_path, rank, call):
+    skip_without("points")
+    causes.traced(tmp_path, 3, rank, f"{call}:signal=KILL:when=1")
+    assert "SIGKILL" in (tmp_path / "output").read_text()
+
+
+def test_the_table_has_the_slowest_faults():
+    faults = [Fault("kill", ms / 1e3, 0.001) for ms in range(201)]
+    assert markdown({"shm": faults}).endswith("|   201 | 100, 198, 200 | 1, 1, 1 |")
