@@ -135,8 +135,9 @@ def init(
     store: str = "",
     job_id: str = "",
     interfaces: list[str] = ...,
+    check: Callable[[], None] | None = None,
 ) -> None:
-    """Starts the engine; blocks until all ranks are there (HORA_START_TIMEOUT_SECONDS).
+    """Starts the engine; blocks until all ranks are there, time is up, or ``check()`` raises.
 
     On one host they meet at ``rendezvous``, where ``listen_fd`` is -1 on every rank but 0; on
     several hosts at the ``store`` ("ip:port"). A failure leaves the process as before: try again.

@@ -98,7 +98,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         bootstrap.cannot_join(problem, place)  # init raises it
     numbers = place.numbers
     try:
-        _core.init(_core.Topology(*numbers), *place.meeting)
+        _core.init(_core.Topology(*numbers), *place.meeting, check=bootstrap.refuse_broken_group)
     except HoraError as error:
         bootstrap.have_left()
         if isinstance(error, PeerFailedError) and (problem := bootstrap.problem_of_another()):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -135,7 +136,7 @@ _CALLS = (
 )  # fmt: skip
 # Only the first process in its place, or another one would fail in the same way.
 _TRACED = """
-if [ "$RANK" = "$1" ] && mkdir "$2"; then shift 2; exec "$@"; fi
+if [ "$RANK" = "$1" ] && mkdir "$2" 2>/dev/null; then shift 2; exec "$@"; fi
 while [ "$1" != -- ]; do shift; done; shift; exec "$@"
 """
 
@@ -147,7 +148,10 @@ def traced(folder: Path, size: int, rank: int, inject: str, way: str = "shm") ->
     words = (*trace, f"inject={inject}", "--", *ledger.program(folder, size, {}))
     place = ("sh", "-c", _TRACED, "sh", str(rank), str(folder / "traced"))
     line = horarun("-np", str(size), "--backend", BACKENDS[way], *place, *words)
-    return longest(finish(folder, line), size)
+    pause = longest(finish(folder, line), size)
+    ended = re.findall(r"^hora: rank (\d+) \(pid", (folder / "output").read_text(), re.MULTILINE)
+    assert set(ended) <= {str(rank)}, f"ranks {ended} have ended"
+    return pause
 
 
 def calls(seed: int, size: int, folder: Path) -> list[Fault]:

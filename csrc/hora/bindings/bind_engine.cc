@@ -34,6 +34,7 @@ struct Meet {
   std::string store;
   std::string job_id;
   std::vector<std::string> interfaces;
+  py::handle check;  // raises when they would wait in vain
 };
 
 // Plugins are installed beside it.
@@ -79,7 +80,7 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   }
   if (patience) config->stall_abort = config->start_timeout = FromSeconds(*patience);
   SetLogLevel(config->log_level);
-  const Interruptible interruptible(AskPython);
+  const Interruptible interruptible([&] { return AskPython(meet.check); });
   Result<JobGroup> group = Form(topology, *config, meet);
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());
@@ -87,6 +88,7 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
     const WithoutGil release;
     engine = Engine::Start(topology, *config, std::move(*group));
   }
+  if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // also in the last moment
   if (!engine) Raise(engine.error());
   if (CallsOnDevice().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
   return std::move(*engine);
@@ -160,17 +162,17 @@ void BindEngine(py::module_& module) {
   module.def(
       "init",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
-         std::string store, std::string job_id, std::vector<std::string> interfaces) {
+         std::string store, std::string job_id, std::vector<std::string> interfaces, py::handle check) {
         Init(topology, {.rendezvous = std::move(rendezvous),
                         .key = std::move(key),
                         .listen_fd = listen_fd,
                         .store = std::move(store),
                         .job_id = std::move(job_id),
-                        .interfaces = std::move(interfaces)});
+                        .interfaces = std::move(interfaces), .check = check});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
-      py::arg("interfaces") = std::vector<std::string>());
+      py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none());
   module.def("shutdown", [] { Leave(RemoveEngine()); });
   module.def(
       "abort",

@@ -88,7 +88,7 @@ class ClientOfParameters {
                            .staleness = WholeOf(staleness),
                            .damps = damps ? 1u : 0u,
                            .patience_ms = WholeOf(patience_s * 1000)},
-                 .interrupted = AskPython}) {}
+                 .interrupted = [] { return AskPython({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
                 const std::vector<py::object>& codecs) {

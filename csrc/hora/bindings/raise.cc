@@ -34,11 +34,14 @@ const char* ExceptionFor(StatusCode code) {
 
 }  // namespace
 
-Status AskPython() {
+Status AskPython(py::handle check) {
   const py::gil_scoped_acquire gil;
-  return PyErr_CheckSignals() == 0
-             ? Status::Ok()
-             : Status(StatusCode::kShutDown, "it was interrupted by a signal");
+  if (PyErr_CheckSignals() != 0) {
+    return Status(StatusCode::kShutDown, "it was interrupted by a signal");
+  }
+  if (!check || check.is_none()) return Status::Ok();
+  const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(check.ptr()));
+  return answer ? Status::Ok() : Status(StatusCode::kPeerFailed, "another rank has ended");
 }
 
 void Raise(const Status& status) {

@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "hora/base/called_away.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
@@ -41,6 +42,7 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
 Status JobNetwork::ConnectAll() {
   bool is_told = false;
   group_.network->AskWhileWaiting([&] {
+    if (Status status = CalledAway(); !status.ok()) return status;
     const Result<std::string> told = group_.store->Get(FailureKey(), Now());
     is_told = told.has_value();
     return is_told ? Status(StatusCode::kPeerFailed, *told) : Status::Ok();

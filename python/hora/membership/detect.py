@@ -24,7 +24,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from hora.errors import HoraError, UsageError
+from hora.errors import HoraError, PeerFailedError, UsageError
 from hora.membership import called, horarun, mpi, slurm, torchrun
 from hora.membership.document import DOCUMENT_VERSION, is_job_id
 from hora.membership.local_notices import LocalNotices
@@ -186,6 +186,13 @@ def is_awaited() -> bool:
         return any(launcher.is_awaited for launcher in _own_launchers())
     except HoraError:  # the launcher has ended, and soon ends this process
         return False
+
+
+def refuse_broken_group() -> None:
+    """Raises PeerFailedError once an elastic job has lost one of those who are about to meet."""
+    for launcher in _own_launchers() if is_elastic() else ():
+        if lost := launcher.lost:
+            raise PeerFailedError(f"{lost} has ended while the ranks met")
 
 
 def can_be_replaced() -> None:

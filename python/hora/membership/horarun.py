@@ -87,6 +87,7 @@ class Launcher:
         atexit.register(self._socket.detach)  # open until the process is gone, as it has to be
         _rank_pid = os.getpid()
         self._is_awaited = False
+        self._lost = ""
         self._commits = 0  # in the group of today
         self.place = read_document(*told)
 
@@ -123,9 +124,14 @@ class Launcher:
     @property
     def is_awaited(self) -> bool:
         """Whether somebody waits for the ranks to form another group. Raises HoraError."""
-        while told := self._receive():
-            self._note(told[0])
+        self._take_news()
         return self._is_awaited
+
+    @property
+    def lost(self) -> str:
+        """Who of the group of today has failed; "" if nobody has. Raises HoraError."""
+        self._take_news()
+        return self._lost
 
     def count_commit(self) -> None:
         """Between two commits, this process has brought the job forward. Raises HoraError."""
@@ -155,6 +161,7 @@ class Launcher:
 
     def _move(self, message: bytes, listen_fd: int | None) -> None:
         old, self.place = self.place, read_document(message, listen_fd)
+        self._lost = ""
         if old.listen_fd is not None:
             os.close(old.listen_fd)
 
@@ -178,8 +185,15 @@ class Launcher:
                 self._say(gives_up=True)
                 deadline = time.monotonic() + _ANSWER_LIMIT_S
 
+    def _take_news(self) -> None:
+        while told := self._receive():
+            self._note(told[0])
+
     def _note(self, message: bytes) -> bool:
         """Whether this was no answer, but news."""
+        if message.startswith(b'{"lost"'):
+            self._lost = json.loads(message)["lost"]
+            return True
         is_news = b'"awaited"' in message
         self._is_awaited |= is_news
         return is_news

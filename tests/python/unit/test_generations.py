@@ -27,12 +27,13 @@ class Ranks:
             )
             for rank in range(sum(sizes))
         ]
+        self.losses: list[tuple[int, dict]] = []
         self.answers: list[tuple[int, dict]] = []
         self.begun: list[Generation] = []
         self.generations = Generations(Placement(sizes), self)
 
     def answer(self, process: int, words: dict) -> None:
-        self.answers.append((process, words))
+        (self.losses if "lost" in words else self.answers).append((process, words))
 
     def begin(self, generation: Generation) -> None:
         self.begun.append(generation)
@@ -152,6 +153,7 @@ def test_who_comes_later_waits_until_the_others_regroup_and_is_last():
     job.ask(1, 2)
     job.replace(0)
     job.ask(0, knows=0, has_met=False)
+    assert job.losses == [(1, {"lost": "rank 0"}), (2, {"lost": "rank 0"})]
     assert job.answers == [(1, {"awaited": True}), (2, {"awaited": True})]
     assert len(job.begun) == 1
     job.ask(1, 2, knows=2)

@@ -42,7 +42,7 @@ class World:
         elif "released" in words:
             self.released.discard(process)
             self.leaving.append(process)
-        else:
+        elif "lost" not in words:
             assert words == {"stays": True}
             self.asked.discard(process)
 

@@ -129,11 +129,18 @@ class Generations:
         """
         for rank in ranks:
             if self._least is not None:
+                self._tell_of_loss(rank)
                 self._is_over |= rank.rank in self._running
             elif rank.exit_code and not self._failure:
                 self._failure = describe_failure(rank, 0)
             for processes in (self._running, self._waiting, self._at_the_door):
                 processes.discard(rank.rank)
+
+    def _tell_of_loss(self, rank: Rank) -> None:
+        """Of the first one. Those who still connect would not notice it."""
+        if rank.rank in self._running and rank.exit_code != 0 and not self._is_over:
+            for member in sorted(self._running - {rank.rank}):
+                self._messenger.answer(member, {"lost": f"rank {self.number(rank.rank)}"})
 
     def add_host(self, processes: Iterable[int]) -> None:
         """There is one more, with these; they come to the door when they are ready."""
