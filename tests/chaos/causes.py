@@ -128,7 +128,7 @@ def memory(seed: int, size: int, folder: Path) -> list[Fault]:
 
 # Each with an error that it may really have, and how often a rank may call it.
 _CALLS = (
-    ("socket", "EMFILE", 8), ("connect", "ECONNREFUSED", 4), ("sendmsg", "ENOBUFS", 12),
+    ("socket", "EMFILE", 8), ("connect", "ECONNREFUSED", 8), ("sendmsg", "ENOBUFS", 30),
     ("recvmsg", "ENOMEM", 12), ("memfd_create", "ENFILE", 3), ("fallocate", "ENOSPC", 3),
     ("ftruncate", "EIO", 3), ("clone3", "EAGAIN", 4), ("poll", "ENOMEM", 20),
     ("sendto", "ENOBUFS", 8), ("mmap", "ENOMEM", 400), ("openat", "EMFILE", 400),
@@ -167,7 +167,8 @@ def points(seed: int, size: int, folder: Path) -> list[Fault]:
     chance = random.Random(seed)
     call, _, most = chance.choice(_CALLS)
     inject = f"{call}:signal=KILL:when={chance.randint(1, most)}"
-    pause = traced(folder, size, chance.randrange(size), inject, chance.choice(["shm", "tcp"]))
+    ways = [way for way in BACKENDS if not CAUSES[way].why_not]
+    pause = traced(folder, size, chance.randrange(size), inject, chance.choice(ways))
     return [Fault("kill", pause)] if "SIGKILL" in (folder / "output").read_text() else []
 
 

@@ -23,15 +23,17 @@ def test_ranks_are_struck_within_operations_and_recoveries(tmp_path, way):
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
-# The n-th connection of a rank goes to the store, to its host's first rank, to its peers.
+# A rank connects with the store, then with its host's first rank, then with its peers.
 POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
-POINTS += [("tcp", "socket", nth) for nth in range(1, 5)]
+POINTS += [("tcp", "socket", nth) for nth in range(2, 6)]
+POINTS += [("gloo", "socket", 9), ("gloo", "sendmsg", 14)]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize(("way", "call", "nth"), POINTS)
 def test_a_rank_is_killed_in_a_system_call(tmp_path, rank, way, call, nth):
     skip_without("points")
+    skip_without(way)
     causes.traced(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", way)
     assert "SIGKILL" in (tmp_path / "output").read_text()
 

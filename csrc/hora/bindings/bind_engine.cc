@@ -162,13 +162,15 @@ void BindEngine(py::module_& module) {
   module.def(
       "init",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
-         std::string store, std::string job_id, std::vector<std::string> interfaces, py::handle check) {
+         std::string store, std::string job_id, std::vector<std::string> interfaces,
+         py::handle check) {
         Init(topology, {.rendezvous = std::move(rendezvous),
                         .key = std::move(key),
                         .listen_fd = listen_fd,
                         .store = std::move(store),
                         .job_id = std::move(job_id),
-                        .interfaces = std::move(interfaces), .check = check});
+                        .interfaces = std::move(interfaces),
+                        .check = check});
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",

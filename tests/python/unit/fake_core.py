@@ -200,7 +200,9 @@ class FakeCore:
 
     # --- what hora._core has ---
 
-    def init(self, topology, rendezvous, key, listen_fd, store="", job_id="", interfaces=(), check=None):
+    def init(
+        self, topology, rendezvous, key, listen_fd, store="", job_id="", interfaces=(), check=None
+    ):
         if self.fail_init is not None:
             raise self.fail_init
         self.starts += 1

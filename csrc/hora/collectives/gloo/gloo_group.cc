@@ -5,8 +5,6 @@
 #include <gloo/alltoallv.h>
 #include <gloo/broadcast.h>
 #include <gloo/config.h>
-#include <gloo/rendezvous/store.h>
-#include <gloo/transport/tcp/device.h>
 #include <gloo/transport/unbound_buffer.h>
 #include <gloo/types.h>
 
@@ -14,10 +12,10 @@
 #include <stdexcept>
 #include <string>
 
+#include "hora/collectives/gloo/connecting.h"
+
 namespace hora::gloo_plugin {
 namespace {
-
-constexpr std::size_t kMaxValueBytes = 64u << 10;  // that hora's store takes
 
 // Up to here a ring takes longer than the exchange with halves of the group.
 constexpr std::uint64_t kSmallBytes = 64u << 10;
@@ -25,46 +23,6 @@ constexpr std::uint64_t kSmallBytes = 64u << 10;
 // Of two ranks: what is reduced while more is under way. A multiple of every element's size.
 constexpr std::size_t kPairPieceBytes = 512u << 10;
 constexpr std::size_t kPairPieces = 4;
-
-// What Gloo's ranks tell each other goes through the store of the job.
-class GroupStore final : public gloo::rendezvous::Store {
- public:
-  explicit GroupStore(const hora_plugin_group& group) : group_(group) {}
-
-  void set(const std::string& key, const std::vector<char>& data) override {
-    hora_plugin_error error{};
-    if (group_.set(group_.store, key.c_str(), data.data(), data.size(), &error) != 0) {
-      throw std::runtime_error(error.text);
-    }
-  }
-
-  std::vector<char> get(const std::string& key) override {
-    hora_plugin_error error{};
-    std::vector<char> value(kMaxValueBytes);
-    std::size_t bytes = value.size();
-    if (group_.get(group_.store, key.c_str(), value.data(), &bytes, &error) != 0) {
-      throw std::runtime_error(error.text);
-    }
-    value.resize(bytes);
-    return value;
-  }
-
-  void wait(const std::vector<std::string>& keys) override {
-    for (const std::string& key : keys) get(key);
-  }
-  void wait(const std::vector<std::string>& keys, const std::chrono::milliseconds&) override {
-    wait(keys);  // the group's patience holds
-  }
-
- private:
-  const hora_plugin_group& group_;
-};
-
-std::shared_ptr<gloo::transport::Device> DeviceAt(const char* address) {
-  gloo::transport::tcp::attr attributes;
-  attributes.hostname = address;
-  return gloo::transport::tcp::CreateDevice(attributes);
-}
 
 }  // namespace
 
@@ -80,13 +38,7 @@ bool GlooGroup::Reduces(hora_plugin_element element) noexcept {
 }
 
 GlooGroup::GlooGroup(const hora_plugin_group& group)
-    : timeout_(group.timeout_ms),
-      context_(std::make_shared<gloo::rendezvous::Context>(group.rank, group.size)) {
-  context_->setTimeout(timeout_);
-  auto device = DeviceAt(group.bind_address);
-  GroupStore store(group);
-  context_->connectFullMesh(store, device);
-}
+    : timeout_(group.timeout_ms), context_(Connect(group)) {}
 
 GlooGroup::~GlooGroup() = default;
 

@@ -1,7 +1,7 @@
 // A group of processes that Gloo connects over TCP.
 #pragma once
 
-#include <gloo/rendezvous/context.h>
+#include <gloo/context.h>
 
 #include <atomic>
 #include <chrono>
@@ -47,7 +47,7 @@ class GlooGroup {
   std::size_t size() const { return static_cast<std::size_t>(context_->size); }
 
   const std::chrono::milliseconds timeout_;
-  std::shared_ptr<gloo::rendezvous::Context> context_;
+  std::shared_ptr<gloo::Context> context_;
   std::vector<std::byte> incoming_;  // pieces of the other of two; kept
   std::uint32_t tag_ = 0;
   std::atomic<bool> aborted_{false};

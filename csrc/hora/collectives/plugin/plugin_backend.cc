@@ -4,6 +4,7 @@
 #include <cstring>
 #include <utility>
 
+#include "hora/base/called_away.h"
 #include "hora/base/format.h"
 #include "hora/collectives/alone.h"
 #include "hora/collectives/check_call.h"
@@ -37,6 +38,7 @@ int SetInStore(void* store, const char* key, const void* value, std::size_t byte
 int GetFromStore(void* store, const char* key, void* value, std::size_t* bytes,
                  hora_plugin_error* error) {
   const auto& meeting = *static_cast<Introductions*>(store);
+  if (const Status status = CalledAway(); !status.ok()) return Report(status, error);
   const Result<std::string> found = meeting.store.Get(meeting.prefix + key, meeting.deadline);
   if (!found) return Report(found.error(), error);
   if (found->size() > *bytes) {
