@@ -260,7 +260,6 @@ void ProcessSet::Progress() {
   // Negotiate
   if (Status status = control_.Receive(negotiator_, now); !status.ok()) return Fail(status);
   if (now.time_since_epoch().count() >= next_tick_.load()) negotiator_.Tick(now);
-  actions_.clear();
   negotiator_.Take(actions_);
   next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
   const bool is_deserted = IsDeserted();

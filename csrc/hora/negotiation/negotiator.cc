@@ -430,7 +430,15 @@ void Negotiator::Take(NegotiatorActions& actions) {
     }
   }
   actions.clear();
-  std::swap(actions, actions_);
+  // Part by part: std::swap would make and end a third one for every operation.
+  auto& [send, execute, agreement_ends, tunings, stalled, reject, failure] = actions;
+  send.swap(actions_.send);
+  execute.swap(actions_.execute);
+  agreement_ends.swap(actions_.agreement_ends);
+  tunings.swap(actions_.tunings);
+  stalled.swap(actions_.stalled);
+  reject.swap(actions_.reject);
+  if (!actions_.failure.ok()) std::swap(failure, actions_.failure);
 }
 
 void Negotiator::Broadcast(const ControlMessage& message, bool urgent) {

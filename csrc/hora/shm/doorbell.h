@@ -58,7 +58,8 @@ class alignas(64) Doorbell {
  private:
   std::atomic<std::uint32_t> rings_{0};
   std::atomic<std::uint32_t> sleepers_[3]{};
-  std::atomic<std::uint32_t> attendants_{0};
+  // Changes with every operation; in a line of its own, it costs those who ring nothing.
+  alignas(64) std::atomic<std::uint32_t> attendants_{0};
 };
 
 }  // namespace hora

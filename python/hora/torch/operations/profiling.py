@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 
 __all__ = ["profiled", "profiling"]
 
-# Whether somebody records ranges now. One cheap call: the engine asks before it calls ``profiled``.
-profiling: Callable[[], bool] = torch._C._autograd._profiler_enabled
+# Whether somebody may record ranges now. The engine asks for every operation, before it calls
+# ``profiled``: PyTorch's variable answers in a fraction of the time of its function.
+profiling: Callable[[], bool] = partial(
+    vars(torch.autograd.profiler).get, "_is_profiler_enabled", True
+)
 
 _NO_RANGE: AbstractContextManager[Any] = nullcontext()
 
@@ -21,7 +25,7 @@ def profiled(kind: str, name: str | None) -> AbstractContextManager[Any]:
 
     ``name`` is None for an operation without one: "hora::allreduce".
     """
-    if not profiling():
+    if not torch._C._autograd._profiler_enabled():
         return _NO_RANGE
     return torch.autograd.profiler.record_function(
         f"hora::{kind}" if name is None else f"hora::{kind} {name}"
