@@ -118,6 +118,8 @@ def _join(comm: Iterable[int] | Any) -> None:
 
 def _is_without_a_rank(error: HoraError, generation: int) -> bool:
     """Whether one of the others has ended, or does not come to a group that forms anew."""
+    if " cannot join: " in str(error) and bootstrap.is_elastic():  # said only of others
+        return True
     if isinstance(error, UsageError):
         return ENDED_EARLY in str(error)
     if not isinstance(error, WaitTimeoutError) or generation == 1 or not bootstrap.is_elastic():

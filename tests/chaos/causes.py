@@ -159,7 +159,8 @@ def calls(seed: int, size: int, folder: Path) -> list[Fault]:
     chance = random.Random(seed)
     call, error, most = chance.choice(_CALLS)
     inject = f"{call}:error={error}:when={chance.randint(1, most)}"
-    return [Fault(error, traced(folder, size, chance.randrange(size), inject))]
+    way = chance.choice(["shm", "tcp"])
+    return [Fault(error, traced(folder, size, chance.randrange(size), inject, way))]
 
 
 def points(seed: int, size: int, folder: Path) -> list[Fault]:

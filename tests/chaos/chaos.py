@@ -40,7 +40,7 @@ def run(cause: str, seed: int, size: int, is_shown: bool) -> list[Fault] | None:
     except (AssertionError, subprocess.TimeoutExpired) as error:
         if (folder / "output").exists():
             print(*(folder / "output").read_text().splitlines()[-60:], sep="\n")
-        print(f"chaos: FAILED: --cause {cause} --np {size} --seed {seed}\n{error}")
+        print(f"chaos: FAILED: --cause {cause} --np {size} --seed {seed}\n{error}", flush=True)
         return None
     if is_shown:
         print((folder / "output").read_text())
@@ -71,22 +71,22 @@ def main() -> int:
     ending = time.monotonic() + (60 * given.minutes if given.seed is None else 0)
     faults: dict[str, list[Fault]] = defaultdict(list)
     spent = dict.fromkeys(causes, 0.0)  # seconds; each cause gets as many
-    count = 0
+    count = failed = 0
     while count < len(causes) or time.monotonic() < ending:
         cause = min(causes, key=spent.__getitem__)
         seed = first + (count if given.seed is None else 0)
         count += 1
         began = time.monotonic()
         found = run(cause, seed, given.size, is_shown=given.seed is not None)
-        if found is None:
-            return 1
+        failed += found is None
         spent[cause] += time.monotonic() - began
-        faults[cause] += found
+        faults[cause] += found or []
         if sys.stderr.isatty():
             print(f"\r{count} jobs, {ending - began:.0f} s left ", end="\r", file=sys.stderr)
-    print(f"chaos: {count} jobs from seed {first}: no sample lost or twice, nothing left")
+    verdict = f"{failed} FAILED" if failed else "no sample lost or twice, nothing left"
+    print(f"chaos: {count} jobs from seed {first}: {verdict}")
     print(markdown(faults))
-    return 0
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ def test_ranks_are_struck_within_operations_and_recoveries(tmp_path, way):
 
 # A rank connects with the store, then with its host's first rank, then with its peers.
 POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
-POINTS += [("tcp", "socket", nth) for nth in range(2, 6)]
+POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
 POINTS += [("gloo", "socket", 9), ("gloo", "sendmsg", 14)]
 
 
@@ -36,6 +36,21 @@ def test_a_rank_is_killed_in_a_system_call(tmp_path, rank, way, call, nth):
     skip_without(way)
     causes.traced(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", way)
     assert "SIGKILL" in (tmp_path / "output").read_text()
+
+
+@pytest.mark.parametrize(
+    ("way", "rank", "inject", "said"),
+    [
+        ("tcp", 0, "socket:error=EMFILE:when=2", "Too many open files"),
+        ("tcp", 2, "clone3:error=EAGAIN:when=1", "cannot start the thread"),
+        ("shm", 0, "sendmsg:error=ENOBUFS:when=4", ""),
+        ("shm", 2, "sendmsg:error=ENOBUFS:when=2", ""),
+    ],
+)
+def test_a_call_that_fails_while_ranks_meet_ends_no_other_rank(tmp_path, way, rank, inject, said):
+    skip_without("calls")
+    causes.traced(tmp_path, 3, rank, inject, way)
+    assert said in (tmp_path / "output").read_text()
 
 
 def test_the_table_has_the_slowest_faults():

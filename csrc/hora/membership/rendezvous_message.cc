@@ -57,7 +57,9 @@ Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
     sent = sendmsg(fd, &header, MSG_NOSIGNAL | MSG_DONTWAIT);
   } while (sent < 0 && errno == EINTR);
   if (sent == static_cast<ssize_t>(message.size())) return Status::Ok();
-  return Error(StatusCode::kPeerFailed, "send: {}", sent < 0 ? std::strerror(errno) : "cut short");
+  const char* const why = sent < 0 ? std::strerror(errno) : "cut short";
+  shutdown(fd, SHUT_WR);  // or the other side would wait for it
+  return Error(StatusCode::kPeerFailed, "send: {}", why);
 }
 
 Progress MessageReader::Read(int fd, std::span<std::byte> message) {

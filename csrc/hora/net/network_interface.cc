@@ -120,6 +120,10 @@ Result<SocketAddress> AddressTowards(const SocketAddress& towards) {
   };
   // Connecting a datagram socket sends nothing: it asks the kernel for the route.
   const UniqueFd probe(socket(towards.family(), SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  if (!probe.valid()) {
+    return Fail(Error(StatusCode::kResource, "cannot make a socket towards {}: {}",
+                      towards.HostToString(), std::strerror(errno)));
+  }
   const SocketAddress target = towards.WithPort(kAnyPort);
   if (connect(probe.get(), target.data(), target.bytes()) != 0) return failed();
   sockaddr_storage own{};

@@ -192,7 +192,7 @@ def refuse_broken_group() -> None:
     """Raises PeerFailedError once an elastic job has lost one of those who are about to meet."""
     for launcher in _own_launchers() if is_elastic() else ():
         if lost := launcher.lost:
-            raise PeerFailedError(f"{lost} has ended while the ranks met")
+            raise PeerFailedError(f"{lost} has gone while the ranks met")
 
 
 def can_be_replaced() -> None:

@@ -82,6 +82,7 @@ class Generations:
         self._host_of = {process: host for host, own in enumerate(hosts) for process in own}
         self._running = set(self._host_of)  # of the group
         self._waiting: set[int] = set()  # of these, for the next one
+        self._trying_again: set[int] = set()  # of these, to meet the others in this one
         self._at_the_door: set[int] = set()  # not of the group yet
         self._released: set[int] = set()  # whose host is to be given back
         self._is_over = False
@@ -113,13 +114,17 @@ class Generations:
             self._at_the_door.add(process)
             self.go_on()
             return
-        self._is_over |= knows == self._now.number and bool(said.get("has_met"))
+        if knows == self._now.number and said.get("has_met") and not self._is_over:
+            self._is_over = True
+            self._call_away(self._trying_again & self._running, process)
         if self._is_over:  # also for one whose start failed: the others will not come there again
             if self._least is not None and not self._waiting:
                 self._waiting_since = time.monotonic()
             self._waiting.add(process)
             self.go_on()
         elif knows == self._now.number:
+            if self._least is not None:
+                self._trying_again.add(process)
             self._messenger.answer(process, {"stays": True})
 
     def ended(self, ranks: Iterable[Rank]) -> None:
@@ -129,18 +134,18 @@ class Generations:
         """
         for rank in ranks:
             if self._least is not None:
-                self._tell_of_loss(rank)
+                if rank.rank in self._running and rank.exit_code != 0 and not self._is_over:
+                    self._call_away(self._running, rank.rank)
                 self._is_over |= rank.rank in self._running
             elif rank.exit_code and not self._failure:
                 self._failure = describe_failure(rank, 0)
             for processes in (self._running, self._waiting, self._at_the_door):
                 processes.discard(rank.rank)
 
-    def _tell_of_loss(self, rank: Rank) -> None:
-        """Of the first one. Those who still connect would not notice it."""
-        if rank.rank in self._running and rank.exit_code != 0 and not self._is_over:
-            for member in sorted(self._running - {rank.rank}):
-                self._messenger.answer(member, {"lost": f"rank {self.number(rank.rank)}"})
+    def _call_away(self, members: set[int], gone: int) -> None:
+        """Tells them that one has left the group: who still connects would not notice it."""
+        for member in sorted(members - {gone}):
+            self._messenger.answer(member, {"lost": f"rank {self.number(gone)}"})
 
     def add_host(self, processes: Iterable[int]) -> None:
         """There is one more, with these; they come to the door when they are ready."""
@@ -264,7 +269,7 @@ class Generations:
             for host in range(len(self._now.hosts))
         )
         self._now = Generation(self._now.number + 1, hosts)
-        self._running = set(members)
+        self._running, self._trying_again = set(members), set()
         self._waiting, self._at_the_door = set(), set()
         self._waiting_since = self._door_since = None
         self._is_over = False
