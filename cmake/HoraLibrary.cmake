@@ -4,6 +4,7 @@
 # - a folder without sources becomes an interface library, a folder that is not there is skipped;
 # - DEPENDS names folders; tools/check_layers.py holds the same table for #include lines.
 include_guard(GLOBAL)
+include(BillOfMaterials)
 
 # The sources of a folder are compiled together, so that headers are read once for all of them: a
 # build of everything takes a third of the time, one after a change longer.
@@ -128,6 +129,7 @@ function(hora_python_module name folder)
     target_link_options(${name} PRIVATE -static-libstdc++ LINKER:--gc-sections)
   endif()
   install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
+  hora_bill_of_materials()
 endfunction()
 
 # Target `hora_python`: all that the Python package ships, and nothing that tests need.

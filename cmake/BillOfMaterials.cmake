@@ -1,0 +1,39 @@
+# hora/sbom.cdx.json: the libraries that this build of the package is made with, in CycloneDX's
+# format, which scanners of vulnerabilities read.
+include_guard(GLOBAL)
+
+# Sets <result> to the numbers that a header of <target> defines under names like <pattern>.
+function(hora_version_in result target header pattern)
+  get_target_property(folder ${target} INTERFACE_INCLUDE_DIRECTORIES)
+  file(STRINGS "${folder}/${header}" numbers REGEX "^#define ${pattern} [0-9]+")
+  list(TRANSFORM numbers REPLACE ".* " "")
+  list(JOIN numbers "." version)
+  set(${result} "${version}" PARENT_SCOPE)
+endfunction()
+
+function(hora_bill_of_materials)
+  hora_version_in(fmt hora::fmt fmt/core.h FMT_VERSION)
+  if(NOT fmt)
+    hora_version_in(fmt hora::fmt fmt/base.h FMT_VERSION)
+  endif()
+  string(REGEX REPLACE "^([0-9]+)(..)(..)$" "\\1.\\2.\\3" fmt "${fmt}") # of 90100
+  string(REPLACE ".0" "." fmt "${fmt}")
+  hora_version_in(expected hora::expected tl/expected.hpp "TL_EXPECTED_VERSION_[A-Z]+")
+  hora_version_in(flatbuffers hora::flatbuffers flatbuffers/base.h "FLATBUFFERS_VERSION_[A-Z]+")
+  set(components fmtlib/fmt@${fmt} tartanllama/expected@${expected} openssl/openssl@${OPENSSL_VERSION}
+                 google/flatbuffers@${flatbuffers} pybind/pybind11@${pybind11_VERSION})
+  list(TRANSFORM components REPLACE "^(.+)/(.+)@(.*)$"
+       [[{"type": "library", "name": "\2", "version": "\3", "purl": "pkg:github/\1/\2@\3"}]])
+  list(JOIN components ",\n    " components)
+  file(CONFIGURE OUTPUT "${PROJECT_BINARY_DIR}/sbom.cdx.json" CONTENT [[
+{
+  "bomFormat": "CycloneDX",
+  "specVersion": "1.5",
+  "metadata": {"component": {"type": "library", "name": "hora", "version": "@PROJECT_VERSION@"}},
+  "components": [
+    @components@
+  ]
+}
+]] @ONLY)
+  install(FILES "${PROJECT_BINARY_DIR}/sbom.cdx.json" DESTINATION hora COMPONENT python)
+endfunction()

@@ -1,0 +1,37 @@
+"""What SECURITY.md promises of the files that are installed."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+CORE = Path(pytest.importorskip("hora._core").__file__)
+
+
+def elf(library: Path, *options: str) -> str:
+    return subprocess.check_output(["readelf", "--wide", *options, library], text=True)
+
+
+@pytest.mark.parametrize("library", sorted(CORE.parent.glob("*.so")), ids=lambda one: one.name)
+def test_no_table_of_addresses_is_writable_and_no_stack_executable(library):
+    found = elf(library, "--segments", "--dynamic")
+    assert "GNU_RELRO" in found
+    assert "BIND_NOW" in found
+    assert re.search(r"GNU_STACK.* RW ", found)
+
+
+def test_the_core_checks_stacks_and_lengths():
+    symbols = elf(CORE, "--dyn-syms")
+    assert "__stack_chk_fail" in symbols
+    assert re.search(r"__\w+_chk@", symbols)
+
+
+def test_the_bill_of_materials_names_each_library_with_its_version():
+    components = json.loads(CORE.with_name("sbom.cdx.json").read_text())["components"]
+    versions = {one["name"]: one["version"] for one in components}
+    assert versions.keys() == {"fmt", "expected", "flatbuffers", "openssl", "pybind11"}
+    assert all(re.fullmatch(r"\d+\.\d+\.\d+", one) for one in versions.values()), versions
