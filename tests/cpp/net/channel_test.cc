@@ -246,7 +246,7 @@ struct Tapped {
   }
 };
 
-TEST_P(ChannelTest, ReportsAChangeOfAnyByte) {
+TEST_P(ChannelTest, ReportsAChangeOfAnyBit) {
   const std::vector<std::byte> sent = RandomBytes(50);
   for (std::size_t place = 0;; ++place) {
     Tapped tapped(GetParam());
@@ -254,8 +254,8 @@ TEST_P(ChannelTest, ReportsAChangeOfAnyByte) {
     ASSERT_TRUE(tapped.sender.Flush());
     std::vector<std::byte> record = tapped.Capture();
     ASSERT_GT(record.size(), sent.size());
-    if (place == record.size()) break;
-    record[place] ^= std::byte{0x10};
+    if (place == 8 * record.size()) break;
+    record[place / 8] ^= std::byte{1} << place % 8;
     tapped.Deliver(record);
     // Somebody waits for the rest of a record whose length is said to be longer: nothing comes.
     tapped.to_receiver = UniqueFd();

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ from hora.launch.ranks.generations import Generation, Generations
 from hora.launch.ranks.last_words import LastWords
 from hora.membership.place import Placement
 
-SEEDS = 500  # for each case
+SEEDS = int(os.environ.get("SEEDS", "500"))  # for each case
 
 
 class World:
