@@ -42,7 +42,7 @@ FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
 .PHONY: help run setup build install test test-slow chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
-  bench-algorithms bench-ways docs pins clean
+  bench-profiles bench-algorithms bench-ways docs pins clean
 
 help: ## List these words
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -164,6 +164,14 @@ bench: $(INSTALL) ## Compare with MPI, oneCCL, gloo and the limit of memory (20 
 	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
 	cmake --build build/release --target hora_worker memory_worker negotiator_bench
 	tools/run_benchmarks.sh
+
+bench-profiles: $(INSTALL) ## Show where the time of each goal goes (needs perf and root; 5 minutes)
+	cmake build/release -DHORA_BUILD_BENCHMARKS=ON
+	cmake --build build/release --target hora_worker
+	mkdir -p build/profiled && cp -r $(VENV)/lib/python*/site-packages/hora build/profiled
+	cp build/release/csrc/hora/_core*.so build/profiled/hora # with the names of its functions
+	PYTHONPATH=$(abspath build/profiled) $(BIN)/python benchmarks/peers/profiles.py \
+	  --output benchmarks/results/profiles.md
 
 bench-codecs: $(INSTALL) ## Measure codecs between two hosts with a slow line (needs root)
 	$(BIN)/python benchmarks/algorithms/slow_links.py

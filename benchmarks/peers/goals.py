@@ -95,7 +95,7 @@ def at_most(goal: str, what: str, limit: float, value: float | None, unit: str) 
     wanted = f"≤ {text(limit)} {unit}"
     if value is None:
         return Row(goal, what, wanted, "not measured", None)
-    return Row(goal, what, wanted, f"{text(value)} {unit}", value <= limit)
+    return Row(goal, what, wanted, f"{text(value)} {unit}{slowest(value)}", value <= limit)
 
 
 def within(
@@ -105,7 +105,8 @@ def within(
     wanted = f"≤ {factor:g} × {'' if other is None else other[1]}".rstrip()
     if own is None or other is None:
         return Row(goal, what, wanted, "not measured", None)
-    reached = f"{own / other[0]:.2f} × ({text(own)} against {text(other[0])} µs)"
+    both = f"{text(own)} against {text(other[0])} µs{slowest(own, other[0])}"
+    reached = f"{own / other[0]:.2f} × ({both})"
     return Row(goal, what, wanted, reached, own <= factor * other[0])
 
 
@@ -199,7 +200,7 @@ def training(f: Figures) -> Iterator[Row]:
     for model, factor, share in (("digits", 3, 5), ("gpt", 1.7, 5), ("wide", 1.7, 8)):
         step = {
             mode: time_us
-            for mode in ("alone", "apart", "hora", "views", "gloo")
+            for mode in ("alone", "lockstep", "hora", "views", "gloo")
             if (time_us := f.step(model, mode)) is not None
         }
         own = min((step[mode] for mode in ("hora", "views") if mode in step), default=None)
@@ -210,8 +211,11 @@ def training(f: Figures) -> Iterator[Row]:
             yield Row("P12", what, wanted, "not measured", None)
             continue
         added = 100 * (own / step["alone"] - 1)
-        beside = f", {100 * (own / step['apart'] - 1):+.1f} % of two that do not communicate"
-        reached = f"{added:+.1f} %" + (beside if "apart" in step else "")
+        reached = f"{added:+.1f} %"
+        if lockstep := step.get("lockstep"):
+            reached += (
+                f", {100 * (own / lockstep - 1):+.1f} % of the slower of two that only compute"
+            )
         yield Row("P12", what, wanted, reached, added <= share)
 
 
@@ -239,6 +243,9 @@ def process_groups(f: Figures) -> Iterator[Row]:
             most = f"; {gloo / nothing:.2f} × without any communication"
             row = replace(row, reached=row.reached + most)
         yield row
+    for model in ("digits", "gpt", "wide"):
+        other = named(f.step(model, "fsdp-gloo"), "FSDP2 on gloo")
+        yield times("P20", f"step of FSDP2, {model}", 1, f.step(model, "fsdp"), other)
 
 
 def footprint(f: Figures) -> Iterator[Row]:

@@ -10,13 +10,12 @@ others; both are medians over rank 0's steps. With --directory, states are writt
 from __future__ import annotations
 
 import argparse
-import os
 import statistics
-import subprocess
 import sys
 import time
 
 import torch
+from launching import start_workers
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -75,10 +74,7 @@ def main() -> int:
     if args.worker:
         work(args)
         return 0
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    size = str(args.num_proc)
-    launch = [sys.executable, "-m", "hora.launch", "-np", size, "--min-np", size, "--no-prefix"]
-    return subprocess.call([*launch, sys.executable, *sys.argv, "--worker"])
+    return start_workers(args.num_proc, "--min-np", str(args.num_proc))
 
 
 if __name__ == "__main__":

@@ -13,10 +13,11 @@ import argparse
 import os
 import signal
 import statistics
-import subprocess
 import sys
 import time
 from itertools import pairwise
+
+from launching import start_workers
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -71,10 +72,7 @@ def main() -> int:
     if args.worker:
         work(args)
         return 0
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    size = str(args.num_proc)
-    launch = [sys.executable, "-m", "hora.launch", "-np", size, "--min-np", size, "--no-prefix"]
-    return subprocess.call([*launch, sys.executable, *sys.argv, "--worker"])
+    return start_workers(args.num_proc, "--min-np", str(args.num_proc))
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ By turns, on the same ranks in one run, so that a noisy machine is noisy for all
     gloo      DistributedDataParallel on torch.distributed's gloo
     ddp       the same on hora
     free      the same without any communication, each step with the time of its slowest rank
+    fsdp      fully_shard on hora; fsdp-gloo: on gloo
 
 Every process computes the same local batch in all of them. Times are the median over turns of rank
 0's mean time per step in a turn. ``lockstep`` is made of ``apart``: each step counted with the time
@@ -25,7 +26,6 @@ import argparse
 import json
 import os
 import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -33,10 +33,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from launching import start_workers
 from models import WORKLOADS, Workload
 
 Step = Callable[[], None]
-MODES = ("alone", "apart", "hora", "views", "gloo", "ddp", "free")
+MODES = ("alone", "apart", "hora", "views", "gloo", "ddp", "free", "fsdp", "fsdp-gloo")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -85,15 +86,27 @@ def as_it_is(bucket: Any) -> torch.futures.Future[torch.Tensor]:
     return done
 
 
-def ddp_step(workload: Workload, backend: str, communicates: bool = True) -> Step:
+def group_on(backend: str) -> Any:
     import torch.distributed as dist
-    from torch.nn.parallel import DistributedDataParallel
 
     if not dist.is_initialized():
         dist.init_process_group("gloo")
-    group = dist.new_group(backend=backend)
+    return dist.new_group(backend=backend)
+
+
+def fsdp_step(workload: Workload, backend: str) -> Step:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    fully_shard(workload.model, mesh=DeviceMesh.from_group(group_on(backend), "cpu"))
+    return plain_step(workload)
+
+
+def ddp_step(workload: Workload, backend: str, communicates: bool = True) -> Step:
+    from torch.nn.parallel import DistributedDataParallel
+
     model = DistributedDataParallel(
-        workload.model, process_group=group, gradient_as_bucket_view=True
+        workload.model, process_group=group_on(backend), gradient_as_bucket_view=True
     )
     if not communicates:
         model.register_comm_hook(None, lambda _, bucket: as_it_is(bucket))
@@ -110,6 +123,8 @@ def steps_by_mode(make: Callable[[], Workload], modes: list[str]) -> dict[str, S
         "gloo": lambda: ddp_step(make(), "gloo"),
         "ddp": lambda: ddp_step(make(), "hora"),
         "free": lambda: ddp_step(make(), "gloo", communicates=False),
+        "fsdp": lambda: fsdp_step(make(), "hora"),
+        "fsdp-gloo": lambda: fsdp_step(make(), "gloo"),
     }
     return {mode: makers[mode]() for mode in modes}
 
@@ -151,9 +166,9 @@ def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, 
 def print_table(workload: Workload, ranks: int, median: dict[str, float]) -> None:
     tensors = len(list(workload.model.parameters()))
     print(f"# {ranks} ranks, {tensors} gradients, {workload.gradient_bytes} bytes")
-    print(f"{'mode':>8} {'us/step':>10} {'added':>8} {'beside':>8} {'beyond':>8} {'gloo':>6}")
+    print(f"{'mode':>9} {'us/step':>10} {'added':>8} {'beside':>8} {'beyond':>8} {'gloo':>6}")
     for mode, seconds in median.items():
-        columns = [f"{mode:>8} {seconds * 1e6:>10.1f}"]
+        columns = [f"{mode:>9} {seconds * 1e6:>10.1f}"]
         for base in ("alone", "apart", "lockstep"):
             text = f"{100 * (seconds / median[base] - 1):+.1f}%" if base in median else ""
             columns.append(f"{text:>8}")
@@ -192,10 +207,7 @@ def main() -> int:
     if args.worker:
         work(args)
         return 0
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    launch = [sys.executable, "-m", "hora.launch", "-np", str(args.num_proc), "--no-prefix", "--"]
-    return subprocess.call([*launch, sys.executable, *sys.argv, "--worker"])
+    return start_workers(args.num_proc)
 
 
 if __name__ == "__main__":

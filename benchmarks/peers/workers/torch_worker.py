@@ -7,6 +7,7 @@
 Orders beyond those of the native workers:
     burst ELEMENTS,… MODE SAMPLES   named tensors submitted asynchronously, then waited for
     facts                           answers "facts PID RSS INIT_SECONDS"
+    train MODEL SAMPLES             steps of benchmarks/training with hora's optimizer
     loaders COUNT                   takes a batch from a DataLoader with so many worker processes
                                     before each sample from now on
 """
@@ -32,6 +33,13 @@ class UnsupportedError(Exception):
     """This library has no such thing."""
 
 
+def await_imports(folder: Path) -> None:
+    """Of all ranks, which would else count as time of ``init``."""
+    (folder / f"imported.{os.getpid()}").touch()
+    while len(list(folder.glob("imported.*"))) < len(list(folder.glob("in.*"))):
+        time.sleep(0.002)
+
+
 class Hora:
     """By name, negotiated, blocking. Mode ``zero``: tensors in symmetric memory."""
 
@@ -41,6 +49,7 @@ class Hora:
     def __init__(self, folder: Path) -> None:
         import hora.torch as hvd
 
+        await_imports(folder)
         begin = time.perf_counter()
         hvd.init()
         self.init_s = time.perf_counter() - begin
@@ -224,6 +233,21 @@ def burst(library: Library, words: list[str]) -> str:
     return f"ok {wrong} " + " ".join(f"{time:.3f}" for time in times)
 
 
+@functools.cache
+def step_of(model: str) -> Call:
+    sys.path.append(str(Path(__file__).parents[2] / "training"))
+    from models import WORKLOADS
+    from train_step import hora_step
+
+    return hora_step(WORKLOADS[model]())
+
+
+def train(library: Library, words: list[str]) -> str:
+    """``train MODEL SAMPLES``."""
+    times = timed(library, step_of(words[0]), 1, int(words[1]))
+    return f"ok 0 {times[0]:.3f}"
+
+
 class Pictures(torch.utils.data.Dataset[torch.Tensor]):
     """Small ones, without an end; each costs what cropping and turning it costs."""
 
@@ -253,10 +277,8 @@ def facts(library: Library) -> str:
 def answer(library: Library, line: str) -> str:
     verb, *words = line.split()
     try:
-        if verb == "run":
-            return run(library, words)
-        if verb == "burst":
-            return burst(library, words)
+        if measure := {"run": run, "burst": burst, "train": train}.get(verb):
+            return measure(library, words)
         if verb == "loaders":
             return load(library, int(words[0]))
         return facts(library)

@@ -262,3 +262,15 @@ def test_an_entrant_that_breaks_is_left_out(echo):
     assert "told to die" in tallies[bad].refusal
     assert measuring.record(good, tallies[good])["time_us"] == 11
     assert "time_us" not in measuring.record(bad, tallies[bad])
+
+
+def test_a_profile_counts_each_sample_once_by_its_kind():
+    from profiles import shares
+
+    report = (
+        " 50 ;python;libc.so.6;[.] __memmove_avx_unaligned_erms\n"
+        " 29 ;pt_data_worker;libc.so.6;[.] __memmove_avx_unaligned_erms\n"
+        " 20 ;python;_core.so;[.] hora::ProcessSet::Wait\n"
+        " 1 ;python;_core.so;[.] hora::Encode\n"
+    )
+    assert shares(report) == "copies 50, loaders 29, waiting 20"

@@ -1,0 +1,14 @@
+"""A benchmark starts itself as its own ranks."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+
+def start_workers(ranks: int, *options: str) -> int:
+    """Runs this program with ``--worker`` under horarun with these options; its exit code."""
+    environ = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"} | os.environ
+    horarun = [sys.executable, "-m", "hora.launch", "-np", str(ranks), "--no-prefix", *options]
+    return subprocess.call([*horarun, "--", sys.executable, *sys.argv, "--worker"], env=environ)
