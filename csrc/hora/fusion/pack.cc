@@ -42,10 +42,12 @@ std::vector<ByteStream> StreamsOver(std::vector<Segments> segments) {
 // One stream over the member's input or output memory.
 std::vector<ByteStream> OneStream(std::span<const MemberBuffers> buffers,
                                   TensorView MemberBuffers::*view) {
-  std::vector<Segments> segments(1);
-  segments[0].reserve(buffers.size());
-  for (const MemberBuffers& member : buffers) segments[0].push_back((member.*view).bytes());
-  return StreamsOver(std::move(segments));
+  Segments segments;
+  segments.reserve(buffers.size());
+  for (const MemberBuffers& member : buffers) segments.push_back((member.*view).bytes());
+  std::vector<ByteStream> streams;
+  streams.emplace_back(std::move(segments));
+  return streams;
 }
 
 // A stream per rank, over rows_of(response, tensor, rank) consecutive rows of each member's memory.
