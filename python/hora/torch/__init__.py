@@ -17,11 +17,16 @@ Start it with ``horarun -np 4 python train.py``.
 from __future__ import annotations
 
 import difflib
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NoReturn
 
 from hora import introspection
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
+from hora.data import (
+    AsyncDataLoaderMixin,
+    BaseDataLoader,
+    DistributedDataLoader,
+    DistributedSampler,
+)
 from hora.errors import (
     HoraError,
     HorovodVersionMismatchError,
@@ -65,6 +70,11 @@ from hora.runtime import (
     shutdown,
     size,
 )
+from hora.torch import elastic
+from hora.torch.algorithms.gossip import Gossip
+from hora.torch.algorithms.local_sgd import LocalSGD
+from hora.torch.algorithms.parameter_server import ParameterServer
+from hora.torch.algorithms.power_sgd import PowerSGD
 from hora.torch.compression import Compression, Compressor
 from hora.torch.metrics import DistributedLossReducer, Metric, MetricAverager
 from hora.torch.objects import allgather_object, broadcast_object, metric_average
@@ -115,32 +125,6 @@ from hora.torch.optimizer.strategy import AllReduce, Strategy
 from hora.torch.primary import is_primary, print_rank0, save_on_primary
 from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
 from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
-
-if TYPE_CHECKING:
-    from hora.data import (
-        AsyncDataLoaderMixin,
-        BaseDataLoader,
-        DistributedDataLoader,
-        DistributedSampler,
-    )
-    from hora.torch import elastic
-    from hora.torch.algorithms.gossip import Gossip
-    from hora.torch.algorithms.local_sgd import LocalSGD
-    from hora.torch.algorithms.parameter_server import ParameterServer
-    from hora.torch.algorithms.power_sgd import PowerSGD
-
-# Imported when a script first names them, as are these modules: most scripts never do.
-_MODULE_OF = {
-    "AsyncDataLoaderMixin": "hora.data",
-    "BaseDataLoader": "hora.data",
-    "DistributedDataLoader": "hora.data",
-    "DistributedSampler": "hora.data",
-    "Gossip": "hora.torch.algorithms.gossip",
-    "LocalSGD": "hora.torch.algorithms.local_sgd",
-    "ParameterServer": "hora.torch.algorithms.parameter_server",
-    "PowerSGD": "hora.torch.algorithms.power_sgd",
-}
-_MODULES = ("algorithms", "elastic")
 
 # The function, not the module hora.torch.metrics, which the imports above have bound to this name.
 metrics = introspection.metrics
@@ -269,14 +253,7 @@ __all__ = [
 
 if not TYPE_CHECKING:  # a type checker is to report the name, not to believe in it
 
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
-
-    def __getattr__(name: str) -> Any:
-        if name in _MODULES:
-            return import_module(f"{__name__}.{name}")
-        if name in _MODULE_OF:
-            return getattr(import_module(_MODULE_OF[name]), name)
+    def __getattr__(name: str) -> NoReturn:
         by_folded_name = {known.lower(): known for known in __all__}
         close = difflib.get_close_matches(name.lower(), by_folded_name, n=1, cutoff=0.7)
         hint = f"; did you mean '{by_folded_name[close[0]]}'?" if close else ""

@@ -23,9 +23,3 @@ def test_every_name_is_there():
         assert getattr(hora, name) is not None
     with pytest.raises(AttributeError, match="no attribute 'allreduces'"):
         _ = hora.allreduces
-
-
-def test_what_few_scripts_need_is_imported_when_they_name_it(hvd):
-    assert not {"hora.data", "hora.torch.elastic"} & sys.modules.keys()
-    assert set(hvd.__all__) <= set(dir(hvd))
-    assert all(hasattr(hvd, name) for name in hvd.__all__)
