@@ -31,6 +31,15 @@ for mistake in sys.argv[1:]:
             exec(line)
         except hvd.UsageError as error:
             told[mistake] = str(error)
+hvd.broadcast_parameters({"a": (x := torch.full((9,), hvd.rank())), "tied": x.detach()}, 1)
+handle = hvd.allreduce_async_(x, op=hvd.Sum)
+while not hvd.poll(handle):
+    pass
+assert x.eq(2).all()
+try:
+    (handle := hvd.allreduce_async_(x[hvd.rank():])).wait()
+except hvd.MismatchError:
+    hvd.allreduce_(x)
 model = torch.nn.Linear(2, 1)
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters()), model.named_parameters())
 with warnings.catch_warnings(record=True) as caught:

@@ -15,8 +15,9 @@ from weakref import WeakSet
 import torch
 
 from hora import _core, runtime
-from hora.errors import UsageError
-from hora.torch.operations.kinds import ALLREDUCE, REDUCESCATTER, Options, title
+from hora.errors import HoraError, UsageError
+from hora.torch.operations.handle import Handle
+from hora.torch.operations.kinds import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, title
 from hora.variables import value_of
 
 ARE_ON = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
@@ -43,7 +44,7 @@ class _Loan:
         tensor, advice = self._tensor, "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
             raise self._error("was resized or got other memory meanwhile", advice)
-        if not torch.equal(_bytes_of(tensor), _bytes_of(self._before)):
+        if not any(_bytes_of(tensor).equal(_bytes_of(one)) for one in (self._before, self.copy)):
             raise self._error("was changed meanwhile", advice)
         if self._is_written:
             tensor.data.copy_(self.copy)
@@ -55,6 +56,56 @@ class _Loan:
 
 _open: WeakSet[_Loan] = WeakSet()
 _lock = threading.Lock()  # of those
+
+
+class _CheckedHandle(Handle[Any]):
+    """Gives the tensors back when the script learns that the operation is done."""
+
+    def __new__(cls, inner: Handle[Any], *_: Any) -> _CheckedHandle:
+        return super().__new__(cls, inner)
+
+    def __init__(self, inner: Handle[Any], loans: list[_Loan], in_place: Any) -> None:
+        self._inner, self._loans, self._in_place = inner, loans, in_place
+        with _lock:
+            _open.update(loans)
+
+    def wait(self, timeout: float | None = None) -> Any:
+        """As for every handle."""
+        try:
+            result = self._inner.wait(timeout)
+        finally:
+            loans = self._take_loans() if self.completed() else []
+        for loan in loans:
+            loan.give_back()
+        return result if self._in_place is None else self._in_place
+
+    def done(self) -> bool:
+        """As for every handle."""
+        if not self._inner.done():
+            return False
+        if not self._has_failed():
+            self.wait()
+        return True
+
+    poll = done
+
+    def _has_failed(self) -> bool:
+        try:
+            self._inner.wait()
+        except HoraError:
+            return True
+        return False
+
+    def _take_loans(self) -> list[_Loan]:
+        with _lock:
+            loans, self._loans = self._loans, []
+            _open.difference_update(loans)
+        return loans
+
+    def __del__(self) -> None:
+        if self._loans and self._in_place is not None:
+            words = f"nobody has waited for '{self.name}', so its tensor does not get the result"
+            warnings.warn(f"HORA_CHECK_TENSORS: {words}", RuntimeWarning, stacklevel=2)
 
 
 def _memory_of(tensor: torch.Tensor) -> range:
@@ -86,26 +137,18 @@ def _submit(  # noqa: PLR0917 - the core's signature
         _warn_unless_finite(tensor, operation)
     loans = [_Loan(tensor, operation, in_place) for tensor in tensors]
     with _lock:
-        for other in _open:
-            for loan in loans:
-                loan.refuse_overlap(other)
+        others = list(_open)
+    for loan in loans if options.kind != BROADCAST else ():  # tied weights get the same twice
+        for other in others:
+            loan.refuse_overlap(other)
+        others.append(loan)
     copies: Any = [loan.copy for loan in loans] if grouped else loans[0].copy
     handle = _core.submit(name, copies, copies if in_place else made, options, grouped, will_wait)
     if handle is None:
         return None
-    with _lock:
-        _open.update(loans)
     for tensor in tensors if in_place else ():
         torch.autograd.graph.increment_version(tensor)
-
-    def finish(result: Any) -> Any:
-        with _lock:
-            _open.difference_update(loans)
-        for loan in loans:
-            loan.give_back()
-        return given if in_place else result
-
-    return handle.then(finish)
+    return _CheckedHandle(handle, loans, given if in_place else None)
 
 
 def _run(name: str | None, given: Any, made: Any, options: Options, /) -> Any:

@@ -13,7 +13,7 @@ __all__ = ["profiled", "profiling"]
 
 # Whether somebody may record ranges now. The engine asks for every operation, before it calls
 # ``profiled``: PyTorch's variable answers in a fraction of the time of its function.
-profiling: Callable[[], bool] = partial(
+profiling: Callable[[], Any] = partial(
     vars(torch.autograd.profiler).get, "_is_profiler_enabled", True
 )
 
