@@ -21,6 +21,7 @@ from hora.errors import (
 from hora.membership import detect
 from hora.membership.horarun import NoNextGroupError, ReleasedError
 from hora.ops import keep_numbers
+from hora.process_sets import ProcessSet, add_process_sets, added_together
 
 __all__ = ["Recoverable", "run"]
 
@@ -58,6 +59,7 @@ def run(
 
     def call(state: _State, *args: _Rest.args, **kwargs: _Rest.kwargs) -> _Result:
         _begin()
+        sets = added_together()
         detect.can_be_replaced()
         keep_numbers()
         has_regrouped = False
@@ -73,7 +75,7 @@ def run(
                 if _is_lasting(error):
                     raise
                 state.restore()
-            _regroup()
+            _regroup(sets)
             has_regrouped = True
 
     functools.update_wrapper(call, func)
@@ -89,19 +91,27 @@ def _is_lasting(error: HoraError) -> bool:
 def _begin() -> None:
     try:
         runtime.init()
+    except ReleasedError:
+        sys.exit(0)
     except (PeerFailedError, ShutDownError):  # one of the others failed on its way
         if not detect.is_elastic():
             raise
-        _regroup()
+        _regroup([])
 
 
-def _regroup() -> None:
-    """Forms another group with whoever runs. Others may fail while they meet."""
+def _regroup(sets: list[list[ProcessSet]]) -> None:
+    """Forms another group with whoever runs. Others may fail while they meet.
+
+    A new process adds ``sets`` on its way to the training function, so all others do that, too.
+    """
     while True:
         runtime.shutdown()
         detect.meet_anew()
         try:
             runtime.init()
+            for together in sets:
+                if all(one.ranks[-1] < runtime.size() for one in together):
+                    add_process_sets(together)
             return
         except NoNextGroupError:
             raise

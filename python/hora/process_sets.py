@@ -124,6 +124,7 @@ global_process_set = ProcessSet._of_all()
 
 _lock = threading.RLock()  # a signal handler may call shutdown()
 # By number, all objects that stand for the set: it stays when the script has lost its own.
+_calls: list[list[ProcessSet]] = []  # what each one has added
 _registered: dict[int, list[ProcessSet]] = {}
 
 
@@ -158,7 +159,13 @@ def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
         with _lock:
             one.process_set_id = number
             _registered[number] = [one]
+    _calls.append(wanted)
     return wanted
+
+
+def added_together() -> list[list[ProcessSet]]:
+    """The sets that are registered, by the call that has added them."""
+    return list(_calls)
 
 
 def unregistered(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
@@ -188,6 +195,8 @@ def remove_process_set(process_set: ProcessSet) -> bool:
     with _lock:
         for one in _registered.pop(number, [process_set]):
             one.process_set_id = None
+        left = ([one for one in call if one.process_set_id is not None] for call in _calls)
+        _calls[:] = filter(None, left)
     forget_names(number)
     return True
 
@@ -198,6 +207,7 @@ def forget_process_sets() -> None:
         for one in chain.from_iterable(_registered.values()):
             one.process_set_id = None
         _registered.clear()
+        _calls.clear()
 
 
 def _recognise(process_set: ProcessSet) -> None:

@@ -9,9 +9,17 @@ import warnings
 from collections.abc import Iterable
 from typing import Any, Literal
 
-from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError, why_no_core
+from hora.errors import (
+    HoraError,
+    PeerFailedError,
+    ShutDownError,
+    UsageError,
+    WaitTimeoutError,
+    why_no_core,
+)
 from hora.membership import detect as bootstrap
 from hora.membership.document import ENDED_EARLY
+from hora.membership.horarun import NoNextGroupError
 from hora.ops import forget_names, forget_numbers
 from hora.settings import marks_cycles, timeline_path
 from hora.variables import misspelt, senseless, settle
@@ -73,7 +81,7 @@ def init(
     with _lock:
         is_new = not _core.is_initialized()
         if is_new:
-            _join(comm)
+            _join_whoever_is_left(comm)
         try:
             has_marks = marks_cycles(os.environ)
             trace = timeline_path(os.environ, _core.topology().rank) if is_new else None
@@ -85,6 +93,16 @@ def init(
             if is_new:
                 _leave_group()
             raise
+
+
+def _join_whoever_is_left(comm: Iterable[int] | Any) -> None:
+    """The first ``init`` of an elastic script comes before anything that would call it again."""
+    while True:
+        try:
+            return _join(comm)
+        except (PeerFailedError, ShutDownError) as error:
+            if _numbers or not bootstrap.is_elastic() or isinstance(error, NoNextGroupError):
+                raise
 
 
 def _join(comm: Iterable[int] | Any) -> None:
@@ -110,7 +128,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     bootstrap.have_met()
     if place.rank == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # which has said it
         for remark in misspelt(os.environ):
-            warnings.warn(remark, stacklevel=3)
+            warnings.warn(remark, stacklevel=4)
     forget_names()
     _forget_graphs_of_others(numbers)
     watch_exit()

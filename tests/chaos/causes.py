@@ -71,7 +71,9 @@ def draw(seed: int, size: int) -> dict[str, str]:
     faults = {f"{chance.randrange(size)} {chance.randrange(1, 18)}": chance.choice(_KINDS)}
     while chance.random() < 0.4 and len(faults) < min(3, size - 1):  # one has the state
         moment = chance.choice(["restores", "regroups", str(chance.randrange(1, 18))])
-        faults[f"{chance.randrange(size)} {moment}"] = chance.choice(_KINDS)
+        place = chance.randrange(size)
+        if not {f"{place} restores", f"{place} regroups"} & faults.keys():  # it would be gone
+            faults[f"{place} {moment}"] = chance.choice(_KINDS)
     # The job ends when all has happened: each place can restore and regroup only if it survives.
     killed = {one.split()[0] for one in faults if one.split()[1].isdigit()}
     return {one: how for one, how in faults.items() if one.split()[1].isdigit() or

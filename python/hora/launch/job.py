@@ -239,7 +239,7 @@ class Job:
             self._abandoned = self._crew.is_gone  # nothing left but unread output
             return
         self._interrupted = True
-        if self._crew.ranks:
+        if not all(rank.is_lost for rank in self._crew.ranks):
             self._screen.note(
                 f"received {signal_name(signum)}: passed on to every rank; "
                 f"SIGKILL in {self._spec.grace_s:g} s, or now if you send it again"

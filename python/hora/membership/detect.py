@@ -179,20 +179,25 @@ def lasting_memory() -> list[int]:
 
 
 def is_awaited() -> bool:
-    """Asked at each commit: whether another process waits to join the next group. Never blocks."""
+    """Whether another process waits to join, once the ranks form another group. Never blocks."""
     try:
-        for launcher in _own_launchers():
-            launcher.count_commit()
         return any(launcher.is_awaited for launcher in _own_launchers())
     except HoraError:  # the launcher has ended, and soon ends this process
         return False
+
+
+def have_committed() -> None:
+    """For horarun, which replaces a process without limit only if it has brought the job on."""
+    with contextlib.suppress(HoraError):  # it has ended, and soon ends this process
+        for launcher in _own_launchers() if is_elastic() else ():
+            launcher.count_commit()
 
 
 def refuse_broken_group() -> None:
     """Raises PeerFailedError once an elastic job has lost one of those who are about to meet."""
     for launcher in _own_launchers() if is_elastic() else ():
         if lost := launcher.lost:
-            raise PeerFailedError(f"{lost} has gone while the ranks met")
+            raise PeerFailedError(lost)
 
 
 def can_be_replaced() -> None:

@@ -129,7 +129,7 @@ class Launcher:
 
     @property
     def lost(self) -> str:
-        """Who of the group of today has failed; "" if nobody has. Raises HoraError."""
+        """Who of the group of today is gone, and how; "" if nobody is. Raises HoraError."""
         self._take_news()
         return self._lost
 

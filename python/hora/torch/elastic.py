@@ -86,6 +86,7 @@ class State:
         """
         self._commits += 1
         self.save()
+        detect.have_committed()
         self.check_host_updates()
 
     def check_host_updates(self) -> None:

@@ -86,8 +86,8 @@ class Plan:
             resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1))
         elif how == "hang":
             time.sleep(100)
-        elif how == "lose host":  # its agent
-            os.kill(os.getppid(), signal.SIGKILL)
+        elif how in ("lose host", "end host"):  # its agent
+            os.kill(os.getppid(), signal.SIGKILL if how == "lose host" else signal.SIGTERM)
             time.sleep(100)
         elif how.startswith("run "):  # a program, which may cut off this host
             subprocess.run(shlex.split(how)[1:], check=True)
@@ -122,6 +122,7 @@ class State:
         """Keeps both numbers."""
         self.saved = self.done, self.total
         self.committed.append(time.monotonic())
+        detect.have_committed()
         if maximum(detect.is_awaited()):
             raise HostsUpdatedInterrupt
 

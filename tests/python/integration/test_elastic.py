@@ -99,6 +99,40 @@ if not committed:
         assert (logs / f"rank.{rank}" / "stdout").read_text() == f"begins\nstate {rank}\n"
 
 
+def test_init_outlives_a_rank_that_is_killed_before_it(tmp_path):
+    text = f"""{BARE}
+import ledger
+ledger.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
+hvd.init()
+print(hvd.allreduce_(ones(1), "x").tolist())
+"""
+    code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", text, str(tmp_path))
+    assert (code, out) == (0, "[2.0]\n[2.0]\n"), err
+
+
+_POISONED = """
+import hora.torch as hvd, torch
+hvd.init(process_sets=[first := hvd.ProcessSet([0])])
+second = hvd.add_process_set([1])
+@hvd.elastic.run
+def train(state):
+    hvd.allreduce(torch.ones(1), process_set=second if hvd.rank() else first)
+    for _ in range(3):
+        state.check_host_updates()
+    if hvd.rank() == 1:
+        print("a bad sample", flush=True)
+        raise ValueError
+    state.commit()
+train(hvd.elastic.TorchState())
+"""
+
+
+@pytest.mark.unhurried
+def test_process_sets_outlive_recoveries_and_these_end_where_nothing_is_committed():
+    code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", _POISONED)
+    assert (code, out) == (1, "a bad sample\n" * 3), err
+
+
 def test_a_script_that_does_not_go_on_ends_as_in_any_job(tmp_path):
     text = f"""{BARE}
 import os
@@ -181,6 +215,26 @@ def test_hosts_that_have_vanished_are_not_awaited_for_ever(two, tmp_path):
     code, _, err = discovering(two, tmp_path, "h2:1", "--elastic-timeout", "2", *words)
     assert code == 69, err
     assert "no host has come within 2 s (--elastic-timeout)" in err
+
+
+def test_a_host_that_is_told_to_end_is_lost_like_any_other(two, tmp_path):
+    words = ledger.program(tmp_path, 1, {"0 5": "end host"})
+    code, out, err = discovering(two, tmp_path, "h2:1", *words)
+    assert code == 0, err
+    ledger.check(out, [1], 1)
+
+
+@pytest.mark.parametrize(
+    ("later", "said"),
+    [("os.kill(os.getppid(), 9)", "h2 is lost with ranks 1"), ("exit(1)", "before they met")],
+)
+def test_a_host_that_comes_back_in_vain_ends_the_job(two, tmp_path, later, said):
+    text = f"import os, signal; os.environ['RANK'] == '0' or {later}; os.kill(os.getppid(), 9)"
+    limit = "2" if "kill" in later else "9"
+    words = "--host-failures", limit, sys.executable, "-c", f"{text}; signal.pause()"
+    code, _, err = discovering(two, tmp_path, "h2:1", *words)
+    assert code == 69, err
+    assert said in err
 
 
 def test_ranks_come_and_go_with_the_hosts_that_a_script_names(two, tmp_path):

@@ -28,6 +28,8 @@ def horarun(*words: str) -> tuple[int, str, str]:
 MEET_AGAIN = f"""{BARE}
 import os, signal, time
 from hora.membership import detect
+if detect.place_under_horarun().generation == 0:  # in the place of the one that is lost
+    signal.pause()
 hvd.init()
 is_lost = hvd.rank() == 1
 hvd.shutdown()
@@ -39,6 +41,8 @@ try:
     hvd.init()
 except hvd.HoraError as error:
     print(type(error).__name__, error)
+hvd.init()
+assert hvd.size() == 1
 """
 
 
@@ -46,7 +50,7 @@ def test_nobody_waits_for_a_rank_that_is_killed_before_all_meet_again():
     words = (sys.executable, "-c", MEET_AGAIN, "os.getpid()")
     code, out, err = horarun("-np", "2", *words)
     assert code == 0, err
-    assert re.match(r"PeerFailedError rank 1 on .* ended before .* \(signal 9\)", out), out + err
+    assert re.match(r"PeerFailedError rank 1 \(pid \d+\) was ended by SIGKILL bef", out), out + err
 
 
 def test_nobody_waits_for_a_host_that_is_lost_before_all_meet_again(two):
@@ -54,7 +58,7 @@ def test_nobody_waits_for_a_host_that_is_lost_before_all_meet_again(two):
     words = (sys.executable, "-c", MEET_AGAIN, "os.getppid()")  # the agent
     code, out, err = two.run("h1", [*line, *words], DEADLINE_S)
     assert code == 0, err
-    assert out == "PeerFailedError rank 1 on h2 was lost before all ranks had met\n", err
+    assert re.match(r"PeerFailedError rank 1 \(pid \d+ on h2\) was lost before all", out), out + err
 
 
 @pytest.mark.parametrize(("failing", "staying"), [("0", [2, 3]), ("2", [0, 1])])

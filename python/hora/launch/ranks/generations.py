@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from hora.launch.ranks.crew import Rank
-from hora.launch.ranks.fates import describe_failure
+from hora.launch.ranks.fates import describe_failure, signal_name
+from hora.membership.document import ENDED_EARLY
 from hora.membership.place import Place, Placement
 
 
@@ -60,6 +61,12 @@ class Messenger(Protocol):
 def soonest(*waits: float | None) -> float | None:
     """The shortest of them; None stands for one without an end."""
     return min((wait for wait in waits if wait is not None), default=None)
+
+
+def _fate_of(rank: Rank) -> str:
+    if rank.exit_code is None:
+        return "was lost"
+    return f"was ended by {signal_name(-rank.exit_code)}" if rank.exit_code < 0 else "has failed"
 
 
 class Generations:
@@ -116,7 +123,7 @@ class Generations:
             return
         if knows == self._now.number and said.get("has_met") and not self._is_over:
             self._is_over = True
-            self._call_away(self._trying_again & self._running, process)
+            self._call_away(self._trying_again & self._running, process, "has left")
         if self._is_over:  # also for one whose start failed: the others will not come there again
             if self._least is not None and not self._waiting:
                 self._waiting_since = time.monotonic()
@@ -135,17 +142,18 @@ class Generations:
         for rank in ranks:
             if self._least is not None:
                 if rank.rank in self._running and rank.exit_code != 0 and not self._is_over:
-                    self._call_away(self._running, rank.rank)
+                    self._call_away(self._running, rank.rank, f"({rank.where}) {_fate_of(rank)}")
                 self._is_over |= rank.rank in self._running
             elif rank.exit_code and not self._failure:
                 self._failure = describe_failure(rank, 0)
             for processes in (self._running, self._waiting, self._at_the_door):
                 processes.discard(rank.rank)
 
-    def _call_away(self, members: set[int], gone: int) -> None:
+    def _call_away(self, members: set[int], gone: int, how: str) -> None:
         """Tells them that one has left the group: who still connects would not notice it."""
+        words = {"lost": f"rank {self.number(gone)} {how} {ENDED_EARLY}"}
         for member in sorted(members - {gone}):
-            self._messenger.answer(member, {"lost": f"rank {self.number(gone)}"})
+            self._messenger.answer(member, words)
 
     def add_host(self, processes: Iterable[int]) -> None:
         """There is one more, with these; they come to the door when they are ready."""

@@ -19,6 +19,8 @@ class Absences:
 
     def lose(self, host: str) -> None:
         """It is gone, or could not be used."""
+        if time.monotonic() > self._next_tries.get(host, 0.0) + 2 * _LONGEST_PAUSE_S:
+            self._pauses.pop(host, None)  # it has worked for a while
         pause = self._pauses.get(host, _FIRST_PAUSE_S)
         self._next_tries[host] = time.monotonic() + pause
         self._pauses[host] = min(2 * pause, _LONGEST_PAUSE_S)

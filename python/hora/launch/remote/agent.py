@@ -39,6 +39,7 @@ from hora.launch.remote.messages import (
 )
 from hora.launch.servers.beside import SERVERS
 from hora.launch.servers.keeper import Keeper
+from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.document import MeetingPoint
 from hora.membership.place import Placement
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
@@ -96,6 +97,7 @@ class Agent:
         self._oom_kills_before = count_oom_kills()
         self._has_started = self._launcher_gone = self._abandoned = False
         self._is_over = False  # no rank will be started here again
+        self._leaves_by = 0  # the signal that takes this host away from an elastic job
         self._heard = self._said = time.monotonic()
         os.set_blocking(_STDIN, False)
         self._selector.register(_STDIN, selectors.EVENT_READ, self._read)
@@ -119,6 +121,8 @@ class Agent:
         self._writer.pump()
         while self._writer.backlog_bytes and not self._launcher_gone:
             self._turn()
+        if self._leaves_by:
+            return 128 + self._leaves_by
         return _EXIT_LAUNCHER_GONE if self._launcher_gone else 0
 
     def _turn(self) -> None:
@@ -287,6 +291,9 @@ class Agent:
             elif signum in JOB_CONTROL:
                 self._ranks.signal(JOB_CONTROL[signal.Signals(signum)])
             else:
+                if ELASTIC_TIMEOUT in self._check.get("settings", {}):
+                    self._leaves_by = signum
+                    self._leave()
                 self._escalation.plan((0, Step.TERMINATE), (self._grace_s, Step.KILL))
 
     def _reap(self) -> None:
@@ -297,6 +304,8 @@ class Agent:
             self._pipes.catch_up(rank.rank)
             for part in self._call_folder.take_result(rank.rank) if self._call_folder else ():
                 self._say("result", rank=rank.rank, **part)
+        if self._leaves_by:  # they are lost with the host: nobody is to take their place here
+            ended = [rank for rank in ended if rank.exit_code == 0]
         if ended:
             oom_kills = count_oom_kills() - self._oom_kills_before
             exits = [[rank.rank, rank.exit_code, oom_kills] for rank in ended]

@@ -192,6 +192,10 @@ class HostsCrew:
             self._discovery.close()
         self._discovery = None
 
+    def _give_up(self, reason: str) -> None:
+        self._stop_discovery()
+        self._events.host_lost(reason)
+
     def _change_hosts(self, hosts: Sequence[Host]) -> None:
         """Starts agents on new ones, and lets the ranks of others go."""
         if not self._discovers:  # any more
@@ -303,9 +307,13 @@ class HostsCrew:
         """Gives up a host on which too many ranks have failed."""
         failed = [rank for rank in ended if rank.exit_code and not rank.sent]
         agent.failures += sum(not rank.last_words.is_consequence for rank in failed)
-        limit = self._spec.elastic and self._spec.elastic.host_failures
-        if limit and agent.failures >= limit:
-            agent.set_aside(f"{agent.failures} ranks have failed there (--host-failures {limit})")
+        if self._has_failed_too_often(agent):
+            agent.set_aside(f"{agent.failures} ranks have failed there (--host-failures)")
+
+    def _has_failed_too_often(self, agent: AgentHost) -> bool:
+        limit = self._spec.elastic.host_failures if self._spec.elastic else None
+        failures = sum(one.failures for one in self._agents if one.name == agent.name)
+        return limit is not None and failures >= limit
 
     def _part(self, agent: AgentHost, other: Rank | None) -> None:
         """Two hosts do not reach each other: gives up the later one, whoever of them says so."""
@@ -375,6 +383,8 @@ class HostsCrew:
         if self._is_killing or (agent.stage is Stage.ENDED and (is_complete or agent.has_failed)):
             if not agent.is_released:
                 self._spent.add(agent.name)
+            if self.awaits_hosts and agent.is_late and not any(one.is_used for one in self._agents):
+                self._give_up(f"the ranks on {agent.name} have ended before they met")
             return
         self._absences.lose(agent.name)
         if agent.stage < Stage.RUNNING and agent.is_late:
@@ -387,6 +397,8 @@ class HostsCrew:
             for number in numbers:
                 if self._notice and number is not None:
                     self._notice.send(number, f"on {agent.name} was lost {ENDED_EARLY}")
+            agent.failures += len(lost)
+            agent.is_set_aside |= self._has_failed_too_often(agent)
             may_come = self._discovery is not None and self._discovers and not agent.is_set_aside
             self._generations.ended(lost)
             reason = f"{agent.name} is lost with ranks {names}: {problem}"
@@ -414,9 +426,8 @@ class HostsCrew:
         """Keeps the connections alive, and ends the wait for hosts that do not answer."""
         self._generations.go_on()
         if self._absences.seconds_left() == 0:
-            self._absences.stop_waiting()
             patience_s = self._absences.patience_s
-            self._events.host_lost(f"no host has come within {patience_s:g} s (--elastic-timeout)")
+            self._give_up(f"no host has come within {patience_s:g} s (--elastic-timeout)")
         if self._discovery and self._discovers:
             self._discovery.tick()
         for agent in self._agents:
