@@ -72,7 +72,9 @@ def draw(seed: int, size: int) -> dict[str, str]:
     while chance.random() < 0.4 and len(faults) < min(3, size - 1):  # one has the state
         moment = chance.choice(["restores", "regroups", str(chance.randrange(1, 18))])
         place = chance.randrange(size)
-        if not {f"{place} restores", f"{place} regroups"} & faults.keys():  # it would be gone
+        earlier = [one.split()[1] for one in faults if one.startswith(f"{place} ")]
+        # A third failure leaves a place empty, and a process fails in one recovery only.
+        if len(earlier) < 2 and all(map(str.isdigit, earlier)):
             faults[f"{place} {moment}"] = chance.choice(_KINDS)
     # The job ends when all has happened: each place can restore and regroup only if it survives.
     killed = {one.split()[0] for one in faults if one.split()[1].isdigit()}
