@@ -6,6 +6,7 @@ when anything was lost, or counted twice.
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -42,13 +43,19 @@ class Cause(NamedTuple):
     why_not: str
 
 
-def finish(folder: Path, line: Sequence[str]) -> str:
-    """What the ranks said; the output is kept."""
+class TooLateError(Exception):
+    """A rank has failed when the others were done. The job says so: it may have had more to do."""
+
+
+def finish(folder: Path, line: Sequence[str], too_late: bool = False) -> str:
+    """What the ranks said, which is kept. ``too_late``: a fault may come after the last step."""
     done = subprocess.run(
         line, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
         timeout=LIMIT_S, check=False,
     )  # fmt: skip
     (folder / "output").write_text(f"{done.stdout}\n{done.stderr}")
+    if too_late and done.returncode and ": exit 0" in done.stderr:
+        raise TooLateError(done.stdout)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -152,7 +159,12 @@ def traced(folder: Path, size: int, rank: int, inject: str, way: str = "shm") ->
     words = (*trace, f"inject={inject}", "--", *ledger.program(folder, size, {}))
     place = ("sh", "-c", _TRACED, "sh", str(rank), str(folder / "traced"))
     line = horarun("-np", str(size), "--backend", BACKENDS[way], *place, *words)
-    pause = longest(finish(folder, line), size)
+    try:
+        pause = longest(finish(folder, line, too_late=True), size)
+    except TooLateError as late:
+        lines = [one for one in str(late).splitlines() if json.loads(one)["me"] != rank]
+        others = ledger.check("\n".join(lines), sorted({*range(size)} - {rank}), size)
+        pause = max(one["pause"] for one in others)
     ended = re.findall(r"^hora: rank (\d+) \(pid", (folder / "output").read_text(), re.MULTILINE)
     assert set(ended) <= {str(rank)}, f"ranks {ended} have ended"
     return pause
