@@ -53,6 +53,13 @@ def test_a_call_that_fails_while_ranks_meet_ends_no_other_rank(tmp_path, way, ra
     assert said in (tmp_path / "output").read_text()
 
 
+@pytest.mark.parametrize("failure", ["recvmsg:error=ENOMEM", "sendmsg:error=ENOBUFS"])
+def test_a_kernel_that_is_short_of_memory_breaks_no_connection(tmp_path, failure):
+    skip_without("calls")
+    causes.traced(tmp_path, 3, 1, f"{failure}:when=2", "tcp")  # in each thread of each group
+    assert (tmp_path / "output").read_text().count('"groups": [3]') == 3
+
+
 def test_the_table_has_the_slowest_faults():
     faults = [Fault("kill", ms / 1e3, 0.001) for ms in range(201)]
     assert markdown({"shm": faults}).endswith("|   201 | 100, 198, 200 | 1, 1, 1 |")

@@ -14,6 +14,9 @@
 namespace hora {
 namespace {
 
+// A kernel that is short of memory has lost no byte, and the peer is not to blame.
+bool IsForNow(int error) { return error == EAGAIN || error == ENOMEM || error == ENOBUFS; }
+
 template <class Call>
 Result<std::size_t> Transfer(Call call, std::span<const iovec> pieces) {
   msghdr message{};
@@ -27,7 +30,7 @@ Result<std::size_t> Transfer(Call call, std::span<const iovec> pieces) {
   if (done == 0) {
     return Fail(Status(StatusCode::kPeerFailed, "the other end has closed the connection"));
   }
-  if (errno == EAGAIN || errno == EWOULDBLOCK) return 0;
+  if (IsForNow(errno)) return 0;
   return Fail(Error(StatusCode::kPeerFailed, "the connection is broken: {}", std::strerror(errno)));
 }
 
