@@ -124,8 +124,8 @@ global_process_set = ProcessSet._of_all()
 
 _lock = threading.RLock()  # a signal handler may call shutdown()
 # By number, all objects that stand for the set: it stays when the script has lost its own.
-_calls: list[list[ProcessSet]] = []  # what each one has added
 _registered: dict[int, list[ProcessSet]] = {}
+_calls: list[list[ProcessSet]] = []  # what each one has added
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:

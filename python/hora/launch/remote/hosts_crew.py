@@ -210,13 +210,11 @@ class HostsCrew:
         aside = {agent.name for agent in self._agents if agent.is_set_aside or agent.is_running}
         self._spent &= wanted
         for host in hosts:
+            if host.name in aside or host.name in self._spent:
+                continue
             taken = sum(len(agent.expected) for agent in self._agents if agent.is_used)
             slots = host.slots if most is None else min(host.slots, most - taken)
-            if (
-                slots > 0
-                and host.name not in aside | self._spent
-                and self._absences.may_try(host.name)
-            ):
+            if slots > 0 and self._absences.may_try(host.name):
                 self._add_host(host, slots)
 
     def _add_host(self, host: Host, slots: int) -> None:
