@@ -50,7 +50,8 @@ def test_nobody_waits_for_a_rank_that_is_killed_before_all_meet_again():
     words = (sys.executable, "-c", MEET_AGAIN, "os.getpid()")
     code, out, err = horarun("-np", "2", *words)
     assert code == 0, err
-    assert re.match(r"PeerFailedError rank 1 \(pid \d+\) was ended by SIGKILL bef", out), out + err
+    said = r"PeerFailedError rank 1 \(pid \d+\) was ended by SIGKILL before all ranks had met\n"
+    assert re.fullmatch(said, out), out + err
 
 
 def test_nobody_waits_for_a_host_that_is_lost_before_all_meet_again(two):
@@ -58,7 +59,8 @@ def test_nobody_waits_for_a_host_that_is_lost_before_all_meet_again(two):
     words = (sys.executable, "-c", MEET_AGAIN, "os.getppid()")  # the agent
     code, out, err = two.run("h1", [*line, *words], DEADLINE_S)
     assert code == 0, err
-    assert re.match(r"PeerFailedError rank 1 \(pid \d+ on h2\) was lost before all", out), out + err
+    said = r"PeerFailedError rank 1 \(pid \d+ on h2\) was lost before all ranks had met\n"
+    assert re.fullmatch(said, out), out + err
 
 
 @pytest.mark.parametrize(("failing", "staying"), [("0", [2, 3]), ("2", [0, 1])])
