@@ -29,14 +29,14 @@ _DEVICE = "eth0"  # of the first line
 _NETWORK = "10.78"  # the line's number follows
 _FIRST_PORT = 29_600
 _CONGESTION_CONTROL = "cubic"
-# What moves data: HORA_BACKEND, and HORA_DATA_PLANE where hora's TCP does. The first two are the
+# What moves data: HORA_BACKEND, and HORA_DATA_PLANE. The first two are the
 # goals' P17 and P18.
 _HORA = {
     "hora-auth": ("tcp", "auth"),
     "hora-tls": ("tcp", "tls"),
     "hora-flat": ("flat-tcp", "auth"),
-    "hora-over-gloo": ("gloo", ""),
-    "hora-flat-gloo": ("flat-gloo", ""),
+    "hora-over-gloo": ("gloo", "auth"),
+    "hora-flat-gloo": ("flat-gloo", "auth"),
 }
 # The same; mpirun starts these, as MPI itself must move the data.
 _HORA_BY_MPIRUN = {"hora-over-mpi": "mpi", "hora-flat-mpi": "flat-mpi"}

@@ -49,7 +49,9 @@ Status JobNetwork::ConnectAll() {
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
-  group_.network->AskWhileWaiting(nullptr);
+  group_.network->AskWhileWaiting([board = group_.host.board] {  // for process sets
+    return board->aborted() ? board->abort_status() : Status::Ok();
+  });
   if (status.ok() || is_told) return status;
   const std::string& host =
       group_.host_names[static_cast<std::size_t>(group_.layout.host_of(rank_))];
@@ -104,7 +106,7 @@ Status JobNetwork::OpenLibrary() {
   Result<Plugin> plugin = OpenPlugin(library, config_.network.plugin_directory);
   if (!plugin) return plugin.error();
   plugin_ = std::move(*plugin);
-  if (rank_ == 0 && group_.layout.hosts() > 1) {
+  if (rank_ == 0 && group_.layout.hosts() > 1 && plugin_->functions->uses_links == 0) {
     Log(LogLevel::kWarning, rank_,
         fmt::format("tensors travel between hosts over {} ({}), which hora neither authenticates "
                     "nor encrypts: use it on a network of your own only, else choose hora's TCP "

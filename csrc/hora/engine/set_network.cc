@@ -39,6 +39,15 @@ class SharedBackend final : public CollectiveBackend {
   std::function<Status()> lost_;
 };
 
+std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel>> channels,
+                                               const std::shared_ptr<PluginBackend>& library,
+                                               TcpBackendOptions options) {
+  if (library == nullptr)
+    return std::make_unique<TcpBackend>(std::move(channels), std::move(options));
+  if (PluginLinks* const links = library->links()) links->Connect(std::move(channels), options);
+  return std::make_unique<SharedBackend>(library, std::move(options.lost));
+}
+
 Purpose DataOf(int set, Lane lane) {
   return {
       .kind = Purpose::Kind::kData, .lane = static_cast<std::uint8_t>(lane), .process_set = set};
@@ -94,7 +103,10 @@ Status SetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
   LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
   if (group.size() < 2) return Status::Ok();
-  if (options_.plugin != nullptr) return CreateGroup(ends, lane);
+  if (options_.plugin != nullptr) {
+    const Status status = CreateGroup(ends, lane);
+    if (!status.ok() || ends.library->links() == nullptr) return status;
+  }
   for (const int rank : group) {
     std::optional<Channel>& end = ends.channels.emplace_back();
     if (rank == options_.rank) continue;
@@ -115,7 +127,6 @@ Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
                              .names = names,
                              .group = fmt::format("{}.{}.{}.{}", generation_, options_.id,
                                                   static_cast<int>(lane), names.Of(0)),
-                             .bind_address = peers_->address().HostToString(),
                              .patience = options_.patience});
   if (!created) return created.error();
   ends.library = std::move(*created);
@@ -144,16 +155,12 @@ std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(
   LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
   std::unique_ptr<CollectiveBackend> across;
-  if (ends.library != nullptr) {
-    across = std::make_unique<SharedBackend>(ends.library, std::move(options.lost));
-  } else if (group.size() > 1) {
+  if (group.size() > 1) {
     options.rank = PlaceInGroup();
     options.names = options_.names.Part(group);
-    across = std::make_unique<TcpBackend>(std::move(ends.channels), std::move(options));
-  }
-  if (across != nullptr) {
-    across = std::make_unique<CompressedBackend>(std::move(across), PlaceInGroup(),
-                                                 /*inside_host=*/false);
+    across = std::make_unique<CompressedBackend>(
+        BackendOver(std::move(ends.channels), ends.library, std::move(options)), PlaceInGroup(),
+        /*inside_host=*/false);
   }
   if (options_.config.flat()) return across == nullptr ? std::move(inside) : std::move(across);
   if (options_.layout.hosts() == 1) return inside;

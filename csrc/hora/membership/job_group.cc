@@ -61,19 +61,17 @@ struct MeetingPoint {
 
 constexpr std::string_view kUnset = "(unset)";  // nobody asked
 
-// Whether hora itself moves the data across hosts. Libraries neither authenticate nor encrypt.
-bool MovesDataItself(std::string_view backend) { return backend == "tcp" || backend == "flat-tcp"; }
+// Whether hora itself moves the data across hosts. MPI neither authenticates nor encrypts.
+bool MovesDataItself(std::string_view backend) { return !backend.ends_with("mpi"); }
 
 // A protection that was asked for holds, or the job does not start.
 Status CheckDataPlane(const RankCard& card, std::size_t rank) {
   if (card.data_plane == kUnset || MovesDataItself(card.backend)) return Status::Ok();
-  const std::string_view backend = card.backend;
   return Error(StatusCode::kInvalidArgument,
-               "HORA_DATA_PLANE={} (--data-plane; of rank {} on {}) cannot be kept by {}, which "
+               "HORA_DATA_PLANE={} (--data-plane; of rank {} on {}) cannot be kept by mpi, which "
                "neither encrypts nor authenticates: unset one of HORA_DATA_PLANE (--data-plane), "
                "HORA_BACKEND (--backend)",
-               card.data_plane, rank, card.host,
-               backend.starts_with("flat-") ? backend.substr(5) : backend);
+               card.data_plane, rank, card.host);
 }
 
 Status CheckCards(const std::vector<RankCard>& cards) {

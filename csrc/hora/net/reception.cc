@@ -173,6 +173,12 @@ void Reception::Advance(std::uint64_t id, std::vector<Newcomer>& newcomers) {
   const auto found = strangers_.find(id);
   if (found == strangers_.end()) return;
   Stranger& stranger = found->second;
+  char first = 0;
+  if (!stranger.spoke && recv(stranger.fd, &first, 1, MSG_PEEK) == 0) {
+    // So launchers and schedulers find out whether a port can be reached.
+    return TurnAway(found, Status(StatusCode::kPeerFailed, "it left without a hello"),
+                    /*is_logged=*/false);
+  }
   stranger.spoke = true;
   if (stranger.handshake == nullptr && !BeginHandshake(stranger)) {
     // It was woken by an end or an error, as the hello wakes when it is complete.
@@ -201,7 +207,7 @@ void Reception::Advance(std::uint64_t id, std::vector<Newcomer>& newcomers) {
   strangers_.erase(found);
 }
 
-void Reception::TurnAway(Strangers::iterator stranger, const Status& why) {
+void Reception::TurnAway(Strangers::iterator stranger, const Status& why, bool is_logged) {
   ++turned_away_;
   // What a handshake says has the name already.
   const std::string& other_end = stranger->second.address;
@@ -209,7 +215,7 @@ void Reception::TurnAway(Strangers::iterator stranger, const Status& why) {
                      ? why.message()
                      : fmt::format("{}: {}", other_end, why.message());
   if (why.code() == StatusCode::kInvalidArgument) misfit_ = Status(why.code(), last_reason_);
-  if (Now() >= next_log_) {
+  if (is_logged && Now() >= next_log_) {
     Log(LogLevel::kWarning, options_.rank,
         fmt::format("turned away a connection to {} from {} ({} so far)", address().ToString(),
                     last_reason_, turned_away_));

@@ -87,7 +87,7 @@ class Reception {
   void Admit(UniqueFd socket);
   bool BeginHandshake(Stranger& stranger);  // false when the first bytes are not there yet
   void Advance(std::uint64_t id, std::vector<Newcomer>& newcomers);
-  void TurnAway(Strangers::iterator stranger, const Status& why);
+  void TurnAway(Strangers::iterator stranger, const Status& why, bool is_logged = true);
   void Drop(Strangers::iterator stranger);
 
   TcpListener listener_;

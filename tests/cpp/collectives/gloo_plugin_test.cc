@@ -1,4 +1,4 @@
-// Gloo over TCP, between threads of this process.
+// Gloo over hora's links, between threads of this process.
 #include <latch>
 
 #include "collectives/plugin_ranks.h"
@@ -31,7 +31,7 @@ TEST_P(GlooPlugin, Conforms) {
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPlugin, testing::Values(1, 2, 3, 4),
                          testing::PrintToStringParamName());
 
-// Two ranks have a way of their own, with four pieces of 512 KiB under way.
+// Between two ranks, both ways of the ring share one link.
 using GlooPluginOfTwo = GlooPlugin;
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPluginOfTwo, testing::Values(2),
                          testing::PrintToStringParamName());
@@ -67,8 +67,10 @@ TEST_P(GlooPluginFailure, DescribesItself) {
   EXPECT_NE(plugin_.description.find("Gloo 0."), std::string::npos) << plugin_.description;
 }
 
-// Two ranks are in the middle of an operation for which the third never comes.
-void ExpectEnd(PluginRanks& group, const std::function<void()>& end) {
+// Two ranks are in the middle of an operation for which the third never comes. The first that
+// gives up names it.
+void ExpectEnd(PluginRanks& group, const std::function<void()>& end,
+               StatusCode first = StatusCode::kPeerFailed) {
   const auto statuses = group.Run([&](int rank, CollectiveBackend& backend) {
     if (rank == 2) {
       end();
@@ -82,56 +84,33 @@ void ExpectEnd(PluginRanks& group, const std::function<void()>& end) {
     EXPECT_EQ(backend.Execute(call), status);
     return status;
   });
-  for (const int rank : {0, 1}) {
-    EXPECT_EQ(statuses[rank].code(), StatusCode::kPeerFailed) << statuses[rank].ToString();
-  }
+  EXPECT_FALSE(statuses[0].ok() || statuses[1].ok());
+  EXPECT_TRUE(std::ranges::any_of(statuses,
+                                  [&](const Status& status) {
+                                    return status.code() == first &&
+                                           status.message().find("rank 2") != std::string::npos;
+                                  }))
+      << statuses[0].ToString() << '\n'
+      << statuses[1].ToString();
 }
 
 TEST_P(GlooPluginFailure, AnAbortEndsAllRanks) {
   PluginRanks group(plugin_, GetParam(), kPiece);
   ASSERT_TRUE(group.complete());
-  ExpectEnd(group, [&] {
-    for (const int rank : group.ranks()) group.backend(rank).Abort();
-  });
+  ExpectEnd(group, [&] { group.TellLinksOfALoss(); });
 }
 
 TEST_P(GlooPluginFailure, ARankThatIsGoneEndsTheOthers) {
   PluginRanks group(plugin_, GetParam(), kPiece);
   ASSERT_TRUE(group.complete());
-  ExpectEnd(group, [&] { group.backend(2).Abort(); });
+  ExpectEnd(group, [&] { group.CloseLinksOf(2); });
 }
 
 TEST_P(GlooPluginFailure, PatienceEnds) {
   PluginRanks group(plugin_, GetParam(), kPiece, std::chrono::milliseconds(300));
   ASSERT_TRUE(group.complete());
-  ExpectEnd(group, [] {});
-}
-
-TEST_P(GlooPluginFailure, ARankThatNeverComesFailsTheGroup) {
-  MemoryStore store;
-  const auto made = PluginBackend::Create(plugin_, store,
-                                          {.rank = 1,
-                                           .size = 2,
-                                           .names = {},
-                                           .group = "lonely",
-                                           .bind_address = "127.0.0.1",
-                                           .patience = std::chrono::milliseconds(100)});
-  ASSERT_FALSE(made);
-  EXPECT_NE(made.error().message().find("nobody set 'gloo/lonely/"), std::string::npos)
-      << made.error().message();
-}
-
-TEST_P(GlooPluginFailure, AnAddressThatIsNotOursIsNamed) {
-  MemoryStore store;
-  const auto made = PluginBackend::Create(plugin_, store,
-                                          {.rank = 0,
-                                           .size = 2,
-                                           .names = {},
-                                           .group = "elsewhere",
-                                           .bind_address = "192.0.2.1",
-                                           .patience = std::chrono::milliseconds(100)});
-  ASSERT_FALSE(made);
-  EXPECT_NE(made.error().message().find("192.0.2.1"), std::string::npos) << made.error().message();
+  ExpectEnd(
+      group, [] {}, StatusCode::kStalled);
 }
 
 }  // namespace

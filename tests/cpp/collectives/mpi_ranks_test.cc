@@ -68,7 +68,6 @@ class MpiRank final : public BackendGroup {
                                         .size = Size(),
                                         .names = {},
                                         .group = name,
-                                        .bind_address = "127.0.0.1",
                                         .patience = patience,
                                         .piece_bytes = kMpiPiece})
                      .value()) {}
@@ -136,7 +135,6 @@ TEST_F(MpiRanks, DISABLED_RefuseAnMpiThatTheProgramCallsFromOneThreadAtATime) {
                                               .size = Size(),
                                               .names = {},
                                               .group = "refused",
-                                              .bind_address = "127.0.0.1",
                                               .patience = std::chrono::seconds(30),
                                               .piece_bytes = kMpiPiece});
   ASSERT_FALSE(refused);

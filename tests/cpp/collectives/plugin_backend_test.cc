@@ -142,7 +142,6 @@ TEST_P(PluginBackendLogic, ARankThatNeverComesFailsTheGroup) {
                                            .size = 2,
                                            .names = RankNames({4, 7}),
                                            .group = "lonely",
-                                           .bind_address = "127.0.0.1",
                                            .patience = std::chrono::milliseconds(50)});
   ASSERT_FALSE(made);
   EXPECT_EQ(made.error().code(), StatusCode::kPeerFailed);

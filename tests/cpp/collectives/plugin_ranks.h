@@ -1,12 +1,13 @@
 // Ranks as threads of one process, each with a PluginBackend of its own.
 #pragma once
 
+#include <atomic>
 #include <memory>
 #include <string>
 #include <thread>
 #include <vector>
 
-#include "collectives/backend_conformance.h"
+#include "collectives/tcp_ranks.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "support/memory_store.h"
 
@@ -27,7 +28,6 @@ class PluginRanks final : public BackendGroup {
                                            .size = size,
                                            .names = {},
                                            .group = name,
-                                           .bind_address = "127.0.0.1",
                                            .patience = patience,
                                            .piece_bytes = piece_bytes});
         const auto place = static_cast<std::size_t>(rank);
@@ -37,7 +37,11 @@ class PluginRanks final : public BackendGroup {
     }
     threads.clear();
     for (const Status& status : statuses_) EXPECT_TRUE(status.ok()) << status.ToString();
+    if (plugin.functions->uses_links != 0 && complete()) ConnectLinks(patience);
   }
+
+  void TellLinksOfALoss() { is_lost_ = true; }
+  void CloseLinksOf(int rank) { backend(rank).links()->Connect(ChannelsByRank(1), {}); }
 
   int size() const override { return static_cast<int>(backends_.size()); }
   PluginBackend& backend(int rank) override { return *backends_[static_cast<std::size_t>(rank)]; }
@@ -46,6 +50,21 @@ class PluginRanks final : public BackendGroup {
   }
 
  private:
+  void ConnectLinks(Duration patience) {
+    auto channels = ConnectRanks(size(), Protection::kTls);
+    for (int rank = 0; rank < size(); ++rank) {
+      TcpBackendOptions options;
+      options.rank = rank;
+      options.wait = WaitPolicy::For(size(), UsableCores());
+      options.patience = patience;
+      options.lost = [this] {
+        return is_lost_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
+      };
+      backend(rank).links()->Connect(std::move(channels[static_cast<std::size_t>(rank)]), options);
+    }
+  }
+
+  std::atomic<bool> is_lost_ = false;
   MemoryStore store_;
   std::vector<Status> statuses_;
   std::vector<std::unique_ptr<PluginBackend>> backends_;

@@ -102,10 +102,11 @@ TEST_P(EngineOnHosts, SetsOfSomeRanksWorkByThemselves) {
   });
 }
 
-TEST(EngineOnGloo, WarnsOnceThatTensorsTravelInTheOpen) {
+TEST(EngineOnGloo, KeepsTheProtectionThatIsAskedFor) {
   RankGroupOptions options = OnHosts({2, 1});
   const auto test = std::filesystem::read_symlink("/proc/self/exe");
   options.config.network.backend = "gloo";
+  options.config.network.data_plane = "tls";
   options.config.network.plugin_directory =
       test.parent_path().parent_path().parent_path() / "plugins";
   if (!std::filesystem::exists(options.config.network.plugin_directory + "/hora_gloo.so")) {
@@ -114,13 +115,7 @@ TEST(EngineOnGloo, WarnsOnceThatTensorsTravelInTheOpen) {
   ::testing::internal::CaptureStderr();
   RunRanks(options, [](RankContext& rank) { ExpectAllreduce(rank, "sum", 1000); });
   const std::string said = ::testing::internal::GetCapturedStderr();
-  const std::string warning = "hora[rank 0] warning: tensors travel between hosts over gloo (Gloo ";
-  const std::size_t at = said.find(warning);
-  ASSERT_NE(at, std::string::npos) << said;
-  EXPECT_NE(said.find("neither authenticates nor encrypts", at), std::string::npos) << said;
-  EXPECT_NE(said.find("HORA_BACKEND=tcp", at), std::string::npos) << said;
-  EXPECT_EQ(said.find("tensors travel", said.find("tensors travel") + 1), std::string::npos)
-      << said;
+  EXPECT_EQ(said, "");
 }
 
 TEST_P(EngineOnHosts, JoinsAreAgreedByAllHosts) {

@@ -136,10 +136,10 @@ TEST(JobGroup, ProtectionsThatDifferAreTold) {
 TEST(JobGroup, AProtectionThatALibraryCannotKeepIsRefusedByAll) {
   ExpectRefusal(
       [](int rank, JobGroupOptions& options) {
-        options.backend = "flat-gloo";
+        options.backend = "flat-mpi";
         options.data = rank == 3 ? std::optional(Protection::kTls) : std::nullopt;
       },
-      "cannot be kept by gloo, which neither encrypts nor authenticates",
+      "cannot be kept by mpi, which neither encrypts nor authenticates",
       StatusCode::kInvalidArgument);
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -84,3 +85,25 @@ def test_nobody_unpickles_what_others_have_sent(tmp_path, monkeypatch):
     code, out, err = horarun("-np", "2", *words)
     assert code == 0, err
     ledger.check(out, [0, 1], 2)
+
+
+_DIES_WHILE_IT_CONNECTS = f"""{BARE}
+import os, subprocess
+from hora import add_process_set
+hvd.init()
+if hvd.rank() == 1:
+    words = ["strace", "-o/dev/null", "-einject=socket:signal=KILL", f"-p{{os.getpid()}}"]
+    tracer = subprocess.Popen(words, stderr=subprocess.PIPE)
+    assert b"attached" in tracer.stderr.readline()
+try:
+    add_process_set([0, 1])
+except hvd.HoraError as error:
+    os.write(1, f"{{type(error).__name__}} {{error}}\\n".encode())
+"""
+
+
+@pytest.mark.skipif(not shutil.which("strace") or os.geteuid() != 0, reason="needs strace and root")
+def test_a_rank_that_dies_while_a_process_set_connects_is_named():
+    options = ("-np", "3", "--backend", "flat-tcp", "--start-timeout", "1000")
+    _, out, err = horarun(*options, sys.executable, "-c", _DIES_WHILE_IT_CONNECTS)
+    assert len(re.findall(r"PeerFailedError .*rank 1 \(pid", out)) == 2, out + err

@@ -18,6 +18,7 @@ import packets
 import pytest
 import stranger
 from bare import BARE
+from hora.introspection import gloo_built
 from hosts import Hosts, why_impossible
 
 if not hasattr(pytest.importorskip("hora._core"), "StoreServer"):
@@ -261,10 +262,12 @@ def forms_of(key: bytes) -> tuple[bytes, ...]:
     return (key, key.hex().encode(), key.hex().upper().encode(), base64.b64encode(key)[:-2])
 
 
-@pytest.mark.parametrize("plane", ["tls", "auth"])
-def test_secrets_stay_inside(three, start, tmp_path, plane):
+@pytest.mark.parametrize(("plane", "backend"), [("tls", "tcp"), ("auth", "tcp"), ("tls", "gloo")])
+def test_secrets_stay_inside(three, start, tmp_path, plane, backend):
+    if backend == "gloo" and not gloo_built():
+        pytest.skip("hora was built without Gloo (Debian: libgloo-dev)")
     logs = tmp_path / "logs"
-    settings = ("-x", f"HORA_DATA_PLANE={plane}", "-x", "HORA_LOG_LEVEL=debug")
+    settings = ("--backend", backend, "--data-plane", plane, "-x", "HORA_LOG_LEVEL=debug")
     job = start(4 << 20, *settings, "-x", f"TMPDIR={tmp_path}", "--output-dir", str(logs))
     job.wait_for_steps(5)
     key = bytes.fromhex((tmp_path / "key.0").read_text())

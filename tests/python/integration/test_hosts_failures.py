@@ -310,7 +310,7 @@ def test_a_host_with_another_control_plane(two, start, tmp_path):
         assert rank > 1 or "10.77.0.2:" in words, f"rank {rank}: {words}"
 
 
-@pytest.mark.parametrize(("backend", "plane"), [("gloo", "tls"), ("flat-mpi", "auth")])
+@pytest.mark.parametrize(("backend", "plane"), [("mpi", "tls"), ("flat-mpi", "auth")])
 def test_a_protection_that_a_library_cannot_keep(two, start, tmp_path, backend, plane):
     settings = ("*", "HORA_BACKEND", backend, "h2", "HORA_DATA_PLANE", plane)
     found = fail_to_start(two, start, tmp_path, *settings)

@@ -33,13 +33,13 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     [
         ("h1:2,h2:2", ["tcp", "tcp/auth", "gloo", "flat-tcp"]),
         ("h1:2,h2:1", ["tcp", "flat-tcp/auth"]),
-        ("h1:1,h2:1,h3:1,h4:1", ["tcp", "gloo"]),
+        ("h1:1,h2:1,h3:1,h4:1", ["tcp", "gloo/auth"]),
     ],
     ids=["two hosts", "unequal hosts", "four hosts"],
 )
 def test_every_rank_ends_with_the_same_right_bits(four, tmp_path, hosts, ways):
     if not GLOO.exists():  # Debian: libgloo-dev
-        ways = [way for way in ways if way != "gloo"]
+        ways = [way for way in ways if "gloo" not in way]
     words = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--")
     launcher = four.horarun(*words, *training_words(tmp_path, *ways))
     code, out, err = four.run("h1", launcher, DEADLINE_S)

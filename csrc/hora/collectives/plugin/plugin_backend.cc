@@ -74,7 +74,7 @@ Status Run(LibraryGroup group, PluginStaging staging, CollectiveCall& call) {
 
 Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugin, Store& store,
                                                              const PluginBackendOptions& options) {
-  void* group = nullptr;
+  std::unique_ptr<PluginBackend> backend(new PluginBackend(plugin.functions, options));
   if (options.size > 1) {
     std::vector<std::int32_t> global_ranks;
     for (int rank = 0; rank < options.size; ++rank) global_ranks.push_back(options.names.Of(rank));
@@ -85,27 +85,25 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
         .size = options.size,
         .global_ranks = global_ranks.data(),
         .name = options.group.c_str(),
-        .bind_address = options.bind_address.c_str(),
-        .secret_directory = "",
+        .links = backend->links_.functions(),
         .timeout_ms = std::max<std::int64_t>(
             std::chrono::duration_cast<std::chrono::milliseconds>(options.patience).count(), 1),
         .store = &meeting,
         .set = SetInStore,
         .get = GetFromStore};
     hora_plugin_error error{};
-    if (plugin.functions->create(&wanted, &group, &error) != 0) {
+    if (plugin.functions->create(&wanted, &backend->group_, &error) != 0) {
       return Fail(Error(StatusCode::kPeerFailed,
-                        "{}: rank {} cannot join group '{}' of {} ranks at {}: {}",
+                        "{}: rank {} cannot join group '{}' of {} ranks: {}",
                         plugin.functions->name, options.names.Of(options.rank), options.group,
-                        options.size, options.bind_address, error.text));
+                        options.size, error.text));
     }
   }
-  return std::unique_ptr<PluginBackend>(new PluginBackend(plugin.functions, group, options));
+  return backend;
 }
 
-PluginBackend::PluginBackend(const hora_plugin* plugin, void* group,
-                             const PluginBackendOptions& options)
-    : plugin_(plugin), group_(group), options_(options) {}
+PluginBackend::PluginBackend(const hora_plugin* plugin, const PluginBackendOptions& options)
+    : plugin_(plugin), options_(options) {}
 
 PluginBackend::~PluginBackend() {
   if (group_ != nullptr) plugin_->destroy(group_);
@@ -123,12 +121,14 @@ Status PluginBackend::Execute(CollectiveCall& call) {
     return Status::Ok();
   }
   const std::size_t piece_bytes = std::max<std::size_t>(options_.piece_bytes / 64 * 64, 64);
+  if (links() != nullptr) links_.Begin(ToString(call.params.kind));
   const Status status = Run(LibraryGroup(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, piece_bytes}, call);
   if (!status.ok()) {
     failure_ = Error(status.code(), "rank {} in group '{}': {}", options_.names.Of(options_.rank),
                      options_.group, status.message());
   }
+  if (links() != nullptr) failure_ = links_.End(failure_);
   return failure_;
 }
 

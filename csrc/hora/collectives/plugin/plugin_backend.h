@@ -9,6 +9,7 @@
 #include "hora/base/result.h"
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/plugin/plugin_abi.h"
+#include "hora/collectives/plugin/plugin_links.h"
 #include "hora/net/store.h"
 #include "hora/tensor/rank_names.h"
 
@@ -29,8 +30,7 @@ struct PluginBackendOptions {
   int rank = 0;
   int size = 1;
   RankNames names;
-  std::string group;         // unique in the job
-  std::string bind_address;  // of the chosen interface
+  std::string group;  // unique in the job
   Duration patience = std::chrono::seconds(300);
   std::size_t piece_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks
 };
@@ -39,7 +39,7 @@ struct PluginBackendOptions {
 // others pass through staging buffers of a bounded size. What the library does not reduce (16-bit
 // floats, fp8, averages of integers, absent ranks) is moved by it (alltoall, allgather) and
 // reduced by hora's kernels, piece by piece. Threads, blocking and failure as the base says; an
-// abort of the group comes from Abort.
+// abort of the group comes from Abort, or from what its links are told.
 class PluginBackend final : public CollectiveBackend {
  public:
   // Collective; blocks until all ranks of the group have come.
@@ -52,13 +52,16 @@ class PluginBackend final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
+  // To be connected before the first operation; null where the library connects by itself.
+  PluginLinks* links() { return plugin_->uses_links != 0 ? &links_ : nullptr; }
   void Abort() noexcept;  // any thread; Execute fails soon
 
  private:
-  PluginBackend(const hora_plugin* plugin, void* group, const PluginBackendOptions& options);
+  PluginBackend(const hora_plugin* plugin, const PluginBackendOptions& options);
 
   const hora_plugin* plugin_;
-  void* group_;
+  void* group_ = nullptr;
+  PluginLinks links_;
   const PluginBackendOptions options_;
   std::vector<std::byte> input_;  // staging; kept
   std::vector<std::byte> output_;

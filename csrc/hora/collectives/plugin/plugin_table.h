@@ -47,10 +47,11 @@ struct MethodCall<kMethod> {
 // Beside the methods for the operations it has Abort() noexcept, and, static, Describe() and
 // Reduces(element) noexcept. The others may throw, which becomes the error's text.
 template <class Group>
-constexpr hora_plugin TableOf(const char* name) {
+constexpr hora_plugin TableOf(const char* name, bool uses_links = false) {
   return {
       .abi = HORA_PLUGIN_ABI,
       .name = name,
+      .uses_links = uses_links ? 1 : 0,
       .describe =
           [](char* text, std::size_t bytes, hora_plugin_error* error) {
             return Guarded(error, [&] {
