@@ -77,7 +77,8 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
             "host, and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
     refuse_adoption(args)
-    if args.slurm or args.mpi:
+    is_elastic_in_allocation = args.least and not args.script
+    if args.mpi or (args.slurm and not is_elastic_in_allocation):
         hand_over = hand_over_to_srun if args.slurm else hand_over_to_mpirun
         handover = hand_over(args, command, settings, os.environ)
         if not args.dry_run:

@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.errors import UsageError
-from hora.launch.options.host_options import hosts_and_size
+from hora.launch.options.allocation import slurm_program
+from hora.launch.options.host_options import hosts_and_size, refuse_hosts_with_slurm, split_words
 from hora.launch.options.hosts import Host
 from hora.launch.ranks.environment import forwarded_environment
 
@@ -55,7 +56,7 @@ def notes_on_starters(args: argparse.Namespace) -> list[str]:
     return [
         f"{option} has no effect: horarun starts the ranks itself without {flag}"
         for flag, option, value in pairs
-        if value is not None
+        if value is not None and not getattr(args, flag.removeprefix("--"))
     ]
 
 
@@ -67,16 +68,8 @@ def hand_over_to_srun(
 ) -> Handover:
     """Builds the srun line. Raises UsageError outside an allocation and without srun."""
     _refuse_ours(args, "--slurm")
-    if "SLURM_JOB_ID" not in environ:
-        raise UsageError(
-            "--slurm needs an allocation (SLURM_JOB_ID is not set): run horarun in a script of "
-            "sbatch, or as salloc -n 4 horarun --slurm …"
-        )
-    if args.hosts or args.hostfile:
-        raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")
-    srun = shutil.which("srun")
-    if not srun:
-        raise UsageError("--slurm: there is no srun on PATH (Debian: apt-get install slurm-client)")
+    srun = slurm_program("srun", environ)
+    refuse_hosts_with_slurm(args)
     words = [srun, "--kill-on-bad-exit=1", "--distribution=block", "--mpi=none"]
     if args.size:
         words.append(f"--ntasks={args.size}")
@@ -89,7 +82,7 @@ def hand_over_to_srun(
         words.append(f"--ntasks-per-node={args.per_node}")
     if not args.no_prefix:
         words.append("--label")
-    words += _split_words("--slurm-options", args.slurm_options)
+    words += split_words("--slurm-options", args.slurm_options)
     inherited = {name: value for name, value in environ.items() if name not in _OUTER}
     environment = {"PYTHONUNBUFFERED": "1", **inherited, **settings}
     return Handover([*words, "--", *command], environment, args.verbose)
@@ -125,7 +118,7 @@ def hand_over_to_mpirun(
         words += _open_mpi_options(hosts, names, not args.no_prefix)
     else:
         words += _mpich_options(hosts, not args.no_prefix)
-    words += _split_words("--mpi-args", args.mpi_args)
+    words += split_words("--mpi-args", args.mpi_args)
     return Handover([*words, *command], environment, args.verbose)
 
 
@@ -176,11 +169,3 @@ def _refuse_ours(args: argparse.Namespace, flag: str) -> None:
     given = [name for option, name in _OURS_ALONE.items() if getattr(args, option, None)]
     if given:
         raise UsageError(f"{', '.join(given)} cannot be combined with {flag}, which starts ranks")
-
-
-def _split_words(flag: str, text: str | None) -> list[str]:
-    """An option's value as a shell would divide it. Raises UsageError for an open quote."""
-    try:
-        return shlex.split(text or "")
-    except ValueError as error:
-        raise UsageError(f"{flag} {text!r}: {error}") from None

@@ -115,17 +115,21 @@ def by_second_names(environ: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def tasks_per_node(text: str, size: int) -> list[int]:
-    """Reads "2(x3),1" as [2, 2, 2, 1], which must be ``size`` together. Raises UsageError."""
-    sizes: list[int] = []
+def counts_in(text: str, most: int) -> list[int]:
+    """Reads "2(x3),1" as [2, 2, 2, 1]; [] for garbage, and for more than ``most`` numbers."""
+    counts: list[int] = []
     for part in text.split(",") if len(text) < 1 << 20 else ():
         match = re.fullmatch(r"([1-9][0-9]{0,6})(?:\(x([1-9][0-9]{0,6})\))?", part, re.ASCII)
-        if not match or len(sizes) + int(match[2] or 1) > size:
-            break
-        sizes += [int(match[1])] * int(match[2] or 1)
-    else:
-        if sum(sizes) == size:
-            return sizes
+        if not match or len(counts) + int(match[2] or 1) > most:
+            return []
+        counts += [int(match[1])] * int(match[2] or 1)
+    return counts
+
+
+def tasks_per_node(text: str, size: int) -> list[int]:
+    """Counts that must be ``size`` together. Raises UsageError."""
+    if sum(sizes := counts_in(text, size)) == size:
+        return sizes
     raise UsageError(
         f"SLURM_STEP_TASKS_PER_NODE={text[:100]!r} is not a list of numbers, as in 2(x3),1, of "
         f"{size} tasks together (SLURM_NTASKS)"

@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 
+import ledger
 import manual
 import pytest
 from bare import BARE
@@ -143,3 +144,19 @@ def test_commands_of_the_manual(slurm, tmp_path):
             code, out, err = slurm.run(*allocated, *shell(command, tmp_path), env=env)
             assert code == 0, command + out + err
             check(command, out)
+
+
+_CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
+
+
+@pytest.mark.parametrize(
+    ("fault", "places"),
+    [("kill", [0, 1, 2, 3]), (_CANCEL.format("TERM"), [2, 3]), (_CANCEL.format("KILL"), [2, 3])],
+    ids=["a rank", "a node is taken back", "a node is lost"],
+)
+def test_an_elastic_job_goes_on(slurm, tmp_path, fault, places):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2", "--no-prefix")
+    words = ledger.program(tmp_path, len(places), {"0 5": fault})
+    code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *words)
+    assert code == 0, err
+    assert ledger.check(out, places, len(places))[-1]["groups"][0] == 4

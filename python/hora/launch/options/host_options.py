@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from hora.errors import ResourceError, UsageError
+from hora.launch.options.allocation import allocated_hosts
 from hora.launch.options.elastic_options import script_of
 from hora.launch.options.flags import Setting, add_settings, settings_of, typed
 from hora.launch.options.gpu_slices import visible_gpus
@@ -88,7 +90,8 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
     others = parser.add_argument_group("ranks that somebody else starts")
     starter = others.add_mutually_exclusive_group()
     starter.add_argument("--slurm", action="store_true",
-                         help="srun, in the allocation of sbatch or salloc")  # fmt: skip
+                         help="srun, in the allocation of sbatch or salloc; with --min-np, the "
+                         "job outlives ranks and nodes")  # fmt: skip
     starter.add_argument("--mpi", action="store_true",
                          help="the mpirun on PATH (Open MPI, MPICH), also on -H hosts")  # fmt: skip
     others.add_argument("--slurm-options", metavar="'…'", help="more options for srun")
@@ -134,7 +137,10 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     Raises UsageError when the options do not say, or contradict each other.
     """
     script = script_of(args)
-    if script:
+    if args.slurm:
+        refuse_hosts_with_slurm(args)
+        hosts = allocated_hosts(os.environ, split_words("--slurm-options", args.slurm_options))
+    elif script:
         patience_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_of(args)})
         hosts = script.wait_for(int(args.least or args.size or 1), patience_s)
     else:
@@ -143,6 +149,20 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     if per_node:
         hosts = tuple(replace(host, slots=per_node) for host in hosts)
     return hosts, _size(args, hosts, per_node)
+
+
+def refuse_hosts_with_slurm(args: argparse.Namespace) -> None:
+    """Raises UsageError where options name hosts."""
+    if args.hosts or args.hostfile:
+        raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")
+
+
+def split_words(flag: str, text: str | None) -> list[str]:
+    """An option's value as a shell would divide it. Raises UsageError for an open quote."""
+    try:
+        return shlex.split(text or "")
+    except ValueError as error:
+        raise UsageError(f"{flag} {text!r}: {error}") from None
 
 
 def notes_on_one_host(given: argparse.Namespace, uses_network: bool = False) -> list[str]:
@@ -169,7 +189,7 @@ def _size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | Non
     if per_node and per_node != size:
         raise UsageError(f"-np {size} with --nproc-per-node {per_node} on one host: give one")
     if slots is not None and size > slots:
-        where = "--hosts" if args.hosts else "--hostfile"
+        where = "--hosts" if args.hosts else "the allocation" if args.slurm else "--hostfile"
         raise UsageError(f"-np {size}, but {where} has room for {slots}")
     return size
 

@@ -24,11 +24,15 @@ _RESOLVER_LIMIT_S = 3.0
 
 @dataclass(frozen=True)
 class Host:
-    """A host and how many ranks it has room for; ``is_here``: it is this one."""
+    """A host and how many ranks it has room for; ``is_here``: it is this one.
+
+    ``srun``: the words that start a command there, instead of ssh.
+    """
 
     name: str
     slots: int
     is_here: bool = False
+    srun: tuple[str, ...] = ()
 
     @property
     def address(self) -> str:

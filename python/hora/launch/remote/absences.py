@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Set
 
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
@@ -15,6 +16,7 @@ class Absences:
         self.patience_s = patience_s
         self._pauses: dict[str, float] = {}
         self._next_tries: dict[str, float] = {}
+        self._spent: set[str] = set()
         self._deadline: float | None = None
 
     def lose(self, host: str) -> None:
@@ -25,9 +27,17 @@ class Absences:
         self._next_tries[host] = time.monotonic() + pause
         self._pauses[host] = min(2 * pause, _LONGEST_PAUSE_S)
 
+    def spend(self, host: str) -> None:
+        """Its ranks have ended: it gets no others until it is named anew."""
+        self._spent.add(host)
+
+    def hear_names(self, hosts: Set[str]) -> None:
+        """Those that the script names now."""
+        self._spent &= hosts
+
     def may_try(self, host: str) -> bool:
         """Whether its pause is over."""
-        return time.monotonic() >= self._next_tries.get(host, 0.0)
+        return host not in self._spent and time.monotonic() >= self._next_tries.get(host, 0.0)
 
     def wait(self) -> None:
         """No rank is left."""

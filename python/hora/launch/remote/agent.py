@@ -30,6 +30,7 @@ from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
 from hora.launch.remote.call_folder import CALL, CallFolder, take_part
 from hora.launch.remote.host_checks import Findings, check_host, host_identity
 from hora.launch.remote.messages import (
+    BY_SRUN,
     KEEPS_SERVERS,
     SILENCE_LIMIT_S,
     MessageReader,
@@ -54,15 +55,12 @@ _EXIT_LAUNCHER_GONE = 1
 
 def main() -> None:
     """Says hello and serves the launcher until all ranks and their descendants have ended."""
-    # "client port server port": the address by which this host was reached.
-    reached = os.environ.get("SSH_CONNECTION", "").split()
     hello = encode(
         "hello",
         hora=__version__,
         python=sys.executable,
         host=socket.gethostname(),
-        identity=host_identity(),
-        address=reached[2] if len(reached) == 4 else "",
+        **_whereabouts(),
     )
     os.write(STDOUT, hello)
     keeper = Keeper(has_news=True) if KEEPS_SERVERS in sys.argv else None
@@ -70,6 +68,14 @@ def main() -> None:
     if keeper:
         keeper.close()
     sys.exit(code)
+
+
+def _whereabouts() -> dict[str, str]:
+    """What tells this host from others, and an address on the way from the launcher to it."""
+    if BY_SRUN in sys.argv:  # Slurm names each node once
+        return {"identity": "", "address": os.environ.get("SLURM_LAUNCH_NODE_IPADDR", "")}
+    reached = os.environ.get("SSH_CONNECTION", "").split()  # client, port, server, port
+    return {"identity": host_identity(), "address": reached[2] if len(reached) == 4 else ""}
 
 
 class Agent:

@@ -88,6 +88,17 @@ class AgentHost:
         """Whether its checks have come to an end, good or bad."""
         return self.stage >= Stage.CHECKED or bool(self.problems)
 
+    @property
+    def open_ranks(self) -> list[RemoteRank]:
+        """Those whose end is not known."""
+        return [rank for rank in self.ranks.values() if rank.exit_code is None]
+
+    @property
+    def has_ended_in_order(self) -> bool:
+        """Whether its agent has said what became of all its ranks."""
+        is_complete = len(self.ranks) == len(self.expected) and not self.open_ranks
+        return self.stage is Stage.ENDED and (is_complete or self.has_failed)
+
     def send(self, kind: str, **fields: Any) -> None:
         """Says something to the agent if it is there."""
         if self.link and self.link.is_running:
@@ -115,6 +126,5 @@ class AgentHost:
 
     def mark_sent(self, signum: signal.Signals) -> None:
         """Remembers that its ranks' end is the launcher's doing."""
-        for rank in self.ranks.values():
-            if rank.exit_code is None:
-                rank.sent = signum
+        for rank in self.open_ranks:
+            rank.sent = signum

@@ -148,7 +148,7 @@ class AgentLink:
         hints = [hint for mark, hint in _HINTS.items() if mark in reason]
         hints += [line for line in said if line.startswith(_NO_KEY_FILE)]
         hint = hints[0] if hints else ""
-        who = self._program if self._program == "ssh" else "the agent"
+        who = self._program if self._program in ("ssh", "srun") else "the agent"
         end = f"exit {code}" if code >= 0 else f"was ended by {signal_name(-code)}"
         return f"{who} {end}" + f": {reason}" * bool(reason) + f" ({hint})" * bool(hint)
 

@@ -28,7 +28,7 @@ from hora.launch.remote.call_folder import CALL, parts_of, result_of, take_part
 from hora.launch.remote.discovery import Discovery
 from hora.launch.remote.messages import KEEPS_SERVERS, silence_limit
 from hora.launch.remote.preflight import Preflight
-from hora.launch.remote.ssh import agent_words, ssh_words
+from hora.launch.remote.ssh import starting_words
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.document import ENDED_EARLY, MeetingPoint
 from hora.variables import seconds_of
@@ -72,7 +72,6 @@ class HostsCrew:
         self._discovery = self._discover(spec)
         self._absences = Absences(seconds_of(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
         self._notice: PeerNotice | None = None  # for a group that has formed anew
-        self._spent: set[str] = set()  # hosts whose ranks have ended, until they are named anew
         self._has_started = self._is_killing = False
 
     @property
@@ -128,10 +127,7 @@ class HostsCrew:
 
     def _connect(self, agent: AgentHost) -> None:
         options = [KEEPS_SERVERS] * (self._spec.servers_of(agent.index) > 0)
-        if agent.host.is_here:
-            words = agent_words("", *options)
-        else:
-            words = ssh_words(agent.name, self._ssh, *options)
+        words = starting_words(agent.host, self._ssh, *options)
         try:
             agent.link = AgentLink(
                 words, self._selector, partial(self._take, agent), self._silence_limit_s
@@ -208,13 +204,13 @@ class HostsCrew:
             self._generations.release(used[name].expected)
         most = self._spec.elastic.most if self._spec.elastic else None
         aside = {agent.name for agent in self._agents if agent.is_set_aside or agent.is_running}
-        self._spent &= wanted
+        self._absences.hear_names(wanted)
         for host in hosts:
-            if host.name in aside or host.name in self._spent:
+            if host.name in aside or not self._absences.may_try(host.name):
                 continue
             taken = sum(len(agent.expected) for agent in self._agents if agent.is_used)
             slots = host.slots if most is None else min(host.slots, most - taken)
-            if slots > 0 and self._absences.may_try(host.name):
+            if slots > 0:
                 self._add_host(host, slots)
 
     def _add_host(self, host: Host, slots: int) -> None:
@@ -298,7 +294,7 @@ class HostsCrew:
         self._count_failures(agent, ended)
         self._generations.ended(ended)
         self._events.ranks_ended(ended)
-        if all(rank.exit_code is not None for rank in agent.ranks.values()):
+        if not agent.open_ranks:
             agent.send("over")  # nobody is started again
 
     def _count_failures(self, agent: AgentHost, ended: Sequence[Rank]) -> None:
@@ -374,41 +370,41 @@ class HostsCrew:
         return []
 
     def _agent_ended(self, agent: AgentHost, problem: str) -> None:
-        lost = [rank for rank in agent.ranks.values() if rank.exit_code is None]
-        for rank in lost:
+        for rank in agent.open_ranks:
             rank.is_lost = True
-        is_complete = len(agent.ranks) == len(agent.expected) and not lost
-        if self._is_killing or (agent.stage is Stage.ENDED and (is_complete or agent.has_failed)):
-            if not agent.is_released:
-                self._spent.add(agent.name)
-            if self.awaits_hosts and agent.is_late and not any(one.is_used for one in self._agents):
-                self._give_up(f"the ranks on {agent.name} have ended before they met")
+        if self._is_killing or agent.has_ended_in_order:
+            self._host_is_done(agent)
             return
         self._absences.lose(agent.name)
-        if agent.stage < Stage.RUNNING and agent.is_late:
+        if agent.stage >= Stage.RUNNING:
+            self._host_is_lost(agent, problem)
+        elif agent.is_late or not agent.problems:
             if not agent.problems:
                 agent.fail(problem)
             self._go_on()
-        elif self._has_started:
-            names = ", ".join(str(rank) for rank in agent.expected)
-            numbers = [self._generations.number(rank.rank) for rank in lost]
-            for number in numbers:
-                if self._notice and number is not None:
-                    self._notice.send(number, f"on {agent.name} was lost {ENDED_EARLY}")
-            agent.failures += len(lost)
-            agent.is_set_aside |= self._has_failed_too_often(agent)
-            may_come = self._discovery is not None and self._discovers and not agent.is_set_aside
-            self._generations.ended(lost)
-            reason = f"{agent.name} is lost with ranks {names}: {problem}"
-            if may_come and self.members == 0:
-                self._absences.wait()
-                self._screen.note(reason)
-                self._screen.note(_NOBODY_LEFT.format(self._absences.patience_s))
-            else:
-                self._events.host_lost(reason)
-        elif not agent.problems:
-            agent.fail(problem)
-            self._go_on()
+
+    def _host_is_done(self, agent: AgentHost) -> None:
+        if not agent.is_released:
+            self._absences.spend(agent.name)
+        if self.awaits_hosts and agent.is_late and not any(one.is_used for one in self._agents):
+            self._give_up(f"the ranks on {agent.name} have ended before they met")
+
+    def _host_is_lost(self, agent: AgentHost, problem: str) -> None:
+        lost = agent.open_ranks
+        for number in [self._generations.number(rank.rank) for rank in lost]:
+            if self._notice and number is not None:
+                self._notice.send(number, f"on {agent.name} was lost {ENDED_EARLY}")
+        agent.failures += len(lost)
+        agent.is_set_aside |= self._has_failed_too_often(agent)
+        may_come = self._discovery is not None and self._discovers and not agent.is_set_aside
+        self._generations.ended(lost)
+        reason = f"{agent.name} is lost with ranks {', '.join(map(str, agent.expected))}: {problem}"
+        if may_come and self.members == 0:
+            self._absences.wait()
+            self._screen.note(reason)
+            self._screen.note(_NOBODY_LEFT.format(self._absences.patience_s))
+        else:
+            self._events.host_lost(reason)
 
     def seconds_left(self) -> float | None:
         """Until the next sign of life is due, or a host's time is over."""

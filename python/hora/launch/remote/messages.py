@@ -24,6 +24,7 @@ from typing import Any
 from hora.variables import seconds_of
 
 KEEPS_SERVERS = "--servers"  # said to an agent that will have parameter servers
+BY_SRUN = "--by-srun"
 _LINE_LIMIT_BYTES = 4 << 20
 _NOISE_LIMIT_BYTES = 64 << 10
 # ssh and a busy launcher are slower than the ranks' own connections.

@@ -153,7 +153,8 @@ class Preflight:
             self._store = self._host_store()
         except HoraError as error:
             return f"{socket.gethostname()} (this host): {error}"
-        note(f"{len(self._agents)} hosts; the store listens on {self._store.address}")
+        hosts = "1 host" if len(self._agents) == 1 else f"{len(self._agents)} hosts"
+        note(f"{hosts}; the store listens on {self._store.address}")
         return ""
 
     def renew(self) -> dict[str, str]:

@@ -1,11 +1,13 @@
-"""How a host's agent is started: by ssh with the user's own configuration, or directly."""
+"""How a host's agent is started: by ssh with the user's own configuration, by srun, or directly."""
 
 from __future__ import annotations
 
 import shlex
 import sys
 
+from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import SshOptions
+from hora.launch.remote.messages import BY_SRUN
 from hora.version import IMPORTED_FROM
 
 # Where this hora lies there, too (a shared folder), it is the one to use; else what is installed.
@@ -14,6 +16,13 @@ _ENTER = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); import hora; del sys.path[0]; "
     "from hora.launch.remote.agent import main; main()"
 )
+
+
+def starting_words(host: Host, ssh: SshOptions, *options: str) -> list[str]:
+    """The argument vector that starts the agent there, wherever that is."""
+    if host.srun:
+        return [*host.srun, "--", *agent_words(ssh.python, BY_SRUN, *options)]
+    return agent_words("", *options) if host.is_here else ssh_words(host.name, ssh, *options)
 
 
 def agent_words(python: str = "", *options: str) -> list[str]:
