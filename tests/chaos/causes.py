@@ -156,7 +156,12 @@ def traced(folder: Path, size: int, rank: int, inject: str, way: str = "shm") ->
     """The standstill of a job where strace does this to a system call of one rank."""
     call = inject.partition(":")[0]
     trace = ("strace", "-D", "-f", "-qqq", "-o", "/dev/null", "-e", f"trace={call}", "-e")
-    words = (*trace, f"inject={inject}", "--", *ledger.program(folder, size, {}))
+    return within(folder, size, rank, (*trace, f"inject={inject}"), way)
+
+
+def within(folder: Path, size: int, rank: int, wrapper: Sequence[str], way: str) -> float:
+    """The standstill of a job where this command starts one rank. No other one may end."""
+    words = (*wrapper, "--", *ledger.program(folder, size, {}))
     place = ("sh", "-c", _TRACED, "sh", str(rank), str(folder / "traced"))
     line = horarun("-np", str(size), "--backend", BACKENDS[way], *place, *words)
     try:
@@ -187,6 +192,32 @@ def points(seed: int, size: int, folder: Path) -> list[Fault]:
     ways = [way for way in BACKENDS if not CAUSES[way].why_not]
     pause = traced(folder, size, chance.randrange(size), inject, chance.choice(ways))
     return [Fault("kill", pause)] if "SIGKILL" in (folder / "output").read_text() else []
+
+
+# --- allocations --------------------------------------------------------------------------------
+
+ALLOCATIONS = 3200  # about so many makes the core until a job of ``ledger`` is done
+
+
+def build_no_memory(folder: Path) -> Path:
+    """The library that lets an allocation fail."""
+    source, library = Path(__file__).with_name("no_memory.cc"), folder / "no_memory.so"
+    subprocess.run(["c++", "-std=c++20", "-shared", "-fPIC", source, "-o", library], check=True)
+    return library
+
+
+def without_memory(library: Path, nth: int) -> tuple[str, ...]:
+    """A wrapper for ``within``."""
+    return "env", f"LD_PRELOAD={library}", f"NO_MEMORY_AT={nth}", "env"
+
+
+def allocations(seed: int, size: int, folder: Path) -> list[Fault]:
+    """The n-th allocation fails in the core of one rank, on whichever thread."""
+    chance = random.Random(seed)
+    wrapper = without_memory(build_no_memory(folder), chance.randint(1, ALLOCATIONS))
+    pause = within(folder, size, chance.randrange(size), wrapper, chance.choice(["shm", "tcp"]))
+    has_failed = "an allocation fails" in (folder / "output").read_text()
+    return [Fault("no memory", pause)] if has_failed else []
 
 
 # --- hosts --------------------------------------------------------------------------------------
@@ -248,6 +279,7 @@ CAUSES = {
     "ranks": Cause(ranks, ""),
     "memory": Cause(memory, "" if os.geteuid() == 0 else "needs root"),
     "calls": Cause(calls, _NO_STRACE),
+    "new": Cause(allocations, "" if shutil.which("c++") else "needs a C++ compiler"),
     "hosts": Cause(hosts, why_no_hosts()),
     "bits": Cause(bits, ""),
 }

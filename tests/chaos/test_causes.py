@@ -63,3 +63,13 @@ def test_a_kernel_that_is_short_of_memory_breaks_no_connection(tmp_path, failure
 def test_the_table_has_the_slowest_faults():
     faults = [Fault("kill", ms / 1e3, 0.001) for ms in range(201)]
     assert markdown({"shm": faults}).endswith("|   201 | 100, 198, 200 | 1, 1, 1 |")
+
+
+@pytest.mark.parametrize("way", ["shm", "tcp"])
+def test_an_allocation_that_fails_ends_no_other_rank(tmp_path, way):
+    skip_without("new")
+    library = causes.build_no_memory(tmp_path)
+    for nth in range(1650, 1900, 50):  # while ranks meet; earlier ones are of the import
+        (folder := tmp_path / str(nth)).mkdir()
+        causes.within(folder, 3, 0, causes.without_memory(library, nth), way)
+        assert "an allocation fails" in (folder / "output").read_text()

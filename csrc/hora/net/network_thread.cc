@@ -9,6 +9,7 @@
 #include <cerrno>
 #include <csignal>
 #include <cstdint>
+#include <cstdlib>
 #include <cstring>
 #include <exception>
 #include <utility>
@@ -36,7 +37,10 @@ Status NetworkThread::Start(const char* name, std::function<void()> body) {
       try {
         run();
       } catch (const std::exception& failure) {
-        Log(LogLevel::kError, -1, fmt::format("the thread {} has ended: {}", name, failure.what()));
+        Log(LogLevel::kError, -1,
+            fmt::format("the thread {} has failed, which ends this process: {}", name,
+                        failure.what()));
+        std::abort();
       }
     });
   } catch (const std::exception& failure) {

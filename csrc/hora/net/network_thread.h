@@ -22,7 +22,8 @@ class NetworkThread {
   NetworkThread(const NetworkThread&) = delete;
   NetworkThread& operator=(const NetworkThread&) = delete;
 
-  // kResource when the process may have no more threads or descriptors.
+  // kResource when the process may have no more threads or descriptors. An exception in `body` ends
+  // the process: others notice that at once, but wait long for one that does not answer.
   Status Start(const char* name, std::function<void()> body);
   void Stop();  // tells it to end and waits until it has
 

@@ -1,0 +1,19 @@
+#include "hora/net/network_thread.h"
+
+#include <gtest/gtest.h>
+
+#include <new>
+
+namespace hora {
+namespace {
+
+TEST(NetworkThreadDeathTest, NoProcessGoesOnWithoutIt) {
+  const auto fail = [] {
+    NetworkThread thread;
+    if (thread.Start("hora-test", [] { throw std::bad_alloc(); }).ok()) thread.Stop();
+  };
+  EXPECT_DEATH(fail(), "hora-test has failed, which ends this process: std::bad_alloc");
+}
+
+}  // namespace
+}  // namespace hora
