@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, MutableMapping
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from hora.errors import HoraError, UsageError
 from hora.horovod_settings import COUNTERPARTS, WITHOUT_COUNTERPART
@@ -63,8 +63,7 @@ def _any(word: str) -> str:
     return word
 
 
-@dataclass(frozen=True)
-class Variable:
+class Variable(NamedTuple):
     """One variable. ``read`` raises ValueError for a value that makes no sense.
 
     ``look`` does for one whose file, folder or interface is not on this host.
@@ -284,6 +283,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "at the start and then plain with checksums", one_of("tls", "auth")),
         _word("HORA_CONTROL_PLANE", "tls", ("tls", "mac"),
               "the same for agreements and heartbeats: encrypted, or authenticated but readable"),
+        _switch("HORA_NO_PICKLE", "objects and elastic states travel as plain data, unless a call "
+                "says `allow_pickle=True`"),
         Variable("HORA_MPI", "the launcher's, else what is installed",
                  "openmpi, mpich, or the path of a library", "the MPI that moves data", _mpi,
                  _mpi_library),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +19,7 @@ from hora.torch.operations.kinds import ALLGATHER, Options
 from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
 from hora.torch.plain_data import decode, encode, fill
+from hora.variables import value_of
 
 __all__ = [
     "allgather_object",
@@ -37,7 +39,7 @@ def broadcast_object(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
     *,
-    allow_pickle: bool = True,
+    allow_pickle: bool | None = None,
 ) -> Any:
     """Returns the object of ``root_rank``, a global rank; other ranks' ``obj`` is ignored.
 
@@ -47,9 +49,9 @@ def broadcast_object(
     ``allow_pickle=False`` on every rank, which takes None, numbers, strings, lists, tuples, dicts
     and tensors only. Tensors on a GPU then come to this rank's current one; pickled ones come to
     the GPU of the same number. The root gets its own object back. An object that cannot be packed
-    raises ``UsageError`` on every rank.
+    raises ``UsageError`` on every rank. ``HORA_NO_PICKLE=1`` makes False the default.
     """
-    if not allow_pickle:
+    if not _may_pickle(allow_pickle):
         return broadcast_plain(lambda: obj, root_rank, "the object", name, process_set)
     payload = broadcast_bytes(lambda: _pickled(obj), root_rank, name, process_set)
     return obj if runtime.rank() == root_rank else pickle.loads(payload)
@@ -60,7 +62,7 @@ def allgather_object(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
     *,
-    allow_pickle: bool = True,
+    allow_pickle: bool | None = None,
 ) -> list[Any]:
     """Returns the objects of all ranks of the set, in rank order, on every rank.
 
@@ -68,6 +70,7 @@ def allgather_object(
     rank's own object is the one that it passed. An object that cannot be packed raises
     ``UsageError`` on every rank, naming those ranks.
     """
+    allow_pickle = _may_pickle(allow_pickle)
     try:
         payload = _OK + (_pickled(obj) if allow_pickle else _plain(obj))
     except Exception as error:  # whatever it is, the others must not wait in vain
@@ -180,6 +183,10 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
     if isinstance(loss, torch.Tensor):
         return allreduce(loss.detach(), process_set=process_set)
     return metric_average(loss, process_set=process_set)
+
+
+def _may_pickle(allowed: bool | None) -> bool:
+    return value_of("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
 
 
 def _pickled(obj: Any) -> bytes:

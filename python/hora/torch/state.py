@@ -88,7 +88,9 @@ def broadcast_optimizer_state(
     """
     del model
     if allow_pickle:
-        received = broadcast_object(optimizer.state_dict(), root_rank, process_set=process_set)
+        received = broadcast_object(
+            optimizer.state_dict(), root_rank, process_set=process_set, allow_pickle=True
+        )
     else:
         received = broadcast_plain(
             optimizer.state_dict, root_rank, "optimizer.state_dict()", process_set=process_set

@@ -178,6 +178,18 @@ def test_join_in_a_set(hvd):
     hvd.remove_process_set(pair)
 
 
+def test_a_job_can_do_without_pickle(hvd, monkeypatch):
+    monkeypatch.setenv("HORA_NO_PICKLE", "1")
+    assert hvd.broadcast_object(range(3), allow_pickle=True) == range(3)
+    monkeypatch.delattr("pickle.loads")
+    for call in (hvd.broadcast_object, hvd.allgather_object):
+        with pytest.raises(UsageError, match="range"):
+            call(range(3))
+    state = hvd.elastic.ObjectState(epoch=hvd.rank(), seen=[hvd.rank()])
+    state.sync()
+    assert (state.epoch, state.seen) == (0, [0])
+
+
 def test_objects(hvd):
     def made(rank):
         return {"rank": rank, "data": "x" * 1000 * rank, "t": torch.full((rank,), rank)}
