@@ -18,6 +18,7 @@ THIS_FILE = Path("tools/python_layers.py")
 TABLE = {
     "version": "",
     "moved": "",
+    "on_demand": "",
     "errors": "",
     "_core": "",
     "pickling": "",
@@ -47,7 +48,7 @@ TABLE = {
     "torch.compression": "",
     "torch.operations": "codecs torch.compression runtime",
     "torch.optimizer": "pace torch.operations",
-    "torch.algorithms": "torch.optimizer",
+    "torch.algorithms": "on_demand torch.optimizer",
     "torch.distributed": "torch.operations",
     "c10d_backend": "torch.distributed",
     "torch": "data elastic introspection pickling torch.algorithms",
@@ -59,7 +60,7 @@ TABLE = {
     "launch.servers": "launch.ranks version",
     "launch.remote": "launch.servers",
     "launch": "launch.remote pickling",
-    "hora": "arrays launch moved",
+    "hora": "arrays launch moved on_demand",
     # frameworks that reach the engine through NumPy
     "tensorflow.operations": "hora",
     "keras": "tensorflow.operations",

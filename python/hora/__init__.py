@@ -7,9 +7,10 @@ any library (see ``hora.arrays``). ``hora.run`` calls a function on several rank
 
 import sys
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from hora.moved import Finder
+from hora.on_demand import on_demand
 from hora.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -62,12 +63,6 @@ _MODULES = {
         "shutdown", "size",
     ),
 }  # fmt: skip
-_MODULE_OF = {name: module for module, names in _MODULES.items() for name in names}
 
-__all__: Final = ["__version__", *_MODULE_OF]  # noqa: PLE0604 - these are strings
-
-
-def __getattr__(name: str) -> Any:
-    if name in _MODULE_OF:
-        return getattr(import_module(_MODULE_OF[name]), name)
-    raise AttributeError(f"module 'hora' has no attribute '{name}'")
+__all__: Final = ["__version__", *(name for names in _MODULES.values() for name in names)]  # noqa: PLE0604
+__getattr__ = on_demand(__name__, _MODULES)

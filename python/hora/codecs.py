@@ -64,40 +64,44 @@ class Codec:
     compress = decompress = _refuse
 
 
+# Methods are inherited: to write them anew would take milliseconds of the import.
+_same_fields = dataclass(frozen=True, init=False, repr=False, eq=False)
+
+
 @dataclass(frozen=True)
 class _Rounding(Codec):
     feedback: bool = False
 
 
-@dataclass(frozen=True)
+@_same_fields
 class BF16(_Rounding):
     """bfloat16: half the bytes, float32's range, 8 bits of precision."""
 
     _number: ClassVar[int] = 1
 
 
-@dataclass(frozen=True)
+@_same_fields
 class FP16(_Rounding):
     """float16: half the bytes, 11 bits of precision. Sums and means do not overflow on the way."""
 
     _number: ClassVar[int] = 2
 
 
-@dataclass(frozen=True)
+@_same_fields
 class Int8(Codec):
     """Integers of 8 bits, with a scale for each 256 of them: a quarter of the bytes."""
 
     _number: ClassVar[int] = 3
 
 
-@dataclass(frozen=True)
+@_same_fields
 class Int4(Codec):
     """Integers of 4 bits, with a scale for each 64 of them: an eighth of the bytes, nearly."""
 
     _number: ClassVar[int] = 4
 
 
-@dataclass(frozen=True)
+@_same_fields
 class OneBit(Codec):
     """Signs, with a mean magnitude for each 128 of them: 1/28 of the bytes.
 

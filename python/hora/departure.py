@@ -16,11 +16,10 @@ import sys
 import threading
 from _sitebuiltins import Quitter  # what exit() and quit() are
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial, wraps
 from opcode import opname
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError
@@ -33,8 +32,7 @@ _REASON_LIMIT = 300  # characters of an exception's message that peers are told
 _UNKNOWN = -1  # some other rank
 
 
-@dataclass(frozen=True)
-class _Failure:
+class _Failure(NamedTuple):
     """``culprit``: the other rank by which this one fails; None: it fails by itself."""
 
     what: str

@@ -12,8 +12,8 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from hora.errors import UsageError
 from hora.membership.notice_files import FOLDER, NoticeFiles, this_machine, when_started
@@ -108,8 +108,7 @@ def _is_torchrun(words: Sequence[str]) -> bool:
     return False
 
 
-@dataclass(frozen=True)
-class Ancestor:
+class Ancestor(NamedTuple):
     """``name`` is the kernel's, of 15 characters; ``words`` the command line."""
 
     pid: int

@@ -16,17 +16,10 @@ Start it with ``horarun -np 4 python train.py``.
 
 from __future__ import annotations
 
-import difflib
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from hora import introspection
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
-from hora.data import (
-    AsyncDataLoaderMixin,
-    BaseDataLoader,
-    DistributedDataLoader,
-    DistributedSampler,
-)
 from hora.errors import (
     HoraError,
     HorovodVersionMismatchError,
@@ -58,6 +51,7 @@ from hora.introspection import (
     start_timeline,
     stop_timeline,
 )
+from hora.on_demand import on_demand
 from hora.process_sets import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hora.runtime import (
     cross_rank,
@@ -70,11 +64,6 @@ from hora.runtime import (
     shutdown,
     size,
 )
-from hora.torch import elastic
-from hora.torch.algorithms.gossip import Gossip
-from hora.torch.algorithms.local_sgd import LocalSGD
-from hora.torch.algorithms.parameter_server import ParameterServer
-from hora.torch.algorithms.power_sgd import PowerSGD
 from hora.torch.compression import Compression, Compressor
 from hora.torch.metrics import DistributedLossReducer, Metric, MetricAverager
 from hora.torch.objects import allgather_object, broadcast_object, metric_average
@@ -119,12 +108,25 @@ from hora.torch.operations.grouped import (
 from hora.torch.operations.handle import Handle, poll, synchronize
 from hora.torch.operations.sparse import sparse_allreduce_async
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
-from hora.torch.optimizer.learning_rate import scale_lr, warmup
-from hora.torch.optimizer.strategy import AllReduce, Strategy
 from hora.torch.primary import is_primary, print_rank0, save_on_primary
-from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
-from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
+
+if TYPE_CHECKING:
+    from hora.data import (
+        AsyncDataLoaderMixin,
+        BaseDataLoader,
+        DistributedDataLoader,
+        DistributedSampler,
+    )
+    from hora.torch import elastic
+    from hora.torch.algorithms.gossip import Gossip
+    from hora.torch.algorithms.local_sgd import LocalSGD
+    from hora.torch.algorithms.parameter_server import ParameterServer
+    from hora.torch.algorithms.power_sgd import PowerSGD
+    from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
+    from hora.torch.optimizer.learning_rate import scale_lr, warmup
+    from hora.torch.optimizer.strategy import AllReduce, Strategy
+    from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
+    from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
 
 # The function, not the module hora.torch.metrics, which the imports above have bound to this name.
 metrics = introspection.metrics
@@ -251,10 +253,28 @@ __all__ = [
 ]
 
 
-if not TYPE_CHECKING:  # a type checker is to report the name, not to believe in it
+# What only training needs, and so no loader's worker.
+_MODULES = {
+    "hora.data": (
+        "AsyncDataLoaderMixin",
+        "BaseDataLoader",
+        "DistributedDataLoader",
+        "DistributedSampler",
+    ),
+    "hora.torch.algorithms.gossip": ("Gossip",),
+    "hora.torch.algorithms.local_sgd": ("LocalSGD",),
+    "hora.torch.algorithms.parameter_server": ("ParameterServer",),
+    "hora.torch.algorithms.power_sgd": ("PowerSGD",),
+    "hora.torch.optimizer.distributed_optimizer": ("DistributedOptimizer",),
+    "hora.torch.optimizer.learning_rate": ("scale_lr", "warmup"),
+    "hora.torch.optimizer.strategy": ("AllReduce", "Strategy"),
+    "hora.torch.state": ("broadcast_optimizer_state", "broadcast_parameters"),
+    "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
+}
 
-    def __getattr__(name: str) -> NoReturn:
-        by_folded_name = {known.lower(): known for known in __all__}
-        close = difflib.get_close_matches(name.lower(), by_folded_name, n=1, cutoff=0.7)
-        hint = f"; did you mean '{by_folded_name[close[0]]}'?" if close else ""
-        raise AttributeError(f"module 'hora.torch' has no attribute '{name}'{hint}")
+if not TYPE_CHECKING:  # a type checker is to report an unknown name, not to believe in it
+    __getattr__ = on_demand(__name__, _MODULES)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
