@@ -64,5 +64,7 @@ _MODULES = {
     ),
 }  # fmt: skip
 
-__all__: Final = ["__version__", *(name for names in _MODULES.values() for name in names)]  # noqa: PLE0604
+_NAMES = [name for names in _MODULES.values() for name in names]
+
+__all__: Final = ["__version__", *_NAMES]  # noqa: PLE0604 - these are strings
 __getattr__ = on_demand(__name__, _MODULES)
