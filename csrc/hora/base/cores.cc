@@ -6,19 +6,20 @@ namespace hora {
 
 int CurrentCore() { return sched_getcpu(); }
 
-bool MoveToCore(const std::function<bool(int)>& taken) {
+std::optional<int> MoveToCore(const std::function<bool(int)>& taken) {
   cpu_set_t allowed;
   CPU_ZERO(&allowed);
-  if (sched_getaffinity(0, sizeof(allowed), &allowed) != 0) return false;
+  if (sched_getaffinity(0, sizeof(allowed), &allowed) != 0) return std::nullopt;
   for (int core = 0; core < CPU_SETSIZE; ++core) {
     if (!CPU_ISSET(core, &allowed) || taken(core)) continue;
     cpu_set_t only;
     CPU_ZERO(&only);
     CPU_SET(core, &only);
     const bool moved = sched_setaffinity(0, sizeof(only), &only) == 0;
-    return sched_setaffinity(0, sizeof(allowed), &allowed) == 0 && moved;
+    sched_setaffinity(0, sizeof(allowed), &allowed);
+    return moved ? std::optional(core) : std::nullopt;
   }
-  return false;
+  return std::nullopt;
 }
 
 }  // namespace hora

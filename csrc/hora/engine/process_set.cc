@@ -19,6 +19,7 @@
 #include "hora/engine/stall_log.h"
 #include "hora/engine/submission.h"
 #include "hora/negotiation/wording.h"
+#include "hora/shm/own_core.h"
 
 namespace hora {
 namespace {
@@ -162,6 +163,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   waiters.fetch_add(1);
   WakeReason reason = WakeReason::kWoken;
   while (!handle.done()) {
+    if (wait_policy_.spins > 0) KeepOwnCore(*board_, local_);
     bell().BeginAttending();
     while (!handle.done() && SpinUntil(wait_policy_, can_go_on)) {
       if (!handle.done()) Work(handle);

@@ -15,7 +15,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 4;
+constexpr std::uint32_t kLayoutVersion = 5;
 constexpr std::size_t kPage = 4096;
 constexpr std::size_t kTextBytes = 512;
 constexpr int kMaxSize = 1 << 16;
@@ -103,7 +103,7 @@ struct Board::Layout {
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
 static_assert(std::atomic<std::uint32_t>::is_always_lock_free);
-static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (2 + 4 * kLaneCount) * 64);
+static_assert(alignof(RankFlags) == 64 && sizeof(RankFlags) == (3 + 4 * kLaneCount) * 64);
 static_assert(sizeof(InlineLine) == 64);
 static_assert(kControlRingBytes % kPage == 0 && (kControlRingBytes & (kControlRingBytes - 1)) == 0);
 
