@@ -47,11 +47,13 @@ class TooLateError(Exception):
     """A rank has failed when the others were done. The job says so: it may have had more to do."""
 
 
-def finish(folder: Path, line: Sequence[str], too_late: bool = False) -> str:
+def finish(
+    folder: Path, line: Sequence[str], too_late: bool = False, limit_s: float = LIMIT_S
+) -> str:
     """What the ranks said, which is kept. ``too_late``: a fault may come after the last step."""
     done = subprocess.run(
         line, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
-        timeout=LIMIT_S, check=False,
+        timeout=limit_s, check=False,
     )  # fmt: skip
     (folder / "output").write_text(f"{done.stdout}\n{done.stderr}")
     if too_late and done.returncode and ": exit 0" in done.stderr:
@@ -133,6 +135,18 @@ def memory(seed: int, size: int, folder: Path) -> list[Fault]:
     line = horarun("-np", str(size), *ledger.program(folder, size, faults))
     output = finish(folder, ["unshare", "--mount", "sh", "-c", _FULL, "sh", *line])
     return [Fault(label(faults), longest(output, size))]
+
+
+def leaks(seed: int, size: int, folder: Path) -> list[Fault]:
+    """After 1,000 kills, neither a rank nor the launcher has 1 MiB more. Takes minutes."""
+    program = (sys.executable, str(Path(__file__).with_name("leaks_rank.py")), str(folder))
+    way = ("shm", "tcp")[seed % 2]
+    options = ("-np", str(size), "--min-np", str(size), "--backend", BACKENDS[way])
+    said = finish(folder, horarun(*options, *program, str(size)), limit_s=10 * LIMIT_S)
+    rank, launcher = map(int, said.split())
+    print(f"chaos: 1,000 kills over {way}: a rank grew by {rank} KiB, the launcher by {launcher}")
+    assert max(rank, launcher) < 1024, "memory has leaked"
+    return []
 
 
 # --- system calls -------------------------------------------------------------------------------
@@ -278,6 +292,7 @@ CAUSES = {
     "points": Cause(points, _NO_STRACE),
     "ranks": Cause(ranks, ""),
     "memory": Cause(memory, "" if os.geteuid() == 0 else "needs root"),
+    "leaks": Cause(leaks, ""),
     "calls": Cause(calls, _NO_STRACE),
     "new": Cause(allocations, "" if shutil.which("c++") else "needs a C++ compiler"),
     "hosts": Cause(hosts, why_no_hosts()),

@@ -181,6 +181,7 @@ class Job:
 
     def ranks_regroup(self, size: int) -> None:
         """So many form another group."""
+        self._described = [rank for rank in self._described if rank in self._crew.ranks]
         if self._recovery is None:
             return
         if size != self._size:

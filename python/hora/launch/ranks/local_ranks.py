@@ -136,6 +136,8 @@ class LocalRanks:
                     with contextlib.suppress(OSError):  # it has ended meanwhile
                         send_document(process.channel, point.seen_from(process.place))
         size = max((place.size for place in places.values()), default=1)
+        if self._notice:
+            self._notice.withdraw()
         self._notice = PeerNotice(point, size, self._env)
 
     def answer(self, process: int, words: Mapping[str, Any]) -> None:
@@ -277,6 +279,7 @@ class PeerNotice:
         self._environ = environ
         self._thread: threading.Thread | None = None
         self._no_pause = threading.Event()
+        self._is_withdrawn = False
 
     def send(self, rank: int, how: str) -> None:
         """Says how a rank ended. Does not block; only the first call does something."""
@@ -286,6 +289,11 @@ class PeerNotice:
         self._thread = threading.Thread(target=self._tell, args=(rank, problem), daemon=True)
         self._thread.start()
 
+    def withdraw(self) -> None:
+        """The ranks form another group: nobody waits at that place any more."""
+        self._is_withdrawn = True
+        self._no_pause.set()
+
     def close(self) -> None:
         """Waits for a store to hear it: its ranks are also on other hosts."""
         self._no_pause.set()
@@ -294,6 +302,8 @@ class PeerNotice:
 
     def _tell(self, rank: int, problem: str) -> None:
         self._no_pause.wait(_PAUSE_S)
+        if self._is_withdrawn:
+            return
         with contextlib.suppress(HoraError, OSError, RuntimeError):
             tell_ranks(self._point, self._environ, rank, problem)
 

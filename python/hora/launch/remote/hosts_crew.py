@@ -344,6 +344,8 @@ class HostsCrew:
             agent.send("generation", number=generation.number, hosts=generation.hosts, **secret)
         store = self._preflight.meeting_point
         point = MeetingPoint(secret["job_id"], secret["key"], store=store)
+        if self._notice:
+            self._notice.withdraw()
         self._notice = PeerNotice(point, generation.size, self._spec.settings)
 
     @property

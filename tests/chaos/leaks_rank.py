@@ -1,0 +1,47 @@
+"""A rank of a job whose last place is killed again and again, as soon as it has committed.
+
+The first place prints by how many KiB it and the launcher have grown for each 1,000 new groups.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "python" / "integration"))
+
+import bare as hvd
+import ledger
+from hora.elastic import run
+
+WARM, MEASURED = 200, 1000  # groups
+
+
+def resident_kib(pid: int) -> int:
+    gc.collect()
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().split("Anonymous:")[1].split()[0])
+
+
+@run
+def train(state: ledger.State, size: int, held: list[list[int]]) -> None:
+    """``state.done`` counts the groups."""
+    state.done += 1
+    for _ in range(3):
+        state.commit()
+    state.committed.clear()
+    if state.plan.place == 0 and state.done >= WARM + MEASURED * len(held):
+        held.append([resident_kib(os.getpid()), resident_kib(os.getppid())])
+    if state.done >= WARM + MEASURED:
+        return
+    if state.plan.place == size - 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    hvd.allreduce_(ledger.whole(0), "never")
+
+
+if __name__ == "__main__":
+    found: list[list[int]] = []
+    train(ledger.State(ledger.Plan(sys.argv[1], {})), int(sys.argv[2]), found)
+    print(*(after - before for before, after in zip(*found, strict=True)))
