@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ from hora.torch.operations.handle import wait_all
 from hora.torch.operations.kinds import ALLGATHER, Options
 from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
-from hora.torch.plain_data import decode, encode, fill
+from hora.torch.plain_data import decode, encode, exactly_plain, fill
 from hora.variables import value_of
 
 __all__ = [
@@ -52,7 +53,8 @@ def broadcast_object(
     raises ``UsageError`` on every rank. ``HORA_NO_PICKLE=1`` makes False the default.
     """
     if not _may_pickle(allow_pickle):
-        return broadcast_plain(lambda: obj, root_rank, "the object", name, process_set)
+        make = partial(_without_pickle, obj, allow_pickle)
+        return broadcast_plain(make, root_rank, "the object", name, process_set)
     payload = broadcast_bytes(lambda: _pickled(obj), root_rank, name, process_set)
     return obj if runtime.rank() == root_rank else pickle.loads(payload)
 
@@ -70,9 +72,9 @@ def allgather_object(
     rank's own object is the one that it passed. An object that cannot be packed raises
     ``UsageError`` on every rank, naming those ranks.
     """
-    allow_pickle = _may_pickle(allow_pickle)
+    pickles = _may_pickle(allow_pickle)
     try:
-        payload = _OK + (_pickled(obj) if allow_pickle else _plain(obj))
+        payload = _OK + (_pickled(obj) if pickles else _plain(_without_pickle(obj, allow_pickle)))
     except Exception as error:  # whatever it is, the others must not wait in vain
         payload = _FAILED + f"{type(error).__name__}: {error}".encode()
     parts = _gathered_bytes(payload, name, process_set)
@@ -84,7 +86,7 @@ def allgather_object(
     if failed:
         raise UsageError(f"objects that cannot be packed: {', '.join(failed)}")
     place, _ = place_in(process_set)
-    read: Callable[[bytes], Any] = pickle.loads if allow_pickle else _read_plain
+    read: Callable[[bytes], Any] = pickle.loads if pickles else _read_plain
     return [obj if index == place else read(part[1:]) for index, part in enumerate(parts)]
 
 
@@ -187,6 +189,11 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
 
 def _may_pickle(allowed: bool | None) -> bool:
     return value_of("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
+
+
+def _without_pickle(obj: Any, allowed: bool | None) -> Any:
+    """A caller that has not asked for plain data counts on its types."""
+    return exactly_plain(obj) if allowed is None else obj
 
 
 def _pickled(obj: Any) -> bytes:

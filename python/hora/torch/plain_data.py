@@ -1,12 +1,14 @@
 """Nested plain data with tensors in it, as JSON plus a list of tensors; no pickle.
 
 Takes None, bool, int, float, str, tensors, and lists, tuples and dicts of these (keys: no tensors).
-Types survive: tuples stay tuples, dict keys stay ints, floats keep every bit.
+Types survive: tuples stay tuples, dict keys stay ints, floats keep every bit. A Counter stays
+one; other subclasses become what they are derived from.
 """
 
 from __future__ import annotations
 
 import json
+from collections import Counter, OrderedDict
 from typing import Any
 
 import torch
@@ -14,9 +16,10 @@ import torch
 from hora.errors import UsageError
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
-__all__ = ["TensorSpec", "decode", "encode", "fill"]
+__all__ = ["TensorSpec", "decode", "encode", "exactly_plain", "fill"]
 
 _SCALARS = (bool, int, float, str, type(None))
+_EXACT = (*_SCALARS, dict, OrderedDict, Counter, list, tuple)
 
 
 class TensorSpec:
@@ -59,9 +62,22 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
         tensor = tensors[data.index]
         return tensor.to("cuda") if data.on_gpu and torch.cuda.is_available() else tensor
     if isinstance(data, dict):
-        return {key: fill(value, tensors) for key, value in data.items()}
+        return type(data)({key: fill(value, tensors) for key, value in data.items()})
     if isinstance(data, (list, tuple)):
         return type(data)(fill(value, tensors) for value in data)
+    return data
+
+
+def exactly_plain(data: Any, where: str = "the object") -> Any:
+    """Returns it. Raises ``UsageError`` for what only pickle would keep, such as a named tuple."""
+    if type(data) not in _EXACT and not isinstance(data, torch.Tensor):
+        raise UsageError(
+            f"{where} is of type {type(data).__name__}, which needs pickle: with HORA_NO_PICKLE=1, "
+            "objects and elastic states hold numbers, strings, lists, tuples, dicts and tensors"
+        )
+    if isinstance(data, (dict, list, tuple)):
+        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
+            exactly_plain(value, f"{where}[{key!r}]")
     return data
 
 
@@ -77,7 +93,7 @@ def _encode(data: Any, where: str, tensors: list[torch.Tensor]) -> Any:
             if type(key) not in _SCALARS:
                 raise UsageError(f"{where} has a key of type {type(key).__name__}: {key!r}")
         return {
-            "dict": [
+            "counter" if isinstance(data, Counter) else "dict": [
                 [key, _encode(value, f"{where}[{key!r}]", tensors)] for key, value in data.items()
             ]
         }
@@ -99,7 +115,8 @@ def _decode(node: Any, specs: list[TensorSpec]) -> Any:
         dtype = getattr(torch, content[0])
         specs.append(TensorSpec(len(specs), dtype, tuple(content[1]), content[2]))
         return specs[-1]
-    if tag == "dict":
-        return {key: _decode(value, specs) for key, value in content}
+    if tag in ("dict", "counter"):
+        found = {key: _decode(value, specs) for key, value in content}
+        return Counter(found) if tag == "counter" else found
     items = [_decode(value, specs) for value in content]
     return tuple(items) if tag == "tuple" else items

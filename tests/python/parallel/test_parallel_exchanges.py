@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
+
 import pytest
 import torch
 from hora.errors import HoraError, MismatchError, UsageError
@@ -183,11 +185,11 @@ def test_a_job_can_do_without_pickle(hvd, monkeypatch):
     assert hvd.broadcast_object(range(3), allow_pickle=True) == range(3)
     monkeypatch.delattr("pickle.loads")
     for call in (hvd.broadcast_object, hvd.allgather_object):
-        with pytest.raises(UsageError, match="range"):
-            call(range(3))
-    state = hvd.elastic.ObjectState(epoch=hvd.rank(), seen=[hvd.rank()])
+        with pytest.raises(UsageError, match=r"defaultdict.*HORA_NO_PICKLE"):
+            call([defaultdict(int)])
+    state = hvd.elastic.ObjectState(epoch=hvd.rank(), seen=Counter([hvd.rank()]))
     state.sync()
-    assert (state.epoch, state.seen) == (0, [0])
+    assert (state.epoch, list(state.seen.elements())) == (0, [0])
 
 
 def test_objects(hvd):
