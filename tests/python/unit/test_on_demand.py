@@ -11,6 +11,7 @@ import hora.torch as hvd
 import hora
 assert not {"hora.data", "hora.torch.elastic", "hora.torch.algorithms.gossip"} & set(sys.modules)
 assert set(hvd.__all__) <= set(dir(hvd))
+assert hvd.operations.coding and hvd.optimizer.learning_rate and not hasattr(hvd, "a.state")
 assert hvd.algorithms.gossip.Gossip is hvd.Gossip
 assert hora.data.sampler.DistributedSampler is hvd.DistributedSampler
 assert hora.elastic.run is hvd.elastic.run

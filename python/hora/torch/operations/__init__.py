@@ -1,5 +1,6 @@
 """Collective operations on PyTorch's tensors; the names here are those of allreduce."""
 
+from hora.on_demand import on_demand
 from hora.torch.operations.allreduces import (
     Adasum,
     Average,
@@ -25,3 +26,4 @@ __all__ = [
     "allreduce_async",
     "allreduce_async_",
 ]
+__getattr__ = on_demand(__name__, {})

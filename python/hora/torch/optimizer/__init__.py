@@ -1,5 +1,7 @@
 """Optimizers that step with what all ranks have learnt."""
 
+from hora.on_demand import on_demand
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 
 __all__ = ["DistributedOptimizer"]
+__getattr__ = on_demand(__name__, {})
