@@ -18,6 +18,7 @@ from hora.launch.handover import (
     notes_on_starters,
 )
 from hora.launch.job import EXIT_CANNOT_START, Job
+from hora.launch.options.allocation import refuse_with_slurm
 from hora.launch.options.command import resolve_command
 from hora.launch.options.config_file import config_words
 from hora.launch.options.elastic_options import elastic_of, refuse_adoption
@@ -77,8 +78,8 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
             "host, and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
     refuse_adoption(args)
-    is_elastic_in_allocation = args.least and not args.script
-    if args.mpi or (args.slurm and not is_elastic_in_allocation):
+    refuse_with_slurm(args)
+    if args.mpi or (args.slurm and not args.least):
         hand_over = hand_over_to_srun if args.slurm else hand_over_to_mpirun
         handover = hand_over(args, command, settings, os.environ)
         if not args.dry_run:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from hora.errors import UsageError
 from hora.launch.options.allocation import slurm_program
-from hora.launch.options.host_options import hosts_and_size, refuse_hosts_with_slurm, split_words
+from hora.launch.options.host_options import hosts_and_size, split_words
 from hora.launch.options.hosts import Host
 from hora.launch.ranks.environment import forwarded_environment
 
@@ -69,7 +69,6 @@ def hand_over_to_srun(
     """Builds the srun line. Raises UsageError outside an allocation and without srun."""
     _refuse_ours(args, "--slurm")
     srun = slurm_program("srun", environ)
-    refuse_hosts_with_slurm(args)
     words = [srun, "--kill-on-bad-exit=1", "--distribution=block", "--mpi=none"]
     if args.size:
         words.append(f"--ntasks={args.size}")

@@ -160,3 +160,47 @@ def test_an_elastic_job_goes_on(slurm, tmp_path, fault, places):
     code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *words)
     assert code == 0, err
     assert ledger.check(out, places, len(places))[-1]["groups"][0] == 4
+
+
+ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
+_LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
+_NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"
+
+
+def test_ranks_of_an_elastic_job_have_the_numbers_of_tasks(slurm):
+    _, out, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {_NUMBERS}")
+    assert sorted(out.splitlines()) == [f"{rank} {rank % 2} 4 2" for rank in range(4)], err
+
+
+def test_an_elastic_job_begins_without_a_node_that_has_failed(tmp_path):
+    line = f"scontrol update nodename=n2 state=down reason=test; {_LAUNCHER} {_NUMBERS}"
+    with Slurm(tmp_path) as own:
+        _, out, err = own.run(*ELASTIC, "sh", "-c", line)
+    assert sorted(out.splitlines()) == ["0 0 2 2", "1 1 2 2"], err
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [("--slurm-options=--bogus", "'--bogus'"), ("--slurm-options=-l", "labels the output itself"),
+     ("--host-discovery-script=/bin/true", "--slurm with --host-discovery-script")],
+)  # fmt: skip
+def test_what_an_elastic_job_cannot_use_is_named(slurm, option, said):
+    code, _, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {option} true")
+    assert code != 0 and said in err, err
+
+
+def test_ranks_get_one_sigterm_when_the_launcher_and_its_agent_do(slurm, tmp_path):
+    (tmp_path / "rank.py").write_text("""
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
+os.kill(int(sys.argv[1]), signal.SIGTERM)
+print(signal.sigwait({signal.SIGTERM}).name)
+for signum in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1):  # the agent has had a whole turn
+    os.kill(os.getppid(), signum)
+    if signum == signal.SIGUSR1:
+        signal.sigwait({signum})
+print(len(signal.sigpending()), "more")
+""")
+    line = f"exec {_LAUNCHER} -np 1 --min-np 1 --grace-period 60 {tmp_path}/rank.py $$"
+    _, out, err = slurm.run(*ELASTIC, "sh", "-c", line)
+    assert out == "SIGTERM\n0 more\n", err

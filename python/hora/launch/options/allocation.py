@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -11,6 +12,20 @@ from hora.launch.options.hosts import Host
 from hora.membership.slurm import counts_in
 
 _ANSWER_LIMIT_S = 20.0
+_OF_OTHER_STARTS = {
+    "script": "--host-discovery-script", "standalone": "--standalone", "nnodes": "--nnodes",
+    "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file",
+    "ssh_options": "--ssh-option",
+}  # fmt: skip
+
+
+def refuse_with_slurm(args: argparse.Namespace) -> None:
+    """Raises UsageError for options that find or reach hosts in another way."""
+    if args.slurm and (args.hosts or args.hostfile):
+        raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")
+    given = [flag for name, flag in _OF_OTHER_STARTS.items() if getattr(args, name)]
+    if args.slurm and args.least and given:
+        raise UsageError(f"--slurm with {', '.join(given)}: srun reaches the allocation's nodes")
 
 
 def slurm_program(name: str, environ: Mapping[str, str]) -> str:
@@ -29,17 +44,24 @@ def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple
     """Each node has a step of its own, which ends no other one. Raises UsageError."""
     srun = slurm_program("srun", environ)
     one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
-    names = _node_names(environ)
+    if "SLURM_LABELIO" in environ or {"-l", "--label"} & set(options):
+        raise UsageError("--slurm --min-np labels the output itself: drop SLURM_LABELIO, --label")
+    names = _ask(environ, "scontrol", "show", "hostnames")
+    # The variables still name nodes that have failed since the job began.
+    today = _ask(environ, "squeue", "-h", "-o%A %N", f"--jobs={environ['SLURM_JOB_ID']}")
+    own = today[today.index(environ["SLURM_JOB_ID"]) + 1]  # an array's number names all its jobs
+    left = _ask(environ, "scontrol", "show", "hostnames", own)
     tasks = _by_node("SLURM_TASKS_PER_NODE", environ, len(names))
     cpus = _by_node("SLURM_JOB_CPUS_PER_NODE", environ, len(names))
     return tuple(
         Host(name, slots, srun=(*one_task, f"--nodelist={name}", f"-c{count}", *options))
         for name, slots, count in zip(names, tasks, cpus, strict=True)
+        if name in left
     )
 
 
-def _node_names(environ: Mapping[str, str]) -> list[str]:
-    words = [slurm_program("scontrol", environ), "show", "hostnames"]
+def _ask(environ: Mapping[str, str], program: str, *question: str) -> list[str]:
+    words = [slurm_program(program, environ), *question]
     try:
         done = subprocess.run(
             words, env=environ, capture_output=True, text=True, timeout=_ANSWER_LIMIT_S, check=False
@@ -47,7 +69,7 @@ def _node_names(environ: Mapping[str, str]) -> list[str]:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UsageError(f"--slurm: {error}") from None
     if done.returncode or not done.stdout.strip():
-        raise UsageError(f"--slurm: scontrol show hostnames names no node: {done.stderr.strip()}")
+        raise UsageError(f"--slurm: {program} names no node: {done.stderr.strip()}")
     return done.stdout.split()
 
 

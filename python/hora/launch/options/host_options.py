@@ -138,7 +138,6 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     """
     script = script_of(args)
     if args.slurm:
-        refuse_hosts_with_slurm(args)
         hosts = allocated_hosts(os.environ, split_words("--slurm-options", args.slurm_options))
     elif script:
         patience_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_of(args)})
@@ -149,12 +148,6 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     if per_node:
         hosts = tuple(replace(host, slots=per_node) for host in hosts)
     return hosts, _size(args, hosts, per_node)
-
-
-def refuse_hosts_with_slurm(args: argparse.Namespace) -> None:
-    """Raises UsageError where options name hosts."""
-    if args.hosts or args.hostfile:
-        raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")
 
 
 def split_words(flag: str, text: str | None) -> list[str]:

@@ -125,3 +125,13 @@ def rank_environment(
             HOROVOD_CROSS_SIZE=str(place.cross_size),
         )
     return env
+
+
+def as_task_of_slurm(job: Mapping[str, str], place: Place) -> dict[str, str]:
+    """What srun would have told this rank; ``job`` has what it told the one agent of its node."""
+    told = {
+        "PROCID": place.rank, "LOCALID": place.local_rank, "NODEID": place.host,
+        "NTASKS": place.size, "NPROCS": place.size, "NTASKS_PER_NODE": place.local_size,
+        "CPUS_PER_TASK": max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // place.local_size),
+    }  # fmt: skip
+    return {f"SLURM_{name}": str(number) for name, number in told.items()}

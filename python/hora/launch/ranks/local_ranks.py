@@ -16,6 +16,7 @@ from typing import Any
 from hora.errors import HoraError
 from hora.launch.options.gpu_slices import gpus_of_ranks
 from hora.launch.ranks.commit_memory import CommitMemory
+from hora.launch.ranks.environment import as_task_of_slurm
 from hora.launch.ranks.process_tree import descendants, reap_children, signal_processes
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.spares import Spares
@@ -72,6 +73,7 @@ class LocalRanks:
         *,
         input_rank: int | None,
         started: Callable[[RankProcess], None],
+        are_slurm_tasks: bool = False,
     ) -> str | None:
         """Starts the ranks of ``host`` in order and says which could not be started, and why."""
         ranks = placement.ranks_of(host)
@@ -80,6 +82,7 @@ class LocalRanks:
         def start(rank: int, point: MeetingPoint) -> RankProcess:
             place = placement.place(rank)
             own_env = {**env, **gpus[place.local_rank]}
+            own_env |= as_task_of_slurm(env, place) if are_slurm_tasks else {}
             if ELASTIC_TIMEOUT in env and self._memory is None:
                 self._memory = CommitMemory(ranks)
             memory = self._memory.of(rank) if self._memory else []

@@ -104,6 +104,7 @@ class Agent:
         self._has_started = self._launcher_gone = self._abandoned = False
         self._is_over = False  # no rank will be started here again
         self._leaves_by = 0  # the signal that takes this host away from an elastic job
+        self._has_terminated = False
         self._heard = self._said = time.monotonic()
         os.set_blocking(_STDIN, False)
         self._selector.register(_STDIN, selectors.EVENT_READ, self._read)
@@ -229,7 +230,7 @@ class Agent:
         elif kind == "over":
             self._leave()
         elif kind == "signal":
-            self._ranks.signal(message["number"])
+            self._pass_on(message["number"])
         elif kind == "terminate":
             self._ranks.terminate()
         elif kind == "kill":
@@ -260,7 +261,7 @@ class Agent:
             command = [*command[:-1], str(self._call_folder.path)]
         problem = self._ranks.start_ranks(
             placement, around.host, command, env, point,
-            input_rank=None, started=self._started,
+            input_rank=None, started=self._started, are_slurm_tasks=BY_SRUN in sys.argv,
         )  # fmt: skip
         if problem:
             self._is_over = True
@@ -300,7 +301,18 @@ class Agent:
                 if ELASTIC_TIMEOUT in self._check.get("settings", {}):
                     self._leaves_by = signum
                     self._leave()
-                self._escalation.plan((0, Step.TERMINATE), (self._grace_s, Step.KILL))
+                    limit = f"its ranks have {self._grace_s:g} s to end (--grace-period)"
+                    self._say("news", text=f"{socket.gethostname()} was told to end: {limit}")
+                self._pass_on(signal.SIGTERM)
+                self._escalation.plan((self._grace_s, Step.KILL))
+
+    def _pass_on(self, signum: int) -> None:
+        """A scheduler sends SIGTERM to the launcher and to its agents; ranks get it once."""
+        if signum != signal.SIGTERM:
+            self._ranks.signal(signum)
+        elif not self._has_terminated:
+            self._has_terminated = True
+            self._ranks.terminate()
 
     def _reap(self) -> None:
         if not self._has_started:

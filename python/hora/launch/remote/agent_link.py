@@ -142,7 +142,8 @@ class AgentLink:
 
     def _how_it_ended(self, code: int) -> str:
         said = [line.strip() for line in self._stderr_tail.decode(errors="replace").splitlines()]
-        reason = next((line for line in reversed(said) if line), "")
+        said = [line for line in said if line and not line.startswith('Try "srun --help"')]
+        reason = said[-1] if said else ""
         if not reason and self._reader.noise:
             reason = f"it said {self._reader.noise[:60].decode(errors='replace')!r}"
         hints = [hint for mark, hint in _HINTS.items() if mark in reason]
