@@ -5,7 +5,7 @@
 namespace hora {
 
 void KeepOwnCore(const Board& board, int self) {
-  // Of the thread, not of the board: two process sets would else send it to and fro.
+  // Of the thread, not of the board: two process sets would else move it by turns.
   thread_local int own = -1;
   const auto is_taken = [&](int core) {
     for (int rank = 0; rank < board.size(); ++rank) {
