@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "hora/base/called_away.h"
 #include "hora/net/network_thread.h"
 
 namespace hora {
@@ -25,6 +26,8 @@ Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
     Result<Channel> channel =
         Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakePatience));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;
+    if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
+    if (channel.error().code() == StatusCode::kTimeout) last_attempt = deadline;
     if (Now() + kBetweenAttempts >= last_attempt) return channel;
     poll(nullptr, 0, PollTimeoutMs(Now() + kBetweenAttempts));
   }

@@ -1,0 +1,26 @@
+#include "hora/net/dial_member.h"
+
+#include <thread>
+
+#include "net/connection.h"
+
+namespace hora {
+namespace {
+
+TEST(DialMember, WhoIsTooBusyToAnswerIsDialledAgain) {
+  auto silent = SocketPair();
+  auto answered = SocketPair();
+  const TimePoint deadline = In(std::chrono::seconds(30));
+  const std::jthread listener([&] {
+    EXPECT_TRUE(
+        Handshake::Run(std::move(answered.second), ListenerOptions(Protection::kMac), deadline));
+  });
+  const auto dial = [&]() -> Result<UniqueFd> {
+    return std::move(silent.first.valid() ? silent.first : answered.first);
+  };
+  const Result<Channel> channel = DialMember(dial, DiallerOptions(Protection::kMac), deadline);
+  EXPECT_TRUE(channel) << channel.error().ToString();
+}
+
+}  // namespace
+}  // namespace hora
