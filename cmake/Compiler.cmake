@@ -29,7 +29,8 @@ endif()
 if(HORA_SANITIZE)
   add_compile_options("-fsanitize=${HORA_SANITIZE}" -fno-omit-frame-pointer
                       -fno-sanitize-recover=all)
-  add_link_options("-fsanitize=${HORA_SANITIZE}")
+  # Their library calls dlopen for the program, and sees its RPATH, but not its RUNPATH.
+  add_link_options("-fsanitize=${HORA_SANITIZE}" LINKER:--disable-new-dtags)
 endif()
 
 add_library(hora_options INTERFACE)
