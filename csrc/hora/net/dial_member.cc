@@ -5,12 +5,20 @@
 #include <algorithm>
 
 #include "hora/base/called_away.h"
+#include "hora/base/random.h"
 #include "hora/net/network_thread.h"
 
 namespace hora {
 namespace {
 
 constexpr Duration kBetweenAttempts = std::chrono::milliseconds(50);
+constexpr Duration kLongestPause = std::chrono::seconds(4);
+
+// Many that came again at the same moment would all be too slow again.
+Duration RandomPause(TimePoint deadline) {
+  const Duration most = std::min(kLongestPause, (deadline - Now()) / 2);
+  return most / 1000 * static_cast<int>(RandomNumber() % 1000);
+}
 
 }  // namespace
 
@@ -26,10 +34,12 @@ Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
     Result<Channel> channel =
         Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakePatience));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;
-    if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
-    if (channel.error().code() == StatusCode::kTimeout) last_attempt = deadline;
+    const bool is_busy = channel.error().code() == StatusCode::kTimeout;
+    if (is_busy) last_attempt = deadline;
     if (Now() + kBetweenAttempts >= last_attempt) return channel;
-    poll(nullptr, 0, PollTimeoutMs(Now() + kBetweenAttempts));
+    const TimePoint again = Now() + (is_busy ? RandomPause(deadline) : kBetweenAttempts);
+    while (CalledAway().ok() && Now() < again) poll(nullptr, 0, PollTimeoutMs(NextAsk(again)));
+    if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
   }
 }
 
