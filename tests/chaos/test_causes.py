@@ -26,7 +26,7 @@ def test_ranks_are_struck_within_operations_and_recoveries(tmp_path, way):
 # A rank connects with the store, then with its host's first rank, then with its peers.
 POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
 POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
-POINTS += [("gloo", "socket", 9), ("gloo", "sendmsg", 14)]
+POINTS += [("gloo", "socket", 4), ("gloo", "sendmsg", 14)]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
