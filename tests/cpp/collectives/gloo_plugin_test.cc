@@ -84,14 +84,14 @@ void ExpectEnd(PluginRanks& group, const std::function<void()>& end,
     EXPECT_EQ(backend.Execute(call), status);
     return status;
   });
-  EXPECT_FALSE(statuses[0].ok() || statuses[1].ok());
-  EXPECT_TRUE(std::ranges::any_of(statuses,
-                                  [&](const Status& status) {
-                                    return status.code() == first &&
-                                           status.message().find("rank 2") != std::string::npos;
-                                  }))
-      << statuses[0].ToString() << '\n'
-      << statuses[1].ToString();
+  bool is_named = false;
+  for (const int rank : {0, 1}) {
+    const Status& status = statuses[rank];
+    const bool is_first = status.code() == first;
+    EXPECT_TRUE(is_first || status.code() == StatusCode::kPeerFailed) << status.ToString();
+    is_named |= is_first && status.message().find("rank 2") != std::string::npos;
+  }
+  EXPECT_TRUE(is_named) << statuses[0].ToString() << '\n' << statuses[1].ToString();
 }
 
 TEST_P(GlooPluginFailure, AnAbortEndsAllRanks) {
