@@ -50,7 +50,7 @@ Status JobNetwork::ConnectAll() {
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
   group_.network->AskWhileWaiting([board = group_.host.board] {  // for process sets
-    return board->aborted() ? board->abort_status() : Status::Ok();
+    return board->abort_status();
   });
   if (status.ok() || is_told) return status;
   const std::string& host =

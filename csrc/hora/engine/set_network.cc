@@ -42,9 +42,13 @@ class SharedBackend final : public CollectiveBackend {
 std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel>> channels,
                                                const std::shared_ptr<PluginBackend>& library,
                                                TcpBackendOptions options) {
-  if (library == nullptr)
+  if (library == nullptr) {
     return std::make_unique<TcpBackend>(std::move(channels), std::move(options));
-  if (PluginLinks* const links = library->links()) links->Connect(std::move(channels), options);
+  }
+  if (PluginLinks* const links = library->links()) {
+    links->Connect(std::move(channels), std::move(options));
+    return std::make_unique<SharedBackend>(library, nullptr);  // links name the rank themselves
+  }
   return std::make_unique<SharedBackend>(library, std::move(options.lost));
 }
 
