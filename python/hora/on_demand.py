@@ -16,7 +16,8 @@ def on_demand(package: str, names_by_module: Mapping[str, Sequence[str]]) -> Cal
 
     def find(name: str) -> Any:
         if name in module_of:
-            return getattr(import_module(module_of[name]), name)
+            found = vars(itself)[name] = getattr(import_module(module_of[name]), name)
+            return found
         if name.isidentifier() and name[0] != "_" and PathFinder.find_spec(name, itself.__path__):
             return import_module(f"{package}.{name}")
         raise AttributeError(f"module '{package}' has no attribute '{name}'{_hint(itself, name)}")
