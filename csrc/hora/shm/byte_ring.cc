@@ -22,6 +22,12 @@ bool ByteRing::LoadPositions() {
   return true;
 }
 
+// The reader's position lies in another core's cache: to look at it costs both sides a miss.
+bool ByteRing::IsKnownToFit(std::size_t bytes) const {
+  return !broken_ && written_ != 0 && written_ == state_->written.load() &&
+         written_ - read_ + bytes <= storage_.size();
+}
+
 void ByteRing::CopyIn(std::uint64_t position, std::span<const std::byte> from) {
   const std::size_t offset = position & (storage_.size() - 1);
   const std::size_t first = std::min(from.size(), storage_.size() - offset);
@@ -30,7 +36,7 @@ void ByteRing::CopyIn(std::uint64_t position, std::span<const std::byte> from) {
 }
 
 std::size_t ByteRing::Write(std::span<const std::byte> head, std::span<const std::byte> body) {
-  if (!LoadPositions()) return 0;
+  if (!IsKnownToFit(head.size() + body.size()) && !LoadPositions()) return 0;
   const std::size_t room = storage_.size() - (written_ - read_);
   const std::size_t from_head = std::min(room, head.size());
   const std::size_t from_body = std::min(room - from_head, body.size());

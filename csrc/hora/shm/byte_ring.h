@@ -1,6 +1,7 @@
 // A single-producer single-consumer ring of bytes in shared memory.
 #pragma once
 
+#include <algorithm>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -30,7 +31,16 @@ class ByteRing {
   std::size_t Write(std::span<const std::byte> head, std::span<const std::byte> body = {});
   std::size_t Read(std::span<std::byte> to);  // bytes given: 0 when empty
 
-  bool empty() const { return state_->written.load() == state_->read.load(); }
+  // Who finds bytes reads them next: the first lines of them begin their way to this core.
+  bool empty() const {
+    const std::uint64_t read = state_->read.load();
+    const std::uint64_t written = state_->written.load();
+    if (written == read) return true;
+    for (const std::uint64_t position : {read, read + 64, written - 1}) {
+      __builtin_prefetch(&storage_[std::min(position, written - 1) & (storage_.size() - 1)]);
+    }
+    return false;
+  }
   bool full() const { return state_->written.load() - state_->read.load() >= storage_.size(); }
   bool broken() const { return broken_; }
 
@@ -43,6 +53,7 @@ class ByteRing {
 
  private:
   bool LoadPositions();
+  bool IsKnownToFit(std::size_t bytes) const;
   void CopyIn(std::uint64_t position, std::span<const std::byte> from);
 
   ByteRingState* state_;

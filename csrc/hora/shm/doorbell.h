@@ -27,7 +27,13 @@ class alignas(64) Doorbell {
     const bool wake = sleepers(Sleep::kWaiting) != 0 ||
                       (sleepers(Sleep::kBackup) != 0 && (urgent || attendants_.load() == 0)) ||
                       (urgent && sleepers(Sleep::kIdle) != 0);
-    if (wake) Wake();
+    if (!wake) return;
+    // A thread that was woken counts as a sleeper until it gets a core, which can take hundreds of
+    // rings. Noted afterwards, so that nobody relies on a rank that is stopped in between.
+    const std::uint64_t sleeps = sleeps_.load();
+    if (sleeps == sleeps_ended_.load()) return;
+    Wake();
+    sleeps_ended_.store(sleeps);
   }
 
   // While a thread of the owner attends, it promises to look at everything again before it ends, so
@@ -42,6 +48,7 @@ class alignas(64) Doorbell {
     std::atomic<std::uint32_t>& registered = sleepers_[static_cast<int>(depth)];
     registered.fetch_add(1);
     const std::uint32_t seen = rings_.load();
+    sleeps_.fetch_add(1);
     const WakeReason reason = ready() ? WakeReason::kWoken : FutexWait(rings_, seen, deadline);
     registered.fetch_sub(1);
     return reason;
@@ -54,10 +61,13 @@ class alignas(64) Doorbell {
   }
 
   std::uint32_t sleepers(Sleep depth) const { return sleepers_[static_cast<int>(depth)].load(); }
+  std::uint32_t wakes() const { return rings_.load(); }  // calls of the kernel so far
 
  private:
   std::atomic<std::uint32_t> rings_{0};
   std::atomic<std::uint32_t> sleepers_[3]{};
+  std::atomic<std::uint64_t> sleeps_{0};        // that have begun
+  std::atomic<std::uint64_t> sleeps_ended_{0};  // the first so many need no other ring
   // Changes with every operation; in a line of its own, it costs those who ring nothing.
   alignas(64) std::atomic<std::uint32_t> attendants_{0};
 };

@@ -1,45 +1,46 @@
 #include "hora/tensor/shape.h"
 
 #include <algorithm>
-
-#include "hora/base/check.h"
+#include <utility>
 
 namespace hora {
 namespace {
 
+// -1 where a dimension is negative, or the product has more than 63 bits.
 std::int64_t Product(std::span<const std::int64_t> dims) {
-  // First, because the other dimensions of an empty tensor may multiply to more than 64 bits hold.
-  if (std::find(dims.begin(), dims.end(), 0) != dims.end()) return 0;
   std::int64_t product = 1;
+  bool fits = true;
   for (const std::int64_t dim : dims) {
-    Check(dim > 0 && !__builtin_mul_overflow(product, dim, &product),
-          "the number of elements of a tensor fits in 63 bits");
+    if (dim == 0) return 0;  // whatever the other ones multiply to
+    fits = fits && dim > 0 && !__builtin_mul_overflow(product, dim, &product);
   }
-  return product;
+  return fits ? product : -1;
 }
 
 }  // namespace
 
-Shape::Shape(std::span<const std::int64_t> dims) : rank_(dims.size()) {
+Shape::Shape(std::span<const std::int64_t> dims) : rank_(dims.size()), elements_(Product(dims)) {
   if (rank_ <= kInline) {
-    std::copy(dims.begin(), dims.end(), few_.begin());
-  } else {
-    many_.assign(dims.begin(), dims.end());
+    for (std::size_t axis = 0; axis < kInline; ++axis) few_[axis] = axis < rank_ ? dims[axis] : 0;
+    return;
   }
+  auto all = std::make_shared<std::int64_t[]>(rank_);
+  std::ranges::copy(dims, all.get());
+  many_ = std::move(all);
 }
-
-std::int64_t Shape::num_elements() const { return Product(dims()); }
 
 Shape Shape::WithFirstDim(std::int64_t first) const {
   Check(rank_ != 0, "a scalar has no first dimension to replace");
-  Shape changed = *this;
-  (rank_ <= kInline ? changed.few_.front() : changed.many_.front()) = first;
-  return changed;
+  const auto changed = [&](auto all) {
+    all.front() = first;
+    return Shape(std::span<const std::int64_t>(all).first(rank_));
+  };
+  return rank_ <= kInline ? changed(few_) : changed(std::vector(dims().begin(), dims().end()));
 }
 
 std::int64_t Shape::elements_per_row() const {
   Check(rank_ != 0, "a scalar has no rows");
-  return Product(dims().subspan(1));
+  return Shape(dims().subspan(1)).num_elements();
 }
 
 std::string Shape::ToString() const {
