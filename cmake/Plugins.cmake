@@ -33,6 +33,8 @@ function(hora_gloo_plugin)
   message(STATUS "hora: Gloo plugin with ${HORA_GLOO_LIBRARY}")
   hora_plugin(hora_gloo collectives/gloo INCLUDES "${HORA_GLOO_INCLUDE}"
               LIBRARIES "${HORA_GLOO_LIBRARY}")
+  # At -O2, gcc adds up one number at a time.
+  set_source_files_properties(collectives/gloo/reductions.cc PROPERTIES COMPILE_OPTIONS -O3)
 endfunction()
 
 # MPI: the headers of each family, wherever its packages put them; the library is chosen at run time.

@@ -25,7 +25,7 @@ TEST(Hello, IsReadAsItWasWritten) {
 // The bytes on the wire: members with other versions must find magic, version and tag there.
 TEST(Hello, KeepsItsPlaces) {
   const HelloBytes bytes = *EncodeHello(FromListener(), TestJob().key);
-  EXPECT_EQ(std::memcmp(bytes.data(), "horanet\0\2\0\0\0\1\1\5\0job-7\0", 22), 0);
+  EXPECT_EQ(std::memcmp(bytes.data(), "horanet\0\3\0\0\0\1\1\5\0job-7\0", 22), 0);
   EXPECT_EQ(bytes[80], std::byte{1});
 }
 

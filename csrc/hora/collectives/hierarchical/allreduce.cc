@@ -8,6 +8,15 @@ namespace {
 // One line for each rank of a host: always worth fewer steps.
 constexpr std::uint64_t kFewBytes = 56;
 
+// Of a column's piece, so that it stays in the cache from the sum inside until it is handed out.
+constexpr std::uint64_t kCachedPieceBytes = 512u << 10;
+
+// Among more hosts, and for codecs, the cuts decide the order of sums and so their bits.
+bool MayBeCutAnywhere(const CollectiveCall& call, int hosts) {
+  return hosts == 2 && !call.params.compression.is_on() &&
+         call.params.device.type == DeviceType::kCpu;
+}
+
 }  // namespace
 
 Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
@@ -17,8 +26,10 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   if (total <= std::max(small_bytes_, kFewBytes)) return SmallAllreduce(call);
   ByteStream& input = call.inputs[0];
   ByteStream& output = call.outputs[0];
-  const std::uint64_t steps =
-      CeilDivide(total, column_piece_bytes_ * static_cast<std::uint64_t>(columns_));
+  const std::uint64_t piece_bytes = MayBeCutAnywhere(call, layout_.hosts())
+                                        ? std::min(column_piece_bytes_, kCachedPieceBytes)
+                                        : column_piece_bytes_;
+  const std::uint64_t steps = CeilDivide(total, piece_bytes * static_cast<std::uint64_t>(columns_));
   const Share share(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const ByteRange window = WindowAt(share, step);

@@ -1,6 +1,4 @@
-#include <cmath>
 #include <cstring>
-#include <limits>
 
 #include "hora/collectives/alone.h"
 #include "hora/collectives/one_piece.h"
@@ -16,13 +14,11 @@ namespace {
 constexpr std::uint64_t kGatherBytes = 64u << 10;
 
 // Ranks may have added NaNs in different orders, which shows in their bits.
-template <class T>
-void UnifyNans(std::span<std::byte> bytes) {
-  constexpr T kNan = std::numeric_limits<T>::quiet_NaN();
-  T* const values = reinterpret_cast<T*>(bytes.data());
-  for (std::size_t i = 0; i < bytes.size() / sizeof(T); ++i) {
-    if (std::isnan(values[i])) values[i] = kNan;
-  }
+// The larger of a number and itself is that number, or the one NaN of hora's kernels.
+void UnifyNans(DType dtype, std::span<std::byte> bytes) {
+  std::byte* const values = bytes.data();
+  const std::byte* const twice[] = {values, values};
+  Reduce({.dtype = dtype, .op = ReduceOp::kMax}, twice, {&values, 1}, bytes.size() / SizeOf(dtype));
 }
 
 // Steps of a piece each. Where the library knows the type and the operation it reduces; hora scales
@@ -99,9 +95,8 @@ class PiecewiseAllreduce {
                               .postscale = spec_.postscale,
                               .divisor = spec_.divisor};
       Scale(finish, buffer, buffer.data());
-    } else {
-      if (LibraryType() == DType::kFloat32) UnifyNans<float>(buffer);
-      if (LibraryType() == DType::kFloat64) UnifyNans<double>(buffer);
+    } else if (IsFloatingPoint(LibraryType())) {
+      UnifyNans(LibraryType(), buffer);
     }
     if (direct == nullptr) output_.Scatter(at, buffer);
     return Status::Ok();
