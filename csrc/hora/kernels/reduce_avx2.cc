@@ -14,6 +14,9 @@ struct Avx2 {
   [[gnu::always_inline]] static Pack<std::uint16_t, 8> NarrowToHalf(Pack<float, 8> x) {
     return (Pack<std::uint16_t, 8>)_mm256_cvtps_ph((__m256)x, _MM_FROUND_TO_NEAREST_INT);
   }
+  [[gnu::always_inline]] static bool HasNaN(Pack<float, 8> a, Pack<float, 8> b) {
+    return _mm256_movemask_ps(_mm256_cmp_ps((__m256)a, (__m256)b, _CMP_UNORD_Q)) != 0;
+  }
   [[gnu::always_inline]] static float WidenHalf(std::uint16_t x) { return _cvtsh_ss(x); }
   [[gnu::always_inline]] static std::uint16_t NarrowToHalf(float x) {
     return _cvtss_sh(x, _MM_FROUND_TO_NEAREST_INT);

@@ -17,6 +17,9 @@ struct Avx512 {
     return (Pack<std::uint16_t, 16>)_mm512_maskz_cvtps_ph(kAll, (__m512)x,
                                                           _MM_FROUND_TO_NEAREST_INT);
   }
+  [[gnu::always_inline]] static bool HasNaN(Pack<float, 16> a, Pack<float, 16> b) {
+    return _mm512_cmp_ps_mask((__m512)a, (__m512)b, _CMP_UNORD_Q) != 0;
+  }
   [[gnu::always_inline]] static float WidenHalf(std::uint16_t x) { return _cvtsh_ss(x); }
   [[gnu::always_inline]] static std::uint16_t NarrowToHalf(float x) {
     return _cvtss_sh(x, _MM_FROUND_TO_NEAREST_INT);

@@ -97,7 +97,13 @@ struct ReduceElements {
         const auto stored = static_cast<std::uint16_t>(Rounded(x[0]) >> 16);
         __builtin_memcpy(to, &stored, sizeof(stored));
       } else {
-        const Bits<Register> stored = Rounded(x[0]) >> 16 | (Rounded(x[1]) & kUpper);
+        // Both registers at once: the halves that stay, and those that decide how they are rounded.
+        using Halves = Pack<std::uint16_t, static_cast<int>(sizeof(Register) / 2)>;
+        const auto a = __builtin_bit_cast(Bits<Register>, x[0]);
+        const auto b = __builtin_bit_cast(Bits<Register>, x[1]);
+        const auto upper = __builtin_bit_cast(Halves, a >> 16 | (b & kUpper));
+        const auto lower = __builtin_bit_cast(Halves, (a & ~kUpper) | b << 16);
+        const Halves stored = (lower | (upper & 1)) > 0x8000 ? upper + 1 : upper;
         __builtin_memcpy(to, &stored, sizeof(stored));
       }
     }
@@ -107,9 +113,8 @@ struct ReduceElements {
     using Bits = Pack<std::uint32_t, static_cast<int>(sizeof(Register) / sizeof(float))>;
 
     // To nearest even, in the upper half. The canonical NaN survives it, no other NaN gets here.
-    template <class Register>
-    [[gnu::always_inline]] static Bits<Register> Rounded(Register x) {
-      const auto bits = __builtin_bit_cast(Bits<Register>, x);
+    [[gnu::always_inline]] static std::uint32_t Rounded(float x) {
+      const auto bits = __builtin_bit_cast(std::uint32_t, x);
       return bits + 0x7FFFu + (bits >> 16 & 1u);
     }
   };

@@ -3,6 +3,7 @@
 // A file reduce_<level>.cc defines a tag type Simd in an anonymous namespace:
 //   kVectorBytes                   register width, or 0 for one element at a time
 //   WidenHalf(x), NarrowToHalf(x)  fp16 bits ↔ float, of one element and of a register of floats
+//   HasNaN(a, b)                   whether there is one in two registers of floats
 // Everything here is a member of a template over that tag. The tag has internal linkage, and so has
 // every instantiation: the linker cannot share code between files built for different CPUs. Keep it
 // so: no function outside of such a template, and no inline function of another header inside.
@@ -83,14 +84,19 @@ class ReduceKernels {
   }
 
   // With one NaN for all, so that the bits of a result do not tell who computed it.
-  template <class Value, class Register>
-  [[gnu::always_inline]] static Register Finished(Register x, double postscale) {
+  template <class Value, class Register, std::size_t parts>
+  [[gnu::always_inline]] static void Finish(Register (&x)[parts], double postscale) {
     if constexpr (std::is_floating_point_v<Value>) {
       constexpr Value kNaN = std::numeric_limits<Value>::quiet_NaN();
-      if (postscale != 1.0) x *= static_cast<Value>(postscale);
-      return x == x ? x : Register{} + kNaN;
-    } else {
-      return x;
+      if (postscale != 1.0) {
+        for (Register& part : x) part *= static_cast<Value>(postscale);
+      }
+      if constexpr (parts == 2) {
+        if (!Simd::HasNaN(x[0], x[1])) [[likely]] {
+          return;
+        }
+      }
+      for (Register& part : x) part = part == part ? part : Register{} + kNaN;
     }
   }
 
@@ -123,12 +129,7 @@ class ReduceKernels {
       }
     }
 #pragma GCC unroll 8
-    for (int g = 0; g < groups; ++g) {
-#pragma GCC unroll 2
-      for (int p = 0; p < kParts; ++p) {
-        result[g][p] = Finished<Value>(result[g][p], call.postscale);
-      }
-    }
+    for (int g = 0; g < groups; ++g) Finish<Value>(result[g], call.postscale);
     for (std::size_t d = 0; d < call.destination_count; ++d) {
       std::byte* const to = call.destinations[d] + offset;
 #pragma GCC unroll 8
@@ -158,11 +159,15 @@ class ReduceKernels {
     call.destination_count = destinations;
     call.prescale = 1.0;
     constexpr std::size_t kLine = 64;
-    std::size_t at = 0;
-    for (; at + kLine <= end; at += kLine) {
-      Block<Element, Combine::kSum, lanes, kLine / Simd::kVectorBytes>(call, at);
-    }
-    return at;
+    const auto scaled_by = [&](double postscale) __attribute__((always_inline)) {
+      call.postscale = postscale;
+      std::size_t at = 0;
+      for (; at + kLine <= end; at += kLine) {
+        Block<Element, Combine::kSum, lanes, kLine / Simd::kVectorBytes>(call, at);
+      }
+      return at;
+    };
+    return call.postscale == 1.0 ? scaled_by(1.0) : scaled_by(call.postscale);  // no loop asks
   }
 
   template <class Element, Combine combine>

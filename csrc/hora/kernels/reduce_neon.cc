@@ -14,6 +14,10 @@ struct Neon {
   [[gnu::always_inline]] static Pack<std::uint16_t, 4> NarrowToHalf(Pack<float, 4> x) {
     return (Pack<std::uint16_t, 4>)vcvt_f16_f32((float32x4_t)x);
   }
+  [[gnu::always_inline]] static bool HasNaN(Pack<float, 4> a, Pack<float, 4> b) {
+    const float largest = vmaxvq_f32(vmaxq_f32((float32x4_t)a, (float32x4_t)b));  // NaN wins
+    return largest != largest;
+  }
   [[gnu::always_inline]] static float WidenHalf(std::uint16_t x) {
     return static_cast<float>(__builtin_bit_cast(__fp16, x));
   }

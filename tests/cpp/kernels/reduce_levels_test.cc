@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <cstdio>
 #include <cstring>
+#include <numeric>
 #include <random>
 #include <string>
 #include <tuple>
@@ -179,6 +180,28 @@ TEST_P(ReduceLevels, GiveTheBitsOfTheContract) {
   }
 }
 
+// Ties, overflows and NaNs are too few among random numbers to be met in every lane.
+class SixteenBitLevels : public ReduceLevels {};
+
+TEST_P(SixteenBitLevels, RoundEveryValueAsOneElementIsRounded) {
+  std::vector<std::uint16_t> all(1u << 16);
+  std::iota(all.begin(), all.end(), std::uint16_t{0});
+  const auto sum = [&](CpuLevel at, std::uint16_t other, double postscale) {
+    SetCpuLevel(at);
+    std::vector<std::uint16_t> sums(all.size(), other);
+    std::byte* const to = std::as_writable_bytes(std::span(sums)).data();
+    const std::byte* const sources[] = {std::as_bytes(std::span(all)).data(), to};
+    Reduce({.dtype = dtype(), .postscale = postscale}, sources, {&to, 1}, all.size());
+    return sums;
+  };
+  for (const std::uint16_t other : {0x0001, 0x3C01, 0x3F80, 0xBB81, 0x7BFF, 0x7F7F, 0xFF80}) {
+    for (const double postscale : {1.0, 1.0 / 3}) {
+      EXPECT_TRUE(sum(CpuLevel::kScalar, other, postscale) == sum(level(), other, postscale))
+          << "plus " << other << ", times " << postscale;
+    }
+  }
+}
+
 std::string NameOf(const testing::TestParamInfo<std::tuple<CpuLevel, DType>>& info) {
   return std::string(ToString(std::get<0>(info.param))) + "_" +
          std::string(ToString(std::get<1>(info.param)));
@@ -189,6 +212,11 @@ const auto kLevels = testing::Values(CpuLevel::kScalar, CpuLevel::kNeon);
 #else
 const auto kLevels = testing::Values(CpuLevel::kScalar, CpuLevel::kAvx2, CpuLevel::kAvx512);
 #endif
+
+INSTANTIATE_TEST_SUITE_P(All, SixteenBitLevels,
+                         testing::Combine(kLevels,
+                                          testing::Values(DType::kFloat16, DType::kBFloat16)),
+                         NameOf);
 
 INSTANTIATE_TEST_SUITE_P(
     All, ReduceLevels,
