@@ -466,8 +466,8 @@ class GradientCollector:
         """``direct``: its gradient may be submitted here, by itself and as it is."""
     def hook(self, index: int) -> Callable[[Any], None]:
         """For ``register_post_accumulate_grad_hook``."""
-    def exchange(self, index: int, parameter: Any) -> None:
-        """Puts another parameter in the place of this one."""
+    def exchange(self, index: int, parameter: Any) -> None: ...  # puts it in the place of another
+    def holds(self, groups: Any) -> bool: ...  # the parameters of these param_groups, in order
     def set_key(self, index: int, key: str) -> None: ...
     def set_direct(self, index: int, direct: bool) -> None: ...
     def set_view(self, index: int, view: Any) -> None:
@@ -481,10 +481,11 @@ class GradientCollector:
 
         What the current stream of a GPU gets from then on comes after it.
         """
+    def reduce_all(self) -> bool:
+        """``submit``, ``wait`` and ``forget``; False where the caller has to go on with these."""
     def troubles(self) -> list[tuple[int, HoraError | None]]:
         """Where something is amiss: index, and the error, or None if somebody has changed it."""
-    def gradients(self) -> list[Any]:
-        """Those that were reduced here."""
+    def mark_changed(self) -> None: ...  # tells autograd of those that were reduced here
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
         """Says that the caller is reducing this one, and what it will need to end that."""
     def reclaim(self, indices: Sequence[int] | None = None) -> list[tuple[int, bool, Any]]:
@@ -494,7 +495,6 @@ class GradientCollector:
         """
     def is_under_way(self, index: int) -> bool: ...
     def passes_left(self, index: int) -> int: ...
-    def forget(self) -> None:
-        """All gradients may be computed anew."""
+    def forget(self) -> None: ...  # all gradients may be computed anew
     def start_over(self) -> None:
         """Those may that are not under way."""

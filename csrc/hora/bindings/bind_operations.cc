@@ -57,17 +57,6 @@ std::shared_ptr<DeviceUse> UseDevice(Engine& engine, const Operands& operands, T
   return std::move(*use);
 }
 
-// The engine writes behind autograd's back.
-void MarkChanged(PyObject* tensors, bool is_group) {
-  PyObject* mark = CallsOfTorch().mark_changed.ptr();
-  if (mark == nullptr) return;
-  const auto all = py::reinterpret_steal<py::object>(is_group ? PySequence_Tuple(tensors)
-                                                              : PyTuple_Pack(1, tensors));
-  if (!all) throw py::error_already_set();
-  const auto done = py::reinterpret_steal<py::object>(PyObject_CallOneArg(mark, all.ptr()));
-  if (!done) throw py::error_already_set();
-}
-
 // What Python passes by place.
 struct Arguments {
   PyObject* name;

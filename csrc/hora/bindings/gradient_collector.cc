@@ -5,18 +5,17 @@
 #include <optional>
 #include <utility>
 
-#include "hora/base/clock.h"
 #include "hora/bindings/instance.h"
 #include "hora/bindings/raise.h"
 #include "hora/bindings/tensor_access.h"
-#include "hora/bindings/without_gil.h"
+#include "hora/bindings/torch_calls.h"
+#include "hora/collectives/shm/streaming.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
 
-// How long a signal that arrives while this thread spins may go unnoticed.
 // Interned once; attributes are then found without hashing.
 PyObject* Name(const char* text) { return PyUnicode_InternFromString(text); }
 
@@ -82,10 +81,25 @@ void GradientCollector::Exchange(std::size_t index, py::object parameter) {
   exchanged.parameter = std::move(parameter);
 }
 
+bool GradientCollector::Holds(py::handle groups) const {
+  static PyObject* const kParams = Name("params");
+  if (!PyList_CheckExact(groups.ptr())) return false;
+  auto next = slots_.begin();
+  for (const py::handle group : py::reinterpret_borrow<py::list>(groups)) {
+    PyObject* all = PyDict_CheckExact(group.ptr()) ? PyDict_GetItem(group.ptr(), kParams) : nullptr;
+    if (all == nullptr || !PyList_CheckExact(all)) return false;
+    for (const py::handle parameter : py::reinterpret_borrow<py::list>(all)) {
+      if (next == slots_.end() || !parameter.is(next++->parameter)) return false;
+    }
+  }
+  return next == slots_.end();
+}
+
 void GradientCollector::SetView(std::size_t index, py::object view) {
   Slot& placed = slot(index);
   if (!ReadTensor(view, placed.view_memory)) throw py::type_error("a view is a dense tensor");
   placed.view = std::move(view);
+  viewed_bytes_ += placed.view_memory.nbytes();
   if (placed.state != State::kNoted || !IsOurs(placed)) return;
   PutIntoView(index);
   Note(slot(index));
@@ -141,7 +155,12 @@ void GradientCollector::PutIntoView(std::size_t index) {
     options_.on_foreign(index);
     return;
   }
-  std::memcpy(place.data, memory->data, memory->nbytes());
+  // Where all the others come before it is read again, it would only push them out of the cache.
+  if (viewed_bytes_ >= kPastCachesBytes && !early) {
+    CopyPastCaches(place.data, memory->data, memory->nbytes());
+  } else {
+    std::memcpy(place.data, memory->data, memory->nbytes());
+  }
   SetGradient(placed.parameter, placed.view);
 }
 
@@ -199,16 +218,23 @@ void GradientCollector::Wait() {
   DeviceEvent followed;  // gradients that were reduced together have one event
   for (Slot& slot : slots_) {
     if (!slot.handle) continue;
-    const Handle& handle = slot.handle->handle();
-    while (!handle.done()) {
-      {
-        const WithoutGil release;
-        set_->Wait(handle, SteadyClock::Instance().Now() + kSignalCheckInterval);
-      }
-      if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();
-    }
+    WaitUntilDone(*set_, slot.handle->handle());
     followed = slot.handle->FollowOnStream(followed);
   }
+}
+
+bool GradientCollector::ReduceAll() {
+  Submit();
+  const auto is_settled = [](const Slot& slot) {
+    return slot.state == State::kUnderWay ||
+           (slot.state == State::kAwaited && !RequiresGrad(slot.parameter));
+  };
+  if (!std::ranges::all_of(slots_, is_settled)) return false;
+  Wait();
+  if (!Troubles().empty()) return false;
+  MarkReduced();
+  Forget();
+  return reduced = true;
 }
 
 bool GradientCollector::IsOurs(const Slot& slot) {
@@ -228,12 +254,12 @@ py::list GradientCollector::Troubles() const {
   return troubles;
 }
 
-py::list GradientCollector::Gradients() const {
+void GradientCollector::MarkReduced() const {
   py::list gradients;
   for (const Slot& slot : slots_) {
     if (slot.state == State::kUnderWay) gradients.append(slot.gradient);
   }
-  return gradients;
+  MarkChanged(gradients.ptr(), /*is_group=*/true);
 }
 
 void GradientCollector::Expect(std::size_t index, py::object gradient, py::object reduction) {

@@ -43,6 +43,8 @@ class GradientCollector {
   void Add(pybind11::object parameter, bool direct);
   // Another parameter takes this one's place; its gradient has not come yet.
   void Exchange(std::size_t index, pybind11::object parameter);
+  // Whether these are the parameters in an optimizer's `param_groups`, in their order.
+  bool Holds(pybind11::handle groups) const;
   void SetKey(std::size_t index, std::string key) { slot(index).key = std::move(key); }
   void SetDirect(std::size_t index, bool direct) { slot(index).direct = direct; }
   // The parameter's gradient is to lie in this tensor, dense and of its shape and dtype.
@@ -59,10 +61,13 @@ class GradientCollector {
   // Blocks until the host is done with all that was submitted here; the current stream of a GPU
   // goes on after it. Raises what a signal handler raised.
   void Wait();
+  // Submit, Wait and Forget in one, and then `reduced`. False where the caller has to see to some
+  // gradient: it goes on with those three itself, of which nothing is done twice.
+  bool ReduceAll();
   // Of those, where something is amiss: (index, the operation's error), or (index, None) where the
   // gradient has been changed or replaced meanwhile.
   pybind11::list Troubles() const;
-  pybind11::list Gradients() const;  // all that were reduced here
+  void MarkReduced() const;  // lets autograd refuse what it has saved of those
 
   // The caller has started the reduction of this gradient, and will need `reduction` to end it.
   void Expect(std::size_t index, pybind11::object gradient, pybind11::object reduction);
@@ -109,6 +114,7 @@ class GradientCollector {
   const CollectorOptions options_;
   int passes_ = options_.passes;
   std::vector<Slot> slots_;
+  std::size_t viewed_bytes_ = 0;     // of all views that were given
   std::size_t pending_ = 0;          // not kAwaited
   std::size_t last_pending_ = 0;     // … in the step before, at its end
   std::shared_ptr<ProcessSet> set_;  // of what is under way

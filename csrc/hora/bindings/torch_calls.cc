@@ -9,6 +9,16 @@ TorchCalls& CallsOfTorch() {
   return *calls;
 }
 
+void MarkChanged(PyObject* tensors, bool is_group) {
+  PyObject* mark = CallsOfTorch().mark_changed.ptr();
+  if (mark == nullptr) return;
+  const auto all = py::reinterpret_steal<py::object>(is_group ? PySequence_Tuple(tensors)
+                                                              : PyTuple_Pack(1, tensors));
+  if (!all) throw py::error_already_set();
+  const auto done = py::reinterpret_steal<py::object>(PyObject_CallOneArg(mark, all.ptr()));
+  if (!done) throw py::error_already_set();
+}
+
 bool ProfilerRange::IsRecorded() {
   PyObject* ask = CallsOfTorch().is_profiling.ptr();
   if (ask == nullptr) return false;

@@ -18,6 +18,9 @@ struct TorchCalls {
 
 TorchCalls& CallsOfTorch();
 
+// The engine writes behind autograd's back: tells it of a tensor, or of a sequence of them.
+void MarkChanged(PyObject* tensors, bool is_group);
+
 // The range "hora::<kind> <name>" of PyTorch's profiler, while it lives. For where one is recorded,
 // which is asked first.
 class ProfilerRange {

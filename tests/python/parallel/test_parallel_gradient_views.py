@@ -135,6 +135,19 @@ def test_the_bits_are_those_of_ordinary_gradients(hvd, loop, overlap):
     assert in_place_bytes(hvd) == between
 
 
+def test_gradients_that_outgrow_the_caches_come_whole(hvd):
+    weights = [nn.Parameter(torch.zeros(count)) for count in ((4 << 20) + 3, 5, 1001)]
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(weights, lr=1.0), op=hvd.Sum, gradient_as_bucket_view=True, overlap=False
+    )
+    patterns = [torch.arange(len(weight)) % 251 for weight in weights]
+    for weight, pattern in zip(weights, patterns, strict=True):
+        (weight * pattern * (hvd.rank() + 1)).sum().backward()
+    optimizer.step()
+    for weight, pattern in zip(weights, patterns, strict=True):
+        assert weight.equal(-pattern.float() * sum(range(1, hvd.size() + 1)))
+
+
 @pytest.mark.parametrize(
     "options",
     [

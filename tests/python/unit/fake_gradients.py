@@ -55,6 +55,10 @@ class GradientCollector:
             parameter, self.slots[index].direct, self.passes, self.slots[index].key
         )
 
+    def holds(self, groups):
+        now = [id(parameter) for group in groups for parameter in group["params"]]
+        return now == [id(slot.parameter) for slot in self.slots]
+
     def hook(self, index):
         return lambda parameter: self.on_gradient(index)
 
@@ -135,11 +139,15 @@ class GradientCollector:
                     error = raised
                 self.found.append((index, is_ours, error))
 
+    def reduce_all(self):
+        return False  # the long way does the same
+
     def troubles(self):
         return [(index, error) for index, ours, error in self.found if error or not ours]
 
-    def gradients(self):
-        return [slot.gradient for slot in self.slots if slot.handle is not None]
+    def mark_changed(self):
+        reduced = [slot.gradient for slot in self.slots if slot.handle is not None]
+        torch.autograd.graph.increment_version(reduced)
 
     def expect(self, index, gradient, reduction):
         self.keep(self.slots[index], gradient, "expected")

@@ -265,7 +265,7 @@ class DistributedOptimizer(WrappedOptimizer):
 
     def _follow(self) -> None:
         """Takes in what the script has exchanged, added or removed inside the wrapped optimizer."""
-        places, new = exchange_parameters(self._reducer, parameters_of(self._inner))
+        places, new = exchange_parameters(self._reducer, self._inner)
         if places:
             self._strategy.parameters_exchanged(places)
         if new:

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import is_
-
 import torch
 
 from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.optimizer.parameter_names import parameters_of
 
 __all__ = ["exchange_parameters"]
 
 
 def exchange_parameters(
-    reducer: GradientReducer, now: Sequence[torch.Tensor]
+    reducer: GradientReducer, optimizer: torch.optim.Optimizer
 ) -> tuple[list[int], list[torch.Tensor]]:
     """Puts new parameters in the places of those that are gone.
 
     Returns these places, and the new parameters for which there was none.
     """
-    before = reducer.parameters
-    if len(now) == len(before) and all(map(is_, now, before)):
+    if reducer.holds(optimizer.param_groups):
         return [], []
+    before, now = reducer.parameters, parameters_of(optimizer)
     known, wanted = set(map(id, before)), set(map(id, now))
     new = [parameter for parameter in now if id(parameter) not in known]
     places = []

@@ -34,9 +34,6 @@ from hora.torch.optimizer.weights import explained, start_each, start_one, start
 
 __all__ = ["GradientReducer"]
 
-# Reductions write behind PyTorch's back; this lets autograd refuse a stale saved tensor.
-_mark_all_changed = torch.autograd.graph.increment_version
-
 # Is told the name and the parameter of a gradient that is there, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
 
@@ -61,6 +58,7 @@ class GradientReducer:
     groups of them itself; ``finish`` then only waits.
 
     Attributes:
+        holds: tells whether the parameters are those of some ``param_groups``, in their order.
         weight: how much this rank counts in averages; None as long as all count alike.
     """
 
@@ -107,6 +105,7 @@ class GradientReducer:
             WeakMethod(self._on_foreign),
         )
         self._collector.early = listener is not None
+        self.holds = self._collector.holds
         self._hooks: dict[int, RemovableHandle] = {}  # by the slot's index
         weakref.finalize(self, _remove, self._hooks).atexit = False
         self._living.add(self)
@@ -288,6 +287,8 @@ class GradientReducer:
         self.name_now()
         if self._unplaced:
             self.place()
+        if not (self._listener or self._groups or self._overrun) and collector.reduce_all():
+            return
         try:
             self._submit_all()
             if self._atoned:
@@ -449,7 +450,7 @@ class GradientReducer:
         problems = []
         for index, error in self._collector.troubles():
             problems += self._told(index, error or self._theft(index))
-        _mark_all_changed(self._collector.gradients())
+        self._collector.mark_changed()
         problems += self._reclaimed(None)
         self._forget()
         if problems:

@@ -108,7 +108,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return value
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if self._is_own(name):
+        if name in self._own or self._is_own(name):  # the first in every step, without a call
             object.__setattr__(self, name, value)
         else:
             setattr(self._inner, name, value)
