@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 Record = dict[str, Any]
@@ -24,18 +26,36 @@ class Row:
     wanted: str
     reached: str
     met: bool | None  # None: the run did not measure it
+    is_beyond_machine: bool = False  # the same ranks miss it without any communication, too
+
+    @property
+    def verdict(self) -> str:
+        """In a word or three."""
+        if self.met is None:
+            return "–"
+        return "met" if self.met else "beyond this machine" if self.is_beyond_machine else "missed"
+
+    def beside(self, limit: Row) -> Row:
+        """With the figure that the same goal reaches without any communication, if it is known."""
+        if self.met is None or limit.met is None:
+            return self
+        figure = re.split(r" \(|[;,] ", limit.reached)[0]
+        reached = f"{self.reached}; {figure} without any communication"
+        return replace(self, reached=reached, is_beyond_machine=not limit.met)
 
 
-class Microseconds(float):
+class Median(float):
     """A median, with what nine of ten samples stay below."""
 
     p90: float | None = None
 
     @classmethod
-    def of(cls, record: Record) -> Microseconds:
-        """What a record says."""
-        time = cls(record["time_us"])
-        time.p90 = record.get("p90_us")
+    def of(cls, record: Record | None, key: str = "time_us", p90: str = "p90_us") -> Median | None:
+        """What a record says, if there is one."""
+        if record is None:
+            return None
+        time = cls(record[key])
+        time.p90 = record.get(p90)
         return time
 
 
@@ -59,17 +79,17 @@ class Figures:
         """Microseconds of a float32 collective, an allreduce unless ``op`` is given."""
         what = {"op": "allreduce", "dtype": "float32", "section": "sizes"} | more
         record = self.find(**what, peer=peer, bytes=nbytes, mode=mode, ranks=ranks)
-        return None if record is None else Microseconds.of(record)
+        return Median.of(record)
 
     def burst(self, peer: str, name: str, mode: str = "default") -> float | None:
         """Microseconds of a burst of tensors."""
         record = self.find("bursts", peer=peer, op=f"burst.{name}", mode=mode)
-        return None if record is None else Microseconds.of(record)
+        return Median.of(record)
 
     def step(self, model: str, mode: str) -> float | None:
         """Microseconds of a training step."""
         record = self.find("training", model=model, mode=mode)
-        return None if record is None else float(record["time_us"])
+        return Median.of(record)
 
     def best(
         self, peers: Iterable[str], nbytes: int, ranks: int = 2, **more: Any
@@ -162,18 +182,22 @@ def large_messages(f: Figures) -> Iterator[Row]:
         for mode, how, most, factor in ways:
             core, python = (f.us(peer, large, mode, ranks) for peer in ("hora-core", "hora"))
             yield within(goal, f"{what}, core, {how}", most, core, limit)
-            yield times(goal, f"{what}, Python, {how}", factor, python, gloo)
+            row = partial(times, goal, f"{what}, Python, {how}", factor, other=gloo)
+            yield row(python).beside(row(f.us("hora", large, "local", ranks)))
 
 
 def slow_moments(f: Figures) -> Iterator[Row]:
     """P8: what nine of ten calls stay below, beside the median."""
+
+    def spread(what: str, median: float | None) -> Row:
+        return within("P8", what, 1.3, getattr(median, "p90", None), named(median, "the median"))
+
     for section, where in (("sizes", ""), ("loaders", ", beside two loaders per rank")):
         for nbytes, size in ((MIB, "1 MiB"), (16 * MIB, "16 MiB"), (64 * MIB, "64 MiB")):
+            limit = spread("", f.us("hora", nbytes, "local", section=section))
             for mode, how in (("default", "copying"), ("zero", "zero-copy")):
-                median = f.us("hora", nbytes, mode, section=section)
-                p90 = getattr(median, "p90", None)
                 what = f"{size}, Python, {how}{where}, nine of ten calls"
-                yield within("P8", what, 1.3, p90, named(median, "the median"))
+                yield spread(what, f.us("hora", nbytes, mode, section=section)).beside(limit)
 
 
 def half_precision(f: Figures) -> Iterator[Row]:
@@ -188,35 +212,42 @@ def half_precision(f: Figures) -> Iterator[Row]:
 def bursts(f: Figures) -> Iterator[Row]:
     """P10, P11."""
     bucket = named(f.burst("gloo", "resnet50"), "one flat gloo bucket")
-    copying, zero = f.burst("hora", "resnet50"), f.burst("hora", "resnet50", "zero")
-    what = "161 tensors of ResNet-50, Python"
-    yield times("P10", f"{what}, copying", 7, copying, bucket)
-    yield times("P10", f"{what}, zero-copy", 12, zero, bucket)
-    yield at_most("P11", "500 × 64 floats, Python", 700, f.burst("hora", "500x64"), "µs")
+    for mode, how, factor in (("default", "copying", 7), ("zero", "zero-copy", 12)):
+        row = partial(
+            times, "P10", f"161 tensors of ResNet-50, Python, {how}", factor, other=bucket
+        )
+        yield row(f.burst("hora", "resnet50", mode)).beside(
+            row(f.burst("hora", "resnet50", "local"))
+        )
+    small = partial(at_most, "P11", "500 × 64 floats, Python", 700, unit="µs")
+    yield small(f.burst("hora", "500x64")).beside(small(f.burst("hora", "500x64", "local")))
+
+
+def added(model: str, percent: int, alone: float | None, step: float | None) -> Row:
+    """What a step takes beyond that of a single process."""
+    what, wanted = f"communication's share, {model}", f"≤ {percent} % of a single process's step"
+    if step is None or alone is None:
+        return Row("P12", what, wanted, "not measured", None)
+    more = 100 * (step / alone - 1)
+    return Row("P12", what, wanted, f"{more:+.1f} %", more <= percent)
 
 
 def training(f: Figures) -> Iterator[Row]:
     """P12: hora is its better mode, as a user would choose it."""
-    for model, factor, share in (("digits", 3, 5), ("gpt", 1.7, 5), ("wide", 1.7, 8)):
-        step = {
-            mode: time_us
-            for mode in ("alone", "lockstep", "hora", "views", "gloo")
-            if (time_us := f.step(model, mode)) is not None
-        }
-        own = min((step[mode] for mode in ("hora", "views") if mode in step), default=None)
-        ddp = named(step.get("gloo"), "DDP on gloo")
-        yield times("P12", f"training step, {model}", factor, own, ddp)
-        what, wanted = f"communication's share, {model}", f"≤ {share} % of a single process's step"
-        if own is None or "alone" not in step:
-            yield Row("P12", what, wanted, "not measured", None)
-            continue
-        added = 100 * (own / step["alone"] - 1)
-        reached = f"{added:+.1f} %"
-        if lockstep := step.get("lockstep"):
-            reached += (
-                f", {100 * (own / lockstep - 1):+.1f} % of the slower of two that only compute"
+    for model, factor, percent in (("digits", 3, 5), ("gpt", 1.7, 5), ("wide", 1.7, 8)):
+        own = min(filter(None, (f.step(model, mode) for mode in ("hora", "views"))), default=None)
+        lockstep = f.step(model, "lockstep")  # the slower of two that only compute
+        ddp = named(f.step(model, "gloo"), "DDP on gloo")
+        ratio = partial(times, "P12", f"training step, {model}", factor, other=ddp)
+        yield ratio(own).beside(ratio(lockstep))
+        share = partial(added, model, percent, f.step(model, "alone"))
+        row = share(own).beside(share(lockstep))
+        if own and lockstep:
+            row = replace(
+                row,
+                reached=f"{row.reached}, and {100 * (own / lockstep - 1):+.1f} % on top of that",
             )
-        yield Row("P12", what, wanted, reached, added <= share)
+        yield row
 
 
 def process_groups(f: Figures) -> Iterator[Row]:
@@ -238,11 +269,8 @@ def process_groups(f: Figures) -> Iterator[Row]:
         for model, factor in (("digits", 2), ("gpt", 1.2))
     ]
     for what, factor, (own, gloo, nothing), name in table:
-        row = times("P20", what, factor, own, named(gloo, name))
-        if gloo is not None and nothing is not None:
-            most = f"; {gloo / nothing:.2f} × without any communication"
-            row = replace(row, reached=row.reached + most)
-        yield row
+        row = partial(times, "P20", what, factor, other=named(gloo, name))
+        yield row(own).beside(row(nothing))
     for model in ("digits", "gpt", "wide"):
         other = named(f.step(model, "fsdp-gloo"), "FSDP2 on gloo")
         yield times("P20", f"step of FSDP2, {model}", 1, f.step(model, "fsdp"), other)
@@ -250,17 +278,20 @@ def process_groups(f: Figures) -> Iterator[Row]:
 
 def footprint(f: Figures) -> Iterator[Row]:
     """P13, P15."""
-    idle, start = f.find("idle") or {}, f.find("startup") or {}
+    idle, start = f.find("idle") or {}, f.find("startup")
     yield at_most("P13", "idle process", 0.1, idle.get("cpu_percent"), "% of a core")
     yield at_most("P13", "memory beyond import torch", 20, idle.get("extra_MiB"), "MiB")
-    yield at_most("P15", "init of 4 local ranks", 60, start.get("init_ms"), "ms")
-    yield at_most("P15", "import beyond import torch", 30, start.get("import_hora_ms"), "ms")
+    yield at_most(
+        "P15", "init of 4 local ranks", 60, Median.of(start, "init_ms", "init_p90_ms"), "ms"
+    )
+    imported = Median.of(start, "import_hora_ms", "import_hora_p90_ms")
+    yield at_most("P15", "import beyond import torch", 30, imported, "ms")
 
 
 def negotiation(f: Figures) -> Iterator[Row]:
     """P14."""
-    round_ = f.find("negotiation", what="round") or {}
-    yield at_most("P14", "161 cached tensors negotiated", 20, round_.get("time_us"), "µs")
+    round_ = Median.of(f.find("negotiation", what="round"))
+    yield at_most("P14", "161 cached tensors negotiated", 20, round_, "µs")
     root = f.find("negotiation", what="coordinator")
     what, wanted = "simulated root, 131,072 ranks", "≤ 2 × fan-out messages, ≤ the latency's limit"
     if root is None:
@@ -356,10 +387,8 @@ def table(records: Iterable[Record]) -> list[Row]:
 
 def markdown(rows: Iterable[Row]) -> str:
     """The table as a page shows it."""
-    verdict = {True: "met", False: "**missed**", None: "–"}
     lines = ["| goal | what | wanted | reached | |", "|---|---|---|---|---|"]
-    lines += [
-        f"| {row.goal} | {row.what} | {row.wanted} | {row.reached} | {verdict[row.met]} |"
-        for row in rows
-    ]
+    for row in rows:
+        verdict = f"**{row.verdict}**" if row.met is False else row.verdict
+        lines.append(f"| {row.goal} | {row.what} | {row.wanted} | {row.reached} | {verdict} |")
     return "\n".join(lines) + "\n"

@@ -18,6 +18,11 @@ MAX_SAMPLES = 40
 SHORT_US, SAMPLE_US = 90.0, 1000.0
 
 
+def p90(times: Sequence[float]) -> float:
+    """Nine of ten samples took less: the slowest moments decide about a step of all ranks."""
+    return sorted(times)[len(times) * 9 // 10]
+
+
 @dataclass(frozen=True)
 class Entrant:
     """What one peer is asked to do."""
@@ -53,8 +58,8 @@ class Tally:
 
     @property
     def p90_us(self) -> float:
-        """Nine of ten samples took less: the slowest moments decide about a step of all ranks."""
-        return sorted(self.all_us)[len(self.all_us) * 9 // 10]
+        """Of all samples."""
+        return p90(self.all_us)
 
 
 @dataclass(frozen=True)

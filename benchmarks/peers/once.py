@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from driver import RunningPeer
+from measuring import p90
 from peers import python_peer
 
 Progress = Callable[[str], None]
 IDLE_S = 5.0
 STARTS = 5
-IMPORTS = 5
+IMPORTS = 11
 STEPS = {"idle": 2, "startup": STARTS + IMPORTS}
 
 IMPORT_PROGRAM = """
@@ -86,6 +87,8 @@ def startup(progress: Progress) -> Iterator[dict[str, Any]]:
         "section": "startup",
         "ranks": 4,
         "init_ms": statistics.median(inits),
+        "init_p90_ms": p90(inits),
         "import_torch_ms": statistics.median(first for first, _ in imports),
         "import_hora_ms": statistics.median(second for _, second in imports),
+        "import_hora_p90_ms": p90([second for _, second in imports]),
     }

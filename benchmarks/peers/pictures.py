@@ -37,7 +37,7 @@ def curves(records: list[Record], ranks: int, value: str) -> dict[str, Curve]:
     for record in records:
         wanted = record.get("section") == "sizes" and record.get("ranks") == ranks
         other_memory = record.get("peer") == "memory" and record.get("mode") != "in_place"
-        if wanted and value in record and not other_memory:
+        if wanted and value in record and not other_memory and record["mode"] != "local":
             found[label(record)][record["bytes"]] = record[value]
     return {name: sorted(points.items()) for name, points in found.items()}
 

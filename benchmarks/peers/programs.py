@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import report
+from measuring import p90
 
 Progress = Callable[[str], None]
 BENCHMARKS = Path(__file__).resolve().parents[1]
@@ -58,10 +60,13 @@ def negotiation(progress: Progress, programs: Path) -> Iterator[dict[str, Any]]:
     """
     progress("negotiating")
     command = (str(programs / "negotiator_bench"), "--benchmark_filter=CachedRound/161$")
-    text = _output_of(*command, "--benchmark_format=json", timeout=120)
-    (found,) = json.loads(text)["benchmarks"]
-    assert found["time_unit"] == "ns"
-    yield {"section": "negotiation", "what": "round", "time_us": found["real_time"] / 1e3}
+    often = ("--benchmark_repetitions=20", "--benchmark_min_time=0.1")
+    text = _output_of(*command, *often, "--benchmark_format=json", timeout=120)
+    runs = [run for run in json.loads(text)["benchmarks"] if run["run_type"] == "iteration"]
+    assert runs[0]["time_unit"] == "ns"
+    times = [run["real_time"] / 1e3 for run in runs]
+    figures = {"time_us": statistics.median(times), "p90_us": p90(times)}
+    yield {"section": "negotiation", "what": "round"} | figures
     progress("")
     simulated = report.RESULTS / "coordinator.jsonl"
     if simulated.exists():

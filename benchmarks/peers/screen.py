@@ -64,6 +64,10 @@ def show(records: Iterable[dict[str, Any]], console: Console) -> None:
     """A table per section and number of ranks: a line per peer, a column per operation, µs."""
     groups: dict[tuple[str, int, str], list[dict[str, Any]]] = {}
     for record in records:
+        if record["section"] == "machine":
+            console.print(f"{record['cores']} cores of {record['cpu']}", markup=False)
+            for what, chosen in record["chosen"].items():
+                console.print(f"  {what}: {chosen}", markup=False)
         if "op" in record and "time_us" in record:
             groups.setdefault((record["section"], record["ranks"], record["op"]), []).append(record)
     for (section, ranks, op), group in groups.items():
@@ -91,7 +95,7 @@ def show_goals(rows: Iterable[Row], console: Console) -> None:
         table.add_column(name)
     for row in rows:
         if row.met is not None:
-            verdict = "[green]met" if row.met else "[red]missed"
+            verdict = f"[{'green' if row.met else 'red'}]{row.verdict}"
             table.add_row(row.goal, row.what, row.wanted, row.reached, verdict)
     if table.row_count:
         console.print(table)

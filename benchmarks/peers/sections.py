@@ -25,6 +25,7 @@ EXTRA_MODES: dict[str, dict[str, tuple[str, ...]]] = {
     "hora-core": {"allreduce": ("ordered", "zero")},
     "hora": {"allreduce": ("zero",)},
 }
+LOCAL = "local"  # hora's ranks without any communication: what the machine allows
 MEMORY_MODES = ("read", "write", "copy", "in_place")
 
 
@@ -52,6 +53,8 @@ class Bench:
                 continue
             name = peer.peer.name
             modes: tuple[str, ...] = ("default", *EXTRA_MODES.get(name, {}).get(op, ()))
+            if name == "hora" and op == "allreduce" and nbytes >= MIB:
+                modes += (LOCAL,)
             if name == "memory":
                 modes = MEMORY_MODES if op == "allreduce" and nbytes >= 64 * KIB else ()
             found += [
@@ -97,12 +100,7 @@ def loaders(bench: Bench) -> Iterator[Record]:
     for peer in readers:
         peer.ask(f"loaders {LOADERS}")
     for nbytes in (MIB, 16 * MIB, 64 * MIB):
-        entrants = [
-            Entrant(peer, Case("allreduce", nbytes, mode=mode))
-            for peer in readers
-            for mode in ("default", *EXTRA_MODES.get(peer.peer.name, {}).get("allreduce", ()))
-            if not peer.broken
-        ]
+        entrants = [one for one in bench.entrants("allreduce", nbytes) if one.peer in readers]
         yield from bench.measure("loaders", entrants, f"beside loaders, {format_bytes(nbytes)}")
     for peer in readers:
         if not peer.broken:
@@ -122,10 +120,13 @@ def bursts(bench: Bench) -> Iterator[Record]:
     """Many tensors at once, as a backward pass submits them (P10, P11)."""
     network, small = resnet50(), (64,) * 500
     works = {
-        "hora": [Burst("resnet50", network), Burst("resnet50", network, "zero")],
+        "hora": [Burst("resnet50", network, mode) for mode in ("default", "zero", LOCAL)],
         "gloo": [Burst("resnet50", network)],
     }
-    tiny = {"hora": [Burst("500x64", small)], "gloo": [Burst("500x64", small, "each")]}
+    tiny = {
+        "hora": [Burst("500x64", small), Burst("500x64", small, LOCAL)],
+        "gloo": [Burst("500x64", small, "each")],
+    }
     many = {"hora": [Burst("161x1", (1,) * 161)]}
     for what, table in (("ResNet-50", works), ("500 × 64", tiny), ("161 × 1", many)):
         entrants = [

@@ -14,7 +14,8 @@ By turns, on the same ranks in one run, so that a noisy machine is noisy for all
     fsdp      fully_shard on hora; fsdp-gloo: on gloo
 
 Every process computes the same local batch in all of them. Times are the median over turns of rank
-0's mean time per step in a turn. ``lockstep`` is made of ``apart``: each step counted with the time
+0's mean time per step in a turn; nine of ten single steps stay below ``p90``.
+``lockstep`` is made of ``apart``: each step counted with the time
 of its slowest rank, which is what ranks that wait for each other pay when communication is free.
 ``added`` is what a step costs beyond ``alone``, ``beside`` beyond ``apart``, ``beyond`` beyond
 ``lockstep``; ``gloo``: how many times as long DDP takes on gloo.
@@ -138,8 +139,8 @@ def step_times(step: Step, steps: int) -> torch.Tensor:
     return torch.tensor(marks, dtype=torch.float64).diff()
 
 
-def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, list[float]]:
-    """Seconds per step of rank 0, for each turn of each mode."""
+def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, list[torch.Tensor]]:
+    """Seconds of rank 0's steps, for each turn of each mode."""
     import hora.torch as hvd
 
     count = {}
@@ -147,8 +148,7 @@ def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, 
         step_times(step, 10)
         longest = hvd.allreduce(step_times(step, 10).mean(), op=hvd.Max).item()
         count[mode] = max(2, int(seconds / longest))
-    means: dict[str, list[float]] = {mode: [] for mode in steps_of}
-    means["lockstep"] = []
+    taken: dict[str, list[torch.Tensor]] = {mode: [] for mode in (*steps_of, "lockstep")}
     for _ in range(turns):
         for mode, step in steps_of.items():
             hvd.barrier()
@@ -157,18 +157,20 @@ def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, 
             times = step_times(step, 1 + count[mode])[1:]  # the first one fills the caches
             if mode == "free":
                 times = hvd.allreduce(times, op=hvd.Max)
-            means[mode].append(times.mean().item())
+            taken[mode].append(times)
             if mode == "apart":
-                means["lockstep"].append(hvd.allreduce(times, op=hvd.Max).mean().item())
-    return means
+                taken["lockstep"].append(hvd.allreduce(times, op=hvd.Max))
+    return {mode: times for mode, times in taken.items() if times}
 
 
-def print_table(workload: Workload, ranks: int, median: dict[str, float]) -> None:
+def print_table(
+    workload: Workload, ranks: int, median: dict[str, float], p90: dict[str, float]
+) -> None:
     tensors = len(list(workload.model.parameters()))
     print(f"# {ranks} ranks, {tensors} gradients, {workload.gradient_bytes} bytes")
-    print(f"{'mode':>9} {'us/step':>10} {'added':>8} {'beside':>8} {'beyond':>8} {'gloo':>6}")
+    print(f"{'mode':>9} {'us/step':>10} {'p90':>10}", "   added   beside   beyond   gloo")
     for mode, seconds in median.items():
-        columns = [f"{mode:>9} {seconds * 1e6:>10.1f}"]
+        columns = [f"{mode:>9} {seconds * 1e6:>10.1f} {p90[mode] * 1e6:>10.1f}"]
         for base in ("alone", "apart", "lockstep"):
             text = f"{100 * (seconds / median[base] - 1):+.1f}%" if base in median else ""
             columns.append(f"{text:>8}")
@@ -176,11 +178,16 @@ def print_table(workload: Workload, ranks: int, median: dict[str, float]) -> Non
         print(*columns, flush=True)
 
 
-def records(args: argparse.Namespace, ranks: int, median: dict[str, float]) -> list[str]:
+def records(
+    args: argparse.Namespace, ranks: int, median: dict[str, float], p90: dict[str, float]
+) -> list[str]:
     """One line of JSON for each mode."""
     equal = {"benchmark": "train_step", "model": args.model, "ranks": ranks}
     return [
-        json.dumps(equal | {"mode": mode, "time_us": seconds * 1e6}, sort_keys=True)
+        json.dumps(
+            equal | {"mode": mode, "time_us": seconds * 1e6, "p90_us": p90[mode] * 1e6},
+            sort_keys=True,
+        )
         for mode, seconds in median.items()
     ]
 
@@ -192,13 +199,14 @@ def work(args: argparse.Namespace) -> None:
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
     hvd.init()
     steps_of = steps_by_mode(WORKLOADS[args.model], args.modes.split(","))
-    means = measure(steps_of, args.turns, args.seconds)
+    taken = measure(steps_of, args.turns, args.seconds)
     if hvd.rank() == 0:
-        median = {mode: statistics.median(times) for mode, times in means.items() if times}
-        print_table(WORKLOADS[args.model](), hvd.size(), median)
+        median = {mode: statistics.median(t.mean().item() for t in taken[mode]) for mode in taken}
+        p90 = {mode: torch.cat(times).quantile(0.9).item() for mode, times in taken.items()}
+        print_table(WORKLOADS[args.model](), hvd.size(), median, p90)
         if args.output:
             with args.output.open("a") as out:
-                out.writelines(f"{line}\n" for line in records(args, hvd.size(), median))
+                out.writelines(f"{line}\n" for line in records(args, hvd.size(), median, p90))
     hvd.shutdown()
 
 

@@ -41,7 +41,11 @@ def await_imports(folder: Path) -> None:
 
 
 class Hora:
-    """By name, negotiated, blocking. Mode ``zero``: tensors in symmetric memory."""
+    """By name, negotiated, blocking. Mode ``zero``: tensors in symmetric memory.
+
+    Mode ``local``: no communication; PyTorch negates each tensor in place, which reads and writes
+    it once, as any reduction must.
+    """
 
     has_results = True
     batches: Iterator[Any] = itertools.repeat(None)
@@ -59,7 +63,7 @@ class Hora:
 
     def empty(self, count: int, dtype: torch.dtype, mode: str) -> torch.Tensor:
         """Memory for one operand; symmetric memory is kept for the next order of this size."""
-        if mode == "default":
+        if mode in ("default", "local"):
             return torch.empty(count, dtype=dtype)
         if mode != "zero" or not hasattr(self.hvd, "symmetric_empty"):
             raise UnsupportedError(f"mode {mode}")
@@ -70,6 +74,11 @@ class Hora:
 
     def barrier(self) -> None:
         self.hvd.barrier()
+
+    def earliest(self, times: list[float]) -> list[float]:
+        """Over the ranks, which have the clock of one machine."""
+        own = torch.tensor(times, dtype=torch.float64)
+        return list(self.hvd.allreduce(own, op=self.hvd.Min).tolist())
 
     def call(self, op: str, source: torch.Tensor, target: torch.Tensor) -> Call:
         hvd, name = self.hvd, f"bench.{op}.{source.numel()}.{source.dtype}"
@@ -169,17 +178,19 @@ def expected(library: Library, op: str, count: int, dtype: torch.dtype) -> torch
     return (total if op == "allreduce" else total[mine]).to(dtype)
 
 
-def timed(library: Library, call: Call, samples: int, calls: int) -> list[float]:
+def timed(library: Library, call: Call, samples: int, calls: int, mode: str = "") -> list[float]:
     """Microseconds per call of each sample; the first sample warms up and is left out."""
-    times = []
+    begins, ends = [], []
     for _ in range(samples + 1):
         next(library.batches)
         library.barrier()
-        begin = time.perf_counter()
+        begins.append(time.perf_counter())
         for _ in range(calls):
             call()
-        times.append((time.perf_counter() - begin) * 1e6 / calls)
-    return times[1:]
+        ends.append(time.perf_counter())
+    if mode == "local" and isinstance(library, Hora):
+        begins = library.earliest(begins)  # the first rank of a collective waits for the last
+    return [(end - begin) * 1e6 / calls for begin, end in zip(begins, ends, strict=True)][1:]
 
 
 def run(library: Library, words: list[str]) -> str:
@@ -195,16 +206,21 @@ def run(library: Library, words: list[str]) -> str:
     target = source
     if op not in IN_PLACE:
         target = torch.zeros(part if op == "reducescatter" else count, dtype=dtype)
-    call = library.call(op, source, target)
+    call = source.neg_ if mode == "local" else library.call(op, source, target)
     wrong = 0
-    if check == "1" and library.has_results:
+    if check == "1" and library.has_results and mode != "local":
         source.copy_(value_at(library.rank, source.numel(), dtype))
         result = call()
         found = result if isinstance(result, torch.Tensor) else target
         wrong = int((found != expected(library, op, count, dtype)).sum())
     source.zero_()
-    times = timed(library, call, int(samples), int(calls))
+    times = timed(library, call, int(samples), int(calls), mode)
     return f"ok {wrong} " + " ".join(f"{time:.3f}" for time in times)
+
+
+def negate_each(tensors: list[torch.Tensor]) -> None:
+    for tensor in tensors:
+        tensor.neg_()
 
 
 def burst(library: Library, words: list[str]) -> str:
@@ -219,7 +235,7 @@ def burst(library: Library, words: list[str]) -> str:
     tensors = [flat[offset : offset + size] for offset, size in pairs]
     if isinstance(library, ProcessGroup) and mode == "default":
         tensors = [flat]
-    if mode == "default" and isinstance(library, Hora):
+    if mode != "zero" and isinstance(library, Hora):
         tensors = [tensor.clone() for tensor in tensors]
     for tensor in tensors:
         tensor.fill_(library.rank + 1)
@@ -229,7 +245,8 @@ def burst(library: Library, words: list[str]) -> str:
     wrong = sum(int((tensor != exact).sum()) for tensor in tensors)
     for tensor in tensors:
         tensor.zero_()
-    times = timed(library, lambda: library.burst(tensors), int(samples), 1)
+    work = negate_each if mode == "local" else library.burst
+    times = timed(library, lambda: work(tensors), int(samples), 1, mode)
     return f"ok {wrong} " + " ".join(f"{time:.3f}" for time in times)
 
 

@@ -92,6 +92,32 @@ def test_goals_are_met_missed_or_open():
     assert {row.goal for row in rows.values()} == {f"P{n}" for n in range(1, 21)}
 
 
+@pytest.mark.parametrize(
+    ("own", "local", "verdict"),
+    [(120.0, 200.0, "met"), (150.0, 110.0, "missed"), (150.0, 140.0, "beyond this machine")],
+)
+def test_a_goal_is_beyond_a_machine_that_misses_it_without_communication(own, local, verdict):
+    records = [
+        sized("hora", 1 << 20, 100.0, p90_us=own),
+        sized("hora", 1 << 20, 100.0, "local", p90_us=local),
+    ]
+    (row,) = (row for row in module("goals").table(records) if row.met is not None)
+    assert row.verdict == verdict
+    assert row.reached.endswith(f"100 µs); {local / 100:.2f} × without any communication")
+
+
+def test_training_is_held_against_one_process_and_against_two_that_only_compute():
+    times = {"alone": 1000.0, "lockstep": 1100.0, "hora": 1210.0, "views": 1155.0, "gloo": 2310.0}
+    step = {"section": "training", "model": "gpt"}
+    records = [step | {"mode": m, "time_us": us, "p90_us": 2 * us} for m, us in times.items()]
+    ratio, share = (row for row in module("goals").table(records) if row.met is not None)
+    assert ratio.reached == (
+        "2.00 × (1,155 against 2,310 µs; p90 2,310 against 4,620); 2.10 × without any communication"
+    )
+    assert share.reached == "+15.5 %; +10.0 % without any communication, and +5.0 % on top of that"
+    assert (ratio.verdict, share.verdict) == ("met", "beyond this machine")
+
+
 def test_goals_of_two_hosts_are_of_gloos_better_side():
     goals = module("goals")
     over_hosts = {"section": "hosts", "ranks": 4}
