@@ -14,10 +14,9 @@
 namespace hora {
 
 WaitPolicy WaitPolicy::For(int ranks_on_host, int usable_cores) {
-  WaitPolicy policy;
   // A spinning rank would hold the core that the rank it waits for needs.
-  if (ranks_on_host > usable_cores) policy.spins = 0;
-  return policy;
+  if (ranks_on_host > usable_cores) return {.spins = 0};
+  return {.yield_for = kLongYield};
 }
 
 int UsableCores() {

@@ -16,6 +16,10 @@ struct WaitPolicy {
   int spins = 2000;                                     // rounds of `pause` before yielding
   Duration yield_for = std::chrono::microseconds(100);  // then sched_yield for this long
 
+  // Whoever sleeps is late for the next step, so that its peers sleep, too. Where nobody else needs
+  // the core, or the steps go over a network, it pays to yield for so long.
+  static constexpr Duration kLongYield = std::chrono::milliseconds(1);
+
   static WaitPolicy For(int ranks_on_host, int usable_cores);
 };
 

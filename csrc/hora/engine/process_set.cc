@@ -45,13 +45,9 @@ constexpr Duration kTimeToLearnWhy = std::chrono::milliseconds(200);
 // Nothing else has this name.
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
 
-// Over a network a step takes a while, with other ranks' turns in it; and whoever sleeps is late
-// for the next one, so that its peers sleep, too: then each step costs all of them a wake-up.
-constexpr Duration kNetworkPatience = std::chrono::milliseconds(1);
-
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
   WaitPolicy policy = WaitPolicy::For(options.ranks_on_host, UsableCores());
-  if (options.network != nullptr) policy.yield_for = kNetworkPatience;
+  if (options.network != nullptr) policy.yield_for = WaitPolicy::kLongYield;
   return policy;
 }
 

@@ -15,7 +15,7 @@ namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 5;
+constexpr std::uint32_t kLayoutVersion = 6;
 constexpr std::size_t kPage = 4096;
 constexpr std::size_t kTextBytes = 512;
 constexpr int kMaxSize = 1 << 16;
@@ -77,6 +77,7 @@ struct Board::Header {
   std::uint64_t window_bytes;
   std::uint64_t total_bytes;
   std::uint64_t generation;
+  std::int32_t cores;  // that the creator may run on
   alignas(64) std::atomic<std::uint64_t> abort_word;
   std::uint32_t cause_code;  // these three: written in kRecording, read in kRecorded
   std::uint32_t cause_length;
@@ -144,6 +145,7 @@ std::shared_ptr<Board> Board::Begin(Segment segment, const BoardOptions& options
   header.window_bytes = options.window_bytes;
   header.total_bytes = Layout(options).total;
   header.generation = options.generation;
+  header.cores = UsableCores();
   return board;
 }
 
@@ -238,6 +240,8 @@ void Board::Abort(int origin, const Status& cause) {
   // Also when another cause was first: whoever recorded it may have died before waking the others.
   for (int rank = 0; rank < options_.size; ++rank) flags_[rank].doorbell.Wake();
 }
+
+bool Board::is_crowded() const { return options_.size > header_->cores; }
 
 bool Board::aborted() const { return PhaseOf(header_->abort_word.load()) != kRunning; }
 

@@ -82,6 +82,8 @@ class Board {
   int size() const { return options_.size; }
   std::size_t window_bytes() const { return options_.window_bytes; }
   std::uint64_t generation() const { return options_.generation; }
+  // Whether ranks outnumber the cores of the one that made the board: the same answer for all.
+  bool is_crowded() const;
   int fd() const { return segment_.fd(); }
 
   RankFlags& flags(int rank) const {

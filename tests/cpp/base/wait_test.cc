@@ -27,6 +27,10 @@ TEST(WaitPolicy, SpinsOnlyWhileEveryRankHasACore) {
   EXPECT_EQ(WaitPolicy::For(3, 2).spins, 0);
 }
 
+TEST(WaitPolicy, StaysAwakeLongerOnACoreOfItsOwn) {
+  EXPECT_GT(WaitPolicy::For(2, 2).yield_for, WaitPolicy::For(3, 2).yield_for);
+}
+
 TEST(Wait, KnowsAtLeastOneCore) { EXPECT_GE(UsableCores(), 1); }
 
 TEST(YieldTurns, EndWithThePatience) {

@@ -111,6 +111,18 @@ TEST(Doorbell, LeavesAsleepWhomItNeedNotWake) {
   ringer.join();
 }
 
+TEST(Doorbell, CallsTheKernelOnceForASleeperThatHasYetToGetUp) {
+  Doorbell bell;
+  const auto is_rung_often = [&] {
+    for (int i = 0; i < 100; ++i) bell.Ring(true);
+    return false;
+  };
+  for (const std::uint32_t sleeps : {1u, 2u}) {
+    EXPECT_EQ(bell.SleepUnless(is_rung_often, Sleep::kIdle, In(seconds(30))), WakeReason::kWoken);
+    EXPECT_EQ(bell.wakes(), sleeps);
+  }
+}
+
 TEST(Doorbell, DoesNotSleepWhenThereIsSomethingToSee) {
   Doorbell bell;
   EXPECT_EQ(bell.SleepUnless([] { return true; }, Sleep::kIdle, In(seconds(30))),

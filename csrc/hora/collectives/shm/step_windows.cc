@@ -73,7 +73,8 @@ void StepWindows::set_chunk_bytes(std::uint64_t bytes) {
 }
 
 std::size_t StepWindows::DefaultChunkBytes() const {
-  return size() <= 2 ? window_bytes_ : std::min(window_bytes_, kSharedChunkBytes);
+  if (size() <= 2 || board_->is_crowded()) return window_bytes_;
+  return std::min(window_bytes_, kSharedChunkBytes);
 }
 
 std::uint64_t StepWindows::Begin(std::string_view what, std::uint64_t steps) {

@@ -74,7 +74,8 @@ class StepWindows {
   std::size_t chunk_bytes() const { return chunk_bytes_; }
   void set_chunk_bytes(std::uint64_t bytes);
   // A whole window for two ranks; less for more, as each touches the windows of all, and those in
-  // use should fit its share of a core's cache.
+  // use should fit its share of a core's cache. But where ranks share cores, each step costs a
+  // switch between them, and steps are best as few as can be.
   std::size_t DefaultChunkBytes() const;
 
   // The steps of the collective that starts now; `what` is named in errors.

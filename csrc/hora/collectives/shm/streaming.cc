@@ -1,7 +1,6 @@
 #include "hora/collectives/shm/streaming.h"
 
 #include <algorithm>
-#include <array>
 #include <cstdint>
 #include <memory>
 
@@ -56,21 +55,25 @@ std::size_t StreamInOrder(std::byte* to, const std::byte* from, std::size_t coun
   return at;
 }
 
+// Each copy reads what the one before has written around the caches, so from memory, as real ones
+// do. Pages by turns must win clearly: where they lose, they lose by factors.
 LineOrder Try() {
-  constexpr std::size_t kBytes = 8u << 20;  // more than a core has of any cache
-  constexpr int kRounds = 3;
-  const auto from = std::make_unique<std::byte[]>(kBytes);
-  const auto to = std::make_unique<std::byte[]>(kBytes);
-  std::array<Duration, 2> shortest = {Duration::max(), Duration::max()};
+  constexpr std::size_t kBytes = 4u << 20;
+  constexpr int kRounds = 7;
+  auto from = std::make_unique<std::byte[]>(kBytes);
+  auto to = std::make_unique<std::byte[]>(kBytes);
+  const auto time_of = [&](LineOrder order) {
+    from.swap(to);
+    const TimePoint began = Now();
+    CopyPastCaches(order, to.get(), from.get(), kBytes);
+    return Now() - began;
+  };
+  int wins = 0;
   for (int round = 0; round < kRounds; ++round) {
-    for (const LineOrder order : {LineOrder::kPagesByTurns, LineOrder::kPageAfterPage}) {
-      const TimePoint began = SteadyClock::Instance().Now();
-      CopyPastCaches(order, to.get(), from.get(), kBytes);
-      Duration& best = shortest[static_cast<std::size_t>(order)];
-      best = std::min(best, SteadyClock::Instance().Now() - began);
-    }
+    const Duration in_order = time_of(LineOrder::kPageAfterPage);
+    if (time_of(LineOrder::kPagesByTurns) < in_order * 19 / 20) ++wins;
   }
-  return shortest[0] <= shortest[1] ? LineOrder::kPagesByTurns : LineOrder::kPageAfterPage;
+  return wins > kRounds / 2 ? LineOrder::kPagesByTurns : LineOrder::kPageAfterPage;
 }
 
 #endif
