@@ -21,7 +21,7 @@ from hora.launch.job import EXIT_CANNOT_START, Job
 from hora.launch.options.allocation import refuse_with_slurm
 from hora.launch.options.command import resolve_command
 from hora.launch.options.config_file import config_words
-from hora.launch.options.elastic_options import elastic_of, refuse_adoption
+from hora.launch.options.elastic_options import elastic_of, notes_on_handover, refuse_adoption
 from hora.launch.options.flags import notes_on, settings_of
 from hora.launch.options.host_options import notes_on_one_host, place_ranks
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
@@ -83,7 +83,7 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
         hand_over = hand_over_to_srun if args.slurm else hand_over_to_mpirun
         handover = hand_over(args, command, settings, os.environ)
         if not args.dry_run:
-            return handover
+            return replace(handover, notes=notes_on_handover(args))
         print(shlex.join(handover.words))
         return None
     environ = {**os.environ, **settings}

@@ -49,3 +49,12 @@ def test_ranks_are_counted_as_without_mpi(words, options, expected):
 def test_what_mpirun_would_not_do_is_refused(words, options, problem):
     with pytest.raises(UsageError, match=problem):
         words(*options)
+
+
+def test_a_job_under_mpirun_is_told_that_it_is_not_elastic(words):
+    assert words("-np", "2", "--min-np", "1", "--no-prefix") == ["-np", "2"]
+    assert read_line(["--mpi", "-np", "2", "true"], "horarun").notes == []
+    assert read_line(["--mpi", "-np", "2", "--min-np", "1", "true"], "horarun").notes == [
+        "--min-np has no effect: mpirun ends the job when a rank fails; "
+        "leave --mpi out to outlive it"
+    ]

@@ -13,6 +13,10 @@ from hora.settings import modules, own_path, seconds, whole
 from hora.variables import VARIABLES
 
 _MOST = 1 << 20
+_ONLY_ELASTIC = {
+    "least": "--min-np", "most": "--max-np", "reset_limit": "--reset-limit",
+    "host_failures": "--host-failures", "script": "--host-discovery-script",
+}  # fmt: skip
 _SETTINGS = (
     Setting(("--elastic-timeout",), ELASTIC_TIMEOUT, seconds(86400),
             "how long ranks wait until enough of them are there (default "
@@ -74,6 +78,16 @@ def refuse_adoption(args: argparse.Namespace) -> None:
             "--adopt with --servers: their key ends with horarun; start 'hora server' by itself, "
             "and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
+
+
+def notes_on_handover(args: argparse.Namespace) -> list[str]:
+    """Where srun or mpirun is to run a job with options that only an elastic one has a use for."""
+    given = [flag for name, flag in _ONLY_ELASTIC.items() if getattr(args, name) is not None]
+    starter, cure = ("mpirun", "leave --mpi out") if args.mpi else ("srun", "add --min-np")
+    return [
+        f"{flag} has no effect: {starter} ends the job when a rank fails; {cure} to outlive it"
+        for flag in given
+    ]
 
 
 def script_of(args: argparse.Namespace) -> HostScript | None:
