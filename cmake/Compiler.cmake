@@ -13,7 +13,7 @@ if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
   set(CMAKE_BUILD_TYPE Release CACHE STRING "Build type" FORCE)
 endif()
 
-# What has to be faster says so itself: kernels.
+# What has to be faster says so itself: kernels, and the way of a small operation.
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
 
 # A clone compiles nothing that another one has compiled: to ccache, paths begin at the sources.

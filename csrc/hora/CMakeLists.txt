@@ -64,6 +64,13 @@ if(TARGET hora_kernels)
   endif()
 endif()
 
+# A small operation passes through many short functions of these, and of Python and libc.
+foreach(target IN ITEMS hora_queue hora_negotiation hora_fusion hora_wire hora_control hora_engine _core)
+  if(TARGET ${target})
+    target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O3;-fno-plt>")
+  endif()
+endforeach()
+
 # Clang takes twice the time to optimise what sanitizers see, so only what moves bytes is, and little.
 if(HORA_SANITIZE)
   foreach(folder IN ITEMS kernels net collectives)
