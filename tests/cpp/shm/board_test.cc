@@ -29,6 +29,14 @@ std::shared_ptr<Board> NewBoard() {
   return *board;
 }
 
+TEST(Board, IsCrowdedWithMoreRanksThanItsCreatorHasCores) {
+  for (const int size : {UsableCores(), UsableCores() + 1}) {
+    const BoardOptions options{.size = size, .window_bytes = 4096};
+    const auto board = *Board::Create(options);
+    EXPECT_EQ((*Board::Attach(dup(board->fd()), options))->is_crowded(), size > UsableCores());
+  }
+}
+
 TEST(Board, WindowsAreApartPageAlignedAndZero) {
   auto board = NewBoard();
   std::set<std::byte*> starts;
