@@ -29,7 +29,7 @@ from hora.elastic import run
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
 from hora.torch.host_copies import HostCopies, StateKey, put_back, take_out
-from hora.torch.mirrors import inherited, mirrored
+from hora.torch.mirrors import inherited, mirrored, of_this_rank
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.barriers import barrier
@@ -46,6 +46,7 @@ __all__ = ["ElasticSampler", "ObjectState", "Shards", "State", "TorchState", "ru
 
 _SHARED = "_shared"  # says in a snapshot under which key the ranks of the host have copied the rest
 _MIRRORED = "_mirrored"  # in a snapshot: what this rank keeps for those of another host
+_RANK = "_rank"  # in a snapshot, where ranks differ: whose it is
 
 
 class State:
@@ -235,13 +236,19 @@ class TorchState(ObjectState):
         data = self._data()
         number = self._commits + 1
         own = self._share(number, data)
-        if self._is_mirrored and self._is_together and self._differs_by_rank():
-            learners = (torch.nn.Module, DistributedOptimizer)
-            names = [name for name in self._stateful if isinstance(getattr(self, name), learners)]
-            own[_MIRRORED] = mirrored({name: data[name] for name in names})
+        if self._is_together and self._differs_by_rank():
+            own[_RANK] = runtime.rank()
+            if self._is_mirrored:
+                own[_MIRRORED] = mirrored(self._learnt(own))
         self._write(number, own)
         if self._files is not None and runtime.rank() == 0:
             self._files.offer(self._commits, data)
+
+    def _learnt(self, data: dict[str, Any]) -> dict[str, Any]:
+        """What of a snapshot may be this rank's own."""
+        learners = (torch.nn.Module, DistributedOptimizer)
+        names = [name for name in self._stateful if isinstance(getattr(self, name), learners)]
+        return {name: data[name] for name in (*names, _RANK) if name in data}
 
     def _write(self, number: int, data: dict[str, Any]) -> None:
         own = dict(data)
@@ -295,6 +302,7 @@ class TorchState(ObjectState):
         number = self._snapshot.number if data else 1
         self._commits = number - 1
         data.pop(_MIRRORED, None)
+        data.pop(_RANK, None)
         self._load({"_group": 0} | data | copy.deepcopy(self._others.get(number, {})))
 
     def _saved_last(self) -> dict[str, Any]:
@@ -386,8 +394,10 @@ class TorchState(ObjectState):
 
     def _take_from(self, root: int) -> None:
         own = self._saved_last() if self._has_own else {}
-        if self._is_mirrored and self._is_resumed and self._differs_by_rank():
-            own = inherited(own.get(_MIRRORED)) | own
+        if self._is_resumed and self._differs_by_rank():
+            if self._is_mirrored:
+                own = inherited(own.get(_MIRRORED)) | own
+            own = of_this_rank(self._learnt(own), own.get(_RANK, -1))
         super()._take_from(root)
         for name in self._stateful:
             value = getattr(self, name)

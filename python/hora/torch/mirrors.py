@@ -1,4 +1,4 @@
-"""What only one rank knows, once more on the next host: for whoever comes when a host is lost."""
+"""What only one rank knows: its copy on the next host, and who takes it up in the next group."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hora.torch.objects import allgather_object
 from hora.torch.operations.exchanges import alltoall
 from hora.torch.plain_data import decode, encode, fill
 
-__all__ = ["inherited", "mirrored"]
+__all__ = ["inherited", "mirrored", "of_this_rank"]
 
 _NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -39,6 +39,18 @@ def inherited(kept: Mapping[str, Any] | None) -> dict[str, Any]:
         {heir: kept["of"][rank] for heir, rank in heirs if kept and rank in kept["of"]}
     )
     return _unpacked(*got.values()) if got else {}
+
+
+def of_this_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
+    """The state that had this rank's number, if each number has one; else ``own``. Collective.
+
+    Who joins gets the last number, so others move up. But samples and neighbours go by the number.
+    """
+    before = allgather_object(rank_before, "hora.mirror.ranks", allow_pickle=False)
+    ranks = list(range(runtime.size()))
+    if before == ranks or sorted(before) != ranks:
+        return own
+    return _unpacked(*_exchanged({rank_before: _packed(own)}).values())
 
 
 def keeper_of(rank: int, local_ranks: list[int]) -> int | None:

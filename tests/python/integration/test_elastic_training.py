@@ -199,8 +199,8 @@ def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
 
 
 def test_every_algorithm_learns_as_if_nobody_had_been_killed(tmp_path):
-    """Also when all are: what they had committed outlives them."""
-    killed = ("1.9", "0.20", "1.20")
+    """Also the first, after which ranks have other numbers; also all, whom commits outlive."""
+    killed = ("1.9", "0.14", "0.20", "1.20")
     found = run(tmp_path, ALGORITHMS, "-np", "2", "--min-np", "2", killed=killed)
     assert found == ["differing: []"] * 2
 
