@@ -64,19 +64,19 @@ class YieldTurns {
   TimePoint last_;
 };
 
-// Spins, then yields, until `ready()`; false when the policy's patience ends first, or somebody
-// else needs the core. Never sleeps.
+// Spins, then yields, until `ready()`; false when the policy's patience ends first, the deadline
+// comes, or somebody else needs the core. Never sleeps.
 template <class Ready>
-bool SpinUntil(const WaitPolicy& policy, Ready&& ready) {
+bool SpinUntil(const WaitPolicy& policy, Ready&& ready, TimePoint deadline = TimePoint::max()) {
   for (int i = 0; i < policy.spins; ++i) {
     if (ready()) return true;
     CpuRelax();
   }
-  const SteadyClock& clock = SteadyClock::Instance();
-  YieldTurns turns(policy, clock.Now());
-  do {
+  TimePoint now = Now();
+  for (YieldTurns turns(policy, now); now < deadline; now = Now()) {
     if (ready()) return true;
-  } while (turns.Take(clock.Now()));
+    if (!turns.Take(now)) break;
+  }
   return ready();
 }
 

@@ -161,8 +161,9 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   while (!handle.done()) {
     if (wait_policy_.spins > 0) KeepOwnCore(*board_, local_);
     bell().BeginAttending();
-    while (!handle.done() && SpinUntil(wait_policy_, can_go_on)) {
+    while (!handle.done() && SpinUntil(wait_policy_, can_go_on, deadline)) {
       if (!handle.done()) Work(handle);
+      if (!handle.done() && Now() >= deadline) break;  // others may bring work without an end
     }
     bell().EndAttending();
     if (handle.done()) break;
@@ -170,9 +171,10 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
     Arm();
     reason = bell().SleepUnless(can_go_on, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
-    if (reason == WakeReason::kWoken) continue;
     if (Now() >= tick) Work(handle);
-    if (Now() >= deadline && !handle.done()) break;
+    if (Now() < deadline) continue;
+    reason = WakeReason::kDeadline;
+    break;
   }
   waiters.fetch_sub(1);
   HandOver();

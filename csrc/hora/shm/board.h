@@ -82,7 +82,7 @@ class Board {
   int size() const { return options_.size; }
   std::size_t window_bytes() const { return options_.window_bytes; }
   std::uint64_t generation() const { return options_.generation; }
-  // Whether ranks outnumber the cores of the one that made the board: the same answer for all.
+  // Whether ranks outnumber the cores of the host: the same answer for all.
   bool is_crowded() const;
   int fd() const { return segment_.fd(); }
 
@@ -111,7 +111,7 @@ class Board {
   template <class Ready>
   Status Await(int self, const WaitPolicy& policy, TimePoint deadline, Ready&& ready) const {
     const auto over = [&] { return ready() || aborted(); };
-    if (!SpinUntil(policy, over)) {
+    if (!SpinUntil(policy, over, deadline)) {
       Doorbell& bell = flags(self).doorbell;
       while (!over()) {
         if (bell.SleepUnless(over, Sleep::kWaiting, deadline) == WakeReason::kDeadline && !over()) {

@@ -128,6 +128,13 @@ TEST(SpinUntil, LosesPatience) {
 }
 
 // It may end early when somebody else needs the core, which does not lose a turn.
+TEST(SpinUntil, EndsAtTheDeadline) {
+  int looks = 0;
+  EXPECT_FALSE(SpinUntil(
+      {.spins = 0, .yield_for = seconds(60)}, [&] { return ++looks < 0; }, Now()));
+  EXPECT_EQ(looks, 1);
+}
+
 TEST(SpinUntil, HandsOverBetweenThreads) {
   std::atomic<int> turn{0};
   const WaitPolicy policy{.yield_for = seconds(60)};

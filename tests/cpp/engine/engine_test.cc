@@ -290,5 +290,27 @@ TEST(Engine, AWaitEndsAtItsDeadlineAndTheOperationGoesOn) {
   });
 }
 
+TEST(Engine, AWaitEndsAtItsDeadlineWhileOtherOperationsKeepComing) {
+  constexpr std::size_t kMany = 20'000;
+  std::atomic<bool> waits = false;
+  RunRanks(2, [&](RankContext& self) {
+    std::vector<std::vector<float>> values(kMany, {1.0f});
+    std::vector<std::shared_ptr<Handle>> handles;
+    while (self.rank() == 1 && !waits) YieldCore();
+    for (std::size_t i = 0; i < kMany; ++i) {
+      handles.push_back(self.Allreduce(std::to_string(i), values[i]));
+      if (self.rank() == 1) {
+        ASSERT_TRUE(self.Wait(handles.back()).ok());
+      }
+    }
+    if (self.rank() == 0) {
+      const TimePoint soon = Now() + std::chrono::milliseconds(2);
+      waits = true;
+      EXPECT_EQ(self.set().Wait(*handles.back(), soon), WakeReason::kDeadline);
+    }
+    EXPECT_TRUE(self.Wait(handles.back()).ok());
+  });
+}
+
 }  // namespace
 }  // namespace hora
