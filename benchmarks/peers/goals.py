@@ -26,14 +26,14 @@ class Row:
     wanted: str
     reached: str
     met: bool | None  # None: the run did not measure it
-    is_beyond_machine: bool = False  # the same ranks miss it without any communication, too
+    is_limit_missed: bool = False  # the same ranks miss it without any communication, too
 
     @property
     def verdict(self) -> str:
         """In a word or three."""
         if self.met is None:
             return "–"
-        return "met" if self.met else "beyond this machine" if self.is_beyond_machine else "missed"
+        return "met" if self.met else "missed by both" if self.is_limit_missed else "missed"
 
     def beside(self, limit: Row) -> Row:
         """With the figure that the same goal reaches without any communication, if it is known."""
@@ -41,7 +41,7 @@ class Row:
             return self
         figure = re.split(r" \(|[;,] ", limit.reached)[0]
         reached = f"{self.reached}; {figure} without any communication"
-        return replace(self, reached=reached, is_beyond_machine=not limit.met)
+        return replace(self, reached=reached, is_limit_missed=not limit.met)
 
 
 class Median(float):

@@ -320,8 +320,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Speed": (
         _bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,
                "the most that travels together; 0: each tensor alone"),
-        _bytes("HORA_CHUNK_BYTES", 0, "what moves in one step; 0: a window, but 64 KiB where 3 or "
-               "more ranks have a core each", 64 << 20),
+        _bytes("HORA_CHUNK_BYTES", 0, "what moves in one step; 0: a window, but 64 KiB for 3 or "
+               "more ranks on a host with as many cores", 64 << 20),
         Variable("HORA_WINDOW_BYTES", size(256 << 10), "bytes, 4 KiB to 64 MiB, in steps of 4 KiB",
                  "one window of the memory that the ranks of a host share", _window),
         _bytes("HORA_SMALL_ALLREDUCE_BYTES", 4 << 10,

@@ -77,6 +77,7 @@ void GradientCollector::Exchange(std::size_t index, py::object parameter) {
   exchanged.passes_left = passes_;
   exchanged.handle.reset();
   exchanged.reduction = {};
+  if (exchanged.view) viewed_bytes_ -= exchanged.view_memory.nbytes();
   exchanged.view = {};
   exchanged.parameter = std::move(parameter);
 }

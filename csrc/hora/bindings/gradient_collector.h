@@ -114,7 +114,7 @@ class GradientCollector {
   const CollectorOptions options_;
   int passes_ = options_.passes;
   std::vector<Slot> slots_;
-  std::size_t viewed_bytes_ = 0;     // of all views that were given
+  std::size_t viewed_bytes_ = 0;     // of all views
   std::size_t pending_ = 0;          // not kAwaited
   std::size_t last_pending_ = 0;     // … in the step before, at its end
   std::shared_ptr<ProcessSet> set_;  // of what is under way

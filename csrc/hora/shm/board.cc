@@ -77,7 +77,7 @@ struct Board::Header {
   std::uint64_t window_bytes;
   std::uint64_t total_bytes;
   std::uint64_t generation;
-  std::int32_t cores;  // that the creator may run on
+  std::int32_t cores;  // of the host: ranks that are bound to one each do not share it
   alignas(64) std::atomic<std::uint64_t> abort_word;
   std::uint32_t cause_code;  // these three: written in kRecording, read in kRecorded
   std::uint32_t cause_length;
@@ -145,7 +145,7 @@ std::shared_ptr<Board> Board::Begin(Segment segment, const BoardOptions& options
   header.window_bytes = options.window_bytes;
   header.total_bytes = Layout(options).total;
   header.generation = options.generation;
-  header.cores = UsableCores();
+  header.cores = static_cast<std::int32_t>(sysconf(_SC_NPROCESSORS_ONLN));
   return board;
 }
 

@@ -29,11 +29,12 @@ std::shared_ptr<Board> NewBoard() {
   return *board;
 }
 
-TEST(Board, IsCrowdedWithMoreRanksThanItsCreatorHasCores) {
-  for (const int size : {UsableCores(), UsableCores() + 1}) {
+TEST(Board, IsCrowdedWithMoreRanksThanTheHostHasCores) {
+  const auto cores = static_cast<int>(sysconf(_SC_NPROCESSORS_ONLN));
+  for (const int size : {cores, cores + 1}) {
     const BoardOptions options{.size = size, .window_bytes = 4096};
     const auto board = *Board::Create(options);
-    EXPECT_EQ((*Board::Attach(dup(board->fd()), options))->is_crowded(), size > UsableCores());
+    EXPECT_EQ((*Board::Attach(dup(board->fd()), options))->is_crowded(), size > cores);
   }
 }
 

@@ -94,9 +94,9 @@ def test_goals_are_met_missed_or_open():
 
 @pytest.mark.parametrize(
     ("own", "local", "verdict"),
-    [(120.0, 200.0, "met"), (150.0, 110.0, "missed"), (150.0, 140.0, "beyond this machine")],
+    [(120.0, 200.0, "met"), (150.0, 110.0, "missed"), (150.0, 140.0, "missed by both")],
 )
-def test_a_goal_is_beyond_a_machine_that_misses_it_without_communication(own, local, verdict):
+def test_a_row_says_whether_the_goal_is_missed_without_communication_too(own, local, verdict):
     records = [
         sized("hora", 1 << 20, 100.0, p90_us=own),
         sized("hora", 1 << 20, 100.0, "local", p90_us=local),
@@ -115,7 +115,7 @@ def test_training_is_held_against_one_process_and_against_two_that_only_compute(
         "2.00 × (1,155 against 2,310 µs; p90 2,310 against 4,620); 2.10 × without any communication"
     )
     assert share.reached == "+15.5 %; +10.0 % without any communication, and +5.0 % on top of that"
-    assert (ratio.verdict, share.verdict) == ("met", "beyond this machine")
+    assert (ratio.verdict, share.verdict) == ("met", "missed by both")
 
 
 def test_goals_of_two_hosts_are_of_gloos_better_side():
