@@ -60,7 +60,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--sizes", type=words, help="of sizes and hosts, as 4,64K,1M")
     parser.add_argument("--ops", type=words, default=sections.OPS, help="of section others")
     parser.add_argument("--peers", type=words, help="only these (default: all that install)")
-    parser.add_argument("--rounds", type=int, default=5, help="turns of each peer (default 5)")
+    parser.add_argument("--rounds", type=int, default=9, help="turns of each peer (default 9)")
     parser.add_argument(
         "--core-program",
         type=Path,
