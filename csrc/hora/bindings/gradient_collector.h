@@ -62,7 +62,7 @@ class GradientCollector {
   // goes on after it. Raises what a signal handler raised.
   void Wait();
   // Submit, Wait and Forget in one, and then `reduced`. False where the caller has to see to some
-  // gradient: it goes on with those three itself, of which nothing is done twice.
+  // gradient: it goes on with those three itself, which submit no gradient a second time.
   bool ReduceAll();
   // Of those, where something is amiss: (index, the operation's error), or (index, None) where the
   // gradient has been changed or replaced meanwhile.
