@@ -47,16 +47,16 @@ function(hora_library folder)
   set_property(GLOBAL APPEND PROPERTY HORA_LIBRARIES ${target})
 endfunction()
 
-# Sources named *_avx2.cc, *_avx512.cc, *_neon.cc get their instruction set, or leave the list
+# Sources named *avx2.cc, *avx512.cc, *neon.cc get their instruction set, or leave the list
 # on an architecture that has none of it. Which variant runs is decided at run time.
 function(hora_simd_variants list_name)
   set(x86_avx2 -mavx2 -mfma -mf16c)
   set(x86_avx512 ${x86_avx2} -mavx512f -mavx512bw -mavx512vl -mavx512dq)
   foreach(source IN LISTS ${list_name})
-    if(source MATCHES "_(avx2|avx512)\\.cc$")
+    if(source MATCHES "[_/](avx2|avx512)\\.cc$")
       set(flags ${x86_${CMAKE_MATCH_1}})
       set(architecture "x86_64|amd64|AMD64")
-    elseif(source MATCHES "_neon\\.cc$")
+    elseif(source MATCHES "[_/]neon\\.cc$")
       set(flags "") # part of the aarch64 baseline
       set(architecture "aarch64|arm64")
     else()

@@ -29,7 +29,7 @@ LAYERS = (
     {"kernels", "wire", "net", "shm", "observe", "cuda"},
     {"queue", "negotiation", "control", "fusion", "collectives"}
     | {"compression", "membership", "autotune"},
-    {"engine", "server"},
+    {"engine", "parameter_server"},
     {"bindings", "torch_ops"},
 )
 STAGES = LAYERS[3]

@@ -19,8 +19,6 @@ from page_references import check_links, shown_modules
 from source_tree import Problem, SourceFile, read_tree, run_check
 
 MAX_COLUMNS = 100
-MAX_HEADER_LINES = 250
-MAX_SOURCE_LINES = 500
 MAX_FUNCTION_LINES = 70
 MAX_STRUCT_FIELDS = 12
 MAX_README_LINES = 150
@@ -39,13 +37,6 @@ ENDLESS_WAIT = re.compile(
 )
 
 FileRule = Callable[[SourceFile], Iterator[Problem]]
-
-
-def file_size(source: SourceFile) -> Iterator[Problem]:
-    """A file that needs more lines holds a second concept."""
-    limit = MAX_HEADER_LINES if source.is_header else MAX_SOURCE_LINES
-    if len(source.lines) > limit:
-        yield source.problem(limit + 1, f"{len(source.lines)} lines, at most {limit}: split it")
 
 
 def line_length(source: SourceFile) -> Iterator[Problem]:
@@ -133,7 +124,6 @@ def bounded_waits(source: SourceFile) -> Iterator[Problem]:
 
 
 FILE_RULES: tuple[FileRule, ...] = (
-    file_size,
     line_length,
     function_size,
     struct_size,

@@ -15,7 +15,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "python"))
 
-from hora.variables import TOPICS, Variable  # noqa: E402
+from hora.config.env_vars import TOPICS, Variable  # noqa: E402
 
 PAGE = ROOT / "docs" / "variables.md"
 OPTION = re.compile(r'^option\((HORA_\w+) "([^"]*)" "?([^")]*)"?\)', re.MULTILINE)
@@ -23,7 +23,7 @@ CACHED = re.compile(r'^set\((HORA_\w+) "?([^" ]*)"? CACHE \w+ "([^"]*)"\)', re.M
 INTRODUCTION = """\
 # Variables
 
-<!-- Written by tools/write_variables.py from python/hora/variables.py and the CMake files. -->
+<!-- Written by tools/write_variables.py from python/hora/config/env_vars.py and the CMake files. -->
 
 `horarun` and `hvd.init()` read these variables of the environment. `hora env --variables` prints
 them, and `hora check` judges those that are set. `horarun` has a flag for many of them

@@ -70,7 +70,7 @@ def run_part(section: str, words: Sequence[str], limit_s: float = LIMIT_S) -> li
 def machine(command: str) -> Record:
     """GPU, driver and versions: the first record."""
     import torch
-    from hora import gpus
+    from hora.probes import gpus
 
     facts = gpus.look()
     first = facts.gpus[0] if facts.gpus else None

@@ -10,8 +10,8 @@
 
 #include "hora/base/check.h"
 #include "hora/engine/engine.h"
-#include "hora/engine/job_settings.h"
-#include "hora/membership/local_group.h"
+#include "hora/engine/job_config.h"
+#include "hora/membership/local/thread_group.h"
 
 namespace hora {
 namespace {

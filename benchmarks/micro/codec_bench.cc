@@ -6,8 +6,8 @@
 #include <random>
 #include <vector>
 
-#include "hora/kernels/coded_vector.h"
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 namespace hora {
 namespace {

@@ -6,7 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/negotiation/negotiator.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 namespace {

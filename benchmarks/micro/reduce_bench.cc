@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "hora/kernels/cpu_features.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 namespace {

@@ -14,8 +14,8 @@
 #include <vector>
 
 #include "hora/collectives/tcp/tcp_backend.h"
-#include "hora/net/handshake.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {

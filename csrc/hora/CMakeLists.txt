@@ -25,10 +25,10 @@ hora_library(autotune    DEPENDS base wire)
 
 hora_library(engine      DEPENDS membership queue negotiation control fusion collectives observe autotune)
 
-hora_library(server      DEPENDS base net)
+hora_library(parameter_server DEPENDS base net)
 
 hora_torch_module(_torch_ops torch_ops DEPENDS base tensor)
-hora_python_module(_core bindings DEPENDS engine server torch_ops)
+hora_python_module(_core bindings DEPENDS engine parameter_server torch_ops)
 
 option(HORA_PLUGINS "Build the plugins whose libraries are there" ON)
 if(HORA_PLUGINS)

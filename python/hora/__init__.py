@@ -9,8 +9,8 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from hora.moved import Finder
-from hora.on_demand import on_demand
+from hora._internal.lazy_import import on_demand
+from hora.compat.module_aliases import Finder
 from hora.version import __version__ as __version__
 
 if TYPE_CHECKING:

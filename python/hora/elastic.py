@@ -19,7 +19,7 @@ from hora.errors import (
     UsageError,
 )
 from hora.membership import detect
-from hora.membership.horarun import NoNextGroupError, ReleasedError
+from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
 from hora.ops import keep_numbers
 from hora.process_sets import ProcessSet, add_process_sets, added_together
 

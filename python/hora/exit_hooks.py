@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError
 from hora.membership import detect as bootstrap
-from hora.place import own_place
+from hora.worker_topology import own_place
 
 __all__ = ["describe", "leave", "tell_failure", "uncaught", "watch_exit", "when_main_thread_ends"]
 

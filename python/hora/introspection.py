@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Literal, overload
 
 from hora import _core
+from hora.config.parsers import rank_path
 from hora.errors import UsageError
-from hora.place import own_place
-from hora.settings import rank_path
+from hora.worker_topology import own_place
 
 __all__ = [
     "DebugState",
@@ -188,7 +188,7 @@ def nccl_built() -> int:
     It is the one that GPU tensors would go by: ``HORA_NCCL_LIBRARY``, else PyTorch's, else the
     system's. Whether there is a GPU does not matter. The first call starts a short-lived process.
     """
-    from hora.gpus import look
+    from hora.probes.gpus import look
 
     return look().nccl_version if cuda_built() else 0
 
@@ -205,7 +205,7 @@ def ccl_built() -> bool:
 
 def cuda_built() -> bool:
     """Whether hora was built with CUDA; whether there is a GPU does not matter."""
-    from hora.gpus import has_cuda_plugin
+    from hora.probes.gpus import has_cuda_plugin
 
     return has_cuda_plugin()
 
@@ -217,7 +217,7 @@ def rocm_built() -> bool:
 
 @functools.cache
 def _plugin_is_usable(engine: str) -> bool:
-    from hora import plugins  # only who asks pays for the import
+    from hora.probes import plugins  # only who asks pays for the import
 
     return plugins.is_usable(engine)
 

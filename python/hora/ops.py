@@ -6,7 +6,7 @@ import enum
 import weakref
 from typing import ClassVar
 
-from hora.name_rings import NameRing, NameRings, forget_names
+from hora.compat.name_rings import NameRing, NameRings, forget_names
 
 __all__ = [
     "Adasum", "Average", "Max", "Min", "NameRing", "NameRings", "Numbers", "Product", "ReduceOp",

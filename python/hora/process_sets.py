@@ -20,7 +20,7 @@ from typing import Any
 from hora import _core
 from hora.errors import MismatchError, NotInitializedError, UsageError
 from hora.ops import forget_names
-from hora.place import has_place, own_place
+from hora.worker_topology import has_place, own_place
 
 __all__ = [
     "ProcessSet",

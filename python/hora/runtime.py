@@ -9,6 +9,8 @@ import warnings
 from collections.abc import Iterable
 from typing import Any, Literal
 
+from hora.config.env_vars import misspelt, senseless, settle
+from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
     HoraError,
     PeerFailedError,
@@ -18,11 +20,9 @@ from hora.errors import (
     why_no_core,
 )
 from hora.membership import detect as bootstrap
-from hora.membership.document import ENDED_EARLY
-from hora.membership.horarun import NoNextGroupError
+from hora.membership.launcher_protocol import ENDED_EARLY
+from hora.membership.launchers.horarun import NoNextGroupError
 from hora.ops import forget_names, forget_numbers
-from hora.settings import marks_cycles, timeline_path
-from hora.variables import misspelt, senseless, settle
 
 try:
     from hora import _core
@@ -30,14 +30,14 @@ except ImportError as error:
     raise ImportError(why_no_core(error)) from error
 
 # Only now, as they would fail with a worse message.
-from hora.departure import watch_exit
-from hora.place import forget_place, has_place, is_worker, own_place, remember_place
+from hora.exit_hooks import watch_exit
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
     forget_process_sets,
     unregistered,
 )
+from hora.worker_topology import forget_place, has_place, is_worker, own_place, remember_place
 
 __all__ = [
     "cross_rank",

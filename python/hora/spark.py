@@ -8,7 +8,7 @@ from contextlib import closing, nullcontext
 from typing import Any
 
 from hora.errors import UsageError
-from hora.integrations.called_ranks import Call, MeetingHost, host_by_host
+from hora.integrations.cluster_task import Call, MeetingHost, host_by_host
 
 __all__ = ["run"]
 

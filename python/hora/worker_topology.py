@@ -20,8 +20,8 @@ from multiprocessing import current_process, parent_process
 
 from hora import _core
 from hora.errors import HoraError
-from hora.membership import horarun
-from hora.membership.local_notices import ancestors
+from hora.membership.launchers import horarun
+from hora.membership.rendezvous.local_error_store import ancestors
 
 __all__ = ["forget_place", "has_place", "is_worker", "own_place", "remember_place"]
 

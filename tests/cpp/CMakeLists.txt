@@ -106,7 +106,7 @@ set_source_files_properties(control/allocation_count.cc PROPERTIES SKIP_UNITY_BU
 if(TARGET cuda_plugin_test)
   target_sources(cuda_plugin_test
                  PRIVATE "${PROJECT_SOURCE_DIR}/csrc/hora/cuda/plugin/runtime.cc"
-                         "${PROJECT_SOURCE_DIR}/csrc/hora/cuda/plugin/current_device.cc")
+                         "${PROJECT_SOURCE_DIR}/csrc/hora/cuda/plugin/device_guard.cc")
   target_include_directories(cuda_plugin_test PRIVATE "${PROJECT_SOURCE_DIR}/csrc")
   target_include_directories(cuda_plugin_test SYSTEM PRIVATE "${HORA_CUDA_RUNTIME_INCLUDE}")
 endif()

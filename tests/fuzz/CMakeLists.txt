@@ -5,7 +5,7 @@ if(NOT CMAKE_CXX_COMPILER_ID MATCHES "Clang")
 endif()
 
 # What the fuzzer is to find its way through counts where it goes.
-set(decoders wire net control membership server)
+set(decoders wire net control membership parameter_server)
 foreach(decoder IN LISTS decoders)
   target_compile_options(hora_${decoder} PRIVATE -fsanitize=fuzzer-no-link)
 endforeach()

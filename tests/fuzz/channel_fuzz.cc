@@ -3,7 +3,7 @@
 #include <vector>
 
 #include "fuzz_input.h"
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 
 namespace {
 

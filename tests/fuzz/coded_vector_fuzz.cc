@@ -2,7 +2,7 @@
 #include <vector>
 
 #include "fuzz_input.h"
-#include "hora/kernels/coded_vector.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

@@ -1,6 +1,6 @@
 // Control messages between ranks.
 #include "fuzz_input.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const hora::fuzz::Input input(data, size);

@@ -10,9 +10,9 @@
 #include <utility>
 
 #include "hora/base/unique_fd.h"
-#include "hora/net/channel.h"
-#include "hora/net/handshake.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/io.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size);
 

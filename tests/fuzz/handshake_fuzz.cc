@@ -1,7 +1,7 @@
 // Either end of a handshake, with or without a right hello before what the fuzzer says: it never
 // ends well for somebody who has no key.
 #include "fuzz_input.h"
-#include "hora/net/hello.h"
+#include "hora/net/secure/hello.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

@@ -3,7 +3,7 @@
 #include <cstring>
 
 #include "fuzz_input.h"
-#include "hora/membership/heartbeat_word.h"
+#include "hora/membership/health/heartbeat_message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

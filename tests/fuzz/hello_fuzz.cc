@@ -2,7 +2,7 @@
 #include <algorithm>
 
 #include "fuzz_input.h"
-#include "hora/net/hello.h"
+#include "hora/net/secure/hello.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

@@ -1,6 +1,6 @@
 // What ranks tell each other of themselves where they meet.
 #include "fuzz_input.h"
-#include "hora/membership/rank_card.h"
+#include "hora/membership/rank_info.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

@@ -1,6 +1,6 @@
 // What is said on the Unix sockets of a host group.
 #include "fuzz_input.h"
-#include "hora/membership/rendezvous_message.h"
+#include "hora/membership/local/rendezvous_message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

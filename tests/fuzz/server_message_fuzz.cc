@@ -3,7 +3,7 @@
 #include <vector>
 
 #include "fuzz_input.h"
-#include "hora/server/server_message.h"
+#include "hora/parameter_server/message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const hora::fuzz::Input input(data, size);

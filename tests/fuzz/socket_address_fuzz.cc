@@ -1,6 +1,6 @@
 // Addresses that ranks tell each other.
 #include "fuzz_input.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/socket/address.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const auto address =

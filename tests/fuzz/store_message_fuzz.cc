@@ -1,6 +1,6 @@
 // What ranks and the store tell each other.
 #include "fuzz_input.h"
-#include "hora/membership/store_message.h"
+#include "hora/membership/store/message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const hora::fuzz::Input input(data, size);

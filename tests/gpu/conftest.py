@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from hora.gpus import has_cuda_plugin
+from hora.probes.gpus import has_cuda_plugin
 
 HERE = Path(__file__).parent
 

@@ -5,7 +5,7 @@
 #include <random>
 
 #include "gpu/gpu_fixture.h"
-#include "hora/kernels/quantise.h"
+#include "hora/kernels/codec/quantize.h"
 
 namespace hora {
 namespace {

@@ -3,7 +3,7 @@
 #include <thread>
 
 #include "gpu/gpu_fixture.h"
-#include "hora/cuda/current_device.h"
+#include "hora/cuda/device_guard.h"
 
 namespace hora {
 namespace {

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {

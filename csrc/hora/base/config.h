@@ -11,8 +11,8 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/logging.h"
-#include "hora/base/patience.h"
 #include "hora/base/result.h"
+#include "hora/base/shared_timeout.h"
 
 namespace hora {
 

@@ -4,10 +4,10 @@
 #include <span>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/options_object.h"
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/ops/options_object.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/without_gil.h"
-#include "hora/kernels/coded_vector.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 namespace hora::bindings {
 namespace {

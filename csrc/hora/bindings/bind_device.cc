@@ -4,10 +4,10 @@
 #include <utility>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/device_calls.h"
-#include "hora/bindings/inside_python.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {

@@ -11,12 +11,12 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/inside_python.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/without_gil.h"
-#include "hora/collectives/shm/step_windows.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
+#include "hora/collectives/shm/staging_windows.h"
 #include "hora/engine/stall_log.h"
 #include "hora/kernels/cpu_features.h"
 
@@ -79,7 +79,8 @@ void LogStack(int rank) {
   const InsidePython python;
   if (!python.ok()) return;
   try {
-    const py::object where = py::module_::import("hora.whereabouts").attr("of_main_thread")();
+    const py::object where =
+        py::module_::import("hora._internal.stack_trace").attr("of_main_thread")();
     Log(LogLevel::kWarning, rank, where.cast<std::string>());
   } catch (const std::exception& failure) {
     Log(LogLevel::kDebug, rank, failure.what());

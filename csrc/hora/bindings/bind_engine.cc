@@ -9,16 +9,16 @@
 #include <utility>
 #include <vector>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/bound_handle.h"
-#include "hora/bindings/device_calls.h"
-#include "hora/bindings/instance.h"
+#include "hora/bindings/engine_registry.h"
 #include "hora/bindings/job_key.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/unnamed.h"
+#include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/without_gil.h"
-#include "hora/engine/job_settings.h"
+#include "hora/engine/job_config.h"
 #include "hora/membership/job_group.h"
 
 namespace hora::bindings {

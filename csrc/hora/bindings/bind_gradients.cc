@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/gradient_collector.h"
-#include "hora/bindings/native_call.h"
+#include "hora/bindings/ops/gradient_collector.h"
+#include "hora/bindings/python/fastcall.h"
 
 namespace hora::bindings {
 namespace {

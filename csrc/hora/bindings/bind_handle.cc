@@ -3,9 +3,9 @@
 #include <memory>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/device_calls.h"
-#include "hora/bindings/dlpack_lease.h"
-#include "hora/bindings/handle_object.h"
+#include "hora/bindings/ops/handle_object.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
+#include "hora/bindings/tensor/dlpack_export.h"
 
 namespace hora::bindings {
 namespace {

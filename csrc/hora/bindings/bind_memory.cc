@@ -2,9 +2,9 @@
 #include <span>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/without_gil.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/kernels/crc32c.h"
 
 namespace hora::bindings {

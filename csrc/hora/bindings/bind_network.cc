@@ -13,14 +13,14 @@
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/tell_peers.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/report_init_failure.h"
 #include "hora/bindings/without_gil.h"
 #include "hora/collectives/plugin/plugin_backend.h"
-#include "hora/engine/job_settings.h"
-#include "hora/membership/store_server.h"
-#include "hora/net/network_interface.h"
-#include "hora/net/socket_address.h"
+#include "hora/engine/job_config.h"
+#include "hora/membership/store/server.h"
+#include "hora/net/socket/address.h"
+#include "hora/net/socket/network_interface.h"
 
 namespace hora::bindings {
 namespace {

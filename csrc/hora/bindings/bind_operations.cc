@@ -7,16 +7,16 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/description.h"
-#include "hora/bindings/handle_object.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/native_call.h"
-#include "hora/bindings/operands.h"
-#include "hora/bindings/options_object.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/tensor_access.h"
-#include "hora/bindings/torch_calls.h"
-#include "hora/bindings/unnamed.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/handle_object.h"
+#include "hora/bindings/ops/make_request.h"
+#include "hora/bindings/ops/operands.h"
+#include "hora/bindings/ops/options_object.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/fastcall.h"
+#include "hora/bindings/tensor/tensor_access.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
 
 namespace hora::bindings {
 namespace {

@@ -7,10 +7,10 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/handle_object.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/handle_object.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/tensor_access.h"
 
 namespace hora::bindings {
 namespace {

@@ -13,14 +13,14 @@
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
-#include "hora/bindings/options_object.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/ops/options_object.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/without_gil.h"
-#include "hora/engine/job_settings.h"
-#include "hora/server/parameter_client.h"
-#include "hora/server/parameter_server.h"
-#include "hora/server/server_ring.h"
+#include "hora/engine/job_config.h"
+#include "hora/parameter_server/client.h"
+#include "hora/parameter_server/key_sharding.h"
+#include "hora/parameter_server/server.h"
 
 namespace hora::bindings {
 namespace {

@@ -9,8 +9,8 @@
 #include <vector>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {

@@ -5,9 +5,9 @@
 #include <string>
 
 #include "hora/bindings/bind.h"
-#include "hora/bindings/dlpack_lease.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/dlpack_export.h"
 #include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {

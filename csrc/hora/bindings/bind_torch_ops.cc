@@ -10,13 +10,13 @@
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
-#include "hora/bindings/bound_handle.h"
-#include "hora/bindings/description.h"
-#include "hora/bindings/device_calls.h"
-#include "hora/bindings/device_use.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/tensor_access.h"
-#include "hora/bindings/unnamed.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/auto_name.h"
+#include "hora/bindings/ops/bound_handle.h"
+#include "hora/bindings/ops/make_request.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
+#include "hora/bindings/tensor/stream_sync.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/torch_ops/engine_api.h"
 
 namespace hora::bindings {

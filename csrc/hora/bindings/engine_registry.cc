@@ -1,4 +1,4 @@
-#include "hora/bindings/instance.h"
+#include "hora/bindings/engine_registry.h"
 
 #include <pthread.h>
 
@@ -6,7 +6,7 @@
 #include <map>
 #include <utility>
 
-#include "hora/bindings/raise.h"
+#include "hora/bindings/python/exceptions.h"
 
 namespace hora::bindings {
 namespace {

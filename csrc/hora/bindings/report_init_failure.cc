@@ -1,13 +1,13 @@
-#include "hora/bindings/tell_peers.h"
+#include "hora/bindings/report_init_failure.h"
 
 #include <cstdlib>
 #include <string_view>
 
 #include "hora/base/config.h"
-#include "hora/engine/job_settings.h"
-#include "hora/membership/host_group.h"
-#include "hora/membership/store_client.h"
-#include "hora/net/socket_address.h"
+#include "hora/engine/job_config.h"
+#include "hora/membership/local/host_group.h"
+#include "hora/membership/store/client.h"
+#include "hora/net/socket/address.h"
 
 namespace hora::bindings {
 namespace {

@@ -3,7 +3,7 @@
 
 #include <string>
 
-#include "hora/net/job_key.h"
+#include "hora/net/secure/job_key.h"
 
 namespace hora::bindings {
 

@@ -9,7 +9,7 @@
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
 #include "hora/collectives/steps.h"
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
 
 namespace hora {
 namespace {

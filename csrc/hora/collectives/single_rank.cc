@@ -1,4 +1,4 @@
-#include "hora/collectives/alone.h"
+#include "hora/collectives/single_rank.h"
 
 #include <cstddef>
 

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "hora/collectives/collective_backend.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 

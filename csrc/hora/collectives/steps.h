@@ -7,7 +7,7 @@
 #include <span>
 #include <vector>
 
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 

@@ -9,7 +9,7 @@
 #include "hora/control/framing.h"
 #include "hora/control/link.h"
 #include "hora/shm/board.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

@@ -4,7 +4,7 @@
 
 #include <utility>
 
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 

@@ -9,8 +9,8 @@
 
 #include "hora/control/framing.h"
 #include "hora/control/link.h"
-#include "hora/net/channel.h"
 #include "hora/net/peer_network.h"
+#include "hora/net/secure/channel.h"
 
 namespace hora {
 

@@ -37,7 +37,7 @@ typedef struct hora_cuda_element {
   double scale;
 } hora_cuda_element;
 
-/* Blocks of `block` elements, each with a scale of its own: see kernels/quantise.h. */
+/* Blocks of `block` elements, each with a scale of its own: see kernels/codec/quantize.h. */
 typedef struct hora_cuda_blocks {
   uint8_t dtype; /* of the tensor: float32, float16, bfloat16 */
   uint8_t bits;  /* 8 or 4 */

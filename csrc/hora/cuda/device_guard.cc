@@ -1,4 +1,4 @@
-#include "hora/cuda/current_device.h"
+#include "hora/cuda/device_guard.h"
 
 namespace hora {
 

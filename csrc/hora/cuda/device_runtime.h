@@ -50,8 +50,8 @@ struct PieceCopy {
 };
 
 // What happens to each element on its way. Without a cast: what a reduction of one source does with
-// this prescale, and with this divisor where it averages (kernels/reduce.h); bytes are copied, of
-// any dtype, when both are 1. With one, among float16, bfloat16, float32 and float64:
+// this prescale, and with this divisor where it averages (kernels/reduce/reduce.h); bytes are
+// copied, of any dtype, when both are 1. With one, among float16, bfloat16, float32 and float64:
 // cast(from · scale / divisor), computed in fp32, or fp64 where either side is.
 struct ElementCopy {
   DType from = DType::kFloat32;

@@ -1,10 +1,10 @@
-#include "hora/engine/agreement.h"
+#include "hora/engine/control_collectives.h"
 
 #include <utility>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/wire/limits.h"
 
 namespace hora {

@@ -5,7 +5,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 

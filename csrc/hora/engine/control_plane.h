@@ -11,7 +11,7 @@
 #include "hora/base/status.h"
 #include "hora/control/link.h"
 #include "hora/negotiation/negotiator.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

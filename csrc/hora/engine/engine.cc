@@ -8,9 +8,9 @@
 
 #include "hora/base/format.h"
 #include "hora/cuda/cuda_runtime.h"
-#include "hora/engine/agreement.h"
-#include "hora/engine/end_in_time.h"
-#include "hora/negotiation/wording.h"
+#include "hora/engine/bounded_shutdown.h"
+#include "hora/engine/control_collectives.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/engine/job_settings.h"
+#include "hora/engine/job_config.h"
 
 #include <algorithm>
 

@@ -7,7 +7,7 @@
 #include "hora/base/config.h"
 #include "hora/engine/topology.h"
 #include "hora/membership/job_group.h"
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 #include "hora/wire/tunables.h"
 
 namespace hora {

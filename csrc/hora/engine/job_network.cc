@@ -2,7 +2,7 @@
 
 #include <utility>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"

@@ -9,11 +9,11 @@
 #include "hora/base/config.h"
 #include "hora/base/result.h"
 #include "hora/collectives/plugin/plugin_backend.h"
-#include "hora/engine/set_network.h"
-#include "hora/membership/heartbeats.h"
+#include "hora/engine/process_set_network.h"
+#include "hora/membership/health/heartbeats.h"
 #include "hora/membership/job_group.h"
 #include "hora/tensor/host_layout.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/tunables.h"
 
 namespace hora {

@@ -6,8 +6,8 @@
 
 #include "hora/base/status.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/engine/device_lane.h"
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/lanes/device_lane.h"
 
 namespace hora {
 

@@ -12,14 +12,14 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/engine/agreement.h"
-#include "hora/engine/end_in_time.h"
+#include "hora/engine/bounded_shutdown.h"
+#include "hora/engine/control_collectives.h"
+#include "hora/engine/process_set_factory.h"
 #include "hora/engine/process_set_text.h"
-#include "hora/engine/set_wiring.h"
 #include "hora/engine/stall_log.h"
-#include "hora/engine/submission.h"
-#include "hora/negotiation/wording.h"
-#include "hora/shm/own_core.h"
+#include "hora/engine/validate_submission.h"
+#include "hora/negotiation/error_format.h"
+#include "hora/shm/core_spreading.h"
 
 namespace hora {
 namespace {

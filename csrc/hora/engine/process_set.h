@@ -12,17 +12,17 @@
 #include <vector>
 
 #include "hora/base/status.h"
-#include "hora/engine/bulk_lane.h"
 #include "hora/engine/control_plane.h"
-#include "hora/engine/executor.h"
-#include "hora/engine/message_lane.h"
+#include "hora/engine/lanes/bulk_lane.h"
+#include "hora/engine/lanes/executor.h"
+#include "hora/engine/lanes/p2p_lane.h"
 #include "hora/engine/ordered_lane.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/queue/tensor_queue.h"
 #include "hora/shm/board.h"
 #include "hora/shm/symmetric_memory.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

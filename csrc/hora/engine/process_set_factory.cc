@@ -1,4 +1,4 @@
-#include "hora/engine/set_wiring.h"
+#include "hora/engine/process_set_factory.h"
 
 #include <functional>
 #include <utility>

@@ -5,10 +5,10 @@
 
 #include "hora/base/wait.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/interruption.h"
+#include "hora/collectives/preemption.h"
 #include "hora/engine/control_plane.h"
-#include "hora/engine/device_lane.h"
-#include "hora/engine/executor.h"
+#include "hora/engine/lanes/device_lane.h"
+#include "hora/engine/lanes/executor.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/shm/board.h"

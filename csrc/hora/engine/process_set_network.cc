@@ -1,4 +1,4 @@
-#include "hora/engine/set_network.h"
+#include "hora/engine/process_set_network.h"
 
 #include <algorithm>
 #include <numeric>
@@ -7,10 +7,10 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/collectives/cause_of_loss.h"
+#include "hora/collectives/abort_reason.h"
 #include "hora/collectives/compressed_backend.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
-#include "hora/collectives/messages/channel_stream.h"
+#include "hora/collectives/p2p/tcp_stream.h"
 #include "hora/control/tcp_link.h"
 #include "hora/negotiation/tree_position.h"
 

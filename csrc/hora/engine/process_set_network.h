@@ -10,15 +10,15 @@
 #include "hora/base/clock.h"
 #include "hora/base/config.h"
 #include "hora/base/result.h"
-#include "hora/collectives/messages/message_stream.h"
+#include "hora/collectives/p2p/message_stream.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "hora/collectives/tcp/tcp_backend.h"
 #include "hora/control/link.h"
 #include "hora/membership/job_group.h"
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 #include "hora/shm/board.h"
 #include "hora/tensor/host_layout.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

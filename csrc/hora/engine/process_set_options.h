@@ -7,13 +7,13 @@
 #include "hora/base/config.h"
 #include "hora/base/status.h"
 #include "hora/engine/autotune.h"
-#include "hora/engine/rank_device.h"
-#include "hora/engine/set_network.h"
+#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/process_set_network.h"
 #include "hora/observe/observer.h"
 #include "hora/shm/board.h"
 #include "hora/tensor/host_layout.h"
-#include "hora/tensor/rank_names.h"
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/tunables.h"
 
 namespace hora {

@@ -7,7 +7,7 @@
 #include "hora/base/config.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

@@ -4,7 +4,7 @@
 #include <span>
 
 #include "hora/base/clock.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/control_message.h"
 
 namespace hora {

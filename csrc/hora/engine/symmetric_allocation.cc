@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/engine/agreement.h"
+#include "hora/engine/control_collectives.h"
 #include "hora/engine/process_set_text.h"
 
 namespace hora {

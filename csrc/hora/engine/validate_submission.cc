@@ -1,4 +1,4 @@
-#include "hora/engine/submission.h"
+#include "hora/engine/validate_submission.h"
 
 #include <limits>
 #include <string>
@@ -6,7 +6,7 @@
 
 #include "hora/base/format.h"
 #include "hora/fusion/fusion_plan.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/wire/limits.h"
 
 namespace hora {

@@ -2,9 +2,9 @@
 #pragma once
 
 #include "hora/base/status.h"
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
 #include "hora/queue/tensor_entry.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

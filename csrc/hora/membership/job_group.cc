@@ -17,11 +17,11 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/unique_fd.h"
-#include "hora/membership/rank_card.h"
-#include "hora/membership/store_client.h"
-#include "hora/net/hello.h"
-#include "hora/net/network_interface.h"
-#include "hora/net/socket_address.h"
+#include "hora/membership/rank_info.h"
+#include "hora/membership/store/client.h"
+#include "hora/net/secure/hello.h"
+#include "hora/net/socket/address.h"
+#include "hora/net/socket/network_interface.h"
 
 namespace hora {
 namespace {

@@ -9,10 +9,10 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/membership/host_group.h"
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
+#include "hora/membership/local/host_group.h"
 #include "hora/net/peer_network.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
 #include "hora/net/store.h"
 #include "hora/tensor/host_layout.h"
 

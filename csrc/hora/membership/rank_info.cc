@@ -1,10 +1,10 @@
-#include "hora/membership/rank_card.h"
+#include "hora/membership/rank_info.h"
 
 #include <cstdint>
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/membership/rank_card_generated.h"
+#include "hora/membership/rank_info_generated.h"
 
 namespace hora {
 

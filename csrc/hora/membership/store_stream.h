@@ -5,7 +5,7 @@
 #include <optional>
 
 #include "hora/base/result.h"
-#include "hora/membership/store_message.h"
+#include "hora/membership/store/message.h"
 #include "hora/net/frame_stream.h"
 
 namespace hora {

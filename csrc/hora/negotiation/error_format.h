@@ -6,7 +6,7 @@
 
 #include "hora/base/rank_set.h"
 #include "hora/tensor/op_kind.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

@@ -6,8 +6,8 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/negotiation/request_validator.h"
-#include "hora/negotiation/wording.h"
 #include "hora/wire/limits.h"
 
 namespace hora {

@@ -8,14 +8,14 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/negotiation/agreed.h"
 #include "hora/negotiation/pending_submissions.h"
 #include "hora/negotiation/readiness_table.h"
+#include "hora/negotiation/ready_op.h"
 #include "hora/negotiation/response_cache.h"
 #include "hora/negotiation/slot_history.h"
 #include "hora/negotiation/stall_detector.h"
 #include "hora/negotiation/tree_position.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/control_message.h"
 
 namespace hora {

@@ -4,8 +4,8 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/negotiation/negotiator.h"
-#include "hora/negotiation/wording.h"
 
 namespace hora {
 

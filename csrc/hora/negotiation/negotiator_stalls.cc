@@ -3,8 +3,8 @@
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/negotiation/negotiator.h"
-#include "hora/negotiation/wording.h"
 
 namespace hora {
 

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 #include "hora/wire/limits.h"
 
 namespace hora {

@@ -1,7 +1,7 @@
 // From what everybody asks for to what everybody does: pure functions.
 #pragma once
 
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/request.h"
 #include "hora/wire/response.h"
 

@@ -4,7 +4,7 @@
 #include <limits>
 
 #include "hora/base/format.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/base/patience.h"
 #include "hora/base/rank_set.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/base/shared_timeout.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/control_message.h"
 
 namespace hora {

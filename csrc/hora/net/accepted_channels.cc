@@ -1,4 +1,4 @@
-#include "hora/net/peer_network_arrivals.h"
+#include "hora/net/accepted_channels.h"
 
 #include "hora/net/network_thread.h"
 

@@ -8,9 +8,9 @@
 #include <utility>
 
 #include "hora/base/clock.h"
-#include "hora/net/channel.h"
-#include "hora/net/forked_descriptors.h"
-#include "hora/net/handshake.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/close_on_fork.h"
 
 namespace hora {
 

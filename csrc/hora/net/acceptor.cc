@@ -1,4 +1,4 @@
-#include "hora/net/reception.h"
+#include "hora/net/acceptor.h"
 
 #include <sys/epoll.h>
 #include <sys/socket.h>
@@ -12,7 +12,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/net/hello.h"
+#include "hora/net/secure/hello.h"
 
 namespace hora {
 namespace {

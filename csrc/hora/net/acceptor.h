@@ -13,9 +13,9 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
-#include "hora/net/forked_descriptors.h"
-#include "hora/net/handshake.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/close_on_fork.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 

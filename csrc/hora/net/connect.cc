@@ -1,10 +1,10 @@
-#include "hora/net/dial_member.h"
+#include "hora/net/connect.h"
 
 #include <poll.h>
 
 #include <algorithm>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/random.h"
 #include "hora/net/network_thread.h"
 

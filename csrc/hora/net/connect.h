@@ -6,8 +6,8 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
-#include "hora/net/channel.h"
-#include "hora/net/handshake.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/handshake.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/net/peer_network_watches.h"
+#include "hora/net/fd_watcher.h"
 
 #include <sys/epoll.h>
 

@@ -6,7 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/net/byte_order.h"
+#include "hora/net/socket/byte_order.h"
 
 namespace hora {
 namespace {

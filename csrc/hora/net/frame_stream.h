@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "hora/base/result.h"
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 
 namespace hora {
 

@@ -11,8 +11,8 @@
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/net/peer_network_loop.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {

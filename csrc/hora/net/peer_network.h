@@ -8,10 +8,10 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/net/channel.h"
-#include "hora/net/handshake.h"
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
 
 namespace hora {
 

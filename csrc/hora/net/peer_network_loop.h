@@ -10,11 +10,11 @@
 #include <utility>
 #include <vector>
 
+#include "hora/net/accepted_channels.h"
+#include "hora/net/acceptor.h"
+#include "hora/net/fd_watcher.h"
 #include "hora/net/network_thread.h"
 #include "hora/net/peer_network.h"
-#include "hora/net/peer_network_arrivals.h"
-#include "hora/net/peer_network_watches.h"
-#include "hora/net/reception.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/server/parameter_client.h"
+#include "hora/parameter_server/client.h"
 
 #include <poll.h>
 
@@ -10,14 +10,14 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/kernels/coded_vector.h"
-#include "hora/net/dial_member.h"
-#include "hora/net/handshake.h"
+#include "hora/kernels/codec/encoded_tensor.h"
+#include "hora/net/connect.h"
 #include "hora/net/network_thread.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
-#include "hora/server/parameter_server.h"
-#include "hora/server/server_ring.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
+#include "hora/parameter_server/key_sharding.h"
+#include "hora/parameter_server/server.h"
 
 namespace hora {
 namespace {

@@ -10,10 +10,10 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
-#include "hora/server/server_message.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
+#include "hora/parameter_server/message.h"
 
 namespace hora {
 

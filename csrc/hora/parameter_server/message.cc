@@ -1,4 +1,4 @@
-#include "hora/server/server_message.h"
+#include "hora/parameter_server/message.h"
 
 #include <cstring>
 #include <type_traits>

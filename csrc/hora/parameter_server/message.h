@@ -11,7 +11,7 @@
 
 #include "hora/base/result.h"
 #include "hora/net/frame_stream.h"
-#include "hora/server/update_rule.h"
+#include "hora/parameter_server/update_rule.h"
 #include "hora/tensor/compression.h"
 
 namespace hora {

@@ -1,4 +1,4 @@
-#include "hora/server/parameter_server.h"
+#include "hora/parameter_server/server.h"
 
 #include <poll.h>
 
@@ -7,7 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/server/parameter_server_loop.h"
+#include "hora/parameter_server/server_loop.h"
 
 namespace hora {
 namespace {

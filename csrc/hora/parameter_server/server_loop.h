@@ -10,11 +10,11 @@
 #include <utility>
 #include <vector>
 
+#include "hora/net/acceptor.h"
 #include "hora/net/network_thread.h"
-#include "hora/net/reception.h"
-#include "hora/server/parameter_server.h"
-#include "hora/server/snapshot.h"
-#include "hora/server/worker_group.h"
+#include "hora/parameter_server/server.h"
+#include "hora/parameter_server/snapshot.h"
+#include "hora/parameter_server/worker_group.h"
 
 namespace hora {
 

@@ -7,7 +7,7 @@
 #include <span>
 #include <vector>
 
-#include "hora/server/update_rule.h"
+#include "hora/parameter_server/update_rule.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/server/snapshot.h"
+#include "hora/parameter_server/snapshot.h"
 
 #include <fcntl.h>
 #include <unistd.h>
@@ -10,7 +10,7 @@
 
 #include "hora/base/format.h"
 #include "hora/kernels/crc32c.h"
-#include "hora/net/byte_order.h"
+#include "hora/net/socket/byte_order.h"
 
 namespace hora {
 namespace {

@@ -6,7 +6,7 @@
 
 #include "hora/base/status.h"
 #include "hora/base/unique_fd.h"
-#include "hora/server/server_message.h"
+#include "hora/parameter_server/message.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/server/update_rule.h"
+#include "hora/parameter_server/update_rule.h"
 
 #include <cmath>
 

@@ -1,9 +1,9 @@
-#include "hora/server/worker_group.h"
+#include "hora/parameter_server/worker_group.h"
 
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/kernels/coded_vector.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 namespace hora {
 namespace {

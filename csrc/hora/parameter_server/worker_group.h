@@ -7,8 +7,8 @@
 #include <unordered_map>
 #include <vector>
 
-#include "hora/server/server_message.h"
-#include "hora/server/shared_piece.h"
+#include "hora/parameter_server/message.h"
+#include "hora/parameter_server/shard.h"
 
 namespace hora {
 

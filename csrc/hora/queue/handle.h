@@ -13,7 +13,7 @@
 #include "hora/base/status.h"
 #include "hora/cuda/device_memory.h"
 #include "hora/tensor/device.h"
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
 
 namespace hora {
 

@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {

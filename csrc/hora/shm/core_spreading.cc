@@ -1,6 +1,6 @@
-#include "hora/shm/own_core.h"
+#include "hora/shm/core_spreading.h"
 
-#include "hora/base/cores.h"
+#include "hora/base/cpu_affinity.h"
 
 namespace hora {
 

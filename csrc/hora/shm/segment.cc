@@ -13,7 +13,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 #include "hora/shm/available_memory.h"
 
 namespace hora {

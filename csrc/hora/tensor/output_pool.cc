@@ -1,4 +1,4 @@
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
 
 #include <sys/mman.h>
 
@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <new>
 
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {

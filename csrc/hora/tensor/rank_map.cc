@@ -1,4 +1,4 @@
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 #include <algorithm>
 

@@ -1,6 +1,6 @@
 // Kernels of torch.ops.hora.*, the same for the CPU and CUDA. Their schemas with tags, how their
 // results look without running (fake kernels) and their gradients are in
-// python/hora/torch/operations/operators.py: the stable ABI takes tags from PyTorch 2.12 on only.
+// python/hora/torch/operations/custom_ops.py: the stable ABI takes tags from PyTorch 2.12 on only.
 //
 // Whatever differs between ranks or jobs and shows in a result's shape or gradient is an argument,
 // so that no two processes can have the same graph and mean different things by it: compilers keep

@@ -4,8 +4,8 @@
 #include <type_traits>
 
 #include "hora/base/format.h"
-#include "hora/wire/codec.h"
 #include "hora/wire/control_generated.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 namespace {

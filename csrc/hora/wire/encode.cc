@@ -3,8 +3,8 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/wire/codec.h"
 #include "hora/wire/control_generated.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 namespace {

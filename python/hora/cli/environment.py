@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import hora
-from hora.variables import TOPICS
+from hora.config.env_vars import TOPICS
 
 _CPU_FLAGS = (
     "avx", "f16c", "fma", "avx2", "avx512f", "avx512bw", "avx512vl", "avx512dq", "avx512_bf16",

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from hora.saved_text import read_text
+from hora._internal.text_decoding import read_text
 
 __all__ = ["main", "merge", "read_events"]
 

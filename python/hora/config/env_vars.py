@@ -12,20 +12,8 @@ from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import NamedTuple
 
-from hora.errors import HoraError, UsageError
-from hora.horovod_settings import COUNTERPARTS, WITHOUT_COUNTERPART
-from hora.membership.called import VARIABLE as MEETING
-from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
-from hora.membership.document import is_job_id
-from hora.membership.secret_file import read_secret
-from hora.membership.store import (
-    FAR_AWAY,
-    INTERFACES,
-    checked_interfaces,
-    choose_address,
-    interfaces_of,
-)
-from hora.settings import (
+from hora.config.horovod_env_vars import COUNTERPARTS, WITHOUT_COUNTERPART
+from hora.config.parsers import (
     BACKENDS,
     LOG_LEVELS,
     LONGEST_ABORT_S,
@@ -42,6 +30,18 @@ from hora.settings import (
     seconds_or_never,
     switch,
     whole,
+)
+from hora.errors import HoraError, UsageError
+from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
+from hora.membership.launcher_protocol import is_job_id
+from hora.membership.launchers.cluster_task import VARIABLE as MEETING
+from hora.membership.secret_file import read_secret
+from hora.membership.store import (
+    FAR_AWAY,
+    INTERFACES,
+    checked_interfaces,
+    choose_address,
+    interfaces_of,
 )
 
 __all__ = [

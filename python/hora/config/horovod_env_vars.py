@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hora.settings import (
+from hora.config.parsers import (
     Reader,
     log_level,
     output_file,

@@ -14,10 +14,10 @@ import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
+from hora._internal.stopwatch import stopwatch
 from hora.arrays import allgather
 from hora.data.sampler import DistributedSampler
 from hora.ops import Numbers
-from hora.pace import stopwatch
 
 __all__ = ["BalancedBatches", "in_proportion"]
 

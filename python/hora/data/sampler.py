@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
-from hora.data.draws import WeightedDraw, per_sample, spread_classes
+from hora.data.weighted_sampling import WeightedDraw, per_sample, spread_classes
 from hora.errors import UsageError
 
 __all__ = ["DistributedSampler"]

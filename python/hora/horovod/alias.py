@@ -18,14 +18,14 @@ from typing import Any
 
 HOROVOD_VERSION = "0.28.1"  # the release whose interface this is
 
-_NAMES = "hora.horovod.names"
+_NAMES = "hora.horovod.shims"
 _OPTIMIZER = "hora.horovod.optimizer"
 _ELASTIC = "hora.torch.elastic"
 
 # Where the names of each module are looked up, first match wins.
 MODULES: Mapping[str, Sequence[str]] = {
-    "horovod.torch": ("hora.horovod.torch_names", _OPTIMIZER, "hora.torch"),
-    "horovod.torch.mpi_ops": ("hora.horovod.torch_names", "hora.torch"),
+    "horovod.torch": ("hora.horovod.torch_shims", _OPTIMIZER, "hora.torch"),
+    "horovod.torch.mpi_ops": ("hora.horovod.torch_shims", "hora.torch"),
     "horovod.torch.compression": ("hora.torch",),
     "horovod.torch.functions": ("hora.torch",),
     "horovod.torch.optimizer": (_OPTIMIZER, "hora.torch"),

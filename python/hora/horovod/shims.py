@@ -90,7 +90,7 @@ def extension_available(name: str, verbose: bool = False) -> bool:
 
 def gpu_available(name: str, verbose: bool = False) -> bool:
     """Whether hora works on this framework's GPU tensors: PyTorch's, where hora has CUDA."""
-    from hora.gpus import has_cuda_plugin
+    from hora.probes.gpus import has_cuda_plugin
 
     del verbose
     return "torch" in name and has_cuda_plugin()

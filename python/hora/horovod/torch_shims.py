@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from hora.horovod.names import env
+from hora.horovod.shims import env
 from hora.launch.options.horovod_variables import translate
 
 __all__ = ["init"]

@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from hora import _core, runtime
-from hora.departure import describe
 from hora.errors import HoraError, PeerFailedError, ShutDownError, WaitTimeoutError
+from hora.exit_hooks import describe
 from hora.launch.ranks.environment import reserve_port
-from hora.membership.called import VARIABLE as MEETING
-from hora.membership.called import words_for
-from hora.membership.meeting import open_store
-from hora.membership.place import Placement
+from hora.membership.launchers.cluster_task import VARIABLE as MEETING
+from hora.membership.launchers.cluster_task import words_for
+from hora.membership.rendezvous.rendezvous import open_store
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
+from hora.membership.topology import Placement
 
 __all__ = ["Call", "MeetingHost", "first_cause", "host_by_host", "is_consequence"]
 

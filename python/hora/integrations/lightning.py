@@ -8,7 +8,7 @@ from __future__ import annotations
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
 
-from hora.integrations.launched_ranks import LaunchedEnvironment, LaunchedStrategy
+from hora.integrations.lightning_base import LaunchedEnvironment, LaunchedStrategy
 
 __all__ = ["HoraStrategy"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from lightning_fabric.plugins.environments import TorchElasticEnvironment
 from pytorch_lightning.strategies import DDPStrategy, StrategyRegistry
 
-from hora.integrations.launched_ranks import LaunchedEnvironment, LaunchedStrategy
+from hora.integrations.lightning_base import LaunchedEnvironment, LaunchedStrategy
 
 __all__ = ["HoraStrategy"]
 

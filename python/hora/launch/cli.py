@@ -10,32 +10,32 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hora.config.env_vars import misspelt, seconds_of, settle, settled
 from hora.errors import HoraError, UsageError
-from hora.launch.handover import (
+from hora.launch.external_launcher import (
     Handover,
     hand_over_to_mpirun,
     hand_over_to_srun,
     notes_on_starters,
 )
 from hora.launch.job import EXIT_CANNOT_START, Job
-from hora.launch.options.allocation import refuse_with_slurm
 from hora.launch.options.command import resolve_command
 from hora.launch.options.config_file import config_words
+from hora.launch.options.dry_run import outline
 from hora.launch.options.elastic_options import elastic_of, notes_on_handover, refuse_adoption
 from hora.launch.options.flags import notes_on, settings_of
 from hora.launch.options.host_options import notes_on_one_host, place_ranks
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
-from hora.launch.options.outline import outline
 from hora.launch.options.parser import OptionParser, build_parser, split_command
+from hora.launch.options.slurm_allocation import refuse_with_slurm
 from hora.launch.output.streams import OutputStyle, rank_folder
-from hora.launch.ranks.adoption import adopt, open_door
-from hora.launch.ranks.commit_memory import CommitMemory
-from hora.launch.ranks.guardian import guarded
-from hora.launch.servers.beside import servers_beside
+from hora.launch.parameter_servers.start import servers_beside
+from hora.launch.ranks.checkpoint_memory import CommitMemory
+from hora.launch.supervisor.adoption import adopt, open_door
+from hora.launch.supervisor.supervisor import guarded
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.place import Placement
 from hora.membership.store import needs_store
-from hora.variables import misspelt, seconds_of, settle, settled
+from hora.membership.topology import Placement
 from hora.version import __version__
 
 EXIT_USAGE = 2

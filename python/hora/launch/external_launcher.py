@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.errors import UsageError
-from hora.launch.options.allocation import slurm_program
 from hora.launch.options.host_options import hosts_and_size, split_words
 from hora.launch.options.hosts import Host
+from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment
 
 # What only horarun's own supervision of the ranks can do.

@@ -28,7 +28,7 @@ _ENDING_DEADLINE_S = 30.0
 _CONSEQUENCES = ("PeerFailedError", "ShutDownError")
 _SIZES = ("--num-proc", "--min-num-proc", "--max-num-proc", "--hosts", "--hostfile")
 # hora may be importable here only because of what this process did to sys.path.
-_ENTER = "import sys; sys.path.append(sys.argv.pop(1)); from hora.launch.call import main; main()"
+_ENTER = "import sys; sys.path.append(sys.argv.pop(1)); from hora.launch.function_main import main; main()"
 
 
 class RankError(HoraError):
@@ -144,7 +144,7 @@ def _write_call(
     folder: Path, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Leaves the call for the ranks, with the folders that this process imports modules from."""
-    from hora.pickling import dumps  # only who travels pays for the import
+    from hora._internal.pickling import dumps  # only who travels pays for the import
 
     try:
         call = dumps((func, tuple(args), dict(kwargs)))

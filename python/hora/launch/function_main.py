@@ -58,7 +58,7 @@ def _last_rank(first: int) -> int:
 
 
 def _pickled(value: object) -> bytes:
-    from hora.pickling import dumps  # after the caller's folders have joined sys.path
+    from hora._internal.pickling import dumps  # after the caller's folders have joined sys.path
 
     try:
         return dumps(value)

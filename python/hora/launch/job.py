@@ -9,14 +9,14 @@ import socket
 from collections.abc import Sequence
 from dataclasses import replace
 
+from hora.launch.elastic.generations import soonest
+from hora.launch.elastic.restart_policy import Recovery
 from hora.launch.options.job_spec import JobSpec, SeveralHosts
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
-from hora.launch.ranks.commit_memory import CommitMemory
-from hora.launch.ranks.crew import Crew, Rank
-from hora.launch.ranks.escalation import Escalation, Step
-from hora.launch.ranks.events import handle_ready
-from hora.launch.ranks.fates import (
+from hora.launch.ranks.checkpoint_memory import CommitMemory
+from hora.launch.ranks.event_loop import handle_ready
+from hora.launch.ranks.exit_status import (
     count_oom_kills,
     describe_failure,
     describe_late_end,
@@ -25,12 +25,12 @@ from hora.launch.ranks.fates import (
     signal_name,
     summarise,
 )
-from hora.launch.ranks.generations import soonest
-from hora.launch.ranks.lifeline import Lifeline
-from hora.launch.ranks.one_host import OneHostCrew
-from hora.launch.ranks.recovery import Recovery
+from hora.launch.ranks.shutdown_schedule import Escalation, Step
 from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
-from hora.launch.remote.hosts_crew import HostsCrew
+from hora.launch.ranks.worker_group import Crew, Rank
+from hora.launch.remote.multi_host_group import HostsCrew
+from hora.launch.single_host_group import OneHostCrew
+from hora.launch.supervisor.parent_watch import Lifeline
 
 EXIT_HOST_LOST = 69  # sysexits.h: a service is unavailable
 EXIT_CANNOT_START = 126

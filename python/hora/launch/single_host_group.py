@@ -8,21 +8,21 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from hora.errors import HoraError
+from hora.launch.elastic.generations import Generation, Generations, soonest
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import Terminal
-from hora.launch.ranks.commit_memory import CommitMemory
-from hora.launch.ranks.crew import CrewEvents, Rank
+from hora.launch.ranks.checkpoint_memory import CommitMemory
 from hora.launch.ranks.environment import (
     Surroundings,
     job_environment,
     reserve_port,
     terminal_variables,
 )
-from hora.launch.ranks.generations import Generation, Generations, soonest
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
-from hora.membership.document import MeetingPoint, draw_id, draw_key
+from hora.launch.ranks.worker_group import CrewEvents, Rank
+from hora.membership.launcher_protocol import MeetingPoint, draw_id, draw_key
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     LOOPBACK,

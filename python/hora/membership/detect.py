@@ -25,12 +25,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from hora.errors import HoraError, PeerFailedError, UsageError
-from hora.membership import called, horarun, mpi, slurm, torchrun
-from hora.membership.document import DOCUMENT_VERSION, is_job_id
-from hora.membership.local_notices import LocalNotices
-from hora.membership.meeting import Kept, find_host, meet
-from hora.membership.notice_files import FOLDER, NoticeFiles
-from hora.membership.place import (
+from hora.membership.launcher_protocol import DOCUMENT_VERSION, is_job_id
+from hora.membership.launchers import cluster_task as called
+from hora.membership.launchers import horarun, mpi, slurm, torchrun
+from hora.membership.rendezvous.file_store import FOLDER, NoticeFiles
+from hora.membership.rendezvous.local_error_store import LocalNotices
+from hora.membership.rendezvous.rendezvous import Kept, find_host, meet
+from hora.membership.secret_file import VARIABLE as SECRET_FILE
+from hora.membership.spare_preload import early_imports
+from hora.membership.topology import (
     MAX_SIZE,
     Bootstrap,
     Position,
@@ -38,8 +41,6 @@ from hora.membership.place import (
     open_listener,
     tell_peers,
 )
-from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.succession import early_imports
 
 __all__ = [
     "DOCUMENT_VERSION", "MAX_SIZE", "Bootstrap", "cannot_join", "detect", "have_met",

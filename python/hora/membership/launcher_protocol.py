@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from hora.errors import UsageError
-from hora.membership.place import MAX_SIZE, Bootstrap, Place, keep_key, open_listener
+from hora.membership.topology import MAX_SIZE, Bootstrap, Place, keep_key, open_listener
 
 DOCUMENT_VERSION = 3
 MESSAGE_LIMIT_BYTES = 64 << 10

@@ -10,8 +10,8 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from hora._internal.text_decoding import decode
 from hora.errors import UsageError
-from hora.saved_text import decode
 
 VARIABLE = "HORA_SECRET_FILE"
 _HOW = "(umask 077; openssl rand -hex 32 > FILE)"

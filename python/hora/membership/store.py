@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from hora.errors import HoraError, UsageError, why_no_core
 
 if TYPE_CHECKING:
-    from hora.membership.document import MeetingPoint
+    from hora.membership.launcher_protocol import MeetingPoint
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
 LOOPBACK = "127.0.0.1"

@@ -1,4 +1,4 @@
-"""Opens hora's CUDA plugin and NCCL and prints what they say; only ``hora.gpus`` runs this.
+"""Opens hora's CUDA plugin and NCCL and prints what they say; only ``hora.probes.gpus`` runs this.
 
 A program of its own, without the rest of hora: ``python -I gpu_probe.py PLUGIN [LIBNCCL…]``. Its
 last line is one JSON object: ``cuda``, ``gpus``, ``problem``, ``nccl_version``, ``nccl_path``,

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hora.errors import ResourceError
-from hora.plugins import CUDA_FILE, ask, first_line, plugin_folder
+from hora.probes.plugins import CUDA_FILE, ask, first_line, plugin_folder
 
 __all__ = [
     "NO_PLUGIN",

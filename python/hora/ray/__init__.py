@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.integrations.called_ranks import Call, MeetingHost, first_cause, host_by_host
+from hora.integrations.cluster_task import Call, MeetingHost, first_cause, host_by_host
 
 __all__ = ["RayExecutor", "run"]
 
@@ -78,7 +78,7 @@ class RayExecutor:
         from ray.util.placement_group import placement_group
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-        from hora.ray.room import await_room
+        from hora.ray.resources import await_room
 
         of_each = self._bundles[0]
         if self._least is not None:

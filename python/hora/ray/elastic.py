@@ -20,25 +20,25 @@ from typing import Any
 import ray
 
 from hora.errors import HoraError
-from hora.integrations.called_ranks import Call, first_cause, is_consequence
+from hora.integrations.cluster_task import Call, first_cause, is_consequence
+from hora.launch.elastic.generations import Generation, Generations
+from hora.launch.elastic.restart_policy import Recovery
 from hora.launch.options.job_spec import Elastic
-from hora.launch.ranks.generations import Generation, Generations
-from hora.launch.ranks.last_words import LastWords
+from hora.launch.ranks.exit_report import LastWords
 from hora.launch.ranks.local_ranks import PeerNotice, how_it_ended
-from hora.launch.ranks.recovery import Recovery
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.document import (
+from hora.membership.launcher_protocol import (
     MESSAGE_LIMIT_BYTES,
     MeetingPoint,
     draw_id,
     draw_key,
     send_document,
 )
-from hora.membership.horarun import LAUNCHER
-from hora.membership.horarun import VARIABLE as CHANNEL
-from hora.membership.place import Place, Placement
+from hora.membership.launchers.horarun import LAUNCHER
+from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.store import StoreHost, endpoint
-from hora.ray.room import await_room
+from hora.membership.topology import Place, Placement
+from hora.ray.resources import await_room
 
 __all__ = ["ElasticWorkers"]
 

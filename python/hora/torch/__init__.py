@@ -19,6 +19,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hora import introspection
+from hora._internal.lazy_import import on_demand
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
 from hora.errors import (
     HoraError,
@@ -51,7 +52,6 @@ from hora.introspection import (
     start_timeline,
     stop_timeline,
 )
-from hora.on_demand import on_demand
 from hora.process_sets import ProcessSet, add_process_set, global_process_set, remove_process_set
 from hora.runtime import (
     cross_rank,
@@ -87,7 +87,7 @@ from hora.torch.operations.broadcasts import (
     broadcast_async_,
 )
 from hora.torch.operations.devices import device, set_device
-from hora.torch.operations.exchanges import (
+from hora.torch.operations.gather_scatter import (
     allgather,
     allgather_async,
     alltoall,

@@ -16,7 +16,7 @@ from torch.nn import functional
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
-from hora.torch.operations.exchanges import allgather
+from hora.torch.operations.gather_scatter import allgather
 
 __all__ = ["normalised"]
 

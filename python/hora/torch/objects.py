@@ -11,16 +11,16 @@ from typing import Any
 import torch
 
 from hora import runtime
+from hora.config.env_vars import value_of
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, place_in
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_, broadcast_async_
 from hora.torch.operations.handle import wait_all
-from hora.torch.operations.kinds import ALLGATHER, Options
 from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
-from hora.torch.plain_data import decode, encode, exactly_plain, fill
-from hora.variables import value_of
+from hora.torch.operations.validation import ALLGATHER, Options
+from hora.torch.serialization import decode, encode, exactly_plain, fill
 
 __all__ = [
     "allgather_object",
@@ -198,7 +198,7 @@ def _without_pickle(obj: Any, allowed: bool | None) -> Any:
 
 def _pickled(obj: Any) -> bytes:
     try:
-        from hora.pickling import dumps
+        from hora._internal.pickling import dumps
     except ImportError:
         return pickle.dumps(obj, protocol=pickle.HIGHEST_PROTOCOL)
     return dumps(obj)

@@ -89,7 +89,7 @@ class SyncBatchNorm(_BatchNorm):
             self._group = _numbers.forgotten
         normalise = normalised
         if is_dynamo_compiling():
-            from hora.torch.uncompiled import normalised as normalise
+            from hora.torch.batch_statistics_eager import normalised as normalise
         result, mean, variance, count = normalise(
             input, weight, bias, eps, self._name, self.process_set
         )

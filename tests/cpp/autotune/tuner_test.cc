@@ -6,7 +6,7 @@
 #include <cmath>
 
 #include "autotune/response_surface.h"
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {

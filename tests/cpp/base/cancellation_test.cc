@@ -1,4 +1,4 @@
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/base/cores.h"
+#include "hora/base/cpu_affinity.h"
 
 #include <gtest/gtest.h>
 #include <sched.h>

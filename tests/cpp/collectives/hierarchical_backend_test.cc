@@ -5,7 +5,7 @@
 #include <numeric>
 
 #include "collectives/tcp_ranks.h"
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 #include "hora/collectives/shm/shm_backend.h"
 
 namespace hora {

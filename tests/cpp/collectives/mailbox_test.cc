@@ -1,4 +1,4 @@
-#include "hora/collectives/messages/mailbox.h"
+#include "hora/collectives/p2p/mailbox.h"
 
 #include <gtest/gtest.h>
 
@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/collectives/messages/board_stream.h"
-#include "hora/collectives/messages/channel_stream.h"
+#include "hora/collectives/p2p/shm_stream.h"
+#include "hora/collectives/p2p/tcp_stream.h"
 #include "support/two_hosts.h"
 
 namespace hora {

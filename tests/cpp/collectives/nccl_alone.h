@@ -12,7 +12,7 @@
 
 #include "collectives/backend_conformance.h"
 #include "hora/collectives/nccl/nccl_backend.h"
-#include "hora/cuda/current_device.h"
+#include "hora/cuda/device_guard.h"
 #include "hora/cuda/device_memory.h"
 
 namespace hora {

@@ -3,7 +3,7 @@
 
 #include <future>
 
-#include "hora/collectives/nccl/share_id.h"
+#include "hora/collectives/nccl/unique_id_exchange.h"
 #include "support/deadline.h"
 #include "support/memory_store.h"
 

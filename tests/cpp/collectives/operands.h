@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "collectives/shm_group.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

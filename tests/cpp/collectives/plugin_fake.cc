@@ -15,7 +15,7 @@
 #include <vector>
 
 #include "hora/collectives/plugin/plugin_table.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 namespace {

@@ -1,5 +1,5 @@
 #include "collectives/operands.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 
 namespace hora {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "collectives/shm_group.h"
 #include "hora/collectives/shm/direct_copy.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 #include "support/deadline.h"
 
 namespace hora {

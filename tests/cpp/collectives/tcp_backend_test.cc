@@ -2,7 +2,7 @@
 #include <atomic>
 
 #include "collectives/tcp_ranks.h"
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 #include "hora/collectives/tcp/algorithms.h"
 
 namespace hora {

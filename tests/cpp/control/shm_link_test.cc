@@ -11,7 +11,7 @@
 #include "gtest/gtest.h"
 
 #include "control/allocation_count.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 #include "support/forked_child.h"
 
 namespace hora {

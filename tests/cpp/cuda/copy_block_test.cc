@@ -14,7 +14,7 @@
 
 #include "hora/cuda/device_runtime.h"
 #include "hora/cuda/plugin/fill_block.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/cuda/plugin/piece_table.h"
+#include "hora/cuda/plugin/copy_table.h"
 
 #include <gtest/gtest.h>
 
@@ -7,7 +7,7 @@
 #include <random>
 #include <vector>
 
-#include "hora/cuda/plugin/quantise_lane.h"
+#include "hora/cuda/plugin/quantize_lane.h"
 
 namespace hora {
 namespace {

@@ -8,7 +8,7 @@
 #include <fstream>
 #include <string>
 
-#include "hora/cuda/current_device.h"
+#include "hora/cuda/device_guard.h"
 
 namespace hora {
 namespace {

@@ -3,7 +3,7 @@
 
 #include <thread>
 
-#include "hora/cuda/beside_capture.h"
+#include "hora/cuda/capture_mode_guard.h"
 #include "hora/cuda/device_memory.h"
 #include "simulated_device/simulated_device.h"
 

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "hora/cuda/cuda_abi.h"
-#include "hora/cuda/plugin/calls.h"
+#include "hora/cuda/plugin/entry_points.h"
 
 namespace {
 

@@ -1,4 +1,4 @@
-#include "hora/engine/lane_exchange.h"
+#include "hora/engine/lanes/allgather_strings.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/engine/end_in_time.h"
+#include "hora/engine/bounded_shutdown.h"
 
 #include <gtest/gtest.h>
 

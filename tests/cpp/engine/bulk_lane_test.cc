@@ -10,7 +10,7 @@
 #include <thread>
 
 #include "hora/base/format.h"
-#include "hora/engine/job_settings.h"
+#include "hora/engine/job_config.h"
 #include "hora/engine/process_set.h"
 #include "support/rank_group.h"
 

@@ -5,7 +5,7 @@
 #include <deque>
 
 #include "hora/base/check.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 namespace {

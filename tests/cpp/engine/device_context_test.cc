@@ -1,4 +1,4 @@
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/engine/device_choice.h"
+#include "hora/engine/lanes/gpu_backend_selection.h"
 
 #include <gtest/gtest.h>
 

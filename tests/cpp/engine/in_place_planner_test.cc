@@ -1,4 +1,4 @@
-#include "hora/engine/placement.h"
+#include "hora/engine/lanes/in_place_planner.h"
 
 #include <gtest/gtest.h>
 

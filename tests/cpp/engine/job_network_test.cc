@@ -8,8 +8,8 @@
 #include <string>
 #include <vector>
 
-#include "hora/engine/job_settings.h"
-#include "hora/membership/host_group.h"
+#include "hora/engine/job_config.h"
+#include "hora/membership/local/host_group.h"
 #include "membership/store_job.h"
 
 namespace hora {

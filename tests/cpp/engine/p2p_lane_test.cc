@@ -1,4 +1,4 @@
-#include "hora/engine/message_lane.h"
+#include "hora/engine/lanes/p2p_lane.h"
 
 #include <gtest/gtest.h>
 

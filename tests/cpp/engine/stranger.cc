@@ -10,9 +10,9 @@
 #include <string_view>
 
 #include "hora/base/clock.h"
-#include "hora/net/hello.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/hello.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "support/deadline.h"
 
 namespace hora::testing {

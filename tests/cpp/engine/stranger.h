@@ -7,9 +7,9 @@
 #include <vector>
 
 #include "hora/base/unique_fd.h"
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
 
 namespace hora::testing {
 

@@ -1,4 +1,4 @@
-#include "hora/engine/submission.h"
+#include "hora/engine/validate_submission.h"
 
 #include <gtest/gtest.h>
 

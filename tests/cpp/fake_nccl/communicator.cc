@@ -7,7 +7,7 @@
 #include <thread>
 #include <utility>
 
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 // Of the executable that has opened the library: see simulated_device.h.
 extern "C" void simulated_stream_enqueue(void* stream, void (*work)(void*), void (*release)(void*),

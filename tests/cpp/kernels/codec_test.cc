@@ -1,4 +1,4 @@
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
 
 #include <gtest/gtest.h>
 

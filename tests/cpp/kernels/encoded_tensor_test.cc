@@ -1,4 +1,4 @@
-#include "hora/kernels/coded_vector.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 #include <gtest/gtest.h>
 
@@ -6,7 +6,7 @@
 #include <random>
 #include <vector>
 
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/kernels/quantise.h"
+#include "hora/kernels/codec/quantize.h"
 
 #include <gtest/gtest.h>
 

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "hora/kernels/cpu_features.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 #include "kernels/reference_reduce.h"
 
 namespace hora {

@@ -1,6 +1,6 @@
 // What the numbers of a reduction are, by hand; the bits of every CPU level are in
 // reduce_levels_test.cc.
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 #include <gtest/gtest.h>
 #if defined(__x86_64__)

@@ -10,7 +10,7 @@
 #include <type_traits>
 #include <vector>
 
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 #include "hora/tensor/half.h"
 #include "kernels/reference_float8.h"
 

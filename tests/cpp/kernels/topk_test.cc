@@ -1,4 +1,4 @@
-#include "hora/kernels/largest.h"
+#include "hora/kernels/codec/topk.h"
 
 #include <gtest/gtest.h>
 

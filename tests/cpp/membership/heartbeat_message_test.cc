@@ -1,4 +1,4 @@
-#include "hora/membership/heartbeat_word.h"
+#include "hora/membership/health/heartbeat_message.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/membership/heartbeats.h"
+#include "hora/membership/health/heartbeats.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 #include <sys/prctl.h>
 #include <sys/resource.h>
@@ -18,10 +18,10 @@
 
 #include "gtest/gtest.h"
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
-#include "hora/membership/local_group.h"
-#include "hora/membership/rendezvous_message.h"
+#include "hora/membership/local/rendezvous_message.h"
+#include "hora/membership/local/thread_group.h"
 #include "membership/meeting_point.h"
 #include "support/forked_child.h"
 

@@ -1,4 +1,4 @@
-#include "hora/membership/liveness.h"
+#include "hora/membership/health/liveness.h"
 
 #include <sys/socket.h>
 #include <unistd.h>

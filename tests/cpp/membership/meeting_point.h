@@ -4,7 +4,7 @@
 #include <vector>
 
 #include "hora/base/unique_fd.h"
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/membership/rank_card.h"
+#include "hora/membership/rank_info.h"
 
 #include <gtest/gtest.h>
 

@@ -1,6 +1,4 @@
 // What a rank makes of what a store says, or does not.
-#include "hora/membership/store_client.h"
-
 #include <gtest/gtest.h>
 #include <netinet/in.h>
 #include <poll.h>
@@ -12,10 +10,11 @@
 #include <thread>
 
 #include "hora/base/format.h"
+#include "hora/membership/store/client.h"
 #include "hora/membership/store_stream.h"
-#include "hora/net/handshake.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
 
 namespace hora {

@@ -4,8 +4,8 @@
 
 #include <memory>
 
-#include "hora/membership/store_client.h"
-#include "hora/membership/store_server.h"
+#include "hora/membership/store/client.h"
+#include "hora/membership/store/server.h"
 #include "support/loopback.h"
 
 namespace hora {

@@ -1,9 +1,8 @@
-#include "hora/membership/store_message.h"
-
 #include <gtest/gtest.h>
 
 #include <map>
 
+#include "hora/membership/store/message.h"
 #include "hora/membership/store_generated.h"
 #include "hora/wire/limits.h"
 

@@ -1,8 +1,7 @@
-#include "hora/membership/store_gathering.h"
-
 #include <gtest/gtest.h>
 
 #include "hora/base/format.h"
+#include "hora/membership/store/rendezvous_state.h"
 
 namespace hora {
 namespace {

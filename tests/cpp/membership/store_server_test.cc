@@ -8,8 +8,8 @@
 #include <set>
 
 #include "hora/base/format.h"
-#include "hora/net/handshake.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "membership/store_job.h"
 
 namespace hora {

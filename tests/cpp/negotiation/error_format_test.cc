@@ -1,4 +1,4 @@
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 
 #include <gtest/gtest.h>
 

@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "hora/negotiation/negotiator.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 
 #include <poll.h>
 
@@ -8,7 +8,7 @@
 
 #include "gtest/gtest.h"
 
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 #include "net/connection.h"
 
 namespace hora {

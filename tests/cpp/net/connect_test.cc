@@ -1,4 +1,4 @@
-#include "hora/net/dial_member.h"
+#include "hora/net/connect.h"
 
 #include <thread>
 

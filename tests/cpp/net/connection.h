@@ -9,9 +9,9 @@
 
 #include "gtest/gtest.h"
 
-#include "hora/net/channel.h"
-#include "hora/net/handshake.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "support/loopback.h"
 #include "support/random_bytes.h"
 

@@ -1,4 +1,4 @@
-#include "hora/net/crypto.h"
+#include "hora/net/secure/crypto.h"
 
 #include <gtest/gtest.h>
 

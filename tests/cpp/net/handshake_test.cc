@@ -1,4 +1,4 @@
-#include "hora/net/handshake.h"
+#include "hora/net/secure/handshake.h"
 
 #include <poll.h>
 #include <sys/resource.h>
@@ -11,8 +11,8 @@
 
 #include "gtest/gtest.h"
 
-#include "hora/net/hello.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/secure/hello.h"
+#include "hora/net/socket/io.h"
 #include "net/connection.h"
 
 namespace hora {

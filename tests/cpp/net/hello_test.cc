@@ -1,4 +1,4 @@
-#include "hora/net/hello.h"
+#include "hora/net/secure/hello.h"
 
 #include <cstring>
 

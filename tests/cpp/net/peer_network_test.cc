@@ -13,8 +13,8 @@
 #include <mutex>
 
 #include "hora/base/format.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 #include "support/loopback.h"
 
 namespace hora {

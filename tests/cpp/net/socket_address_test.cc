@@ -1,8 +1,8 @@
-#include "hora/net/socket_address.h"
-
 #include <sys/un.h>
 
 #include "gtest/gtest.h"
+
+#include "hora/net/socket/address.h"
 
 namespace hora {
 namespace {

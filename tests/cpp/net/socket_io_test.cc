@@ -1,11 +1,10 @@
-#include "hora/net/socket_io.h"
-
 #include <gtest/gtest.h>
 #include <poll.h>
 
 #include <array>
 #include <vector>
 
+#include "hora/net/socket/io.h"
 #include "net/connection.h"
 
 namespace hora {

@@ -1,4 +1,4 @@
-#include "hora/net/tcp_socket.h"
+#include "hora/net/socket/tcp_socket.h"
 
 #include <fcntl.h>
 #include <net/if.h>
@@ -14,7 +14,7 @@
 #include "gtest/gtest.h"
 
 #include "hora/base/format.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 #include "support/deadline.h"
 #include "support/forked_child.h"
 

@@ -1,4 +1,4 @@
-#include "hora/server/server_ring.h"
+#include "hora/parameter_server/key_sharding.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "hora/server/parameter_server.h"
+#include "hora/parameter_server/server.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>
@@ -8,8 +8,8 @@
 #include <cstdio>
 #include <latch>
 
-#include "hora/server/parameter_client.h"
-#include "hora/server/server_ring.h"
+#include "hora/parameter_server/client.h"
+#include "hora/parameter_server/key_sharding.h"
 #include "support/loopback.h"
 
 namespace hora {

@@ -1,4 +1,4 @@
-#include "hora/server/shared_piece.h"
+#include "hora/parameter_server/shard.h"
 
 #include <gtest/gtest.h>
 

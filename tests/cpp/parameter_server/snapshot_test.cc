@@ -1,4 +1,4 @@
-#include "hora/server/snapshot.h"
+#include "hora/parameter_server/snapshot.h"
 
 #include <gtest/gtest.h>
 #include <unistd.h>

@@ -1,11 +1,11 @@
-#include "hora/shm/own_core.h"
+#include "hora/shm/core_spreading.h"
 
 #include <gtest/gtest.h>
 #include <sched.h>
 
 #include <thread>
 
-#include "hora/base/cores.h"
+#include "hora/base/cpu_affinity.h"
 
 namespace hora {
 namespace {

@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 namespace hora::sim {
 namespace {

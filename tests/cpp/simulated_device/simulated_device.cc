@@ -9,7 +9,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

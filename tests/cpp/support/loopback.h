@@ -5,8 +5,8 @@
 #include <thread>
 #include <vector>
 
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
 #include "support/deadline.h"
 
 namespace hora {

@@ -8,12 +8,12 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/engine/job_settings.h"
+#include "hora/engine/job_config.h"
 #include "hora/fusion/fusion_plan.h"
 #include "hora/membership/job_group.h"
-#include "hora/membership/local_group.h"
-#include "hora/membership/store_server.h"
-#include "hora/net/socket_address.h"
+#include "hora/membership/local/thread_group.h"
+#include "hora/membership/store/server.h"
+#include "hora/net/socket/address.h"
 #include "hora/tensor/host_layout.h"
 
 namespace hora::testing {

@@ -1,4 +1,4 @@
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
 
 #include <gtest/gtest.h>
 #include <sys/mman.h>
@@ -10,7 +10,7 @@
 #include <thread>
 #include <vector>
 
-#include "hora/base/sizes.h"
+#include "hora/base/int_math.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/wire/codec.h"
+#include "hora/wire/serialization.h"
 
 #include <gtest/gtest.h>
 

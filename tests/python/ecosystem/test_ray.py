@@ -43,7 +43,7 @@ def wait_for_room() -> None:
     for options in ({}, {"min_workers": 2}):
         taken = ray.remote(num_cpus=1)(Taken).remote()
         ray.get(taken.is_there.remote())
-        with patch("hora.ray.room._SILENT_S", 0.1), hora.ray.RayExecutor(2, **options):
+        with patch("hora.ray.resources._SILENT_S", 0.1), hora.ray.RayExecutor(2, **options):
             assert "2 ranks need 2 CPU (the cluster has 2, " in told.pop()
     logging.getLogger("hora.ray").removeHandler(listener)
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from hora.errors import PeerFailedError, UsageError, WaitTimeoutError
-from hora.integrations.called_ranks import Call, MeetingHost, first_cause, host_by_host
+from hora.integrations.cluster_task import Call, MeetingHost, first_cause, host_by_host
 from hora.membership.detect import detect
 
 HOSTS = ["127.0.0.1"] * 2

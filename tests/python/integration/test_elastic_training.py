@@ -95,8 +95,8 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 # Two ranks train with Adam, and are killed while they commit: before they have copied their part of
 # the state (where "HostCopies" is named), or between that and the rest.
 COMMITS = f"""{BOTH}
-from hora.torch.host_copies import HostCopies
-from hora.torch.snapshot import Snapshot
+from hora.torch.elastic.shared_snapshot import HostCopies
+from hora.torch.elastic.snapshot import Snapshot
 
 def dying(owner):
     write = owner.write
@@ -139,7 +139,7 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 
 # Four ranks become three, two, and four again. Then each learns the same alone.
 SHARDS = f"""{BOTH}
-from hora.torch import shards as module
+from hora.torch.elastic import shards as module
 
 samples = torch.randn(96, 8, generator=torch.Generator().manual_seed(1))
 

@@ -32,7 +32,8 @@ def after_hora():
 last_of_all = lambda: None
 import simulated_gpu, torch
 from pathlib import Path
-from hora import _core, departure
+from hora import _core
+from hora import exit_hooks as departure
 import hora.torch as hvd
 
 gpu = simulated_gpu.Gpu(Path(sys.argv[1]))

@@ -8,9 +8,9 @@ import sys
 import time
 
 import pytest
-from hora.launch.ranks.events import handle_ready
+from hora.launch.ranks.event_loop import handle_ready
 from hora.launch.remote.agent_link import AgentLink
-from hora.launch.remote.messages import (
+from hora.launch.remote.agent_protocol import (
     MessageReader,
     ProtocolError,
     alive_every,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from hora.config.parsers import NEVER_STALLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
-from hora.settings import NEVER_STALLED
 
 HOROVODS = """\
 verbose: true

@@ -2,7 +2,7 @@ import os
 import selectors
 
 import pytest
-from hora.launch.ranks.events import handle_ready
+from hora.launch.ranks.event_loop import handle_ready
 
 
 @pytest.mark.parametrize("reused", [False, True])

@@ -6,10 +6,10 @@ import os
 import socket
 
 import pytest
+from hora.config.parsers import NEVER_STALLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.parser import build_parser
-from hora.settings import NEVER_STALLED
 from launched import PACKAGE_ROOT
 
 # Every flag of horovodrun 0.28.1 that takes no value, and those that take one.

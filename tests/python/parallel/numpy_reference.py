@@ -1,6 +1,6 @@
 """What every operation must give, in NumPy, one rank's operand after the other.
 
-The rules are those of ``csrc/hora/kernels/reduce.h``: operands are combined in rank order, 16-bit
+The rules are those of ``csrc/hora/kernels/reduce/reduce.h``: operands are combined in rank order, 16-bit
 and 8-bit floats in float32 and rounded once, integers exactly before a mean or a scale and wrapping
 around otherwise.
 """

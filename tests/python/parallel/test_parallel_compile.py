@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 import torch
-from hora.torch.operations import operators
+from hora.torch.operations import custom_ops as operators
 from rank_values import seeded
 from torch import nn
 

@@ -322,7 +322,7 @@ class FakeCore:
         return tensor.new_empty((rows + (more > 0), *tensor.shape[1:]))
 
     def _takes(self, tensor, options):
-        from hora.torch.operations.kinds import check_operand
+        from hora.torch.operations.validation import check_operand
 
         if tensor is None:
             return True
@@ -406,11 +406,11 @@ class FakeCore:
 
 _OURS = (
     "hora._core",
-    "hora.departure",
+    "hora.exit_hooks",
     "hora.runtime",
-    "hora.name_rings",
+    "hora.compat.name_rings",
     "hora.ops",
-    "hora.place",
+    "hora.worker_topology",
     "hora.process_sets",
     "hora.introspection",
     "hora.torch",

@@ -14,9 +14,9 @@ import hora
 import pytest
 from hora.errors import HoraError, UsageError
 from hora.membership import detect as bootstrap
-from hora.membership import torchrun
 from hora.membership.detect import detect
-from hora.membership.notices import ToldError
+from hora.membership.launchers import torchrun
+from hora.membership.rendezvous.bootstrap_store import ToldError
 
 TIMEOUT_S = 5.0
 TORCHRUN = {

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
 from hora.membership import detect as bootstrap
-from hora.membership import horarun
 from hora.membership.detect import (
     Bootstrap,
     detect,
@@ -22,6 +21,7 @@ from hora.membership.detect import (
     have_met,
     place_under_horarun,
 )
+from hora.membership.launchers import horarun
 
 KEY = "ab" * 32
 DOCUMENT = {

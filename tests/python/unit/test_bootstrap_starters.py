@@ -12,12 +12,15 @@ import pytest
 from hora import runtime
 from hora.errors import HoraError, UsageError
 from hora.membership import detect as bootstrap
-from hora.membership import local_notices, mpi, notice_files, problem_watch, slurm, torchrun
 from hora.membership.detect import detect
-from hora.membership.local_notices import Ancestor, LocalNotices
-from hora.membership.notice_files import NoticeFiles
-from hora.membership.notices import HostEntry, ToldError
-from hora.membership.slurm import tasks_per_node
+from hora.membership.launchers import mpi, slurm, torchrun
+from hora.membership.launchers.slurm import tasks_per_node
+from hora.membership.rendezvous import error_watcher as problem_watch
+from hora.membership.rendezvous import file_store as notice_files
+from hora.membership.rendezvous import local_error_store as local_notices
+from hora.membership.rendezvous.bootstrap_store import HostEntry, ToldError
+from hora.membership.rendezvous.file_store import NoticeFiles
+from hora.membership.rendezvous.local_error_store import Ancestor, LocalNotices
 
 OPEN_MPI = {
     "OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_RANK": "0",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 import pytest
-from hora.membership.notices import HostEntry, ToldError
-from hora.membership.torchrun import TorchNotices
+from hora.membership.launchers.torchrun import TorchNotices
+from hora.membership.rendezvous.bootstrap_store import HostEntry, ToldError
 
 ENVIRON = {"TORCHELASTIC_RUN_ID": "job", "WORLD_SIZE": "4", "GROUP_WORLD_SIZE": "2"}
 

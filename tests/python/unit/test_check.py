@@ -10,10 +10,12 @@ from pathlib import Path
 
 import hora
 import pytest
-from hora import plugins
-from hora.cli import check, check_machine, check_parts
-from hora.cli.check_settings import setting_findings
+from hora.cli import check
+from hora.cli.check import components as check_parts
+from hora.cli.check import machine as check_machine
+from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
+from hora.probes import plugins
 
 
 def states(findings):

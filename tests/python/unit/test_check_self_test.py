@@ -7,10 +7,10 @@ import json
 import pytest
 from hora.cli import self_test
 from hora.cli.main import main
-from hora.cli.self_test_report import WORK, Report
+from hora.cli.self_test.report import WORK, Report
 
 torch = pytest.importorskip("torch")
-cases = pytest.importorskip("hora.cli.self_test_cases", exc_type=ImportError)
+cases = pytest.importorskip("hora.cli.self_test.cases", exc_type=ImportError)
 
 
 def case(part, dtype=torch.int32, count=4, reduction=""):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 
 import pytest
-from hora.cli import bench, bench_options
+from hora.cli import bench
+from hora.cli.bench import options as bench_options
 from hora.cli.main import main
 
 torch = pytest.importorskip("torch")
 
-from hora.cli.bench_collectives import Collective, bus_factor  # noqa: E402
+from hora.cli.bench.collectives import Collective, bus_factor  # noqa: E402
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import importlib.util
 import json
 
 import pytest
-from hora.cli import bench_plot
+from hora.cli.bench import plot as bench_plot
 from hora.cli.main import main
 
 # As the engine writes it, and its own tests pin it.

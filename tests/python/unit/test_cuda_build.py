@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from hora.plugins import CUDA_FILE, plugin_folder
+from hora.probes.plugins import CUDA_FILE, plugin_folder
 
 ROOT = Path(__file__).resolve().parents[3]
 PROJECT = f"""

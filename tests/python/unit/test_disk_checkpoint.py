@@ -10,7 +10,7 @@ from hora.errors import UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.state_files import StateFiles  # noqa: E402
+from hora.torch.elastic.disk_checkpoint import StateFiles  # noqa: E402
 
 DATA = {
     "model": {"w.0": torch.arange(6.0).view(2, 3).t(), "flag": torch.tensor(True)},

@@ -9,8 +9,8 @@ from hora.errors import HoraError, UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.mirrors import keeper_of  # noqa: E402
-from hora.torch.snapshot import Snapshot  # noqa: E402
+from hora.torch.elastic.replication import keeper_of  # noqa: E402
+from hora.torch.elastic.snapshot import Snapshot  # noqa: E402
 
 
 @pytest.fixture

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 from hora import _core
-from hora.cli.check_settings import setting_findings
+from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
+from hora.config.env_vars import VARIABLES, misspelt, senseless, settle, size
+from hora.config.parsers import marks_cycles
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.parser import build_parser, split_command
-from hora.settings import marks_cycles
-from hora.variables import VARIABLES, misspelt, senseless, settle, size
 
 ROOT = Path(__file__).resolve().parents[3]
-TABLE = ROOT / "python/hora/variables.py"
+TABLE = ROOT / "python/hora/config/env_vars.py"
 
 
 @pytest.fixture

@@ -5,12 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from hora.launch.elastic.generations import Generation, Generations
+from hora.launch.elastic.restart_policy import Recovery
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import Elastic
-from hora.launch.ranks.generations import Generation, Generations
-from hora.launch.ranks.last_words import LastWords
-from hora.launch.ranks.recovery import Recovery
-from hora.membership.place import Placement
+from hora.launch.ranks.exit_report import LastWords
+from hora.membership.topology import Placement
 
 
 class Ranks:
@@ -162,7 +162,7 @@ def test_who_comes_later_waits_until_the_others_regroup_and_is_last():
 
 def test_those_who_come_later_are_let_in_together_or_after_a_while(monkeypatch):
     clock = SimpleNamespace(now=10.0)
-    monkeypatch.setattr("hora.launch.ranks.generations.time.monotonic", lambda: clock.now)
+    monkeypatch.setattr("hora.launch.elastic.generations.time.monotonic", lambda: clock.now)
     job = ElasticRanks(4, least=1)
     for process in (0, 1, 2):
         job.end(process, code=-9)
@@ -210,7 +210,7 @@ def test_nobody_waits_for_ranks_whose_host_is_lost():
 
 def test_who_does_not_come_is_ended(monkeypatch):
     clock = SimpleNamespace(now=10.0)
-    monkeypatch.setattr("hora.launch.ranks.generations.time.monotonic", lambda: clock.now)
+    monkeypatch.setattr("hora.launch.elastic.generations.time.monotonic", lambda: clock.now)
     job = ElasticRanks(3, least=2)
     assert job.generations.seconds_left() is None
     job.ask(0)
@@ -266,7 +266,7 @@ def test_a_place_whose_processes_have_worked_is_always_taken_again():
 
 def test_a_place_whose_processes_end_early_again_and_again_stays_empty(monkeypatch):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("hora.launch.ranks.recovery.time.monotonic", lambda: clock.now)
+    monkeypatch.setattr("hora.launch.elastic.restart_policy.time.monotonic", lambda: clock.now)
     recovery = Recovery(Elastic(1))
     for lived_s, is_replaced in ((1, True), (1, True), (100, True), (1, True), (1, False)):
         recovery.started(failed(0))

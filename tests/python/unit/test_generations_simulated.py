@@ -7,9 +7,9 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from hora.launch.ranks.generations import Generation, Generations
-from hora.launch.ranks.last_words import LastWords
-from hora.membership.place import Placement
+from hora.launch.elastic.generations import Generation, Generations
+from hora.launch.ranks.exit_report import LastWords
+from hora.membership.topology import Placement
 
 SEEDS = int(os.environ.get("SEEDS", "500"))  # for each case
 

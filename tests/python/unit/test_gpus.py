@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from hora import gpus, plugins
-from hora.cli import check_gpus
+from hora.cli.check import gpus as check_gpus
 from hora.errors import ResourceError
+from hora.probes import gpus, plugins
 
 ROOT = Path(__file__).resolve().parents[3]
 # Two devices, the second a slice; compiled against the very header of the real one.
@@ -269,6 +269,6 @@ def test_check_names_the_nccl_that_belongs_to_pytorch(monkeypatch):
 
 
 def test_the_probe_needs_nothing_of_hora(tmp_path):
-    probe = ROOT / "python/hora/gpu_probe.py"
+    probe = ROOT / "python/hora/probes/gpu_probe.py"
     code, text = plugins.ask(["python3", "-I", str(probe), str(tmp_path / "no.so")])
     assert code == 0 and "there is no" in json.loads(text)["problem"]

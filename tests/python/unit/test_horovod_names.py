@@ -7,7 +7,7 @@ import threading
 
 import pytest
 from hora.errors import HoraError
-from hora.horovod import names
+from hora.horovod import shims as names
 from hora.horovod.alias import ABSENT, MODULES, AliasFinder
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from hora.config.parsers import NEVER_STALLED, marks_cycles, timeline_path
 from hora.errors import UsageError
 from hora.launch.options.horovod_variables import (
     AS_HOROVOD_DOES,
@@ -12,7 +13,6 @@ from hora.launch.options.horovod_variables import (
     FULFILLED,
     translate,
 )
-from hora.settings import NEVER_STALLED, marks_cycles, timeline_path
 
 CONFIG_H = Path(__file__).resolve().parents[3] / "csrc" / "hora" / "base" / "config.h"
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "migrating-from-horovod.md"

@@ -9,9 +9,9 @@ import sys
 
 import pytest
 import torch
-from hora import plugins as parts
 from hora.errors import HoraError, UsageError
-from hora.horovod import names
+from hora.horovod import shims as names
+from hora.probes import plugins as parts
 
 
 def test_debug_state(core, hvd):
@@ -140,7 +140,8 @@ def test_a_plugin_with_its_library_is_built(hvd, plugins, monkeypatch, file):
 
 
 def test_cuda_and_nccl_are_built_where_the_plugin_is(hvd, plugins, monkeypatch):
-    from hora import gpus, introspection
+    from hora import introspection
+    from hora.probes import gpus
 
     found = gpus.GpuFacts("CUDA 13.0", (), "no driver", 22809, "/nccl")
     monkeypatch.setattr(gpus, "look", lambda: found)

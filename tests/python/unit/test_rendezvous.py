@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from hora.membership import meeting
-from hora.membership.notices import RANK, HostEntry
-from hora.membership.place import Position
+from hora.membership.rendezvous import rendezvous as meeting
+from hora.membership.rendezvous.bootstrap_store import RANK, HostEntry
+from hora.membership.topology import Position
 
 
 class Notices:

@@ -9,7 +9,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
-from hora.torch.host_copies import HostCopies, StateKey, put_back, take_out  # noqa: E402
+from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out  # noqa: E402
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from hora.launch.ranks.standstill import Standstill
+from hora.launch.ranks.stopped_ranks import Standstill
 
 
 class Rank(SimpleNamespace):
@@ -27,7 +27,7 @@ def rank():
 
 def test_who_is_stopped_has_some_time_to_go_on(rank, monkeypatch):
     clock = SimpleNamespace(now=100.0)
-    monkeypatch.setattr("hora.launch.ranks.standstill.time.monotonic", lambda: clock.now)
+    monkeypatch.setattr("hora.launch.ranks.stopped_ranks.time.monotonic", lambda: clock.now)
     ranks = [rank, Rank(pid=os.getpid(), is_running=True)]
     standstill = Standstill(3.0)
     standstill.look(ranks)

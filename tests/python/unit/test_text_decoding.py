@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from hora.cli import bench_plot
+from hora._internal.text_decoding import decode
+from hora.cli.bench import plot as bench_plot
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.hosts import read_hosts
 from hora.membership.secret_file import read_secret
-from hora.saved_text import decode
 
 LOG = (
     "sample,phase,seconds,bytes,gigabytes_per_second,relative_speed,"

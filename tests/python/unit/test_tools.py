@@ -112,7 +112,7 @@ def python_layers_of(root: Path, files: dict[str, str]) -> list[str]:
         ("settings.py", "from hora.errors import UsageError\n"),
         ("ops.py", "from hora import _core, errors\n"),
         ("runtime.py", "def f():\n    from hora.errors import UsageError\n"),  # through settings
-        ("errors.py", "if TYPE_CHECKING:\n    from hora.settings import Reader\n"),
+        ("errors.py", "if TYPE_CHECKING:\n    from hora.config.parsers import Reader\n"),
         ("launch/__init__.py", "from hora.launch.options.hosts import Host\n"),
         ("torch/operations/sparse.py", "from hora.torch.compression import Compression\n"),
     ],
@@ -126,10 +126,18 @@ def test_python_layers_allow(tmp_path: Path, file: str, text: str) -> None:
 @pytest.mark.parametrize(
     ("file", "text", "words"),
     [
-        ("errors.py", "from hora.settings import Reader\n", "errors imports hora.settings"),
-        ("errors.py", "from hora import settings\n", "errors imports hora.settings"),
-        ("errors.py", "import hora.settings as s\n", "errors imports hora.settings"),
-        ("errors.py", "def f():\n    import hora.settings\n", "errors imports hora.settings"),
+        (
+            "errors.py",
+            "from hora.config.parsers import Reader\n",
+            "errors imports hora.config.parsers",
+        ),
+        ("errors.py", "from hora import settings\n", "errors imports hora.config.parsers"),
+        ("errors.py", "import hora.config.parsers as s\n", "errors imports hora.config.parsers"),
+        (
+            "errors.py",
+            "def f():\n    import hora.config.parsers\n",
+            "errors imports hora.config.parsers",
+        ),
         ("errors.py", "from hora import __version__\n", "errors imports hora; it may"),
         ("launch/options/a.py", "from hora.launch.cli import main\n", "it may use: errors, gpus"),
         ("newcomer/a.py", "", "newcomer is missing in TABLE"),

@@ -127,7 +127,7 @@ def test_internal_tensors_stay_on_the_cpu_whatever_the_default_is(hvd, core):
 
 
 def test_plain_data_knows_where_tensors_were(hvd):
-    from hora.torch.plain_data import decode, encode, fill
+    from hora.torch.serialization import decode, encode, fill
 
     text, tensors = encode({"a": torch.arange(3)}, "data")
     data, (spec,) = decode(text)

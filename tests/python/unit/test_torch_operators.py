@@ -40,7 +40,7 @@ def test_the_library_uses_only_the_stable_functions_of_pytorch():
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
 def test_an_operator_without_an_engine_says_so():
-    from hora.torch.operations import operators
+    from hora.torch.operations import custom_ops as operators
 
     assert operators.missing is None
     with pytest.raises(RuntimeError, match="has not been initialised"):
@@ -56,7 +56,7 @@ def load_library(path):
 
 torch.__version__, torch.Tag = "2.8.0", types.SimpleNamespace()
 torch.ops.load_library = load_library
-from hora.torch.operations import operators
+from hora.torch.operations import custom_ops as operators
 print(operators.missing)
 """
 
@@ -71,7 +71,7 @@ def test_an_old_pytorch_is_told_which_one_has_operators():
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
 def test_no_operator_goes_into_a_cuda_graph():
-    from hora.torch.operations import operators
+    from hora.torch.operations import custom_ops as operators
     from torch._inductor import utils
 
     assert operators.missing is None

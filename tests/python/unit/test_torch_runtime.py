@@ -12,9 +12,9 @@ from hora.errors import HoraError, PeerFailedError, StallError, UsageError
 
 @pytest.fixture
 def departure(hvd):
-    import hora.departure
+    import hora.exit_hooks
 
-    return hora.departure
+    return hora.exit_hooks
 
 
 def test_init_twice_starts_once(core, hvd):
@@ -52,7 +52,7 @@ def test_a_senseless_timeout_is_named(hvd, monkeypatch, text):
 
 
 def test_a_variable_without_sense_is_named_whatever_reads_it(hvd, monkeypatch):
-    from hora.variables import VARIABLES, senseless
+    from hora.config.env_vars import VARIABLES, senseless
 
     hvd.shutdown()
     strict = [name for name in VARIABLES if senseless({name: "?"})]
@@ -122,18 +122,18 @@ def test_a_forked_child_leaves_nothing(core, departure):
 
 
 def test_a_worker_that_cannot_see_its_rank_says_so(hvd, monkeypatch):
-    import hora.place
-    from hora.membership.local_notices import Ancestor
+    import hora.worker_topology
+    from hora.membership.rendezvous.local_error_store import Ancestor
 
     def refuse(folder):
         raise PermissionError(13, "Permission denied", folder)
 
     rank = Ancestor(7, "python", ("python", "train.py"))
     with monkeypatch.context() as changed:
-        changed.setattr(hora.place, "ancestors", lambda: [rank])
+        changed.setattr(hora.worker_topology, "ancestors", lambda: [rank])
         changed.setattr(os, "listdir", refuse)
         with pytest.raises(HoraError, match="cannot see which rank process 7 is"):
-            hora.place._memory_of_parent()
+            hora.worker_topology._memory_of_parent()
 
 
 def test_constants_are_the_engines(hvd):

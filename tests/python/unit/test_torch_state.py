@@ -107,7 +107,7 @@ def test_state_that_is_not_plain(core, hvd):
 
 
 def test_plain_data_survives(hvd):
-    from hora.torch.plain_data import decode, encode, fill
+    from hora.torch.serialization import decode, encode, fill
 
     data = {
         0: {"step": 3, "rate": 0.1, "inf": float("inf"), "name": "é", "none": None, "on": True},

@@ -1,11 +1,11 @@
-#include "hora/bindings/unnamed.h"
+#include "hora/bindings/ops/auto_name.h"
 
 #include <array>
 #include <map>
 #include <tuple>
 
 #include "hora/base/format.h"
-#include "hora/bindings/bound_handle.h"
+#include "hora/bindings/ops/bound_handle.h"
 
 namespace hora::bindings {
 

@@ -1,13 +1,13 @@
-#include "hora/bindings/bound_handle.h"
+#include "hora/bindings/ops/bound_handle.h"
 
 #include <algorithm>
 #include <utility>
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/device_calls.h"
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {

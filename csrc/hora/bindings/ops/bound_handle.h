@@ -6,7 +6,7 @@
 #include <memory>
 #include <optional>
 
-#include "hora/bindings/device_use.h"
+#include "hora/bindings/tensor/stream_sync.h"
 #include "hora/engine/process_set.h"
 #include "hora/queue/handle.h"
 

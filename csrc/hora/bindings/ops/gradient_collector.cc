@@ -1,15 +1,15 @@
-#include "hora/bindings/gradient_collector.h"
+#include "hora/bindings/ops/gradient_collector.h"
 
 #include <algorithm>
 #include <cstring>
 #include <optional>
 #include <utility>
 
-#include "hora/bindings/instance.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/tensor_access.h"
-#include "hora/bindings/torch_calls.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/bindings/engine_registry.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/tensor/tensor_access.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 
 namespace hora::bindings {
 namespace {

@@ -10,7 +10,7 @@
 #include <string>
 #include <vector>
 
-#include "hora/bindings/bound_handle.h"
+#include "hora/bindings/ops/bound_handle.h"
 #include "hora/engine/process_set.h"
 
 namespace hora::bindings {

@@ -1,4 +1,4 @@
-#include "hora/bindings/handle_object.h"
+#include "hora/bindings/ops/handle_object.h"
 
 #include <pybind11/stl.h>
 #include <structmember.h>
@@ -9,9 +9,9 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/bindings/native_call.h"
-#include "hora/bindings/raise.h"
-#include "hora/bindings/torch_calls.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/fastcall.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
 
 namespace hora::bindings {
 namespace {

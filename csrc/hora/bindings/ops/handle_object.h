@@ -4,7 +4,7 @@
 
 #include <pybind11/pybind11.h>
 
-#include "hora/bindings/bound_handle.h"
+#include "hora/bindings/ops/bound_handle.h"
 
 namespace hora::bindings {
 

@@ -1,4 +1,4 @@
-#include "hora/bindings/description.h"
+#include "hora/bindings/ops/make_request.h"
 
 #include "hora/base/format.h"
 #include "hora/base/result.h"

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "hora/base/status.h"
-#include "hora/bindings/options_object.h"
+#include "hora/bindings/ops/options_object.h"
 #include "hora/engine/process_set.h"
 #include "hora/queue/tensor_entry.h"
 

@@ -1,4 +1,4 @@
-#include "hora/bindings/operands.h"
+#include "hora/bindings/ops/operands.h"
 
 #include <pybind11/stl.h>
 
@@ -6,10 +6,10 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/tensor_access.h"
-#include "hora/bindings/torch_calls.h"
+#include "hora/bindings/tensor/tensor_access.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
 #include "hora/fusion/fusion_plan.h"
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
 
 namespace hora::bindings {
 namespace {

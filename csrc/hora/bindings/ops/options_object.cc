@@ -1,4 +1,4 @@
-#include "hora/bindings/options_object.h"
+#include "hora/bindings/ops/options_object.h"
 
 #include <pybind11/stl.h>
 
@@ -10,8 +10,8 @@
 #include <tuple>
 
 #include "hora/base/format.h"
-#include "hora/bindings/native_call.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/fastcall.h"
 
 namespace hora::bindings {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/bindings/raise.h"
+#include "hora/bindings/python/exceptions.h"
 
 #include <pybind11/pybind11.h>
 

@@ -1,4 +1,4 @@
-#include "hora/bindings/inside_python.h"
+#include "hora/bindings/python/gil.h"
 
 #include <unistd.h>
 

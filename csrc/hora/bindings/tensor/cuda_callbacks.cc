@@ -1,13 +1,13 @@
-#include "hora/bindings/device_calls.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 
 #include <cstdint>
 #include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/bindings/dlpack_abi.h"
-#include "hora/bindings/inside_python.h"
-#include "hora/bindings/raise.h"
+#include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
+#include "hora/bindings/tensor/dlpack_abi.h"
 
 namespace hora::bindings {
 namespace {

@@ -6,9 +6,9 @@
 #include <cstddef>
 #include <memory>
 
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/cuda/device_runtime.h"
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
 
 namespace hora::bindings {
 

@@ -1,9 +1,9 @@
-#include "hora/bindings/dlpack_lease.h"
+#include "hora/bindings/tensor/dlpack_export.h"
 
 #include <cstdint>
 #include <utility>
 
-#include "hora/bindings/dlpack_abi.h"
+#include "hora/bindings/tensor/dlpack_abi.h"
 
 namespace hora::bindings {
 namespace {

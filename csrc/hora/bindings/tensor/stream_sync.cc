@@ -1,4 +1,4 @@
-#include "hora/bindings/device_use.h"
+#include "hora/bindings/tensor/stream_sync.h"
 
 #include <pybind11/pybind11.h>
 
@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/bindings/device_calls.h"
+#include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {

@@ -5,9 +5,9 @@
 #include <utility>
 
 #include "hora/base/result.h"
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/cuda/device_memory.h"
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
 
 namespace hora::bindings {
 

@@ -1,4 +1,4 @@
-#include "hora/bindings/tensor_access.h"
+#include "hora/bindings/tensor/tensor_access.h"
 
 #include <pybind11/stl.h>
 
@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "hora/base/format.h"
-#include "hora/bindings/dlpack_abi.h"
+#include "hora/bindings/tensor/dlpack_abi.h"
 
 namespace hora::bindings {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/bindings/torch_calls.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
 
 namespace hora::bindings {
 

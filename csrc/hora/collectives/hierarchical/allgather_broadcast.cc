@@ -1,6 +1,6 @@
-#include "hora/collectives/hierarchical/column_shares.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/host_blocks.h"
+#include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {
 

@@ -1,6 +1,6 @@
-#include "hora/collectives/alone.h"
-#include "hora/collectives/hierarchical/column_shares.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
+#include "hora/collectives/hierarchical/partition.h"
+#include "hora/collectives/single_rank.h"
 
 namespace hora {
 namespace {

@@ -1,7 +1,7 @@
 #include <algorithm>
 
-#include "hora/collectives/hierarchical/column_shares.h"
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
+#include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {
 namespace {

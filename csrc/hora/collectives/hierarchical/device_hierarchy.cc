@@ -2,7 +2,7 @@
 
 #include <utility>
 
-#include "hora/collectives/hierarchical/column_shares.h"
+#include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {
 namespace {

@@ -4,7 +4,7 @@
 
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
-#include "hora/collectives/hierarchical/column_shares.h"
+#include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {
 

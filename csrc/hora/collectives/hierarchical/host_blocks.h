@@ -4,7 +4,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "hora/collectives/hierarchical/column_shares.h"
+#include "hora/collectives/hierarchical/partition.h"
 #include "hora/tensor/host_layout.h"
 
 namespace hora {

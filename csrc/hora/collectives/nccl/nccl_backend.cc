@@ -4,8 +4,8 @@
 
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
-#include "hora/collectives/nccl/moves.h"
-#include "hora/cuda/current_device.h"
+#include "hora/collectives/nccl/nccl_ops.h"
+#include "hora/cuda/device_guard.h"
 
 namespace hora {
 

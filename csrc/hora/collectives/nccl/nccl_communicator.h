@@ -11,10 +11,10 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/collectives/nccl/nccl_comm.h"
+#include "hora/collectives/nccl/nccl_handle.h"
 #include "hora/collectives/nccl/nccl_library.h"
-#include "hora/collectives/nccl/share_id.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/collectives/nccl/unique_id_exchange.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

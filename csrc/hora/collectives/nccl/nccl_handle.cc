@@ -1,4 +1,4 @@
-#include "hora/collectives/nccl/nccl_comm.h"
+#include "hora/collectives/nccl/nccl_handle.h"
 
 #include <chrono>
 #include <system_error>

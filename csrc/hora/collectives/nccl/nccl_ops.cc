@@ -1,4 +1,4 @@
-#include "hora/collectives/nccl/moves.h"
+#include "hora/collectives/nccl/nccl_ops.h"
 
 #include <algorithm>
 #include <functional>
@@ -6,9 +6,9 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/collectives/one_piece.h"
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/paired_pieces.h"
-#include "hora/cuda/beside_capture.h"
+#include "hora/cuda/capture_mode_guard.h"
 
 namespace hora {
 namespace {

@@ -8,7 +8,7 @@
 
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/nccl/nccl_communicator.h"
-#include "hora/collectives/nccl/nccl_element.h"
+#include "hora/collectives/nccl/nccl_types.h"
 #include "hora/cuda/device_memory.h"
 
 namespace hora {

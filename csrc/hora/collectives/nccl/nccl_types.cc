@@ -1,4 +1,4 @@
-#include "hora/collectives/nccl/nccl_element.h"
+#include "hora/collectives/nccl/nccl_types.h"
 
 #include <cstring>
 #include <limits>

@@ -1,4 +1,4 @@
-#include "hora/collectives/nccl/share_id.h"
+#include "hora/collectives/nccl/unique_id_exchange.h"
 
 #include <algorithm>
 #include <utility>

@@ -1,4 +1,4 @@
-#include "hora/collectives/messages/mailbox.h"
+#include "hora/collectives/p2p/mailbox.h"
 
 #include <algorithm>
 #include <array>

@@ -14,8 +14,8 @@
 #include <vector>
 
 #include "hora/base/status.h"
-#include "hora/collectives/messages/message_stream.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/collectives/p2p/message_stream.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

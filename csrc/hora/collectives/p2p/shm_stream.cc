@@ -1,4 +1,4 @@
-#include "hora/collectives/messages/board_stream.h"
+#include "hora/collectives/p2p/shm_stream.h"
 
 #include <utility>
 

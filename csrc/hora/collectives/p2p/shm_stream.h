@@ -3,7 +3,7 @@
 
 #include <memory>
 
-#include "hora/collectives/messages/message_stream.h"
+#include "hora/collectives/p2p/message_stream.h"
 #include "hora/shm/board.h"
 
 namespace hora {

@@ -1,11 +1,11 @@
-#include "hora/collectives/messages/channel_stream.h"
+#include "hora/collectives/p2p/tcp_stream.h"
 
 #include <poll.h>
 
 #include <algorithm>
 #include <utility>
 
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {

@@ -6,9 +6,9 @@
 #include <memory>
 #include <vector>
 
-#include "hora/collectives/messages/message_stream.h"
-#include "hora/net/channel.h"
+#include "hora/collectives/p2p/message_stream.h"
 #include "hora/net/peer_network.h"
+#include "hora/net/secure/channel.h"
 
 namespace hora {
 

@@ -1,6 +1,6 @@
 // The operations that move bytes as they are.
-#include "hora/collectives/one_piece.h"
-#include "hora/collectives/plugin/library_group.h"
+#include "hora/collectives/byte_stream_ops.h"
+#include "hora/collectives/plugin/plugin_communicator.h"
 #include "hora/collectives/steps.h"
 
 namespace hora {

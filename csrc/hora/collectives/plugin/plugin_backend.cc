@@ -4,11 +4,11 @@
 #include <cstring>
 #include <utility>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
-#include "hora/collectives/alone.h"
 #include "hora/collectives/check_call.h"
-#include "hora/collectives/plugin/library_group.h"
+#include "hora/collectives/plugin/plugin_communicator.h"
+#include "hora/collectives/single_rank.h"
 
 namespace hora {
 namespace {

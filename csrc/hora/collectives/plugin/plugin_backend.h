@@ -11,7 +11,7 @@
 #include "hora/collectives/plugin/plugin_abi.h"
 #include "hora/collectives/plugin/plugin_links.h"
 #include "hora/net/store.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

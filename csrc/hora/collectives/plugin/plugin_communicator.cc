@@ -1,4 +1,4 @@
-#include "hora/collectives/plugin/library_group.h"
+#include "hora/collectives/plugin/plugin_communicator.h"
 
 #include "hora/base/format.h"
 

@@ -1,8 +1,8 @@
-#include "hora/collectives/alone.h"
-#include "hora/collectives/one_piece.h"
-#include "hora/collectives/plugin/library_group.h"
+#include "hora/collectives/byte_stream_ops.h"
+#include "hora/collectives/plugin/plugin_communicator.h"
+#include "hora/collectives/single_rank.h"
 #include "hora/collectives/steps.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 

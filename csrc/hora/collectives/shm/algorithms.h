@@ -8,8 +8,8 @@
 
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/shm/direct_copy.h"
-#include "hora/collectives/shm/step_windows.h"
-#include "hora/kernels/reduce.h"
+#include "hora/collectives/shm/staging_windows.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 

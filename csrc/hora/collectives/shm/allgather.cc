@@ -5,7 +5,7 @@
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 
 namespace hora {
 namespace {

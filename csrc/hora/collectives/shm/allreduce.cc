@@ -1,12 +1,12 @@
 #include <span>
 #include <vector>
 
-#include "hora/collectives/alone.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
-#include "hora/collectives/shm/streaming.h"
-#include "hora/kernels/reduce.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
+#include "hora/collectives/single_rank.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 namespace {

@@ -12,7 +12,7 @@
 
 #include "hora/base/result.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/shm/step_windows.h"
+#include "hora/collectives/shm/staging_windows.h"
 
 namespace hora {
 

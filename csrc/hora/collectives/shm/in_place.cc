@@ -5,8 +5,8 @@
 #include <cstring>
 #include <utility>
 
-#include "hora/collectives/alone.h"
-#include "hora/kernels/reduce.h"
+#include "hora/collectives/single_rank.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/collectives/shm/streaming.h"
+#include "hora/collectives/shm/nontemporal_copy.h"
 
 #include <algorithm>
 #include <cstdint>

@@ -1,10 +1,10 @@
 #include <algorithm>
 
-#include "hora/base/sizes.h"
-#include "hora/collectives/alone.h"
+#include "hora/base/int_math.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
+#include "hora/collectives/single_rank.h"
 
 namespace hora {
 namespace {

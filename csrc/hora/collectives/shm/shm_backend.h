@@ -7,7 +7,7 @@
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/shm/direct_copy.h"
-#include "hora/collectives/shm/step_windows.h"
+#include "hora/collectives/shm/staging_windows.h"
 #include "hora/shm/board.h"
 
 namespace hora {

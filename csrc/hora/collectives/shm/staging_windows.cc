@@ -1,4 +1,4 @@
-#include "hora/collectives/shm/step_windows.h"
+#include "hora/collectives/shm/staging_windows.h"
 
 #include <algorithm>
 #include <limits>
@@ -6,7 +6,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/clock.h"
-#include "hora/base/cores.h"
+#include "hora/base/cpu_affinity.h"
 #include "hora/base/format.h"
 
 namespace hora {

@@ -8,11 +8,11 @@
 #include <string_view>
 #include <vector>
 
-#include "hora/base/patience.h"
+#include "hora/base/shared_timeout.h"
 #include "hora/base/wait.h"
-#include "hora/collectives/interruption.h"
+#include "hora/collectives/preemption.h"
 #include "hora/shm/board.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

@@ -7,9 +7,9 @@
 #include <string_view>
 
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/interruption.h"
+#include "hora/collectives/preemption.h"
 #include "hora/cuda/device_memory.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

@@ -11,7 +11,7 @@
 
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/tcp/exchange.h"
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
 

@@ -1,6 +1,6 @@
-#include "hora/collectives/alone.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/single_rank.h"
 #include "hora/collectives/tcp/algorithms.h"
 
 namespace hora {

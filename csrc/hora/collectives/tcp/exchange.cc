@@ -5,7 +5,7 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/collectives/cause_of_loss.h"
+#include "hora/collectives/abort_reason.h"
 
 namespace hora {
 namespace {

@@ -13,7 +13,7 @@
 #include "hora/base/status.h"
 #include "hora/collectives/tcp/peer_queue.h"
 #include "hora/collectives/tcp/tcp_backend.h"
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {

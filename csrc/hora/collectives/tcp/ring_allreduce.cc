@@ -1,7 +1,7 @@
 #include <array>
 
-#include "hora/collectives/alone.h"
 #include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/single_rank.h"
 #include "hora/collectives/steps.h"
 #include "hora/collectives/tcp/algorithms.h"
 

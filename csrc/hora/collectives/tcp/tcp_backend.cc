@@ -2,8 +2,8 @@
 
 #include <utility>
 
-#include "hora/collectives/alone.h"
 #include "hora/collectives/check_call.h"
+#include "hora/collectives/single_rank.h"
 #include "hora/collectives/tcp/algorithms.h"
 
 namespace hora {

@@ -7,12 +7,12 @@
 #include <optional>
 #include <vector>
 
-#include "hora/base/patience.h"
+#include "hora/base/shared_timeout.h"
 #include "hora/base/wait.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/interruption.h"
-#include "hora/net/channel.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/collectives/preemption.h"
+#include "hora/net/secure/channel.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

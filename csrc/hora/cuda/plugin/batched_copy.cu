@@ -4,9 +4,9 @@
 #include <algorithm>
 #include <span>
 
-#include "hora/cuda/plugin/calls.h"
 #include "hora/cuda/plugin/copy_block.h"
-#include "hora/cuda/plugin/current_device.h"
+#include "hora/cuda/plugin/device_guard.h"
+#include "hora/cuda/plugin/entry_points.h"
 #include "hora/tensor/dtype.h"
 
 namespace hora {

@@ -6,8 +6,8 @@
 #include <cstdint>
 #include <cstring>
 
+#include "hora/cuda/plugin/copy_table.h"
 #include "hora/cuda/plugin/elements.h"
-#include "hora/cuda/plugin/piece_table.h"
 
 #ifdef __CUDACC__
 #define HORA_UNROLL _Pragma("unroll")

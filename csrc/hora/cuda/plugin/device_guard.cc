@@ -1,4 +1,4 @@
-#include "hora/cuda/plugin/current_device.h"
+#include "hora/cuda/plugin/device_guard.h"
 
 #include <cuda_runtime_api.h>
 

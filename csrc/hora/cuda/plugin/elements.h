@@ -99,7 +99,7 @@ struct CastElement {
   }
 };
 
-// A reduction of one source: two roundings, as kernels/reduce.h has them.
+// A reduction of one source: two roundings, as kernels/reduce/reduce.h has them.
 template <class Element>
 struct ScaleElement {
   using From = typename Element::Stored;

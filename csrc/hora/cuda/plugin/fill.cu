@@ -3,8 +3,8 @@
 #include <bit>
 #include <cstring>
 
-#include "hora/cuda/plugin/calls.h"
-#include "hora/cuda/plugin/current_device.h"
+#include "hora/cuda/plugin/device_guard.h"
+#include "hora/cuda/plugin/entry_points.h"
 #include "hora/cuda/plugin/fill_block.h"
 
 namespace hora {

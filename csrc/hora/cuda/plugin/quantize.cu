@@ -1,14 +1,14 @@
-// kernels/quantise.h on a GPU, with the same bits.
+// kernels/codec/quantize.h on a GPU, with the same bits.
 #include <cuda_runtime_api.h>
 
 #include <cstring>
 #include <limits>
 
-#include "hora/cuda/plugin/calls.h"
 #include "hora/cuda/plugin/copy_block.h"
-#include "hora/cuda/plugin/current_device.h"
-#include "hora/cuda/plugin/quantise_lane.h"
-#include "hora/kernels/quantise_block.h"
+#include "hora/cuda/plugin/device_guard.h"
+#include "hora/cuda/plugin/entry_points.h"
+#include "hora/cuda/plugin/quantize_lane.h"
+#include "hora/kernels/codec/quantize_block.h"
 #include "hora/tensor/dtype.h"
 
 namespace hora {

@@ -5,13 +5,13 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "hora/cuda/plugin/piece_table.h"
+#include "hora/cuda/plugin/copy_table.h"
 
 namespace hora {
 
 inline constexpr std::uint32_t kElementsPerLane = 8;
 
-// One lane's elements and where its block is stored, see kernels/quantise.h.
+// One lane's elements and where its block is stored, see kernels/codec/quantize.h.
 struct QuantiseLane {
   std::uint64_t first;    // element
   std::uint32_t count;    // of them, 0 to 8: fewer at the end

@@ -8,8 +8,8 @@
 #include <mutex>
 #include <vector>
 
-#include "hora/cuda/plugin/calls.h"
-#include "hora/cuda/plugin/current_device.h"
+#include "hora/cuda/plugin/device_guard.h"
+#include "hora/cuda/plugin/entry_points.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/engine/split_exchange.h"
+#include "hora/engine/lanes/alltoall_splits.h"
 
 #include <algorithm>
 #include <limits>

@@ -1,4 +1,4 @@
-#include "hora/engine/bulk_lane.h"
+#include "hora/engine/lanes/bulk_lane.h"
 
 #include <algorithm>
 #include <utility>

@@ -12,8 +12,8 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
-#include "hora/engine/executor.h"
-#include "hora/negotiation/agreed.h"
+#include "hora/engine/lanes/executor.h"
+#include "hora/negotiation/ready_op.h"
 #include "hora/wire/request.h"
 #include "hora/wire/tunables.h"
 

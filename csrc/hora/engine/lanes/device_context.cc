@@ -1,10 +1,10 @@
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
 
 #include <algorithm>
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/cuda/beside_capture.h"
+#include "hora/cuda/capture_mode_guard.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/engine/device_lane.h"
+#include "hora/engine/lanes/device_lane.h"
 
 #include <algorithm>
 #include <chrono>
@@ -10,9 +10,9 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/collectives/hierarchical/device_hierarchy.h"
-#include "hora/cuda/beside_capture.h"
-#include "hora/cuda/current_device.h"
-#include "hora/engine/lane_exchange.h"
+#include "hora/cuda/capture_mode_guard.h"
+#include "hora/cuda/device_guard.h"
+#include "hora/engine/lanes/allgather_strings.h"
 
 namespace hora {
 namespace {

@@ -16,15 +16,15 @@
 #include "hora/base/result.h"
 #include "hora/base/status.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/interruption.h"
 #include "hora/collectives/nccl/nccl_backend.h"
+#include "hora/collectives/preemption.h"
 #include "hora/collectives/staged/staged_backend.h"
-#include "hora/engine/device_choice.h"
-#include "hora/engine/rank_device.h"
+#include "hora/engine/lanes/device_context.h"
+#include "hora/engine/lanes/gpu_backend_selection.h"
 #include "hora/net/store.h"
 #include "hora/tensor/device.h"
 #include "hora/tensor/host_layout.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

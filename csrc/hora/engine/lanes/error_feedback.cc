@@ -1,4 +1,4 @@
-#include "hora/engine/error_memory.h"
+#include "hora/engine/lanes/error_feedback.h"
 
 #include <cstdlib>
 #include <new>

@@ -1,4 +1,4 @@
-#include "hora/engine/executor.h"
+#include "hora/engine/lanes/executor.h"
 
 #include <functional>
 #include <numeric>
@@ -6,8 +6,8 @@
 
 #include "hora/base/check.h"
 #include "hora/collectives/adasum.h"
+#include "hora/engine/lanes/alltoall_splits.h"
 #include "hora/engine/process_set_text.h"
-#include "hora/engine/split_exchange.h"
 
 namespace hora {
 namespace {

@@ -10,16 +10,16 @@
 
 #include "hora/base/status.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/engine/device_lane.h"
-#include "hora/engine/error_memory.h"
-#include "hora/engine/placement.h"
+#include "hora/engine/lanes/device_lane.h"
+#include "hora/engine/lanes/error_feedback.h"
+#include "hora/engine/lanes/in_place_planner.h"
 #include "hora/fusion/fusion_plan.h"
 #include "hora/fusion/pack.h"
-#include "hora/negotiation/agreed.h"
+#include "hora/negotiation/ready_op.h"
 #include "hora/observe/observer.h"
 #include "hora/queue/tensor_queue.h"
-#include "hora/tensor/rank_names.h"
-#include "hora/tensor/result_memory.h"
+#include "hora/tensor/output_pool.h"
+#include "hora/tensor/rank_map.h"
 #include "hora/wire/tunables.h"
 
 namespace hora {

@@ -1,4 +1,4 @@
-#include "hora/engine/device_choice.h"
+#include "hora/engine/lanes/gpu_backend_selection.h"
 
 #include <algorithm>
 #include <array>
@@ -7,7 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/collectives/nccl/nccl_library.h"
-#include "hora/negotiation/wording.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

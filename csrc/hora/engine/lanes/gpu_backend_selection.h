@@ -8,7 +8,7 @@
 
 #include "hora/base/result.h"
 #include "hora/tensor/host_layout.h"
-#include "hora/tensor/rank_names.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 

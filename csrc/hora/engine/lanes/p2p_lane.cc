@@ -1,11 +1,11 @@
-#include "hora/engine/message_lane.h"
+#include "hora/engine/lanes/p2p_lane.h"
 
 #include <algorithm>
 #include <utility>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
-#include "hora/collectives/messages/board_stream.h"
+#include "hora/collectives/p2p/shm_stream.h"
 
 namespace hora {
 namespace {

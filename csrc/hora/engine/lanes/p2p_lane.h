@@ -12,7 +12,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
-#include "hora/collectives/messages/mailbox.h"
+#include "hora/collectives/p2p/mailbox.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/queue/handle.h"
 

@@ -1,4 +1,4 @@
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
 
 #include <algorithm>
 #include <array>
@@ -9,10 +9,10 @@
 #include <numeric>
 
 #include "hora/base/check.h"
-#include "hora/kernels/cloned.h"
-#include "hora/kernels/largest.h"
-#include "hora/kernels/quantise.h"
-#include "hora/kernels/quantise_block.h"
+#include "hora/kernels/codec/quantize.h"
+#include "hora/kernels/codec/quantize_block.h"
+#include "hora/kernels/codec/topk.h"
+#include "hora/kernels/target_clones.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

@@ -1,9 +1,9 @@
-#include "hora/kernels/coded_vector.h"
+#include "hora/kernels/codec/encoded_tensor.h"
 
 #include <algorithm>
 #include <array>
 
-#include "hora/kernels/coding.h"
+#include "hora/kernels/codec/codec.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/kernels/quantise.h"
+#include "hora/kernels/codec/quantize.h"
 
 #include <algorithm>
 #include <array>
@@ -7,8 +7,8 @@
 #include <limits>
 
 #include "hora/base/check.h"
-#include "hora/kernels/cloned.h"
-#include "hora/kernels/quantise_block.h"
+#include "hora/kernels/codec/quantize_block.h"
+#include "hora/kernels/target_clones.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

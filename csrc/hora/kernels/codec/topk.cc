@@ -1,4 +1,4 @@
-#include "hora/kernels/largest.h"
+#include "hora/kernels/codec/topk.h"
 
 #include <algorithm>
 #include <array>
@@ -7,8 +7,8 @@
 #include <cstring>
 #include <optional>
 
-#include "hora/kernels/cloned.h"
-#include "hora/kernels/quantise_block.h"
+#include "hora/kernels/codec/quantize_block.h"
+#include "hora/kernels/target_clones.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

@@ -1,9 +1,10 @@
+#include "hora/kernels/float8.h"
+
 #include <algorithm>
 #include <limits>
 
 #include "hora/base/check.h"
-#include "hora/kernels/float8.h"
-#include "hora/kernels/reduce_table.h"
+#include "hora/kernels/reduce/dispatch_table.h"
 
 namespace hora {
 namespace {

@@ -18,8 +18,8 @@
 #include <limits>
 #include <type_traits>
 
-#include "hora/kernels/reduce_elements.h"
-#include "hora/kernels/reduce_table.h"
+#include "hora/kernels/reduce/dispatch_table.h"
+#include "hora/kernels/reduce/elements.h"
 
 namespace hora {
 

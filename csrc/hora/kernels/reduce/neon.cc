@@ -1,6 +1,6 @@
 #include <arm_neon.h>
 
-#include "hora/kernels/reduce_kernels.h"
+#include "hora/kernels/reduce/kernels.h"
 
 namespace hora {
 namespace {

@@ -1,11 +1,11 @@
-#include "hora/kernels/reduce.h"
+#include "hora/kernels/reduce/reduce.h"
 
 #include <cstring>
 
 #include "hora/base/check.h"
 #include "hora/kernels/cpu_features.h"
-#include "hora/kernels/reduce_table.h"
-#include "hora/kernels/uniform_arithmetic.h"
+#include "hora/kernels/fp_env_guard.h"
+#include "hora/kernels/reduce/dispatch_table.h"
 
 namespace hora {
 namespace {

@@ -1,5 +1,5 @@
 // One element at a time: the reference for every other level, and what an unknown CPU runs.
-#include "hora/kernels/reduce_kernels.h"
+#include "hora/kernels/reduce/kernels.h"
 #include "hora/tensor/half.h"
 
 namespace hora {

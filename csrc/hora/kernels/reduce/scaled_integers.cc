@@ -3,7 +3,7 @@
 #include <type_traits>
 
 #include "hora/base/check.h"
-#include "hora/kernels/reduce_table.h"
+#include "hora/kernels/reduce/dispatch_table.h"
 
 namespace hora {
 namespace {

@@ -9,9 +9,9 @@
 #include <vector>
 
 #include "hora/base/clock.h"
-#include "hora/membership/heartbeat_word.h"
-#include "hora/net/channel.h"
+#include "hora/membership/health/heartbeat_message.h"
 #include "hora/net/peer_network.h"
+#include "hora/net/secure/channel.h"
 #include "hora/shm/board.h"
 
 namespace hora {

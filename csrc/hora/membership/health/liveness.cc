@@ -1,4 +1,4 @@
-#include "hora/membership/liveness.h"
+#include "hora/membership/health/liveness.h"
 
 #include <poll.h>
 #include <pthread.h>

@@ -6,7 +6,7 @@
 #include <thread>
 #include <vector>
 
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 #include "hora/shm/board.h"
 
 namespace hora {

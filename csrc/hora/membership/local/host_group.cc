@@ -1,4 +1,4 @@
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 #include <fcntl.h>
 #include <sys/prctl.h>
@@ -11,9 +11,9 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/membership/rendezvous_client.h"
-#include "hora/membership/rendezvous_message.h"
-#include "hora/membership/rendezvous_server.h"
+#include "hora/membership/local/rendezvous_client.h"
+#include "hora/membership/local/rendezvous_message.h"
+#include "hora/membership/local/rendezvous_server.h"
 
 namespace hora {
 namespace {

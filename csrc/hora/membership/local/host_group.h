@@ -10,7 +10,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/net/job_key.h"
+#include "hora/net/secure/job_key.h"
 #include "hora/shm/board.h"
 #include "hora/wire/tunables.h"
 

@@ -1,4 +1,4 @@
-#include "hora/membership/rendezvous_client.h"
+#include "hora/membership/local/rendezvous_client.h"
 
 #include <poll.h>
 #include <sys/socket.h>
@@ -11,10 +11,10 @@
 #include <cstring>
 #include <utility>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 #include "hora/base/unique_fd.h"
-#include "hora/membership/rendezvous_message.h"
+#include "hora/membership/local/rendezvous_message.h"
 
 namespace hora {
 namespace {

@@ -3,7 +3,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 namespace hora {
 

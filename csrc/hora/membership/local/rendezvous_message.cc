@@ -1,4 +1,4 @@
-#include "hora/membership/rendezvous_message.h"
+#include "hora/membership/local/rendezvous_message.h"
 
 #include <fcntl.h>
 #include <poll.h>
@@ -11,7 +11,7 @@
 #include <limits>
 #include <string_view>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 
 namespace hora {

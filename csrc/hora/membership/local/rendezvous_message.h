@@ -12,7 +12,7 @@
 #include "hora/base/result.h"
 #include "hora/base/status.h"
 #include "hora/base/unique_fd.h"
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/membership/rendezvous_server.h"
+#include "hora/membership/local/rendezvous_server.h"
 
 #include <fcntl.h>
 #include <poll.h>
@@ -10,7 +10,7 @@
 #include <cstring>
 #include <utility>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 
 namespace hora {

@@ -10,8 +10,8 @@
 #include "hora/base/rank_set.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
-#include "hora/membership/host_group.h"
-#include "hora/membership/rendezvous_message.h"
+#include "hora/membership/local/host_group.h"
+#include "hora/membership/local/rendezvous_message.h"
 
 namespace hora {
 

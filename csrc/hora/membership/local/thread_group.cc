@@ -1,4 +1,4 @@
-#include "hora/membership/local_group.h"
+#include "hora/membership/local/thread_group.h"
 
 #include <memory>
 

@@ -3,7 +3,7 @@
 
 #include <vector>
 
-#include "hora/membership/host_group.h"
+#include "hora/membership/local/host_group.h"
 
 namespace hora {
 

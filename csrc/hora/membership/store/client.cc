@@ -1,4 +1,4 @@
-#include "hora/membership/store_client.h"
+#include "hora/membership/store/client.h"
 
 #include <poll.h>
 
@@ -10,18 +10,18 @@
 #include <utility>
 #include <variant>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/random.h"
-#include "hora/membership/job_round.h"
+#include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store_stream.h"
-#include "hora/net/dial_member.h"
-#include "hora/net/handshake.h"
+#include "hora/net/connect.h"
 #include "hora/net/network_thread.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {

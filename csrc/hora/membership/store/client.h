@@ -3,9 +3,9 @@
 
 #include <memory>
 
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
 #include "hora/net/store.h"
 
 namespace hora {

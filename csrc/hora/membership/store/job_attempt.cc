@@ -1,4 +1,4 @@
-#include "hora/membership/job_round.h"
+#include "hora/membership/store/job_attempt.h"
 
 #include <charconv>
 

@@ -1,4 +1,4 @@
-#include "hora/membership/store_message.h"
+#include "hora/membership/store/message.h"
 
 #include <algorithm>
 #include <string_view>

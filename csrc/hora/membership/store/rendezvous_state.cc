@@ -1,4 +1,4 @@
-#include "hora/membership/store_gathering.h"
+#include "hora/membership/store/rendezvous_state.h"
 
 #include <algorithm>
 

@@ -11,7 +11,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/rank_set.h"
 #include "hora/base/status.h"
-#include "hora/membership/store_message.h"
+#include "hora/membership/store/message.h"
 
 namespace hora {
 

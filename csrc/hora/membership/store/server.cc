@@ -1,4 +1,4 @@
-#include "hora/membership/store_server.h"
+#include "hora/membership/store/server.h"
 
 #include <poll.h>
 
@@ -11,8 +11,8 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/random.h"
-#include "hora/membership/job_round.h"
-#include "hora/membership/store_server_loop.h"
+#include "hora/membership/store/job_attempt.h"
+#include "hora/membership/store/server_loop.h"
 #include "hora/net/store.h"
 
 namespace hora {

@@ -4,9 +4,9 @@
 #include <memory>
 
 #include "hora/base/result.h"
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
+#include "hora/net/socket/address.h"
 
 namespace hora {
 

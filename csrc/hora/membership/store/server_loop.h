@@ -8,12 +8,12 @@
 #include <unordered_map>
 #include <vector>
 
-#include "hora/membership/store_gathering.h"
-#include "hora/membership/store_server.h"
+#include "hora/membership/store/rendezvous_state.h"
+#include "hora/membership/store/server.h"
 #include "hora/membership/store_stream.h"
-#include "hora/net/forked_descriptors.h"
+#include "hora/net/acceptor.h"
 #include "hora/net/network_thread.h"
-#include "hora/net/reception.h"
+#include "hora/net/socket/close_on_fork.h"
 
 namespace hora {
 

@@ -1,13 +1,13 @@
-#include "hora/net/channel.h"
+#include "hora/net/secure/channel.h"
 
 #include <sys/socket.h>
 
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/net/records.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
+#include "hora/net/secure/records.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 

@@ -8,9 +8,9 @@
 
 #include "hora/base/format.h"
 #include "hora/kernels/crc32c.h"
-#include "hora/net/byte_order.h"
-#include "hora/net/records.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/secure/records.h"
+#include "hora/net/socket/byte_order.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {

@@ -1,4 +1,4 @@
-#include "hora/net/crypto.h"
+#include "hora/net/secure/crypto.h"
 
 #include <openssl/core_names.h>
 #include <openssl/crypto.h>

@@ -1,4 +1,4 @@
-#include "hora/net/handshake.h"
+#include "hora/net/secure/handshake.h"
 
 #include <poll.h>
 
@@ -8,11 +8,11 @@
 
 #include "hora/base/check.h"
 #include "hora/base/format.h"
-#include "hora/net/hello.h"
-#include "hora/net/records.h"
-#include "hora/net/socket_io.h"
-#include "hora/net/tcp_socket.h"
-#include "hora/net/tls_session.h"
+#include "hora/net/secure/hello.h"
+#include "hora/net/secure/records.h"
+#include "hora/net/secure/tls_session.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 namespace {

@@ -7,8 +7,8 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
-#include "hora/net/channel.h"
-#include "hora/net/job_key.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/job_key.h"
 
 namespace hora {
 

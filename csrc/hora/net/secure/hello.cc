@@ -1,11 +1,11 @@
-#include "hora/net/hello.h"
+#include "hora/net/secure/hello.h"
 
 #include <algorithm>
 #include <cctype>
 #include <cstring>
 
 #include "hora/base/format.h"
-#include "hora/net/byte_order.h"
+#include "hora/net/socket/byte_order.h"
 
 namespace hora {
 namespace {

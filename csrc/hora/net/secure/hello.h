@@ -9,8 +9,8 @@
 #include <string_view>
 
 #include "hora/base/result.h"
-#include "hora/net/crypto.h"
-#include "hora/net/handshake.h"
+#include "hora/net/secure/crypto.h"
+#include "hora/net/secure/handshake.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/net/job_key.h"
+#include "hora/net/secure/job_key.h"
 
 #include <sys/mman.h>
 

@@ -7,9 +7,9 @@
 #include <utility>
 
 #include "hora/base/format.h"
-#include "hora/net/byte_order.h"
-#include "hora/net/fixed_buffer.h"
-#include "hora/net/records.h"
+#include "hora/net/secure/records.h"
+#include "hora/net/socket/byte_order.h"
+#include "hora/net/socket/fixed_buffer.h"
 
 namespace hora {
 namespace {

@@ -6,8 +6,8 @@
 #include <string>
 
 #include "hora/base/result.h"
-#include "hora/net/channel.h"
-#include "hora/net/crypto.h"
+#include "hora/net/secure/channel.h"
+#include "hora/net/secure/crypto.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/net/tls_session.h"
+#include "hora/net/secure/tls_session.h"
 
 #include <openssl/bio.h>
 #include <openssl/err.h>

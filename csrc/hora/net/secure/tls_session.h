@@ -6,9 +6,9 @@
 #include <memory>
 #include <mutex>
 
-#include "hora/net/fixed_buffer.h"
-#include "hora/net/handshake.h"
-#include "hora/net/records.h"
+#include "hora/net/secure/handshake.h"
+#include "hora/net/secure/records.h"
+#include "hora/net/socket/fixed_buffer.h"
 
 namespace hora {
 

@@ -1,4 +1,4 @@
-#include "hora/net/socket_address.h"
+#include "hora/net/socket/address.h"
 
 #include <arpa/inet.h>
 #include <net/if.h>

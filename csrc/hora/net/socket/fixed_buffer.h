@@ -7,7 +7,7 @@
 #include <span>
 
 #include "hora/base/result.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 

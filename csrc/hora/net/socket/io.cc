@@ -1,4 +1,4 @@
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
 
 #include <poll.h>
 #include <sys/socket.h>
@@ -8,7 +8,7 @@
 #include <cstring>
 #include <limits>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 
 namespace hora {

@@ -1,4 +1,4 @@
-#include "hora/net/network_interface.h"
+#include "hora/net/socket/network_interface.h"
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>

@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "hora/base/result.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/socket/address.h"
 
 namespace hora {
 

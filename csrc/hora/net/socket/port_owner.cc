@@ -1,4 +1,4 @@
-#include "hora/net/port_holder.h"
+#include "hora/net/socket/port_owner.h"
 
 #include <cstdio>
 #include <filesystem>

@@ -3,7 +3,7 @@
 
 #include <string>
 
-#include "hora/net/socket_address.h"
+#include "hora/net/socket/address.h"
 
 namespace hora {
 

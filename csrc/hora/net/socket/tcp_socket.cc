@@ -1,4 +1,4 @@
-#include "hora/net/tcp_socket.h"
+#include "hora/net/socket/tcp_socket.h"
 
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -9,10 +9,10 @@
 #include <ctime>
 #include <utility>
 
-#include "hora/base/called_away.h"
+#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
-#include "hora/net/port_holder.h"
-#include "hora/net/socket_io.h"
+#include "hora/net/socket/io.h"
+#include "hora/net/socket/port_owner.h"
 
 namespace hora {
 namespace {

@@ -6,7 +6,7 @@
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
-#include "hora/net/socket_address.h"
+#include "hora/net/socket/address.h"
 
 namespace hora {
 

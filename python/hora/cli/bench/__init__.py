@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from hora.cli import bench_options
+from hora.cli.bench import options as bench_options
 
 __all__ = ["HEADING", "line_of", "main"]
 
@@ -115,13 +115,13 @@ def _summary(rows: Sequence[dict[str, Any]]) -> str:
 def main(words: Sequence[str]) -> int:
     """Runs ``hora bench``; 1 when a result was wrong or a rank failed, 130 when interrupted."""
     if words and words[0] == "plot":
-        from hora.cli.bench_plot import main as plot
+        from hora.cli.bench.plot import main as plot
 
         return plot(words[1:])
     args, told = _options(words)
     launch = (sys.executable, "-m", "hora.launch", "-np", str(args.num_proc), "--no-prefix", "--")
     process = subprocess.Popen(
-        [*launch, sys.executable, "-m", "hora.cli.bench_worker", json.dumps(told)],
+        [*launch, sys.executable, "-m", "hora.cli.bench.worker", json.dumps(told)],
         env={"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **os.environ},
         stdout=subprocess.PIPE,
         text=True,

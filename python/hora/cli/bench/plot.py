@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hora.saved_text import read_text
+from hora._internal.text_decoding import read_text
 
 __all__ = ["Sample", "main", "plot", "read_log"]
 

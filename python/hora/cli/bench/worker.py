@@ -1,6 +1,6 @@
 """What every rank of ``hora bench`` runs. Rank 0 prints a JSON object per line for its parent.
 
-python -m hora.cli.bench_worker JSON     # the options, as bench.py makes them
+python -m hora.cli.bench.worker JSON     # the options, as bench.py makes them
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 import hora.torch as hvd
-from hora.cli.bench_collectives import (
+from hora.cli.bench.collectives import (
     Collective,
     GlooLibrary,
     HoraLibrary,

@@ -23,9 +23,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import hora
-from hora.cli.check_gpus import check_cuda_plugin, gpu_findings
-from hora.cli.check_machine import machine_findings, network_findings
-from hora.cli.check_parts import (
+from hora.cli.check.components import (
     Finding,
     built_findings,
     check_core,
@@ -34,9 +32,11 @@ from hora.cli.check_parts import (
     plugin_files,
     version_findings,
 )
-from hora.cli.check_settings import setting_findings
+from hora.cli.check.env_vars import setting_findings
+from hora.cli.check.gpus import check_cuda_plugin, gpu_findings
+from hora.cli.check.machine import machine_findings, network_findings
 from hora.cli.environment import package_version
-from hora.gpus import has_cuda_plugin, look
+from hora.probes.gpus import has_cuda_plugin, look
 
 __all__ = ["Report", "examine", "main", "needed", "print_build"]
 

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from hora import plugins
 from hora.cli.environment import package_version
 from hora.errors import how_to_mend_core
-from hora.plugins import PLUGINS, Plugin, first_line
+from hora.probes import plugins
+from hora.probes.plugins import PLUGINS, Plugin, first_line
 
 __all__ = [
     "Finding",

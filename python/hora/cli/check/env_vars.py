@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hora.cli.check_parts import Finding
-from hora.plugins import is_usable
-from hora.variables import VARIABLES, instead_of
+from hora.cli.check.components import Finding
+from hora.config.env_vars import VARIABLES, instead_of
+from hora.probes.plugins import is_usable
 
 __all__ = ["setting_findings"]
 

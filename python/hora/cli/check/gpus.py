@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from hora.cli.check_parts import Finding
-from hora.gpus import (
+from hora.cli.check.components import Finding
+from hora.probes.gpus import (
     NO_PLUGIN,
     GpuFacts,
     cuda_of_torch,
@@ -15,7 +15,7 @@ from hora.gpus import (
     look,
     nccl_text,
 )
-from hora.plugins import CUDA_FILE, plugin_folder
+from hora.probes.plugins import CUDA_FILE, plugin_folder
 
 __all__ = ["check_cuda_plugin", "gpu_findings"]
 

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hora.cli.check_parts import Finding
-from hora.cli.control_group import core_limit, memory_limit
+from hora.cli.check.cgroup import core_limit, memory_limit
+from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags
 from hora.errors import HoraError, UsageError
 from hora.membership.store import FAR_AWAY, choose_address, interfaces_of

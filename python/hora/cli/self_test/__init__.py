@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import hora
-from hora.cli.self_test_report import (
+from hora.cli.self_test.report import (
     DYING,
     FAILED,
     INSTALLATION,
@@ -33,10 +33,10 @@ from hora.cli.self_test_report import (
     Report,
     Verdict,
 )
+from hora.config.parsers import seconds
 from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import typed
-from hora.settings import seconds
 
 __all__ = ["main"]
 
@@ -200,7 +200,7 @@ def _run_job(
 
     ``is_fatal``: a rank is expected to die. No rank is left when this returns or raises.
     """
-    worker = [sys.executable, "-m", "hora.cli.self_test_worker", json.dumps(what)]
+    worker = [sys.executable, "-m", "hora.cli.self_test.worker", json.dumps(what)]
     words = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
     defaults = {"OMP_NUM_THREADS": "1", "HORA_STALL_ABORT_SECONDS": _STALL_ABORT_S}
     with tempfile.TemporaryFile("w+") as errors:

@@ -1,6 +1,6 @@
 """What every rank of ``hora test`` runs; it tells its parent with a JSON object per line.
 
-python -m hora.cli.self_test_worker JSON     # {"part": "work" or "death", "seconds": S}
+python -m hora.cli.self_test.worker JSON     # {"part": "work" or "death", "seconds": S}
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 import hora.torch as hvd
-from hora.cli.bench_collectives import bus_factor
-from hora.cli.self_test_cases import MOST_BYTES, PARTS, cases, difference, expected, perform
+from hora.cli.bench.collectives import bus_factor
+from hora.cli.self_test.cases import MOST_BYTES, PARTS, cases, difference, expected, perform
 
 _FOR_CASES = 0.6  # of the time
 _TOLD_PER_PART = 3  # wrong results that a rank describes

@@ -13,10 +13,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from hora.launch.ranks.crew import Rank
-from hora.launch.ranks.fates import describe_failure, signal_name
-from hora.membership.document import ENDED_EARLY
-from hora.membership.place import Place, Placement
+from hora.launch.ranks.exit_status import describe_failure, signal_name
+from hora.launch.ranks.worker_group import Rank
+from hora.membership.launcher_protocol import ENDED_EARLY
+from hora.membership.topology import Place, Placement
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class Generations:
         return len(self._running)
 
     def hear(self, process: int, said: Mapping[str, Any]) -> None:
-        """What a process says: see ``hora.membership.horarun``."""
+        """What a process says: see ``hora.membership.launchers.horarun``."""
         if said.get("gives_up"):
             if process in self._waiting | self._at_the_door:
                 self._waiting.discard(process)

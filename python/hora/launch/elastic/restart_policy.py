@@ -6,7 +6,7 @@ import time
 from collections import Counter
 
 from hora.launch.options.job_spec import Elastic
-from hora.launch.ranks.crew import Rank
+from hora.launch.ranks.worker_group import Rank
 
 _MOST_EARLY_ENDS = 3
 _EARLY_S = 60.0  # after the start of a process

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from hora._internal.text_decoding import UNKNOWN, read_text
+from hora.config.parsers import did_you_mean
 from hora.errors import UsageError
 from hora.launch.options.flags import switched
-from hora.saved_text import UNKNOWN, read_text
-from hora.settings import did_you_mean
 
 _PARAMS = (
     "fusion_threshold_mb", "cycle_time_ms", "cache_capacity", "hierarchical_allreduce",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 
+from hora.config.env_vars import VARIABLES
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
-from hora.variables import VARIABLES
 
 
 def outline(spec: JobSpec) -> str:

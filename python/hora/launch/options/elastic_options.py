@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 
+from hora.config.env_vars import VARIABLES
+from hora.config.parsers import modules, own_path, seconds, whole
 from hora.errors import UsageError
 from hora.launch.options.flags import Setting, add_settings, typed
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import Elastic
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.settings import modules, own_path, seconds, whole
-from hora.variables import VARIABLES
 
 _MOST = 1 << 20
 _ONLY_ELASTIC = {

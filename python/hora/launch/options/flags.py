@@ -12,8 +12,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hora.errors import UsageError
-from hora.settings import (
+from hora.config.parsers import (
     BACKENDS,
     LONGEST_ABORT_S,
     LONGEST_WARNING_S,
@@ -30,6 +29,7 @@ from hora.settings import (
     switch,
     whole,
 )
+from hora.errors import UsageError
 
 
 @dataclass(frozen=True)

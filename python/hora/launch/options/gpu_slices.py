@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from hora.config.parsers import whole
 from hora.errors import UsageError
-from hora.gpus import listed_gpus
-from hora.settings import whole
+from hora.probes.gpus import listed_gpus
 
 __all__ = ["MOST_GPUS", "VARIABLE", "gpus_of_ranks", "visible_gpus"]
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from hora.config.horovod_env_vars import COUNTERPARTS
+from hora.config.parsers import NEVER_STALLED, Reader, switch
 from hora.errors import UsageError
-from hora.horovod_settings import COUNTERPARTS
-from hora.settings import NEVER_STALLED, Reader, switch
 
 # Where Horovod's results differ from hora's on purpose, its scripts get Horovod's.
 AS_HOROVOD_DOES: Mapping[str, str] = {

@@ -9,19 +9,19 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from hora.config.env_vars import seconds_of
+from hora.config.parsers import own_path, seconds, whole
 from hora.errors import ResourceError, UsageError
-from hora.launch.options.allocation import allocated_hosts
 from hora.launch.options.elastic_options import script_of
 from hora.launch.options.flags import Setting, add_settings, settings_of, typed
 from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.options.hosts import Host, read_hosts
 from hora.launch.options.job_spec import OneOfSeveralNodes, SeveralHosts, SshOptions
+from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.place import Placement
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.store import INTERFACES, checked_interfaces
-from hora.settings import own_path, seconds, whole
-from hora.variables import seconds_of
+from hora.membership.topology import Placement
 
 _MASTER_PORT = 29500  # torchrun's
 _MOST_NODES = 1 << 16

@@ -14,10 +14,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+from hora._internal.text_decoding import read_text
 from hora.errors import UsageError
-from hora.launch.options.host_line import host_and_slots, refuse_title
 from hora.launch.options.host_sheet import plain_lines, without_comment
-from hora.saved_text import read_text
+from hora.launch.options.hostfile import host_and_slots, refuse_title
 
 _RESOLVER_LIMIT_S = 3.0
 

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from hora.config.env_vars import seconds_of
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
-from hora.membership.document import draw_id
-from hora.membership.place import Placement
-from hora.variables import seconds_of
+from hora.membership.launcher_protocol import draw_id
+from hora.membership.topology import Placement
 
 LOGIN_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
 

@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from hora.config.parsers import did_you_mean, own_path, seconds, whole
 from hora.errors import UsageError
 from hora.launch.options.elastic_options import add_elastic_options
 from hora.launch.options.flags import (
@@ -19,7 +20,6 @@ from hora.launch.options.flags import (
     typed,
 )
 from hora.launch.options.host_options import add_host_options
-from hora.settings import did_you_mean, own_path, seconds, whole
 
 MAX_RANKS = 1 << 20
 _DESCRIPTION = "Start N copies of a command as the ranks of one hora job, on one host or several."

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from hora.errors import UsageError
 from hora.launch.options.hosts import Host
-from hora.membership.slurm import counts_in
+from hora.membership.launchers.slurm import counts_in
 
 _ANSWER_LIMIT_S = 20.0
 _OF_OTHER_STARTS = {

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from hora.errors import HoraError
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
+from hora.launch.parameter_servers.monitor import Keeper
 from hora.launch.ranks.environment import reserve_port
-from hora.launch.servers.keeper import Keeper
-from hora.membership.document import draw_key
+from hora.membership.launcher_protocol import draw_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import keep_secret
 from hora.membership.store import (

@@ -8,9 +8,9 @@ import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from hora.membership.called import VARIABLE as MEETING
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
-from hora.membership.place import Place, Placement
+from hora.membership.launchers.cluster_task import VARIABLE as MEETING
+from hora.membership.topology import Place, Placement
 
 # What ranks on another host are told of the environment here; the rest is that host's own, or given
 # with -x. No tokens and passwords, no paths that mean something only here.

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from hora.launch.ranks.crew import Rank
+from hora.launch.ranks.worker_group import Rank
 
 
 def signal_name(signum: int) -> str:

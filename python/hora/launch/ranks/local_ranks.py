@@ -13,24 +13,24 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from hora.config.env_vars import seconds_of
 from hora.errors import HoraError
 from hora.launch.options.gpu_slices import gpus_of_ranks
-from hora.launch.ranks.commit_memory import CommitMemory
+from hora.launch.ranks.checkpoint_memory import CommitMemory
 from hora.launch.ranks.environment import as_task_of_slurm
 from hora.launch.ranks.process_tree import descendants, reap_children, signal_processes
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.spares import Spares
-from hora.launch.ranks.standstill import Standstill
+from hora.launch.ranks.stopped_ranks import Standstill
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.document import (
+from hora.membership.launcher_protocol import (
     ENDED_EARLY,
     MESSAGE_LIMIT_BYTES,
     MeetingPoint,
     send_document,
 )
-from hora.membership.place import Place, Placement
 from hora.membership.store import tell_ranks
-from hora.variables import seconds_of
+from hora.membership.topology import Place, Placement
 
 _LIMIT_S = 3.0
 # For ranks that fail alike, such as those who gave up at the same time: each knows more of why.

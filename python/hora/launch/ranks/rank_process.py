@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from hora.launch.ranks.environment import rank_environment
-from hora.launch.ranks.last_words import LastWords
+from hora.launch.ranks.exit_report import LastWords
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.membership.document import MeetingPoint, send_document
-from hora.membership.place import Place
+from hora.membership.launcher_protocol import MeetingPoint, send_document
+from hora.membership.topology import Place
 
 
 def open_process(

@@ -16,14 +16,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from hora.config.env_vars import value_of
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, open_process
-from hora.membership.document import MeetingPoint, send_document
-from hora.membership.horarun import VARIABLE as CHANNEL
-from hora.membership.place import Place
-from hora.variables import value_of
+from hora.membership.launcher_protocol import MeetingPoint, send_document
+from hora.membership.launchers.horarun import VARIABLE as CHANNEL
+from hora.membership.topology import Place
 
-_WAITING = Path(__file__).parent / "waiting"
+_WAITING = Path(__file__).parent / "spare_site"
 _PRELOAD = "HORA_PRELOAD"
 
 

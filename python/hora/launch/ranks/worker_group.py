@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from hora.launch.ranks.last_words import LastWords
+from hora.launch.ranks.exit_report import LastWords
 
 
 class Rank(Protocol):

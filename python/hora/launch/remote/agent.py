@@ -16,20 +16,19 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
 from hora.launch.output.terminal import STDOUT, DescriptorWriter
+from hora.launch.parameter_servers.monitor import Keeper
+from hora.launch.parameter_servers.start import SERVERS
 from hora.launch.ranks.environment import Surroundings, job_environment
-from hora.launch.ranks.escalation import Escalation, Step
-from hora.launch.ranks.events import handle_ready
-from hora.launch.ranks.fates import count_oom_kills
-from hora.launch.ranks.generations import Generation
-from hora.launch.ranks.guardian import guarded
+from hora.launch.ranks.event_loop import handle_ready
+from hora.launch.ranks.exit_status import count_oom_kills
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
+from hora.launch.ranks.shutdown_schedule import Escalation, Step
 from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
-from hora.launch.remote.call_folder import CALL, CallFolder, take_part
-from hora.launch.remote.host_checks import Findings, check_host, host_identity
-from hora.launch.remote.messages import (
+from hora.launch.remote.agent_protocol import (
     BY_SRUN,
     KEEPS_SERVERS,
     SILENCE_LIMIT_S,
@@ -38,13 +37,14 @@ from hora.launch.remote.messages import (
     alive_every,
     encode,
 )
-from hora.launch.servers.beside import SERVERS
-from hora.launch.servers.keeper import Keeper
+from hora.launch.remote.function_transfer import CALL, CallFolder, take_part
+from hora.launch.remote.host_checks import Findings, check_host, host_identity
+from hora.launch.supervisor.supervisor import guarded
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.document import MeetingPoint
-from hora.membership.place import Placement
+from hora.membership.launcher_protocol import MeetingPoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import keep_secret
+from hora.membership.topology import Placement
 from hora.version import __version__
 
 _STDIN = 0

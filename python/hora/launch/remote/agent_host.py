@@ -9,7 +9,7 @@ from enum import IntEnum
 from typing import Any
 
 from hora.launch.options.hosts import Host
-from hora.launch.ranks.last_words import LastWords
+from hora.launch.ranks.exit_report import LastWords
 from hora.launch.remote.agent_link import AgentLink
 
 

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 from hora.launch.output.terminal import DescriptorWriter
-from hora.launch.ranks.fates import signal_name
+from hora.launch.ranks.exit_status import signal_name
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.launch.remote.messages import (
+from hora.launch.remote.agent_protocol import (
     MessageReader,
     ProtocolError,
     alive_every,

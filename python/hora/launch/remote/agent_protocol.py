@@ -21,7 +21,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from hora.variables import seconds_of
+from hora.config.env_vars import seconds_of
 
 KEEPS_SERVERS = "--servers"  # said to an agent that will have parameter servers
 BY_SRUN = "--by-srun"

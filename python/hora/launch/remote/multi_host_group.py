@@ -11,27 +11,27 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from hora.config.env_vars import seconds_of
 from hora.errors import HoraError
+from hora.launch.elastic.discovery import Discovery
+from hora.launch.elastic.generations import Generation, Generations, soonest
+from hora.launch.elastic.host_backoff import Absences
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import JobSpec, SeveralHosts
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
-from hora.launch.ranks.crew import CrewEvents, Rank
-from hora.launch.ranks.generations import Generation, Generations, soonest
 from hora.launch.ranks.local_ranks import PeerNotice
 from hora.launch.ranks.process_tree import reap_children
 from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON
-from hora.launch.remote.absences import Absences
+from hora.launch.ranks.worker_group import CrewEvents, Rank
 from hora.launch.remote.agent_host import AgentHost, RemoteRank, Stage
 from hora.launch.remote.agent_link import AgentLink
-from hora.launch.remote.call_folder import CALL, parts_of, result_of, take_part
-from hora.launch.remote.discovery import Discovery
-from hora.launch.remote.messages import KEEPS_SERVERS, silence_limit
+from hora.launch.remote.agent_protocol import KEEPS_SERVERS, silence_limit
+from hora.launch.remote.function_transfer import CALL, parts_of, result_of, take_part
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import starting_words
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.document import ENDED_EARLY, MeetingPoint
-from hora.variables import seconds_of
+from hora.membership.launcher_protocol import ENDED_EARLY, MeetingPoint
 
 _ENDING_LIMIT_S = 5.0  # between telling agents to kill their ranks and cutting the connections
 _NOBODY_LEFT = (

@@ -14,7 +14,7 @@ from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_S, JobSpec, SeveralHosts
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.remote.agent_host import AgentHost, Stage
-from hora.membership.document import draw_id, draw_key
+from hora.membership.launcher_protocol import draw_id, draw_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (

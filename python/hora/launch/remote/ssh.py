@@ -7,7 +7,7 @@ import sys
 
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import SshOptions
-from hora.launch.remote.messages import BY_SRUN
+from hora.launch.remote.agent_protocol import BY_SRUN
 from hora.version import IMPORTED_FROM
 
 # Where this hora lies there, too (a shared folder), it is the one to use; else what is installed.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 
 from hora.launch.output.terminal import Terminal
-from hora.launch.ranks.adoption import WELCOME, is_of_this_user
+from hora.launch.supervisor.adoption import WELCOME, is_of_this_user
 
 
 class Lifeline:

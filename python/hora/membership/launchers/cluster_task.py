@@ -7,11 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.errors import UsageError
-from hora.membership.document import MeetingPoint
-from hora.membership.place import Bootstrap, Placement, alone, keep_key, require_all, whole_number
+from hora.membership.launcher_protocol import MeetingPoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import interfaces_of
+from hora.membership.topology import (
+    Bootstrap,
+    Placement,
+    alone,
+    keep_key,
+    require_all,
+    whole_number,
+)
 
 VARIABLE = "HORA_MEETING"
 _LAUNCHER = "caller"

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
-from hora.membership.document import MESSAGE_LIMIT_BYTES, read_document
-from hora.membership.local_notices import ancestors
-from hora.membership.place import Bootstrap, whole_number
+from hora.membership.launcher_protocol import MESSAGE_LIMIT_BYTES, read_document
+from hora.membership.rendezvous.local_error_store import ancestors
+from hora.membership.topology import Bootstrap, whole_number
 
 VARIABLE = "HORA_BOOTSTRAP_FD"
 LAUNCHER = "HORA_LAUNCHER"

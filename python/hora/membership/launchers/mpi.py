@@ -10,8 +10,8 @@ import os
 from collections.abc import Mapping
 
 from hora.errors import UsageError
-from hora.membership.local_notices import ancestors
-from hora.membership.place import Position, read_position, require_alike, require_all
+from hora.membership.rendezvous.local_error_store import ancestors
+from hora.membership.topology import Position, read_position, require_alike, require_all
 
 OPEN_MPI = tuple(f"OMPI_COMM_WORLD_{what}" for what in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"))
 MPICH = ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS")

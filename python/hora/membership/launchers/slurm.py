@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping
 
 from hora.errors import UsageError
-from hora.membership.local_notices import ancestors
-from hora.membership.place import MAX_SIZE, Position, require_alike, require_all, whole_number
+from hora.membership.rendezvous.local_error_store import ancestors
+from hora.membership.topology import MAX_SIZE, Position, require_alike, require_all, whole_number
 
 STEP = "SLURM_STEP_ID"
 _PLACE = (

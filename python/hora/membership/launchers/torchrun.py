@@ -14,10 +14,10 @@ from datetime import timedelta
 from typing import Any
 
 from hora.errors import HoraError, PeerFailedError, UsageError
-from hora.membership.local_notices import LocalNotices
-from hora.membership.meeting import Kept, find_host, meet
-from hora.membership.notices import HOST, HostEntry, ToldError
-from hora.membership.place import (
+from hora.membership.rendezvous.bootstrap_store import HOST, HostEntry, ToldError
+from hora.membership.rendezvous.local_error_store import LocalNotices
+from hora.membership.rendezvous.rendezvous import Kept, find_host, meet
+from hora.membership.topology import (
     MAX_SIZE,
     Bootstrap,
     Position,

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from hora.membership.place import Bootstrap, tell_peers
+from hora.membership.topology import Bootstrap, tell_peers
 
 _LOOK_EVERY_S = 0.2
 _END_LIMIT_S = 2.0

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from hora.errors import HoraError, UsageError
-from hora.membership.notices import HOST, HostEntry, ToldError
+from hora.membership.rendezvous.bootstrap_store import HOST, HostEntry, ToldError
 
 FOLDER = "HORA_RENDEZVOUS_DIR"
 _POLL_S = 0.02

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hora.errors import UsageError
-from hora.membership.notice_files import FOLDER, NoticeFiles, this_machine, when_started
+from hora.membership.rendezvous.file_store import FOLDER, NoticeFiles, this_machine, when_started
 
 _MOST_ANCESTORS = 16
 _ROOT = "/tmp"  # of this host alone, unlike home directories

@@ -21,11 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from hora.errors import HoraError, UsageError
-from hora.membership.local_notices import LocalNotices
-from hora.membership.notice_files import this_machine
-from hora.membership.notices import RANK, HostEntry, Notices, ToldError
-from hora.membership.place import Bootstrap, Placement, Position, keep_key, open_listener
-from hora.membership.problem_watch import ProblemWatch
+from hora.membership.rendezvous.bootstrap_store import RANK, HostEntry, Notices, ToldError
+from hora.membership.rendezvous.error_watcher import ProblemWatch
+from hora.membership.rendezvous.file_store import this_machine
+from hora.membership.rendezvous.local_error_store import LocalNotices
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -37,6 +36,7 @@ from hora.membership.store import (
     needs_store,
     resolve,
 )
+from hora.membership.topology import Bootstrap, Placement, Position, keep_key, open_listener
 
 _LINGER_S = 1.0
 _JOB_CHECK = b"hora job check"

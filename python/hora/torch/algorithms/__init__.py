@@ -1,5 +1,5 @@
 """Ways to learn from other ranks that exchange parameters instead of gradients."""
 
-from hora.on_demand import on_demand
+from hora._internal.lazy_import import on_demand
 
 __getattr__ = on_demand(__name__, {})

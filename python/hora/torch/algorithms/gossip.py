@@ -10,14 +10,14 @@ import torch
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import place_in
-from hora.torch.algorithms.links import refuse_unfit
-from hora.torch.algorithms.neighbours import Neighbours
+from hora.torch.algorithms.delta_codec import refuse_unfit
+from hora.torch.algorithms.neighbor_exchange import Neighbours
 from hora.torch.algorithms.topologies import Topology, chosen_topology
-from hora.torch.optimizer.gradient_forms import GradientForms
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.weighted_average import start_each
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
-from hora.torch.optimizer.weights import start_each
 
 __all__ = ["Gossip"]
 

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from hora.errors import HoraError, UsageError
-from hora.torch.algorithms.shared_parameters import Exchange, MakeOptimizer, SharedParameters
-from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.algorithms.synced_parameters import Exchange, MakeOptimizer, SharedParameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
 __all__ = ["LocalSGD"]

@@ -11,11 +11,11 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
+from hora.config.env_vars import seconds_of
 from hora.errors import MismatchError, StallError, WaitTimeoutError
 from hora.ops import Numbers
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.algorithms.links import Link
-from hora.variables import seconds_of
+from hora.torch.algorithms.delta_codec import Link
 
 __all__ = ["Neighbours"]
 

@@ -12,17 +12,17 @@ from typing import NamedTuple
 import torch
 
 from hora import _core
+from hora.config.env_vars import seconds_of
 from hora.errors import UsageError
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import endpoint, resolve, split_endpoint
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, place_in
-from hora.torch.algorithms.server_rules import ADDING, Rule
+from hora.torch.algorithms.server_update_rules import ADDING, Rule
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.optimizer.gradient_forms import GradientForms
-from hora.torch.optimizer.gradients import GradientReducer
-from hora.variables import seconds_of
+from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["Change", "Learnt", "ServedParameters", "agreed", "on_host", "server_addresses"]
 

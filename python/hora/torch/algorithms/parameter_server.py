@@ -10,7 +10,7 @@ import torch
 from hora import _core
 from hora.errors import UsageError
 from hora.ops import Numbers
-from hora.torch.algorithms.served_parameters import (
+from hora.torch.algorithms.parameter_client import (
     Change,
     Learnt,
     ServedParameters,
@@ -18,9 +18,9 @@ from hora.torch.algorithms.served_parameters import (
     on_host,
     server_addresses,
 )
-from hora.torch.algorithms.server_rules import ADDING, refuse_settings, rules_of
-from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.algorithms.server_update_rules import ADDING, refuse_settings, rules_of
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ParameterServer"]

@@ -9,10 +9,10 @@ import torch
 
 from hora.errors import UsageError
 from hora.torch.operations.allreduces import Average, Sum, allreduce_
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.weighted_average import mean_weight, multiply
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
-from hora.torch.optimizer.weights import mean_weight, multiply
 
 __all__ = ["PowerSGD"]
 

@@ -11,7 +11,7 @@ import torch
 
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
-from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["Exchange", "MakeOptimizer", "SharedParameters"]
 

@@ -1,6 +1,6 @@
 """What release 0.1 exported of the way into the engine, in words of today's.
 
-hora itself uses nothing of it. ``hora.moved`` puts it in the place of modules that had another form
+hora itself uses nothing of it. ``hora.compat.module_aliases`` puts it in the place of modules that had another form
 then. Functions take what they took; those that are the same today are found where they are.
 """
 
@@ -14,12 +14,13 @@ import torch
 
 from hora._core import Handle as CoreHandle
 from hora._core import Options, can_read, run, submit
+from hora.compat.name_rings import NameRing, NameRings
 from hora.errors import UsageError
-from hora.name_rings import NameRing, NameRings
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
-from hora.torch.operations import autograd, handle, kinds, submission, tensors
+from hora.torch.operations import autograd, handle, submission, tensors
 from hora.torch.operations import profiling as profiler
+from hora.torch.operations import validation as kinds
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.tensors import MOVABLE, REDUCIBLE
 

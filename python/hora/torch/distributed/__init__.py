@@ -5,8 +5,8 @@ hora's engine. Each process group is a group of the engine; its ranks meet throu
 PyTorch hands over.
 """
 
-from hora.torch.distributed.compressed_gradients import compress_gradients as compress_gradients
-from hora.torch.distributed.joining import join as join
+from hora.torch.distributed.ddp_hooks import compress_gradients as compress_gradients
+from hora.torch.distributed.factory import join as join
 from hora.torch.distributed.process_group import HoraProcessGroup as HoraProcessGroup
 
 __all__ = ["HoraProcessGroup", "compress_gradients", "join"]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.members import Membership
+from hora.torch.distributed.communicator import Membership
 
 __all__ = ["backend_on"]
 

@@ -26,10 +26,10 @@ from torch.distributed import ReduceOp as TorchOp
 
 from hora import _core
 from hora.errors import HoraError, UsageError
-from hora.torch.distributed.members import Members, Membership
-from hora.torch.distributed.messages import ANY_RANK, Messages
+from hora.torch.distributed.communicator import Members, Membership
+from hora.torch.distributed.error_translation import in_job
 from hora.torch.distributed.monitored import monitored_barrier
-from hora.torch.distributed.names import in_job
+from hora.torch.distributed.p2p import ANY_RANK, Messages
 from hora.torch.distributed.reductions import bitwise, op_of, reducing, sums
 from hora.torch.distributed.work import Finisher, Work, fill, is_in_backward
 from hora.torch.operations.handle import Handle

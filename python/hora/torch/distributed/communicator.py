@@ -14,12 +14,12 @@ from datetime import timedelta
 from typing import Any, ClassVar
 
 from hora import _core
-from hora.departure import describe, uncaught, when_main_thread_ends
 from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
-from hora.membership.local_notices import LocalNotices
-from hora.membership.meeting import find_host, meet
-from hora.membership.place import Bootstrap, Position, alone, keep_key
-from hora.membership.torchrun import TorchNotices
+from hora.exit_hooks import describe, uncaught, when_main_thread_ends
+from hora.membership.launchers.torchrun import TorchNotices
+from hora.membership.rendezvous.local_error_store import LocalNotices
+from hora.membership.rendezvous.rendezvous import find_host, meet
+from hora.membership.topology import Bootstrap, Position, alone, keep_key
 
 __all__ = ["Members", "Membership", "derived"]
 

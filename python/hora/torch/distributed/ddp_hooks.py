@@ -15,8 +15,8 @@ from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reductions import reducing
-from hora.torch.operations.coding import Coding, LossScale
-from hora.torch.operations.fastest_codec import fastest_codec
+from hora.torch.operations.auto_codec import fastest_codec
+from hora.torch.operations.codec_policy import Coding, LossScale
 
 __all__ = ["compress_gradients"]
 

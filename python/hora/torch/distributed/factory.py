@@ -11,10 +11,10 @@ from torch._C._distributed_c10d import DebugLevel, get_debug_level
 from hora.membership.detect import place_under_horarun
 from hora.torch.distributed.backend import backend_on
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.members import Membership, derived
-from hora.torch.distributed.offered import offer_to_torch
+from hora.torch.distributed.communicator import Membership, derived
 from hora.torch.distributed.process_group import HoraProcessGroup
-from hora.torch.distributed.reconfiguring import ReconfigurableProcessGroup
+from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
+from hora.torch.distributed.torch_patches import offer_to_torch
 
 __all__ = ["join"]
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 import torch
 
 from hora.errors import ShutDownError, StallError, WaitTimeoutError
-from hora.torch.distributed.messages import Messages
+from hora.torch.distributed.p2p import Messages
 
 __all__ = ["monitored_barrier"]
 

@@ -8,8 +8,8 @@ import torch
 
 from hora import _core
 from hora.errors import StallError, UsageError, WaitTimeoutError
-from hora.torch.distributed.device_messages import DeviceMessages
-from hora.torch.distributed.members import Membership
+from hora.torch.distributed.communicator import Membership
+from hora.torch.distributed.p2p_cuda import DeviceMessages
 from hora.torch.distributed.work import Finisher, Work
 
 __all__ = ["ANY_RANK", "Messages"]

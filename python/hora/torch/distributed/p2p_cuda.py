@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hora import _core
 from hora.errors import WaitTimeoutError
-from hora.torch.distributed.members import Members, Membership
+from hora.torch.distributed.communicator import Members, Membership
 from hora.torch.distributed.work import Finisher, Work
 from hora.torch.operations.submission import Options, start_in_place
 

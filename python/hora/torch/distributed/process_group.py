@@ -12,7 +12,7 @@ from torch.distributed import ProcessGroup
 
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.members import Membership
+from hora.torch.distributed.communicator import Membership
 
 __all__ = ["HoraProcessGroup"]
 

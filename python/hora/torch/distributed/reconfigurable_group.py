@@ -14,7 +14,7 @@ from typing import Any
 from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError, UsageError
-from hora.torch.distributed.members import Membership, derived
+from hora.torch.distributed.communicator import Membership, derived
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.work import Work
 

@@ -12,7 +12,7 @@ from torch.distributed import ReduceOp as TorchOp
 from hora import _core
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.torch.operations.kinds import Options
+from hora.torch.operations.validation import Options
 
 __all__ = ["bitwise", "op_of", "reducing", "sums"]
 

@@ -15,7 +15,7 @@ from torch._C._distributed_c10d import Work as TorchWork
 from torch._C._distributed_c10d import _register_work
 
 from hora.errors import HoraError, WaitTimeoutError
-from hora.torch.distributed.names import in_job
+from hora.torch.distributed.error_translation import in_job
 
 __all__ = ["Finisher", "Work", "fill", "is_in_backward"]
 

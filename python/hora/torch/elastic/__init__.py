@@ -28,19 +28,19 @@ from hora.data import ElasticSampler
 from hora.elastic import run
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
-from hora.torch.host_copies import HostCopies, StateKey, put_back, take_out
-from hora.torch.mirrors import inherited, mirrored, of_this_rank
+from hora.torch.elastic.disk_checkpoint import StateFiles
+from hora.torch.elastic.replication import inherited, mirrored, of_this_rank
+from hora.torch.elastic.shards import Shards
+from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out
+from hora.torch.elastic.snapshot import Snapshot
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
 from hora.torch.optimizer_state import differs_by_rank, load_optimizer_state, resume_optimizer
-from hora.torch.plain_data import encode
-from hora.torch.shards import Shards
-from hora.torch.snapshot import Snapshot
+from hora.torch.serialization import encode
 from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
-from hora.torch.state_files import StateFiles
 
 __all__ = ["ElasticSampler", "ObjectState", "Shards", "State", "TorchState", "run"]
 

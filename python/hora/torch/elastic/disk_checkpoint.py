@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from hora.torch.operations.tensors import dense
-from hora.torch.plain_data import decode, encode, fill
+from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["StateFiles"]
 

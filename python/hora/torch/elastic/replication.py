@@ -9,8 +9,8 @@ import torch
 
 from hora import runtime
 from hora.torch.objects import allgather_object
-from hora.torch.operations.exchanges import alltoall
-from hora.torch.plain_data import decode, encode, fill
+from hora.torch.operations.gather_scatter import alltoall
+from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["inherited", "mirrored", "of_this_rank"]
 

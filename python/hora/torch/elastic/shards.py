@@ -19,7 +19,7 @@ from torch.utils.weak import TensorWeakRef
 from hora import runtime
 from hora.data import DistributedSampler
 from hora.errors import UsageError
-from hora.torch.operations.exchanges import allgather, alltoall
+from hora.torch.operations.gather_scatter import allgather, alltoall
 
 __all__ = ["Shards"]
 

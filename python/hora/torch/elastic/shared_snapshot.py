@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hora.torch.mapped_memory import MappedMemory, aligned, put_away
+from hora.torch.elastic.mapped_memory import MappedMemory, aligned, put_away
 
 __all__ = ["HostCopies", "StateKey", "put_back", "take_out"]
 

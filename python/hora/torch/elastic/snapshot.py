@@ -10,8 +10,8 @@ import os
 import struct
 from typing import Any
 
-from hora.torch.mapped_memory import MappedMemory, aligned, put_away
-from hora.torch.plain_data import decode, encode, fill
+from hora.torch.elastic.mapped_memory import MappedMemory, aligned, put_away
+from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["Snapshot"]
 

@@ -1,6 +1,6 @@
 """Collective operations on PyTorch's tensors; the names here are those of allreduce."""
 
-from hora.on_demand import on_demand
+from hora._internal.lazy_import import on_demand
 from hora.torch.operations.allreduces import (
     Adasum,
     Average,

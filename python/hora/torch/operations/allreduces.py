@@ -26,7 +26,7 @@ from hora.codecs import Codec
 from hora.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations import checks
+from hora.torch.operations import race_check as checks
 from hora.torch.operations.autograd import (
     Gradient,
     differentiable,
@@ -34,9 +34,9 @@ from hora.torch.operations.autograd import (
     needs_grad,
 )
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import ALLREDUCE, Options, chosen_op, compressed
 from hora.torch.operations.sparse import is_sparse, start_sparse, start_sparse_in_place
 from hora.torch.operations.submission import start, start_in_place
+from hora.torch.operations.validation import ALLREDUCE, Options, chosen_op, compressed
 
 __all__ = [
     "Adasum",

@@ -12,8 +12,8 @@ import torch
 from hora import _core
 from hora.codecs import Codec, Int4, Int8
 from hora.ops import ReduceOp
-from hora.torch.operations.kinds import ALLREDUCE, Options, compressed
 from hora.torch.operations.submission import start_in_place
+from hora.torch.operations.validation import ALLREDUCE, Options, compressed
 
 __all__ = ["fastest_codec"]
 

@@ -16,7 +16,7 @@ import torch
 
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.torch.operations.kinds import Options, title
+from hora.torch.operations.validation import Options, title
 
 __all__ = ["Gradient", "differentiable", "if_linear", "needs_grad"]
 

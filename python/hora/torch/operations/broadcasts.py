@@ -12,8 +12,8 @@ from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.autograd import Gradient, differentiable, needs_grad
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import BROADCAST, Options
 from hora.torch.operations.submission import start, start_in_place
+from hora.torch.operations.validation import BROADCAST, Options
 
 __all__ = ["broadcast", "broadcast_", "broadcast_async", "broadcast_async_"]
 

@@ -9,7 +9,7 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
-from hora.torch.operations.kinds import Options, compressed
+from hora.torch.operations.validation import Options, compressed
 
 __all__ = ["Coding", "LossScale", "multiply_errors"]
 

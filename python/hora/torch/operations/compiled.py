@@ -27,7 +27,7 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations.operators import missing
+from hora.torch.operations.custom_ops import missing
 
 __all__ = [
     "allgather",

@@ -24,9 +24,9 @@ from hora.torch.operations.grouped import (
     grouped_reducescatter_async,
 )
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import ALLTOALL, Options, title
 from hora.torch.operations.submission import Gathering, start_gathering
 from hora.torch.operations.tensors import MOVABLE, check_tensor
+from hora.torch.operations.validation import ALLTOALL, Options, title
 
 __all__ = [
     "allgather",

@@ -23,20 +23,20 @@ from hora.torch.operations.autograd import (
     needs_grad,
 )
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import (
-    ALLGATHER,
-    ALLREDUCE,
-    REDUCESCATTER,
-    Options,
-    chosen_op,
-    compressed,
-)
 from hora.torch.operations.submission import (
     Gathering,
     as_group,
     start_gathering,
     start_group,
     start_group_in_place,
+)
+from hora.torch.operations.validation import (
+    ALLGATHER,
+    ALLREDUCE,
+    REDUCESCATTER,
+    Options,
+    chosen_op,
+    compressed,
 )
 
 __all__ = [

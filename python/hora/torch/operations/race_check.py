@@ -15,10 +15,10 @@ from weakref import WeakSet
 import torch
 
 from hora import _core, runtime
+from hora.config.env_vars import value_of
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, title
-from hora.variables import value_of
+from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, title
 
 ARE_ON = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
 

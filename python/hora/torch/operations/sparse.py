@@ -12,8 +12,8 @@ from hora.errors import MismatchError, UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import ALLGATHER, ALLREDUCE, Options
 from hora.torch.operations.submission import Gathering, start_gathering
+from hora.torch.operations.validation import ALLGATHER, ALLREDUCE, Options
 
 __all__ = ["is_sparse", "sparse_allreduce_async", "start_sparse", "start_sparse_in_place"]
 

@@ -21,12 +21,12 @@ from torch.utils.dlpack import from_dlpack
 
 from hora import _core
 from hora.errors import UsageError
-from hora.torch.operations import checks
+from hora.torch.operations import race_check as checks
 from hora.torch.operations.devices import used_on_current_stream
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.kinds import Options, check_operand, title
 from hora.torch.operations.profiling import profiled, profiling
 from hora.torch.operations.tensors import PLAIN_TYPES, dense, may_overlap
+from hora.torch.operations.validation import Options, check_operand, title
 
 __all__ = [
     "Gathering",

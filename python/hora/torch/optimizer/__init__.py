@@ -1,6 +1,6 @@
 """Optimizers that step with what all ranks have learnt."""
 
-from hora.on_demand import on_demand
+from hora._internal.lazy_import import on_demand
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 
 __all__ = ["DistributedOptimizer"]

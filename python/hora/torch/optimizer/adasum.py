@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import torch
 
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
 __all__ = ["Adasum"]

@@ -27,21 +27,21 @@ from hora.errors import UsageError
 from hora.ops import Numbers, ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression
-from hora.torch.operations.fastest_codec import fastest_codec
-from hora.torch.operations.kinds import chosen_op
+from hora.torch.operations.auto_codec import fastest_codec
+from hora.torch.operations.validation import chosen_op
 from hora.torch.optimizer.chosen_strategy import chosen_strategy
-from hora.torch.optimizer.compression_errors import CompressionErrors
 from hora.torch.optimizer.exchanged_parameters import exchange_parameters
-from hora.torch.optimizer.gradient_forms import Compressing
-from hora.torch.optimizer.gradient_groups import Groups, chosen_groups, group_indices
-from hora.torch.optimizer.gradient_views import place_gradients
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
 from hora.torch.optimizer.parameter_names import default_names, given_names, parameters_of
-from hora.torch.optimizer.same_parameters import ended_if_lost, refuse_others
+from hora.torch.optimizer.reducer.bucket_views import place_gradients
+from hora.torch.optimizer.reducer.encoding import Compressing
+from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
+from hora.torch.optimizer.reducer.groups import Groups, chosen_groups, group_indices
+from hora.torch.optimizer.reducer.reducer import GradientReducer
+from hora.torch.optimizer.reducer.weighted_average import agreed_loss
 from hora.torch.optimizer.strategy import Strategy
 from hora.torch.optimizer.timed_finish import finish_gradients
-from hora.torch.optimizer.weights import agreed_loss
+from hora.torch.optimizer.verify_parameters import ended_if_lost, refuse_others
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]

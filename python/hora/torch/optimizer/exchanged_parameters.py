@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["exchange_parameters"]
 

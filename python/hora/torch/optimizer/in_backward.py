@@ -10,10 +10,10 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora.errors import HoraError, UsageError
-from hora.torch.optimizer.gradient_slots import Group
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
+from hora.torch.optimizer.reducer.parameter_state import Group
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["InBackward"]

@@ -11,8 +11,8 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
-from hora.torch.operations.kinds import ALLREDUCE, Options
-from hora.torch.optimizer.gradient_forms import Compressing, GradientForms
+from hora.torch.operations.validation import ALLREDUCE, Options
+from hora.torch.optimizer.reducer.encoding import Compressing, GradientForms
 
 __all__ = ["OptimizerSettings", "checked_passes"]
 

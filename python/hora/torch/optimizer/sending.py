@@ -9,9 +9,9 @@ import torch
 
 from hora import _core
 from hora.torch.operations.submission import Options
-from hora.torch.optimizer.compression_errors import CompressionErrors
-from hora.torch.optimizer.gradient_slots import Slot
-from hora.torch.optimizer.weights import mean_weight
+from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
+from hora.torch.optimizer.reducer.parameter_state import Slot
+from hora.torch.optimizer.reducer.weighted_average import mean_weight
 
 __all__ = ["Sending"]
 

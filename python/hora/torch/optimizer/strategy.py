@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
-from hora.torch.optimizer.gradients import GradientReducer
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["AllReduce", "Strategy", "refuse_gradient_options"]
 

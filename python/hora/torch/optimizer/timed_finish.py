@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import torch
 
+from hora._internal.stopwatch import stopwatch
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.pace import stopwatch
-from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["finish_gradients"]
 

@@ -16,8 +16,8 @@ from hora.errors import HoraError, MismatchError, PeerFailedError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.operations.exchanges import allgather
-from hora.torch.optimizer.gradients import GradientReducer
+from hora.torch.operations.gather_scatter import allgather
+from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["ended_if_lost", "refuse_others"]
 

@@ -3,7 +3,7 @@
 from types import ModuleType
 
 from hora.horovod import alias
-from hora.horovod.names import run
+from hora.horovod.shims import run
 
 __all__ = ["__version__", "run"]
 __version__ = alias.HOROVOD_VERSION

@@ -8,7 +8,7 @@ import torch
 
 from hora.process_sets import ProcessSet
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.optimizer.gradient_slots import Slot
+from hora.torch.optimizer.reducer.parameter_state import Slot
 
 __all__ = ["place_gradients"]
 

@@ -13,11 +13,11 @@ from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations.coding import Coding
+from hora.torch.operations.codec_policy import Coding
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.masks import Masks
+from hora.torch.optimizer.reducer.pruning_masks import Masks
 
 __all__ = ["Compressing", "GradientForms", "Restore"]
 

@@ -14,7 +14,7 @@ import torch
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.operations.coding import LossScale, multiply_errors
+from hora.torch.operations.codec_policy import LossScale, multiply_errors
 
 __all__ = ["CompressionErrors"]
 

@@ -8,7 +8,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora.errors import UsageError
-from hora.torch.optimizer.gradient_forms import GradientForms
+from hora.torch.optimizer.reducer.encoding import GradientForms
 
 __all__ = ["Group", "Slot", "counted_apart"]
 

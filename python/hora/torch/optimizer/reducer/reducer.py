@@ -22,15 +22,20 @@ from hora.errors import (
     UsageError,
 )
 from hora.ops import ReduceOp
-from hora.torch.operations import checks
+from hora.torch.operations import race_check as checks
 from hora.torch.operations.submission import Options
-from hora.torch.optimizer.compression_errors import CompressionErrors
-from hora.torch.optimizer.gradient_forms import GradientForms
-from hora.torch.optimizer.gradient_slots import Group, Slot, counted_apart
-from hora.torch.optimizer.gradient_troubles import changed, spoilt, too_often
+from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
+from hora.torch.optimizer.reducer.parameter_state import Group, Slot, counted_apart
+from hora.torch.optimizer.reducer.usage_errors import changed, spoilt, too_often
+from hora.torch.optimizer.reducer.weighted_average import (
+    explained,
+    start_each,
+    start_one,
+    start_together,
+)
 from hora.torch.optimizer.sending import Sending
 from hora.torch.optimizer.weak_method import WeakMethod
-from hora.torch.optimizer.weights import explained, start_each, start_one, start_together
 
 __all__ = ["GradientReducer"]
 

@@ -22,7 +22,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.gradient_forms import GradientForms, Restore
+from hora.torch.optimizer.reducer.encoding import GradientForms, Restore
 
 __all__ = [
     "Started",

@@ -1,0 +1,1 @@
+"""Small internal modules that depend on nothing else in hora."""

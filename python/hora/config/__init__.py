@@ -1,0 +1,1 @@
+"""Environment variables and the parsers for their values."""

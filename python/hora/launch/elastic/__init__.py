@@ -1,0 +1,1 @@
+"""Launcher policy for elastic jobs: generations, restarts and host discovery."""

@@ -1,0 +1,1 @@
+"""Rendezvous of the ranks through a bootstrap store."""

@@ -1,0 +1,1 @@
+"""Detection of the GPUs and plugins that are available on this host."""

@@ -1,0 +1,1 @@
+"""Gradient reduction during the backward pass."""
