@@ -14,7 +14,7 @@ ReduceSpec SpecOf(const CollectiveCall& call) {
           .divisor = call.divisor};
 }
 
-void ReduceAlone(ByteStream& input, ByteStream& output, const ReduceSpec& spec) {
+void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec) {
   const std::size_t element_bytes = SizeOf(spec.dtype);
   const auto reduce = [&](const std::byte* from, std::byte* to, std::size_t bytes) {
     Reduce(spec, {&from, 1}, {&to, 1}, bytes / element_bytes);
@@ -26,7 +26,7 @@ void RunAlone(CollectiveCall& call) {
   switch (call.params.kind) {
     case OpKind::kAllreduce:
     case OpKind::kReducescatter:
-      return ReduceAlone(call.inputs[0], call.outputs[0], SpecOf(call));
+      return ReduceSingleRank(call.inputs[0], call.outputs[0], SpecOf(call));
     case OpKind::kAllgather:
     case OpKind::kAlltoall:
     case OpKind::kBroadcast:

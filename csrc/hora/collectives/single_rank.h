@@ -9,7 +9,7 @@ namespace hora {
 // What a reduction that `call` asks for does to each element.
 ReduceSpec SpecOf(const CollectiveCall& call);
 // The reduction of one rank's operand: scales, or a copy.
-void ReduceAlone(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
+void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
 // The whole call in a group of one.
 void RunAlone(CollectiveCall& call);
 

@@ -106,7 +106,7 @@ class GpuHosts final : public BackendGroup {
                                                {.rank = local,
                                                 .size = layout.size_of(host),
                                                 .names = {},
-                                                .patience = kNcclPatience,
+                                                .patience = kNcclTimeout,
                                                 .lost = {}});
         std::unique_ptr<CollectiveBackend> across;
         if (local < layout.columns()) {

@@ -181,7 +181,7 @@ class NcclMemory : public testing::Test {
   }
 
   static NcclRanks AloneWith(MakeRoom make_room) {
-    return NcclRanks(1, kNcclPatience, {.call_alone = true, .make_room = std::move(make_room)});
+    return NcclRanks(1, kNcclTimeout, {.call_alone = true, .make_room = std::move(make_room)});
   }
 };
 

@@ -114,7 +114,7 @@ TEST_F(NcclHangs, ACallIsNotWaitedForLongerThanItsPatience) {
 }
 
 TEST_F(NcclHangs, AnOrderlyEndIsLeftToItselfToo) {
-  time_to_end_of_0_ = kNcclPatience;
+  time_to_end_of_0_ = kNcclTimeout;
   Make(2);
   control_.faults.rank = 1;
   control_.faults.end.finalize_hangs = true;

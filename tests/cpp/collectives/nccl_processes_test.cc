@@ -54,7 +54,7 @@ class OwnRank final : public BackendGroup {
                                           .size = kProcesses,
                                           .names = {},
                                           .name = "all",
-                                          .patience = kNcclPatience,
+                                          .patience = kNcclTimeout,
                                           .lost = std::move(lost)});
     EXPECT_TRUE(made) << made.error().ToString();
     own_ = std::make_unique<NcclOnHost>(device_, std::move(made).value());
@@ -137,7 +137,7 @@ TEST(NcclProcesses, APeerThatIsKilledIsNoticed) {
   EXPECT_TRUE(own.backend(0).backend().Check().ok());
   peer.Kill();
   Status status;
-  const TimePoint deadline = SteadyClock::Instance().Now() + kNcclPatience;
+  const TimePoint deadline = SteadyClock::Instance().Now() + kNcclTimeout;
   while (status.ok() && SteadyClock::Instance().Now() < deadline) {
     status = own.backend(0).backend().Check();
   }

@@ -18,7 +18,7 @@
 
 namespace hora {
 
-inline constexpr Duration kNcclPatience = std::chrono::seconds(60);
+inline constexpr Duration kNcclTimeout = std::chrono::seconds(60);
 
 inline std::shared_ptr<const NcclLibrary> FakeNccl() {
   return NcclLibrary::Open({HORA_FAKE_NCCL}, "no such library").value();
@@ -62,7 +62,7 @@ class NcclOnHost final : public CollectiveBackend {
   // Until the stream is past what is on it.
   Status Await() {
     Status status = device_->Record(done_, stream_.get());
-    return status.ok() ? device_->Await(done_, SteadyClock::Instance().Now() + kNcclPatience)
+    return status.ok() ? device_->Await(done_, SteadyClock::Instance().Now() + kNcclTimeout)
                        : status;
   }
 
@@ -78,7 +78,7 @@ class NcclOnHost final : public CollectiveBackend {
 
 class NcclRanks final : public BackendGroup {
  public:
-  explicit NcclRanks(int size, Duration patience = kNcclPatience,
+  explicit NcclRanks(int size, Duration patience = kNcclTimeout,
                      const NcclBackendOptions& options = {}) {
     std::vector<std::jthread> threads;
     backends_.resize(static_cast<std::size_t>(size));

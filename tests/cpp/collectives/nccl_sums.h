@@ -17,7 +17,7 @@ using nccl::RedOp;
 inline constexpr Duration kShort = std::chrono::milliseconds(30);
 inline constexpr int kForEver = 1 << 30;  // answers
 
-inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration patience = kNcclPatience) {
+inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration patience = kNcclTimeout) {
   return {.rank = rank,
           .size = size,
           .device = 3,
@@ -110,7 +110,7 @@ class NcclSums : public NcclCommunicatorTest {
 
   std::atomic<bool> lost_ = false;
   std::optional<Duration> call_patience_;
-  Duration time_to_end_ = kNcclPatience;
+  Duration time_to_end_ = kNcclTimeout;
   std::optional<Duration> time_to_end_of_0_;
   std::atomic<int> ends_ = 0;  // threads that have come to an end of a communicator
   const std::shared_ptr<SimulatedDevice> device_ = std::make_shared<SimulatedDevice>();

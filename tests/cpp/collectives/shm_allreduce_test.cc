@@ -69,7 +69,7 @@ TEST_P(ShmAllreduce, NeedsNoMoreThanALineForAFewBytes) {
 TEST_P(ShmAllreduce, IsTheSameWhereInputsAreFetchedEarly) {
   ShmGroup group(GetParam(), 256u << 10);
   for (const Buffers layout : {Buffers::kInPlace, Buffers::kWhole, Buffers::kFragmented}) {
-    ExpectAllreduce(group, Params(DType::kFloat32, ReduceOp::kSum), kFetchEarlyBytes / 4 + 7,
+    ExpectAllreduce(group, Params(DType::kFloat32, ReduceOp::kSum), kPrefetchMinBytes / 4 + 7,
                     layout, 77);
   }
 }

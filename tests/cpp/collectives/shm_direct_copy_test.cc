@@ -127,7 +127,7 @@ TEST_P(ShmDirectCopy, IsGivenUpByAllWhenOneIsRefused) {
     std::vector<std::jthread> ranks;
     for (int rank = 0; rank < size; ++rank) {
       ranks.emplace_back([&, rank] {
-        StepWindows windows(board, {.rank = rank, .wait = WaitPolicy::For(size, UsableCores())});
+        StagingWindows windows(board, {.rank = rank, .wait = WaitPolicy::For(size, UsableCores())});
         DirectCopy direct(windows, 1, rank == size - 1 ? ReadForAWhile : process_vm_readv);
         Exchange exchange(rank, size, 1 << 20, 1);  // more than one read from each
         CollectiveCall call = exchange.Call();
@@ -177,7 +177,7 @@ TEST(CopyPastCaches, CopiesWhateverTheAlignment) {
         Bytes expected(kMost + 128, std::byte{0xee});
         std::copy_n(source.begin() + static_cast<std::ptrdiff_t>(from), count,
                     expected.begin() + static_cast<std::ptrdiff_t>(to));
-        for (const LineOrder order : {LineOrder::kPagesByTurns, LineOrder::kPageAfterPage}) {
+        for (const LineOrder order : {LineOrder::kPagesByTurns, LineOrder::kSequential}) {
           Bytes target(kMost + 128, std::byte{0xee});
           CopyPastCaches(order, target.data() + to, source.data() + from, count);
           EXPECT_TRUE(target == expected) << count << " bytes from " << from << " to " << to;

@@ -58,7 +58,7 @@ TEST(TcpBackend, MovesBulkAmongManyRanks) {
 // Whole numbers, which no order of sums rounds.
 template <class T>
 void ExpectSumsAround(TcpRanks& group, DType dtype, ReduceOp op, T expected) {
-  constexpr std::size_t kBytes = 5 * kTcpRingSliceBytes + 72;
+  constexpr std::size_t kBytes = 5 * kTcpRingMinSliceBytes + 72;
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     std::vector<T> values(kBytes / sizeof(T), static_cast<T>(rank + 1));
     values.back() = 2;

@@ -23,10 +23,10 @@ struct ReduceState {
   std::uint64_t small_bytes = kDefaultSmallBytes;
 };
 
-Status ShmAllreduce(StepWindows& windows, ReduceState& state, CollectiveCall& call);
-Status ShmReducescatter(StepWindows& windows, ReduceState& state, CollectiveCall& call);
-Status ShmAllgather(StepWindows& windows, DirectCopy& direct, CollectiveCall& call);
-Status ShmAlltoall(StepWindows& windows, DirectCopy& direct, CollectiveCall& call);
-Status ShmBroadcast(StepWindows& windows, CollectiveCall& call);
+Status ShmAllreduce(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
+Status ShmReducescatter(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
+Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call);
+Status ShmAlltoall(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call);
+Status ShmBroadcast(StagingWindows& windows, CollectiveCall& call);
 
 }  // namespace hora

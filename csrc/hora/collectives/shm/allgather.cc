@@ -12,7 +12,7 @@ namespace {
 
 class Allgather {
  public:
-  Allgather(StepWindows& windows, CollectiveCall& call)
+  Allgather(StagingWindows& windows, CollectiveCall& call)
       : windows_(windows),
         call_(call),
         longest_(Chunks::Of(*std::ranges::max_element(call.bytes_per_rank), windows.chunk_bytes())),
@@ -49,7 +49,7 @@ class Allgather {
     }
     windows_.PublishCopied(first_ + k);
     ByteStream& own_output = call_.outputs[static_cast<std::size_t>(self)];
-    const auto copy = past_caches_ ? CopyPiecesPastCaches : CopyPieces;
+    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopyPieces;
     copy(call_.inputs[0], own_output, longest_.Offset(k), bytes);
     return Status::Ok();
   }
@@ -64,7 +64,7 @@ class Allgather {
       ByteStream& output = call_.outputs[static_cast<std::size_t>(rank)];
       const std::span<const std::byte> window{windows_.Window(rank, first_ + k), bytes};
       if (past_caches_) {
-        ScatterPastCaches(output, longest_.Offset(k), window);
+        ScatterNonTemporal(output, longest_.Offset(k), window);
       } else {
         output.Scatter(longest_.Offset(k), window);
       }
@@ -72,7 +72,7 @@ class Allgather {
     return Status::Ok();
   }
 
-  StepWindows& windows_;
+  StagingWindows& windows_;
   CollectiveCall& call_;
   const Chunks longest_;  // of the rank that contributes most
   const bool past_caches_;
@@ -80,7 +80,7 @@ class Allgather {
 };
 
 // A line of each rank is enough.
-Status Inline(StepWindows& windows, CollectiveCall& call) {
+Status Inline(StagingWindows& windows, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(windows.self());
   call.inputs[0].Gather(0, {windows.OwnLine(), call.bytes_per_rank[self]});
   if (Status status = windows.ExchangeLines("allgather"); !status.ok()) return status;
@@ -93,7 +93,7 @@ Status Inline(StepWindows& windows, CollectiveCall& call) {
 
 }  // namespace
 
-Status ShmAllgather(StepWindows& windows, DirectCopy& direct, CollectiveCall& call) {
+Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
   const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
   if (longest > 0 && longest <= kLineBytes) return Inline(windows, call);
   if (direct.IsFor(longest)) {

@@ -33,7 +33,7 @@ Range SliceOf(int rank, int size, std::size_t chunk_bytes) {
 // window among the operands.
 class Allreduce {
  public:
-  Allreduce(StepWindows& windows, ReduceState& state, CollectiveCall& call)
+  Allreduce(StagingWindows& windows, ReduceState& state, CollectiveCall& call)
       : windows_(windows),
         state_(state),
         call_(call),
@@ -43,11 +43,11 @@ class Allreduce {
         spec_(SpecOf(call)),
         element_bytes_(SizeOf(call.params.dtype)),
         total_(call.bytes_per_rank[0]),
-        large_(total_ >= kFetchEarlyBytes) {}
+        large_(total_ >= kPrefetchMinBytes) {}
 
   Status Run() {
     if (windows_.size() == 1) {
-      ReduceAlone(*input_, output_, spec_);
+      ReduceSingleRank(*input_, output_, spec_);
       return Status::Ok();
     }
     if (total_ <= kLineBytes && !some_absent_) return Inline();
@@ -152,7 +152,7 @@ class Allreduce {
     ForOthersSlices(k, [&](std::size_t offset, std::span<std::byte> in_window) {
       if (large_ && !InPlaceAt(offset)) return output_.Scatter(offset, in_window);
       Ahead next = Early(offset + kPlacedAhead * chunks_.bytes, in_window.size());
-      ScatterFetching(output_, offset, in_window, next);
+      ScatterWithPrefetch(output_, offset, in_window, next);
     });
     return Status::Ok();
   }
@@ -202,7 +202,7 @@ class Allreduce {
     return state_.destinations;
   }
 
-  StepWindows& windows_;
+  StagingWindows& windows_;
   ReduceState& state_;
   const CollectiveCall& call_;
   const bool some_absent_;
@@ -218,7 +218,7 @@ class Allreduce {
 
 }  // namespace
 
-Status ShmAllreduce(StepWindows& windows, ReduceState& state, CollectiveCall& call) {
+Status ShmAllreduce(StagingWindows& windows, ReduceState& state, CollectiveCall& call) {
   return Allreduce(windows, state, call).Run();
 }
 

@@ -29,7 +29,7 @@ std::uint64_t LongestString(const CollectiveCall& call) {
 // same distance at the same time, so that each window has one reader.
 class Alltoall {
  public:
-  Alltoall(StepWindows& windows, CollectiveCall& call)
+  Alltoall(StagingWindows& windows, CollectiveCall& call)
       : windows_(windows),
         call_(call),
         size_(windows.size()),
@@ -116,7 +116,7 @@ class Alltoall {
       if (Status status = windows_.AwaitCopied(source, first_ + k); !status.ok()) return status;
       ByteStream& output = call_.outputs[static_cast<std::size_t>(source)];
       if (past_caches_) {
-        ScatterPastCaches(output, part.begin - begin, InWindow(source, k, part));
+        ScatterNonTemporal(output, part.begin - begin, InWindow(source, k, part));
       } else {
         output.Scatter(part.begin - begin, InWindow(source, k, part));
       }
@@ -131,11 +131,11 @@ class Alltoall {
 
   void CopyOwn() {
     const auto self = static_cast<std::size_t>(windows_.self());
-    const auto copy = past_caches_ ? CopyPiecesPastCaches : CopyPieces;
+    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopyPieces;
     copy(call_.inputs[self], call_.outputs[self], 0, call_.inputs[self].size());
   }
 
-  StepWindows& windows_;
+  StagingWindows& windows_;
   CollectiveCall& call_;
   const int size_;
   const Chunks chunks_;  // of the longest string
@@ -147,7 +147,7 @@ class Alltoall {
 
 }  // namespace
 
-Status ShmAlltoall(StepWindows& windows, DirectCopy& direct, CollectiveCall& call) {
+Status ShmAlltoall(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
   if (direct.IsFor(LongestString(call))) {
     const Result<bool> done = direct.Run(windows, call, "alltoall");
     if (!done) return done.error();

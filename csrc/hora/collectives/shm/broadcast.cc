@@ -8,7 +8,7 @@ namespace {
 
 // The root never looks at the others' windows, so it may place any step as soon as it may refill
 // the window.
-Status Send(StepWindows& windows, CollectiveCall& call, const Chunks& chunks, std::uint64_t first) {
+Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks, std::uint64_t first) {
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
     if (Status status = windows.Acquire(first + k); !status.ok()) return status;
     const std::uint64_t offset = chunks.Offset(k);
@@ -21,14 +21,14 @@ Status Send(StepWindows& windows, CollectiveCall& call, const Chunks& chunks, st
 }
 
 // The others place nothing; `reduced` says which steps they have read.
-Status Receive(StepWindows& windows, CollectiveCall& call, const Chunks& chunks,
+Status Receive(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
                std::uint64_t first) {
   const int root = call.params.root_rank;
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
     if (Status status = windows.AwaitCopied(root, first + k); !status.ok()) return status;
     const std::span<const std::byte> window{windows.Window(root, first + k), chunks.BytesAt(k)};
     if (chunks.total >= kPastCachesBytes) {
-      ScatterPastCaches(call.outputs[0], chunks.Offset(k), window);
+      ScatterNonTemporal(call.outputs[0], chunks.Offset(k), window);
     } else {
       call.outputs[0].Scatter(chunks.Offset(k), window);
     }
@@ -39,7 +39,7 @@ Status Receive(StepWindows& windows, CollectiveCall& call, const Chunks& chunks,
 
 }  // namespace
 
-Status ShmBroadcast(StepWindows& windows, CollectiveCall& call) {
+Status ShmBroadcast(StagingWindows& windows, CollectiveCall& call) {
   const Chunks chunks = Chunks::Of(call.bytes_per_rank[0], windows.chunk_bytes());
   const std::uint64_t first = windows.Begin("broadcast", chunks.count);
   return windows.self() == call.params.root_rank ? Send(windows, call, chunks, first)

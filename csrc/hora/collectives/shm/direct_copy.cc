@@ -19,7 +19,7 @@ enum TableWord : std::size_t { kProcess, kProofAddress, kProof, kComplete, kList
 
 std::uint64_t AddressOf(const void* memory) { return reinterpret_cast<std::uintptr_t>(memory); }
 
-std::span<std::uint64_t> TableIn(StepWindows& windows, int rank, std::uint64_t step) {
+std::span<std::uint64_t> TableIn(StagingWindows& windows, int rank, std::uint64_t step) {
   return {reinterpret_cast<std::uint64_t*>(windows.Window(rank, step)), windows.window_bytes() / 8};
 }
 
@@ -45,7 +45,7 @@ bool List(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
 
 }  // namespace
 
-DirectCopy::DirectCopy(const StepWindows& windows, std::uint64_t min_bytes, ReadMemory read)
+DirectCopy::DirectCopy(const StagingWindows& windows, std::uint64_t min_bytes, ReadMemory read)
     : min_bytes_(min_bytes),
       read_(read),
       proof_(RandomNumber()),
@@ -53,7 +53,7 @@ DirectCopy::DirectCopy(const StepWindows& windows, std::uint64_t min_bytes, Read
              windows.window_bytes() / 8 >= kLists + 3 * static_cast<std::size_t>(windows.size())),
       proven_(static_cast<std::size_t>(windows.size())) {}
 
-Result<bool> DirectCopy::Run(StepWindows& windows, CollectiveCall& call, std::string_view what) {
+Result<bool> DirectCopy::Run(StagingWindows& windows, CollectiveCall& call, std::string_view what) {
   const Result<bool> told = TellWhere(windows, call, what);
   if (!told || !*told) return told;
   const auto self = static_cast<std::size_t>(windows.self());
@@ -70,7 +70,7 @@ Result<bool> DirectCopy::Run(StepWindows& windows, CollectiveCall& call, std::st
 }
 
 // One step; what this rank keeps to itself is copied before the others are waited for.
-Result<bool> DirectCopy::TellWhere(StepWindows& windows, CollectiveCall& call,
+Result<bool> DirectCopy::TellWhere(StagingWindows& windows, CollectiveCall& call,
                                    std::string_view what) {
   step_ = windows.Begin(what, 1);
   if (Status status = windows.Acquire(step_); !status.ok()) return Fail(std::move(status));
@@ -89,7 +89,7 @@ Result<bool> DirectCopy::TellWhere(StepWindows& windows, CollectiveCall& call,
 }
 
 // The next step: to have placed it is to be done with the others' memory.
-Result<bool> DirectCopy::Agree(StepWindows& windows, bool succeeded, std::string_view what) {
+Result<bool> DirectCopy::Agree(StagingWindows& windows, bool succeeded, std::string_view what) {
   const std::uint64_t step = windows.Begin(what, 1);
   if (Status status = windows.Acquire(step); !status.ok()) return Fail(std::move(status));
   TableIn(windows, windows.self(), step)[0] = succeeded ? 1 : 0;
@@ -101,7 +101,7 @@ Result<bool> DirectCopy::Agree(StepWindows& windows, bool succeeded, std::string
   return works_;
 }
 
-Status DirectCopy::CopyOwn(StepWindows& windows, CollectiveCall& call) {
+Status DirectCopy::CopyOwn(StagingWindows& windows, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(windows.self());
   ByteStream& from = call.inputs[call.params.kind == OpKind::kAllgather ? 0 : self];
   for (std::size_t at = 0; at < from.size(); at += kPieceBytes) {
@@ -111,7 +111,7 @@ Status DirectCopy::CopyOwn(StepWindows& windows, CollectiveCall& call) {
   return Status::Ok();
 }
 
-Result<bool> DirectCopy::ReadFrom(StepWindows& windows, int rank, std::size_t stream,
+Result<bool> DirectCopy::ReadFrom(StagingWindows& windows, int rank, std::size_t stream,
                                   ByteStream& output) {
   const std::uint64_t* const table = TableIn(windows, rank, step_).data();
   if (!IsRightProcess(table, rank)) return false;

@@ -32,7 +32,7 @@ class DirectCopy {
   using ReadMemory = decltype(&process_vm_readv);
 
   // Only for calls in which some rank sends that many bytes at least; the same on all ranks.
-  DirectCopy(const StepWindows& windows, std::uint64_t min_bytes,
+  DirectCopy(const StagingWindows& windows, std::uint64_t min_bytes,
              ReadMemory read = process_vm_readv);
   DirectCopy(const DirectCopy&) = delete;
   DirectCopy& operator=(const DirectCopy&) = delete;
@@ -44,7 +44,7 @@ class DirectCopy {
 
   // Takes `call.inputs` to all ranks' outputs: of an allgather to all, of an alltoall each to its
   // own. False, on all ranks: the outputs mean nothing, use the windows.
-  Result<bool> Run(StepWindows& windows, CollectiveCall& call, std::string_view what);
+  Result<bool> Run(StagingWindows& windows, CollectiveCall& call, std::string_view what);
 
  private:
   // What the memory's pace limits goes faster in small steps, read ahead and written around caches.
@@ -62,11 +62,11 @@ class DirectCopy {
     void Advance(std::size_t bytes);
   };
 
-  Result<bool> TellWhere(StepWindows& windows, CollectiveCall& call, std::string_view what);
-  Result<bool> Agree(StepWindows& windows, bool succeeded, std::string_view what);
-  Status CopyOwn(StepWindows& windows, CollectiveCall& call);
+  Result<bool> TellWhere(StagingWindows& windows, CollectiveCall& call, std::string_view what);
+  Result<bool> Agree(StagingWindows& windows, bool succeeded, std::string_view what);
+  Status CopyOwn(StagingWindows& windows, CollectiveCall& call);
   // False: the kernel refuses.
-  Result<bool> ReadFrom(StepWindows& windows, int rank, std::size_t stream, ByteStream& output);
+  Result<bool> ReadFrom(StagingWindows& windows, int rank, std::size_t stream, ByteStream& output);
   bool IsRightProcess(const std::uint64_t* table, int rank);
 
   const std::uint64_t min_bytes_;

@@ -18,7 +18,7 @@ constexpr std::size_t kLookBytes = 256u << 10;
 // done with theirs.
 class InPlace {
  public:
-  InPlace(StepWindows& windows, ReduceState& state, const ReduceSpec& spec, InPlacePlan& plan)
+  InPlace(StagingWindows& windows, ReduceState& state, const ReduceSpec& spec, InPlacePlan& plan)
       : windows_(windows), state_(state), spec_(spec), plan_(plan) {}
 
   Status Run() {
@@ -99,7 +99,7 @@ class InPlace {
     return plan_.bytes;
   }
 
-  StepWindows& windows_;
+  StagingWindows& windows_;
   ReduceState& state_;
   const ReduceSpec spec_;
   InPlacePlan& plan_;
@@ -108,7 +108,7 @@ class InPlace {
 
 }  // namespace
 
-Status ShmAllreduceInPlace(StepWindows& windows, ReduceState& state, CollectiveCall& call) {
+Status ShmAllreduceInPlace(StagingWindows& windows, ReduceState& state, CollectiveCall& call) {
   InPlacePlan& plan = *call.in_place;
   Status status = InPlace(windows, state, SpecOf(call), plan).Run();
   if (!status.ok()) return status;

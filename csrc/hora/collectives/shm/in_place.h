@@ -9,6 +9,6 @@ namespace hora {
 // equal and not 0, they reduce the plan's ranges in place, and what lies elsewhere through the
 // windows; else everything goes through the windows. plan.done says which it was, alike on all
 // ranks. Blocks and fails as the other algorithms do; gives way between pieces.
-Status ShmAllreduceInPlace(StepWindows& windows, ReduceState& state, CollectiveCall& call);
+Status ShmAllreduceInPlace(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
 
 }  // namespace hora

@@ -70,10 +70,10 @@ LineOrder Try() {
   };
   int wins = 0;
   for (int round = 0; round < kRounds; ++round) {
-    const Duration in_order = time_of(LineOrder::kPageAfterPage);
+    const Duration in_order = time_of(LineOrder::kSequential);
     if (time_of(LineOrder::kPagesByTurns) < in_order * 19 / 20) ++wins;
   }
-  return wins > kRounds / 2 ? LineOrder::kPagesByTurns : LineOrder::kPageAfterPage;
+  return wins > kRounds / 2 ? LineOrder::kPagesByTurns : LineOrder::kSequential;
 }
 
 #endif
@@ -85,7 +85,7 @@ LineOrder FasterLineOrder() {
   static const LineOrder faster = Try();
   return faster;
 #else
-  return LineOrder::kPageAfterPage;
+  return LineOrder::kSequential;
 #endif
 }
 
@@ -114,7 +114,7 @@ void CopyPastCaches(std::byte* to, const std::byte* from, std::size_t count) {
   CopyPastCaches(FasterLineOrder(), to, from, count);
 }
 
-void ScatterPastCaches(ByteStream& stream, std::size_t offset, std::span<const std::byte> from) {
+void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
   stream.ForEachPiece(offset, from.size(), [&next](std::span<std::byte> piece) {
     CopyPastCaches(piece.data(), next, piece.size());
@@ -122,7 +122,7 @@ void ScatterPastCaches(ByteStream& stream, std::size_t offset, std::span<const s
   });
 }
 
-void CopyPiecesPastCaches(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
+void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
   ForEachPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target) CopyPastCaches(target, source, bytes);
   });

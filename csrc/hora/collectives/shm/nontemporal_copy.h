@@ -17,14 +17,14 @@ namespace hora {
 
 // From here on tensors do not fit the cache that a core has to itself, and fetching them early
 // pays; below, it only takes time from the copy.
-inline constexpr std::size_t kFetchEarlyBytes = 2u << 20;
+inline constexpr std::size_t kPrefetchMinBytes = 2u << 20;
 
 // Results from here on are out of the cache before anybody reads them.
 inline constexpr std::size_t kPastCachesBytes = 16u << 20;
 
 // The order in which lines are written around the caches. Processors differ by factors: some fetch
 // ahead in several pages at once, others write slowly to more than one.
-enum class LineOrder : std::uint8_t { kPagesByTurns, kPageAfterPage };
+enum class LineOrder : std::uint8_t { kPagesByTurns, kSequential };
 // The faster one here, by a trial of some milliseconds when somebody first asks.
 LineOrder FasterLineOrder();
 
@@ -33,8 +33,8 @@ LineOrder FasterLineOrder();
 void CopyPastCaches(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
 void CopyPastCaches(std::byte* to, const std::byte* from, std::size_t count);
 // ByteStream::Scatter, and CopyPieces, that do.
-void ScatterPastCaches(ByteStream& stream, std::size_t offset, std::span<const std::byte> from);
-void CopyPiecesPastCaches(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);
+void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from);
+void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);
 
 // Bytes that will be read soon. Fetching past their end does nothing.
 class Ahead {
@@ -54,7 +54,7 @@ class Ahead {
 };
 
 // A copy of what other cores have written, fetching as many bytes of `ahead`.
-inline void CopyFetching(std::byte* to, const std::byte* from, std::size_t count, Ahead& ahead) {
+inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count, Ahead& ahead) {
   constexpr std::size_t kBlock = 256;
   std::size_t at = 0;
   for (; at + kBlock <= count; at += kBlock) {
@@ -65,11 +65,11 @@ inline void CopyFetching(std::byte* to, const std::byte* from, std::size_t count
 }
 
 // ByteStream::Scatter of what other cores have written.
-inline void ScatterFetching(ByteStream& stream, std::size_t offset, std::span<const std::byte> from,
+inline void ScatterWithPrefetch(ByteStream& stream, std::size_t offset, std::span<const std::byte> from,
                             Ahead& ahead) {
   const std::byte* next = from.data();
   stream.ForEachPiece(offset, from.size(), [&](std::span<std::byte> piece) {
-    CopyFetching(piece.data(), next, piece.size(), ahead);
+    CopyWithPrefetch(piece.data(), next, piece.size(), ahead);
     next += piece.size();
   });
 }

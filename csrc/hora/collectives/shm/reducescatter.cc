@@ -21,7 +21,7 @@ constexpr std::size_t kMinPartBytes = 128;
 // destinations take turns, some at a time.
 class Reducescatter {
  public:
-  Reducescatter(StepWindows& windows, ReduceState& state, CollectiveCall& call)
+  Reducescatter(StagingWindows& windows, ReduceState& state, CollectiveCall& call)
       : windows_(windows),
         sources_(state.sources),
         call_(call),
@@ -31,7 +31,7 @@ class Reducescatter {
 
   Status Run() {
     if (windows_.size() == 1) {
-      ReduceAlone(call_.inputs[0], output_, spec_);
+      ReduceSingleRank(call_.inputs[0], output_, spec_);
       return Status::Ok();
     }
     const auto at_once =
@@ -139,7 +139,7 @@ class Reducescatter {
     return call_.bytes_per_rank[static_cast<std::size_t>(rank)];
   }
 
-  StepWindows& windows_;
+  StagingWindows& windows_;
   std::vector<const std::byte*>& sources_;
   CollectiveCall& call_;
   ByteStream& output_;
@@ -152,7 +152,7 @@ class Reducescatter {
 
 }  // namespace
 
-Status ShmReducescatter(StepWindows& windows, ReduceState& state, CollectiveCall& call) {
+Status ShmReducescatter(StagingWindows& windows, ReduceState& state, CollectiveCall& call) {
   return Reducescatter(windows, state, call).Run();
 }
 

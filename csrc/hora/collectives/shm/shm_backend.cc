@@ -6,7 +6,7 @@
 namespace hora {
 namespace {
 
-Status Run(StepWindows& windows, ReduceState& reduce, DirectCopy& direct, CollectiveCall& call) {
+Status Run(StagingWindows& windows, ReduceState& reduce, DirectCopy& direct, CollectiveCall& call) {
   switch (call.params.kind) {
     case OpKind::kAllreduce:
       return call.in_place == nullptr ? ShmAllreduce(windows, reduce, call)

@@ -30,7 +30,7 @@ class ShmBackend final : public CollectiveBackend {
   Status Execute(CollectiveCall& call) override;
 
  private:
-  StepWindows windows_;
+  StagingWindows windows_;
   DirectCopy direct_;
   ReduceState reduce_;
   Status failure_;

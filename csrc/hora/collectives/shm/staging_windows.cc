@@ -36,23 +36,23 @@ std::uint64_t DirectCopyBytesHere() {
   return kDirectCopyBytes;
 }
 
-bool StepWindows::Peer::HasCopied(std::uint64_t count) {
+bool StagingWindows::Peer::HasCopied(std::uint64_t count) {
   if (copied < count) copied = flags->copied.load();
   return copied >= count;
 }
 
-bool StepWindows::Peer::HasReduced(std::uint64_t count) {
+bool StagingWindows::Peer::HasReduced(std::uint64_t count) {
   if (reduced < count) reduced = flags->reduced.load();
   return reduced >= count;
 }
 
-bool StepWindows::Peer::HasReleased(std::uint64_t count) {
+bool StagingWindows::Peer::HasReleased(std::uint64_t count) {
   const std::uint64_t implied_by = count + kLookAhead + 1;
   if (copied >= implied_by || reduced >= count) return true;
   return HasCopied(implied_by) || HasReduced(count);
 }
 
-StepWindows::StepWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
+StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
     : board_(std::move(board)),
       options_(std::move(options)),
       interruptible_(static_cast<bool>(options_.interruption.wanted)),
@@ -66,33 +66,33 @@ StepWindows::StepWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
   set_chunk_bytes(0);
 }
 
-void StepWindows::set_chunk_bytes(std::uint64_t bytes) {
+void StagingWindows::set_chunk_bytes(std::uint64_t bytes) {
   if (bytes == 0) bytes = DefaultChunkBytes();
   const std::uint64_t fitting = std::min<std::uint64_t>(bytes, window_bytes_);
   chunk_bytes_ = static_cast<std::size_t>(std::max<std::uint64_t>(fitting / 64, 1) * 64);
 }
 
-std::size_t StepWindows::DefaultChunkBytes() const {
+std::size_t StagingWindows::DefaultChunkBytes() const {
   if (size() <= 2 || board_->is_crowded()) return window_bytes_;
   return std::min(window_bytes_, kSharedChunkBytes);
 }
 
-std::uint64_t StepWindows::Begin(std::string_view what, std::uint64_t steps) {
+std::uint64_t StagingWindows::Begin(std::string_view what, std::uint64_t steps) {
   what_ = what;
   const std::uint64_t first = next_step_;
   next_step_ += steps;
   return first;
 }
 
-std::byte* StepWindows::Window(int rank, std::uint64_t step) const {
+std::byte* StagingWindows::Window(int rank, std::uint64_t step) const {
   return board_->window(options_.lane, rank, static_cast<int>(step % kWindowsPerRank)).data();
 }
 
-Status StepWindows::GiveWay() {
+Status StagingWindows::GiveWay() {
   return MustGiveWay() ? options_.interruption.give_way() : Status::Ok();
 }
 
-Status StepWindows::Acquire(std::uint64_t step) {
+Status StagingWindows::Acquire(std::uint64_t step) {
   if (Status status = GiveWay(); !status.ok()) return status;
   if (step < kWindowsPerRank) return Status::Ok();
   const std::uint64_t released = step - kWindowsPerRank + 1;
@@ -101,12 +101,12 @@ Status StepWindows::Acquire(std::uint64_t step) {
   });
 }
 
-void StepWindows::OwnLines(std::uint64_t step, std::size_t bytes) const {
+void StagingWindows::OwnLines(std::uint64_t step, std::size_t bytes) const {
   const std::byte* const window = Window(self(), step);
   for (std::size_t at = 0; at < bytes; at += 64) PrefetchForWriting(window + at);
 }
 
-void StepWindows::PublishCopied(std::uint64_t step) {
+void StagingWindows::PublishCopied(std::uint64_t step) {
   Peer& me = peers_[static_cast<std::size_t>(self())];
   me.copied = step + 1;
   NoteCore();
@@ -114,32 +114,32 @@ void StepWindows::PublishCopied(std::uint64_t step) {
   board_->RingAll(self(), false);
 }
 
-void StepWindows::PublishReduced(std::uint64_t step) {
+void StagingWindows::PublishReduced(std::uint64_t step) {
   Peer& me = peers_[static_cast<std::size_t>(self())];
   me.reduced = step + 1;
   me.flags->reduced.store(step + 1);
   board_->RingAll(self(), false);
 }
 
-Status StepWindows::AwaitCopied(std::uint64_t step) {
+Status StagingWindows::AwaitCopied(std::uint64_t step) {
   return AwaitPeers("brought its part of step", step, 0, size(), [&](int rank) {
     return peers_[static_cast<std::size_t>(rank)].HasCopied(step + 1);
   });
 }
 
-Status StepWindows::AwaitCopied(int rank, std::uint64_t step) {
+Status StagingWindows::AwaitCopied(int rank, std::uint64_t step) {
   return AwaitPeers("brought its part of step", step, rank, rank + 1, [&](int) {
     return peers_[static_cast<std::size_t>(rank)].HasCopied(step + 1);
   });
 }
 
-Status StepWindows::AwaitReduced(std::uint64_t step) {
+Status StagingWindows::AwaitReduced(std::uint64_t step) {
   return AwaitPeers("reduced its slice of step", step, 0, size(), [&](int rank) {
     return peers_[static_cast<std::size_t>(rank)].HasReduced(step + 1);
   });
 }
 
-Status StepWindows::ExchangeLines(std::string_view what) {
+Status StagingWindows::ExchangeLines(std::string_view what) {
   what_ = what;
   const std::uint64_t count = ++exchanges_;
   Line(self(), count - 1).sequence.store(count);
@@ -152,14 +152,14 @@ Status StepWindows::ExchangeLines(std::string_view what) {
   return status;
 }
 
-void StepWindows::NoteCore() const {
+void StagingWindows::NoteCore() const {
   LaneFlags& flags = *peers_[static_cast<std::size_t>(self())].flags;
   flags.core.store(CurrentCore() + 1, std::memory_order_relaxed);
 }
 
 // A rank that waits on the core that one of the others needs keeps it from what is waited for. The
 // system puts them together again and again: it wakes a thread near the one that wakes it.
-void StepWindows::StepAside(int first, int last) const {
+void StagingWindows::StepAside(int first, int last) const {
   const int here = CurrentCore();
   const auto is_on = [&](int rank, int core) {
     const std::atomic<std::int32_t>& noted = peers_[static_cast<std::size_t>(rank)].flags->core;
@@ -178,7 +178,7 @@ void StepWindows::StepAside(int first, int last) const {
 }
 
 template <class Ready>
-Status StepWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last,
+Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last,
                                Ready ready) {
   int next = first;  // ranks before it are ready, and stay so
   const auto all_ready = [&] {
@@ -208,7 +208,7 @@ Status StepWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int f
   return Stalled(phase, step, lagging);
 }
 
-Status StepWindows::Stalled(std::string_view phase, std::uint64_t step,
+Status StagingWindows::Stalled(std::string_view phase, std::uint64_t step,
                             const std::vector<int>& lagging) const {
   std::string who;
   for (const int rank : lagging) {

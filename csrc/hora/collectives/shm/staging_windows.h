@@ -60,11 +60,11 @@ struct ShmLaneOptions {
 //
 // One thread at a time. The Await, Acquire and Exchange calls block, at most `patience` each; they
 // fail with the cause of an abort, or with kStalled naming the ranks that lag.
-class StepWindows {
+class StagingWindows {
  public:
   static constexpr std::uint64_t kLookAhead = 1;
 
-  StepWindows(std::shared_ptr<Board> board, ShmLaneOptions options);
+  StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions options);
 
   int self() const { return options_.rank; }
   int size() const { return static_cast<int>(peers_.size()); }

@@ -16,13 +16,13 @@
 namespace hora {
 
 // What goes through staging, or on to the next rank, at once.
-inline constexpr std::size_t kTcpPieceBytes = 256u << 10;
+inline constexpr std::size_t kTcpChunkBytes = 256u << 10;
 // Up to here, over all ranks, one round trip with more bytes is faster than two with fewer.
-inline constexpr std::uint64_t kTcpAtOnceBytes = 64u << 10;
+inline constexpr std::uint64_t kTcpSmallBytes = 64u << 10;
 // From here on a ring has fewer connections to serve than an exchange of everybody with everybody.
-inline constexpr int kTcpRingRanks = 5;
+inline constexpr int kTcpRingMinRanks = 5;
 // In the ring, a slice at least.
-inline constexpr std::uint64_t kTcpRingSliceBytes = 64u << 10;
+inline constexpr std::uint64_t kTcpRingMinSliceBytes = 64u << 10;
 
 // Memory of one step, kept from call to call: operands of the others on their way to a sum.
 class TcpStaging {

@@ -40,7 +40,7 @@ class Gathered {
         call_(call),
         spec_(SpecOf(call)),
         brings_(!call.absent.Contains(exchange.rank())),
-        pieces_(Chunks::Of(call.bytes_per_rank[0], kTcpPieceBytes)),
+        pieces_(Chunks::Of(call.bytes_per_rank[0], kTcpChunkBytes)),
         operands_(staging.Of(kSlots * pieces_.bytes * static_cast<std::size_t>(exchange.size()))) {}
 
   Status Run() {
@@ -155,10 +155,10 @@ Status TcpAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& 
   const auto size = static_cast<std::uint64_t>(exchange.size());
   const std::uint64_t total = call.bytes_per_rank[0];
   // To two ranks each operand crosses once in any case.
-  if (size == 2 || total * size <= kTcpAtOnceBytes) {
+  if (size == 2 || total * size <= kTcpSmallBytes) {
     return TcpGatheredAllreduce(exchange, staging, call);
   }
-  if (exchange.size() >= kTcpRingRanks && total >= size * kTcpRingSliceBytes &&
+  if (exchange.size() >= kTcpRingMinRanks && total >= size * kTcpRingMinSliceBytes &&
       call.absent.empty() && MayGoAround(SpecOf(call))) {
     return TcpRingAllreduce(exchange, staging, call);
   }

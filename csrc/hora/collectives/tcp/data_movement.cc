@@ -43,8 +43,8 @@ Status PassOn(TcpExchange& exchange, std::span<const Block> blocks) {
   }
   for (const Block& block : blocks) {
     const std::uint64_t bytes = block.stream->size();
-    for (std::uint64_t at = 0; at < bytes; at += kTcpPieceBytes) {
-      const std::uint64_t count = std::min<std::uint64_t>(bytes - at, kTcpPieceBytes);
+    for (std::uint64_t at = 0; at < bytes; at += kTcpChunkBytes) {
+      const std::uint64_t count = std::min<std::uint64_t>(bytes - at, kTcpChunkBytes);
       end += count;
       if (!block.goes_on) continue;
       Status status = exchange.AwaitReceived(previous, end);
@@ -84,7 +84,7 @@ Status TcpAllgather(TcpExchange& exchange, CollectiveCall& call) {
   CopyPieces(own, call.outputs[rank], 0, own.size());
   const std::uint64_t total =
       std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0});
-  if (exchange.size() == 2 || total <= kTcpAtOnceBytes) {
+  if (exchange.size() == 2 || total <= kTcpSmallBytes) {
     return ExchangePairs(exchange, [&](int to, int from) {
       exchange.Send(to, own, 0, own.size());
       ByteStream& output = call.outputs[static_cast<std::size_t>(from)];
@@ -116,7 +116,7 @@ Status TcpBroadcast(TcpExchange& exchange, CollectiveCall& call) {
   const bool is_root = exchange.rank() == root;
   ByteStream& output = call.outputs[0];
   if (is_root) CopyPieces(call.inputs[0], output, 0, output.size());
-  if (exchange.size() == 2 || call.bytes_per_rank[0] <= kTcpAtOnceBytes) {
+  if (exchange.size() == 2 || call.bytes_per_rank[0] <= kTcpSmallBytes) {
     return BroadcastByTree(exchange, call);
   }
   if (is_root) {

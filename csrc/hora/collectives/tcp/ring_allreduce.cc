@@ -20,8 +20,8 @@ class RingAllreduce {
         between_({.dtype = last_.dtype,
                   .op = last_.op == ReduceOp::kAverage ? ReduceOp::kSum : last_.op}),
         slice_bytes_(CeilDivide(CeilDivide(call.bytes_per_rank[0], exchange.size()), 64) * 64),
-        pieces_(CeilDivide(slice_bytes_, kTcpPieceBytes)),
-        sums_(staging.Of(kSlots * kTcpPieceBytes)) {}
+        pieces_(CeilDivide(slice_bytes_, kTcpChunkBytes)),
+        sums_(staging.Of(kSlots * kTcpChunkBytes)) {}
 
   Status Run() {
     const std::uint64_t steps = static_cast<std::uint64_t>(exchange_.size()) - 1;
@@ -67,7 +67,7 @@ class RingAllreduce {
     return {SliceBegin(step) + share.OffsetAt(turn % pieces_), share.BytesAt(turn % pieces_)};
   }
   std::span<std::byte> SumAt(std::uint64_t turn) const {
-    return sums_.subspan(turn % kSlots * kTcpPieceBytes, PieceAt(turn).bytes);
+    return sums_.subspan(turn % kSlots * kTcpChunkBytes, PieceAt(turn).bytes);
   }
 
   void ReceiveSum(std::uint64_t turn) {

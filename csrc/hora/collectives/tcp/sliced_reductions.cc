@@ -16,14 +16,14 @@ constexpr std::size_t kMinPieceBytes = 4u << 10;
 
 std::size_t PieceBytes(int size) {
   const std::size_t share = kStagingBytes / (2 * static_cast<std::size_t>(size));
-  return std::clamp(share / 64 * 64, kMinPieceBytes, kTcpPieceBytes);
+  return std::clamp(share / 64 * 64, kMinPieceBytes, kTcpChunkBytes);
 }
 
 // Brings the operands of one step to the rank that reduces them, while those of the step before
 // are reduced. Absent ranks reduce, too, but bring nothing.
-class SliceMeeting {
+class SliceReducer {
  public:
-  SliceMeeting(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call, std::size_t room)
+  SliceReducer(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call, std::size_t room)
       : exchange_(exchange),
         staging_(staging),
         call_(call),
@@ -144,7 +144,7 @@ class SlicedAllreduce {
   CollectiveCall& call_;
   const std::size_t size_;
   const Chunks chunks_;  // of all slices
-  SliceMeeting meeting_;
+  SliceReducer meeting_;
 };
 
 }  // namespace
@@ -160,7 +160,7 @@ Status TcpReducescatter(TcpExchange& exchange, TcpStaging& staging, CollectiveCa
   for (const std::uint64_t bytes : call.bytes_per_rank) shares.emplace_back(bytes, steps);
   const auto share_of = [&](int rank) { return shares[static_cast<std::size_t>(rank)]; };
   const Share own = share_of(exchange.rank());
-  SliceMeeting meeting(exchange, staging, call, Share(longest, steps).BytesAt(0));
+  SliceReducer meeting(exchange, staging, call, Share(longest, steps).BytesAt(0));
   const auto place = [&](std::uint64_t k) {
     meeting.Place(k, own.BytesAt(k), [&](int peer) {
       const Share share = share_of(peer);
