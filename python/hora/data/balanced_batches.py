@@ -19,7 +19,7 @@ from hora.arrays import allgather
 from hora.data.sampler import DistributedSampler
 from hora.ops import Numbers
 
-__all__ = ["BalancedBatches", "in_proportion"]
+__all__ = ["BalancedBatches", "split_proportionally"]
 
 _COMPARED_EVERY = 20  # steps
 _MEASURED = 5  # the first ones of these
@@ -85,7 +85,7 @@ class BalancedBatches(Sampler[list[int]]):
             batch = deck[number * self.global_size : (number + 1) * self.global_size]
             # A rank without samples could not take part in the step.
             batch += (deck * size)[: size - len(batch)] if len(batch) < size else []
-            ends = list(accumulate(in_proportion(len(batch), speeds), initial=0))
+            ends = list(accumulate(split_proportionally(len(batch), speeds), initial=0))
             mine = batch[ends[rank] : ends[rank + 1]]
             this.sizes.append(len(mine))
             yield mine
@@ -124,7 +124,7 @@ class BalancedBatches(Sampler[list[int]]):
         this.next_speeds = done + int(max(ahead)), speeds
 
 
-def in_proportion(count: int, speeds: Sequence[float]) -> list[int]:
+def split_proportionally(count: int, speeds: Sequence[float]) -> list[int]:
     """Shares out ``count`` samples, at least one to each."""
     beyond_one = [max(0.0, count * speed / sum(speeds) - 1) for speed in speeds]
     parts = list(accumulate(beyond_one, initial=0.0))

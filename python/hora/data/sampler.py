@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
-from hora.data.weighted_sampling import WeightedDraw, per_sample, spread_classes
+from hora.data.weighted_sampling import WeightedDraw, per_sample, stratified_order
 from hora.errors import UsageError
 
 __all__ = ["DistributedSampler"]
@@ -144,7 +144,7 @@ class DistributedSampler(Sampler[int]):
             else:
                 indices = self._draw.indices(generator)
             if self._classes is not None:
-                indices = spread_classes(indices, self._classes, generator)
+                indices = stratified_order(indices, self._classes, generator)
         return indices.tolist()
 
     def set_epoch(self, epoch: int) -> None:

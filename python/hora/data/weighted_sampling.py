@@ -12,7 +12,7 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["WeightedDraw", "per_sample", "spread_classes"]
+__all__ = ["WeightedDraw", "per_sample", "stratified_order"]
 
 # Steps of this size around a circle of length 1 visit all of it evenly. So does every n-th step,
 # for n up to 16 and the usual numbers of ranks up to 1024: of 1500 sizes, the best in that. After 8
@@ -100,7 +100,7 @@ def per_sample(name: str, values: Any, samples: int) -> torch.Tensor:
     return known.detach().cpu()
 
 
-def spread_classes(
+def stratified_order(
     indices: torch.Tensor, classes: torch.Tensor, generator: torch.Generator
 ) -> torch.Tensor:
     """The same samples in an order in which every stretch has all classes in their proportions.

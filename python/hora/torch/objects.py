@@ -20,7 +20,7 @@ from hora.torch.operations.handle import wait_all
 from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
 from hora.torch.operations.validation import ALLGATHER, Options
-from hora.torch.serialization import decode, encode, exactly_plain, fill
+from hora.torch.serialization import decode, encode, check_plain_types, fill
 
 __all__ = [
     "allgather_object",
@@ -193,7 +193,7 @@ def _may_pickle(allowed: bool | None) -> bool:
 
 def _without_pickle(obj: Any, allowed: bool | None) -> Any:
     """A caller that has not asked for plain data counts on its types."""
-    return exactly_plain(obj) if allowed is None else obj
+    return check_plain_types(obj) if allowed is None else obj
 
 
 def _pickled(obj: Any) -> bytes:

@@ -16,7 +16,7 @@ import torch
 from hora.errors import UsageError
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
-__all__ = ["TensorSpec", "decode", "encode", "exactly_plain", "fill"]
+__all__ = ["TensorSpec", "decode", "encode", "check_plain_types", "fill"]
 
 _SCALARS = (bool, int, float, str, type(None))
 _EXACT = (*_SCALARS, dict, OrderedDict, Counter, list, tuple)
@@ -68,7 +68,7 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
     return data
 
 
-def exactly_plain(data: Any, where: str = "the object") -> Any:
+def check_plain_types(data: Any, where: str = "the object") -> Any:
     """Returns it. Raises ``UsageError`` for what only pickle would keep, such as a named tuple."""
     if type(data) not in _EXACT and not isinstance(data, torch.Tensor):
         raise UsageError(
@@ -77,7 +77,7 @@ def exactly_plain(data: Any, where: str = "the object") -> Any:
         )
     if isinstance(data, (dict, list, tuple)):
         for key, value in data.items() if isinstance(data, dict) else enumerate(data):
-            exactly_plain(value, f"{where}[{key!r}]")
+            check_plain_types(value, f"{where}[{key!r}]")
     return data
 
 

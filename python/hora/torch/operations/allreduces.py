@@ -30,7 +30,7 @@ from hora.torch.operations import race_check as checks
 from hora.torch.operations.autograd import (
     Gradient,
     differentiable,
-    if_linear,
+    linear_grad_or_error,
     needs_grad,
 )
 from hora.torch.operations.handle import Handle
@@ -234,6 +234,6 @@ def _allreduce_of_any_kind(
                 for g in gradients
             ]
 
-        return [handle.wait()], if_linear(options, gradient)
+        return [handle.wait()], linear_grad_or_error(options, gradient)
 
     return differentiable(forward, [tensor])[0]

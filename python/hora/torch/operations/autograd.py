@@ -18,7 +18,7 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.torch.operations.validation import Options, title
 
-__all__ = ["Gradient", "differentiable", "if_linear", "needs_grad"]
+__all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]
 
 Gradient = Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
 _Forward = Callable[[], tuple[Sequence[torch.Tensor], Gradient]]
@@ -52,7 +52,7 @@ def differentiable(forward: _Forward, tensors: Sequence[torch.Tensor]) -> list[t
     return list(_Collective.apply(forward, *tensors))  # type: ignore[no-untyped-call]
 
 
-def if_linear(options: Options, gradient: Gradient) -> Gradient:
+def linear_grad_or_error(options: Options, gradient: Gradient) -> Gradient:
     """The gradient of a reduction, or one that says, when the backward pass comes, why not."""
     if options.reduce_op in (ReduceOp.AVERAGE, ReduceOp.SUM):
         return gradient

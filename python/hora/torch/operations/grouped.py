@@ -19,7 +19,7 @@ from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.autograd import (
     Gradient,
     differentiable,
-    if_linear,
+    linear_grad_or_error,
     needs_grad,
 )
 from hora.torch.operations.handle import Handle
@@ -276,7 +276,7 @@ def _reduced(
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             return _reduced(name_of_gradient, gradients, options, process_set)
 
-        return handle.wait(), if_linear(options, gradient)
+        return handle.wait(), linear_grad_or_error(options, gradient)
 
     return differentiable(forward, group)
 
@@ -314,6 +314,6 @@ def _scattered(
                 scaled, name_of_gradient, process_set, priority=options.priority
             )
 
-        return handle.wait(), if_linear(options, gradient)
+        return handle.wait(), linear_grad_or_error(options, gradient)
 
     return differentiable(forward, group)
