@@ -210,7 +210,7 @@ def start_gathering(
     splits: list[int] | None = None,
     *,
     blocking: bool = False,
-) -> Handle[list[submission.Gathering]]:
+) -> Handle[list[submission.GatherResult]]:
     """Starts an allgather or alltoall."""
     return submission.start_gathering(name, group, _of(kind, terms, splits), blocking=blocking)
 

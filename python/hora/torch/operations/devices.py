@@ -7,7 +7,7 @@ import torch
 from hora import _core, runtime
 from hora.errors import UsageError
 
-__all__ = ["device", "set_device", "used_on_current_stream"]
+__all__ = ["device", "set_device", "record_current_stream"]
 
 
 def device() -> torch.device:
@@ -39,7 +39,7 @@ def set_device(device: int | str | torch.device | None = None) -> torch.device:
     return chosen
 
 
-def used_on_current_stream(tensor: torch.Tensor) -> None:
+def record_current_stream(tensor: torch.Tensor) -> None:
     """Keeps a GPU tensor's memory from others until the current stream is past what uses it now."""
     if tensor.is_cuda:
         tensor.record_stream(torch.cuda.current_stream(tensor.device))
@@ -114,4 +114,4 @@ def _empty_cache(index: int) -> None:
         torch.cuda.empty_cache()
 
 
-_core.set_device_calls(_current_stream, _allocate, used_on_current_stream, _empty_cache)
+_core.set_device_calls(_current_stream, _allocate, record_current_stream, _empty_cache)

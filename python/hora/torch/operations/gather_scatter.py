@@ -24,7 +24,7 @@ from hora.torch.operations.grouped import (
     grouped_reducescatter_async,
 )
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.submission import Gathering, start_gathering
+from hora.torch.operations.submission import GatherResult, start_gathering
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 from hora.torch.operations.validation import ALLTOALL, Options, title
 
@@ -150,7 +150,7 @@ def alltoall_async(
 
 
 def _with_counts(
-    gathered: list[Gathering], splits: _Splits | None
+    gathered: list[GatherResult], splits: _Splits | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     (one,) = gathered
     device = splits.device if isinstance(splits, torch.Tensor) else "cpu"
@@ -165,7 +165,7 @@ def _started(
     priority: int,
     *,
     blocking: bool = False,
-) -> Handle[list[Gathering]]:
+) -> Handle[list[GatherResult]]:
     what = title(ALLTOALL, name)
     check_tensor(tensor, what, MOVABLE)
     if tensor.dim() == 0:

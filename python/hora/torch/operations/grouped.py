@@ -24,7 +24,7 @@ from hora.torch.operations.autograd import (
 )
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import (
-    Gathering,
+    GatherResult,
     as_group,
     start_gathering,
     start_group,
@@ -288,7 +288,7 @@ def _gathered(
     priority: int,
     *,
     blocking: bool = False,
-) -> Handle[list[Gathering]]:
+) -> Handle[list[GatherResult]]:
     options = Options(ALLGATHER, process_set=process_set, priority=priority)
     return start_gathering(name, group, options, blocking=blocking)
 

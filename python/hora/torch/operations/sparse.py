@@ -12,7 +12,7 @@ from hora.errors import MismatchError, UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.submission import Gathering, start_gathering
+from hora.torch.operations.submission import GatherResult, start_gathering
 from hora.torch.operations.validation import ALLGATHER, ALLREDUCE, Options
 
 __all__ = ["is_sparse", "sparse_allreduce_async", "start_sparse", "start_sparse_in_place"]
@@ -78,7 +78,7 @@ def start_sparse_in_place(
 def _assembled(
     what: str,
     tensor: torch.Tensor,
-    parts: list[Gathering],
+    parts: list[GatherResult],
     options: Options,
     process_set: ProcessSet,
 ) -> torch.Tensor:

@@ -22,14 +22,14 @@ from torch.utils.dlpack import from_dlpack
 from hora import _core
 from hora.errors import UsageError
 from hora.torch.operations import race_check as checks
-from hora.torch.operations.devices import used_on_current_stream
+from hora.torch.operations.devices import record_current_stream
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.profiling import profiled, profiling
 from hora.torch.operations.tensors import PLAIN_TYPES, dense, may_overlap
 from hora.torch.operations.validation import Options, check_operand, title
 
 __all__ = [
-    "Gathering",
+    "GatherResult",
     "Options",
     "as_group",
     "gathered_tensor",
@@ -49,7 +49,7 @@ _core.set_tensor_types(*PLAIN_TYPES)
 _core.set_torch_calls(Handle, torch.empty_like, _bump_versions, profiling, profiled)
 
 
-class Gathering(NamedTuple):
+class GatherResult(NamedTuple):
     """One tensor made of rows from all ranks of the set."""
 
     tensor: torch.Tensor
@@ -94,7 +94,7 @@ def start_group_in_place(
 
 def start_gathering(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
-) -> Handle[list[Gathering]]:
+) -> Handle[list[GatherResult]]:
     """Starts an allgather or alltoall; a 0-dim tensor counts as one row."""
     handle = _submit(name, tensors, None, options, blocking)
     if handle is None:
@@ -103,9 +103,9 @@ def start_gathering(
     gathered_by = handle
     forms = [(tensor.dtype, tuple(tensor.shape[1:]), tensor.device) for tensor in tensors]
 
-    def finish(_: Any) -> list[Gathering]:
+    def finish(_: Any) -> list[GatherResult]:
         return [
-            Gathering(gathered_tensor(gathered, *form), gathered.first_dims)
+            GatherResult(gathered_tensor(gathered, *form), gathered.first_dims)
             for gathered, form in zip(gathered_by.gathered(), forms, strict=True)
         ]
 
@@ -137,7 +137,7 @@ def gathered_tensor(
     if memory is None:
         memory = from_dlpack(gathered)
     else:
-        used_on_current_stream(memory)  # it was allocated for the engine's
+        record_current_stream(memory)  # it was allocated for the engine's
     # set_() and not view(): autograd forbids in-place changes to views that an operation returns.
     result.set_(memory.untyped_storage())
     return result.resize_(shape)  # of the same number of elements: nothing moves
