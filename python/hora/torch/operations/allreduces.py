@@ -36,7 +36,7 @@ from hora.torch.operations.autograd import (
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import is_sparse, start_sparse, start_sparse_in_place
 from hora.torch.operations.submission import start, start_in_place
-from hora.torch.operations.validation import ALLREDUCE, Options, chosen_op, compressed
+from hora.torch.operations.validation import ALLREDUCE, Options, chosen_op, with_codec
 
 __all__ = [
     "Adasum",
@@ -215,7 +215,7 @@ def _allreduce_of_any_kind(
     if is_sparse(tensor):
         return start_sparse(name, tensor, options, process_set).wait()
     if isinstance(compression, Codec):
-        options, compression = compressed(options, compression, name), _no_compression
+        options, compression = with_codec(options, compression, name), _no_compression
     if compression is not _no_compression:
         small, context = compression.compress(tensor)
         reduced = _allreduce_of_any_kind(small, name, _no_compression, options, process_set)
@@ -225,12 +225,12 @@ def _allreduce_of_any_kind(
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start(name, tensor, options, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        grad_name = f"{handle.name}.grad"
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             none = _no_compression
             return [
-                _allreduce_of_any_kind(g, name_of_gradient, none, options, process_set)
+                _allreduce_of_any_kind(g, grad_name, none, options, process_set)
                 for g in gradients
             ]
 

@@ -13,7 +13,7 @@ from hora import _core
 from hora.codecs import Codec, Int4, Int8
 from hora.ops import ReduceOp
 from hora.torch.operations.submission import start_in_place
-from hora.torch.operations.validation import ALLREDUCE, Options, compressed
+from hora.torch.operations.validation import ALLREDUCE, Options, with_codec
 
 __all__ = ["fastest_codec"]
 
@@ -35,7 +35,7 @@ def fastest_codec(terms: Options) -> Codec | None:
     if place.local_size == place.size or terms.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         return None
     plain = Options(ALLREDUCE, process_set=terms.process_set)
-    ways = [plain, *(compressed(plain, codec, None) for codec in _CODECS)]
+    ways = [plain, *(with_codec(plain, codec, None) for codec in _CODECS)]
     times = _seconds(ways)
     chosen = next(i for i, seconds in enumerate(times) if seconds <= _WORTH * min(times))
     if place.rank == _core.process_sets()[terms.process_set][0]:

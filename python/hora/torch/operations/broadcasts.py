@@ -59,12 +59,12 @@ def broadcast(
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start(name, tensor, options, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        grad_name = f"{handle.name}.grad"
         is_root = _core.topology().rank == root_rank
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             mean = allreduce(
-                gradients[0], name=name_of_gradient, process_set=process_set, priority=priority
+                gradients[0], name=grad_name, process_set=process_set, priority=priority
             )
             # Not zeros_like(), which would keep this rank out of a second derivative.
             everywhere = torch.tensor(True, device=mean.device)

@@ -9,7 +9,7 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
-from hora.torch.operations.validation import Options, compressed
+from hora.torch.operations.validation import Options, with_codec
 
 __all__ = ["Coding", "LossScale", "multiply_errors"]
 
@@ -30,7 +30,7 @@ class Coding:
     def use(self, codec: Codec | None) -> None:
         """Takes another codec, on all ranks at once."""
         self.codec = codec
-        self._coded = self._plain if codec is None else compressed(self._plain, codec)
+        self._coded = self._plain if codec is None else with_codec(self._plain, codec)
 
     def terms(self, name: str, gradients: Sequence[torch.Tensor]) -> Options:
         """On what ranks agree for these, which travel under one name."""

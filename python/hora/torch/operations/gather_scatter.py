@@ -121,12 +121,12 @@ def alltoall(
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         nonlocal received_splits
         handle = _started(tensor, splits, name, process_set, priority, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        grad_name = f"{handle.name}.grad"
         result, received_splits = _with_counts(handle.wait(), splits)
         rows, shape = received_splits.tolist(), tensor.shape
 
         def gradient(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
-            back, _ = alltoall(gradients[0], rows, name_of_gradient, process_set, priority=priority)
+            back, _ = alltoall(gradients[0], rows, grad_name, process_set, priority=priority)
             kept = back.new_zeros((shape[0] - back.shape[0], *shape[1:]))
             return [torch.cat([back, kept]) if kept.shape[0] else back]
 

@@ -36,7 +36,7 @@ from hora.torch.operations.validation import (
     REDUCESCATTER,
     Options,
     chosen_op,
-    compressed,
+    with_codec,
 )
 
 __all__ = [
@@ -81,9 +81,9 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     if isinstance(compression, Codec):
-        options, compression = compressed(options, compression, name), Compression.none
+        options, compression = with_codec(options, compression, name), Compression.none
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_allreduce")]
-    reduced = _reduced(name, [small for small, _ in pairs], options, process_set)
+    reduced = _allreduce_group(name, [small for small, _ in pairs], options, process_set)
     return [
         compression.decompress(tensor, context)
         for tensor, (_, context) in zip(reduced, pairs, strict=True)
@@ -174,12 +174,12 @@ def grouped_allgather(
     if not needs_grad(*group):
         return [
             one.tensor
-            for one in _gathered(name, group, process_set, priority, blocking=True).wait()
+            for one in _start_allgather(name, group, process_set, priority, blocking=True).wait()
         ]
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
-        handle = _gathered(name, group, process_set, priority, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        handle = _start_allgather(name, group, process_set, priority, blocking=True)
+        grad_name = f"{handle.name}.grad"
         gathered = handle.wait()
         place, _ = place_in(process_set)
         slices = [(sum(one.rows[:place]), one.rows[place]) for one in gathered]
@@ -187,7 +187,7 @@ def grouped_allgather(
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             means = grouped_allreduce(
-                gradients, name=name_of_gradient, process_set=process_set, priority=priority
+                gradients, name=grad_name, process_set=process_set, priority=priority
             )
             return [
                 mean.narrow(0, start, length).reshape(shape)
@@ -207,7 +207,7 @@ def grouped_allgather_async(
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allgather``; the handle's result is the list of joined, detached tensors."""
-    handle = _gathered(name, as_group(tensors, "grouped_allgather"), process_set, priority)
+    handle = _start_allgather(name, as_group(tensors, "grouped_allgather"), process_set, priority)
     return handle.then(lambda gathered: [one.tensor for one in gathered])
 
 
@@ -232,7 +232,7 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_reducescatter")]
-    shares = _scattered(name, [small for small, _ in pairs], options, process_set)
+    shares = _reducescatter_group(name, [small for small, _ in pairs], options, process_set)
     return [
         compression.decompress(tensor, context)
         for tensor, (_, context) in zip(shares, pairs, strict=True)
@@ -263,7 +263,7 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     return start_group(name, group, options)
 
 
-def _reduced(
+def _allreduce_group(
     name: str | None, group: list[torch.Tensor], options: Options, process_set: ProcessSet
 ) -> list[torch.Tensor]:
     if not needs_grad(*group):
@@ -271,17 +271,17 @@ def _reduced(
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start_group(name, group, options, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        grad_name = f"{handle.name}.grad"
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            return _reduced(name_of_gradient, gradients, options, process_set)
+            return _allreduce_group(grad_name, gradients, options, process_set)
 
         return handle.wait(), linear_grad_or_error(options, gradient)
 
     return differentiable(forward, group)
 
 
-def _gathered(
+def _start_allgather(
     name: str | None,
     group: list[torch.Tensor],
     process_set: ProcessSet,
@@ -293,7 +293,7 @@ def _gathered(
     return start_gathering(name, group, options, blocking=blocking)
 
 
-def _scattered(
+def _reducescatter_group(
     name: str | None, group: list[torch.Tensor], options: Options, process_set: ProcessSet
 ) -> list[torch.Tensor]:
     _, size = place_in(process_set)
@@ -302,7 +302,7 @@ def _scattered(
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start_group(name, group, options, blocking=True)
-        name_of_gradient = f"{handle.name}.grad"
+        grad_name = f"{handle.name}.grad"
         # Horovod's rule: an Average hands each row's gradient back whole, a Sum size times that.
         factor = options.prescale * options.postscale
         if options.reduce_op == ReduceOp.SUM:
@@ -311,7 +311,7 @@ def _scattered(
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             scaled = gradients if factor == 1.0 else [factor * one for one in gradients]
             return grouped_allgather(
-                scaled, name_of_gradient, process_set, priority=options.priority
+                scaled, grad_name, process_set, priority=options.priority
             )
 
         return handle.wait(), linear_grad_or_error(options, gradient)

@@ -49,7 +49,7 @@ def chosen_op(op: int | None, average: bool | None = None) -> int:
     return Options(ALLREDUCE, reduce_op=op).reduce_op
 
 
-def compressed(options: Options, codec: Codec, name: str | None = "") -> Options:
+def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options:
     """The same operation, whose numbers travel so. Without a name nothing is kept for the next."""
     if options.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         raise UsageError(f"{codec!r}: only an allreduce by sum or average can be compressed")
