@@ -21,7 +21,7 @@ from hora.torch.operations.gather_scatter import allgather
 __all__ = ["normalised"]
 
 
-def normalised(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
+def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
     """The arguments of ``_Normalise``; the output, the channels' mean and variance, the count."""
     return cast(
         tuple[torch.Tensor, torch.Tensor, torch.Tensor, int],

@@ -16,4 +16,4 @@ __all__ = ["normalised"]
 
 _disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
 # Its collectives are those of a training step, and a graph would need their gradients.
-normalised = _disable(batch_statistics.normalised)
+sync_normalize = _disable(batch_statistics.sync_normalize)

@@ -17,7 +17,7 @@ from torch.overrides import TorchFunctionMode
 from hora.errors import UsageError
 from hora.ops import Numbers
 from hora.process_sets import ProcessSet, global_process_set, place_in
-from hora.torch.batch_statistics import normalised
+from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
@@ -87,9 +87,9 @@ class SyncBatchNorm(_BatchNorm):
         if self._name is None or self._group != _numbers.forgotten:
             self._name = f"SyncBatchNorm.{_numbers.next()}"
             self._group = _numbers.forgotten
-        normalise = normalised
+        normalise = sync_normalize
         if is_dynamo_compiling():
-            from hora.torch.batch_statistics_eager import normalised as normalise
+            from hora.torch.batch_statistics_eager import sync_normalize as normalise
         result, mean, variance, count = normalise(
             input, weight, bias, eps, self._name, self.process_set
         )
