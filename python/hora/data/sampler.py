@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import Sampler
 
 from hora import runtime
-from hora.data.weighted_sampling import WeightedDraw, per_sample, stratified_order
+from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
 from hora.errors import UsageError
 
 __all__ = ["DistributedSampler"]
@@ -100,7 +100,7 @@ class DistributedSampler(Sampler[int]):
         elif exact:
             raise UsageError("exact=True is about samples that are drawn by weights; give weights")
         if stratify is not None:
-            self._classes = per_sample("stratify", stratify, len(dataset))
+            self._classes = per_sample_tensor("stratify", stratify, len(dataset))
         self.dataset = dataset
         self.shuffle = shuffle
         self.seed = seed

@@ -12,7 +12,7 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["WeightedDraw", "per_sample", "stratified_order"]
+__all__ = ["WeightedDraw", "per_sample_tensor", "stratified_order"]
 
 # Steps of this size around a circle of length 1 visit all of it evenly. So does every n-th step,
 # for n up to 16 and the usual numbers of ranks up to 1024: of 1500 sizes, the best in that. After 8
@@ -44,7 +44,7 @@ class WeightedDraw:
         """The draw of ``count`` of ``samples``, each ``again`` and again or at most once."""
         if exact and not again:
             raise UsageError("exact=True draws samples again; replacement=False forbids it")
-        known = per_sample("weights", weights, samples).double()
+        known = per_sample_tensor("weights", weights, samples).double()
         if wrong := (~(known.isfinite() & (known >= 0))).nonzero().flatten().tolist():
             raise UsageError(
                 f"weights[{wrong[0]}] is {known[wrong[0]].item()}; a weight is a finite number, 0 "
@@ -86,7 +86,7 @@ class WeightedDraw:
         return drawable[(times / self.weights[drawable]).argsort()[: self.count]]
 
 
-def per_sample(name: str, values: Any, samples: int) -> torch.Tensor:
+def per_sample_tensor(name: str, values: Any, samples: int) -> torch.Tensor:
     """The argument ``name`` as a tensor with one number for each sample."""
     try:
         known = torch.as_tensor(values)
