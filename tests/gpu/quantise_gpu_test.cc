@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-class QuantiseGpuTest : public GpuTest {
+class QuantizeGpuTest : public GpuTest {
  protected:
   // Random bits, so with NaNs and subnormals; most blocks are made finite.
   std::vector<std::byte> Source(DType dtype, std::size_t elements) {
@@ -25,16 +25,16 @@ class QuantiseGpuTest : public GpuTest {
     return bytes;
   }
 
-  void Check(const QuantisedFormat& format, DType dtype, std::size_t elements, std::size_t shift) {
+  void Check(const QuantizedFormat& format, DType dtype, std::size_t elements, std::size_t shift) {
     const hora_cuda* const functions = CudaFunctions();
     ASSERT_NE(functions, nullptr);
     const hora_cuda_blocks blocks{.dtype = static_cast<std::uint8_t>(dtype),
                                   .bits = static_cast<std::uint8_t>(format.bits),
                                   .block = static_cast<std::uint32_t>(format.block)};
     const std::vector<std::byte> source = Source(dtype, elements);
-    std::vector<std::byte> packed(QuantisedBytes(format, elements)), back(source.size());
-    Quantise(format, dtype, source.data(), packed.data(), elements);
-    Dequantise(format, dtype, packed.data(), back.data(), elements);
+    std::vector<std::byte> packed(QuantizedBytes(format, elements)), back(source.size());
+    Quantize(format, dtype, source.data(), packed.data(), elements);
+    Dequantize(format, dtype, packed.data(), back.data(), elements);
 
     std::vector<std::byte> shifted(shift);
     shifted.insert(shifted.end(), source.begin(), source.end());
@@ -43,9 +43,9 @@ class QuantiseGpuTest : public GpuTest {
     std::byte* const to = Upload(std::vector<std::byte>(source.size() + shift)) + shift;
     hora_cuda_error error{};
     void* const native = stream().native;
-    ASSERT_EQ(functions->quantise(from, stored, elements, &blocks, native, &error), 0)
+    ASSERT_EQ(functions->quantize(from, stored, elements, &blocks, native, &error), 0)
         << error.text;
-    ASSERT_EQ(functions->dequantise(stored, to, elements, &blocks, native, &error), 0)
+    ASSERT_EQ(functions->dequantize(stored, to, elements, &blocks, native, &error), 0)
         << error.text;
     ASSERT_EQ(Download(stored, packed.size()), packed)
         << format.bits << " bits, " << ToString(dtype) << ", " << elements;
@@ -56,8 +56,8 @@ class QuantiseGpuTest : public GpuTest {
   std::mt19937 random_{5};
 };
 
-TEST_F(QuantiseGpuTest, HasTheBitsOfTheCpu) {
-  for (const QuantisedFormat& format : {kInt8Blocks, kInt4Blocks}) {
+TEST_F(QuantizeGpuTest, HasTheBitsOfTheCpu) {
+  for (const QuantizedFormat& format : {kInt8Blocks, kInt4Blocks}) {
     for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16}) {
       for (const std::size_t elements :
            {1u, 7u, 8u, 63u, 64u, 65u, 255u, 257u, 4096u, 1'000'003u}) {
@@ -67,10 +67,10 @@ TEST_F(QuantiseGpuTest, HasTheBitsOfTheCpu) {
   }
 }
 
-TEST_F(QuantiseGpuTest, RefusesOtherBlocks) {
+TEST_F(QuantizeGpuTest, RefusesOtherBlocks) {
   const hora_cuda_blocks blocks{.dtype = 0, .bits = 8, .block = 100};
   hora_cuda_error error{};
-  EXPECT_NE(CudaFunctions()->quantise(nullptr, nullptr, 1, &blocks, stream().native, &error), 0);
+  EXPECT_NE(CudaFunctions()->quantize(nullptr, nullptr, 1, &blocks, stream().native, &error), 0);
   EXPECT_NE(std::string(error.text).find("256"), std::string::npos);
 }
 

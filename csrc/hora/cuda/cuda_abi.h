@@ -73,9 +73,9 @@ typedef struct hora_cuda {
                    hora_cuda_error*);
   int (*fill)(void* to, const void* element, size_t element_bytes, uint64_t count, void* stream,
               hora_cuda_error*);
-  int (*quantise)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
+  int (*quantize)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
                   void* stream, hora_cuda_error*);
-  int (*dequantise)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
+  int (*dequantize)(const void* from, void* to, uint64_t elements, const hora_cuda_blocks*,
                     void* stream, hora_cuda_error*);
 } hora_cuda;
 

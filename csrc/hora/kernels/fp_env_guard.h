@@ -11,16 +11,16 @@ namespace hora {
 
 // While it lives, this thread rounds to nearest and keeps the smallest numbers, which
 // torch.set_flush_denormal(True) turns into zeros: on one rank alone that would change bits.
-class UniformArithmetic {
+class FpEnvGuard {
  public:
-  UniformArithmetic() noexcept : before_(Read()) {
+  FpEnvGuard() noexcept : before_(Read()) {
     if ((before_ & kOdd) != 0) Write(before_ & ~kOdd);
   }
-  ~UniformArithmetic() {
+  ~FpEnvGuard() {
     if ((before_ & kOdd) != 0) Write(before_);
   }
-  UniformArithmetic(const UniformArithmetic&) = delete;
-  UniformArithmetic& operator=(const UniformArithmetic&) = delete;
+  FpEnvGuard(const FpEnvGuard&) = delete;
+  FpEnvGuard& operator=(const FpEnvGuard&) = delete;
 
  private:
 #if defined(__x86_64__)

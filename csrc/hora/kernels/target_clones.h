@@ -5,7 +5,7 @@
 // nothing is contracted. Sanitizers cannot start a program that chooses so early.
 #if defined(__x86_64__) && !defined(__SANITIZE_ADDRESS__) && !defined(__SANITIZE_THREAD__) && \
     !defined(__clang__)
-#define HORA_CLONED [[gnu::target_clones("avx2", "default")]]
+#define HORA_TARGET_CLONES [[gnu::target_clones("avx2", "default")]]
 #else
-#define HORA_CLONED
+#define HORA_TARGET_CLONES
 #endif

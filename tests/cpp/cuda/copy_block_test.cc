@@ -22,7 +22,7 @@ namespace {
 // What a launch does. Threads of a block may come in any order: here backwards.
 template <class Split, class Part>
 void Launch(std::span<const PieceCopy> pieces, const Part& run) {
-  const auto table = std::make_unique<PieceTable<kManyPieces>>();
+  const auto table = std::make_unique<CopyTable<kLargeTableCapacity>>();
   for (const PieceCopy& piece : pieces) {
     const std::uint64_t blocks =
         BlocksOf(Split::Of(piece.from, piece.to, piece.elements), Split::kPerBlock);

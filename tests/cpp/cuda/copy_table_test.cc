@@ -25,13 +25,13 @@ static_assert(VectorsInFlight(8, 8) == 4 && VectorsInFlight(4, 8) == 2 &&
               VectorsInFlight(8, 2) == 1);
 
 // Whatever the addresses, the three parts make the piece, and vectors are aligned on both sides.
-TEST(PieceSplit, CoversEveryElementOnceAndAligned) {
+TEST(SegmentSplit, CoversEveryElementOnceAndAligned) {
   for (const std::uint32_t from_bytes : {1u, 2u, 4u, 8u}) {
     for (const std::uint32_t to_bytes : {1u, 2u, 4u, 8u}) {
       for (unsigned shifts = 0; shifts < 256; ++shifts) {
         for (const std::uint64_t elements : {1u, 3u, 17u, 1000u}) {
           const std::uintptr_t from = kBase + shifts % 16, to = kBase + 4096 + shifts / 16;
-          const PieceSplit split = SplitElements(from, from_bytes, to, to_bytes, elements);
+          const SegmentSplit split = SplitElements(from, from_bytes, to, to_bytes, elements);
           ASSERT_EQ(split.head + split.vectors * split.width + split.tail, elements);
           if (split.width == 1) continue;
           ASSERT_LT(split.head, 16u);
@@ -46,7 +46,7 @@ TEST(PieceSplit, CoversEveryElementOnceAndAligned) {
 }
 
 // A piece goes one by one only where no number of elements makes both addresses even.
-TEST(PieceSplit, FindsTheVectorsThatThereAre) {
+TEST(SegmentSplit, FindsTheVectorsThatThereAre) {
   for (const std::uint32_t from_bytes : {2u, 4u, 8u}) {
     for (const std::uint32_t to_bytes : {2u, 4u, 8u}) {
       for (unsigned shifts = 0; shifts < 256; ++shifts) {
@@ -61,10 +61,10 @@ TEST(PieceSplit, FindsTheVectorsThatThereAre) {
   }
 }
 
-TEST(PieceSplit, BytesGoByTheWidestTypeOfBothAddresses) {
+TEST(SegmentSplit, BytesGoByTheWidestTypeOfBothAddresses) {
   for (std::uintptr_t from = kBase; from < kBase + 16; ++from) {
     for (std::uintptr_t to = kBase; to < kBase + 16; ++to) {
-      const PieceSplit split = SplitBytes(from, to, 1000);
+      const SegmentSplit split = SplitBytes(from, to, 1000);
       std::uint32_t widest = 16;
       while (from % widest != to % widest) widest /= 2;
       ASSERT_EQ(split.width, widest);
@@ -80,7 +80,7 @@ TEST(BlockRange, BlocksFollowEachOtherWithoutGaps) {
        {std::uint64_t{1}, std::uint64_t{16383}, std::uint64_t{16384}, std::uint64_t{16385},
         std::uint64_t{50'000}, std::uint64_t{3} << 33}) {
     for (const std::uint32_t width : {1u, 4u, 16u}) {
-      const PieceSplit split = SplitAt(width / 2, width, elements);
+      const SegmentSplit split = SplitAt(width / 2, width, elements);
       const std::uint64_t blocks = BlocksOf(split, 16384);
       const std::uint64_t looked_at = std::min<std::uint64_t>(blocks, 5);
       for (std::uint64_t i = 0; i < 2 * looked_at; ++i) {  // the first ones and the last ones
@@ -97,9 +97,9 @@ TEST(BlockRange, BlocksFollowEachOtherWithoutGaps) {
   }
 }
 
-TEST(PieceTable, FindsThePieceOfEachBlock) {
+TEST(CopyTable, FindsThePieceOfEachBlock) {
   std::mt19937 random{7};
-  const auto table = std::make_unique<PieceTable<kManyPieces>>();
+  const auto table = std::make_unique<CopyTable<kLargeTableCapacity>>();
   std::vector<std::uint32_t> piece_of;
   std::uint32_t piece = 0;
   while (true) {
@@ -107,15 +107,15 @@ TEST(PieceTable, FindsThePieceOfEachBlock) {
     if (!table->Add(nullptr, nullptr, piece, blocks)) break;
     piece_of.insert(piece_of.end(), blocks, piece++);
   }
-  EXPECT_EQ(piece, static_cast<std::uint32_t>(kManyPieces));
+  EXPECT_EQ(piece, static_cast<std::uint32_t>(kLargeTableCapacity));
   ASSERT_EQ(table->blocks, piece_of.size());
   for (std::uint32_t block = 0; block < table->blocks; ++block) {
     ASSERT_EQ(table->PieceAt(block), piece_of[block]);
   }
 }
 
-TEST(PieceTable, TakesNoMoreBlocksThanAGridHas) {
-  PieceTable<kFewPieces> table;
+TEST(CopyTable, TakesNoMoreBlocksThanAGridHas) {
+  CopyTable<kSmallTableCapacity> table;
   EXPECT_TRUE(table.Add(nullptr, nullptr, 1, 0x7FFFFFFF));
   EXPECT_FALSE(table.Add(nullptr, nullptr, 1, 1));
   EXPECT_EQ(table.pieces, 1u);
@@ -127,7 +127,7 @@ void CheckLanes() {
     std::uint64_t covered = 0;
     for (std::uint32_t b = 0; b < Lanes::Blocks(elements); ++b) {
       for (std::uint32_t t = 0; t < kThreadsPerBlock; ++t) {
-        const QuantiseLane lane = Lanes::At(elements, b, t);
+        const QuantizeLane lane = Lanes::At(elements, b, t);
         if (lane.count == 0) {
           ASSERT_FALSE(lane.leads);
           continue;
@@ -144,10 +144,10 @@ void CheckLanes() {
   }
 }
 
-TEST(QuantiseLanes, EveryElementIsSomeonesAndEachBlockHasOneLead) {
-  CheckLanes<QuantiseLanes<8, 256>, 8, 256>();
-  CheckLanes<QuantiseLanes<4, 64>, 4, 64>();
-  const QuantiseLane far = QuantiseLanes<8, 256>::At(std::uint64_t{1} << 40, 0x7FFFFFFF, 255);
+TEST(QuantizeLanes, EveryElementIsSomeonesAndEachBlockHasOneLead) {
+  CheckLanes<QuantizeLanes<8, 256>, 8, 256>();
+  CheckLanes<QuantizeLanes<4, 64>, 4, 64>();
+  const QuantizeLane far = QuantizeLanes<8, 256>::At(std::uint64_t{1} << 40, 0x7FFFFFFF, 255);
   EXPECT_EQ(far.first, (std::uint64_t{0x7FFFFFFF} * 256 + 255) * 8);
 }
 

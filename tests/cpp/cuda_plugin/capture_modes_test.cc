@@ -120,10 +120,10 @@ int CopyMany(const hora_cuda_piece*, std::size_t, const hora_cuda_element*, void
   return 0;
 }
 int Fill(void*, const void*, std::size_t, std::uint64_t, void*, hora_cuda_error*) { return 0; }
-int Quantise(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*, hora_cuda_error*) {
+int Quantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*, hora_cuda_error*) {
   return 0;
 }
-int Dequantise(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
+int Dequantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
                hora_cuda_error*) {
   return 0;
 }

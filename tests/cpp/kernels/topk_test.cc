@@ -23,10 +23,10 @@ void ExpectWhatSortingKeeps(const std::vector<float>& values, std::size_t kept) 
     expected[i] = BFloat16ToFloat(FloatToBFloat16(values[i]));
   }
   constexpr std::byte kBehind{0xA5};
-  std::vector<std::byte> coded(LargestBytes(kept, values.size()) + 1, kBehind);
-  EncodeLargest(kept, values, coded.data());
+  std::vector<std::byte> coded(TopKBytes(kept, values.size()) + 1, kBehind);
+  EncodeTopK(kept, values, coded.data());
   EXPECT_EQ(coded.back(), kBehind);
-  EXPECT_TRUE(DecodeLargest(kept, coded.data(), back));
+  EXPECT_TRUE(DecodeTopK(kept, coded.data(), back));
   EXPECT_EQ(back, expected) << kept << " of " << values.size();
 }
 
@@ -34,14 +34,14 @@ TEST(Largest, AreThoseThatSortingFinds) {
   std::mt19937 random(1);
   std::normal_distribution<float> normal;
   for (int round = 0; round < 200; ++round) {
-    std::vector<float> values(1 + random() % (kMostToChooseFrom >> round % 9));
+    std::vector<float> values(1 + random() % (kMaxTopKElements >> round % 9));
     for (float& value : values) value = round % 2 ? normal(random) : std::round(normal(random));
     ExpectWhatSortingKeeps(values, 1 + (random() % values.size() >> round % 7));
   }
 }
 
 TEST(Largest, FitWhereverTheyLie) {
-  std::vector<float> values(kMostToChooseFrom);
+  std::vector<float> values(kMaxTopKElements);
   std::iota(values.begin(), values.end(), 1.0f);
   for (const std::size_t kept : {0u, 1u, 41u, 1024u, 1025u, 2048u, 2049u, 4096u}) {
     ExpectWhatSortingKeeps(values, kept);  // behind one long gap
@@ -51,12 +51,12 @@ TEST(Largest, FitWhereverTheyLie) {
 
 TEST(Largest, PlacesThatAreMissingOrOutsideAreRefused) {
   std::vector<float> values(100);
-  std::vector<std::byte> coded(LargestBytes(1, values.size()));
-  EXPECT_FALSE(DecodeLargest(1, coded.data(), values));
+  std::vector<std::byte> coded(TopKBytes(1, values.size()));
+  EXPECT_FALSE(DecodeTopK(1, coded.data(), values));
   coded[2] = std::byte{35 << 2 | 0b10};  // 64 + 35
-  EXPECT_TRUE(DecodeLargest(1, coded.data(), values));
+  EXPECT_TRUE(DecodeTopK(1, coded.data(), values));
   coded[2] = std::byte{36 << 2 | 0b10};
-  EXPECT_FALSE(DecodeLargest(1, coded.data(), values));
+  EXPECT_FALSE(DecodeTopK(1, coded.data(), values));
 }
 
 }  // namespace

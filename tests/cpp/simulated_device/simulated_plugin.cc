@@ -123,7 +123,7 @@ int Fill(void* to, const void* element, std::size_t element_bytes, std::uint64_t
                 error);
 }
 
-int Quantise(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
+int Quantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
              hora_cuda_error* error) {
   return Answer(Status(StatusCode::kResource, "the simulated device quantises nothing"), error);
 }
@@ -149,8 +149,8 @@ constexpr hora_cuda kTable{.abi = HORA_CUDA_ABI,
                            .copy = &Copy,
                            .copy_many = &CopyMany,
                            .fill = &Fill,
-                           .quantise = &Quantise,
-                           .dequantise = &Quantise};
+                           .quantize = &Quantize,
+                           .dequantize = &Quantize};
 
 }  // namespace
 }  // namespace hora

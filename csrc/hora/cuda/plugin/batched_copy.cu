@@ -14,13 +14,13 @@ namespace {
 
 template <int capacity>
 __global__ void __launch_bounds__(kThreadsPerBlock)
-    CopyKernel(const __grid_constant__ PieceTable<capacity> table) {
+    CopyKernel(const __grid_constant__ CopyTable<capacity> table) {
   CopyPart(PartOf<ByteSplit>(table, blockIdx.x, threadIdx.x));
 }
 
 template <class Operation, int capacity>
 __global__ void __launch_bounds__(kThreadsPerBlock)
-    TransformKernel(const __grid_constant__ PieceTable<capacity> table,
+    TransformKernel(const __grid_constant__ CopyTable<capacity> table,
                     const __grid_constant__ Operation operation) {
   TransformPart(operation, PartOf<ElementSplit<Operation>>(table, blockIdx.x, threadIdx.x));
 }
@@ -34,7 +34,7 @@ struct Batch {
 // As many launches as the pieces need. `arguments`: the kernel's, after the table.
 template <class Split, int capacity, class... Arguments>
 cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... arguments) {
-  PieceTable<capacity> table;
+  CopyTable<capacity> table;
   const auto send = [&] {
     if (table.pieces == 0) return cudaSuccess;
     void* all[] = {&table, const_cast<Arguments*>(arguments)...};
@@ -58,19 +58,19 @@ cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... a
 }
 
 cudaError_t CopyBytes(const Batch& batch) {
-  if (batch.pieces.size() <= kFewPieces) {
-    return Launch<ByteSplit, kFewPieces>(batch,
-                                         reinterpret_cast<const void*>(&CopyKernel<kFewPieces>));
+  if (batch.pieces.size() <= kSmallTableCapacity) {
+    return Launch<ByteSplit, kSmallTableCapacity>(batch,
+                                         reinterpret_cast<const void*>(&CopyKernel<kSmallTableCapacity>));
   }
-  return Launch<ByteSplit, kManyPieces>(batch,
-                                        reinterpret_cast<const void*>(&CopyKernel<kManyPieces>));
+  return Launch<ByteSplit, kLargeTableCapacity>(batch,
+                                        reinterpret_cast<const void*>(&CopyKernel<kLargeTableCapacity>));
 }
 
 template <class Operation>
 cudaError_t Transform(const Batch& batch, const hora_cuda_element& element) {
   const Operation operation(element.scale, element.divisor);
-  return Launch<ElementSplit<Operation>, kManyPieces>(
-      batch, reinterpret_cast<const void*>(&TransformKernel<Operation, kManyPieces>), &operation);
+  return Launch<ElementSplit<Operation>, kLargeTableCapacity>(
+      batch, reinterpret_cast<const void*>(&TransformKernel<Operation, kLargeTableCapacity>), &operation);
 }
 
 // --- Which kernel --------------------------------------------------------------------------------

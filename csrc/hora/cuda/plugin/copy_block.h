@@ -25,7 +25,7 @@ struct alignas(16) Word16 {
 struct ThreadPart {
   const std::byte* from;
   std::byte* to;
-  PieceSplit split;
+  SegmentSplit split;
   BlockRange range;
   std::uint32_t thread;
 };
@@ -48,7 +48,7 @@ HORA_DEVICE void CopyWords(const ThreadPart& part) {
 
 // A piece of bytes, see SplitBytes.
 HORA_DEVICE inline void CopyPart(const ThreadPart& part) {
-  const PieceSplit& split = part.split;
+  const SegmentSplit& split = part.split;
   if (part.range.has_head && part.thread < split.head) {
     part.to[part.thread] = part.from[part.thread];
   }
@@ -157,7 +157,7 @@ HORA_DEVICE void TransformVectors(const Operation& operation, const ThreadPart& 
 // A piece of elements, see SplitElements.
 template <class Operation>
 HORA_DEVICE void TransformPart(const Operation& operation, const ThreadPart& part) {
-  const PieceSplit& split = part.split;
+  const SegmentSplit& split = part.split;
   if (part.range.has_head && part.thread < split.head) {
     TransformElement(operation, part, part.thread);
   }
@@ -175,7 +175,7 @@ HORA_DEVICE void TransformPart(const Operation& operation, const ThreadPart& par
 // What block `block` of a launch has of the batch, and thread `thread` of that. `Split` knows how
 // pieces are cut: of SplitBytes or SplitElements.
 template <class Split, int capacity>
-HORA_DEVICE ThreadPart PartOf(const PieceTable<capacity>& table, std::uint32_t block,
+HORA_DEVICE ThreadPart PartOf(const CopyTable<capacity>& table, std::uint32_t block,
                               std::uint32_t thread) {
   const std::uint32_t piece = table.PieceAt(block);
   ThreadPart part{table.from[piece], table.to[piece], {}, {}, thread};
@@ -186,7 +186,7 @@ HORA_DEVICE ThreadPart PartOf(const PieceTable<capacity>& table, std::uint32_t b
 
 struct ByteSplit {
   static constexpr std::uint32_t kPerBlock = ElementsPerBlock(1, 1);
-  HORA_DEVICE static PieceSplit Of(const std::byte* from, std::byte* to, std::uint64_t bytes) {
+  HORA_DEVICE static SegmentSplit Of(const std::byte* from, std::byte* to, std::uint64_t bytes) {
     return SplitBytes(reinterpret_cast<std::uintptr_t>(from), reinterpret_cast<std::uintptr_t>(to),
                       bytes);
   }
@@ -197,7 +197,7 @@ struct ElementSplit {
   static constexpr std::uint32_t kFrom = sizeof(typename Operation::From);
   static constexpr std::uint32_t kTo = sizeof(typename Operation::To);
   static constexpr std::uint32_t kPerBlock = ElementsPerBlock(kFrom, kTo);
-  HORA_DEVICE static PieceSplit Of(const std::byte* from, std::byte* to, std::uint64_t elements) {
+  HORA_DEVICE static SegmentSplit Of(const std::byte* from, std::byte* to, std::uint64_t elements) {
     return SplitElements(reinterpret_cast<std::uintptr_t>(from), kFrom,
                          reinterpret_cast<std::uintptr_t>(to), kTo, elements);
   }

@@ -14,21 +14,21 @@ inline constexpr std::uint32_t kVectorsInFlight = 4;
 
 // The elements of a piece in order: `head` one by one, then vectors of `width` elements at
 // addresses that are multiples of a vector's bytes on both sides, then `tail` one by one.
-struct PieceSplit {
+struct SegmentSplit {
   std::uint64_t vectors = 0;
   std::uint32_t head = 0;
   std::uint32_t width = 1;
   std::uint32_t tail = 0;
 };
 
-constexpr PieceSplit SplitAt(std::uint32_t head, std::uint32_t width, std::uint64_t elements) {
+constexpr SegmentSplit SplitAt(std::uint32_t head, std::uint32_t width, std::uint64_t elements) {
   if (head > elements) head = static_cast<std::uint32_t>(elements);
   const std::uint64_t rest = elements - head;
   return {rest / width, head, width, static_cast<std::uint32_t>(rest % width)};
 }
 
 // Bytes that are copied as they are: by the widest type that both addresses can have at once.
-constexpr PieceSplit SplitBytes(std::uintptr_t from, std::uintptr_t to, std::uint64_t bytes) {
+constexpr SegmentSplit SplitBytes(std::uintptr_t from, std::uintptr_t to, std::uint64_t bytes) {
   const std::uintptr_t differ = (from ^ to) | kVectorBytes;
   const auto width = static_cast<std::uint32_t>(differ & (~differ + 1));
   return SplitAt(static_cast<std::uint32_t>((~to + 1) & (width - 1)), width, bytes);
@@ -36,7 +36,7 @@ constexpr PieceSplit SplitBytes(std::uintptr_t from, std::uintptr_t to, std::uin
 
 // Elements of two sizes: a vector is 16 bytes of the smaller ones, and several times that of the
 // others. Where the addresses do not allow it, everything goes one by one.
-constexpr PieceSplit SplitElements(std::uintptr_t from, std::uint32_t from_bytes, std::uintptr_t to,
+constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uint32_t from_bytes, std::uintptr_t to,
                                    std::uint32_t to_bytes, std::uint64_t elements) {
   const bool narrows = to_bytes < from_bytes;
   const std::uint32_t small = narrows ? to_bytes : from_bytes;
@@ -66,7 +66,7 @@ constexpr std::uint32_t ElementsPerBlock(std::uint32_t from_bytes, std::uint32_t
 }
 
 // A piece has at least one block: the first one does the head, the last one the tail.
-constexpr std::uint64_t BlocksOf(const PieceSplit& split, std::uint32_t elements_per_block) {
+constexpr std::uint64_t BlocksOf(const SegmentSplit& split, std::uint32_t elements_per_block) {
   const std::uint64_t vectors_per_block = elements_per_block / split.width;
   const std::uint64_t blocks = (split.vectors + vectors_per_block - 1) / vectors_per_block;
   return blocks == 0 ? 1 : blocks;
@@ -78,7 +78,7 @@ struct BlockRange {
   bool has_head = false, has_tail = false;
 };
 
-constexpr BlockRange RangeOf(const PieceSplit& split, std::uint32_t elements_per_block,
+constexpr BlockRange RangeOf(const SegmentSplit& split, std::uint32_t elements_per_block,
                              std::uint32_t block) {
   const std::uint64_t vectors_per_block = elements_per_block / split.width;
   const std::uint64_t first = block * vectors_per_block;
@@ -89,7 +89,7 @@ constexpr BlockRange RangeOf(const PieceSplit& split, std::uint32_t elements_per
 // What a launch is told, as the kernel's argument: no memory to manage, nothing to wait for. Fields
 // side by side, so that a search reads only what it compares.
 template <int capacity>
-struct PieceTable {
+struct CopyTable {
   const std::byte* from[capacity];
   std::byte* to[capacity];
   std::uint64_t elements[capacity];
@@ -128,8 +128,8 @@ struct PieceTable {
 
 // 32,764 bytes are what a launch takes. The small one is for the few pieces that most launches
 // have: arguments are copied whole.
-inline constexpr int kManyPieces = 1024;
-inline constexpr int kFewPieces = 64;
-static_assert(sizeof(PieceTable<kManyPieces>) + 64 <= 32764);
+inline constexpr int kLargeTableCapacity = 1024;
+inline constexpr int kSmallTableCapacity = 64;
+static_assert(sizeof(CopyTable<kLargeTableCapacity>) + 64 <= 32764);
 
 }  // namespace hora

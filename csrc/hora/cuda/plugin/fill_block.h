@@ -17,7 +17,7 @@ struct FillPattern {
   Word16 aligned;
 };
 
-inline PieceSplit FillSplit(const std::byte* to, std::uint64_t bytes) {
+inline SegmentSplit FillSplit(const std::byte* to, std::uint64_t bytes) {
   const auto address = reinterpret_cast<std::uintptr_t>(to);
   return SplitBytes(address, address, bytes);  // always by whole vectors
 }
@@ -42,7 +42,7 @@ inline std::uint64_t FillBlocks(const std::byte* to, std::uint64_t bytes) {
 
 HORA_DEVICE inline void FillPart(std::byte* to, std::uint64_t bytes, const FillPattern& pattern,
                                  std::uint32_t block, std::uint32_t thread) {
-  const PieceSplit split = ByteSplit::Of(to, to, bytes);
+  const SegmentSplit split = ByteSplit::Of(to, to, bytes);
   const BlockRange range = RangeOf(split, ByteSplit::kPerBlock, block);
   if (range.has_head && thread < split.head) to[thread] = pattern.unaligned[thread];
   auto* const vectors = reinterpret_cast<Word16*>(to + split.head);

@@ -109,10 +109,10 @@ __device__ std::uint64_t LoadIntegers(const std::byte* from, std::uint32_t count
 // Every lane of the warp comes here: those behind the end have nothing to bring.
 template <class Element, int bits, std::uint32_t block>
 __global__ void __launch_bounds__(kThreadsPerBlock)
-    QuantiseKernel(const std::byte* from, std::byte* to, std::uint64_t elements) {
-  using Lanes = QuantiseLanes<bits, block>;
+    QuantizeKernel(const std::byte* from, std::byte* to, std::uint64_t elements) {
+  using Lanes = QuantizeLanes<bits, block>;
   using Stored = typename Element::Stored;
-  const QuantiseLane lane = Lanes::At(elements, blockIdx.x, threadIdx.x);
+  const QuantizeLane lane = Lanes::At(elements, blockIdx.x, threadIdx.x);
   const LaneElements<Stored> stored =
       LoadLane<Stored>(from + lane.first * sizeof(Stored), lane.count);
   float values[kMost];
@@ -132,7 +132,7 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
   HORA_UNROLL
   for (int i = 0; i < kMost; ++i) {
     constexpr std::uint64_t kMask = (1u << bits) - 1;
-    const int value = QuantisedValue(values[i], scale, bits);
+    const int value = QuantizedValue(values[i], scale, bits);
     integers |= (static_cast<std::uint64_t>(value) & kMask) << bits * i;
   }
   StoreIntegers<bits>(integers, to + lane.payload, lane.count);
@@ -140,9 +140,9 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
 
 template <class Element, int bits, std::uint32_t block>
 __global__ void __launch_bounds__(kThreadsPerBlock)
-    DequantiseKernel(const std::byte* from, std::byte* to, std::uint64_t elements) {
+    DequantizeKernel(const std::byte* from, std::byte* to, std::uint64_t elements) {
   using Stored = typename Element::Stored;
-  const QuantiseLane lane = QuantiseLanes<bits, block>::At(elements, blockIdx.x, threadIdx.x);
+  const QuantizeLane lane = QuantizeLanes<bits, block>::At(elements, blockIdx.x, threadIdx.x);
   if (lane.count == 0) return;
   const auto scale = LoadElement<std::uint16_t>(from + lane.scale);
   const std::uint64_t integers = LoadIntegers<bits>(from + lane.payload, lane.count);
@@ -150,7 +150,7 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
   HORA_UNROLL
   for (int i = 0; i < kMost; ++i) {
     const auto top = static_cast<std::int8_t>(integers >> bits * i << (8 - bits));
-    const float value = DequantisedValue(top >> (8 - bits), scale, kLargest<Element>);
+    const float value = DequantizedValue(top >> (8 - bits), scale, kLargest<Element>);
     results.at[i] = Element::Narrow(value);
   }
   StoreLane(results, to + lane.first * sizeof(Stored), lane.count);
@@ -166,12 +166,12 @@ struct Call {
 
 template <class Element, int bits, std::uint32_t block>
 cudaError_t Launch(Call call, bool back) {
-  const std::uint64_t grid = QuantiseLanes<bits, block>::Blocks(call.elements);
+  const std::uint64_t grid = QuantizeLanes<bits, block>::Blocks(call.elements);
   if (grid == 0) return cudaSuccess;
   if (grid > 0x7FFFFFFF) return cudaErrorInvalidValue;  // beyond any memory
   const void* const kernel =
-      back ? reinterpret_cast<const void*>(&DequantiseKernel<Element, bits, block>)
-           : reinterpret_cast<const void*>(&QuantiseKernel<Element, bits, block>);
+      back ? reinterpret_cast<const void*>(&DequantizeKernel<Element, bits, block>)
+           : reinterpret_cast<const void*>(&QuantizeKernel<Element, bits, block>);
   void* arguments[] = {&call.from, &call.to, &call.elements};
   return cudaLaunchKernel(kernel, dim3(static_cast<unsigned>(grid)), dim3(kThreadsPerBlock),
                           arguments, 0, static_cast<cudaStream_t>(call.stream));
@@ -204,12 +204,12 @@ int Run(const Call& call, bool back, const char* what, hora_cuda_error* error) {
 
 }  // namespace
 
-int Quantise(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
+int Quantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
              void* stream, hora_cuda_error* error) {
   return Run({from, to, elements, *blocks, stream}, false, "quantise", error);
 }
 
-int Dequantise(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
+int Dequantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
                void* stream, hora_cuda_error* error) {
   return Run({from, to, elements, *blocks, stream}, true, "dequantise", error);
 }

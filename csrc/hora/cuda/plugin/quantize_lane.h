@@ -12,7 +12,7 @@ namespace hora {
 inline constexpr std::uint32_t kElementsPerLane = 8;
 
 // One lane's elements and where its block is stored, see kernels/codec/quantize.h.
-struct QuantiseLane {
+struct QuantizeLane {
   std::uint64_t first;    // element
   std::uint32_t count;    // of them, 0 to 8: fewer at the end
   std::uint64_t scale;    // byte of the block's scale
@@ -21,7 +21,7 @@ struct QuantiseLane {
 };
 
 template <int bits, std::uint32_t block>
-struct QuantiseLanes {
+struct QuantizeLanes {
   static constexpr std::uint32_t kLanes = block / kElementsPerLane;  // of one block
   static constexpr std::uint32_t kStoredBytes = 2 + block * bits / 8;
   static_assert(kLanes <= 32 && 32 % kLanes == 0, "a block does not cross warps");
@@ -32,7 +32,7 @@ struct QuantiseLanes {
     return (elements + kPerBlock - 1) / kPerBlock;
   }
 
-  static constexpr QuantiseLane At(std::uint64_t elements, std::uint32_t thread_block,
+  static constexpr QuantizeLane At(std::uint64_t elements, std::uint32_t thread_block,
                                    std::uint32_t thread) {
     const std::uint64_t lane = std::uint64_t{thread_block} * kThreadsPerBlock + thread;
     const std::uint64_t first = lane * kElementsPerLane;

@@ -42,12 +42,12 @@ bool IsLost(cudaError_t code) {
 // While some thread captures a graph, calls that could disturb it are refused to all, and the
 // capture fails: allocations, and whatever asks or may wait for the device. Ours have nothing to do
 // with it. Calls that put something on a stream, or only make something, are never refused.
-class BesideOthersCapture {
+class RelaxedCaptureGuard {
  public:
-  BesideOthersCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
-  ~BesideOthersCapture() { cudaThreadExchangeStreamCaptureMode(&mode_); }
-  BesideOthersCapture(const BesideOthersCapture&) = delete;
-  BesideOthersCapture& operator=(const BesideOthersCapture&) = delete;
+  RelaxedCaptureGuard() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  ~RelaxedCaptureGuard() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  RelaxedCaptureGuard(const RelaxedCaptureGuard&) = delete;
+  RelaxedCaptureGuard& operator=(const RelaxedCaptureGuard&) = delete;
 
  private:
   cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
@@ -205,7 +205,7 @@ void ExchangeCaptureMode(std::int32_t* mode) {
 
 int IsDone(void* event, std::int32_t* done, hora_cuda_error* error) {
   const OnDevice on = OnDevice::Any();
-  const BesideOthersCapture beside;
+  const RelaxedCaptureGuard beside;
   const cudaError_t code = cudaEventQuery(static_cast<cudaEvent_t>(event));
   *done = code == cudaSuccess;
   if (code == cudaErrorNotReady) return 0;
@@ -216,7 +216,7 @@ int IsDone(void* event, std::int32_t* done, hora_cuda_error* error) {
 
 int AllocateDevice(std::int32_t device, std::size_t bytes, void** memory, hora_cuda_error* error) {
   const OnDevice on = OnDevice::Of(device);
-  const BesideOthersCapture beside;
+  const RelaxedCaptureGuard beside;
   auto code = static_cast<cudaError_t>(on.error());
   *memory = nullptr;
   if (code == cudaSuccess) code = cudaMalloc(memory, bytes);
@@ -225,13 +225,13 @@ int AllocateDevice(std::int32_t device, std::size_t bytes, void** memory, hora_c
 
 void FreeDevice(void* memory) {
   const OnDevice on = OnDevice::Any();
-  const BesideOthersCapture beside;
+  const RelaxedCaptureGuard beside;
   cudaFree(memory);
 }
 
 int AllocatePinned(std::size_t bytes, void** memory, hora_cuda_error* error) {
   const OnDevice on = OnDevice::Any();
-  const BesideOthersCapture beside;
+  const RelaxedCaptureGuard beside;
   *memory = nullptr;
   return Answer(cudaHostAlloc(memory, bytes, cudaHostAllocPortable), "pin memory of the host",
                 error);
@@ -239,7 +239,7 @@ int AllocatePinned(std::size_t bytes, void** memory, hora_cuda_error* error) {
 
 void FreePinned(void* memory) {
   const OnDevice on = OnDevice::Any();
-  const BesideOthersCapture beside;
+  const RelaxedCaptureGuard beside;
   cudaFreeHost(memory);
 }
 
@@ -272,8 +272,8 @@ constexpr hora_cuda kTable{
     .copy = &Copy,
     .copy_many = &CopyMany,
     .fill = &Fill,
-    .quantise = &Quantise,
-    .dequantise = &Dequantise,
+    .quantize = &Quantize,
+    .dequantize = &Dequantize,
 };
 
 }  // namespace

@@ -40,7 +40,7 @@ bool AllFinite(const std::byte* from, std::size_t count, std::size_t stride,
   return finite;
 }
 
-const QuantisedFormat& FormatOf(Codec codec) {
+const QuantizedFormat& FormatOf(Codec codec) {
   return codec == Codec::kInt8 ? kInt8Blocks : kInt4Blocks;
 }
 
@@ -51,7 +51,7 @@ std::size_t SignBytes(std::size_t elements) {
   return elements / kSignBlock * (2 + kSignBlock / 8) + (rest == 0 ? 0 : 2 + (rest + 7) / 8);
 }
 
-HORA_CLONED void PutSigns(std::span<const float> block, std::byte* __restrict to) {
+HORA_TARGET_CLONES void PutSigns(std::span<const float> block, std::byte* __restrict to) {
   const float* const from = block.data();
   const std::size_t whole = block.size() / 8;
   for (std::size_t byte = 0; byte < whole; ++byte) {
@@ -72,7 +72,7 @@ HORA_CLONED void PutSigns(std::span<const float> block, std::byte* __restrict to
 // The mean magnitude loses least in one step. But it shortens the block, so that with feedback the
 // errors pile up and come late: then the root of the mean square, which keeps the length, is
 // better.
-HORA_CLONED float MagnitudeOfSigns(std::span<const float> block, bool feedback) {
+HORA_TARGET_CLONES float MagnitudeOfSigns(std::span<const float> block, bool feedback) {
   constexpr std::size_t kSums = 16;  // side by side
   std::array<double, kSums> sums{};
   const auto term = [=](double value) { return feedback ? value * value : std::fabs(value); };
@@ -92,14 +92,14 @@ void EncodeSigns(const Compression& how, std::span<const float> values, std::byt
     const float mean = MagnitudeOfSigns(block, how.feedback);
     const bool is_nothing =
         std::ranges::all_of(block, [](float one) { return std::fabs(one) < 0x1p-100f; });
-    PutBits(!std::isfinite(mean) ? kQuantisedNan : is_nothing ? 0 : FloatToBFloat16(mean), to);
+    PutBits(!std::isfinite(mean) ? kQuantizedNan : is_nothing ? 0 : FloatToBFloat16(mean), to);
     to += 2;
     PutSigns(block, to);
     to += (block.size() + 7) / 8;
   }
 }
 
-HORA_CLONED void TakeSigns(const std::byte* __restrict from, float magnitude,
+HORA_TARGET_CLONES void TakeSigns(const std::byte* __restrict from, float magnitude,
                            std::span<float> block) {
   float* __restrict const to = block.data();
   const auto bits = std::bit_cast<std::uint32_t>(magnitude);
@@ -123,7 +123,7 @@ void DecodeSigns(const std::byte* from, std::span<float> values) {
   }
 }
 
-static_assert(kChunkElements <= kMostToChooseFrom);
+static_assert(kChunkElements <= kMaxTopKElements);
 
 std::size_t Kept(const Compression& how, std::size_t elements) {
   const double wanted = std::ceil(static_cast<double>(how.share) * static_cast<double>(elements));
@@ -131,17 +131,17 @@ std::size_t Kept(const Compression& how, std::size_t elements) {
 }
 
 template <auto narrow>
-HORA_CLONED void EncodeEach(const float* __restrict from, std::byte* __restrict to,
+HORA_TARGET_CLONES void EncodeEach(const float* __restrict from, std::byte* __restrict to,
                             std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) PutBits(narrow(from[i]), to + 2 * i);
 }
 template <auto widen>
-HORA_CLONED void DecodeEach(const std::byte* __restrict from, float* __restrict to,
+HORA_TARGET_CLONES void DecodeEach(const std::byte* __restrict from, float* __restrict to,
                             std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) to[i] = widen(BitsAt(from + 2 * i));
 }
 
-HORA_CLONED void Multiply(std::span<float> values, float factor) {
+HORA_TARGET_CLONES void Multiply(std::span<float> values, float factor) {
   for (float& value : values) value *= factor;
 }
 
@@ -156,11 +156,11 @@ std::size_t CodedBytes(const Compression& how, std::size_t elements) {
       return 2 * elements;
     case Codec::kInt8:
     case Codec::kInt4:
-      return QuantisedBytes(FormatOf(how.codec), elements);
+      return QuantizedBytes(FormatOf(how.codec), elements);
     case Codec::kOneBit:
       return SignBytes(elements);
     case Codec::kTopK:
-      return LargestBytes(Kept(how, elements), elements);
+      return TopKBytes(Kept(how, elements), elements);
   }
   return 0;
 }
@@ -176,12 +176,12 @@ void Encode(const Compression& how, std::span<const float> chunk, std::byte* to)
       return EncodeEach<FloatToHalf>(chunk.data(), to, chunk.size());
     case Codec::kInt8:
     case Codec::kInt4:
-      return Quantise(FormatOf(how.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
+      return Quantize(FormatOf(how.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
                       chunk.size());
     case Codec::kOneBit:
       return EncodeSigns(how, chunk, to);
     case Codec::kTopK:
-      return EncodeLargest(Kept(how, chunk.size()), chunk, to);
+      return EncodeTopK(Kept(how, chunk.size()), chunk, to);
   }
 }
 
@@ -198,14 +198,14 @@ bool Decode(const Compression& how, const std::byte* from, std::span<float> chun
       break;
     case Codec::kInt8:
     case Codec::kInt4:
-      Dequantise(FormatOf(how.codec), DType::kFloat32, from, std::as_writable_bytes(chunk).data(),
+      Dequantize(FormatOf(how.codec), DType::kFloat32, from, std::as_writable_bytes(chunk).data(),
                  chunk.size());
       break;
     case Codec::kOneBit:
       DecodeSigns(from, chunk);
       break;
     case Codec::kTopK:
-      return DecodeLargest(Kept(how, chunk.size()), from, chunk);
+      return DecodeTopK(Kept(how, chunk.size()), from, chunk);
   }
   return true;
 }
@@ -221,8 +221,8 @@ bool IsFinite(const Compression& how, const std::byte* from, std::size_t element
       return AllFinite(from, elements, 2, kExponentOfHalf);
     case Codec::kInt8:
     case Codec::kInt4: {
-      const QuantisedFormat& format = FormatOf(how.codec);
-      return AllFinite(from, blocks(format.block), QuantisedBytes(format, format.block),
+      const QuantizedFormat& format = FormatOf(how.codec);
+      return AllFinite(from, blocks(format.block), QuantizedBytes(format, format.block),
                        kExponentOfBFloat16);
     }
     case Codec::kOneBit:
@@ -251,13 +251,13 @@ void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<floa
   Multiply(to, factor);
 }
 
-HORA_CLONED void Add(std::span<const float> values, std::span<float> sum) {
+HORA_TARGET_CLONES void Add(std::span<const float> values, std::span<float> sum) {
   const float* __restrict const from = values.data();
   float* __restrict const to = sum.data();
   for (std::size_t i = 0; i < sum.size(); ++i) to[i] += from[i];
 }
 
-HORA_CLONED void KeepLost(std::span<const float> wanted, std::span<const float> sent,
+HORA_TARGET_CLONES void KeepLost(std::span<const float> wanted, std::span<const float> sent,
                           std::span<float> lost) {
   const float* const all = wanted.data();
   const float* __restrict const gone = sent.data();

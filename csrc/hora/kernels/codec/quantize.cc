@@ -44,13 +44,13 @@ float Load(const std::byte* from, std::size_t i) {
 
 constexpr std::size_t kLargestBlock = 256;
 
-std::size_t PayloadBytes(const QuantisedFormat& format, std::size_t elements) {
+std::size_t PayloadBytes(const QuantizedFormat& format, std::size_t elements) {
   return format.bits == 8 ? elements : (elements + 1) / 2;
 }
 
 // A block is so short that it pays to know its length, `known`, where that is not 0.
 template <class Element, int bits, std::size_t known>
-HORA_CLONED void QuantiseBlock(const std::byte* __restrict from, std::byte* __restrict to,
+HORA_TARGET_CLONES void QuantizeBlock(const std::byte* __restrict from, std::byte* __restrict to,
                                std::size_t elements) {
   if (known != 0) elements = known;
   std::uint32_t largest = 0;
@@ -61,7 +61,7 @@ HORA_CLONED void QuantiseBlock(const std::byte* __restrict from, std::byte* __re
   std::memcpy(to, &scale, sizeof(scale));
   to += sizeof(scale);
   const auto value = [&](std::size_t i) {
-    return static_cast<unsigned>(QuantisedValue(Load<Element>(from, i), scale, bits));
+    return static_cast<unsigned>(QuantizedValue(Load<Element>(from, i), scale, bits));
   };
   if constexpr (bits == 8) {
     for (std::size_t i = 0; i < elements; ++i) to[i] = static_cast<std::byte>(value(i));
@@ -81,8 +81,8 @@ template <class Element, int bits, class Value>
                                           std::byte* __restrict to, std::size_t elements,
                                           Value value) {
   const auto put = [&](std::size_t i, unsigned top) {  // with the sign in bit 7
-    const int quantised = static_cast<std::int8_t>(top) >> (8 - bits);
-    const auto result = Element::Narrow(value(quantised));
+    const int quantized = static_cast<std::int8_t>(top) >> (8 - bits);
+    const auto result = Element::Narrow(value(quantized));
     std::memcpy(to + i * sizeof(result), &result, sizeof(result));
   };
   if constexpr (bits == 8) {
@@ -99,7 +99,7 @@ template <class Element, int bits, class Value>
 }
 
 template <class Element, int bits, std::size_t known>
-HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __restrict to,
+HORA_TARGET_CLONES void DequantizeBlock(const std::byte* __restrict from, std::byte* __restrict to,
                                  std::size_t elements) {
   if (known != 0) elements = known;
   std::uint16_t scale = 0;
@@ -110,7 +110,7 @@ HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __
                           [=](int each) { return static_cast<float>(each) * factor; });
   } else {
     Expand<Element, bits>(from + sizeof(scale), to, elements, [=](int each) {
-      return DequantisedValue(each, scale, Element::kLargest);
+      return DequantizedValue(each, scale, Element::kLargest);
     });
   }
 }
@@ -118,14 +118,14 @@ HORA_CLONED void DequantiseBlock(const std::byte* __restrict from, std::byte* __
 using BlockKernel = void (*)(const std::byte*, std::byte*, std::size_t);
 
 struct Kernels {
-  BlockKernel quantise;
-  BlockKernel dequantise;
+  BlockKernel quantize;
+  BlockKernel dequantize;
   std::size_t element_bytes;
 };
 
 template <class Element, int bits, std::size_t known = 0>
-constexpr Kernels kKernels{&QuantiseBlock<Element, bits, known>,
-                           &DequantiseBlock<Element, bits, known>,
+constexpr Kernels kKernels{&QuantizeBlock<Element, bits, known>,
+                           &DequantizeBlock<Element, bits, known>,
                            sizeof(typename Element::Stored)};
 
 template <class Element>
@@ -133,7 +133,7 @@ Kernels Of(int bits) {
   return bits == 8 ? kKernels<Element, 8> : kKernels<Element, 4>;
 }
 
-Kernels KernelsOf(const QuantisedFormat& format, DType dtype, std::size_t elements) {
+Kernels KernelsOf(const QuantizedFormat& format, DType dtype, std::size_t elements) {
   Check((format.bits == 8 || format.bits == 4) && format.block > 0 && format.block % 2 == 0 &&
             format.block <= kLargestBlock,
         "quantised blocks are of 8 or 4 bits, of whole bytes, and not too large");
@@ -157,28 +157,28 @@ Kernels KernelsOf(const QuantisedFormat& format, DType dtype, std::size_t elemen
 
 }  // namespace
 
-std::size_t QuantisedBytes(const QuantisedFormat& format, std::size_t elements) {
+std::size_t QuantizedBytes(const QuantizedFormat& format, std::size_t elements) {
   const std::size_t whole = elements / format.block, rest = elements % format.block;
   const std::size_t last = rest == 0 ? 0 : sizeof(std::uint16_t) + PayloadBytes(format, rest);
   return whole * (sizeof(std::uint16_t) + PayloadBytes(format, format.block)) + last;
 }
 
-void Quantise(const QuantisedFormat& format, DType dtype, const std::byte* from, std::byte* to,
+void Quantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
               std::size_t elements) {
   const Kernels kernels = KernelsOf(format, dtype, elements);
   for (std::size_t at = 0; at < elements; at += format.block) {
     const std::size_t count = std::min(format.block, elements - at);
-    kernels.quantise(from + at * kernels.element_bytes, to, count);
+    kernels.quantize(from + at * kernels.element_bytes, to, count);
     to += sizeof(std::uint16_t) + PayloadBytes(format, count);
   }
 }
 
-void Dequantise(const QuantisedFormat& format, DType dtype, const std::byte* from, std::byte* to,
+void Dequantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
                 std::size_t elements) {
   const Kernels kernels = KernelsOf(format, dtype, elements);
   for (std::size_t at = 0; at < elements; at += format.block) {
     const std::size_t count = std::min(format.block, elements - at);
-    kernels.dequantise(from, to + at * kernels.element_bytes, count);
+    kernels.dequantize(from, to + at * kernels.element_bytes, count);
     from += sizeof(std::uint16_t) + PayloadBytes(format, count);
   }
 }

@@ -60,7 +60,7 @@ class GapCode {
   const std::size_t lower_;
   const std::size_t size_;
   std::size_t at_ = 0;                                         // in bits
-  std::array<std::uint32_t, kMostToChooseFrom / 16> words_{};  // 1.25 bits for each are needed
+  std::array<std::uint32_t, kMaxTopKElements / 16> words_{};  // 1.25 bits for each are needed
 };
 
 // Signed, as more processors compare many of these at once.
@@ -69,7 +69,7 @@ Magnitude MagnitudeOf(float value) { return static_cast<Magnitude>(MagnitudeBits
 
 // A magnitude that exactly `kept` of them reach; where equal ones prevent that, the `kept`th
 // largest. To count for each bit is faster than to sort: no branch goes wrong.
-HORA_CLONED Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept) {
+HORA_TARGET_CLONES Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept) {
   Magnitude found = 0;
   for (Magnitude bit = 1 << 30; bit != 0; bit >>= 1) {
     std::uint32_t reaching = 0;
@@ -81,9 +81,9 @@ HORA_CLONED Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept
 }
 
 // A magnitude that `kept` values reach, and few more: the threshold among the largest of groups.
-HORA_CLONED Magnitude RoughThreshold(std::span<const float> values, std::size_t kept) {
+HORA_TARGET_CLONES Magnitude RoughThreshold(std::span<const float> values, std::size_t kept) {
   const std::size_t groups = std::min(values.size(), (2 * kept / 64 + 1) * 64);
-  std::array<Magnitude, kMostToChooseFrom> largest;  // NOLINT(*-member-init): written next
+  std::array<Magnitude, kMaxTopKElements> largest;  // NOLINT(*-member-init): written next
   std::fill_n(largest.begin(), groups, 0);
   for (std::size_t begin = 0; begin < values.size(); begin += groups) {
     const std::size_t count = std::min(groups, values.size() - begin);
@@ -97,12 +97,12 @@ HORA_CLONED Magnitude RoughThreshold(std::span<const float> values, std::size_t 
 // Those that may be among the largest, in their order.
 struct Candidates {
   std::size_t count = 0;
-  std::array<Magnitude, kMostToChooseFrom> magnitudes;
-  std::array<std::uint16_t, kMostToChooseFrom> places;
+  std::array<Magnitude, kMaxTopKElements> magnitudes;
+  std::array<std::uint16_t, kMaxTopKElements> places;
 };
 
-HORA_CLONED void FindCandidates(std::span<const float> values, Magnitude least, Candidates& found) {
-  std::array<std::uint8_t, kMostToChooseFrom + 64> reaches;  // NOLINT(*-member-init): written next
+HORA_TARGET_CLONES void FindCandidates(std::span<const float> values, Magnitude least, Candidates& found) {
+  std::array<std::uint8_t, kMaxTopKElements + 64> reaches;  // NOLINT(*-member-init): written next
   for (std::size_t i = 0; i < values.size(); ++i) reaches[i] = MagnitudeOf(values[i]) >= least;
   std::fill_n(&reaches[values.size()], 64, 0);
   for (std::size_t begin = 0; begin < values.size(); begin += 64) {
@@ -122,11 +122,11 @@ HORA_CLONED void FindCandidates(std::span<const float> values, Magnitude least, 
 
 }  // namespace
 
-std::size_t LargestBytes(std::size_t kept, std::size_t elements) {
+std::size_t TopKBytes(std::size_t kept, std::size_t elements) {
   return kept == 0 ? 0 : 2 * kept + GapCode::Bytes(kept, elements);
 }
 
-void EncodeLargest(std::size_t kept, std::span<const float> values, std::byte* to) {
+void EncodeTopK(std::size_t kept, std::span<const float> values, std::byte* to) {
   if (kept == 0) return;
   Candidates found;  // NOLINT(*-member-init): written next
   FindCandidates(values, RoughThreshold(values, kept), found);
@@ -146,7 +146,7 @@ void EncodeLargest(std::size_t kept, std::span<const float> values, std::byte* t
   std::ranges::copy(gaps.bytes(), to);
 }
 
-bool DecodeLargest(std::size_t kept, const std::byte* from, std::span<float> values) {
+bool DecodeTopK(std::size_t kept, const std::byte* from, std::span<float> values) {
   std::ranges::fill(values, 0.0f);
   if (kept == 0) return true;
   GapCode gaps(kept, values.size());

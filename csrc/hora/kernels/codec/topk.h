@@ -10,14 +10,14 @@
 
 namespace hora {
 
-inline constexpr std::size_t kMostToChooseFrom = 4096;
+inline constexpr std::size_t kMaxTopKElements = 4096;
 
-std::size_t LargestBytes(std::size_t kept, std::size_t elements);
+std::size_t TopKBytes(std::size_t kept, std::size_t elements);
 
 // Keeps by magnitude, and of equal ones the first. NaNs are the largest. Does not allocate.
-void EncodeLargest(std::size_t kept, std::span<const float> values, std::byte* to);
+void EncodeTopK(std::size_t kept, std::span<const float> values, std::byte* to);
 
 // All other values become 0. False: a place lies outside, or is missing.
-bool DecodeLargest(std::size_t kept, const std::byte* from, std::span<float> values);
+bool DecodeTopK(std::size_t kept, const std::byte* from, std::span<float> values);
 
 }  // namespace hora

@@ -82,7 +82,7 @@ void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
   if (sources.size() == 1 && (!scaled || spec.dtype == DType::kBool)) {
     return Copy(sources[0], destinations, count * SizeOf(spec.dtype));
   }
-  const UniformArithmetic arithmetic;
+  const FpEnvGuard arithmetic;
   const Combine combine = CombineOf(spec.op);
   const DType dtype = ComponentOf(spec.dtype);
   const ReduceCall call{.sources = sources.data(),
