@@ -39,7 +39,7 @@ struct ReduceElements {
     }
   };
 
-  struct Truth : Plain<std::uint8_t> {
+  struct BoolElement : Plain<std::uint8_t> {
     template <class Register>
     [[gnu::always_inline]] static void Read(const std::byte* from, Register* x) {
       __builtin_memcpy(x, from, sizeof(Register));

@@ -40,8 +40,8 @@ class ReduceKernels {
         FloatRow<BFloat16>(),
         FloatRow<Plain<float>>(),
         FloatRow<Plain<double>>(),
-        {{&Kernel<Truth, Combine::kMax>, &Kernel<Truth, Combine::kMin>,
-          &Kernel<Truth, Combine::kMax>, &Kernel<Truth, Combine::kMin>}},
+        {{&Kernel<BoolElement, Combine::kMax>, &Kernel<BoolElement, Combine::kMin>,
+          &Kernel<BoolElement, Combine::kMax>, &Kernel<BoolElement, Combine::kMin>}},
     }};
   }
 
@@ -49,7 +49,7 @@ class ReduceKernels {
   using Elements = ReduceElements<Simd>;
   using Half = typename Elements::Half;
   using BFloat16 = typename Elements::BFloat16;
-  using Truth = typename Elements::Truth;
+  using BoolElement = typename Elements::BoolElement;
   template <class T>
   using Plain = typename Elements::template Plain<T>;
 
