@@ -67,7 +67,7 @@ PatternSearch::PatternSearch(const Tuning& start, std::uint64_t window_bytes,
 
 double PatternSearch::best_score() const { return latest_.empty() ? 0 : Median(latest_); }
 
-void PatternSearch::Tell(double score) {
+void PatternSearch::ReportScore(double score) {
   if (settled()) return;
   --samples_left_;
   if (next_ == best_) {

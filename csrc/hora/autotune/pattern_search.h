@@ -36,7 +36,7 @@ class PatternSearch {
   const Tuning& best() const { return best_; }
   double best_score() const;  // the median of its latest ones; 0 before the first
 
-  void Tell(double score);  // of next()
+  void ReportScore(double score);  // of next()
 
  private:
   static constexpr std::size_t kParameters = 4;

@@ -73,7 +73,7 @@ void Tuner::EndSample() {
     return;
   }
   LogSample(Name(search_.phase()), score);
-  search_.Tell(score);
+  search_.ReportScore(score);
   if (search_.next() != current_) {
     current_ = search_.next();
     changed_ = true;
