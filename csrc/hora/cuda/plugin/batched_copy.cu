@@ -179,17 +179,17 @@ std::uint64_t BytesOf(DType dtype) {
 int CopyMany(const hora_cuda_piece* pieces, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error) {
   if (std::max(element->from, element->to) >= kDTypeCount || element->divisor < 1) {
-    return Refuse("copies are of elements that hora knows, divided by 1 or more", error);
+    return ReportInvalidArgument("copies are of elements that hora knows, divided by 1 or more", error);
   }
-  const OnDevice on = OnDevice::OfStream(stream);
+  const ContextGuard on = ContextGuard::OfStream(stream);
   Batch batch{{pieces, count}, 1, static_cast<cudaStream_t>(stream)};
   const auto from = static_cast<DType>(element->from);
   const bool scaled = element->scale != 1.0 || element->divisor != 1;
   if (element->from == element->to && (!scaled || from == DType::kBool)) {
     batch.units = BytesOf(from);
-    return Answer(CopyBytes(batch), "copy pieces", error);
+    return ReportCudaError(CopyBytes(batch), "copy pieces", error);
   }
-  return Answer(Convert(batch, *element), "copy pieces with a cast or a scale", error);
+  return ReportCudaError(Convert(batch, *element), "copy pieces with a cast or a scale", error);
 }
 
 }  // namespace hora

@@ -41,19 +41,19 @@ void* CurrentContext() {
   return context;
 }
 
-std::atomic<int> usual_device{-1};  // the first one that was asked for
+std::atomic<int> default_device{-1};  // the first one that was asked for
 
 }  // namespace
 
-OnDevice::OnDevice(int device, void* stream) {
+ContextGuard::ContextGuard(int device, void* stream) {
   if (device >= 0) {
     int none = -1;
-    usual_device.compare_exchange_strong(none, device);
+    default_device.compare_exchange_strong(none, device);
     Choose(device);
     return;
   }
   if (CurrentContext() == nullptr) {
-    const int usual = usual_device.load();
+    const int usual = default_device.load();
     if (usual >= 0) error_ = cudaSetDevice(usual);
   }
   const Contexts& contexts = DriverContexts();
@@ -66,21 +66,21 @@ OnDevice::OnDevice(int device, void* stream) {
   contexts.make_current(context);
 }
 
-int OnDevice::Usual() { return usual_device.load(); }
+int ContextGuard::DefaultDevice() { return default_device.load(); }
 
-int OnDevice::Current() {
+int ContextGuard::Current() {
   int device = -1;
   return CurrentContext() != nullptr && cudaGetDevice(&device) == cudaSuccess ? device : -1;
 }
 
-void OnDevice::Choose(int device) {
+void ContextGuard::Choose(int device) {
   void* const context = CurrentContext();
   if (Current() == device) return;
   error_ = cudaSetDevice(device);
   before_ = context;
 }
 
-OnDevice::~OnDevice() {
+ContextGuard::~ContextGuard() {
   if (before_ != nullptr) DriverContexts().make_current(before_);
 }
 

@@ -7,19 +7,19 @@ namespace hora {
 // it: device 0 where nobody has chosen, of every process. So each call of ours is inside a scope
 // that chooses first. A thread without a context keeps the device for good; one that has another
 // gets it back at the end. Any thread.
-class OnDevice {
+class ContextGuard {
  public:
-  static OnDevice Of(int device) { return {device, nullptr}; }
+  static ContextGuard Of(int device) { return {device, nullptr}; }
   // Kernels start on their stream's device only. The default stream is that of the first device
   // that was asked for, whichever the caller has made current: a process works on one.
-  static OnDevice OfStream(void* stream) {
-    return stream == nullptr ? OnDevice(Usual(), nullptr) : OnDevice(-1, stream);
+  static ContextGuard OfStream(void* stream) {
+    return stream == nullptr ? ContextGuard(DefaultDevice(), nullptr) : ContextGuard(-1, stream);
   }
   // One that this process uses.
-  static OnDevice Any() { return {-1, nullptr}; }
-  ~OnDevice();
-  OnDevice(const OnDevice&) = delete;
-  OnDevice& operator=(const OnDevice&) = delete;
+  static ContextGuard Any() { return {-1, nullptr}; }
+  ~ContextGuard();
+  ContextGuard(const ContextGuard&) = delete;
+  ContextGuard& operator=(const ContextGuard&) = delete;
 
   // The calling thread's device; -1: it has no context, and is not given one.
   static int Current();
@@ -27,8 +27,8 @@ class OnDevice {
   int error() const { return error_; }  // a cudaError_t
 
  private:
-  OnDevice(int device, void* stream);
-  static int Usual();  // -1: none was asked for
+  ContextGuard(int device, void* stream);
+  static int DefaultDevice();  // -1: none was asked for
   void Choose(int device);
 
   void* before_ = nullptr;  // the context to go back to; null: none

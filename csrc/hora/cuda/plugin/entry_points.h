@@ -10,9 +10,9 @@ namespace hora {
 
 // Says in `error` what was tried on which device and what CUDA answered (a cudaError_t; 0 is
 // success). Returns `code`.
-int Answer(int code, const char* what, hora_cuda_error* error);
+int ReportCudaError(int code, const char* what, hora_cuda_error* error);
 // A mistake of the caller.
-int Refuse(const char* why, hora_cuda_error* error);
+int ReportInvalidArgument(const char* why, hora_cuda_error* error);
 
 int CopyMany(const hora_cuda_piece* pieces, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error);

@@ -192,14 +192,14 @@ cudaError_t LaunchOf(const Call& call, bool back) {
 }
 
 int Run(const Call& call, bool back, const char* what, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::OfStream(call.stream);
+  const ContextGuard on = ContextGuard::OfStream(call.stream);
   if (call.blocks.bits == 8 && call.blocks.block == 256) {
-    return Answer(LaunchOf<8, 256>(call, back), what, error);
+    return ReportCudaError(LaunchOf<8, 256>(call, back), what, error);
   }
   if (call.blocks.bits == 4 && call.blocks.block == 64) {
-    return Answer(LaunchOf<4, 64>(call, back), what, error);
+    return ReportCudaError(LaunchOf<4, 64>(call, back), what, error);
   }
-  return Refuse("there are blocks of 256 elements of 8 bits, and of 64 of 4 bits", error);
+  return ReportInvalidArgument("there are blocks of 256 elements of 8 bits, and of 64 of 4 bits", error);
 }
 
 }  // namespace

@@ -60,17 +60,17 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   std::snprintf(text, bytes, "CUDA %d.%d, driver %d.%d", runtime / 1000, runtime / 10 % 100,
                 driver / 1000, driver / 10 % 100);
   *devices = 0;
-  if (driver == 0) return Refuse("there is no NVIDIA driver on this host", error);
+  if (driver == 0) return ReportInvalidArgument("there is no NVIDIA driver on this host", error);
   int count = 0;
   const cudaError_t code = cudaGetDeviceCount(&count);
   *devices = count;
-  return Answer(code, "count the devices", error);
+  return ReportCudaError(code, "count the devices", error);
 }
 
 int Facts(std::int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
   cudaDeviceProp found{};
   const cudaError_t code = cudaGetDeviceProperties(&found, device);
-  if (code != cudaSuccess) return Answer(code, "ask what a device is", error);
+  if (code != cudaSuccess) return ReportCudaError(code, "ask what a device is", error);
   std::snprintf(facts->name, sizeof(facts->name), "%s", found.name);
   std::size_t at = static_cast<std::size_t>(std::snprintf(facts->uuid, sizeof(facts->uuid), "GPU"));
   for (int i = 0; i < 16; ++i) {  // 8-4-4-4-12 digits
@@ -86,12 +86,12 @@ int Facts(std::int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
 }
 
 int MakeCurrent(std::int32_t device, hora_cuda_error* error) {
-  OnDevice::Of(device);  // so that it is known as one that this process uses
-  return Answer(cudaSetDevice(device), "make a device current", error);
+  ContextGuard::Of(device);  // so that it is known as one that this process uses
+  return ReportCudaError(cudaSetDevice(device), "make a device current", error);
 }
 
 int Current(std::int32_t* device, hora_cuda_error*) {
-  *device = OnDevice::Current();
+  *device = ContextGuard::Current();
   return 0;
 }
 
@@ -99,7 +99,7 @@ int Current(std::int32_t* device, hora_cuda_error*) {
 
 // Streams are never destroyed, but used again: PyTorch's allocator keeps memory in the order of a
 // stream on which it made a result, and comes back to that stream when it empties its cache.
-class Streams {
+class StreamPool {
  public:
   // Null: there is none of this kind, so make one.
   void* Take(std::int32_t device, bool urgent) {
@@ -131,15 +131,15 @@ class Streams {
   std::vector<Stream> streams_;
 };
 
-Streams& AllStreams() {
-  static auto* const streams = new Streams();  // lives to the end of the process
+StreamPool& GlobalStreamPool() {
+  static auto* const streams = new StreamPool();  // lives to the end of the process
   return *streams;
 }
 
 int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_cuda_error* error) {
-  *stream = AllStreams().Take(device, urgent != 0);
+  *stream = GlobalStreamPool().Take(device, urgent != 0);
   if (*stream != nullptr) return 0;
-  const OnDevice on = OnDevice::Of(device);
+  const ContextGuard on = ContextGuard::Of(device);
   auto code = static_cast<cudaError_t>(on.error());
   int least = 0, greatest = 0;
   if (code == cudaSuccess) code = cudaDeviceGetStreamPriorityRange(&least, &greatest);
@@ -149,38 +149,38 @@ int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_c
     code = cudaStreamCreateWithPriority(&created, cudaStreamNonBlocking, urgent ? greatest : 0);
   }
   *stream = created;
-  if (code == cudaSuccess) AllStreams().Add(created, device, urgent != 0);
-  return Answer(code, "create a stream", error);
+  if (code == cudaSuccess) GlobalStreamPool().Add(created, device, urgent != 0);
+  return ReportCudaError(code, "create a stream", error);
 }
 
 void DestroyStream(void* stream) {
-  if (stream != nullptr) AllStreams().GiveBack(stream);
+  if (stream != nullptr) GlobalStreamPool().GiveBack(stream);
 }
 
 int CreateEvent(std::int32_t device, void** event, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::Of(device);
+  const ContextGuard on = ContextGuard::Of(device);
   auto code = static_cast<cudaError_t>(on.error());
   cudaEvent_t created = nullptr;
   if (code == cudaSuccess) code = cudaEventCreateWithFlags(&created, cudaEventDisableTiming);
   *event = created;
-  return Answer(code, "create an event", error);
+  return ReportCudaError(code, "create an event", error);
 }
 
 void DestroyEvent(void* event) {
   if (event == nullptr) return;
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   cudaEventDestroy(static_cast<cudaEvent_t>(event));
 }
 
 int Record(void* event, void* stream, hora_cuda_error* error) {
-  const OnDevice on = stream == nullptr ? OnDevice::OfStream(stream) : OnDevice::Any();
-  return Answer(cudaEventRecord(static_cast<cudaEvent_t>(event), static_cast<cudaStream_t>(stream)),
+  const ContextGuard on = stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
+  return ReportCudaError(cudaEventRecord(static_cast<cudaEvent_t>(event), static_cast<cudaStream_t>(stream)),
                 "record an event", error);
 }
 
 int Wait(void* stream, void* event, hora_cuda_error* error) {
-  const OnDevice on = stream == nullptr ? OnDevice::OfStream(stream) : OnDevice::Any();
-  return Answer(
+  const ContextGuard on = stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
+  return ReportCudaError(
       cudaStreamWaitEvent(static_cast<cudaStream_t>(stream), static_cast<cudaEvent_t>(event), 0),
       "let a stream wait for an event", error);
 }
@@ -189,63 +189,63 @@ int IsCapturing(void* stream, std::int32_t* capturing, hora_cuda_error* error) {
   *capturing = 0;
   // CUDA captures no default stream, and while others capture, the question alone is an error.
   if (stream == nullptr || stream == cudaStreamLegacy) return 0;
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   cudaStreamCaptureStatus status = cudaStreamCaptureStatusNone;
   const cudaError_t code = cudaStreamIsCapturing(static_cast<cudaStream_t>(stream), &status);
   *capturing = status != cudaStreamCaptureStatusNone;
-  return Answer(code, "ask whether a stream is captured", error);
+  return ReportCudaError(code, "ask whether a stream is captured", error);
 }
 
 void ExchangeCaptureMode(std::int32_t* mode) {
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   auto exchanged = static_cast<cudaStreamCaptureMode>(*mode);
   cudaThreadExchangeStreamCaptureMode(&exchanged);
   *mode = static_cast<std::int32_t>(exchanged);
 }
 
 int IsDone(void* event, std::int32_t* done, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   const RelaxedCaptureGuard beside;
   const cudaError_t code = cudaEventQuery(static_cast<cudaEvent_t>(event));
   *done = code == cudaSuccess;
   if (code == cudaErrorNotReady) return 0;
-  return Answer(code, "ask whether an event has come", error);
+  return ReportCudaError(code, "ask whether an event has come", error);
 }
 
 // --- Memory --------------------------------------------------------------------------------------
 
 int AllocateDevice(std::int32_t device, std::size_t bytes, void** memory, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::Of(device);
+  const ContextGuard on = ContextGuard::Of(device);
   const RelaxedCaptureGuard beside;
   auto code = static_cast<cudaError_t>(on.error());
   *memory = nullptr;
   if (code == cudaSuccess) code = cudaMalloc(memory, bytes);
-  return Answer(code, "allocate memory of the device", error);
+  return ReportCudaError(code, "allocate memory of the device", error);
 }
 
 void FreeDevice(void* memory) {
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   const RelaxedCaptureGuard beside;
   cudaFree(memory);
 }
 
 int AllocatePinned(std::size_t bytes, void** memory, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   const RelaxedCaptureGuard beside;
   *memory = nullptr;
-  return Answer(cudaHostAlloc(memory, bytes, cudaHostAllocPortable), "pin memory of the host",
+  return ReportCudaError(cudaHostAlloc(memory, bytes, cudaHostAllocPortable), "pin memory of the host",
                 error);
 }
 
 void FreePinned(void* memory) {
-  const OnDevice on = OnDevice::Any();
+  const ContextGuard on = ContextGuard::Any();
   const RelaxedCaptureGuard beside;
   cudaFreeHost(memory);
 }
 
 int Copy(void* to, const void* from, std::size_t bytes, void* stream, hora_cuda_error* error) {
-  const OnDevice on = OnDevice::OfStream(stream);
-  return Answer(
+  const ContextGuard on = ContextGuard::OfStream(stream);
+  return ReportCudaError(
       cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, static_cast<cudaStream_t>(stream)),
       "copy", error);
 }
@@ -278,7 +278,7 @@ constexpr hora_cuda kTable{
 
 }  // namespace
 
-int Answer(int code, const char* what, hora_cuda_error* error) {
+int ReportCudaError(int code, const char* what, hora_cuda_error* error) {
   const auto answer = static_cast<cudaError_t>(code);
   if (answer == cudaSuccess) return 0;
   int device = -1;
@@ -291,7 +291,7 @@ int Answer(int code, const char* what, hora_cuda_error* error) {
   return code;
 }
 
-int Refuse(const char* why, hora_cuda_error* error) {
+int ReportInvalidArgument(const char* why, hora_cuda_error* error) {
   std::snprintf(error->text, sizeof(error->text), "%s", why);
   error->lost = 0;
   return cudaErrorInvalidValue;
