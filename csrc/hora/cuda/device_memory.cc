@@ -164,8 +164,8 @@ Result<std::byte*> DeviceBuffer::Grow(std::size_t wanted, std::size_t& got) {
   Result<std::byte*> memory = source_.allocate(got);
   const auto is_short = [&] { return !memory && memory.error().code() == StatusCode::kResource; };
   if (is_short() && got != wanted) memory = source_.allocate(got = wanted);
-  if (is_short() && make_room_) {
-    make_room_();
+  if (is_short() && reclaim_memory_) {
+    reclaim_memory_();
     memory = source_.allocate(wanted);
   }
   if (!is_short()) return memory;

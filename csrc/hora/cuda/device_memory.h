@@ -99,7 +99,7 @@ using MakeRoom = std::function<void()>;
 class DeviceBuffer {
  public:
   DeviceBuffer(DeviceMemorySource source, int device, MakeRoom make_room = {})
-      : source_(std::move(source)), device_(device), make_room_(std::move(make_room)) {}
+      : source_(std::move(source)), device_(device), reclaim_memory_(std::move(make_room)) {}
   DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device, MakeRoom make_room = {})
       : DeviceBuffer(DeviceMemorySource::OfRuntime(std::move(runtime), device), device,
                      std::move(make_room)) {}
@@ -119,7 +119,7 @@ class DeviceBuffer {
 
   const DeviceMemorySource source_;
   const int device_;
-  const MakeRoom make_room_;
+  const MakeRoom reclaim_memory_;
   std::byte* data_ = nullptr;
   std::size_t bytes_ = 0;
   std::vector<std::byte*> outgrown_;
