@@ -25,7 +25,7 @@ class alignas(64) Doorbell {
   // Costs three loads of one cache line when nobody needs waking.
   void Ring(bool urgent) {
     const bool wake = sleepers(Sleep::kWaiting) != 0 ||
-                      (sleepers(Sleep::kBackup) != 0 && (urgent || attendants_.load() == 0)) ||
+                      (sleepers(Sleep::kBackup) != 0 && (urgent || pollers_.load() == 0)) ||
                       (urgent && sleepers(Sleep::kIdle) != 0);
     if (!wake) return;
     // A thread that was woken counts as a sleeper until it gets a core, which can take hundreds of
@@ -38,9 +38,9 @@ class alignas(64) Doorbell {
 
   // While a thread of the owner attends, it promises to look at everything again before it ends, so
   // that ordinary rings need not wake the owner's backup.
-  void BeginAttending() { attendants_.fetch_add(1); }
-  void EndAttending() { attendants_.fetch_sub(1); }
-  bool attended() const { return attendants_.load() != 0; }
+  void BeginAttending() { pollers_.fetch_add(1); }
+  void EndAttending() { pollers_.fetch_sub(1); }
+  bool attended() const { return pollers_.load() != 0; }
 
   // Sleeps until rung or the deadline; returns at once when `ready()` is true after registering.
   template <class Ready>
@@ -69,7 +69,7 @@ class alignas(64) Doorbell {
   std::atomic<std::uint64_t> sleeps_{0};        // that have begun
   std::atomic<std::uint64_t> sleeps_ended_{0};  // the first so many need no other ring
   // Changes with every operation; in a line of its own, it costs those who ring nothing.
-  alignas(64) std::atomic<std::uint32_t> attendants_{0};
+  alignas(64) std::atomic<std::uint32_t> pollers_{0};
 };
 
 }  // namespace hora
