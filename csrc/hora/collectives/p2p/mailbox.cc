@@ -154,7 +154,7 @@ Status Mailbox::MoveOut(int rank) {
     if (!*flushed) return Status::Ok();
     const Done done = std::move(first.done);
     peer.outgoing.pop_front();
-    End(done, Status::Ok(), rank, &unsent_);
+    Complete(done, Status::Ok(), rank, &unsent_);
   }
   return Status::Ok();
 }
@@ -218,12 +218,12 @@ void Mailbox::Deliver(const Awaited& taker, const Header& header, int rank) {
                    "{}: both need the same shape and type",
                    names_.Of(rank), header.bytes, taker.tag, names_.Of(rank_), taker.into.size());
   }
-  End(taker.done, std::move(status), rank);
+  Complete(taker.done, std::move(status), rank);
 }
 
 void Mailbox::EndSends(int rank) {
   for (const Outgoing& each : std::exchange(At(rank).outgoing, {})) {
-    End(each.done, HasLeft("send it a message", each.header.tag, rank), rank, &unsent_);
+    Complete(each.done, HasLeft("send it a message", each.header.tag, rank), rank, &unsent_);
   }
 }
 
@@ -237,7 +237,7 @@ void Mailbox::EndReceives(int rank) {
   std::deque<Awaited> others;
   for (Awaited& each : awaited_) {
     if (each.from == rank || (each.from == kAnyRank && is_last)) {
-      End(each.done, HasLeft("receive its message", each.tag, rank), rank);
+      Complete(each.done, HasLeft("receive its message", each.tag, rank), rank);
     } else {
       others.push_back(std::move(each));
     }
@@ -250,7 +250,7 @@ Status Mailbox::HasLeft(std::string_view what, std::int32_t tag, int rank) const
                names_.Of(rank), names_.Of(rank_), what, tag);
 }
 
-void Mailbox::End(const Done& done, Status status, int peer, std::atomic<std::size_t>* also) {
+void Mailbox::Complete(const Done& done, Status status, int peer, std::atomic<std::size_t>* also) {
   pending_.fetch_sub(1);
   if (also != nullptr) also->fetch_sub(1);
   done(std::move(status), peer);
@@ -317,15 +317,15 @@ void Mailbox::Close(const Status& cause) {
   for (int rank = 0; rank < static_cast<int>(peers_.size()); ++rank) {
     Peer& peer = At(rank);
     for (const Outgoing& each : std::exchange(peer.outgoing, {})) {
-      End(each.done, cause, rank, &unsent_);
+      Complete(each.done, cause, rank, &unsent_);
     }
     if (peer.incoming.taker)
-      End(std::exchange(peer.incoming.taker, std::nullopt)->done, cause, rank);
+      Complete(std::exchange(peer.incoming.taker, std::nullopt)->done, cause, rank);
     if (peer.stream != nullptr) peer.stream->Close();
     peer.is_gone = true;
     Refresh(rank);
   }
-  for (const Awaited& each : std::exchange(awaited_, {})) End(each.done, cause, each.from);
+  for (const Awaited& each : std::exchange(awaited_, {})) Complete(each.done, cause, each.from);
 }
 
 }  // namespace hora

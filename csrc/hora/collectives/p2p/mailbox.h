@@ -117,7 +117,7 @@ class Mailbox {
   void EndSends(int peer);
   void EndReceives(int peer);
   Status HasLeft(std::string_view what, std::int32_t tag, int peer) const;
-  void End(const Done& done, Status status, int peer, std::atomic<std::size_t>* also = nullptr);
+  void Complete(const Done& done, Status status, int peer, std::atomic<std::size_t>* also = nullptr);
   void Refresh(int peer);
 
   const int rank_;
