@@ -48,7 +48,7 @@ class CompressedBackend::Exchange {
   Status Run() {
     const std::uint64_t elements = call_.bytes_per_rank[0] / element_bytes_;
     const std::uint64_t steps = CeilDivide(elements, kExchangedElements);
-    const Share share(elements, steps);
+    const EvenSplit share(elements, steps);
     for (std::uint64_t step = 0; step < steps; ++step) {
       Cut(share.OffsetAt(step), share.BytesAt(step));
       if (Status status = BringTogether(); !status.ok()) return status;
@@ -86,7 +86,7 @@ class CompressedBackend::Exchange {
 
   // Elements [begin, begin + count) of the batch, an even slice for each rank.
   void Cut(std::uint64_t begin, std::uint64_t count) {
-    const Share share(count, slices_.size());
+    const EvenSplit share(count, slices_.size());
     Place at;
     for (std::size_t rank = 0; rank < slices_.size(); ++rank) {
       Slice& slice = slices_[rank];
@@ -104,8 +104,8 @@ class CompressedBackend::Exchange {
       slice.size = {at.elements - slice.begin.elements, at.brought - slice.begin.brought,
                     at.sums - slice.begin.sums};
     }
-    Room(memory_.sent, at.brought);
-    Room(memory_.results, at.sums);
+    EnsureCapacity(memory_.sent, at.brought);
+    EnsureCapacity(memory_.results, at.sums);
   }
 
   // As far as it lies in one piece everywhere: in one tensor, on every rank alike.
@@ -151,7 +151,7 @@ class CompressedBackend::Exchange {
 
   Status BringTogether() {
     CollectiveCall bring = Move(OpKind::kAlltoall);
-    std::byte* next = Room(memory_.received, own().size.brought * (slices_.size() - 1)).data();
+    std::byte* next = EnsureCapacity(memory_.received, own().size.brought * (slices_.size() - 1)).data();
     for (const Slice& from : slices_) {
       for (const Slice& to : slices_) {
         bring.bytes_per_rank.push_back(&from == &to ? 0 : to.size.brought);

@@ -12,17 +12,17 @@
 namespace hora {
 
 // Memory that steps pass through; grows to what a step needs, and is kept.
-inline std::span<std::byte> Room(std::vector<std::byte>& memory, std::size_t bytes) {
+inline std::span<std::byte> EnsureCapacity(std::vector<std::byte>& memory, std::size_t bytes) {
   if (memory.size() < bytes) memory.resize(bytes);
   return std::span(memory).first(bytes);
 }
 
 // What one rank moves to another (or to all) in as many steps as everybody takes: even shares, of
 // whole elements and cache lines.
-class Share {
+class EvenSplit {
  public:
-  Share() = default;
-  Share(std::uint64_t total, std::uint64_t steps)
+  EvenSplit() = default;
+  EvenSplit(std::uint64_t total, std::uint64_t steps)
       : total_(total), bytes_(steps == 0 ? 0 : CeilDivide(CeilDivide(total, steps), 64) * 64) {}
 
   std::uint64_t OffsetAt(std::uint64_t step) const { return std::min(step * bytes_, total_); }

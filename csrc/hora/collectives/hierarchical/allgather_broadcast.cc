@@ -7,7 +7,7 @@ namespace hora {
 // Inside, every rank gets the blocks of its host; column l brings part l of them to the other
 // hosts, and hands out what it gets from there. All of it lies in the outputs from the beginning.
 Status HierarchicalBackend::Allgather(CollectiveCall& call) {
-  CollectiveCall own = PartialCall(call, OpKind::kAllgather, local_size());
+  CollectiveCall own = MakeSubCall(call, OpKind::kAllgather, local_size());
   own.inputs = call.inputs;
   for (int i = 0; i < local_size(); ++i) {
     const auto source = static_cast<std::size_t>(layout_.first_of(host_) + i);
@@ -16,12 +16,12 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   }
   if (Status status = inside_->Execute(own); !status.ok()) return status;
 
-  CollectiveCall across = PartialCall(call, OpKind::kAllgather, layout_.hosts());
-  std::vector<StreamOfParts> foreign(static_cast<std::size_t>(local_size()));
+  CollectiveCall across = MakeSubCall(call, OpKind::kAllgather, layout_.hosts());
+  std::vector<ByteStreamBuilder> foreign(static_cast<std::size_t>(local_size()));
   for (int host = 0; host < layout_.hosts(); ++host) {
     const HostBlocks blocks(layout_, host, call.bytes_per_rank);
     for (int i = 0; i < local_size(); ++i) {
-      const ByteRange part = PartOfColumn({0, blocks.bytes()}, i, columns_);
+      const ByteRange part = ColumnRange({0, blocks.bytes()}, i, columns_);
       if (host != host_) blocks.Add(call.outputs, part, foreign[static_cast<std::size_t>(i)]);
       if (i != local_) continue;
       across.bytes_per_rank.push_back(part.bytes());
@@ -32,8 +32,8 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   if (has_column()) {
     if (Status status = across_->Execute(across); !status.ok()) return status;
   }
-  CollectiveCall gather = PartialCall(call, OpKind::kAllgather, local_size());
-  for (StreamOfParts& parts : foreign) {
+  CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
+  for (ByteStreamBuilder& parts : foreign) {
     gather.outputs.push_back(parts.Take());
     gather.bytes_per_rank.push_back(gather.outputs.back().size());
   }
@@ -48,21 +48,21 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
   ByteStream& output = call.outputs[0];
   const std::uint64_t steps =
       CeilDivide(total, column_piece_bytes_ * static_cast<std::uint64_t>(columns_));
-  const Share share(total, steps);
+  const EvenSplit share(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = WindowAt(share, step);
+    const ByteRange window = StepRange(share, step);
     Status status;
     if (host_ == root_host) {
-      CollectiveCall first = PartialCall(call, OpKind::kBroadcast, local_size());
+      CollectiveCall first = MakeSubCall(call, OpKind::kBroadcast, local_size());
       first.params.root_rank = layout_.local_of(call.params.root_rank);
       first.bytes_per_rank = {window.bytes()};
       if (rank_ == call.params.root_rank) first.inputs = {PartOf(call.inputs[0], window)};
       first.outputs = {PartOf(output, window)};
       status = inside_->Execute(first);
     }
-    const ByteRange own = PartOfColumn(window, local_, columns_);
+    const ByteRange own = ColumnRange(window, local_, columns_);
     if (status.ok() && has_column()) {
-      CollectiveCall across = PartialCall(call, OpKind::kBroadcast, layout_.hosts());
+      CollectiveCall across = MakeSubCall(call, OpKind::kBroadcast, layout_.hosts());
       across.params.root_rank = root_host;
       across.bytes_per_rank = {own.bytes()};
       across.inputs = {PartOf(output, own)};
@@ -70,9 +70,9 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
       status = across_->Execute(across);
     }
     if (status.ok() && host_ != root_host && local_size() > 1) {
-      CollectiveCall gather = PartialCall(call, OpKind::kAllgather, local_size());
+      CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
       for (int i = 0; i < local_size(); ++i) {
-        const ByteRange part = PartOfColumn(window, i, columns_);
+        const ByteRange part = ColumnRange(window, i, columns_);
         gather.bytes_per_rank.push_back(part.bytes());
         gather.outputs.push_back(PartOf(output, part));
       }

@@ -22,7 +22,7 @@ bool MayBeCutAnywhere(const CollectiveCall& call, int hosts) {
 Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   if (total == 0) return Status::Ok();
-  if (MustBeExact(call)) return ExactAllreduce(call);
+  if (NeedsExactReduction(call)) return ExactAllreduce(call);
   if (total <= std::max(small_bytes_, kFewBytes)) return SmallAllreduce(call);
   ByteStream& input = call.inputs[0];
   ByteStream& output = call.outputs[0];
@@ -30,16 +30,16 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
                                         ? std::min(column_piece_bytes_, kCachedPieceBytes)
                                         : column_piece_bytes_;
   const std::uint64_t steps = CeilDivide(total, piece_bytes * static_cast<std::uint64_t>(columns_));
-  const Share share(total, steps);
+  const EvenSplit share(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = WindowAt(share, step);
-    const ByteRange own = PartOfColumn(window, local_, columns_);
-    CollectiveCall scatter = PartialCall(call, OpKind::kReducescatter, local_size());
-    CollectiveCall across = PartialCall(call, OpKind::kAllreduce, layout_.hosts());
-    CollectiveCall gather = PartialCall(call, OpKind::kAllgather, local_size());
-    ScaleInside(call, scatter, across);
+    const ByteRange window = StepRange(share, step);
+    const ByteRange own = ColumnRange(window, local_, columns_);
+    CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
+    CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
+    CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
+    DistributeScaling(call, scatter, across);
     for (int l = 0; l < local_size(); ++l) {
-      const ByteRange part = PartOfColumn(window, l, columns_);
+      const ByteRange part = ColumnRange(window, l, columns_);
       scatter.bytes_per_rank.push_back(part.bytes());
       scatter.inputs.push_back(PartOf(input, part));
       gather.outputs.push_back(PartOf(output, part));
@@ -49,7 +49,7 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
     gather.inputs = across.inputs = across.outputs = scatter.outputs;
     across.bytes_per_rank = {own.bytes()};
     across.params.compression = call.params.compression;
-    if (!call.errors.empty()) across.errors = PartOf(call.errors, ErrorsOf(own, call.params.dtype));
+    if (!call.errors.empty()) across.errors = PartOf(call.errors, ResidualRangeOf(own, call.params.dtype));
     Status status = inside_->Execute(scatter);
     if (status.ok() && has_column()) status = across_->Execute(across);
     if (status.ok()) status = inside_->Execute(gather);
@@ -59,16 +59,16 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
 }
 
 Status HierarchicalBackend::SmallAllreduce(CollectiveCall& call) {
-  CollectiveCall inside = PartialCall(call, OpKind::kAllreduce, local_size());
-  CollectiveCall across = PartialCall(call, OpKind::kAllreduce, layout_.hosts());
-  ScaleInside(call, inside, across);
+  CollectiveCall inside = MakeSubCall(call, OpKind::kAllreduce, local_size());
+  CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
+  DistributeScaling(call, inside, across);
   inside.bytes_per_rank = across.bytes_per_rank = call.bytes_per_rank;
   inside.inputs = call.inputs;
   inside.outputs = across.inputs = across.outputs = call.outputs;
   Status status = inside_->Execute(inside);
   if (status.ok() && local_ == 0) status = across_->Execute(across);
   if (!status.ok() || local_size() == 1) return status;
-  CollectiveCall result = PartialCall(call, OpKind::kBroadcast, local_size());
+  CollectiveCall result = MakeSubCall(call, OpKind::kBroadcast, local_size());
   result.params.root_rank = 0;
   result.bytes_per_rank = call.bytes_per_rank;
   if (local_ == 0) result.inputs = call.outputs;
@@ -81,27 +81,27 @@ Status HierarchicalBackend::ExactAllreduce(CollectiveCall& call) {
   const int size = layout_.size();
   const std::uint64_t total = call.bytes_per_rank[0];
   const std::uint64_t steps = CeilDivide(total, column_piece_bytes_);
-  const Share share(total, steps);
+  const EvenSplit share(total, steps);
   const bool brings = !call.absent.Contains(rank_);
   const ReduceSpec spec = SpecOf(call);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = WindowAt(share, step);
-    const std::uint64_t own = PartOfColumn(window, rank_, size).bytes();
+    const ByteRange window = StepRange(share, step);
+    const std::uint64_t own = ColumnRange(window, rank_, size).bytes();
     std::byte* const operands =
-        Room(operands_, static_cast<std::size_t>(own) * static_cast<std::size_t>(size)).data();
-    CollectiveCall bring = PartialCall(call, OpKind::kAlltoall, size);
-    CollectiveCall gather = PartialCall(call, OpKind::kAllgather, size);
+        EnsureCapacity(operands_, static_cast<std::size_t>(own) * static_cast<std::size_t>(size)).data();
+    CollectiveCall bring = MakeSubCall(call, OpKind::kAlltoall, size);
+    CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, size);
     std::vector<const std::byte*> sources;
     for (int r = 0; r < size; ++r) {
-      const ByteRange part = PartOfColumn(window, r, size);
+      const ByteRange part = ColumnRange(window, r, size);
       const bool has = !call.absent.Contains(r);
       for (int d = 0; d < size; ++d) {
-        bring.bytes_per_rank.push_back(has ? PartOfColumn(window, d, size).bytes() : 0);
+        bring.bytes_per_rank.push_back(has ? ColumnRange(window, d, size).bytes() : 0);
       }
       bring.inputs.push_back(brings ? PartOf(call.inputs[0], part) : ByteStream());
       const std::span operand(operands + static_cast<std::size_t>(r) * own,
                               has ? static_cast<std::size_t>(own) : 0);
-      bring.outputs.push_back(StreamOfParts().Add(operand).Take());
+      bring.outputs.push_back(ByteStreamBuilder().Add(operand).Take());
       if (has) sources.push_back(operand.data());
       gather.bytes_per_rank.push_back(part.bytes());
       gather.outputs.push_back(PartOf(call.outputs[0], part));

@@ -40,7 +40,7 @@ class AlltoallPlan {
   ByteRange PartOfHost(int from, int to, std::uint64_t step, int column) const {
     const std::uint64_t total =
         between_[static_cast<std::size_t>(from) * hosts_ + static_cast<std::size_t>(to)];
-    return PartOfColumn(WindowAt(Share(total, steps_), step), column, layout_.columns());
+    return ColumnRange(StepRange(EvenSplit(total, steps_), step), column, layout_.columns());
   }
 
   // Calls visit(sender, receiver, range of their block, its place in the part) for each block that
@@ -80,9 +80,9 @@ struct AlltoallStep {
   CollectiveCall hand_out;
 };
 
-std::vector<ByteStream> Taken(std::vector<StreamOfParts>& parts) {
+std::vector<ByteStream> Taken(std::vector<ByteStreamBuilder>& parts) {
   std::vector<ByteStream> streams;
-  for (StreamOfParts& part : parts) streams.push_back(part.Take());
+  for (ByteStreamBuilder& part : parts) streams.push_back(part.Take());
   return streams;
 }
 
@@ -99,12 +99,12 @@ class StepOfRank {
 
   AlltoallStep Make(CollectiveCall& call, std::vector<std::byte>& scratch) const {
     const int hosts = layout_.hosts();
-    AlltoallStep calls{PartialCall(call, OpKind::kAlltoall, static_cast<int>(ranks_)),
-                       PartialCall(call, OpKind::kAlltoall, hosts),
-                       PartialCall(call, OpKind::kAlltoall, static_cast<int>(ranks_))};
+    AlltoallStep calls{MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_)),
+                       MakeSubCall(call, OpKind::kAlltoall, hosts),
+                       MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_))};
     std::size_t room = 0;
     for (int h = 0; h < hosts; ++h) room += PartBytes(host_, h) + PartBytes(h, host_);
-    std::span<std::byte> memory = Room(scratch, room);
+    std::span<std::byte> memory = EnsureCapacity(scratch, room);
     const auto take = [&](std::size_t bytes) {
       const std::span<std::byte> taken = memory.first(bytes);
       memory = memory.subspan(bytes);
@@ -115,8 +115,8 @@ class StepOfRank {
     for (int h = 0; h < hosts; ++h) {
       leaving.push_back(take(PartBytes(host_, h)));
       arriving.push_back(take(PartBytes(h, host_)));
-      calls.across.inputs.push_back(StreamOfParts().Add(leaving.back()).Take());
-      calls.across.outputs.push_back(StreamOfParts().Add(arriving.back()).Take());
+      calls.across.inputs.push_back(ByteStreamBuilder().Add(leaving.back()).Take());
+      calls.across.outputs.push_back(ByteStreamBuilder().Add(arriving.back()).Take());
       for (int to = 0; to < hosts; ++to) {
         calls.across.bytes_per_rank.push_back(PartBytes(h, to));
       }
@@ -137,8 +137,8 @@ class StepOfRank {
   }
 
   void Collect(CollectiveCall& call, const Memory& leaving, CollectiveCall& collect) const {
-    std::vector<StreamOfParts> inputs(ranks_);
-    std::vector<StreamOfParts> outputs(ranks_);
+    std::vector<ByteStreamBuilder> inputs(ranks_);
+    std::vector<ByteStreamBuilder> outputs(ranks_);
     collect.bytes_per_rank.resize(ranks_ * ranks_);
     for (int to = 0; to < layout_.hosts(); ++to) {
       for (std::size_t column = 0; column < ranks_; ++column) {
@@ -160,8 +160,8 @@ class StepOfRank {
   }
 
   void HandOut(CollectiveCall& call, const Memory& arriving, CollectiveCall& hand_out) const {
-    std::vector<StreamOfParts> inputs(ranks_);
-    std::vector<StreamOfParts> outputs(ranks_);
+    std::vector<ByteStreamBuilder> inputs(ranks_);
+    std::vector<ByteStreamBuilder> outputs(ranks_);
     hand_out.bytes_per_rank.resize(ranks_ * ranks_);
     for (int from = 0; from < layout_.hosts(); ++from) {
       for (std::size_t column = 0; column < ranks_; ++column) {
@@ -208,7 +208,7 @@ Status HierarchicalBackend::Alltoall(CollectiveCall& call) {
 
 // What stays on this host.
 Status HierarchicalBackend::AlltoallInside(CollectiveCall& call) {
-  CollectiveCall inside = PartialCall(call, OpKind::kAlltoall, local_size());
+  CollectiveCall inside = MakeSubCall(call, OpKind::kAlltoall, local_size());
   const int first = layout_.first_of(host_);
   for (int s = first; s < first + local_size(); ++s) {
     for (int d = first; d < first + local_size(); ++d) {

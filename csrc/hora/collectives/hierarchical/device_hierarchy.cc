@@ -27,10 +27,10 @@ bool DeviceHierarchy::GoesInLayers(const CollectiveCall& call) const {
     case OpKind::kBroadcast:
       return true;
     case OpKind::kAllreduce: {
-      if (call.params.reduce_op == ReduceOp::kAdasum || MustBeExact(call)) return false;
-      CollectiveCall inside = PartialCall(call, OpKind::kAllreduce, 1);
-      CollectiveCall across = PartialCall(call, OpKind::kAllreduce, 1);
-      ScaleInside(call, inside, across);
+      if (call.params.reduce_op == ReduceOp::kAdasum || NeedsExactReduction(call)) return false;
+      CollectiveCall inside = MakeSubCall(call, OpKind::kAllreduce, 1);
+      CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, 1);
+      DistributeScaling(call, inside, across);
       // Inside the only host it is done in one step, with all scales.
       return inside_.Supports(has_layers_ ? inside.params : call.params);
     }

@@ -8,7 +8,7 @@
 
 namespace hora {
 
-bool MustBeExact(const CollectiveCall& call) {
+bool NeedsExactReduction(const CollectiveCall& call) {
   if (!call.absent.empty()) return true;
   const ReduceOp op = call.params.reduce_op;
   const bool scales = call.params.prescale != 1.0 || call.params.postscale != 1.0;

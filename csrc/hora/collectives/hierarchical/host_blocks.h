@@ -28,7 +28,7 @@ class HostBlocks {
   }
 
   // Of the streams of all ranks: the part of this host's.
-  void Add(std::vector<ByteStream>& streams, ByteRange part, StreamOfParts& to) const {
+  void Add(std::vector<ByteStream>& streams, ByteRange part, ByteStreamBuilder& to) const {
     for (int i = 0; i < static_cast<int>(ends_.size()); ++i) {
       const ByteRange shared = Overlap(part, of(i));
       if (shared.bytes() == 0) continue;
@@ -37,7 +37,7 @@ class HostBlocks {
     }
   }
   ByteStream StreamOf(std::vector<ByteStream>& streams, ByteRange part) const {
-    StreamOfParts parts;
+    ByteStreamBuilder parts;
     Add(streams, part, parts);
     return parts.Take();
   }

@@ -28,7 +28,7 @@ inline ByteRange Overlap(ByteRange a, ByteRange b) {
 
 // Column `column`'s part of `window`: even, of whole cache lines; nothing for ranks without a
 // column.
-inline ByteRange PartOfColumn(ByteRange window, int column, int columns) {
+inline ByteRange ColumnRange(ByteRange window, int column, int columns) {
   const std::uint64_t lines = CeilDivide(window.bytes(), 64);
   const auto cut = [&](int l) {
     const std::uint64_t line = lines * static_cast<std::uint64_t>(std::min(l, columns)) /
@@ -38,19 +38,19 @@ inline ByteRange PartOfColumn(ByteRange window, int column, int columns) {
   return {cut(column), cut(column + 1)};
 }
 
-inline ByteRange WindowAt(const Share& share, std::uint64_t step) {
+inline ByteRange StepRange(const EvenSplit& share, std::uint64_t step) {
   return {share.OffsetAt(step), share.OffsetAt(step + 1)};
 }
 
 // Puts together a stream of parts of others.
-class StreamOfParts {
+class ByteStreamBuilder {
  public:
-  StreamOfParts& Add(ByteStream& stream, ByteRange range) {
+  ByteStreamBuilder& Add(ByteStream& stream, ByteRange range) {
     stream.ForEachPiece(range.begin, range.bytes(),
                         [this](std::span<std::byte> piece) { segments_.push_back(piece); });
     return *this;
   }
-  StreamOfParts& Add(std::span<std::byte> memory) {
+  ByteStreamBuilder& Add(std::span<std::byte> memory) {
     if (!memory.empty()) segments_.push_back(memory);
     return *this;
   }
@@ -61,17 +61,17 @@ class StreamOfParts {
 };
 
 inline ByteStream PartOf(ByteStream& stream, ByteRange range) {
-  return StreamOfParts().Add(stream, range).Take();
+  return ByteStreamBuilder().Add(stream, range).Take();
 }
 
 // The part of CollectiveCall::errors that belongs to a part of a batch.
-inline ByteRange ErrorsOf(ByteRange part, DType dtype) {
+inline ByteRange ResidualRangeOf(ByteRange part, DType dtype) {
   const std::uint64_t element = SizeOf(dtype);
   return {part.begin / element * sizeof(float), part.end / element * sizeof(float)};
 }
 
 // A part of `call`, for `size` ranks: without scales and divisor.
-inline CollectiveCall PartialCall(const CollectiveCall& call, OpKind kind, int size) {
+inline CollectiveCall MakeSubCall(const CollectiveCall& call, OpKind kind, int size) {
   CollectiveCall part;
   part.params.kind = kind;
   part.params.dtype = call.params.dtype;
@@ -86,7 +86,7 @@ inline CollectiveCall PartialCall(const CollectiveCall& call, OpKind kind, int s
 
 // The factors of a reduction in two steps, inside the hosts and across them. Sums are scaled and
 // divided in the first, so that halves do not leave their range on the way.
-inline void ScaleInside(const CollectiveCall& call, CollectiveCall& inside,
+inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside,
                         CollectiveCall& across) {
   const ReduceOp op = call.params.reduce_op;
   inside.params.prescale = call.params.prescale;
@@ -100,6 +100,6 @@ inline void ScaleInside(const CollectiveCall& call, CollectiveCall& inside,
 }
 
 // Whether sums of sums would be others than the sums of all: see HierarchicalBackend.
-bool MustBeExact(const CollectiveCall& call);
+bool NeedsExactReduction(const CollectiveCall& call);
 
 }  // namespace hora

@@ -12,7 +12,7 @@ namespace hora {
 // inside this host and sends it there; what it gets it hands out to the ranks whose blocks it is
 // of.
 Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
-  if (MustBeExact(call)) return ExactReducescatter(call);
+  if (NeedsExactReduction(call)) return ExactReducescatter(call);
   const std::uint64_t total =
       std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0});
   const std::uint64_t steps =
@@ -22,13 +22,13 @@ Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
   const HostBlocks& own = blocks[static_cast<std::size_t>(host_)];
   for (std::uint64_t step = 0; step < steps; ++step) {
     const auto part_of = [&](const HostBlocks& host, int column) {
-      return PartOfColumn(WindowAt(Share(host.bytes(), steps), step), column, columns_);
+      return ColumnRange(StepRange(EvenSplit(host.bytes(), steps), step), column, columns_);
     };
-    CollectiveCall scatter = PartialCall(call, OpKind::kReducescatter, local_size());
-    CollectiveCall across = PartialCall(call, OpKind::kReducescatter, layout_.hosts());
-    ScaleInside(call, scatter, across);
+    CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
+    CollectiveCall across = MakeSubCall(call, OpKind::kReducescatter, layout_.hosts());
+    DistributeScaling(call, scatter, across);
     for (int i = 0; i < local_size(); ++i) {
-      StreamOfParts parts;
+      ByteStreamBuilder parts;
       for (const HostBlocks& host : blocks) host.Add(call.inputs, part_of(host, i), parts);
       scatter.inputs.push_back(parts.Take());
       scatter.bytes_per_rank.push_back(scatter.inputs.back().size());
@@ -36,26 +36,26 @@ Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
     const std::size_t sums = scatter.bytes_per_rank[static_cast<std::size_t>(local_)];
     const ByteRange mine = part_of(own, local_);
     const std::span<std::byte> memory =
-        Room(scratch_, sums + static_cast<std::size_t>(mine.bytes()));
+        EnsureCapacity(scratch_, sums + static_cast<std::size_t>(mine.bytes()));
     const std::span<std::byte> result = memory.subspan(sums);
-    scatter.outputs = {StreamOfParts().Add(memory.first(sums)).Take()};
+    scatter.outputs = {ByteStreamBuilder().Add(memory.first(sums)).Take()};
     for (const HostBlocks& host : blocks) {
       const ByteRange part = part_of(host, local_);
       const std::uint64_t at = std::accumulate(across.bytes_per_rank.begin(),
                                                across.bytes_per_rank.end(), std::uint64_t{0});
       across.inputs.push_back(
-          StreamOfParts().Add(memory.subspan(at, static_cast<std::size_t>(part.bytes()))).Take());
+          ByteStreamBuilder().Add(memory.subspan(at, static_cast<std::size_t>(part.bytes()))).Take());
       across.bytes_per_rank.push_back(part.bytes());
     }
-    across.outputs = {StreamOfParts().Add(result).Take()};
-    CollectiveCall hand_out = PartialCall(call, OpKind::kAlltoall, local_size());
+    across.outputs = {ByteStreamBuilder().Add(result).Take()};
+    CollectiveCall hand_out = MakeSubCall(call, OpKind::kAlltoall, local_size());
     for (int i = 0; i < local_size(); ++i) {
       for (int d = 0; d < local_size(); ++d) {
         hand_out.bytes_per_rank.push_back(Overlap(part_of(own, i), own.of(d)).bytes());
       }
       const ByteRange to = Overlap(mine, own.of(i));
       hand_out.inputs.push_back(
-          StreamOfParts()
+          ByteStreamBuilder()
               .Add(result.subspan(to.bytes() == 0 ? 0 : to.begin - mine.begin, to.bytes()))
               .Take());
       const ByteRange block = own.of(local_);
@@ -83,19 +83,19 @@ Status HierarchicalBackend::ExactReducescatter(CollectiveCall& call) {
   const ReduceSpec spec = SpecOf(call);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const auto window_of = [&](std::size_t r) {
-      return WindowAt(Share(call.bytes_per_rank[r], steps), step);
+      return StepRange(EvenSplit(call.bytes_per_rank[r], steps), step);
     };
     const ByteRange own = window_of(self);
     const auto bytes = static_cast<std::size_t>(own.bytes());
-    std::byte* const operands = Room(operands_, bytes * static_cast<std::size_t>(size)).data();
-    CollectiveCall bring = PartialCall(call, OpKind::kAlltoall, size);
+    std::byte* const operands = EnsureCapacity(operands_, bytes * static_cast<std::size_t>(size)).data();
+    CollectiveCall bring = MakeSubCall(call, OpKind::kAlltoall, size);
     std::vector<const std::byte*> sources;
     for (std::size_t r = 0; r < static_cast<std::size_t>(size); ++r) {
       for (std::size_t d = 0; d < static_cast<std::size_t>(size); ++d) {
         bring.bytes_per_rank.push_back(window_of(d).bytes());
       }
       bring.inputs.push_back(PartOf(call.inputs[r], window_of(r)));
-      bring.outputs.push_back(StreamOfParts().Add({operands + r * bytes, bytes}).Take());
+      bring.outputs.push_back(ByteStreamBuilder().Add({operands + r * bytes, bytes}).Take());
       sources.push_back(operands + r * bytes);
     }
     if (Status status = Alltoall(bring); !status.ok()) return status;

@@ -75,7 +75,7 @@ class PiecewiseAllreduce {
   Status ByLibrary(std::size_t at, std::size_t count) {
     std::byte* direct = InOnePiece(output_, at, count, element_bytes_);
     const std::span<std::byte> buffer =
-        direct != nullptr ? std::span(direct, count) : Room(staging_.second, count);
+        direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging_.second, count);
     std::byte* to = buffer.data();
     call_.inputs[0].ForEachPiece(at, count, [&](std::span<std::byte> piece) {
       if (spec_.prescale != 1.0) {
@@ -111,7 +111,7 @@ class PiecewiseAllreduce {
   const std::byte* Operand(std::size_t at, std::size_t count, std::vector<std::byte>& memory) {
     if (!brings_) return nullptr;
     if (const std::byte* direct = InOnePiece(call_.inputs[0], at, count)) return direct;
-    const std::span<std::byte> room = Room(memory, count);
+    const std::span<std::byte> room = EnsureCapacity(memory, count);
     call_.inputs[0].Gather(at, room);
     return room.data();
   }
@@ -134,7 +134,7 @@ class PiecewiseAllreduce {
   Status Everything(std::size_t at, std::size_t count) {
     const std::byte* const operand = Operand(at, count, staging_.first);
     const std::size_t room = count * static_cast<std::size_t>(group_.size());
-    std::byte* const operands = Room(staging_.second, room).data();
+    std::byte* const operands = EnsureCapacity(staging_.second, room).data();
     if (Status status = group_.Allgather(operand, operands, FromEach(count)); !status.ok()) {
       return status;
     }
@@ -149,12 +149,12 @@ class PiecewiseAllreduce {
     const std::byte* const operand = Operand(at, count, staging_.first);
     const std::vector<std::uint64_t> sends(slices.size(), 0);
     const std::size_t room = static_cast<std::size_t>(own) * slices.size();
-    std::byte* const operands = Room(staging_.second, room).data();
+    std::byte* const operands = EnsureCapacity(staging_.second, room).data();
     Status status = group_.Alltoall(operand, brings_ ? slices : sends, operands, FromEach(own));
     if (!status.ok()) return status;
     ReduceInto(operands, operands, static_cast<std::size_t>(own));
     std::byte* const direct = InOnePiece(output_, at, count);
-    std::byte* const results = direct != nullptr ? direct : Room(staging_.first, count).data();
+    std::byte* const results = direct != nullptr ? direct : EnsureCapacity(staging_.first, count).data();
     status = group_.Allgather(operands, results, slices);
     if (status.ok() && direct == nullptr) output_.Scatter(at, {results, count});
     return status;

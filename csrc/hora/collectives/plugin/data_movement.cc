@@ -7,7 +7,7 @@ namespace hora {
 namespace {
 
 // One step's part of several streams, gathered one after the other into `memory`.
-std::byte* GatherStep(std::vector<ByteStream>& streams, const std::vector<Share>& shares,
+std::byte* GatherStep(std::vector<ByteStream>& streams, const std::vector<EvenSplit>& shares,
                       std::uint64_t step, std::span<std::byte> memory) {
   std::byte* to = memory.data();
   for (std::size_t i = 0; i < streams.size(); ++i) {
@@ -18,7 +18,7 @@ std::byte* GatherStep(std::vector<ByteStream>& streams, const std::vector<Share>
   return memory.data();
 }
 
-void ScatterStep(std::vector<ByteStream>& streams, const std::vector<Share>& shares,
+void ScatterStep(std::vector<ByteStream>& streams, const std::vector<EvenSplit>& shares,
                  std::uint64_t step, const std::byte* from) {
   for (std::size_t i = 0; i < streams.size(); ++i) {
     const std::uint64_t bytes = shares[i].BytesAt(step);
@@ -28,7 +28,7 @@ void ScatterStep(std::vector<ByteStream>& streams, const std::vector<Share>& sha
 }
 
 // What a step moves, by rank, and in all.
-std::uint64_t BytesOfStep(const std::vector<Share>& shares, std::uint64_t step,
+std::uint64_t BytesOfStep(const std::vector<EvenSplit>& shares, std::uint64_t step,
                           std::vector<std::uint64_t>& bytes) {
   std::uint64_t total = 0;
   for (std::size_t i = 0; i < shares.size(); ++i) total += bytes[i] = shares[i].BytesAt(step);
@@ -42,7 +42,7 @@ Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCal
   std::uint64_t total = 0;
   for (const std::uint64_t bytes : call.bytes_per_rank) total += bytes;
   const std::uint64_t steps = CeilDivide(total, staging.piece_bytes);
-  std::vector<Share> shares;
+  std::vector<EvenSplit> shares;
   for (const std::uint64_t bytes : call.bytes_per_rank) shares.emplace_back(bytes, steps);
   std::vector<std::uint64_t> bytes(shares.size());
   for (std::uint64_t step = 0; step < steps; ++step) {
@@ -53,12 +53,12 @@ Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCal
     const bool alias =
         input != nullptr && input == InOnePiece(call.outputs[self], offset, bytes[self]);
     if (bytes[self] > 0 && (input == nullptr || alias)) {
-      const std::span<std::byte> room = Room(staging.first, bytes[self]);
+      const std::span<std::byte> room = EnsureCapacity(staging.first, bytes[self]);
       call.inputs[0].Gather(offset, room);
       input = room.data();
     }
     std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
-    std::byte* const output = direct != nullptr ? direct : Room(staging.second, received).data();
+    std::byte* const output = direct != nullptr ? direct : EnsureCapacity(staging.second, received).data();
     if (Status status = group.Allgather(input, output, bytes); !status.ok()) return status;
     if (direct == nullptr) ScatterStep(call.outputs, shares, step, output);
   }
@@ -81,7 +81,7 @@ Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall
     most = std::max({most, sent, received});
   }
   const std::uint64_t steps = CeilDivide(most, staging.piece_bytes);
-  std::vector<Share> sends, receives;
+  std::vector<EvenSplit> sends, receives;
   for (std::size_t other = 0; other < size; ++other) {
     sends.emplace_back(from_to(self, other), steps);
     receives.emplace_back(from_to(other, self), steps);
@@ -92,9 +92,9 @@ Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall
     const std::uint64_t receiving = BytesOfStep(receives, step, bytes_from);
     const std::byte* input = steps == 1 ? OneAfterTheOther(call.inputs) : nullptr;
     if (input == nullptr)
-      input = GatherStep(call.inputs, sends, step, Room(staging.first, sending));
+      input = GatherStep(call.inputs, sends, step, EnsureCapacity(staging.first, sending));
     std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
-    std::byte* const output = direct != nullptr ? direct : Room(staging.second, receiving).data();
+    std::byte* const output = direct != nullptr ? direct : EnsureCapacity(staging.second, receiving).data();
     Status status = group.Alltoall(input, bytes_to, output, bytes_from);
     if (!status.ok()) return status;
     if (direct == nullptr) ScatterStep(call.outputs, receives, step, output);
@@ -111,7 +111,7 @@ Status PluginBroadcast(LibraryGroup& group, PluginStaging staging, CollectiveCal
         static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging.piece_bytes));
     std::byte* const direct = InOnePiece(output, at, count);
     const std::span<std::byte> buffer =
-        direct != nullptr ? std::span(direct, count) : Room(staging.first, count);
+        direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging.first, count);
     // Where the root's output is its input, it is its own source.
     if (is_root && (direct == nullptr || InOnePiece(call.inputs[0], at, count) != direct)) {
       call.inputs[0].Gather(at, buffer);

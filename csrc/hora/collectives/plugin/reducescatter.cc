@@ -20,9 +20,9 @@ Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, Collectiv
   const std::uint64_t received = longest * size;  // by the rank that gets most
   const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.piece_bytes);
   const ReduceSpec spec = SpecOf(call);
-  std::vector<Share> shares(size);
+  std::vector<EvenSplit> shares(size);
   for (std::size_t rank = 0; rank < size; ++rank) {
-    shares[rank] = Share(call.bytes_per_rank[rank], steps);
+    shares[rank] = EvenSplit(call.bytes_per_rank[rank], steps);
   }
   std::vector<std::uint64_t> sends(size);
   std::vector<const std::byte*> sources(size);
@@ -35,7 +35,7 @@ Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, Collectiv
     const std::size_t count = sends[self];
     const std::byte* input = steps == 1 ? OneAfterTheOther(call.inputs) : nullptr;
     if (input == nullptr) {
-      std::byte* to = Room(staging.first, sending).data();
+      std::byte* to = EnsureCapacity(staging.first, sending).data();
       input = to;
       for (std::size_t rank = 0; rank < size; ++rank) {
         if (sends[rank] == 0) continue;
@@ -43,7 +43,7 @@ Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, Collectiv
         to += sends[rank];
       }
     }
-    std::byte* const operands = Room(staging.second, count * size).data();
+    std::byte* const operands = EnsureCapacity(staging.second, count * size).data();
     const std::vector<std::uint64_t> receives(size, count);
     if (Status status = group.Alltoall(input, sends, operands, receives); !status.ok()) {
       return status;

@@ -151,7 +151,7 @@ class Allreduce {
     if (Status status = windows_.AwaitReduced(first_ + k); !status.ok()) return status;
     ForOthersSlices(k, [&](std::size_t offset, std::span<std::byte> in_window) {
       if (large_ && !InPlaceAt(offset)) return output_.Scatter(offset, in_window);
-      Ahead next = Early(offset + kPlacedAhead * chunks_.bytes, in_window.size());
+      Prefetcher next = Early(offset + kPlacedAhead * chunks_.bytes, in_window.size());
       ScatterWithPrefetch(output_, offset, in_window, next);
     });
     return Status::Ok();
@@ -164,9 +164,9 @@ class Allreduce {
   }
 
   // The beginning of [offset, offset + bytes) of the input, as far as it lies in one piece.
-  Ahead Early(std::size_t offset, std::size_t bytes) {
+  Prefetcher Early(std::size_t offset, std::size_t bytes) {
     if (!large_ || offset >= total_) return {};
-    return Ahead(input_->FirstPiece(offset, bytes));
+    return Prefetcher(input_->FirstPiece(offset, bytes));
   }
 
   // The parts of this rank's window before and after its own slice, with their stream offsets.

@@ -37,10 +37,10 @@ void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const 
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);
 
 // Bytes that will be read soon. Fetching past their end does nothing.
-class Ahead {
+class Prefetcher {
  public:
-  Ahead() = default;
-  explicit Ahead(std::span<const std::byte> bytes) : bytes_(bytes) {}
+  Prefetcher() = default;
+  explicit Prefetcher(std::span<const std::byte> bytes) : bytes_(bytes) {}
 
   // Brings the next `count` of them into the second-level cache; does not wait for it.
   void Fetch(std::size_t count) {
@@ -54,7 +54,7 @@ class Ahead {
 };
 
 // A copy of what other cores have written, fetching as many bytes of `ahead`.
-inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count, Ahead& ahead) {
+inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count, Prefetcher& ahead) {
   constexpr std::size_t kBlock = 256;
   std::size_t at = 0;
   for (; at + kBlock <= count; at += kBlock) {
@@ -66,7 +66,7 @@ inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t c
 
 // ByteStream::Scatter of what other cores have written.
 inline void ScatterWithPrefetch(ByteStream& stream, std::size_t offset, std::span<const std::byte> from,
-                            Ahead& ahead) {
+                            Prefetcher& ahead) {
   const std::byte* next = from.data();
   stream.ForEachPiece(offset, from.size(), [&](std::span<std::byte> piece) {
     CopyWithPrefetch(piece.data(), next, piece.size(), ahead);

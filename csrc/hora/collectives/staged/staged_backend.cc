@@ -137,7 +137,7 @@ class StagedBackend::State {
   Status InPieces(CollectiveCall& call) {
     const std::uint64_t total = call.bytes_per_rank[0];
     const std::uint64_t pieces = std::max<std::uint64_t>(1, CeilDivide(total, piece_bytes_));
-    const Share share(total, pieces);
+    const EvenSplit share(total, pieces);
     const bool brings = Brings(call);
     const bool keeps = brings && call.params.kind == OpKind::kBroadcast &&
                        IsSameMemory(call.inputs[0], call.outputs[0]);
@@ -180,7 +180,7 @@ class StagedBackend::State {
     if (Brings(call)) host.inputs = host.outputs;
     if (!call.errors.empty()) {
       host.errors =
-          PartOf(call.errors, ErrorsOf({offset, offset + piece.size()}, call.params.dtype));
+          PartOf(call.errors, ResidualRangeOf({offset, offset + piece.size()}, call.params.dtype));
     }
     return inner_.Execute(host);
   }

@@ -36,7 +36,7 @@ class PeerQueue {
     if (!buffered_.empty()) return buffered_;
     const std::span<std::byte> first = First();
     if (!Buffers(first)) return first;
-    buffered_ = Room();
+    buffered_ = EnsureCapacity();
     std::size_t at = 0;
     for (std::size_t i = head_; i < pieces_.size() && at < buffered_.size(); ++i) {
       const auto piece = i == head_ ? first : pieces_[i];
@@ -56,7 +56,7 @@ class PeerQueue {
   std::span<std::byte> NextToReceive() {
     const std::span<std::byte> first = First();
     if (!Buffers(first)) return first;
-    const std::span<std::byte> room = Room();
+    const std::span<std::byte> room = EnsureCapacity();
     return room.first(
         static_cast<std::size_t>(std::min<std::uint64_t>(room.size(), queued_ - moved_)));
   }
@@ -83,7 +83,7 @@ class PeerQueue {
   bool Buffers(std::span<const std::byte> first) const {
     return first.size() < kSmallPiece && head_ + 1 < pieces_.size();
   }
-  std::span<std::byte> Room() {
+  std::span<std::byte> EnsureCapacity() {
     if (buffer_.empty()) buffer_.resize(kBufferBytes);
     return buffer_;
   }

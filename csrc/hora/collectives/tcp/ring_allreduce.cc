@@ -63,7 +63,7 @@ class RingAllreduce {
   // What comes in at a turn: the pieces of a slice, then those of the slice before it.
   Piece PieceAt(std::uint64_t turn) const {
     const std::uint64_t step = turn / pieces_ + 1;
-    const Share share(SliceBytes(step), pieces_);
+    const EvenSplit share(SliceBytes(step), pieces_);
     return {SliceBegin(step) + share.OffsetAt(turn % pieces_), share.BytesAt(turn % pieces_)};
   }
   std::span<std::byte> SumAt(std::uint64_t turn) const {
@@ -115,7 +115,7 @@ class RingAllreduce {
       exchange_.Receive(previous_, call_.outputs[0], SliceBegin(step), SliceBytes(step));
     }
     for (std::uint64_t step = 0; step + 1 < turns / pieces_; ++step) {
-      const Share share(SliceBytes(step), pieces_);
+      const EvenSplit share(SliceBytes(step), pieces_);
       for (std::uint64_t i = 0; i < pieces_; ++i) {
         end += share.BytesAt(i);
         Status status = exchange_.AwaitReceived(previous_, end);

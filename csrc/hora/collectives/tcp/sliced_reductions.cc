@@ -156,14 +156,14 @@ Status TcpSlicedAllreduce(TcpExchange& exchange, TcpStaging& staging, Collective
 Status TcpReducescatter(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call) {
   const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
   const std::uint64_t steps = CeilDivide(longest, PieceBytes(exchange.size()));
-  std::vector<Share> shares;
+  std::vector<EvenSplit> shares;
   for (const std::uint64_t bytes : call.bytes_per_rank) shares.emplace_back(bytes, steps);
   const auto share_of = [&](int rank) { return shares[static_cast<std::size_t>(rank)]; };
-  const Share own = share_of(exchange.rank());
-  SliceReducer meeting(exchange, staging, call, Share(longest, steps).BytesAt(0));
+  const EvenSplit own = share_of(exchange.rank());
+  SliceReducer meeting(exchange, staging, call, EvenSplit(longest, steps).BytesAt(0));
   const auto place = [&](std::uint64_t k) {
     meeting.Place(k, own.BytesAt(k), [&](int peer) {
-      const Share share = share_of(peer);
+      const EvenSplit share = share_of(peer);
       exchange.Send(peer, call.inputs[static_cast<std::size_t>(peer)], share.OffsetAt(k),
                     share.BytesAt(k));
     });
