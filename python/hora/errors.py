@@ -1,15 +1,18 @@
-"""What can go wrong, by class: each message names the tensor, the ranks and how to mend it.
+"""The exceptions that hora raises.
 
-``HoraError`` is a ``RuntimeError``, as Horovod's ``HorovodInternalError`` is; mistakes in a call
-are ``ValueError`` as well.
+``HoraError`` is a ``RuntimeError``, like Horovod's ``HorovodInternalError``. Errors caused by
+invalid arguments are also ``ValueError``. Messages may change between releases; to handle an
+error in code, use its class and its ``reason`` and ``ranks`` attributes.
 """
 
 from __future__ import annotations
 
-import re
+import enum
+from collections.abc import Iterable
 
 __all__ = [
     "DivergenceWarning",
+    "ErrorReason",
     "HoraError",
     "HorovodVersionMismatchError",
     "HostsUpdatedInterrupt",
@@ -26,81 +29,115 @@ __all__ = [
 
 
 def how_to_mend_core(error: ImportError) -> str:
-    """What to do when the C++ engine cannot be loaded."""
+    """Returns the remedy for an ``ImportError`` of the C++ extension."""
+    # The dynamic loader reports a missing library only as text.
     if any(name in str(error) for name in ("libssl", "libcrypto", "OPENSSL_")):
         return "it needs OpenSSL 3 (Debian 12, Ubuntu 22.04 or newer: apt-get install libssl3)"
     return "build it with 'pip install .' in the source tree, for the Python that runs this script"
 
 
 def why_no_core(error: ImportError) -> str:
-    """The same, for whoever has not asked about the engine."""
+    """Returns a full message, with the remedy, for an ``ImportError`` of the C++ extension."""
     return f"hora's C++ engine cannot be loaded ({error}); {how_to_mend_core(error)}"
 
 
+# The values are those of ErrorReason in csrc/hora/base/status.h.
+class ErrorReason(enum.IntEnum):
+    """The specific cause of a ``HoraError``. It defines what ``HoraError.ranks`` lists."""
+
+    UNSPECIFIED = 0
+    """The exception class is all that is known."""
+    NEVER_SUBMITTED = 1
+    """``ranks`` did not submit an operation before the stall timeout."""
+    UNREACHABLE = 2
+    """This rank could not connect to ``ranks``."""
+    PEER_INIT_FAILED = 3
+    """Another rank failed to initialize. ``ranks`` is empty if its number is unknown."""
+    PEER_EXITED = 4
+    """Another rank exited or its host was lost. ``ranks`` is empty if its number is unknown."""
+    TENSOR_COUNT_MISMATCH = 5
+    """``ranks`` submitted a grouped operation with different numbers of tensors."""
+    SHAPE_MISMATCH = 6
+    """``ranks`` submitted an operation with different shapes."""
+
+
 class HoraError(RuntimeError):
-    """Base of every error that hora raises."""
+    """Base class of every error that hora raises.
+
+    Attributes:
+        reason: The specific cause.
+        ranks: The global ranks that ``reason`` refers to, in ascending order.
+    """
+
+    def __init__(
+        self, *args: object, reason: int = ErrorReason.UNSPECIFIED, ranks: Iterable[int] = ()
+    ) -> None:
+        super().__init__(*args)
+        self.reason = ErrorReason(reason)
+        self.ranks = tuple(sorted(ranks))
+
+    def _first_rank(self, reason: ErrorReason) -> int | None:
+        return self.ranks[0] if self.reason is reason and self.ranks else None
 
 
 class UsageError(HoraError, ValueError):
-    """This call cannot work; raised on this rank only, before anything is enqueued."""
+    """The call is invalid. Raised on the calling rank only, before anything is submitted."""
 
 
 class MismatchError(HoraError):
-    """Ranks disagree about one tensor; raised on every rank, and the engine stays usable."""
+    """The ranks disagree about an operation. Raised on every rank; the engine stays usable."""
 
 
 class PeerFailedError(HoraError):
-    """Another rank died or cannot be reached; shut down and initialise again to go on."""
+    """Another rank died or is unreachable. Call ``shutdown()`` and ``init()`` to continue."""
 
 
 class StallError(HoraError):
-    """A rank did not submit an operation before the abort time; the engine has ended on all ranks.
+    """A rank did not submit an operation before the stall timeout.
 
-    ``shutdown()`` and ``init()`` start it anew.
+    The engine has stopped on all ranks. Call ``shutdown()`` and ``init()`` to restart it.
     """
 
     @property
     def late_rank(self) -> int | None:
-        """The first of the ranks that did not submit it; None where they are not known."""
-        found = re.search(r"\branks? (\d+)\S* never submitted", str(self))  # the engine's words
-        return int(found[1]) if found else None
+        """The lowest rank that did not submit the operation, or None if that is unknown."""
+        return self._first_rank(ErrorReason.NEVER_SUBMITTED)
 
 
 class ShutDownError(HoraError):
-    """This rank, or one that the operation needs, has shut down."""
+    """This rank, or a rank that the operation needs, has shut down."""
 
 
 class NotInitializedError(HoraError, ValueError):
-    """Called before ``init()`` or after ``shutdown()``."""
+    """The function was called before ``init()`` or after ``shutdown()``."""
 
 
 class WaitTimeoutError(HoraError, TimeoutError):
-    """A wait with a timeout ended before the operation did; the operation goes on."""
+    """A wait timed out. An operation that was submitted is still in flight."""
 
     @property
     def unreachable_rank(self) -> int | None:
-        """The rank of another host to which this one could not connect, if it waited for that."""
-        found = re.search(r" has no .*channel to rank (\d+)", str(self))  # the engine's words
-        return int(found[1]) if found else None
+        """The remote rank that this rank timed out connecting to, or None for other timeouts."""
+        return self._first_rank(ErrorReason.UNREACHABLE)
 
 
 class ResourceError(HoraError):
-    """Memory, file descriptors or another limit of the machine."""
+    """The process ran out of memory, file descriptors or another system resource."""
 
 
 class InternalError(HoraError):
-    """A broken invariant of hora itself: please report it."""
+    """An invariant of hora was violated. This is a bug; please report it."""
 
 
 class DivergenceWarning(RuntimeWarning):
-    """Ranks have committed different parameters, although they train them together."""
+    """Ranks that should hold identical parameters have committed different ones."""
 
 
 class HostsUpdatedInterrupt(RuntimeError):
-    """Hosts were added or removed: a script that catches it starts over with the new ranks.
+    """Raised by ``state.commit()`` in an elastic job after hosts were added or removed.
 
-    ``state.commit()`` of ``hvd.elastic`` raises it. ``skip_sync`` is Horovod's for only removals,
-    where the ranks that are left need no broadcast.
+    ``hvd.elastic.run`` catches it and continues with the new ranks. As in Horovod, ``skip_sync``
+    is true if hosts were only removed, so that the remaining ranks need no broadcast.
     """
 
     def __init__(self, skip_sync: bool = False) -> None:
@@ -109,9 +146,9 @@ class HostsUpdatedInterrupt(RuntimeError):
 
 
 class HorovodVersionMismatchError(ImportError):
-    """Horovod's for one that was built for another PyTorch; hora is built for none.
+    """Horovod's error for a build against another PyTorch version.
 
-    Nothing raises it; the name is here for scripts that catch it.
+    hora never raises it. The class exists for scripts that catch it.
     """
 
     def __init__(self, name: str, version: str, installed_version: str | None) -> None:
