@@ -73,7 +73,7 @@ Result<Digest> Authenticator::Sign(std::span<const std::span<const std::byte>> p
 }
 
 Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const std::byte> salt,
-                            std::string_view purpose) {
+                            std::string_view label) {
   EVP_KDF* const method = EVP_KDF_fetch(nullptr, "HKDF", nullptr);
   if (method == nullptr) return Fail(CryptoFailed("HKDF"));
   EVP_KDF_CTX* const context = EVP_KDF_CTX_new(method);
@@ -81,7 +81,7 @@ Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const s
   const OSSL_PARAM parameters[] = {
       TextParameter(OSSL_KDF_PARAM_DIGEST, "SHA256"), BytesParameter(OSSL_KDF_PARAM_KEY, secret),
       BytesParameter(OSSL_KDF_PARAM_SALT, salt),
-      BytesParameter(OSSL_KDF_PARAM_INFO, std::as_bytes(std::span(purpose))),
+      BytesParameter(OSSL_KDF_PARAM_INFO, std::as_bytes(std::span(label))),
       OSSL_PARAM_construct_end()};
   SecretKey derived;
   const bool good = context != nullptr && EVP_KDF_derive(context, Raw(derived.bytes().data()),

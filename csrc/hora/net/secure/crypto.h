@@ -49,7 +49,7 @@ class Authenticator {
 
 // HKDF with SHA-256 (RFC 5869), extract and expand; the salt is not empty. Any thread.
 Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const std::byte> salt,
-                            std::string_view purpose);
+                            std::string_view label);
 Result<Nonce> RandomNonce();
 // In a time that depends on the length alone.
 bool SameBytes(std::span<const std::byte> a, std::span<const std::byte> b);
