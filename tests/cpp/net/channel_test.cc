@@ -49,7 +49,7 @@ class ChannelTest : public testing::TestWithParam<Protection> {
  protected:
   std::pair<Channel, Channel> Connect() { return ConnectChannels(TcpPair(), GetParam()); }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, ChannelTest, kEveryProtection, NameOfProtection);
+INSTANTIATE_TEST_SUITE_P(Protections, ChannelTest, kAllSecurityModes, NameOfProtection);
 
 TEST_P(ChannelTest, CarriesEverySize) {
   for (const bool tcp : {true, false}) {

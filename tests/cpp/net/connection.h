@@ -88,7 +88,7 @@ inline std::string NameOfProtection(const testing::TestParamInfo<Protection>& te
   return "None";
 }
 
-inline const auto kEveryProtection =
+inline const auto kAllSecurityModes =
     testing::Values(Protection::kTls, Protection::kMac, Protection::kChecksum);
 
 }  // namespace hora

@@ -102,7 +102,7 @@ class HandshakeTest : public testing::TestWithParam<Protection> {
     EXPECT_FALSE(listener.is_member());
   }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kEveryProtection, NameOfProtection);
+INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, NameOfProtection);
 
 TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   auto sockets = TcpPair();
