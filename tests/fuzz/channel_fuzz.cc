@@ -31,7 +31,7 @@ void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   fuzz::Input input(data, size);
-  const Protection protection = fuzz::ChooseProtection(input.TakeByte());
+  const Protection protection = fuzz::ChooseSecurityMode(input.TakeByte());
   const std::size_t piece = 1 + std::size_t{input.TakeByte()} * 37;
   const std::size_t properly = std::min<std::size_t>(input.TakeByte(), input.rest().size());
 

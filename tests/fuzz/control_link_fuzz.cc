@@ -20,7 +20,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const fuzz::Input input(data, size);
   auto [member, own] = fuzz::ChannelPair(Protection::kChecksum);
-  fuzz::SayAndLeave(std::move(member), input.rest());
+  fuzz::SendAndClose(std::move(member), input.rest());
   TcpLink link(std::move(own), 1, Network(), [] {});
   std::vector<std::byte> frame;
   std::size_t bytes = 0;

@@ -50,7 +50,7 @@ inline void Feed(int fd, std::span<const std::byte> bytes) {
   if (!bytes.empty()) (void)SendSome(fd, bytes);
 }
 
-inline Protection ChooseProtection(std::uint8_t choice) {
+inline Protection ChooseSecurityMode(std::uint8_t choice) {
   return static_cast<Protection>(1 + choice % 3);
 }
 
@@ -66,17 +66,17 @@ inline Handshake::Options OptionsOf(Handshake::Role role, Protection protection)
 // The ends of an authenticated connection: who dialled, and who listened.
 inline std::pair<Channel, Channel> ChannelPair(Protection protection) {
   auto [a, b] = SocketPair();
-  Handshake dialler(std::move(a), OptionsOf(Handshake::Role::kDialler, protection));
+  Handshake dialer(std::move(a), OptionsOf(Handshake::Role::kDialler, protection));
   Handshake listener(std::move(b), OptionsOf(Handshake::Role::kListener, protection));
   for (int i = 0; i < 8; ++i) {
-    dialler.Advance();
+    dialer.Advance();
     listener.Advance();
   }
-  return {dialler.Take(), listener.Take()};
+  return {dialer.Take(), listener.Take()};
 }
 
 // A member of the job that says what the fuzzer chose, and leaves.
-inline void SayAndLeave(Channel sender, std::span<const std::byte> bytes) {
+inline void SendAndClose(Channel sender, std::span<const std::byte> bytes) {
   if (!bytes.empty()) Require(sender.Write(bytes) == bytes.size() && sender.Flush());
 }
 

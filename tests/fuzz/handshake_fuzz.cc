@@ -8,7 +8,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using Role = Handshake::Role;
   fuzz::Input input(data, size);
   const std::uint8_t choice = input.TakeByte();
-  const Protection protection = fuzz::ChooseProtection(choice & 0x0f);
+  const Protection protection = fuzz::ChooseSecurityMode(choice & 0x0f);
   const Role role = (choice & 0x10) != 0 ? Role::kDialler : Role::kListener;
   const Handshake::Options options = fuzz::OptionsOf(role, protection);
 

@@ -28,7 +28,7 @@ void UnsentBytes::Drop(std::size_t sent) {
 
 Status FrameReader::TooLong(std::uint32_t length) const {
   return Error(StatusCode::kInternal,
-               "rank {} sent a control message of {} bytes; at most {} are allowed", neighbour_,
+               "rank {} sent a control message of {} bytes; at most {} are allowed", neighbor_,
                length, kMaxFrameBytes);
 }
 

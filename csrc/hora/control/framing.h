@@ -54,7 +54,7 @@ class UnsentBytes {
 // `frame` that is used again, frames of a size that has come before take no new memory.
 class FrameReader {
  public:
-  explicit FrameReader(int neighbour) : neighbour_(neighbour) {}  // its global rank, for errors
+  explicit FrameReader(int neighbour) : neighbor_(neighbour) {}  // its global rank, for errors
 
   // `read` fills a part of what it is given and says how much; 0: nothing more now. True: the next
   // frame replaces the contents of `frame`. When the neighbour broke the framing, which is final,
@@ -95,7 +95,7 @@ class FrameReader {
 
   Status TooLong(std::uint32_t length) const;
 
-  int neighbour_;
+  int neighbor_;
   FramePrefix prefix_{};  // of the frame that is coming
   std::size_t prefix_received_ = 0;
   std::vector<std::byte> partial_;  // its bytes so far, and room for more

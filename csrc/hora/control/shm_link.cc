@@ -25,17 +25,17 @@ std::unique_ptr<ShmLink> ShmLink::ToChild(std::shared_ptr<Board> board, int self
   return std::unique_ptr<ShmLink>(new ShmLink(std::move(board), child, names.Of(child), down, up));
 }
 
-ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbour_name, ByteRing outgoing,
+ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbor_rank, ByteRing outgoing,
                  ByteRing incoming)
     : board_(std::move(board)),
-      neighbour_(neighbour),
-      neighbour_name_(neighbour_name),
+      neighbor_(neighbour),
+      neighbor_rank_(neighbor_rank),
       outgoing_(outgoing),
       incoming_(incoming),
-      reader_(neighbour_name) {}
+      reader_(neighbor_rank) {}
 
 Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
-  if (Status status = CheckFrame(frame, neighbour_name_); !status.ok()) return status;
+  if (Status status = CheckFrame(frame, neighbor_rank_); !status.ok()) return status;
   const FramePrefix prefix = PrefixOf(frame);
   std::size_t sent = 0;
   if (Flush()) sent = outgoing_.Write(prefix, frame);
@@ -48,7 +48,7 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
     has_unsent_.store(true);
   }
   // Also when nothing fitted: the neighbour has to make room.
-  board_->flags(neighbour_).doorbell.Ring(urgent);
+  board_->flags(neighbor_).doorbell.Ring(urgent);
   return Status::Ok();
 }
 
@@ -58,7 +58,7 @@ bool ShmLink::Flush() {
   CheckOutgoing();
   if (sent == 0) return false;
   unsent_.Drop(sent);
-  board_->flags(neighbour_).doorbell.Ring(unsent_urgent_);
+  board_->flags(neighbor_).doorbell.Ring(unsent_urgent_);
   if (!unsent_.empty()) return false;
   unsent_urgent_ = false;
   has_unsent_.store(false);
@@ -72,11 +72,11 @@ bool ShmLink::Receive(std::vector<std::byte>& frame) {
 
 std::size_t ShmLink::Take(std::span<std::byte> to) {
   const std::size_t given = incoming_.Read(to);
-  if (incoming_.writer_may_wait()) board_->flags(neighbour_).doorbell.Ring(/*urgent=*/true);
+  if (incoming_.writer_may_wait()) board_->flags(neighbor_).doorbell.Ring(/*urgent=*/true);
   if (incoming_.broken() && status_.ok()) {
     status_ = Error(StatusCode::kInternal,
                     "the control ring from rank {} is broken: its positions are out of range",
-                    neighbour_name_);
+                    neighbor_rank_);
   }
   return given;
 }
@@ -85,7 +85,7 @@ void ShmLink::CheckOutgoing() {
   if (outgoing_.broken() && status_.ok()) {
     status_ = Error(StatusCode::kInternal,
                     "the control ring to rank {} is broken: its positions are out of range",
-                    neighbour_name_);
+                    neighbor_rank_);
   }
 }
 

@@ -31,15 +31,15 @@ class ShmLink final : public Link {
   const Status& status() const override { return status_; }
 
  private:
-  ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbour_name, ByteRing outgoing,
+  ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbor_rank, ByteRing outgoing,
           ByteRing incoming);
 
   std::size_t Take(std::span<std::byte> to);
   void CheckOutgoing();
 
   std::shared_ptr<Board> board_;
-  int neighbour_;
-  int neighbour_name_;  // its global rank
+  int neighbor_;
+  int neighbor_rank_;  // its global rank
   ByteRing outgoing_;
   ByteRing incoming_;
   UnsentBytes unsent_;

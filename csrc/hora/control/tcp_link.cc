@@ -11,7 +11,7 @@ namespace hora {
 TcpLink::TcpLink(Channel channel, int neighbour, std::shared_ptr<PeerNetwork> network,
                  std::function<void()> wake)
     : channel_(std::move(channel)),
-      neighbour_(neighbour),
+      neighbor_(neighbour),
       network_(std::move(network)),
       reader_(neighbour) {
   network_->Watch(channel_.fd(), std::move(wake));
@@ -20,7 +20,7 @@ TcpLink::TcpLink(Channel channel, int neighbour, std::shared_ptr<PeerNetwork> ne
 TcpLink::~TcpLink() { network_->Unwatch(channel_.fd()); }
 
 Status TcpLink::Send(std::span<const std::byte> frame, bool /*urgent*/) {
-  if (Status status = CheckFrame(frame, neighbour_); !status.ok()) return status;
+  if (Status status = CheckFrame(frame, neighbor_); !status.ok()) return status;
   if (!status_.ok() || gone_.load()) return status_;
   // Together with its length, so that a frame is one record on the wire.
   unsent_.Keep(PrefixOf(frame));

@@ -35,7 +35,7 @@ class TcpLink final : public Link {
   void Lose(const Status& cause);
 
   Channel channel_;
-  const int neighbour_;
+  const int neighbor_;
   const std::shared_ptr<PeerNetwork> network_;
   UnsentBytes unsent_;
   std::atomic<bool> has_unsent_{false};

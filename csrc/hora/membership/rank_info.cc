@@ -21,7 +21,7 @@ std::string Encode(const RankCard& card) {
   const auto rendezvous = builder.CreateString(card.rendezvous);
   const auto backend = builder.CreateString(card.backend);
   const auto data_plane = builder.CreateString(card.data_plane);
-  builder.Finish(membership::card::CreateRankCard(builder, version, card.local_rank,
+  builder.Finish(membership::card::CreateRankInfo(builder, version, card.local_rank,
                                                   card.local_size, host, address, rendezvous,
                                                   backend, data_plane, &tunables));
   return {reinterpret_cast<const char*>(builder.GetBufferPointer()), builder.GetSize()};
@@ -35,10 +35,10 @@ Result<RankCard> DecodeRankCard(std::string_view bytes) {
   }
   const auto* const data = reinterpret_cast<const std::uint8_t*>(bytes.data());
   flatbuffers::Verifier verifier(data, bytes.size());
-  if (bytes.empty() || !membership::card::VerifyRankCardBuffer(verifier)) {
+  if (bytes.empty() || !membership::card::VerifyRankInfoBuffer(verifier)) {
     return Fail(Status(StatusCode::kInternal, "a rank's card cannot be read"));
   }
-  const membership::card::RankCard& card = *membership::card::GetRankCard(data);
+  const membership::card::RankCard& card = *membership::card::GetRankInfo(data);
   if (card.local_rank() < 0 || card.local_rank() >= card.local_size()) {
     return Fail(Error(StatusCode::kInternal, "a rank's card says local rank {} of {}",
                       card.local_rank(), card.local_size()));

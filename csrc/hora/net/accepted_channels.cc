@@ -4,12 +4,12 @@
 
 namespace hora {
 
-bool ArrivedChannels::HasRoom() {
+bool AcceptedChannels::HasRoom() {
   const std::lock_guard lock(mutex_);
   return channels_.size() < kMost;
 }
 
-void ArrivedChannels::Put(int peer, const Purpose& purpose, Channel channel) {
+void AcceptedChannels::Put(int peer, const Purpose& purpose, Channel channel) {
   {
     const std::lock_guard lock(mutex_);
     const Key key{peer, purpose};
@@ -23,7 +23,7 @@ void ArrivedChannels::Put(int peer, const Purpose& purpose, Channel channel) {
   arrived_.notify_all();
 }
 
-std::optional<Channel> ArrivedChannels::Take(int peer, const Purpose& purpose, TimePoint deadline) {
+std::optional<Channel> AcceptedChannels::Take(int peer, const Purpose& purpose, TimePoint deadline) {
   const Key key{peer, purpose};
   std::optional<Channel> channel;
   std::unique_lock lock(mutex_);
@@ -34,7 +34,7 @@ std::optional<Channel> ArrivedChannels::Take(int peer, const Purpose& purpose, T
   return channel;
 }
 
-std::optional<Channel> ArrivedChannels::Find(const Key& key) {
+std::optional<Channel> AcceptedChannels::Find(const Key& key) {
   const auto found = channels_.find(key);
   if (found == channels_.end()) return std::nullopt;
   descriptors_.Remove(found->second.fd());
@@ -44,7 +44,7 @@ std::optional<Channel> ArrivedChannels::Find(const Key& key) {
   return channel;
 }
 
-void ArrivedChannels::Close() {
+void AcceptedChannels::Close() {
   {
     const std::lock_guard lock(mutex_);
     closed_ = true;

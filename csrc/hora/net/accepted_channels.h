@@ -15,7 +15,7 @@
 namespace hora {
 
 // One of each kind from each peer, and a bounded number of all. Any thread.
-class ArrivedChannels {
+class AcceptedChannels {
  public:
   static constexpr std::size_t kMost = 4096;
 
@@ -38,7 +38,7 @@ class ArrivedChannels {
   std::condition_variable arrived_;
   bool closed_ = false;
   std::map<Key, Channel> channels_;
-  ForkedDescriptors descriptors_{kMost};
+  CloseOnForkSet descriptors_{kMost};
 };
 
 }  // namespace hora

@@ -93,7 +93,7 @@ class Reception {
   TcpListener listener_;
   const UniqueFd epoll_;
   const Options options_;
-  ForkedDescriptors descriptors_;
+  CloseOnForkSet descriptors_;
   std::size_t most_strangers_;
   Strangers strangers_;
   std::uint64_t next_id_ = 1;

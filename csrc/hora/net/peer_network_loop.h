@@ -71,7 +71,7 @@ class PeerNetwork::Loop {
   const PeerNetworkOptions options_;
   std::unique_ptr<Reception> reception_;  // the thread's
   std::unique_ptr<DescriptorWatches> watches_;
-  ArrivedChannels arrivals_;
+  AcceptedChannels arrivals_;
   std::function<Status()> lost_;  // the caller's
 
   std::mutex mutex_;  // of what follows

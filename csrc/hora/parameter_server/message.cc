@@ -96,7 +96,7 @@ bool IsSensible(const PieceMessage& piece) {
 }
 
 bool IsSensible(const JoinMessage& join) {
-  return join.workers <= kMostWorkers && join.worker < join.workers;
+  return join.workers <= kMaxWorkers && join.worker < join.workers;
 }
 
 bool IsSensible(const SavedMessage& saved) {

@@ -18,9 +18,9 @@ namespace hora {
 
 // Parameters travel, and are spread over servers, in pieces of at most so many numbers.
 inline constexpr std::size_t kPieceNumbers = 64u << 10;
-inline constexpr std::size_t kMostWorkers = 64u << 10;
+inline constexpr std::size_t kMaxWorkers = 64u << 10;
 inline constexpr std::size_t kMaxServerMessageBytes =
-    (3 * kPieceNumbers * sizeof(float)) + (kMostWorkers * sizeof(std::uint64_t)) + 256;
+    (3 * kPieceNumbers * sizeof(float)) + (kMaxWorkers * sizeof(std::uint64_t)) + 256;
 
 // A worker's first message: who it is, and what all workers of its group agree on.
 struct JoinMessage {

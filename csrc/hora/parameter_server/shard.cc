@@ -5,19 +5,19 @@
 
 namespace hora {
 
-SharedPiece::SharedPiece(RuleState state, Clocks clocks)
+Shard::Shard(RuleState state, Clocks clocks)
     : state_(std::move(state)),
       clocks_(std::move(clocks)),
       seen_(clocks_.next.size(), state_.updates) {}
 
-SharedPiece::Clocks SharedPiece::clocks() const {
+Shard::Clocks Shard::clocks() const {
   Clocks clocks = clocks_;
   if (sum_weight_ == 0) return clocks;
   for (std::uint64_t& next : clocks.next) next = std::min(next, clocks.updated);
   return clocks;
 }
 
-std::uint64_t SharedPiece::Slowest(const WorkerSet& workers) const {
+std::uint64_t Shard::Slowest(const WorkerSet& workers) const {
   std::uint64_t slowest = std::numeric_limits<std::uint64_t>::max();
   for (std::size_t worker = 0; worker < clocks_.next.size(); ++worker) {
     if (workers.is_awaited[worker]) slowest = std::min(slowest, clocks_.next[worker]);
@@ -26,7 +26,7 @@ std::uint64_t SharedPiece::Slowest(const WorkerSet& workers) const {
   return std::min(slowest, furthest);
 }
 
-std::vector<std::uint32_t> SharedPiece::Behind(const WorkerSet& workers, std::uint64_t step) const {
+std::vector<std::uint32_t> Shard::Behind(const WorkerSet& workers, std::uint64_t step) const {
   std::vector<std::uint32_t> behind;
   for (std::uint32_t worker = 0; worker < clocks_.next.size(); ++worker) {
     if (workers.is_awaited[worker] && clocks_.next[worker] + workers.staleness <= step) {
@@ -36,7 +36,7 @@ std::vector<std::uint32_t> SharedPiece::Behind(const WorkerSet& workers, std::ui
   return behind;
 }
 
-void SharedPiece::Take(const Push& push, WorkerSet& workers) {
+void Shard::Take(const Push& push, WorkerSet& workers) {
   waiting_.push_back({push.worker, push.step});
   std::uint64_t& next = clocks_.next[push.worker];
   if (push.step < next) return;
@@ -52,7 +52,7 @@ void SharedPiece::Take(const Push& push, WorkerSet& workers) {
   }
 }
 
-void SharedPiece::Gather(const Push& push) {
+void Shard::Gather(const Push& push) {
   sum_.resize(state_.values.size());
   const auto weight = static_cast<float>(push.weight);
   for (std::size_t i = 0; i < push.numbers.size(); ++i) sum_[i] += weight * push.numbers[i];
@@ -60,7 +60,7 @@ void SharedPiece::Gather(const Push& push) {
   sum_rule_ = push.rule;
 }
 
-double SharedPiece::ShareOf(const Push& push, const WorkerSet& workers) const {
+double Shard::ShareOf(const Push& push, const WorkerSet& workers) const {
   double weights = 0;
   double count = 0;
   for (std::size_t worker = 0; worker < workers.weights.size(); ++worker) {
@@ -74,7 +74,7 @@ double SharedPiece::ShareOf(const Push& push, const WorkerSet& workers) const {
   return workers.damps ? share * std::min(1.0, count / (1 + overtaken)) : share;
 }
 
-std::vector<SharedPiece::Waiting> SharedPiece::TakeReady(const WorkerSet& workers) {
+std::vector<Shard::Waiting> Shard::TakeReady(const WorkerSet& workers) {
   const std::uint64_t slowest = Slowest(workers);
   if (sum_weight_ != 0 && slowest > clocks_.updated) {
     const auto weights = static_cast<float>(sum_weight_);
@@ -93,7 +93,7 @@ std::vector<SharedPiece::Waiting> SharedPiece::TakeReady(const WorkerSet& worker
   return ready;
 }
 
-void SharedPiece::Forget(std::uint32_t worker) {
+void Shard::Forget(std::uint32_t worker) {
   std::erase_if(waiting_, [worker](const Waiting& one) { return one.worker == worker; });
 }
 

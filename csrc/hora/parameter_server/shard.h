@@ -39,7 +39,7 @@ struct Push {
 // update, of their weighted mean; else each makes one, which counts as its share of the weights,
 // times min(1, N / (1 + τ)) when τ updates came between what the worker had and its push. One
 // thread; nothing blocks.
-class SharedPiece {
+class Shard {
  public:
   struct Clocks {
     std::vector<std::uint64_t> next;  // by worker
@@ -50,7 +50,7 @@ class SharedPiece {
     std::uint64_t step;  // that it has pushed, and whose result it waits for
   };
 
-  SharedPiece(RuleState state, Clocks clocks);
+  Shard(RuleState state, Clocks clocks);
 
   const RuleState& state() const { return state_; }
   // As though those whose pushes have yet to make an update had not pushed: they will again.

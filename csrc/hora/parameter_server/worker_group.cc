@@ -51,7 +51,7 @@ std::optional<std::string> WorkerGroup::Misfit(const JoinMessage& joining) const
 
 Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
                                                            const PushMessage& push) {
-  SharedPiece& piece = pieces_.at(push.key);
+  Shard& piece = pieces_.at(push.key);
   const std::size_t length = piece.state().values.size();
   std::vector<float> decoded(push.coded.empty() ? 0 : length);
   const std::span<const std::byte> coded = std::as_bytes(std::span(push.coded));
@@ -87,20 +87,20 @@ void WorkerGroup::Forget(std::uint32_t worker) {
   for (auto& [key, piece] : pieces_) piece.Forget(worker);
 }
 
-void WorkerGroup::Settle(Key key, SharedPiece& piece, std::vector<Answer>& answers) {
-  for (const SharedPiece::Waiting& ready : piece.TakeReady(workers_)) {
+void WorkerGroup::Settle(Key key, Shard& piece, std::vector<Answer>& answers) {
+  for (const Shard::Waiting& ready : piece.TakeReady(workers_)) {
     answers.push_back({key, ready});
   }
 }
 
 void WorkerGroup::Offer(const PieceMessage& piece) {
   if (Has(piece.key)) return;
-  const SharedPiece::Clocks clocks{.next = std::vector<std::uint64_t>(terms_.workers)};
-  pieces_.emplace(piece.key, SharedPiece(StateOf(piece), clocks));
+  const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(terms_.workers)};
+  pieces_.emplace(piece.key, Shard(StateOf(piece), clocks));
 }
 
 Frame WorkerGroup::Tell(const Answer& answer) {
-  SharedPiece& piece = pieces_.at(answer.key);
+  Shard& piece = pieces_.at(answer.key);
   piece.Answered(answer.to.worker);
   return EncodeServerMessage(PieceMessage{.key = answer.key,
                                           .updates = piece.state().updates,
@@ -121,8 +121,8 @@ std::vector<WorkerGroup::Key> WorkerGroup::keys() const {
 }
 
 Frame WorkerGroup::Save(Key key) const {
-  const SharedPiece& piece = pieces_.at(key);
-  SharedPiece::Clocks clocks = piece.clocks();
+  const Shard& piece = pieces_.at(key);
+  Shard::Clocks clocks = piece.clocks();
   std::vector<float> room;
   return EncodeServerMessage(SavedMessage{.group = terms_,
                                           .updated = clocks.updated,
@@ -132,7 +132,7 @@ Frame WorkerGroup::Save(Key key) const {
 
 void WorkerGroup::Restore(const SavedMessage& saved) {
   pieces_.emplace(saved.piece.key,
-                  SharedPiece(StateOf(saved.piece), {saved.clocks, saved.updated}));
+                  Shard(StateOf(saved.piece), {saved.clocks, saved.updated}));
 }
 
 }  // namespace hora

@@ -18,7 +18,7 @@ class WorkerGroup {
   using Key = std::uint64_t;
   struct Answer {
     Key key = 0;
-    SharedPiece::Waiting to;
+    Shard::Waiting to;
   };
 
   // What they agree on; `terms.worker` means nothing.
@@ -50,11 +50,11 @@ class WorkerGroup {
   }
 
  private:
-  void Settle(Key key, SharedPiece& piece, std::vector<Answer>& answers);
+  void Settle(Key key, Shard& piece, std::vector<Answer>& answers);
 
   JoinMessage terms_;
   WorkerSet workers_;
-  std::unordered_map<Key, SharedPiece> pieces_;
+  std::unordered_map<Key, Shard> pieces_;
 };
 
 }  // namespace hora

@@ -56,7 +56,7 @@ Hello HelloOf(const HostGroupOptions& options) {
 }
 
 // The next thing that rank 0 says; a hang-up gives a refusal without text.
-Notice NextNotice(int fd) {
+Notice NextMessage(int fd) {
   Notice notice;
   MessageReader reader;
   const auto into = std::as_writable_bytes(std::span(&notice, 1));
@@ -189,14 +189,14 @@ TEST(HostGroup, AnotherSizeFailsEverybodyAtOnce) {
   auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd member = point.Connect();
   ASSERT_TRUE(SendMessage(member.get(), HelloOf(point.OptionsOf(1))).ok());
-  ASSERT_EQ(NextNotice(member.get()).kind, NoticeKind::kWelcome);
+  ASSERT_EQ(NextMessage(member.get()).kind, NoticeKind::kWelcome);
   auto other = point.OptionsOf(2);
   other.size = 4;
   const auto text =
       fmt::format("rank 2 (pid {0}) was started for 4 ranks, rank 0 (pid {0}) for 3", getpid());
   ExpectError(FormHostGroup(other), StatusCode::kInvalidArgument, text);
   ExpectError(root.get(), StatusCode::kInvalidArgument, text);
-  EXPECT_EQ(NextNotice(member.get()).cause(), Status(StatusCode::kInvalidArgument, text));
+  EXPECT_EQ(NextMessage(member.get()).cause(), Status(StatusCode::kInvalidArgument, text));
 }
 
 TEST(HostGroup, ClaimsThatContradictAreNamed) {
@@ -216,7 +216,7 @@ TEST(HostGroup, ClaimsThatContradictAreNamed) {
     hello.version = claim.version;
     ASSERT_TRUE(SendMessage(fd.get(), hello).ok());
     ExpectError(FormHostGroup(point.OptionsOf(0)), StatusCode::kInvalidArgument, claim.text);
-    const Notice notice = NextNotice(fd.get());
+    const Notice notice = NextMessage(fd.get());
     EXPECT_NE(notice.cause().message().find(claim.text), std::string::npos) << claim.text;
   }
 }
@@ -240,7 +240,7 @@ TEST(HostGroup, AClaimantThatHungUpIsReplaced) {
   {
     const UniqueFd dies_when_ready = point.Connect();
     ASSERT_TRUE(SendMessage(dies_when_ready.get(), HelloOf(point.OptionsOf(1))).ok());
-    ASSERT_EQ(NextNotice(dies_when_ready.get()).kind, NoticeKind::kWelcome);
+    ASSERT_EQ(NextMessage(dies_when_ready.get()).kind, NoticeKind::kWelcome);
   }
   std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(1)});
   results.insert(results.begin(), root.get());
@@ -263,7 +263,7 @@ TEST(HostGroup, StrangersNeitherJoinNorDelay) {
   EXPECT_LT(SteadyClock::Instance().Now() - start, seconds(2))
       << "nobody waited for the silent one";
   for (const UniqueFd* stranger : {&silent, &web, &wrong_key}) {
-    EXPECT_EQ(NextNotice(stranger->get()).code, 0u) << "they were told nothing";
+    EXPECT_EQ(NextMessage(stranger->get()).code, 0u) << "they were told nothing";
   }
 }
 
@@ -309,7 +309,7 @@ TEST(HostGroup, OtherUsersAreTurnedAway) {
     const UniqueFd fd = point.Connect();
     const bool sent = SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok();
     in_queue.Give();
-    return sent && NextNotice(fd.get()).code == 0 ? 0 : 2;
+    return sent && NextMessage(fd.get()).code == 0 ? 0 : 2;
   });
   in_queue.Take();
   ExpectGroup(FormTogether(point));
@@ -351,7 +351,7 @@ TEST(HostGroup, AMemberThatCannotAttachFailsEverybodyAtOnce) {
   auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd fd = point.Connect();
   ASSERT_TRUE(SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok());
-  ASSERT_EQ(NextNotice(fd.get()).kind, NoticeKind::kWelcome);
+  ASSERT_EQ(NextMessage(fd.get()).kind, NoticeKind::kWelcome);
   ASSERT_TRUE(
       SendMessage(fd.get(), Notice::Refusal(Status(StatusCode::kResource, "no room"))).ok());
   ExpectError(root.get(), StatusCode::kResource,

@@ -12,7 +12,7 @@ const std::string kAdvice =
 using std::chrono::seconds;
 
 // Members are numbered like their ranks plus 100; each has a client of its own.
-class StoreGatheringTest : public ::testing::Test {
+class RendezvousStateTest : public ::testing::Test {
  protected:
   using Outcome = StoreGathering::Outcome;
 
@@ -40,7 +40,7 @@ class StoreGatheringTest : public ::testing::Test {
   TimePoint now_ = TimePoint(seconds(100));
 };
 
-TEST_F(StoreGatheringTest, IsCompleteWhenEveryRankIsThere) {
+TEST_F(RendezvousStateTest, IsCompleteWhenEveryRankIsThere) {
   EXPECT_FALSE(Come(2, 3));
   EXPECT_FALSE(Come(0, 3));
   const auto outcome = Come(1, 3);
@@ -48,28 +48,28 @@ TEST_F(StoreGatheringTest, IsCompleteWhenEveryRankIsThere) {
   EXPECT_EQ(outcome->members, (std::vector<std::uint64_t>{100, 101, 102}));
 }
 
-TEST_F(StoreGatheringTest, GenerationsGrowAndSizesMayChange) {
+TEST_F(RendezvousStateTest, GenerationsGrowAndSizesMayChange) {
   EXPECT_EQ(Met(Come(0, 1)).generation, 1001u);
   EXPECT_FALSE(Come(0, 2));
   EXPECT_EQ(Met(Come(1, 2)).generation, 1002u);
   EXPECT_EQ(Met(Come(0, 1)).generation, 1003u);
 }
 
-TEST_F(StoreGatheringTest, WhoLeavesDoesNotCountAndMayComeAgain) {
+TEST_F(RendezvousStateTest, WhoLeavesDoesNotCountAndMayComeAgain) {
   EXPECT_FALSE(Come(0, 2));
   gathering_.Leave(MemberOf(0));
   EXPECT_FALSE(Come(1, 2));
   EXPECT_EQ(Met(Come(0, 2)).told.size(), 2u);
 }
 
-TEST_F(StoreGatheringTest, TheSameClientTakesItsOwnPlace) {
+TEST_F(RendezvousStateTest, TheSameClientTakesItsOwnPlace) {
   EXPECT_FALSE(Come(0, 2));
   EXPECT_FALSE(Come(0, 2, MemberOf(0), 500));
   gathering_.Leave(MemberOf(0));  // the end of the old connection arrives late
   EXPECT_EQ(Come(1, 2)->members, (std::vector<std::uint64_t>{500, 101}));
 }
 
-TEST_F(StoreGatheringTest, ARankTwiceFailsAllAndNamesBothAddresses) {
+TEST_F(RendezvousStateTest, ARankTwiceFailsAllAndNamesBothAddresses) {
   EXPECT_FALSE(Come(0, 3));
   EXPECT_FALSE(Come(1, 3));
   const auto outcome = Come(1, 3, 7, 500);
@@ -80,7 +80,7 @@ TEST_F(StoreGatheringTest, ARankTwiceFailsAllAndNamesBothAddresses) {
   EXPECT_EQ(outcome->members, (std::vector<std::uint64_t>{500, 100, 101}));
 }
 
-TEST_F(StoreGatheringTest, AnotherSizeFailsAll) {
+TEST_F(RendezvousStateTest, AnotherSizeFailsAll) {
   EXPECT_FALSE(Come(0, 3));
   const Status status = Refused(Come(1, 4));
   EXPECT_EQ(status.code(), StatusCode::kMismatch);
@@ -89,13 +89,13 @@ TEST_F(StoreGatheringTest, AnotherSizeFailsAll) {
             "ranks of a job with the same size");
 }
 
-TEST_F(StoreGatheringTest, ARankBeyondTheSizeFailsAll) {
+TEST_F(RendezvousStateTest, ARankBeyondTheSizeFailsAll) {
   EXPECT_FALSE(Come(0, 2));
   EXPECT_EQ(Refused(Come(2, 2)).message(),
             "10.0.0.2:9 claims rank 2 of 2 ranks; allowed are 0 to 1");
 }
 
-TEST_F(StoreGatheringTest, LateRanksHearOfAFailureOnceAndMayThenMeet) {
+TEST_F(RendezvousStateTest, LateRanksHearOfAFailureOnceAndMayThenMeet) {
   EXPECT_FALSE(Come(0, 3));
   EXPECT_EQ(Refused(Come(0, 3, 7, 500)).code(), StatusCode::kMismatch);
   EXPECT_EQ(Refused(Come(1, 3)).code(), StatusCode::kMismatch);
@@ -105,14 +105,14 @@ TEST_F(StoreGatheringTest, LateRanksHearOfAFailureOnceAndMayThenMeet) {
   EXPECT_EQ(Met(Come(0, 3)).generation, 1001u);
 }
 
-TEST_F(StoreGatheringTest, AFailureIsForgottenAfterAWhile) {
+TEST_F(RendezvousStateTest, AFailureIsForgottenAfterAWhile) {
   EXPECT_FALSE(Come(0, 2));
   EXPECT_EQ(Refused(Come(0, 2, 7, 500)).code(), StatusCode::kMismatch);
   now_ += seconds(6);
   EXPECT_FALSE(Come(1, 2));
 }
 
-TEST_F(StoreGatheringTest, WhoGivesUpIsToldWhoIsMissing) {
+TEST_F(RendezvousStateTest, WhoGivesUpIsToldWhoIsMissing) {
   EXPECT_FALSE(Come(0, 4));
   EXPECT_FALSE(Come(2, 4));
   gathering_.Leave(MemberOf(2));
@@ -134,14 +134,14 @@ TEST_F(StoreGatheringTest, WhoGivesUpIsToldWhoIsMissing) {
   EXPECT_EQ(gathering_.WaitingAs(3), MemberOf(3));
 }
 
-TEST_F(StoreGatheringTest, SaysWhenAMissingRankNeverCame) {
+TEST_F(RendezvousStateTest, SaysWhenAMissingRankNeverCame) {
   EXPECT_FALSE(Come(0, 2));
   EXPECT_TRUE(gathering_.GiveUp(MemberOf(0), now_)
                   .message()
                   .ends_with("have 0; missing 1 (never seen)" + kAdvice));
 }
 
-TEST_F(StoreGatheringTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
+TEST_F(RendezvousStateTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
   EXPECT_FALSE(Come(0, 3));
   const Status misfit(StatusCode::kInvalidArgument, "another version");
   const auto told = gathering_.Refuse(misfit, now_);
@@ -155,13 +155,13 @@ TEST_F(StoreGatheringTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
   EXPECT_EQ(Met(Come(2, 3)).told.size(), 3u);
 }
 
-TEST_F(StoreGatheringTest, ARefusalPasses) {
+TEST_F(RendezvousStateTest, ARefusalPasses) {
   EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
   now_ += seconds(6);
   EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
 }
 
-TEST_F(StoreGatheringTest, WhatAMemberSaysIsRememberedForLonger) {
+TEST_F(RendezvousStateTest, WhatAMemberSaysIsRememberedForLonger) {
   const Status problem(StatusCode::kInvalidArgument, "no disk");
   EXPECT_TRUE(gathering_.Report(2, problem, now_).members.empty());
   now_ += seconds(50);
@@ -171,14 +171,14 @@ TEST_F(StoreGatheringTest, WhatAMemberSaysIsRememberedForLonger) {
 }
 
 // What a stranger has recorded must not end a job that runs.
-TEST_F(StoreGatheringTest, NobodyIsRefusedAfterTheFirstMeeting) {
+TEST_F(RendezvousStateTest, NobodyIsRefusedAfterTheFirstMeeting) {
   EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
   EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
   EXPECT_EQ(Met(Come(1, 2)).told.size(), 2u);
 }
 
-TEST_F(StoreGatheringTest, AMemberEndsTheWaitForOneThatIsGoneAfterTheFirstMeeting) {
+TEST_F(RendezvousStateTest, AMemberEndsTheWaitForOneThatIsGoneAfterTheFirstMeeting) {
   EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
   const Status gone(StatusCode::kInvalidArgument, "rank 1 is gone");

@@ -234,15 +234,15 @@ struct Tapped {
   static Tapped Make(Protection protection) {
     auto [a, near_a] = SocketPair();
     auto [near_b, b] = SocketPair();
-    Handshake dialler(std::move(a), DiallerOptions(protection));
+    Handshake dialer(std::move(a), DialerOptions(protection));
     Handshake listener(std::move(b), ListenerOptions(protection));
     for (int i = 0; i < 20; ++i) {
-      dialler.Advance();
+      dialer.Advance();
       Relay(near_a.get(), near_b.get());
       listener.Advance();
       Relay(near_b.get(), near_a.get());
     }
-    return Tapped(dialler.Take(), listener.Take(), std::move(near_a), std::move(near_b));
+    return Tapped(dialer.Take(), listener.Take(), std::move(near_a), std::move(near_b));
   }
 };
 

@@ -18,7 +18,7 @@ TEST(DialMember, WhoIsTooBusyToAnswerIsDialledAgain) {
   const auto dial = [&]() -> Result<UniqueFd> {
     return std::move(silent.first.valid() ? silent.first : answered.first);
   };
-  const Result<Channel> channel = DialMember(dial, DiallerOptions(Protection::kMac), deadline);
+  const Result<Channel> channel = DialMember(dial, DialerOptions(Protection::kMac), deadline);
   EXPECT_TRUE(channel) << channel.error().ToString();
 }
 

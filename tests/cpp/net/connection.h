@@ -25,10 +25,10 @@ inline std::pair<UniqueFd, UniqueFd> SocketPair() {
 
 inline std::pair<UniqueFd, UniqueFd> TcpPair() {
   auto listener = TcpListener::Open(Loopback());
-  auto dialled = Dial(listener->address(), In(std::chrono::seconds(10)));
+  auto dialed = Dial(listener->address(), In(std::chrono::seconds(10)));
   auto accepted = listener->Accept();  // on one host, a connection is made at both ends at once
-  EXPECT_TRUE(dialled && accepted && accepted->valid());
-  return {std::move(*dialled), std::move(*accepted)};
+  EXPECT_TRUE(dialed && accepted && accepted->valid());
+  return {std::move(*dialed), std::move(*accepted)};
 }
 
 inline JobCredentials TestJob() {
@@ -37,7 +37,7 @@ inline JobCredentials TestJob() {
   return {.job_id = "job-7", .key = JobKey(key)};
 }
 
-inline Handshake::Options DiallerOptions(Protection protection) {
+inline Handshake::Options DialerOptions(Protection protection) {
   return {.role = Handshake::Role::kDialler,
           .protection = protection,
           .credentials = TestJob(),
@@ -48,7 +48,7 @@ inline Handshake::Options DiallerOptions(Protection protection) {
 }
 
 inline Handshake::Options ListenerOptions(Protection protection) {
-  Handshake::Options options = DiallerOptions(protection);
+  Handshake::Options options = DialerOptions(protection);
   options.role = Handshake::Role::kListener;
   options.mine = {.rank = 1, .generation = 17, .purpose = {}};
   return options;
@@ -68,12 +68,12 @@ inline void AdvanceBoth(Handshake& a, Handshake& b) {
 
 inline std::pair<Channel, Channel> ConnectChannels(std::pair<UniqueFd, UniqueFd> sockets,
                                                    Protection protection) {
-  Handshake dialler(std::move(sockets.first), DiallerOptions(protection));
+  Handshake dialer(std::move(sockets.first), DialerOptions(protection));
   Handshake listener(std::move(sockets.second), ListenerOptions(protection));
-  AdvanceBoth(dialler, listener);
-  EXPECT_EQ(dialler.Advance(), Handshake::Progress::kDone) << dialler.failure().message();
+  AdvanceBoth(dialer, listener);
+  EXPECT_EQ(dialer.Advance(), Handshake::Progress::kDone) << dialer.failure().message();
   EXPECT_EQ(listener.Advance(), Handshake::Progress::kDone) << listener.failure().message();
-  return {dialler.Take(), listener.Take()};
+  return {dialer.Take(), listener.Take()};
 }
 
 inline std::string NameOfProtection(const testing::TestParamInfo<Protection>& tested) {

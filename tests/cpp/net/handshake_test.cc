@@ -39,7 +39,7 @@ void SendAll(int fd, const Bytes& bytes) {
 
 // Two handshakes, and somebody between them who may change or keep what they say.
 struct Relayed {
-  std::optional<Handshake> dialler;
+  std::optional<Handshake> dialer;
   std::optional<Handshake> listener;
   Bytes from_dialler;  // all that was said
   Bytes from_listener;
@@ -50,10 +50,10 @@ struct Relayed {
           const Change& change_dialler = nullptr, const Change& change_listener = nullptr) {
     auto [a, near_a] = SocketPair();
     auto [near_b, b] = SocketPair();
-    dialler.emplace(std::move(a), dials);
+    dialer.emplace(std::move(a), dials);
     listener.emplace(std::move(b), listens);
     for (int i = 0; i < 12; ++i) {
-      dialler->Advance();
+      dialer->Advance();
       Relay(near_a.get(), near_b.get(), from_dialler, change_dialler);
       listener->Advance();
       Relay(near_b.get(), near_a.get(), from_listener, change_listener);
@@ -61,7 +61,7 @@ struct Relayed {
     // What does not come any more: the end of the connection.
     near_a = UniqueFd();
     near_b = UniqueFd();
-    dialler->Advance();
+    dialer->Advance();
     listener->Advance();
   }
 
@@ -74,7 +74,7 @@ struct Relayed {
   }
 
   void ExpectRefused(StatusCode code, std::string_view said) {
-    for (Handshake* const each : {&*dialler, &*listener}) {
+    for (Handshake* const each : {&*dialer, &*listener}) {
       ASSERT_EQ(each->Advance(), Progress::kFailed);
       EXPECT_EQ(each->failure().code(), code) << each->failure().message();
       EXPECT_NE(each->failure().message().find(said), std::string::npos)
@@ -85,7 +85,7 @@ struct Relayed {
 
 class HandshakeTest : public testing::TestWithParam<Protection> {
  protected:
-  Handshake::Options Dials() const { return DiallerOptions(GetParam()); }
+  Handshake::Options Dials() const { return DialerOptions(GetParam()); }
   Handshake::Options Listens() const { return ListenerOptions(GetParam()); }
 
   // What a listener answers to these bytes, after which the other end closes.
@@ -106,18 +106,18 @@ INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, NameOfPr
 
 TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   auto sockets = TcpPair();
-  Handshake dialler(std::move(sockets.first), Dials());
+  Handshake dialer(std::move(sockets.first), Dials());
   Handshake listener(std::move(sockets.second), Listens());
-  AdvanceBoth(dialler, listener);
-  ASSERT_EQ(dialler.Advance(), Progress::kDone) << dialler.failure().message();
+  AdvanceBoth(dialer, listener);
+  ASSERT_EQ(dialer.Advance(), Progress::kDone) << dialer.failure().message();
   ASSERT_EQ(listener.Advance(), Progress::kDone) << listener.failure().message();
-  EXPECT_TRUE(dialler.is_member() && listener.is_member());
+  EXPECT_TRUE(dialer.is_member() && listener.is_member());
   EXPECT_EQ(listener.peer().rank, 3);
   EXPECT_EQ(listener.peer().generation, 17u);
   EXPECT_EQ(listener.peer().purpose, Dials().mine.purpose);
-  EXPECT_EQ(dialler.peer().rank, 1);
-  EXPECT_EQ(dialler.peer().purpose, Dials().mine.purpose);
-  Channel a = dialler.Take();
+  EXPECT_EQ(dialer.peer().rank, 1);
+  EXPECT_EQ(dialer.peer().purpose, Dials().mine.purpose);
+  Channel a = dialer.Take();
   Channel b = listener.Take();
   EXPECT_EQ(a.protection(), GetParam());
 }
@@ -125,15 +125,15 @@ TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
 TEST_P(HandshakeTest, RunsToTheEndForADiallerThatMayBlock) {
   auto sockets = TcpPair();
   Introduction seen;
-  Result<Channel> dialled = Fail(Status());
+  Result<Channel> dialed = Fail(Status());
   {
-    std::jthread dialler([&] {
-      dialled =
+    std::jthread dialer([&] {
+      dialed =
           Handshake::Run(std::move(sockets.first), Dials(), In(std::chrono::seconds(20)), &seen);
     });
     EXPECT_TRUE(Handshake::Run(std::move(sockets.second), Listens(), In(std::chrono::seconds(20))));
   }
-  ASSERT_TRUE(dialled) << dialled.error().message();
+  ASSERT_TRUE(dialed) << dialed.error().message();
   EXPECT_EQ(seen.rank, 1);
 }
 
@@ -155,7 +155,7 @@ TEST_P(HandshakeTest, RefusesAnotherJob) {
 TEST_P(HandshakeTest, NamesBothProtectionsAndTheSetting) {
   for (const Protection other : {Protection::kTls, Protection::kMac, Protection::kChecksum}) {
     if (other == GetParam()) continue;
-    Relayed relayed(DiallerOptions(other), Listens());
+    Relayed relayed(DialerOptions(other), Listens());
     const bool is_of_data = other == Protection::kChecksum || GetParam() == Protection::kChecksum;
     relayed.ExpectRefused(StatusCode::kInvalidArgument,
                           is_of_data ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE");
@@ -180,11 +180,11 @@ TEST_P(HandshakeTest, NamesBothVersions) {
 TEST_P(HandshakeTest, RefusesItsOwnWordsSentBack) {
   // A dialler hears itself.
   auto [far, own] = SocketPair();
-  Handshake dialler(std::move(own), Dials());
-  dialler.Advance();
+  Handshake dialer(std::move(own), Dials());
+  dialer.Advance();
   SendAll(far.get(), ReceiveAll(far.get()));
-  ASSERT_EQ(dialler.Advance(), Progress::kFailed);
-  EXPECT_NE(dialler.failure().message().find("repeats"), std::string::npos);
+  ASSERT_EQ(dialer.Advance(), Progress::kFailed);
+  EXPECT_NE(dialer.failure().message().find("repeats"), std::string::npos);
   // A dialler's proof comes back as that of the listener.
   Bytes said;
   Relayed relayed(
@@ -195,8 +195,8 @@ TEST_P(HandshakeTest, RefusesItsOwnWordsSentBack) {
       [&said](Bytes& bytes, std::size_t before) {
         if (before >= kHelloBytes) bytes = said;
       });
-  EXPECT_EQ(relayed.dialler->Advance(), Progress::kFailed);
-  EXPECT_EQ(relayed.dialler->failure().code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(relayed.dialer->Advance(), Progress::kFailed);
+  EXPECT_EQ(relayed.dialer->failure().code(), StatusCode::kPeerFailed);
 }
 
 TEST_P(HandshakeTest, RefusesAReplay) {
@@ -205,19 +205,19 @@ TEST_P(HandshakeTest, RefusesAReplay) {
   ExpectListenerRefuses(recorded.from_dialler);
   // The same for a dialler, word for word.
   auto [far, own] = SocketPair();
-  Handshake dialler(std::move(own), Dials());
-  dialler.Advance();
+  Handshake dialer(std::move(own), Dials());
+  dialer.Advance();
   SendAll(far.get(), recorded.from_listener);
-  dialler.Advance();
+  dialer.Advance();
   { const UniqueFd closed = std::move(far); }
-  for (int i = 0; i < 3; ++i) dialler.Advance();
-  EXPECT_EQ(dialler.Advance(), Progress::kFailed);
-  EXPECT_FALSE(dialler.is_member());
+  for (int i = 0; i < 3; ++i) dialer.Advance();
+  EXPECT_EQ(dialer.Advance(), Progress::kFailed);
+  EXPECT_FALSE(dialer.is_member());
 }
 
 TEST_P(HandshakeTest, RefusesATranscriptWithOneBitChanged) {
   const Relayed whole(Dials(), Listens());
-  ASSERT_EQ(whole.dialler->peer().rank, 1);
+  ASSERT_EQ(whole.dialer->peer().rank, 1);
   int ignored = 0;
   for (const bool of_dialler : {true, false}) {
     const std::size_t length = of_dialler ? whole.from_dialler.size() : whole.from_listener.size();
@@ -230,7 +230,7 @@ TEST_P(HandshakeTest, RefusesATranscriptWithOneBitChanged) {
       Relayed relayed(Dials(), Listens(), of_dialler ? change : nullptr,
                       of_dialler ? nullptr : change);
       // Who hears the wrong bit refuses; a listener whose last word is changed has already ended.
-      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialler;
+      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialer;
       if (hears.Advance() == Progress::kFailed) continue;
       ASSERT_EQ(GetParam(), Protection::kTls) << of_dialler << ' ' << place;
       ++ignored;
@@ -252,7 +252,7 @@ TEST_P(HandshakeTest, RefusesATranscriptCutAnywhere) {
       };
       Relayed relayed(Dials(), Listens(), of_dialler ? change : nullptr,
                       of_dialler ? nullptr : change);
-      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialler;
+      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialer;
       ASSERT_EQ(hears.Advance(), Progress::kFailed) << of_dialler << ' ' << end;
       ASSERT_EQ(hears.failure().code(), StatusCode::kPeerFailed) << of_dialler << ' ' << end;
     }
@@ -332,11 +332,11 @@ TEST_P(HandshakeTest, EndsByTheDeadlineHoweverSlowlySomebodySpeaks) {
 
 TEST(Handshake, RefusesAJobIdThatDoesNotFit) {
   for (const std::string& id : {std::string(), std::string(65, 'x')}) {
-    Handshake::Options options = DiallerOptions(Protection::kTls);
+    Handshake::Options options = DialerOptions(Protection::kTls);
     options.credentials.job_id = id;
-    Handshake dialler(SocketPair().first, options);
-    ASSERT_EQ(dialler.Advance(), Progress::kFailed);
-    EXPECT_EQ(dialler.failure().code(), StatusCode::kInvalidArgument);
+    Handshake dialer(SocketPair().first, options);
+    ASSERT_EQ(dialer.Advance(), Progress::kFailed);
+    EXPECT_EQ(dialer.failure().code(), StatusCode::kInvalidArgument);
   }
 }
 

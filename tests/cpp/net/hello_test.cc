@@ -43,7 +43,7 @@ TEST(Hello, ShowsNoControlCharactersOfStrangers) {
 }
 
 TEST(Introduction, IsReadAsItWasWritten) {
-  const Introduction said = DiallerOptions(Protection::kTls).mine;
+  const Introduction said = DialerOptions(Protection::kTls).mine;
   const auto read = DecodeIntroduction(EncodeIntroduction(said));
   ASSERT_TRUE(read);
   EXPECT_EQ(read->rank, said.rank);

@@ -145,9 +145,9 @@ TEST_P(PeerNetworkTest, ManyThreadsConnectAtOnce) {
 TEST_P(PeerNetworkTest, ADiallerWaitsForAPeerThatHasNotBegun) {
   Open(2);
   networks_[1]->Begin(5, addresses_);
-  std::latch dialling(1);
+  std::latch dialing(1);
   std::jthread late([&] {
-    dialling.wait();
+    dialing.wait();
     networks_[0]->Begin(5, addresses_);
     auto channel = networks_[0]->Connect(1, kControl, In(seconds(20)));
     ExpectThatTheySpeak(channel, 0, 1);
@@ -155,7 +155,7 @@ TEST_P(PeerNetworkTest, ADiallerWaitsForAPeerThatHasNotBegun) {
   const auto refused = networks_[1]->Connect(0, kControl, In(milliseconds(50)));
   ASSERT_FALSE(refused);
   EXPECT_EQ(refused.error().code(), StatusCode::kTimeout);
-  dialling.count_down();
+  dialing.count_down();
   auto channel = networks_[1]->Connect(0, kControl, In(seconds(20)));
   ExpectThatTheySpeak(channel, 1, 0);
 }

@@ -44,15 +44,15 @@ TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
     ASSERT_TRUE(nobody);
     EXPECT_FALSE(nobody->valid());
 
-    const auto dialled = Dial(listener->address(), In(std::chrono::seconds(5)));
-    ASSERT_TRUE(dialled) << dialled.error().message();
+    const auto dialed = Dial(listener->address(), In(std::chrono::seconds(5)));
+    ASSERT_TRUE(dialed) << dialed.error().message();
     ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(std::chrono::seconds(5))));
     const auto accepted = listener->Accept();
     ASSERT_TRUE(accepted && accepted->valid());
-    ExpectOptions(dialled->get());
+    ExpectOptions(dialed->get());
     ExpectOptions(accepted->get());
     ExpectOptions(listener->fd());
-    EXPECT_EQ(PeerName(dialled->get()), listener->address().ToString());
+    EXPECT_EQ(PeerName(dialed->get()), listener->address().ToString());
   }
   EXPECT_EQ(PeerName(-1), "?");
 }
@@ -83,8 +83,8 @@ TEST(TcpSocket, APortThatIsGivenBackCanBeHadAgainAtOnce) {
     auto listener = TcpListener::Open(kAnyLoopback);
     ASSERT_TRUE(listener);
     address = listener->address();
-    const auto dialled = Dial(address, In(std::chrono::seconds(5)));
-    ASSERT_TRUE(dialled);
+    const auto dialed = Dial(address, In(std::chrono::seconds(5)));
+    ASSERT_TRUE(dialed);
     ASSERT_TRUE(AwaitSocket(listener->fd(), POLLIN, In(std::chrono::seconds(5))));
     ASSERT_TRUE(listener->Accept());  // and closes it first, which leaves its end in TIME_WAIT
   }
@@ -108,12 +108,12 @@ TEST(TcpSocket, PatientDiallersWaitForTheListenerUntilTheDeadline) {
   EXPECT_GE(SteadyClock::Instance().Now(), deadline);
   EXPECT_NE(refused.error().message().find("refuses"), std::string::npos);
 
-  Result<UniqueFd> dialled;
-  std::jthread dialler([&] { dialled = Dial(address, In(std::chrono::seconds(20))); });
+  Result<UniqueFd> dialed;
+  std::jthread dialer([&] { dialed = Dial(address, In(std::chrono::seconds(20))); });
   const auto listener = TcpListener::Open(address);
-  dialler.join();
+  dialer.join();
   ASSERT_TRUE(listener) << listener.error().message();
-  EXPECT_TRUE(dialled) << dialled.error().message();
+  EXPECT_TRUE(dialed) << dialed.error().message();
 }
 
 // In a network of its own, whose only interface is down at first.
@@ -123,8 +123,8 @@ int DialBeforeTheInterfaceIsUp() {
   const SocketAddress address = *SocketAddress::Parse("127.0.0.1:7");
   const auto unreachable = Dial(address, In(std::chrono::milliseconds(50)));
   if (unreachable || unreachable.error().code() != StatusCode::kTimeout) return 1;
-  Result<UniqueFd> dialled;
-  std::jthread dialler([&] { dialled = Dial(address, In(std::chrono::seconds(20))); });
+  Result<UniqueFd> dialed;
+  std::jthread dialer([&] { dialed = Dial(address, In(std::chrono::seconds(20))); });
   ifreq loopback{};
   std::strcpy(loopback.ifr_name, "lo");
   const UniqueFd control(socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0));
@@ -132,8 +132,8 @@ int DialBeforeTheInterfaceIsUp() {
   loopback.ifr_flags |= IFF_UP;
   if (ioctl(control.get(), SIOCSIFFLAGS, &loopback) != 0) _exit(kSkipped);
   const auto listener = TcpListener::Open(address);
-  dialler.join();
-  return listener && dialled ? 0 : 1;
+  dialer.join();
+  return listener && dialed ? 0 : 1;
 }
 
 TEST(TcpSocket, DiallersWaitForTheInterface) {

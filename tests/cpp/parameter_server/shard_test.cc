@@ -28,7 +28,7 @@ class Shared {
   }
   std::vector<std::uint32_t> Ready() {
     std::vector<std::uint32_t> ready;
-    for (const SharedPiece::Waiting& one : piece.TakeReady(workers)) {
+    for (const Shard::Waiting& one : piece.TakeReady(workers)) {
       piece.Answered(one.worker);
       ready.push_back(one.worker);
     }
@@ -38,12 +38,12 @@ class Shared {
   float value() const { return piece.state().values[0]; }
 
   WorkerSet workers;
-  SharedPiece piece;
+  Shard piece;
 };
 
 using Workers = std::vector<std::uint32_t>;
 
-TEST(SharedPiece, InStepAllPushesMakeOneUpdate) {
+TEST(Shard, InStepAllPushesMakeOneUpdate) {
   Shared shared(3, 0);
   EXPECT_EQ(shared.Push(0, 0, 3), Workers{});
   EXPECT_EQ(shared.Push(2, 0, 6), Workers{});
@@ -54,14 +54,14 @@ TEST(SharedPiece, InStepAllPushesMakeOneUpdate) {
   EXPECT_EQ(shared.piece.state().updates, 1u);
 }
 
-TEST(SharedPiece, AStepCountsFromWhereverAllBegin) {
+TEST(Shard, AStepCountsFromWhereverAllBegin) {
   Shared shared(2, 0);
   EXPECT_EQ(shared.Push(0, 500, 2), Workers{});
   EXPECT_EQ(shared.Push(1, 500, 4), (Workers{0, 1}));
   EXPECT_EQ(shared.value(), 3);
 }
 
-TEST(SharedPiece, NobodyIsFurtherAheadThanTheStaleness) {
+TEST(Shard, NobodyIsFurtherAheadThanTheStaleness) {
   Shared shared(2, 2);
   EXPECT_EQ(shared.Push(0, 0, 1), Workers{0});
   EXPECT_EQ(shared.Push(0, 1, 1), Workers{0});
@@ -71,13 +71,13 @@ TEST(SharedPiece, NobodyIsFurtherAheadThanTheStaleness) {
   EXPECT_EQ(shared.value(), 2);  // each push counts half
 }
 
-TEST(SharedPiece, WithoutABoundNobodyWaits) {
+TEST(Shard, WithoutABoundNobodyWaits) {
   Shared shared(2, kUnbounded);
   for (std::uint64_t step = 0; step < 100; ++step) EXPECT_EQ(shared.Push(0, step, 1), Workers{0});
   EXPECT_EQ(shared.value(), 50);
 }
 
-TEST(SharedPiece, ARepeatedStepCountsOnceAndIsAnswered) {
+TEST(Shard, ARepeatedStepCountsOnceAndIsAnswered) {
   for (const std::uint32_t staleness : {0u, 3u}) {
     Shared shared(1, staleness);
     for (int i = 0; i < 3; ++i) EXPECT_EQ(shared.Push(0, 7, 1), Workers{0});
@@ -85,7 +85,7 @@ TEST(SharedPiece, ARepeatedStepCountsOnceAndIsAnswered) {
   }
 }
 
-TEST(SharedPiece, WhatOthersHaveOvertakenCountsLess) {
+TEST(Shard, WhatOthersHaveOvertakenCountsLess) {
   Shared shared(2, kUnbounded, true);
   shared.Push(0, 0, 2);
   EXPECT_EQ(shared.value(), 1);
@@ -96,7 +96,7 @@ TEST(SharedPiece, WhatOthersHaveOvertakenCountsLess) {
   EXPECT_EQ(shared.value(), 2.25f);
 }
 
-TEST(SharedPiece, WhoHasGoneIsNotAwaited) {
+TEST(Shard, WhoHasGoneIsNotAwaited) {
   Shared shared(3, 0);
   shared.Push(0, 4, 1);
   shared.Push(1, 4, 3);
@@ -112,14 +112,14 @@ TEST(SharedPiece, WhoHasGoneIsNotAwaited) {
   EXPECT_EQ(shared.value(), 5);
 }
 
-TEST(SharedPiece, AStepThatNobodyHasDataForChangesNothing) {
+TEST(Shard, AStepThatNobodyHasDataForChangesNothing) {
   Shared shared(2, 0);
   shared.Push(0, 0, 1, 0, kSgd);
   EXPECT_EQ(shared.Push(1, 0, 1, 0, kSgd), (Workers{0, 1}));
   EXPECT_EQ(shared.piece.state().updates, 0u);
 }
 
-TEST(SharedPiece, NoNumbersAreZeros) {
+TEST(Shard, NoNumbersAreZeros) {
   for (const std::uint32_t staleness : {0u, 3u}) {
     Shared shared(1, staleness);
     shared.Push(0, 0, 8);
@@ -132,14 +132,14 @@ TEST(SharedPiece, NoNumbersAreZeros) {
 }
 
 // What is in no update yet is not saved: its workers will repeat it.
-TEST(SharedPiece, ClocksLeaveOutWhatIsGathered) {
+TEST(Shard, ClocksLeaveOutWhatIsGathered) {
   Shared shared(2, 0);
   shared.Push(0, 0, 1);
   shared.Push(1, 0, 1);
   shared.Push(0, 1, 1);
   EXPECT_EQ(shared.piece.clocks().next, (std::vector<std::uint64_t>{1, 1}));
   Shared restored(2, 0);
-  restored.piece = SharedPiece(shared.piece.state(), shared.piece.clocks());
+  restored.piece = Shard(shared.piece.state(), shared.piece.clocks());
   restored.Push(0, 1, 1);
   EXPECT_EQ(restored.Push(1, 1, 1), (Workers{0, 1}));
   EXPECT_EQ(restored.value(), 2);

@@ -60,7 +60,7 @@ class StoreServer::Loop {
   Status Handle(MemberId id, Member& member, GetRequest request);
 
   std::unique_ptr<Reception> reception_;
-  ForkedDescriptors descriptors_;
+  CloseOnForkSet descriptors_;
   std::uint64_t round_ = 0;   // of the job: the latest that anybody came from
   StoreGathering gathering_;  // in this round
   std::map<MemberId, Member> members_;

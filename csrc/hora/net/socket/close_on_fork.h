@@ -11,9 +11,9 @@ namespace hora {
 
 // Room for a fixed number; those beyond it are not remembered, so that a forked child keeps them
 // open until it ends. Any thread; CloseAll is async-signal-safe.
-class ForkedDescriptors {
+class CloseOnForkSet {
  public:
-  explicit ForkedDescriptors(std::size_t room) : fds_(room) {}
+  explicit CloseOnForkSet(std::size_t room) : fds_(room) {}
 
   void Add(int fd) {
     for (std::atomic<int>& place : fds_) {

@@ -62,7 +62,7 @@ std::string ProcessHolding(unsigned long inode) {
 
 }  // namespace
 
-std::string HolderOfPort(const SocketAddress& address) {
+std::string DescribePortOwner(const SocketAddress& address) {
   for (const char* const table : {"/proc/net/tcp", "/proc/net/tcp6"}) {
     const std::optional<unsigned long> inode = ListeningInode(table, address.port());
     if (!inode) continue;

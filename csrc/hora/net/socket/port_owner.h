@@ -9,6 +9,6 @@ namespace hora {
 
 // "process 4711 (python3) listens there", as far as this user may see it; else how to find out.
 // Reads /proc: for the path of errors.
-std::string HolderOfPort(const SocketAddress& address);
+std::string DescribePortOwner(const SocketAddress& address);
 
 }  // namespace hora

@@ -123,7 +123,7 @@ Result<TcpListener> TcpListener::Open(const SocketAddress& address) {
   }
   const auto failed = [&address](std::string_view what) {
     const int error = errno;
-    const std::string holder = error == EADDRINUSE ? "; " + HolderOfPort(address) : std::string();
+    const std::string holder = error == EADDRINUSE ? "; " + DescribePortOwner(address) : std::string();
     return Fail(Error(StatusCode::kResource, "cannot {} {}: {}{}", what, address.ToString(),
                       std::strerror(error), holder));
   };
