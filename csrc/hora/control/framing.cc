@@ -10,7 +10,7 @@ Status TooLarge(std::span<const std::byte> frame, int neighbour) {
                frame.size(), neighbour, kMaxFrameBytes);
 }
 
-void UnsentBytes::Keep(std::span<const std::byte> bytes) {
+void UnsentBytes::Append(std::span<const std::byte> bytes) {
   // Moving the rest to the front costs no more than what has been sent since the last time.
   if (head_ > bytes_.size() / 2) {
     bytes_.erase(bytes_.begin(), bytes_.begin() + static_cast<std::ptrdiff_t>(head_));

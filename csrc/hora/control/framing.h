@@ -41,7 +41,7 @@ class UnsentBytes {
   bool empty() const { return head_ == bytes_.size(); }
   std::span<const std::byte> bytes() const { return std::span(bytes_).subspan(head_); }
 
-  void Keep(std::span<const std::byte> bytes);
+  void Append(std::span<const std::byte> bytes);
   void Drop(std::size_t sent);  // the first ones have gone
   void Clear() { Drop(bytes_.size() - head_); }
 

@@ -42,8 +42,8 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
   CheckOutgoing();
   if (!status_.ok()) return status_;
   if (sent < prefix.size() + frame.size()) {
-    unsent_.Keep(std::span(prefix).subspan(std::min(sent, prefix.size())));
-    unsent_.Keep(frame.subspan(sent - std::min(sent, prefix.size())));
+    unsent_.Append(std::span(prefix).subspan(std::min(sent, prefix.size())));
+    unsent_.Append(frame.subspan(sent - std::min(sent, prefix.size())));
     unsent_urgent_ = unsent_urgent_ || urgent;
     has_unsent_.store(true);
   }

@@ -23,8 +23,8 @@ Status TcpLink::Send(std::span<const std::byte> frame, bool /*urgent*/) {
   if (Status status = CheckFrame(frame, neighbor_); !status.ok()) return status;
   if (!status_.ok() || gone_.load()) return status_;
   // Together with its length, so that a frame is one record on the wire.
-  unsent_.Keep(PrefixOf(frame));
-  unsent_.Keep(frame);
+  unsent_.Append(PrefixOf(frame));
+  unsent_.Append(frame);
   Flush();
   return status_;
 }

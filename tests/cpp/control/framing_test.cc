@@ -107,7 +107,7 @@ TEST(UnsentBytes, GivesBackInOrderWhatItWasGiven) {
   std::size_t kept = 0, sent = 0;
   while (sent < stream.size()) {
     const std::size_t more = std::min<std::size_t>(random() % 700, stream.size() - kept);
-    unsent.Keep(stream.subspan(kept, more));
+    unsent.Append(stream.subspan(kept, more));
     kept += more;
     const std::size_t gone = std::min<std::size_t>(random() % 700, kept - sent);
     ASSERT_TRUE(std::ranges::equal(unsent.bytes(), stream.subspan(sent, kept - sent)));
@@ -115,7 +115,7 @@ TEST(UnsentBytes, GivesBackInOrderWhatItWasGiven) {
     sent += gone;
     ASSERT_EQ(unsent.empty(), sent == kept);
   }
-  unsent.Keep(stream.first(10));
+  unsent.Append(stream.first(10));
   unsent.Clear();
   EXPECT_TRUE(unsent.empty());
   EXPECT_TRUE(unsent.bytes().empty());
@@ -136,8 +136,8 @@ TEST(Framing, SteadyStateDoesNotAllocate) {
   for (int round = 0; round < 20; ++round) {
     if (round == 10) before = AllocationCount();
     for (const Bytes* each : {&small, &large}) {
-      unsent.Keep(PrefixOf(*each));
-      unsent.Keep(*each);
+      unsent.Append(PrefixOf(*each));
+      unsent.Append(*each);
       Status status;
       ASSERT_TRUE(reader.Receive(read, frame, status) && frame == *each);
     }
