@@ -50,7 +50,7 @@ struct PushMessage {
   Compression compression() const { return {.codec = static_cast<Codec>(codec), .share = share}; }
 
   static void ForEachField(auto& self, auto&& visit) {
-    visit(self.key, self.step, self.weight, self.rule.kind, self.rule.rate, self.rule.decay,
+    visit(self.key, self.step, self.weight, self.rule.kind, self.rule.lr, self.rule.weight_decay,
           self.rule.first, self.rule.second, self.rule.epsilon, self.numbers, self.codec,
           self.share, self.coded);
   }

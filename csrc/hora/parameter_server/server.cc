@@ -274,11 +274,11 @@ Status ParameterServer::Loop::WhyLate(const Member& member) const {
                member.joined.patience_ms / 1000.0, Enumerated(names));
 }
 
-ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& terms) {
-  const auto [place, is_new] = groups_.emplace(terms.group, Group{.pieces = WorkerGroup(terms)});
+ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& config) {
+  const auto [place, is_new] = groups_.emplace(config.group, Group{.pieces = WorkerGroup(config)});
   Group& group = place->second;
   if (is_new) {
-    for (std::uint32_t worker = 0; worker < terms.workers; ++worker) {
+    for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
       group.absent[worker] = Now() + kWaitForFirst;
     }
     group.ends = Now() + kKeepForNobody;

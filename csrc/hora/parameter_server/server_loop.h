@@ -65,7 +65,7 @@ class ParameterServer::Loop {
   void LoseAbsent(TimePoint now);
   void LosePatience(TimePoint now);
   Status WhyLate(const Member& member) const;
-  Group& GroupOf(const JoinMessage& terms);
+  Group& GroupOf(const JoinMessage& config);
 
   Status Handle(MemberId id, Member& member, const JoinMessage& join);
   Status Handle(MemberId id, Member& member, const PushMessage& push);

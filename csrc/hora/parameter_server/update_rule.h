@@ -19,8 +19,8 @@ struct UpdateRule {
   };
 
   Kind kind = Kind::kAdd;
-  double rate = 1;
-  double decay = 0;
+  double lr = 1;
+  double weight_decay = 0;
   double first = 0;   // momentum, or β₁
   double second = 0;  // dampening, or β₂
   double epsilon = 0;

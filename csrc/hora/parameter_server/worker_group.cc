@@ -33,25 +33,25 @@ PieceMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<flo
 
 }  // namespace
 
-WorkerGroup::WorkerGroup(const JoinMessage& terms)
-    : terms_(terms), workers_(terms.workers, terms.staleness, terms.damps != 0) {}
+WorkerGroup::WorkerGroup(const JoinMessage& config)
+    : config_(config), workers_(config.workers, config.staleness, config.damps != 0) {}
 
 std::optional<std::string> WorkerGroup::Misfit(const JoinMessage& joining) const {
-  if (joining.workers == terms_.workers && joining.staleness == terms_.staleness &&
-      joining.damps == terms_.damps) {
+  if (joining.workers == config_.workers && joining.staleness == config_.staleness &&
+      joining.damps == config_.damps) {
     return std::nullopt;
   }
-  const auto text = [](const JoinMessage& terms) {
-    return fmt::format("{} workers, staleness {}, damp {}", terms.workers,
-                       terms.staleness == kUnbounded ? "inf" : std::to_string(terms.staleness),
-                       terms.damps != 0);
+  const auto text = [](const JoinMessage& config) {
+    return fmt::format("{} workers, staleness {}, damp {}", config.workers,
+                       config.staleness == kUnbounded ? "inf" : std::to_string(config.staleness),
+                       config.damps != 0);
   };
-  return fmt::format("worker {} wants {}, others {}", joining.worker, text(joining), text(terms_));
+  return fmt::format("worker {} wants {}, others {}", joining.worker, text(joining), text(config_));
 }
 
 Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
                                                            const PushMessage& push) {
-  Shard& piece = pieces_.at(push.key);
+  Shard& piece = shards_.at(push.key);
   const std::size_t length = piece.state().values.size();
   std::vector<float> decoded(push.coded.empty() ? 0 : length);
   const std::span<const std::byte> coded = std::as_bytes(std::span(push.coded));
@@ -79,12 +79,12 @@ Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
 std::vector<WorkerGroup::Answer> WorkerGroup::Release(std::uint32_t worker) {
   std::vector<Answer> answers;
   workers_.is_awaited[worker] = false;
-  for (auto& [key, piece] : pieces_) Settle(key, piece, answers);
+  for (auto& [key, piece] : shards_) Settle(key, piece, answers);
   return answers;
 }
 
 void WorkerGroup::Forget(std::uint32_t worker) {
-  for (auto& [key, piece] : pieces_) piece.Forget(worker);
+  for (auto& [key, piece] : shards_) piece.Forget(worker);
 }
 
 void WorkerGroup::Settle(Key key, Shard& piece, std::vector<Answer>& answers) {
@@ -95,12 +95,12 @@ void WorkerGroup::Settle(Key key, Shard& piece, std::vector<Answer>& answers) {
 
 void WorkerGroup::Offer(const PieceMessage& piece) {
   if (Has(piece.key)) return;
-  const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(terms_.workers)};
-  pieces_.emplace(piece.key, Shard(StateOf(piece), clocks));
+  const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(config_.workers)};
+  shards_.emplace(piece.key, Shard(StateOf(piece), clocks));
 }
 
 Frame WorkerGroup::Tell(const Answer& answer) {
-  Shard& piece = pieces_.at(answer.key);
+  Shard& piece = shards_.at(answer.key);
   piece.Answered(answer.to.worker);
   return EncodeServerMessage(PieceMessage{.key = answer.key,
                                           .updates = piece.state().updates,
@@ -110,28 +110,28 @@ Frame WorkerGroup::Tell(const Answer& answer) {
 
 Frame WorkerGroup::Read(Key key) const {
   std::vector<float> room;
-  return EncodeServerMessage(Whole(key, pieces_.at(key).state(), room));
+  return EncodeServerMessage(Whole(key, shards_.at(key).state(), room));
 }
 
 std::vector<WorkerGroup::Key> WorkerGroup::keys() const {
   std::vector<Key> keys;
-  keys.reserve(pieces_.size());
-  for (const auto& entry : pieces_) keys.push_back(entry.first);
+  keys.reserve(shards_.size());
+  for (const auto& entry : shards_) keys.push_back(entry.first);
   return keys;
 }
 
 Frame WorkerGroup::Save(Key key) const {
-  const Shard& piece = pieces_.at(key);
+  const Shard& piece = shards_.at(key);
   Shard::Clocks clocks = piece.clocks();
   std::vector<float> room;
-  return EncodeServerMessage(SavedMessage{.group = terms_,
+  return EncodeServerMessage(SavedMessage{.group = config_,
                                           .updated = clocks.updated,
                                           .clocks = std::move(clocks.next),
                                           .piece = Whole(key, piece.state(), room)});
 }
 
 void WorkerGroup::Restore(const SavedMessage& saved) {
-  pieces_.emplace(saved.piece.key,
+  shards_.emplace(saved.piece.key,
                   Shard(StateOf(saved.piece), {saved.clocks, saved.updated}));
 }
 

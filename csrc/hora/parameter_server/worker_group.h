@@ -21,8 +21,8 @@ class WorkerGroup {
     Shard::Waiting to;
   };
 
-  // What they agree on; `terms.worker` means nothing.
-  explicit WorkerGroup(const JoinMessage& terms);
+  // What they agree on; `config.worker` means nothing.
+  explicit WorkerGroup(const JoinMessage& config);
 
   // Why this worker does not belong here; nullopt: it does.
   std::optional<std::string> Misfit(const JoinMessage& joining) const;
@@ -34,7 +34,7 @@ class WorkerGroup {
   // It has left, or come anew: what it waited for it will ask again.
   void Forget(std::uint32_t worker);
 
-  bool Has(Key key) const { return pieces_.contains(key); }
+  bool Has(Key key) const { return shards_.contains(key); }
   void Offer(const PieceMessage& piece);  // the first one counts
   // Of a known piece, for a worker that then has it, or with its moments for somebody who reads.
   Frame Tell(const Answer& answer);
@@ -46,15 +46,15 @@ class WorkerGroup {
 
   // Whom somebody who has pushed this step of a known piece waits for.
   std::vector<std::uint32_t> Behind(Key key, std::uint64_t step) const {
-    return pieces_.at(key).Behind(workers_, step);
+    return shards_.at(key).Behind(workers_, step);
   }
 
  private:
   void Settle(Key key, Shard& piece, std::vector<Answer>& answers);
 
-  JoinMessage terms_;
+  JoinMessage config_;
   WorkerSet workers_;
-  std::unordered_map<Key, Shard> pieces_;
+  std::unordered_map<Key, Shard> shards_;
 };
 
 }  // namespace hora

@@ -11,7 +11,7 @@ namespace {
 constexpr std::array kNumbers{1.5f, -2.0f, 3.0f};
 
 std::vector<ServerMessage> Samples() {
-  const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .rate = 0.1, .first = 0.9, .second = 0.99};
+  const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .lr = 0.1, .first = 0.9, .second = 0.99};
   const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .patience_ms = 4};
   return {
       join,

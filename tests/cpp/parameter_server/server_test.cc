@@ -20,11 +20,11 @@ using std::chrono::milliseconds;
 // Some servers on the loopback interface, and the workers that know of them.
 class ServerJob {
  public:
-  explicit ServerJob(int servers, JoinMessage terms) : terms_(terms), servers_(servers) {
+  explicit ServerJob(int servers, JoinMessage config) : config_(config), servers_(servers) {
     for (int i = 0; i < servers; ++i) addresses_.push_back(Loopback());
     for (int i = 0; i < servers; ++i) Start(i);
-    terms_.group = 1;
-    if (terms_.patience_ms == 0) terms_.patience_ms = 60'000;
+    config_.group = 1;
+    if (config_.patience_ms == 0) config_.patience_ms = 60'000;
   }
   ~ServerJob() {
     for (int i = 0; i < static_cast<int>(servers_.size()); ++i) {
@@ -46,10 +46,10 @@ class ServerJob {
   void Stop(int index) { servers_[index].reset(); }
 
   std::unique_ptr<ParameterClient> Connect(std::uint32_t worker) const {
-    return Connect(worker, terms_.staleness);
+    return Connect(worker, config_.staleness);
   }
   std::unique_ptr<ParameterClient> Connect(std::uint32_t worker, std::uint32_t staleness) const {
-    JoinMessage group = terms_;
+    JoinMessage group = config_;
     group.worker = worker;
     group.staleness = staleness;
     return std::make_unique<ParameterClient>(
@@ -66,7 +66,7 @@ class ServerJob {
            std::to_string(index);
   }
 
-  JoinMessage terms_;
+  JoinMessage config_;
   std::vector<SocketAddress> addresses_;
   std::vector<std::unique_ptr<ParameterServer>> servers_;
 };
@@ -178,7 +178,7 @@ TEST(ParameterServer, EveryPushCountsOnceWhicheverServerIsStartedAnew) {
 }
 
 TEST(ParameterServer, MomentsCanBeReadAndOffered) {
-  const UpdateRule rule{.kind = UpdateRule::Kind::kSgd, .rate = 1, .first = 0.5};
+  const UpdateRule rule{.kind = UpdateRule::Kind::kSgd, .lr = 1, .first = 0.5};
   std::vector<float> momentum(1);
   Model model;
   const auto tensors = [&] {

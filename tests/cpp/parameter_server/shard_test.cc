@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-constexpr UpdateRule kSgd{.kind = UpdateRule::Kind::kSgd, .rate = 1};
+constexpr UpdateRule kSgd{.kind = UpdateRule::Kind::kSgd, .lr = 1};
 
 // A number that some workers share, which begins as 0.
 class Shared {
@@ -124,7 +124,7 @@ TEST(Shard, NoNumbersAreZeros) {
     Shared shared(1, staleness);
     shared.Push(0, 0, 8);
     UpdateRule decays = kSgd;
-    decays.decay = 0.5;
+    decays.weight_decay = 0.5;
     shared.piece.Take({.worker = 0, .step = 1, .rule = decays}, shared.workers);
     shared.Ready();
     EXPECT_EQ(shared.value(), 4);

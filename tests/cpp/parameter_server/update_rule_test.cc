@@ -32,25 +32,25 @@ TEST_P(UpdateRuleTest, StepsAsPyTorchDoes) {
 INSTANTIATE_TEST_SUITE_P(
     Rules, UpdateRuleTest,
     testing::Values(
-        Case{"Sgd", {.kind = Kind::kSgd, .rate = 0.1}, {1.02500000f, -2.10000000f}},
+        Case{"Sgd", {.kind = Kind::kSgd, .lr = 0.1}, {1.02500000f, -2.10000000f}},
         Case{"Momentum",
-             {.kind = Kind::kSgd, .rate = 0.1, .decay = 0.01, .first = 0.9, .second = 0.5},
+             {.kind = Kind::kSgd, .lr = 0.1, .weight_decay = 0.01, .first = 0.9, .second = 0.5},
              {0.88669339f, -1.91082427f}},
         Case{"Nesterov",
-             {.kind = Kind::kNesterov, .rate = 0.1, .first = 0.9},
+             {.kind = Kind::kNesterov, .lr = 0.1, .first = 0.9},
              {0.95030000f, -2.19810000f}},
         Case{"Adam",
              {.kind = Kind::kAdam,
-              .rate = 0.1,
-              .decay = 0.01,
+              .lr = 0.1,
+              .weight_decay = 0.01,
               .first = 0.9,
               .second = 0.999,
               .epsilon = 1e-8},
              {0.82584777f, -1.96239318f}},
         Case{"AdamW",
              {.kind = Kind::kAdamW,
-              .rate = 0.1,
-              .decay = 0.01,
+              .lr = 0.1,
+              .weight_decay = 0.01,
               .first = 0.9,
               .second = 0.999,
               .epsilon = 1e-8},
@@ -61,7 +61,7 @@ TEST(UpdateRule, AShareIsASmallerRate) {
   RuleState state{.values = {1}, .moments = {}, .updates = 0};
   Update({.kind = Kind::kAdd}, 0.25, std::array{4.0f}, state);
   EXPECT_EQ(state.values[0], 2);
-  Update({.kind = Kind::kSgd, .rate = 0.5}, 0.5, std::array{4.0f}, state);
+  Update({.kind = Kind::kSgd, .lr = 0.5}, 0.5, std::array{4.0f}, state);
   EXPECT_EQ(state.values[0], 1);
 }
 
