@@ -51,7 +51,7 @@ struct PushMessage {
 
   static void ForEachField(auto& self, auto&& visit) {
     visit(self.key, self.step, self.weight, self.rule.kind, self.rule.lr, self.rule.weight_decay,
-          self.rule.first, self.rule.second, self.rule.epsilon, self.numbers, self.codec,
+          self.rule.beta1, self.rule.beta2, self.rule.epsilon, self.numbers, self.codec,
           self.share, self.coded);
   }
 };

@@ -21,8 +21,8 @@ struct UpdateRule {
   Kind kind = Kind::kAdd;
   double lr = 1;
   double weight_decay = 0;
-  double first = 0;   // momentum, or β₁
-  double second = 0;  // dampening, or β₂
+  double beta1 = 0;   // momentum, or β₁
+  double beta2 = 0;  // dampening, or β₂
   double epsilon = 0;
 
   bool IsKnown() const { return kind <= Kind::kAdamW; }
