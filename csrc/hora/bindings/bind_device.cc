@@ -27,14 +27,14 @@ void Choose(int index) {
 }  // namespace
 
 void BindDevice(py::module_& module) {
-  InsidePython::CloseAtExit();
+  GilAcquire::CloseAtExit();
   module.def("choose_device", &Choose, py::arg("index"));
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(
       "set_device_calls",
       [](py::object current_stream, py::object allocate, py::object record,
          py::object empty_cache) {
-        CallsOnDevice() = {std::move(current_stream), std::move(allocate), std::move(record),
+        GetCudaCallbacks() = {std::move(current_stream), std::move(allocate), std::move(record),
                            std::move(empty_cache)};
         if (HasEngine()) CurrentEngine()->device().SetAllocator(ResultAllocator(), EmptyCache);
       },

@@ -76,7 +76,7 @@ void SetLevel(const std::string& name) {
 }
 
 void LogStack(int rank) {
-  const InsidePython python;
+  const GilAcquire python;
   if (!python.ok()) return;
   try {
     const py::object where =
@@ -122,7 +122,7 @@ void StopTimeline() {
 }  // namespace
 
 void BindObservation(py::module_& module) {
-  WhenMissed(&LogStackSoon);
+  SetStallCallback(&LogStackSoon);
   module.def("metrics", &MetricValues);
   module.def("processor", &Processor);
   module.def("pending", &Pending);

@@ -90,7 +90,7 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   }
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // also in the last moment
   if (!engine) Raise(engine.error());
-  if (CallsOnDevice().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
+  if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
   return std::move(*engine);
 }
 

@@ -163,7 +163,7 @@ Status CopyInStream(DeviceUse& device, const Gathered& from, void* to) {
                                         from.bytes().size(), device.stream_now());
   // The memory is given back while the copy may still be to come.
   const py::handle tensor = TensorOf(from.on_device());
-  if (tensor) CallsOnDevice().record(tensor);
+  if (tensor) GetCudaCallbacks().record(tensor);
   return status;
 }
 

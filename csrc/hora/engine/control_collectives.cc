@@ -9,7 +9,7 @@
 
 namespace hora {
 
-Status RunToEnd(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
+Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
                 Duration patience) {
   entry.handle = handle;
   Status status = set.Submit(std::move(entry), /*will_wait=*/true);
@@ -37,7 +37,7 @@ Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::strin
                  .device = {},
                  .shape = {rows}};
   const auto handle = std::make_shared<Handle>(name);
-  Status status = RunToEnd(set, std::move(entry), handle, patience);
+  Status status = SubmitAndWait(set, std::move(entry), handle, patience);
   if (!status.ok()) return Fail(std::move(status));
   const Gathered& gathered = *handle->gathered().front();
   const auto* next = reinterpret_cast<const char*>(gathered.bytes().data());

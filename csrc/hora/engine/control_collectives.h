@@ -22,7 +22,7 @@ Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& min
 
 // Submits `entry` with a handle of its own and works until it is done; `what` it refers to must
 // outlive the call only. Blocks, and fails, as ExchangeTexts does.
-Status RunToEnd(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
+Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
                 Duration patience);
 
 }  // namespace hora

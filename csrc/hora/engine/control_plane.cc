@@ -51,7 +51,7 @@ bool ControlPlane::FlushToChildren() {
   return flushed;
 }
 
-RankSet ControlPlane::DeafChildren() {
+RankSet ControlPlane::BlockedChildren() {
   RankSet deaf;
   for (Edge& edge : edges_) {
     if (edge.to_child && !edge.link->Flush()) deaf.Add(names_.Of(edge.neighbour));

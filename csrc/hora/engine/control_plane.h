@@ -38,7 +38,7 @@ class ControlPlane {
   Status Send(std::span<const NegotiatorActions::Outgoing> outgoing);
   bool Flush();  // true when nothing is left to send
   bool FlushToChildren();
-  RankSet DeafChildren();  // their global ranks: those that take nothing more now
+  RankSet BlockedChildren();  // their global ranks: those that take nothing more now
 
  private:
   std::vector<Edge> edges_;

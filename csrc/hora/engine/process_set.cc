@@ -59,10 +59,10 @@ std::vector<std::unique_ptr<CollectiveBackend>> ListOf(std::unique_ptr<Collectiv
 
 std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
                                        const WaitPolicy& wait, const Interruption& interruption,
-                                       TensorQueue& queue, std::shared_ptr<ErrorMemory> errors) {
+                                       TensorQueue& queue, std::shared_ptr<ErrorFeedbackStore> errors) {
   std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, interruption);
   std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, interruption);
-  return std::make_unique<Executor>(ForExecutor(options, lane, std::move(errors)),
+  return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(errors)),
                                     ListOf(std::move(host)), std::move(device), queue,
                                     *options.observer);
 }
@@ -89,8 +89,8 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       has_spare_cores_(UsableCores() > options_.ranks_on_host),
       wait_policy_(PolicyOf(options_)),
       control_(Connect(options_)),
-      negotiator_(ForNegotiator(options_)),
-      urgent_(ForExecutor(options_, Lane::kUrgent, errors_),
+      negotiator_(MakeNegotiatorOptions(options_)),
+      urgent_(MakeExecutorOptions(options_, Lane::kUrgent, errors_),
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
@@ -262,8 +262,8 @@ void ProcessSet::Progress() {
   if (now.time_since_epoch().count() >= next_tick_.load()) negotiator_.Tick(now);
   negotiator_.Take(actions_);
   next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
-  const bool is_deserted = IsDeserted();
-  if (is_deserted && deserter() < 0 && HasLostARank()) return Fail(board_->abort_status());
+  const bool is_deserted = PeerShutDown();
+  if (is_deserted && deserter() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   LogStalls(options_.id, global_rank(), options_.names, options_.config.stall_abort,
@@ -278,13 +278,13 @@ void ProcessSet::Progress() {
 }
 
 // Another rank has left while this one waits for it.
-bool ProcessSet::IsDeserted() const {
+bool ProcessSet::PeerShutDown() const {
   return !actions_.reject.empty() && negotiator_.closed() && negotiator_.closed_by() != rank();
 }
 
 // Who leaves may do so because a third one has died, which it has heard of a little earlier than
 // this rank does.
-bool ProcessSet::HasLostARank() const {
+bool ProcessSet::AbortArrivesSoon() const {
   const Status status =
       board_->Await(local_, wait_policy_, Now() + kTimeToLearnWhy, [] { return false; });
   return status.code() != StatusCode::kTimeout;
@@ -314,7 +314,7 @@ Status ProcessSet::SendAndExecute() {
     if (Status status = send(is_last ? unsent.size() : end.send - sent); !status.ok()) {
       return status;
     }
-    if (Status status = HandDownDecisions(); !status.ok()) return status;
+    if (Status status = FlushResponsesToChildren(); !status.ok()) return status;
     adopt_up_to(begin);
     const auto agreed = std::span(actions_.execute).subspan(begin, end.execute - begin);
     if (symmetric_is_new_.load()) AnnounceSymmetricMemory(agreed);
@@ -365,13 +365,13 @@ Status ProcessSet::ExecuteLanes(std::span<Agreed> agreed) {
 // before: what does not fit into a ring now would otherwise wait here for this very collective.
 // They take it: whatever they are busy with was handed down before, to everybody. What is still to
 // be told to the parent may wait; this rank takes part without it.
-Status ProcessSet::HandDownDecisions() {
+Status ProcessSet::FlushResponsesToChildren() {
   if (control_.FlushToChildren()) return Status::Ok();
   const TimePoint began = Now();
   const auto problem = [&](std::string_view advice) {
     return fmt::format("rank {} has tried for {:.3g} s to tell {} what was agreed: {}",
                        global_rank(), std::chrono::duration<double>(Now() - began).count(),
-                       RanksText(control_.DeafChildren()), advice);
+                       RanksText(control_.BlockedChildren()), advice);
   };
   TimePoint warning = began + options_.config.stall_warning;
   const TimePoint deadline = began + Duration(options_.config.stall_abort);
@@ -406,7 +406,7 @@ Status ProcessSet::LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> h
   const std::string name(kSymmetricMemoryName);
   TensorEntry entry;
   entry.request = {.name = name, .params = {.kind = OpKind::kBarrier}};
-  return RunToEnd(*this, std::move(entry), std::make_shared<Handle>(name), patience);
+  return SubmitAndWait(*this, std::move(entry), std::make_shared<Handle>(name), patience);
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {

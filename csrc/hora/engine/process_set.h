@@ -51,7 +51,7 @@ class ProcessSet {
   int size() const { return size_; }
   const RankNames& names() const { return options_.names; }
   const TensorQueue& queue() const { return queue_; }
-  ErrorMemory& compression_errors() const { return *errors_; }
+  ErrorFeedbackStore& compression_errors() const { return *errors_; }
   Tuning tuning() const;  // in force
 
   // Checks the entry and enqueues it. The first one on a GPU chooses it for the rank. `will_wait`:
@@ -84,7 +84,7 @@ class ProcessSet {
                  std::shared_ptr<Handle> handle);
 
   // From one operation on, the same on every rank, allreduces reduce memory of `heap` in place.
-  // Collective, once; blocks and fails as RunToEnd does (agreement.h).
+  // Collective, once; blocks and fails as SubmitAndWait does (agreement.h).
   Status LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration patience);
 
   // Ends the set for all of its ranks.
@@ -123,15 +123,15 @@ class ProcessSet {
   bool TryProgress();  // false when another thread has the progress lock
   void RunBulk(const std::function<bool()>& enough);
   Status GiveWay();  // between the steps of a bulk collective
-  Status LookAfterMessages(Status submitted);
+  Status ScheduleP2pProgress(Status submitted);
   void Arm();
   void Progress();  // progress lock held, as for those below
-  bool IsDeserted() const;
-  bool HasLostARank() const;
+  bool PeerShutDown() const;
+  bool AbortArrivesSoon() const;
   Status SendAndExecute();
   Status ExecuteLanes(std::span<Agreed> agreed);
   void AnnounceSymmetricMemory(std::span<const Agreed> agreed);
-  Status HandDownDecisions();
+  Status FlushResponsesToChildren();
   void Adopt(const Tuning& tuning);
   void AbortDevices(const Status& cause);
   void CloseDevices();
@@ -159,7 +159,7 @@ class ProcessSet {
   const bool has_spare_cores_;  // that no rank computes on
   const WaitPolicy wait_policy_;
   TensorQueue queue_;
-  const std::shared_ptr<ErrorMemory> errors_ = std::make_shared<ErrorMemory>();  // of compression
+  const std::shared_ptr<ErrorFeedbackStore> errors_ = std::make_shared<ErrorFeedbackStore>();  // of compression
 
   std::mutex progress_mutex_;  // guards the stages below
   ControlPlane control_;       // NeedsAttention: any thread
@@ -172,7 +172,7 @@ class ProcessSet {
 
   OrderedLane ordered_;
 
-  MessageLane messages_;
+  P2pLane messages_;
 
   std::shared_ptr<const SymmetricHeap> symmetric_;  // not touched while the next is true
   std::atomic<bool> symmetric_is_new_{false};       // the lanes have yet to hear of it

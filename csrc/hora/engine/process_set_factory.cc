@@ -59,7 +59,7 @@ ControlPlane Connect(const ProcessSetOptions& options) {
   return ControlPlane(std::move(edges), options.names);
 }
 
-NegotiatorOptions ForNegotiator(const ProcessSetOptions& options) {
+NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
   return {.position = TreeOf(options),
           .cache_capacity = options.tunables.cache_capacity,
           .stall_warning = options.config.stall_warning,
@@ -67,8 +67,8 @@ NegotiatorOptions ForNegotiator(const ProcessSetOptions& options) {
           .names = options.names};
 }
 
-ExecutorOptions ForExecutor(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorMemory> errors) {
+ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
+                            std::shared_ptr<ErrorFeedbackStore> errors) {
   return {.process_set = options.id,
           .rank = options.rank,
           .size = options.layout.size(),

@@ -18,9 +18,9 @@ namespace hora {
 // The links to this rank's neighbours in the control tree. Takes those of options.network.
 ControlPlane Connect(const ProcessSetOptions& options);
 
-NegotiatorOptions ForNegotiator(const ProcessSetOptions& options);
-ExecutorOptions ForExecutor(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorMemory> errors);
+NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
+ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
+                            std::shared_ptr<ErrorFeedbackStore> errors);
 
 // All ranks of the set on one lane. Takes the lane of options.network.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,

@@ -8,17 +8,17 @@ namespace hora {
 
 Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
                         std::shared_ptr<Handle> handle) {
-  return LookAfterMessages(messages_.Send(to, tag, bytes, std::move(handle)));
+  return ScheduleP2pProgress(messages_.Send(to, tag, bytes, std::move(handle)));
 }
 
 Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into,
                            std::shared_ptr<Handle> handle) {
-  return LookAfterMessages(messages_.Receive(from, tag, into, std::move(handle)));
+  return ScheduleP2pProgress(messages_.Receive(from, tag, into, std::move(handle)));
 }
 
 // What was not done at once is left to whoever waits next, or else to the background thread, which
 // the other rank can wake once it knows that there is something to look after.
-Status ProcessSet::LookAfterMessages(Status submitted) {
+Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   if (!submitted.ok()) return InProcessSet(options_.id, std::move(submitted));
   WakeWaiters();  // it may have done the work of other threads
   if (messages_.is_pending() && bell().sleepers(Sleep::kIdle) != 0) bell().Wake();

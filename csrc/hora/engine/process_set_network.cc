@@ -60,7 +60,7 @@ Purpose DataOf(int set, Lane lane) {
 }  // namespace
 
 Result<std::unique_ptr<SetNetwork>> SetNetwork::Connect(const JobGroup& job,
-                                                        const SetNetworkOptions& options,
+                                                        const ProcessSetNetworkOptions& options,
                                                         TimePoint deadline) {
   std::unique_ptr<SetNetwork> network(new SetNetwork(job, options));
   Status status = network->ConnectControl(deadline);

@@ -22,7 +22,7 @@
 
 namespace hora {
 
-struct SetNetworkOptions {
+struct ProcessSetNetworkOptions {
   int id = 0;    // of the set
   int rank = 0;  // place in the set
   RankNames names;
@@ -40,7 +40,7 @@ class SetNetwork {
   // Collective over the set; blocks until every rank that this one speaks to has come, or the
   // deadline. The error names the peer and why.
   static Result<std::unique_ptr<SetNetwork>> Connect(const JobGroup& job,
-                                                     const SetNetworkOptions& options,
+                                                     const ProcessSetNetworkOptions& options,
                                                      TimePoint deadline);
 
   // To a neighbour in the control tree that is on another host. `wake` as TcpLink says.
@@ -76,7 +76,7 @@ class SetNetwork {
     CollectiveBackend* across = nullptr;
   };
 
-  SetNetwork(const JobGroup& job, const SetNetworkOptions& options)
+  SetNetwork(const JobGroup& job, const ProcessSetNetworkOptions& options)
       : peers_(job.network), store_(job.store), generation_(job.generation), options_(options) {}
 
   Status ConnectControl(TimePoint deadline);
@@ -88,7 +88,7 @@ class SetNetwork {
   const std::shared_ptr<PeerNetwork> peers_;
   const std::shared_ptr<Store> store_;
   const std::uint64_t generation_;
-  const SetNetworkOptions options_;
+  const ProcessSetNetworkOptions options_;
   std::vector<std::pair<int, std::optional<Channel>>> control_;  // by neighbour
   std::array<LaneEnds, kLaneCount> lanes_;
 };

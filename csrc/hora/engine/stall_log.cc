@@ -47,6 +47,6 @@ void LogStalls(int process_set, int rank, const RankNames& names, Duration abort
   if (const auto say_where = when_missed.load()) say_where(rank);
 }
 
-void WhenMissed(void (*say_where)(int rank)) { when_missed.store(say_where); }
+void SetStallCallback(void (*say_where)(int rank)) { when_missed.store(say_where); }
 
 }  // namespace hora

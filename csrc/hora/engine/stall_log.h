@@ -16,6 +16,6 @@ void LogStalls(int process_set, int rank, const RankNames& names, Duration abort
 
 // After such warnings, a rank that they miss calls this with its number, to add where its program
 // is. It must not block. For the whole process, as the log is; null: nothing is called.
-void WhenMissed(void (*say_where)(int rank));
+void SetStallCallback(void (*say_where)(int rank));
 
 }  // namespace hora

@@ -79,10 +79,10 @@ TEST_F(ControlPlaneTest, ChildrenDoNotWaitForTheParent) {
   parent_.is_full = true;
   EXPECT_FALSE(plane_.Flush());
   EXPECT_TRUE(plane_.FlushToChildren());
-  EXPECT_TRUE(plane_.DeafChildren().empty());
+  EXPECT_TRUE(plane_.BlockedChildren().empty());
   child_.is_full = true;
   EXPECT_FALSE(plane_.FlushToChildren());
-  EXPECT_EQ(plane_.DeafChildren(), RankSet::Of(12));
+  EXPECT_EQ(plane_.BlockedChildren(), RankSet::Of(12));
 }
 
 }  // namespace

@@ -18,7 +18,7 @@ using testing::DeviceJob;
 using testing::FakeNccl;
 using testing::ProgramStream;
 using testing::RankContext;
-using testing::UntilItFails;
+using testing::RunUntilFailure;
 
 // An allreduce in program order on the rank's own stream.
 Status SumInOrder(RankContext& self, std::vector<float>& values, DeviceStream stream) {
@@ -78,7 +78,7 @@ TEST_F(DeviceFailures, SoDoesWhatTheEndOfTheSetOvertakes) {
     EXPECT_TRUE(gpu.WaitForHandle(gpu.Allreduce("hangs", values)).ok());
     const bool is_late = self.rank() == 1;  // so this is never agreed
     const auto handle = is_late ? nullptr : gpu.Allreduce("late", more);
-    EXPECT_FALSE(UntilItFails(self).ok());
+    EXPECT_FALSE(RunUntilFailure(self).ok());
     if (is_late) return;
     EXPECT_FALSE(gpu.WaitForHandle(handle).ok());
     EXPECT_NE(handle->outcome().on_device, nullptr);
@@ -102,7 +102,7 @@ TEST_F(DeviceFailures, WhatFailsInProgramOrderEndsTheSetForAll) {
     all_are_there.arrive_and_wait();
     stream.Release();
     ExpectSays(
-        UntilItFails(self), StatusCode::kPeerFailed,
+        RunUntilFailure(self), StatusCode::kPeerFailed,
         {"NCCL, rank 1 (cuda:1) of 'process set 0 in program order', ranks 0-2", "system error"});
     const EventPool::Lease end = stream.Mark(self);
     EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok()) << "the stream was released";
@@ -125,7 +125,7 @@ TEST_F(DeviceFailures, SoDoesWhatFailsWhenAGraphIsReplayed) {
     ASSERT_TRUE(graph) << graph.error().ToString();
     both_have_captured.arrive_and_wait();
     job.device().Replay(*graph, stream.get());
-    ExpectSays(UntilItFails(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
+    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
     const EventPool::Lease end = stream.Mark(self);
     EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok());
     graph->reset();
@@ -151,7 +151,7 @@ TEST_F(DeviceFailures, AnAbortThatHangsKeepsNobodyFromKnowing) {
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
     all_are_there.arrive_and_wait();
     stream.Release();
-    ExpectSays(UntilItFails(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
+    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
     EXPECT_TRUE(self.engine().Shutdown().ok()) << "the GPU keeps what is on it";
     if (self.rank() == 1) FakeNccl().faults.Clear();
     gpu.WaitForDevice(*handle);

@@ -86,7 +86,7 @@ class ProgramStream {
 };
 
 // Operations on the CPU until one fails, as all do once the set has ended.
-inline Status UntilItFails(RankContext& self) {
+inline Status RunUntilFailure(RankContext& self) {
   const TimePoint deadline = In(kLong);
   while (SteadyClock::Instance().Now() < deadline) {
     std::vector<float> values(10, 1.0f);

@@ -18,7 +18,7 @@ using testing::DeviceJob;
 using testing::FakeNccl;
 using testing::ProgramStream;
 using testing::RankContext;
-using testing::UntilItFails;
+using testing::RunUntilFailure;
 
 std::span<std::byte> BytesOf(std::vector<float>& values) {
   return std::as_writable_bytes(std::span(values));
@@ -201,7 +201,7 @@ TEST_F(DeviceLaneTest, WhatFailsOnTheDeviceEndsTheSetForAll) {
     all_are_there.arrive_and_wait();
     stream.Release();
     gpu.WaitForDevice(*handle);  // the lane's goes on
-    ExpectSays(UntilItFails(self), StatusCode::kPeerFailed,
+    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed,
                {"NCCL, rank 1 (cuda:1) of 'process set 0', ranks 0-2", "system error"});
   });
 }
@@ -216,7 +216,7 @@ TEST_F(DeviceLaneTest, WhatHangsOnTheDeviceEndsTheSetWithinThePatience) {
     const auto handle = gpu.Allreduce("gpu", values);
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
     gpu.WaitForDevice(*handle);
-    ExpectSays(UntilItFails(self), StatusCode::kStalled,
+    ExpectSays(RunUntilFailure(self), StatusCode::kStalled,
                {"has not come to the end of an operation of process set 0 for 6 s"});
   });
 }
@@ -253,7 +253,7 @@ TEST_F(DeviceLaneTest, WhoeverWaitsOnTheDeviceIsFreeWhenARankDies) {
       return;
     }
     gpu.WaitForDevice(*handle);
-    ExpectSays(UntilItFails(self), StatusCode::kPeerFailed, {"rank 1 was killed"});
+    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"rank 1 was killed"});
     others_know.count_down();
   });
 }

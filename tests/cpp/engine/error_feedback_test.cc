@@ -9,8 +9,8 @@
 namespace hora {
 namespace {
 
-TEST(ErrorMemory, KeepsWhatIsLostOfEachTensor) {
-  ErrorMemory memory;
+TEST(ErrorFeedbackStore, KeepsWhatIsLostOfEachTensor) {
+  ErrorFeedbackStore memory;
   const std::span<float> weight = memory.Of("weight", 0, 3);
   EXPECT_EQ(std::ranges::count(weight, 0.0f), 3);
   weight[1] = 5;
@@ -24,8 +24,8 @@ TEST(ErrorMemory, KeepsWhatIsLostOfEachTensor) {
   EXPECT_EQ(seen, (std::vector<std::string>{"group1", "weight0"}));
 }
 
-TEST(ErrorMemory, BeginsAnewWithAnotherShape) {
-  ErrorMemory memory;
+TEST(ErrorFeedbackStore, BeginsAnewWithAnotherShape) {
+  ErrorFeedbackStore memory;
   memory.Of("weight", 0, 3)[0] = 5;
   EXPECT_EQ(memory.Of("weight", 0, 4)[0], 0);
   EXPECT_TRUE(memory.Of("empty", 0, 0).empty());

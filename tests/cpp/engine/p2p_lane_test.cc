@@ -95,7 +95,7 @@ TEST_P(Messages, EndWithTheRankThatLeaves) {
   });
 }
 
-TEST(MessageLane, RefusesRanksThatThereAreNot) {
+TEST(P2pLane, RefusesRanksThatThereAreNot) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> value(1);
     for (const int peer : {self.rank(), 2, -2}) {

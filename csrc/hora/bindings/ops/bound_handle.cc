@@ -30,7 +30,7 @@ std::vector<Orphan>& Orphans() {
 
 // PyTorch's allocator must know of the other stream: results may be dropped while that reads them.
 void RecordOnStream(py::handle operand) {
-  const py::object& record = CallsOnDevice().record;
+  const py::object& record = GetCudaCallbacks().record;
   if (!record || !operand || operand.is_none()) return;
   if (!PyTuple_Check(operand.ptr())) {
     record(operand);

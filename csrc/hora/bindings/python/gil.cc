@@ -34,7 +34,7 @@ void Close(pid_t owner) {
 
 }  // namespace
 
-InsidePython::InsidePython() {
+GilAcquire::GilAcquire() {
   std::uint32_t now = gate.load();
   do {
     if ((now & kClosed) != 0) return;
@@ -42,13 +42,13 @@ InsidePython::InsidePython() {
   gil_.emplace();
 }
 
-InsidePython::~InsidePython() {
+GilAcquire::~GilAcquire() {
   if (!ok()) return;
   gil_.reset();
   if (gate.fetch_sub(1) - 1 == kClosed) FutexWakeAll(gate);
 }
 
-void InsidePython::CloseAtExit() {
+void GilAcquire::CloseAtExit() {
   const py::cpp_function close([owner = getpid()] { Close(owner); });
   py::module_::import("atexit").attr("register")(close);
 }

@@ -10,12 +10,12 @@ namespace hora::bindings {
 // Holds the GIL while it lives; blocks until it has it. Not ok: the interpreter is ending, and
 // whoever asked for the GIL now would be killed or kept for ever: there is no Python any more. Any
 // thread, on its stack, also one that has the GIL.
-class InsidePython {
+class GilAcquire {
  public:
-  InsidePython();
-  ~InsidePython();
-  InsidePython(const InsidePython&) = delete;
-  InsidePython& operator=(const InsidePython&) = delete;
+  GilAcquire();
+  ~GilAcquire();
+  GilAcquire(const GilAcquire&) = delete;
+  GilAcquire& operator=(const GilAcquire&) = delete;
 
   bool ok() const { return gil_.has_value(); }
 

@@ -19,7 +19,7 @@ namespace py = pybind11;
 struct DropTensor {
   PyObject* tensor;
   void operator()(std::byte*) const noexcept {
-    if (const InsidePython inside; inside.ok()) Py_DECREF(tensor);
+    if (const GilAcquire inside; inside.ok()) Py_DECREF(tensor);
   }
 };
 
@@ -29,11 +29,11 @@ Result<std::shared_ptr<std::byte>> AllocateTensor(int device, std::size_t bytes,
     return Fail(Error(StatusCode::kResource, "there are no {} bytes on cuda:{} for a result: {}",
                       bytes, device, why));
   };
-  const InsidePython inside;
+  const GilAcquire inside;
   if (!inside.ok()) return failed("Python is ending");
   try {
     py::object tensor =
-        CallsOnDevice().allocate(device, bytes, reinterpret_cast<std::uintptr_t>(stream.native));
+        GetCudaCallbacks().allocate(device, bytes, reinterpret_cast<std::uintptr_t>(stream.native));
     TensorView memory;
     if (!ReadTensor(tensor, memory) || memory.nbytes() < bytes) return failed("PyTorch gave less");
     return std::shared_ptr<std::byte>(memory.data, DropTensor{tensor.release().ptr()});
@@ -44,8 +44,8 @@ Result<std::shared_ptr<std::byte>> AllocateTensor(int device, std::size_t bytes,
 
 }  // namespace
 
-DeviceCalls& CallsOnDevice() {
-  static auto* calls = new DeviceCalls();  // never destroyed: there may be no interpreter by then
+CudaCallbacks& GetCudaCallbacks() {
+  static auto* calls = new CudaCallbacks();  // never destroyed: there may be no interpreter by then
   return *calls;
 }
 
@@ -55,7 +55,7 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
     if (query(dlpack::kCuda, device, &stream) != 0) throw py::error_already_set();
     return {stream};
   }
-  const py::object& ask = CallsOnDevice().current_stream;
+  const py::object& ask = GetCudaCallbacks().current_stream;
   if (!ask) {
     Raise(Error(StatusCode::kInternal,
                 "nobody has told which stream of cuda:{} is current; import hora.torch", device));
@@ -66,9 +66,9 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
 RankDevice::Allocate ResultAllocator() { return AllocateTensor; }
 
 void EmptyCache(int device) {
-  const InsidePython inside;
+  const GilAcquire inside;
   if (!inside.ok()) return;
-  const py::object& empty_cache = CallsOnDevice().empty_cache;
+  const py::object& empty_cache = GetCudaCallbacks().empty_cache;
   if (!empty_cache || empty_cache.is_none()) return;
   try {
     empty_cache(device);

@@ -14,14 +14,14 @@ namespace hora::bindings {
 
 // Functions that live as long as the process; empty until hora.torch is imported. Guarded by the
 // GIL.
-struct DeviceCalls {
+struct CudaCallbacks {
   pybind11::object current_stream;  // (device) -> the native stream, as a number
   pybind11::object allocate;        // (device, bytes, stream) -> a tensor of uint8 of that stream
   pybind11::object record;          // (tensor): the current stream uses it as well
   pybind11::object empty_cache;     // (device): gives unused memory back; may be None
 };
 
-DeviceCalls& CallsOnDevice();
+CudaCallbacks& GetCudaCallbacks();
 
 // The stream of the GPU that the calling thread's PyTorch works on: `query` tells, or if that is
 // null, hora.torch. Raises. GIL held.

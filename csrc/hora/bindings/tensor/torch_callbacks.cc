@@ -4,8 +4,8 @@ namespace hora::bindings {
 
 namespace py = pybind11;
 
-TorchCalls& CallsOfTorch() {
-  static auto* calls = new TorchCalls();  // never destroyed: there may be no interpreter by then
+TorchCallbacks& CallsOfTorch() {
+  static auto* calls = new TorchCallbacks();  // never destroyed: there may be no interpreter by then
   return *calls;
 }
 

@@ -8,7 +8,7 @@
 namespace hora::bindings {
 
 // Live as long as the process; empty where hora.torch is not imported. Guarded by the GIL.
-struct TorchCalls {
+struct TorchCallbacks {
   pybind11::object handle_class;  // of the handles that Python gets
   pybind11::object empty_like;    // (tensor) -> a new one for the result
   pybind11::object mark_changed;  // ((tensor, …)): lets autograd know that they have changed
@@ -16,7 +16,7 @@ struct TorchCalls {
   pybind11::object profiled;      // (kind, name) -> the context that is such a range
 };
 
-TorchCalls& CallsOfTorch();
+TorchCallbacks& CallsOfTorch();
 
 // The engine writes behind autograd's back: tells it of a tensor, or of a sequence of them.
 void MarkChanged(PyObject* tensors, bool is_group);

@@ -5,9 +5,9 @@
 
 namespace hora {
 
-void ErrorMemory::Free::operator()(float* memory) const { std::free(memory); }
+void ErrorFeedbackStore::Free::operator()(float* memory) const { std::free(memory); }
 
-std::span<float> ErrorMemory::Of(std::string_view name, std::uint32_t tensor,
+std::span<float> ErrorFeedbackStore::Of(std::string_view name, std::uint32_t tensor,
                                  std::size_t elements) {
   const std::lock_guard lock(mutex_);
   auto found = errors_.find(name);
@@ -24,7 +24,7 @@ std::span<float> ErrorMemory::Of(std::string_view name, std::uint32_t tensor,
   return {errors.memory.get(), elements};
 }
 
-void ErrorMemory::ForEach(
+void ErrorFeedbackStore::ForEach(
     const std::function<void(const std::string&, std::uint32_t, std::span<float>)>& visit) const {
   const std::lock_guard lock(mutex_);
   for (const auto& [name, tensors] : errors_) {

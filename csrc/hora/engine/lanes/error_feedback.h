@@ -16,7 +16,7 @@ namespace hora {
 
 // Owns the memory, of which only what has been written to takes up room. Any thread; what Of has
 // returned is for the operation of that name, of which there is one at a time.
-class ErrorMemory {
+class ErrorFeedbackStore {
  public:
   // For `elements` numbers of one tensor of an operation; zeros at first, and when their number has
   // changed. Valid until then, or until it is set.

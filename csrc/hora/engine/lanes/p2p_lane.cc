@@ -23,7 +23,7 @@ Mailbox::Done Completing(std::shared_ptr<Handle> handle) {
 
 }  // namespace
 
-MessageLane::MessageLane(const ProcessSetOptions& options)
+P2pLane::P2pLane(const ProcessSetOptions& options)
     : rank_(options.rank),
       size_(options.layout.size()),
       names_(options.names),
@@ -40,14 +40,14 @@ MessageLane::MessageLane(const ProcessSetOptions& options)
   }
 }
 
-Status MessageLane::CheckPeer(int peer) const {
+Status P2pLane::CheckPeer(int peer) const {
   if (peer >= 0 && peer < size_ && peer != rank_) return Status::Ok();
   return Error(StatusCode::kInvalidArgument,
                "rank {} has no messages with rank {}: they go to another one, from 0 to {}", rank_,
                peer, size_ - 1);
 }
 
-Status MessageLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
+Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
                          std::shared_ptr<Handle> handle) {
   if (Status status = CheckPeer(to); !status.ok()) return status;
   Reach(to);
@@ -55,7 +55,7 @@ Status MessageLane::Send(int to, std::int32_t tag, std::span<const std::byte> by
   return Status::Ok();
 }
 
-Status MessageLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
+Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
                             std::shared_ptr<Handle> handle) {
   if (from == Mailbox::kAnyRank) {
     for (int peer = 0; peer < size_; ++peer) Reach(peer);
@@ -67,7 +67,7 @@ Status MessageLane::Receive(int from, std::int32_t tag, std::span<std::byte> int
   return Status::Ok();
 }
 
-void MessageLane::Reach(int peer) {
+void P2pLane::Reach(int peer) {
   if (network_ == nullptr || peer == rank_ || mailbox_.is_connected(peer)) return;
   const std::lock_guard lock(mutex_);
   wanted_.insert(peer);
@@ -75,7 +75,7 @@ void MessageLane::Reach(int peer) {
   connecting_ = std::jthread([this](const std::stop_token& stop) { Connect(stop); });
 }
 
-void MessageLane::Connect(const std::stop_token& stop) {
+void P2pLane::Connect(const std::stop_token& stop) {
   for (Duration patience = kFirstWait; !stop.stop_requested();
        patience = std::min(2 * patience, kLongestWait)) {
     std::set<int> wanted;
@@ -92,7 +92,7 @@ void MessageLane::Connect(const std::stop_token& stop) {
   }
 }
 
-void MessageLane::TryToConnect(int peer, Duration patience) {
+void P2pLane::TryToConnect(int peer, Duration patience) {
   const bool dials = names_.Of(peer) < names_.Of(rank_);
   const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialPatience : patience);
   auto stream = network_->ConnectForMessages(peer, deadline, wake_);
@@ -107,7 +107,7 @@ void MessageLane::TryToConnect(int peer, Duration patience) {
   wake_();
 }
 
-void MessageLane::Leave(int rank) {
+void P2pLane::Leave(int rank) {
   {
     const std::lock_guard lock(mutex_);
     if (network_ == nullptr || rank == rank_ || !left_.insert(rank).second) return;
@@ -117,7 +117,7 @@ void MessageLane::Leave(int rank) {
   if (mailbox_.is_connected(rank)) mailbox_.Leave(rank);
 }
 
-void MessageLane::Close(const Status& cause) {
+void P2pLane::Close(const Status& cause) {
   std::jthread connecting;
   {
     const std::lock_guard lock(mutex_);

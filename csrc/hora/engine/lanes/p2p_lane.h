@@ -20,9 +20,9 @@ namespace hora {
 
 // Owns the mailbox. Ranks of this host are connected from the start; one of another host is dialled
 // by a thread that lives as long as somebody is waited for. Any thread; nothing blocks but Close.
-class MessageLane {
+class P2pLane {
  public:
-  explicit MessageLane(const ProcessSetOptions& options);
+  explicit P2pLane(const ProcessSetOptions& options);
 
   // The memory stays valid until the handle is done. kInvalidArgument: there is no such rank.
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
