@@ -13,11 +13,11 @@ void BindHandle(pybind11::module_& module);
 void BindEngine(pybind11::module_& module);
 void BindProcessSets(pybind11::module_& module);
 void BindNetwork(pybind11::module_& module);
-void BindObservation(pybind11::module_& module);
+void BindDiagnostics(pybind11::module_& module);
 void BindMemory(pybind11::module_& module);
-void BindMessages(pybind11::module_& module);
+void BindP2p(pybind11::module_& module);
 void BindOperations(pybind11::module_& module);
-void BindParameters(pybind11::module_& module);
+void BindParameterServer(pybind11::module_& module);
 void BindSymmetricMemory(pybind11::module_& module);
 void BindTorchOps(pybind11::module_& module);
 

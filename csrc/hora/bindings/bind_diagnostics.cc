@@ -121,7 +121,7 @@ void StopTimeline() {
 
 }  // namespace
 
-void BindObservation(py::module_& module) {
+void BindDiagnostics(py::module_& module) {
   SetStallCallback(&LogStackSoon);
   module.def("metrics", &MetricValues);
   module.def("processor", &Processor);

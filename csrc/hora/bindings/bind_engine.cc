@@ -132,7 +132,7 @@ void BindGroups(py::module_& module) {
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("patience"));
   module.def(
       "set_patience",
-      [](int group, double seconds) { EngineOf(group)->SetPatience(FromSeconds(seconds)); },
+      [](int group, double seconds) { EngineOf(group)->SetTimeout(FromSeconds(seconds)); },
       py::arg("group"), py::arg("seconds"));
   module.def(
       "leave_group",

@@ -13,7 +13,7 @@ namespace {
 namespace py = pybind11;
 
 py::object ToDLPack(const std::shared_ptr<Gathered>& gathered, const py::kwargs&) {
-  return LeaseBytes(gathered, gathered->bytes(), gathered->device());
+  return ExportDLPack(gathered, gathered->bytes(), gathered->device());
 }
 
 py::object MemoryOf(const Gathered& gathered) {

@@ -48,7 +48,7 @@ py::object Receive(const py::object& tensor, int from, std::int32_t tag, int pro
 
 }  // namespace
 
-void BindMessages(py::module_& module) {
+void BindP2p(py::module_& module) {
   module.def("send", &Send, py::arg("tensor"), py::arg("to"), py::arg("tag"),
              py::arg("process_set") = 0);
   module.def("receive", &Receive, py::arg("tensor"), py::arg("source"), py::arg("tag"),

@@ -72,9 +72,9 @@ std::vector<SharedTensor> SharedOf(const std::vector<TensorTuple>& given) {
   return tensors;
 }
 
-class ClientOfParameters {
+class PyParameterClient {
  public:
-  ClientOfParameters(const std::vector<std::string>& servers, std::string job_id,
+  PyParameterClient(const std::vector<std::string>& servers, std::string job_id,
                      const py::bytes& key, int rank,
                      const std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>& place,
                      double staleness, bool damps, double patience_s)
@@ -137,9 +137,9 @@ class ClientOfParameters {
   ParameterClient client_;
 };
 
-class ServerOfParameters {
+class PyParameterServer {
  public:
-  ServerOfParameters(const std::string& address, std::string job_id, const py::bytes& key,
+  PyParameterServer(const std::string& address, std::string job_id, const py::bytes& key,
                      std::string snapshot, double save_every_s) {
     ParameterServer::Options options{
         .address = ServerAddress(address),
@@ -153,9 +153,9 @@ class ServerOfParameters {
     server_ = std::move(*server);
     address_ = server_->address().ToString();
   }
-  ~ServerOfParameters() { Close(); }
-  ServerOfParameters(const ServerOfParameters&) = delete;
-  ServerOfParameters& operator=(const ServerOfParameters&) = delete;
+  ~PyParameterServer() { Close(); }
+  PyParameterServer(const PyParameterServer&) = delete;
+  PyParameterServer& operator=(const PyParameterServer&) = delete;
 
   const std::string& address() const { return address_; }
   void Close() {
@@ -170,25 +170,25 @@ class ServerOfParameters {
 
 }  // namespace
 
-void BindParameters(py::module_& module) {
+void BindParameterServer(py::module_& module) {
   module.def("moments_of", [](const RuleNumbers& rule) { return RuleOf(rule).moments(); });
-  py::class_<ServerOfParameters>(module, "ParameterServer")
+  py::class_<PyParameterServer>(module, "ParameterServer")
       .def(py::init<const std::string&, std::string, const py::bytes&, std::string, double>(),
            py::arg("address"), py::arg("job_id"), py::arg("key"), py::arg("snapshot") = "",
            py::arg("save_every") = 10.0)
-      .def_property_readonly("address", &ServerOfParameters::address)
-      .def("close", &ServerOfParameters::Close);
-  py::class_<ClientOfParameters>(module, "ParameterClient")
+      .def_property_readonly("address", &PyParameterServer::address)
+      .def("close", &PyParameterServer::Close);
+  py::class_<PyParameterClient>(module, "ParameterClient")
       .def(py::init<const std::vector<std::string>&, std::string, const py::bytes&, int,
                     const std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>&, double, bool,
                     double>(),
            py::arg("servers"), py::arg("job_id"), py::arg("key"), py::arg("rank"), py::arg("place"),
            py::arg("staleness"), py::arg("damps"), py::arg("patience"))
-      .def("exchange", &ClientOfParameters::Exchange, py::arg("step"), py::arg("weight"),
+      .def("exchange", &PyParameterClient::Exchange, py::arg("step"), py::arg("weight"),
            py::arg("tensors"), py::arg("codecs") = std::vector<py::object>())
-      .def("read", &ClientOfParameters::Read, py::arg("tensors"))
-      .def("rest", &ClientOfParameters::Rest)
-      .def_property_readonly("staleness", &ClientOfParameters::staleness);
+      .def("read", &PyParameterClient::Read, py::arg("tensors"))
+      .def("rest", &PyParameterClient::Rest)
+      .def_property_readonly("staleness", &PyParameterClient::staleness);
 }
 
 }  // namespace hora::bindings

@@ -33,7 +33,7 @@ void BindSymmetricMemory(py::module_& module) {
       .def_property_readonly("nbytes",
                              [](const SymmetricMemory& memory) { return memory.slice().size(); })
       .def("__dlpack__", [](const std::shared_ptr<SymmetricMemory>& memory,
-                            const py::kwargs&) { return LeaseBytes(memory, memory->slice()); })
+                            const py::kwargs&) { return ExportDLPack(memory, memory->slice()); })
       .def("__dlpack_device__", [](const SymmetricMemory&) { return DLPackDevice({}); });
   module.def("symmetric_memory", &Allocate, py::arg("process_set"), py::arg("nbytes"),
              py::arg("what"));

@@ -36,12 +36,12 @@ PYBIND11_MODULE(_core, module) {
   hora::bindings::BindDevice(module);
   hora::bindings::BindNetwork(module);
   hora::bindings::BindProcessSets(module);
-  hora::bindings::BindObservation(module);
+  hora::bindings::BindDiagnostics(module);
   hora::bindings::BindOperations(module);
   hora::bindings::BindMemory(module);
-  hora::bindings::BindMessages(module);
+  hora::bindings::BindP2p(module);
   hora::bindings::BindGradients(module);
-  hora::bindings::BindParameters(module);
+  hora::bindings::BindParameterServer(module);
   hora::bindings::BindSymmetricMemory(module);
   hora::bindings::BindTorchOps(module);
 }

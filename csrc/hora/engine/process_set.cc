@@ -95,11 +95,11 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
               *options_.observer),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.wanted = [this] { return HasWork() || urgent_waiters_ != 0; },
-                          .give_way = [this] { return GiveWay(); }},
+                          .give_way = [this] { return YieldToUrgent(); }},
                          queue_, errors_),
             /*timed=*/options_.autotune != nullptr),
       ordered_(MakeOrderedLane(options_, wait_policy_)),
-      messages_(options_),
+      p2p_(options_),
       tuning_(options_.tunables.tuning),
       next_tick_(TimePoint::max().time_since_epoch().count()),
       background_([this](std::stop_token stop) { RunInBackground(std::move(stop)); }) {}
@@ -177,7 +177,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
     break;
   }
   waiters.fetch_sub(1);
-  HandOver();
+  WakeBackgroundThread();
   return handle.done() ? WakeReason::kWoken : reason;
 }
 
@@ -193,8 +193,8 @@ void ProcessSet::Work(const Handle& awaited) {
 }
 
 // The caller stops working for the set: the background thread takes over what is left.
-void ProcessSet::HandOver() {
-  if (queue_.pending() == 0 && !messages_.is_pending()) return;
+void ProcessSet::WakeBackgroundThread() {
+  if (queue_.pending() == 0 && !p2p_.is_pending()) return;
   const bool has_work = HasWork() || unarmed_.load() || bell().sleepers(Sleep::kIdle) != 0;
   // Who attends for something urgent leaves the bulk lane alone.
   if (NeedsBulkRunner() || (has_work && !bell().attended())) bell().Wake();
@@ -202,7 +202,7 @@ void ProcessSet::HandOver() {
 
 bool ProcessSet::HasWork() const {
   if (!has_open_handles()) return false;
-  return queue_.has_fresh() || control_.NeedsAttention() || messages_.NeedsAttention() ||
+  return queue_.has_fresh() || control_.NeedsAttention() || p2p_.NeedsAttention() ||
          board_->aborted();
 }
 
@@ -243,7 +243,7 @@ void ProcessSet::RunBulk(const std::function<bool()>& enough) {
 }
 
 // A large collective must not keep small ones waiting, be it for agreement or for this core.
-Status ProcessSet::GiveWay() {
+Status ProcessSet::YieldToUrgent() {
   if (HasWork()) TryProgress();
   if (urgent_waiters_.load() != 0) YieldCore();
   return is_running() ? Status::Ok() : board_->abort_status();
@@ -251,7 +251,7 @@ Status ProcessSet::GiveWay() {
 
 void ProcessSet::Progress() {
   if (board_->aborted()) return Fail(board_->abort_status());
-  if (Status status = messages_.Progress(); !status.ok()) return Fail(status);
+  if (Status status = p2p_.Progress(); !status.ok()) return Fail(status);
   const TimePoint now = Now();
   // Drain
   queue_.Drain(fresh_);
@@ -262,16 +262,16 @@ void ProcessSet::Progress() {
   if (now.time_since_epoch().count() >= next_tick_.load()) negotiator_.Tick(now);
   negotiator_.Take(actions_);
   next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
-  const bool is_deserted = PeerShutDown();
-  if (is_deserted && deserter() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
+  const bool peer_shut_down = PeerShutDown();
+  if (peer_shut_down && deserter() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   LogStalls(options_.id, global_rank(), options_.names, options_.config.stall_abort,
             actions_.stalled);
   for (const auto& rejection : actions_.reject) urgent_.Refuse(rejection.entry, rejection.status);
-  if (is_deserted) deserter_.store(names().Of(negotiator_.closed_by()));
+  if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
-    messages_.Leave(negotiator_.closed_by());
+    p2p_.Leave(negotiator_.closed_by());
   }
   for (const auto& [bytes, began, ended] : bulk_.TakeTimings()) FeedAutotune(bytes, began, ended);
   if (!actions_.failure.ok()) Fail(actions_.failure);
@@ -414,7 +414,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   Sleep depth = Sleep::kIdle;
   const auto must_wake = [&] {
     if (stop.stop_requested() || NeedsBulkRunner() || NeedsDeviceWatch()) return true;
-    if (depth == Sleep::kIdle && messages_.is_pending()) return true;
+    if (depth == Sleep::kIdle && p2p_.is_pending()) return true;
     return !bell().attended() && (unarmed_.load() || (HasWork() && !progressing_.load()));
   };
   const auto enough = [&] { return bulk_waiters_.load() != 0; };
@@ -429,7 +429,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     CloseIfFailed();
     WatchDevice();
     if (worked || runs) continue;
-    const bool is_pending = queue_.pending() != 0 || messages_.is_pending();
+    const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
     // Whoever attends looks at the network itself; here, each message would only take the core.
     unarmed_.store(options_.network != nullptr);
@@ -438,7 +438,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
       unarmed_.store(false);
     }
     const bool looks_again = backed_up_.load() || unarmed_.load();
-    const Duration longest = looks_again ? kNextLook : watching_ ? kNextDeviceLook : kLongestSleep;
+    const Duration longest = looks_again ? kNextLook : watching_ ? kDevicePollInterval : kLongestSleep;
     bell().SleepUnless(must_wake, depth, std::min(tick, Now() + longest));
   }
 }

@@ -37,7 +37,7 @@ namespace hora {
 // costs nothing, but for a look at NCCL every 100 ms once it has had operations in program order.
 class ProcessSet {
  public:
-  static constexpr Duration kShutdownPatience = std::chrono::seconds(2);
+  static constexpr Duration kShutdownTimeout = std::chrono::seconds(2);
 
   explicit ProcessSet(ProcessSetOptions options);
   // One that its last owner leaves, or, where it cannot be left, lets stay until the process ends.
@@ -90,7 +90,7 @@ class ProcessSet {
   // Ends the set for all of its ranks.
   void Abort(const Status& cause);
   // The rank of the job that shut down while this one waited for it; -1: none.
-  int deserter() const { return deserter_.load(); }
+  int deserter() const { return shut_down_peer_.load(); }
 
   // Leaves the set. What is running everywhere is finished first; what is not agreed within
   // `patience` fails with kShutDown, on all ranks of the set. Afterwards nothing touches the board,
@@ -98,10 +98,10 @@ class ProcessSet {
   // a thread has not come back from a lane for some seconds after an abort. Nothing is submitted
   // any more then, but what is open stays so, and neither the set nor what it uses may be
   // destroyed; Leave may be called again.
-  Status Leave(Duration patience = kShutdownPatience);
+  Status Leave(Duration patience = kShutdownTimeout);
 
  private:
-  static constexpr Duration kNextDeviceLook = std::chrono::milliseconds(100);
+  static constexpr Duration kDevicePollInterval = std::chrono::milliseconds(100);
 
   // The set goes from one to a later one only.
   enum class State {
@@ -122,7 +122,7 @@ class ProcessSet {
   void Work(const Handle& awaited);
   bool TryProgress();  // false when another thread has the progress lock
   void RunBulk(const std::function<bool()>& enough);
-  Status GiveWay();  // between the steps of a bulk collective
+  Status YieldToUrgent();  // between the steps of a bulk collective
   Status ScheduleP2pProgress(Status submitted);
   void Arm();
   void Progress();  // progress lock held, as for those below
@@ -139,14 +139,14 @@ class ProcessSet {
   void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended);
   void Fail(const Status& cause);    // any thread
   void CloseIfFailed();              // no lock held
-  void GiveUp(const Status& cause);  // all handles; progress and bulk lock held
+  void FailAllHandles(const Status& cause);  // all handles; progress and bulk lock held
   void WakeWaiters() const;
-  void HandOver();
+  void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
   void CollectSubmissions(const std::stop_token& stop);
   Status LeaveGroup(Duration patience);
   void FinishWork(TimePoint deadline, const std::function<bool()>& take_ordered);
-  Status CannotLeave(const Status& gone);
+  Status ReportStuckThread(const Status& gone);
   void SayGoodbye();
   int global_rank() const { return options_.names.Of(options_.rank); }
 
@@ -172,7 +172,7 @@ class ProcessSet {
 
   OrderedLane ordered_;
 
-  P2pLane messages_;
+  P2pLane p2p_;
 
   std::shared_ptr<const SymmetricHeap> symmetric_;  // not touched while the next is true
   std::atomic<bool> symmetric_is_new_{false};       // the lanes have yet to hear of it
@@ -188,10 +188,10 @@ class ProcessSet {
   std::atomic<bool> flushed_{false};     // … which it need not any longer
   std::atomic<bool> unarmed_{false};     // the background thread sleeps, and no message wakes it
   std::atomic<bool> watching_{false};    // the background thread looks after the device
-  std::atomic<int> deserter_{-1};
+  std::atomic<int> shut_down_peer_{-1};
   std::atomic<bool> backed_up_{false};    // the control plane has something that it could not send
   std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
-  TimePoint next_look_{};                 // at the device; of the background thread
+  TimePoint next_device_poll_{};                 // at the device; of the background thread
   std::jthread background_;               // last: uses all of the above
 };
 

@@ -35,8 +35,8 @@ bool ProcessSet::NeedsDeviceWatch() const {
 // Whoever put something on the device does not wait for it, so nobody else would see that it fails.
 void ProcessSet::WatchDevice() {
   watching_.store(DeviceIsAtWork() && is_running());
-  if (!watching_.load() || SteadyClock::Instance().Now() < next_look_) return;
-  next_look_ = SteadyClock::Instance().Now() + kNextDeviceLook;
+  if (!watching_.load() || SteadyClock::Instance().Now() < next_device_poll_) return;
+  next_device_poll_ = SteadyClock::Instance().Now() + kDevicePollInterval;
   for (DeviceLane* const lane : {&bulk_.device(), &ordered_.device()}) {
     if (Status status = lane->Check(); !status.ok()) Fail(status);
   }

@@ -146,7 +146,7 @@ std::unique_ptr<Link> SetNetwork::TakeLink(int neighbour, std::function<void()> 
                                    std::move(wake));
 }
 
-Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectForMessages(
+Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
   const Purpose purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
   Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);

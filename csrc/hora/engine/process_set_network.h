@@ -60,7 +60,7 @@ class SetNetwork {
 
   // Messages to and from a rank of another host, which makes the same call. Any thread; blocks
   // until the deadline. `wake` as ChannelStream says.
-  Result<std::unique_ptr<MessageStream>> ConnectForMessages(int peer, TimePoint deadline,
+  Result<std::unique_ptr<MessageStream>> ConnectP2p(int peer, TimePoint deadline,
                                                             std::function<void()> wake) const;
 
   const std::shared_ptr<Store>& store() const { return store_; }

@@ -41,7 +41,7 @@ void ProcessSet::CloseIfFailed() {
   const std::unique_lock bulk = bulk_.TryLock();
   if (!bulk.owns_lock() || state_.load() != State::kFailing) return;
   const Status cause = board_->abort_status();
-  GiveUp(cause);
+  FailAllHandles(cause);
   Log(LogLevel::kDebug, global_rank(),
       fmt::format("process set {} failed closed: {}", options_.id, cause.message()));
   state_.store(State::kFailed);
@@ -50,9 +50,9 @@ void ProcessSet::CloseIfFailed() {
 }
 
 // Of an operation that failed on its way, a part may be on the device already.
-void ProcessSet::GiveUp(const Status& cause) {
+void ProcessSet::FailAllHandles(const Status& cause) {
   bulk_.Drop();
-  messages_.Close(cause);
+  p2p_.Close(cause);
   const EventPool::Lease rest = bulk_.device().MarkRest();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = rest});
 }
@@ -97,16 +97,16 @@ Status ProcessSet::LeaveGroup(Duration patience) {
   const bool is_free = comes([&] { return progress.try_lock(); }) &&
                        comes([&] { return (bulk = bulk_.TryLock()).owns_lock(); }) &&
                        comes(take_ordered);
-  if (!is_free) return CannotLeave(gone);
+  if (!is_free) return ReportStuckThread(gone);
   if (is_running() && !board_->aborted()) SayGoodbye();
-  GiveUp(gone);
+  FailAllHandles(gone);
   state_.store(State::kLeaving);
   CloseDevices();
   return Status::Ok();
 }
 
 bool ProcessSet::IsBusy() const {
-  return queue_.pending() != 0 || messages_.is_sending() || !bulk_.idle() ||
+  return queue_.pending() != 0 || p2p_.is_sending() || !bulk_.idle() ||
          bulk_.device().is_busy();
 }
 
@@ -130,7 +130,7 @@ void ProcessSet::FinishWork(TimePoint deadline, const std::function<bool()>& tak
 }
 
 // To go on without that thread would be a race for the memory that it works on.
-Status ProcessSet::CannotLeave(const Status& gone) {
+Status ProcessSet::ReportStuckThread(const Status& gone) {
   Fail(gone);
   queue_.Refuse(gone);
   const Status stuck = InProcessSet(
@@ -148,7 +148,7 @@ void ProcessSet::SayGoodbye() {
   actions_.clear();
   negotiator_.Take(actions_);
   const Status sent = control_.Send(actions_.send);
-  const TimePoint flushed_by = Now() + kShutdownPatience;
+  const TimePoint flushed_by = Now() + kShutdownTimeout;
   while (sent.ok() && !control_.Flush() && Now() < flushed_by) YieldCore();
 }
 

@@ -8,9 +8,9 @@ namespace hora {
 namespace {
 
 // The memory of one rank alone, and a tensor in it or anywhere else.
-class PlacementTest : public ::testing::Test {
+class InPlacePlannerTest : public ::testing::Test {
  protected:
-  PlacementTest() { EXPECT_TRUE(region_->MakeSlice().ok()); }
+  InPlacePlannerTest() { EXPECT_TRUE(region_->MakeSlice().ok()); }
 
   static MemberBuffers InPlace(std::byte* data, std::int64_t floats) {
     const TensorView view{.data = data, .dtype = DType::kFloat32, .shape = Shape{floats}};
@@ -22,10 +22,10 @@ class PlacementTest : public ::testing::Test {
   const std::shared_ptr<SymmetricHeap> heap_ =
       SymmetricHeap::Create(segment_.fd(), 0, 0, 1).value();
   const std::shared_ptr<SymmetricMemory> region_ = heap_->Map(4096).value();
-  Placement placement_{heap_};
+  InPlacePlanner placement_{heap_};
 };
 
-TEST_F(PlacementTest, JoinsNeighboursAndLeavesTheRestToOthers) {
+TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
   std::array<float, 4> elsewhere{};
   auto* const other = reinterpret_cast<std::byte*>(elsewhere.data());
   const std::array members{InPlace(At(0), 4), InPlace(other, 4), InPlace(At(16), 2),
@@ -38,7 +38,7 @@ TEST_F(PlacementTest, JoinsNeighboursAndLeavesTheRestToOthers) {
   EXPECT_EQ(plan.other_inputs.size(), sizeof(elsewhere));
 }
 
-TEST_F(PlacementTest, TheDigestSaysWhichMembersLieWhere) {
+TEST_F(InPlacePlannerTest, TheDigestSaysWhichMembersLieWhere) {
   const auto digest = [&](std::span<const MemberBuffers> members) {
     return placement_.Plan(members).digest;
   };
@@ -49,7 +49,7 @@ TEST_F(PlacementTest, TheDigestSaysWhichMembersLieWhere) {
   EXPECT_NE(digest(first), digest(swapped));
 }
 
-TEST_F(PlacementTest, WhatIsNotInPlaceOrNotAlignedStaysOut) {
+TEST_F(InPlacePlannerTest, WhatIsNotInPlaceOrNotAlignedStaysOut) {
   MemberBuffers copied = InPlace(At(0), 4);
   copied.output.data = At(64);
   const std::array members{copied, InPlace(At(2), 1)};

@@ -34,7 +34,7 @@ void DropCapsule(PyObject* capsule) {
 
 }  // namespace
 
-py::object LeaseBytes(std::shared_ptr<const void> owner, std::span<std::byte> bytes,
+py::object ExportDLPack(std::shared_ptr<const void> owner, std::span<std::byte> bytes,
                       const Device& device) {
   auto lease = std::make_unique<Lease>();
   lease->owner = std::move(owner);

@@ -103,7 +103,7 @@ class Executor {
   std::vector<MemberBuffers> buffers_;  // by member of the present batch
   std::vector<std::byte> scratch_;      // what an absent rank works on; kept while it is absent
   EventPool::Lease mark_;               // of the present batch, where it is on a device
-  std::optional<Placement> placement_;  // once the set has symmetric memory
+  std::optional<InPlacePlanner> placement_;  // once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
   // Of BatchDone, kept for their memory.
   std::vector<std::uint32_t> done_;  // responses

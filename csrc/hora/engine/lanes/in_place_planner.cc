@@ -16,7 +16,7 @@ std::uint64_t Mixed(std::uint64_t digest, std::uint64_t value) {
 
 }  // namespace
 
-InPlacePlan& Placement::Plan(std::span<const MemberBuffers> members) {
+InPlacePlan& InPlacePlanner::Plan(std::span<const MemberBuffers> members) {
   plan_.ranges.clear();
   plan_.digest = 0;
   plan_.bytes = 0;
@@ -35,7 +35,7 @@ InPlacePlan& Placement::Plan(std::span<const MemberBuffers> members) {
   return plan_;
 }
 
-bool Placement::Take(std::size_t member, const MemberBuffers& buffers) {
+bool InPlacePlanner::Take(std::size_t member, const MemberBuffers& buffers) {
   std::byte* const data = buffers.input.data;
   const std::size_t bytes = buffers.input.nbytes();
   if (bytes == 0 || buffers.output.data != data) return false;

@@ -14,9 +14,9 @@
 namespace hora {
 
 // Shares the heap; keeps the plan's memory from call to call. One thread at a time.
-class Placement {
+class InPlacePlanner {
  public:
-  explicit Placement(std::shared_ptr<const SymmetricHeap> heap) : heap_(std::move(heap)) {}
+  explicit InPlacePlanner(std::shared_ptr<const SymmetricHeap> heap) : heap_(std::move(heap)) {}
 
   // For an allreduce of these members: those that lie in the heap, with input and output the same
   // memory, aligned to their elements. The members must be in use; the plan is valid until the next

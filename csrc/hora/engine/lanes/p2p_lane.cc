@@ -95,7 +95,7 @@ void P2pLane::Connect(const std::stop_token& stop) {
 void P2pLane::TryToConnect(int peer, Duration patience) {
   const bool dials = names_.Of(peer) < names_.Of(rank_);
   const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialPatience : patience);
-  auto stream = network_->ConnectForMessages(peer, deadline, wake_);
+  auto stream = network_->ConnectP2p(peer, deadline, wake_);
   if (stream) mailbox_.Connect(peer, std::move(*stream));
   const std::lock_guard lock(mutex_);
   // Once somebody has left, one that cannot be reached has, too.
