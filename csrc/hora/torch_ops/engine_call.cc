@@ -87,20 +87,20 @@ std::vector<HoraTensor> Views(const std::vector<Tensor>& tensors) {
 // One call of the engine, and everything that must outlive it.
 class Call {
  public:
-  Call(const Terms& terms, std::vector<Tensor> inputs, std::vector<Tensor> outputs)
+  Call(const OpArgs& args, std::vector<Tensor> inputs, std::vector<Tensor> outputs)
       : inputs_(std::move(inputs)), outputs_(std::move(outputs)) {
     for (Tensor& input : inputs_) {
       if (!input.is_contiguous()) input = torch::stable::contiguous(input);
     }
     input_views_ = Views(inputs_);
     output_views_ = Views(outputs_);
-    call_ = {.name = terms.name.c_str(),
-             .kind = static_cast<std::int32_t>(terms.kind),
-             .reduce_op = static_cast<std::int32_t>(terms.reduce_op),
-             .root_rank = static_cast<std::int32_t>(terms.root_rank),
-             .process_set = static_cast<std::int32_t>(terms.process_set),
-             .prescale = terms.prescale,
-             .postscale = terms.postscale,
+    call_ = {.name = args.name.c_str(),
+             .kind = static_cast<std::int32_t>(args.kind),
+             .reduce_op = static_cast<std::int32_t>(args.reduce_op),
+             .root_rank = static_cast<std::int32_t>(args.root_rank),
+             .process_set = static_cast<std::int32_t>(args.process_set),
+             .prescale = args.prescale,
+             .postscale = args.postscale,
              .inputs = input_views_.data(),
              .outputs = outputs_.empty() ? nullptr : output_views_.data(),
              .tensor_count = input_views_.size()};
@@ -144,8 +144,8 @@ class Call {
 
 void Connect(const HoraEngineApi* api) { connected.store(api, std::memory_order_release); }
 
-Place PlaceIn(std::int64_t process_set) {
-  Place place;
+SetRank RankInSet(std::int64_t process_set) {
+  SetRank place;
   if (!Api().place(static_cast<std::int32_t>(process_set), &place.rank, &place.size)) {
     throw std::runtime_error(
         fmt::format("this rank is in no process set {} (is hora initialised?)", process_set));
@@ -153,16 +153,16 @@ Place PlaceIn(std::int64_t process_set) {
   return place;
 }
 
-std::vector<Tensor> RunInto(const Terms& terms, std::vector<Tensor> inputs,
+std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
                             std::vector<Tensor> outputs) {
-  Call call(terms, std::move(inputs), std::move(outputs));
+  Call call(args, std::move(inputs), std::move(outputs));
   call.Run();
   return call.TakeOutputs();
 }
 
-Gathered RunGathering(const Terms& terms, const Tensor& input,
+Gathered RunGather(const OpArgs& args, const Tensor& input,
                       std::span<const std::int64_t> splits) {
-  Call call(terms, {input}, {});
+  Call call(args, {input}, {});
   const HoraResult& result = call.Run(splits);
   Gathered gathered;
   gathered.rows.assign(result.rows, result.rows + result.row_count);
@@ -179,7 +179,7 @@ Tensor EmptyRows(const Tensor& like, std::int64_t rows) {
   return torch::stable::new_empty(like, dims);
 }
 
-Tensor FilledUp(const Tensor& dense, std::int64_t rows) {
+Tensor PadRows(const Tensor& dense, std::int64_t rows) {
   Tensor filled = EmptyRows(dense, rows);
   const std::int64_t used = dense.size(0);
   Tensor begin = torch::stable::narrow(filled, 0, 0, used);

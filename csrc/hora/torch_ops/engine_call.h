@@ -17,7 +17,7 @@ using torch::headeronly::ScalarType;
 using torch::stable::Tensor;
 
 // What operations have in common.
-struct Terms {
+struct OpArgs {
   OpKind kind = OpKind::kAllreduce;
   std::string name;  // empty: "<kind>.compiled.<n>", counted for each kind and process set
   std::int64_t process_set = 0;
@@ -30,17 +30,17 @@ struct Terms {
 // Null disconnects. Not while an operation runs.
 void Connect(const HoraEngineApi* api);
 
-struct Place {
+struct SetRank {
   std::int32_t rank = 0;
   std::int32_t size = 1;
 };
 
 // All throw std::runtime_error, which PyTorch turns into RuntimeError, with the engine's message.
 // Inputs may have any strides.
-Place PlaceIn(std::int64_t process_set);
+SetRank RankInSet(std::int64_t process_set);
 
 // Blocks until every input is reduced or broadcast into the new tensor in its place.
-std::vector<Tensor> RunInto(const Terms& terms, std::vector<Tensor> inputs,
+std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
                             std::vector<Tensor> outputs);
 
 struct Gathered {
@@ -49,13 +49,13 @@ struct Gathered {
 };
 
 // allgather, and alltoall with `splits`.
-Gathered RunGathering(const Terms& terms, const Tensor& input,
+Gathered RunGather(const OpArgs& args, const Tensor& input,
                       std::span<const std::int64_t> splits = {});
 
 // An uninitialised row-major tensor like `like`, but with another number of rows.
 Tensor EmptyRows(const Tensor& like, std::int64_t rows);
 Tensor EmptyDense(const Tensor& like);
 // A copy with rows of zeros at the end, `rows` in all.
-Tensor FilledUp(const Tensor& dense, std::int64_t rows);
+Tensor PadRows(const Tensor& dense, std::int64_t rows);
 
 }  // namespace hora::torch_ops

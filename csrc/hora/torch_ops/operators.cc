@@ -19,9 +19,9 @@
 namespace hora::torch_ops {
 namespace {
 
-[[noreturn]] void Refuse(const Terms& terms, const std::string& problem) {
-  const std::string name = terms.name.empty() ? "" : fmt::format(" '{}'", terms.name);
-  throw std::runtime_error(fmt::format("{}{}: {}", ToString(terms.kind), name, problem));
+[[noreturn]] void ThrowError(const OpArgs& args, const std::string& message) {
+  const std::string name = args.name.empty() ? "" : fmt::format(" '{}'", args.name);
+  throw std::runtime_error(fmt::format("{}{}: {}", ToString(args.kind), name, message));
 }
 
 std::vector<Tensor> GroupedAllreduce(std::vector<Tensor> inputs, std::string name, std::int64_t op,
@@ -57,26 +57,26 @@ Tensor BroadcastGradient(Tensor gradient, std::int64_t root_rank, std::string na
                          std::int64_t process_set) {
   constexpr auto kAverage = static_cast<std::int64_t>(ReduceOp::kAverage);
   Tensor mean = Allreduce(std::move(gradient), std::move(name), kAverage, 1.0, 1.0, process_set);
-  if (PlaceIn(0).rank != root_rank) torch::stable::zero_(mean);
+  if (RankInSet(0).rank != root_rank) torch::stable::zero_(mean);
   return mean;
 }
 
-Place CheckedPlace(const Terms& terms, std::int64_t size) {
-  const Place place = PlaceIn(terms.process_set);
+SetRank CheckSetSize(const OpArgs& args, std::int64_t size) {
+  const SetRank place = RankInSet(args.process_set);
   if (place.size == size) return place;
-  Refuse(terms, fmt::format("this graph was compiled for {} ranks, and there are {}; compile the "
+  ThrowError(args, fmt::format("this graph was compiled for {} ranks, and there are {}; compile the "
                             "model after hvd.init()",
                             size, place.size));
 }
 
 Tensor Allgather(Tensor input, std::int64_t rows, std::int64_t size, std::string name,
                  std::int64_t process_set) {
-  const Terms terms{
+  const OpArgs args{
       .kind = OpKind::kAllgather, .name = std::move(name), .process_set = process_set};
-  CheckedPlace(terms, size);
-  Gathered gathered = RunGathering(terms, input);
+  CheckSetSize(args, size);
+  Gathered gathered = RunGather(args, input);
   if (gathered.tensor.size(0) != rows) {
-    Refuse(terms,
+    ThrowError(args,
            fmt::format("ranks brought {} rows, and this rank's compiled graph expects {} in all: "
                        "in a compiled graph every rank must bring the same number of rows. Pad "
                        "them, or gather outside of the compiled function",
@@ -87,41 +87,41 @@ Tensor Allgather(Tensor input, std::int64_t rows, std::int64_t size, std::string
 
 Tensor Reducescatter(Tensor input, std::int64_t rows, std::int64_t size, std::string name,
                      std::int64_t op, double prescale, double postscale, std::int64_t process_set) {
-  const Terms terms{.kind = OpKind::kReducescatter,
+  const OpArgs args{.kind = OpKind::kReducescatter,
                     .name = std::move(name),
                     .process_set = process_set,
                     .reduce_op = op,
                     .prescale = prescale,
                     .postscale = postscale};
-  const Place place = CheckedPlace(terms, size);
+  const SetRank place = CheckSetSize(args, size);
   const std::int64_t share = (input.size(0) + place.size - 1 - place.rank) / place.size;
   if (rows != share) {
-    Refuse(terms, fmt::format("of {} rows this rank gets {}, and the compiled graph expects {}",
+    ThrowError(args, fmt::format("of {} rows this rank gets {}, and the compiled graph expects {}",
                               input.size(0), share, rows));
   }
-  return RunInto(terms, {input}, {EmptyRows(input, rows)}).front();
+  return RunInto(args, {input}, {EmptyRows(input, rows)}).front();
 }
 
 // `rows` < 0: as many as come. `fill`: zeros follow those that come, as in the gradient of rows
 // that stayed behind because the splits' sum was smaller.
 std::tuple<Tensor, Tensor> Alltoall(Tensor input, Tensor splits, std::int64_t rows, bool fill,
                                     std::string name, std::int64_t process_set) {
-  const Terms terms{.kind = OpKind::kAlltoall, .name = std::move(name), .process_set = process_set};
-  if (!splits.is_cpu()) Refuse(terms, "the splits are not on the CPU; pass splits.cpu()");
+  const OpArgs args{.kind = OpKind::kAlltoall, .name = std::move(name), .process_set = process_set};
+  if (!splits.is_cpu()) ThrowError(args, "the splits are not on the CPU; pass splits.cpu()");
   const Tensor counts = torch::stable::contiguous(torch::stable::to(splits, ScalarType::Long));
   const auto* first = static_cast<const std::int64_t*>(counts.data_ptr());
   const std::span<const std::int64_t> to_each(first, static_cast<std::size_t>(counts.numel()));
   const std::int64_t sent = std::accumulate(to_each.begin(), to_each.end(), std::int64_t{0});
   if (sent > input.size(0)) {
-    Refuse(terms,
+    ThrowError(args,
            fmt::format("splits add up to {}, but the tensor has {} rows", sent, input.size(0)));
   }
-  Gathered gathered = RunGathering(terms, torch::stable::narrow(input, 0, 0, sent), to_each);
-  const std::int64_t came = gathered.tensor.size(0);
-  if (fill && came < rows) {
-    gathered.tensor = FilledUp(gathered.tensor, rows);
-  } else if (rows >= 0 && came != rows) {
-    Refuse(terms, fmt::format("{} rows came, and the compiled graph expects {}", came, rows));
+  Gathered gathered = RunGather(args, torch::stable::narrow(input, 0, 0, sent), to_each);
+  const std::int64_t received_rows = gathered.tensor.size(0);
+  if (fill && received_rows < rows) {
+    gathered.tensor = PadRows(gathered.tensor, rows);
+  } else if (rows >= 0 && received_rows != rows) {
+    ThrowError(args, fmt::format("{} rows came, and the compiled graph expects {}", received_rows, rows));
   }
   const std::vector<std::int64_t> dims = {static_cast<std::int64_t>(gathered.rows.size())};
   Tensor received = torch::stable::new_empty(counts, dims);
