@@ -8,7 +8,7 @@
 
 #include "hora/base/check.h"
 #include "hora/collectives/check_call.h"
-#include "hora/collectives/steps.h"
+#include "hora/collectives/chunks.h"
 #include "hora/kernels/codec/codec.h"
 
 namespace hora {
@@ -151,7 +151,8 @@ class CompressedBackend::Exchange {
 
   Status BringTogether() {
     CollectiveCall bring = Move(OpKind::kAlltoall);
-    std::byte* next = EnsureCapacity(memory_.received, own().size.brought * (slices_.size() - 1)).data();
+    std::byte* next =
+        EnsureCapacity(memory_.received, own().size.brought * (slices_.size() - 1)).data();
     for (const Slice& from : slices_) {
       for (const Slice& to : slices_) {
         bring.bytes_per_rank.push_back(&from == &to ? 0 : to.size.brought);

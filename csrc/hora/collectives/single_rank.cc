@@ -2,7 +2,7 @@
 
 #include <cstddef>
 
-#include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/byte_stream_ops.h"
 
 namespace hora {
 

@@ -8,8 +8,8 @@
 #include <utility>
 #include <vector>
 
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/collective_backend.h"
-#include "hora/collectives/steps.h"
 #include "hora/tensor/byte_stream.h"
 
 namespace hora {
@@ -87,7 +87,7 @@ inline CollectiveCall MakeSubCall(const CollectiveCall& call, OpKind kind, int s
 // The factors of a reduction in two steps, inside the hosts and across them. Sums are scaled and
 // divided in the first, so that halves do not leave their range on the way.
 inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside,
-                        CollectiveCall& across) {
+                              CollectiveCall& across) {
   const ReduceOp op = call.params.reduce_op;
   inside.params.prescale = call.params.prescale;
   if (op == ReduceOp::kSum || op == ReduceOp::kAverage) {

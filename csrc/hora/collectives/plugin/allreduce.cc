@@ -1,9 +1,9 @@
 #include <cstring>
 
 #include "hora/collectives/byte_stream_ops.h"
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
 #include "hora/collectives/single_rank.h"
-#include "hora/collectives/steps.h"
 #include "hora/kernels/reduce/reduce.h"
 
 namespace hora {
@@ -154,7 +154,8 @@ class PiecewiseAllreduce {
     if (!status.ok()) return status;
     ReduceInto(operands, operands, static_cast<std::size_t>(own));
     std::byte* const direct = InOnePiece(output_, at, count);
-    std::byte* const results = direct != nullptr ? direct : EnsureCapacity(staging_.first, count).data();
+    std::byte* const results =
+        direct != nullptr ? direct : EnsureCapacity(staging_.first, count).data();
     status = group_.Allgather(operands, results, slices);
     if (status.ok() && direct == nullptr) output_.Scatter(at, {results, count});
     return status;

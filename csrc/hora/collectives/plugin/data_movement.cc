@@ -1,7 +1,7 @@
 // The operations that move bytes as they are.
 #include "hora/collectives/byte_stream_ops.h"
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
-#include "hora/collectives/steps.h"
 
 namespace hora {
 namespace {
@@ -58,7 +58,8 @@ Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCal
       input = room.data();
     }
     std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
-    std::byte* const output = direct != nullptr ? direct : EnsureCapacity(staging.second, received).data();
+    std::byte* const output =
+        direct != nullptr ? direct : EnsureCapacity(staging.second, received).data();
     if (Status status = group.Allgather(input, output, bytes); !status.ok()) return status;
     if (direct == nullptr) ScatterStep(call.outputs, shares, step, output);
   }
@@ -94,7 +95,8 @@ Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall
     if (input == nullptr)
       input = GatherStep(call.inputs, sends, step, EnsureCapacity(staging.first, sending));
     std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
-    std::byte* const output = direct != nullptr ? direct : EnsureCapacity(staging.second, receiving).data();
+    std::byte* const output =
+        direct != nullptr ? direct : EnsureCapacity(staging.second, receiving).data();
     Status status = group.Alltoall(input, bytes_to, output, bytes_from);
     if (!status.ok()) return status;
     if (direct == nullptr) ScatterStep(call.outputs, receives, step, output);

@@ -1,7 +1,7 @@
 #include "hora/collectives/byte_stream_ops.h"
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/plugin/plugin_communicator.h"
 #include "hora/collectives/single_rank.h"
-#include "hora/collectives/steps.h"
 #include "hora/kernels/reduce/reduce.h"
 
 namespace hora {

@@ -2,8 +2,8 @@
 #include <numeric>
 #include <span>
 
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 

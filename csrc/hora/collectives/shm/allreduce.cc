@@ -1,8 +1,8 @@
 #include <span>
 #include <vector>
 
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/collectives/single_rank.h"

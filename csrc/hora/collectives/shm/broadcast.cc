@@ -1,5 +1,5 @@
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 
@@ -8,7 +8,8 @@ namespace {
 
 // The root never looks at the others' windows, so it may place any step as soon as it may refill
 // the window.
-Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks, std::uint64_t first) {
+Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
+            std::uint64_t first) {
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
     if (Status status = windows.Acquire(first + k); !status.ok()) return status;
     const std::uint64_t offset = chunks.Offset(k);

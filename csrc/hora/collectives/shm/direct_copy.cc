@@ -5,7 +5,7 @@
 #include <algorithm>
 
 #include "hora/base/random.h"
-#include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/byte_stream_ops.h"
 
 namespace hora {
 namespace {

@@ -9,7 +9,7 @@
 #endif
 
 #include "hora/base/clock.h"
-#include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/byte_stream_ops.h"
 
 namespace hora {
 namespace {
@@ -122,7 +122,8 @@ void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const 
   });
 }
 
-void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
+void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset,
+                             std::size_t count) {
   ForEachPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target) CopyPastCaches(target, source, bytes);
   });

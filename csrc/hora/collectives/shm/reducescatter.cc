@@ -1,8 +1,8 @@
 #include <algorithm>
 
 #include "hora/base/int_math.h"
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/single_rank.h"
 

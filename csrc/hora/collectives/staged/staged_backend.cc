@@ -9,9 +9,9 @@
 #include "hora/base/format.h"
 #include "hora/collectives/adasum.h"
 #include "hora/collectives/check_call.h"
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/staged/transfers.h"
-#include "hora/collectives/steps.h"
 
 namespace hora {
 namespace {

@@ -1,5 +1,5 @@
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/single_rank.h"
 #include "hora/collectives/tcp/algorithms.h"
 

@@ -1,7 +1,7 @@
 // Operations that only move bytes.
 #include <numeric>
 
-#include "hora/collectives/paired_pieces.h"
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/tcp/algorithms.h"
 
 namespace hora {

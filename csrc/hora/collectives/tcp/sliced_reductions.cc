@@ -1,10 +1,9 @@
 // Reductions whose slices meet at one rank each.
 #include <array>
 
+#include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/collectives/single_rank.h"
-#include "hora/collectives/steps.h"
 #include "hora/collectives/tcp/algorithms.h"
 
 namespace hora {
