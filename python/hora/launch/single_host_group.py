@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import selectors
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from hora.errors import HoraError
@@ -22,7 +22,13 @@ from hora.launch.ranks.environment import (
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import CrewEvents, Rank
-from hora.membership.launcher_protocol import MeetingPoint, draw_id, draw_key
+from hora.membership.launcher_protocol import (
+    MeetingPoint,
+    Message,
+    RetryRendezvous,
+    draw_id,
+    draw_key,
+)
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     LOOPBACK,
@@ -134,12 +140,12 @@ class OneHostCrew(LocalRanks):
 
     # --- the next group --------------------------------------------------------------------------
 
-    def _take(self, process: int, said: Mapping[str, Any]) -> None:
+    def _take(self, process: int, said: Message) -> None:
         rank = next(one for one in self.ranks if one.rank == process)
         if rank.last_words.hear(said):
             return
         if self._node:  # nobody here knows who runs on other nodes: the same ranks meet again
-            self.answer(process, {"stays": True})
+            self.answer(process, RetryRendezvous())
         else:
             self._generations.hear(process, said)
 

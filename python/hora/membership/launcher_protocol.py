@@ -1,41 +1,37 @@
-"""What horarun tells a rank: its place, where the ranks meet and the key, once for each generation.
+"""The messages between a launcher and its ranks, and the rendezvous endpoint that they carry.
 
-The launcher sends a ``Bootstrap`` as one JSON message over a socket that the rank has inherited.
-Rank 0's listener travels with it.
+Each rank inherits one end of a ``SOCK_SEQPACKET`` socket pair. A packet is one JSON object: its key
+``type`` names one of the message classes below, and the other keys are the fields of that class.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import secrets
 import socket
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from hora.errors import UsageError
+from hora.errors import ErrorReason
 from hora.membership.topology import MAX_SIZE, Bootstrap, Place, keep_key, open_listener
 
-DOCUMENT_VERSION = 3
+DOCUMENT_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
-_APART = ("launcher", "listen_fd", "key")  # known, sent beside the document, sent as text
-_FIELDS = tuple(one.name for one in fields(Bootstrap) if one.name not in _APART)
-
-
-ENDED_EARLY = "before all ranks had met"  # in what ranks hear of one that is gone
+ENDED_EARLY = "before all ranks had met"
 
 
 @dataclass(frozen=True)
 class MeetingPoint:
-    """Where the ranks of one generation meet, and the secret by which they know each other.
+    """The rendezvous address of one generation, and the key that authenticates its ranks.
 
-    On one host, ``listener`` is the socket on which rank 0 accepts the others; the launcher owns it
-    until it has sent it to rank 0. Several hosts have a ``store`` ("ip:port") instead, and the
-    ``interfaces`` they may use. ``key`` travels through sockets of one host and ssh's standard
-    input and nowhere else: not in argv, not in the environment, not in ``repr``.
+    On one host, rank 0 accepts its peers on ``listener``, which the launcher owns until it has sent
+    it to rank 0. A multi-host job has a ``store`` ("ip:port") and the allowed ``interfaces``
+    instead. ``key`` is sent only over Unix sockets and ssh's standard input: it never appears in
+    argv, the environment or ``repr``.
     """
 
     job_id: str
@@ -50,21 +46,21 @@ class MeetingPoint:
     def on_this_host(
         cls, size: int, job_id: str = "", key: str = "", generation: int = 1
     ) -> MeetingPoint:
-        """Opens the listening socket; draws a fresh id and key unless they are given."""
+        """Opens the listening socket. Generates the job id and the key unless they are given."""
         job_id, key = job_id or draw_id(), key or draw_key()
         return cls(job_id, key, *open_listener(size), generation=generation)
 
     @classmethod
     def at_the_door(cls) -> MeetingPoint:
-        """For who is started while the others are together: it has to ask for their next group."""
+        """Returns generation 0, which makes a late process ask to join the next generation."""
         return cls(draw_id(), draw_key(), generation=0)
 
     def closing(self) -> AbstractContextManager[Any]:
-        """A context at whose end the launcher lets go of the listening socket."""
+        """Returns a context manager that closes the launcher's copy of the listening socket."""
         return self.listener or nullcontext()
 
     def seen_from(self, place: Place) -> Bootstrap:
-        """What the rank at this place has to know."""
+        """Returns the bootstrap information for one rank."""
         numbers = asdict(place)
         del numbers["host"]
         listener = self.listener if place.rank == 0 else None
@@ -76,69 +72,211 @@ class MeetingPoint:
         )  # fmt: skip
 
 
-def is_job_id(word: str) -> bool:
-    """Whether a job may be called so: it becomes part of the names of files."""
-    return re.fullmatch("[A-Za-z0-9_-]{1,64}", word) is not None
+def is_job_id(text: str) -> bool:
+    """Returns whether ``text`` is a valid job id, which becomes part of file names."""
+    return re.fullmatch("[A-Za-z0-9_-]{1,64}", text) is not None
 
 
 def draw_id() -> str:
-    """A fresh job id: public, 8 bytes in hex."""
+    """Returns a random job id: 8 bytes in hex, not secret."""
     return secrets.token_hex(8)
 
 
 def draw_key() -> str:
-    """A fresh job key: secret, 32 bytes in hex."""
+    """Returns a random job key: 32 bytes in hex, secret."""
     return secrets.token_hex(32)
 
 
-def send_document(channel: socket.socket, told: Bootstrap) -> None:
-    """Sends it with the listener, if there is one. Raises OSError.
+# --- from a rank to the launcher -----------------------------------------------------------------
 
-    It is far below what an empty socket holds, so that sending it never blocks.
+
+@dataclass(frozen=True)
+class JoinRequest:
+    """A request for a rank in the next generation.
+
+    ``generation`` is that of the sender's last ``Assignment``. ``joined`` is whether the sender
+    completed the rendezvous of that generation, and has therefore left the group since.
     """
-    words = {name: getattr(told, name) for name in _FIELDS}
-    document = {"version": DOCUMENT_VERSION, **words, "key": told.key.hex()}
-    passed = [] if told.listen_fd is None else [told.listen_fd]
-    socket.send_fds(channel, [json.dumps(document).encode()], passed)
+
+    generation: int
+    joined: bool
 
 
-def read_document(message: bytes, listen_fd: int | None) -> Bootstrap:
-    """Checks every field; owns the descriptor from now on. Raises UsageError.
+@dataclass(frozen=True)
+class CancelJoin:
+    """The sender's ``JoinRequest`` timed out. The launcher replies with the reason."""
 
-    No error repeats the document, because it holds the job key.
+
+@dataclass(frozen=True)
+class RendezvousComplete:
+    """The sender completed the rendezvous, so no peer waits for it there."""
+
+
+@dataclass(frozen=True)
+class MadeProgress:
+    """The sender committed twice in one generation, so a restart would resume at a later step."""
+
+
+@dataclass(frozen=True)
+class PreloadModules:
+    """A spare for process ``pid`` may import these comma-separated modules in advance."""
+
+    modules: str
+    pid: int
+
+
+@dataclass(frozen=True)
+class PeerUnreachable:
+    """The sender cannot connect to ``rank``."""
+
+    rank: int
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The sender failed by its own error and exits with ``exit_code`` once its threads finish."""
+
+    exit_code: int
+
+
+@dataclass(frozen=True)
+class SecondaryFailure:
+    """The sender fails because of ``ranks`` of its generation, which is empty if they are unknown.
+
+    ``reason`` is the ``ErrorReason`` of the sender's exception.
     """
-    try:
-        told = json.loads(message)
-        version = told.pop("version")
-        key = keep_key(bytes.fromhex(told.pop("key")))
-        told["interfaces"] = tuple(told["interfaces"])
-        found = Bootstrap(**told, key=key, listen_fd=listen_fd, launcher="horarun")
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        version = found = None
-    if version == DOCUMENT_VERSION and found and _is_consistent(found):
-        return found
-    if listen_fd is not None:
-        with contextlib.suppress(OSError):
-            os.close(listen_fd)
-    raise UsageError(
-        f"what horarun tells this rank is not something this hora understands (version "
-        f"{DOCUMENT_VERSION}): are horarun and the rank's hora of the same version?"
-    )
+
+    ranks: tuple[int, ...] = ()
+    reason: int = ErrorReason.UNSPECIFIED
 
 
-def _is_consistent(found: Bootstrap) -> bool:
+# --- from the launcher to a rank -----------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """The receiver's rank in a generation: the first message, and a reply to ``JoinRequest``."""
+
+    bootstrap: Bootstrap
+
+
+@dataclass(frozen=True)
+class RetryRendezvous:
+    """A reply to ``JoinRequest``: the current generation can still form, so retry there."""
+
+
+@dataclass(frozen=True)
+class Released:
+    """A reply to ``JoinRequest``: the job continues without the receiver's host."""
+
+
+@dataclass(frozen=True)
+class JobFailed:
+    """A reply to ``JoinRequest``: a rank failed and the job is not elastic."""
+
+    description: str
+
+
+@dataclass(frozen=True)
+class RanksMissing:
+    """A reply to ``CancelJoin``: the described ranks have neither asked to join nor exited."""
+
+    description: str
+
+
+@dataclass(frozen=True)
+class TooFewRanks:
+    """A reply to ``CancelJoin``: fewer ranks are available than the elastic job needs."""
+
+    available: int
+    min_size: int
+
+
+@dataclass(frozen=True)
+class MembershipChanged:
+    """A notification that processes wait to join or leave, so the ranks should re-rendezvous."""
+
+
+@dataclass(frozen=True)
+class PeerExited:
+    """A notification that ``rank`` exited or left, so a pending rendezvous cannot complete."""
+
+    rank: int
+    description: str
+
+
+Message = (
+    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | PreloadModules | PeerUnreachable
+    | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released | JobFailed
+    | RanksMissing | TooFewRanks | MembershipChanged | PeerExited
+)  # fmt: skip
+
+_CLASSES = {cls.__name__: cls for cls in Message.__args__}
+_VALIDATORS: dict[object, Callable[[Any], bool]] = {  # by the annotation of a field
+    "int": lambda value: isinstance(value, int) and not isinstance(value, bool),
+    "bool": lambda value: type(value) is bool,
+    "str": lambda value: type(value) is str,
+    "tuple[int, ...]": lambda value: type(value) is tuple and all(type(n) is int for n in value),
+}
+
+
+def encode(message: Message) -> bytes:
+    """Returns the packet for ``message``."""
+    values = _bootstrap_fields(message) if isinstance(message, Assignment) else vars(message)
+    return json.dumps({"type": type(message).__name__, **values}).encode()
+
+
+def decode(packet: bytes, listen_fd: int | None = None) -> Message:
+    """Returns the message in ``packet``. ``listen_fd`` is the descriptor that arrived with it.
+
+    Raises ValueError for an invalid packet. The error never quotes the packet, which may contain
+    the job key.
+    """
+    with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        items = json.loads(packet).items()
+        values = {name: tuple(value) if type(value) is list else value for name, value in items}
+        cls = _CLASSES[values.pop("type")]
+        if cls is Assignment:
+            return Assignment(_parse_bootstrap(values, listen_fd))
+        message: Message = cls(**values)
+        if all(_VALIDATORS[one.type](getattr(message, one.name)) for one in fields(message)):
+            return message
+    raise ValueError(f"invalid launcher message (expected protocol version {DOCUMENT_VERSION})")
+
+
+def send_message(channel: socket.socket, message: Message) -> None:
+    """Sends ``message``, with the listening socket if it assigns rank 0. Raises OSError.
+
+    A message is much smaller than the socket buffer, so sending to an empty socket never blocks.
+    """
+    listen_fd = message.bootstrap.listen_fd if isinstance(message, Assignment) else None
+    socket.send_fds(channel, [encode(message)], [] if listen_fd is None else [listen_fd])
+
+
+def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
+    bootstrap = message.bootstrap
+    values = {one.name: getattr(bootstrap, one.name) for one in fields(bootstrap)}
+    del values["launcher"], values["listen_fd"]
+    return {**values, "version": DOCUMENT_VERSION, "key": bootstrap.key.hex()}
+
+
+def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap:
+    version = values.pop("version")
+    key = keep_key(bytes.fromhex(values.pop("key")))
+    bootstrap = Bootstrap(**values, key=key, listen_fd=listen_fd, launcher="horarun")
     pairs = (
-        (found.rank, found.size),
-        (found.local_rank, found.local_size),
-        (found.cross_rank, found.cross_size),
+        (bootstrap.rank, bootstrap.size),
+        (bootstrap.local_rank, bootstrap.local_size),
+        (bootstrap.cross_rank, bootstrap.cross_size),
     )
-    return (
-        all(type(r) is int and type(n) is int and 0 <= r < n <= MAX_SIZE for r, n in pairs)
-        and type(found.generation) is int
-        and isinstance(found.rendezvous, str)
-        and isinstance(found.job_id, str)
-        and len(found.key) == 32
-        and isinstance(found.store, str)
-        and all(isinstance(interface, str) for interface in found.interfaces)
-        and not (found.store and found.rendezvous)
-    )
+    strings = (bootstrap.rendezvous, bootstrap.job_id, bootstrap.store, *bootstrap.interfaces)
+    if not (
+        version == DOCUMENT_VERSION
+        and all(type(r) is int and type(n) is int and 0 <= r < n <= MAX_SIZE for r, n in pairs)
+        and all(isinstance(string, str) for string in strings)
+        and type(bootstrap.generation) is int
+        and len(key) == 32
+        and not (bootstrap.store and bootstrap.rendezvous)
+    ):
+        raise ValueError("invalid field")
+    return bootstrap

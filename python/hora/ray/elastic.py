@@ -7,7 +7,6 @@ actor has a socket for them. So ``hvd.elastic.run`` goes on in the processes tha
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import signal
@@ -26,13 +25,13 @@ from hora.launch.elastic.restart_policy import Recovery
 from hora.launch.options.job_spec import Elastic
 from hora.launch.ranks.exit_report import LastWords
 from hora.launch.ranks.local_ranks import PeerNotice, how_it_ended
+from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
     MESSAGE_LIMIT_BYTES,
     MeetingPoint,
     draw_id,
     draw_key,
-    send_document,
 )
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
@@ -58,7 +57,7 @@ class _Member:
         """Makes the socket of the next call; returns the node's address."""
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._fd = theirs.detach()  # whoever joins the group owns it
-        send_document(self._channel, MeetingPoint.at_the_door().seen_from(Placement((1,)).place(0)))
+        self.meet(MeetingPoint.at_the_door(), Placement((1,)).place(0))
         return str(ray.util.get_node_ip_address())
 
     def call(self, call: Call, number: int) -> Any:
@@ -72,17 +71,18 @@ class _Member:
         finally:
             self._channel.shutdown(socket.SHUT_RDWR)
 
-    def listen(self) -> bytes:
+    def listen(self) -> protocol.Message | None:
         """What the rank says next; nothing after its end."""
-        return self._channel.recv(MESSAGE_LIMIT_BYTES)
+        packet = self._channel.recv(MESSAGE_LIMIT_BYTES)
+        return protocol.decode(packet) if packet else None
 
-    def tell(self, words: Mapping[str, Any]) -> None:
+    def tell(self, words: protocol.Message) -> None:
         """Answers the rank, or has news for it."""
-        self._channel.send(json.dumps(words).encode())
+        protocol.send_message(self._channel, words)
 
     def meet(self, point: MeetingPoint, place: Place) -> None:
         """Tells the rank where its next group meets."""
-        send_document(self._channel, point.seen_from(place))
+        self.tell(protocol.Assignment(point.seen_from(place)))
 
     def host_store(self, job_id: str, key: str) -> str:
         """Opens the place where a group meets; returns its address."""
@@ -226,15 +226,13 @@ class ElasticWorkers:
 
     def _heard(self, worker: _Worker, message: Any) -> None:
         try:
-            text = ray.get(message)
+            said = ray.get(message)
         except ray.exceptions.RayActorError:
             return
-        if not text:  # its function has ended
+        if not said:  # its function has ended
             return
-        said = json.loads(text)
-        worker.has_met |= bool(said.get("has_met"))
-        worker.last_words.has_worked |= "has_worked" in said
-        if "knows" in said or "gives_up" in said:
+        worker.has_met |= isinstance(said, protocol.RendezvousComplete)
+        if not worker.last_words.hear(said):
             self._generations.hear(worker.rank, said)
         self._listen(worker)
 
@@ -276,11 +274,11 @@ class ElasticWorkers:
 
     # --- what the ranks are told -----------------------------------------------------------------
 
-    def answer(self, process: int, words: Mapping[str, Any]) -> None:
+    def answer(self, process: int, words: protocol.Message) -> None:
         """Says something to one of them."""
         for worker in self.ranks:
             if worker.rank == process:
-                worker.speak("tell", dict(words))
+                worker.speak("tell", words)
 
     def begin(self, generation: Generation) -> None:
         """Tells all members where they meet."""

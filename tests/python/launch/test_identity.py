@@ -35,7 +35,7 @@ def test_documents_of_three_ranks(launch):
     told = ask(launch, 3)
     first = told[0]
     for rank, fields in enumerate(told):
-        assert (fields["version"], fields["generation"]) == (3, 1)
+        assert (fields["version"], fields["generation"]) == (4, 1)
         assert (fields["rank"], fields["size"]) == (rank, 3)
         assert (fields["local_rank"], fields["local_size"]) == (rank, 3)
         assert (fields["cross_rank"], fields["cross_size"]) == (0, 1)

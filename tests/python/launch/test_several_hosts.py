@@ -185,7 +185,7 @@ if os.environ["RANK"] == "1":
     sys.exit(75)
 launcher = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
 launcher.recv(65536)
-launcher.send(b'{{"is_consequence": true}}')
+launcher.send(b'{{"type": "SecondaryFailure"}}')
 os.open(gone, os.O_WRONLY)
 sys.exit(1)
 """
@@ -201,7 +201,7 @@ launcher = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
 launcher.recv(65536)
 if os.environ["RANK"] == "1":
     signal.pause()
-launcher.send(b'{"is_consequence": true, "of": 1}')
+launcher.send(b'{"type": "SecondaryFailure", "ranks": [1]}')
 sys.exit(1)
 """
     words = ("-np", "2", "-H", "a:1,b:1", "--grace-period", "0.3")

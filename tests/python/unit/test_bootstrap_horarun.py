@@ -25,7 +25,8 @@ from hora.membership.launchers import horarun
 
 KEY = "ab" * 32
 DOCUMENT = {
-    "version": 3, "generation": 1, "job_id": "0123456789abcdef", "key": KEY, "rank": 1, "size": 4,
+    "type": "Assignment", "version": 4, "generation": 1, "job_id": "0123456789abcdef",
+    "key": KEY, "rank": 1, "size": 4,
     "local_rank": 1, "local_size": 4, "cross_rank": 0, "cross_size": 1,
     "rendezvous": "hora-" + "0" * 32, "store": "", "interfaces": [],
 }  # fmt: skip
@@ -46,7 +47,7 @@ class Launcher:
 
     def hear(self) -> dict:
         """What the rank says next, besides that it has met the others."""
-        while (words := json.loads(self.socket.recv(4096))) == {"has_met": True}:
+        while (words := json.loads(self.socket.recv(4096))) == {"type": "RendezvousComplete"}:
             pass
         return words
 
@@ -173,7 +174,7 @@ def test_a_fork_is_no_rank(launcher):
 @pytest.mark.parametrize("content", [b"nonsense", b"\xff\xfe", b"[]", b"null", b"{}", b"[" * 9999])
 def test_document_that_is_none(launcher, content):
     launcher.socket.send(content)
-    with pytest.raises(UsageError, match="not something this hora understands"):
+    with pytest.raises(UsageError, match="invalid message from horarun"):
         detect(launcher.environ, timeout=0)
 
 
@@ -187,7 +188,7 @@ def test_document_that_is_none(launcher, content):
     ],
 )  # fmt: skip
 def test_document_with_a_wrong_field(launcher, change):
-    with pytest.raises(UsageError, match="not something this hora understands") as caught:
+    with pytest.raises(UsageError, match="invalid message from horarun") as caught:
         detect(launcher.tell(**change), timeout=0)
     error: BaseException | None = caught.value
     while error:
@@ -211,7 +212,7 @@ def test_the_next_group(launcher):
     have_met()
     have_left()
     document = json.dumps({**DOCUMENT, "generation": 2, "size": 3}).encode()
-    launcher.answer(({"knows": 1, "has_met": True}, document))
+    launcher.answer(({"type": "JoinRequest", "generation": 1, "joined": True}, document))
     second = detect(launcher.environ, timeout=10)
     assert (second.generation, second.size, second.listen_fd) == (2, 3, None)
     with pytest.raises(OSError, match="Bad file descriptor"):
@@ -227,20 +228,22 @@ def test_who_waits_for_a_group_is_in_it(launcher):
 
     def answer():
         launcher.hear()
-        launcher.socket.send(b'{"awaited": true}')
+        launcher.socket.send(b'{"type": "MembershipChanged"}')
         launcher.tell(generation=2)
 
     threading.Thread(target=answer).start()
     assert detect(launcher.environ, timeout=10).generation == 2
     assert not bootstrap.is_awaited()
-    launcher.socket.send(b'{"awaited": true}')
+    launcher.socket.send(b'{"type": "MembershipChanged"}')
     assert bootstrap.is_awaited()
 
 
 def test_a_failed_start_is_tried_at_the_same_place(launcher):
     first = detect(launcher.tell(), timeout=0)
     have_left()
-    launcher.answer(({"knows": 1, "has_met": False}, b'{"stays": true}'))
+    launcher.answer(
+        ({"type": "JoinRequest", "generation": 1, "joined": False}, b'{"type": "RetryRendezvous"}')
+    )
     assert detect(launcher.environ, timeout=10) is first
 
 
@@ -252,7 +255,9 @@ def test_an_answer_to_a_call_that_was_interrupted(launcher):
     with pytest.raises(HoraError, match="does not answer"):
         detect(launcher.environ, timeout=0)  # knows of the new place all the same
     launcher.hear(), launcher.hear()
-    launcher.answer(({"knows": 2, "has_met": False}, b'{"stays": true}'))
+    launcher.answer(
+        ({"type": "JoinRequest", "generation": 2, "joined": False}, b'{"type": "RetryRendezvous"}')
+    )
     assert detect(launcher.environ, timeout=10).generation == 2
 
 
@@ -260,7 +265,12 @@ def test_who_does_not_come(launcher):
     detect(launcher.tell(), timeout=0)
     have_met()
     have_left()
-    launcher.answer(({"knows": 1, "has_met": True}, b'{"missing": "rank 3 (pid 7)"}'))
+    launcher.answer(
+        (
+            {"type": "JoinRequest", "generation": 1, "joined": True},
+            b'{"type": "RanksMissing", "description": "rank 3 (pid 7)"}',
+        )
+    )
     with pytest.raises(WaitTimeoutError, match=r"within 10 s: rank 3 \(pid 7\) neither called"):
         detect(launcher.environ, timeout=10)
 
@@ -272,7 +282,10 @@ def test_a_launcher_that_says_nothing(launcher):
     with pytest.raises(HoraError, match="horarun does not answer"):
         detect(launcher.environ, timeout=0.05)
     said = [launcher.hear() for _ in range(2)]
-    assert said == [{"knows": 1, "has_met": True}, {"gives_up": True}]
+    assert said == [
+        {"type": "JoinRequest", "generation": 1, "joined": True},
+        {"type": "CancelJoin"},
+    ]
 
 
 def test_a_launcher_that_has_ended(launcher):
@@ -288,6 +301,11 @@ def test_a_rank_that_failed(launcher):
     detect(launcher.tell(), timeout=0)
     have_met()
     have_left()
-    launcher.answer(({"knows": 1, "has_met": True}, b'{"failed": "rank 1 exited"}'))
+    launcher.answer(
+        (
+            {"type": "JoinRequest", "generation": 1, "joined": True},
+            b'{"type": "JobFailed", "description": "rank 1 exited"}',
+        )
+    )
     with pytest.raises(PeerFailedError, match="no new group: rank 1 exited"):
         detect(launcher.environ, timeout=10)

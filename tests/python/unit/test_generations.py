@@ -10,6 +10,7 @@ from hora.launch.elastic.restart_policy import Recovery
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import Elastic
 from hora.launch.ranks.exit_report import LastWords
+from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import Placement
 
 
@@ -27,20 +28,22 @@ class Ranks:
             )
             for rank in range(sum(sizes))
         ]
-        self.losses: list[tuple[int, dict]] = []
-        self.answers: list[tuple[int, dict]] = []
+        self.losses: list[tuple[int, protocol.Message]] = []
+        self.answers: list[tuple[int, protocol.Message]] = []
         self.begun: list[Generation] = []
         self.generations = Generations(Placement(sizes), self)
 
-    def answer(self, process: int, words: dict) -> None:
-        (self.losses if "lost" in words else self.answers).append((process, words))
+    def answer(self, process: int, words: protocol.Message) -> None:
+        (self.losses if isinstance(words, protocol.PeerExited) else self.answers).append(
+            (process, words)
+        )
 
     def begin(self, generation: Generation) -> None:
         self.begun.append(generation)
 
     def ask(self, *processes: int, knows: int = 1, has_met: bool = True) -> None:
         for process in processes:
-            self.generations.hear(process, {"knows": knows, "has_met": has_met})
+            self.generations.hear(process, protocol.JoinRequest(knows, has_met))
 
     def end(self, process: int, code: int = 0) -> None:
         self.ranks[process].exit_code = code
@@ -79,7 +82,7 @@ def test_ranks_are_numbered_host_by_host():
 def test_a_group_that_has_not_met_may_still_do_so():
     job = Ranks(2)
     job.ask(0, has_met=False)
-    assert job.answers == [(0, {"stays": True})]
+    assert job.answers == [(0, protocol.RetryRendezvous())]
     job.ask(1)  # it has met, and 1 has left it
     job.ask(0, has_met=False)
     assert len(job.begun) == 1
@@ -88,13 +91,13 @@ def test_a_group_that_has_not_met_may_still_do_so():
 def test_who_gives_up_is_told_why_and_is_not_counted():
     job = Ranks(3)
     job.ask(0, 1)
-    job.generations.hear(0, {"gives_up": True})
-    assert job.answers == [(0, {"missing": "rank 2 (pid 2)"})]
+    job.generations.hear(0, protocol.CancelJoin())
+    assert job.answers == [(0, protocol.RanksMissing("rank 2 (pid 2)"))]
     job.ask(2)
     assert job.begun == []
     job.ask(0)
     assert len(job.begun) == 1
-    job.generations.hear(0, {"gives_up": True})  # too late: it is in the next group
+    job.generations.hear(0, protocol.CancelJoin())  # too late: it is in the next group
     assert len(job.answers) == 1
 
 
@@ -104,11 +107,13 @@ def test_after_a_failure_all_are_told():
     job.end(1, code=3)
     job.ask(2)
     assert [process for process, _ in job.answers] == [0, 2]
-    assert all("rank 1 (pid 1) exited with code 3" in said["failed"] for _, said in job.answers)
+    assert all("rank 1 (pid 1) exited with code 3" in said.description for _, said in job.answers)
     assert job.begun == []
 
 
-@pytest.mark.parametrize("said", [{}, {"knows": "1"}, {"knows": 9}, {"gives_up": True}])
+@pytest.mark.parametrize(
+    "said", [protocol.Released(), protocol.JoinRequest(9, False), protocol.CancelJoin()]
+)
 def test_words_without_sense(said):
     job = Ranks(1)
     job.generations.hear(0, said)
@@ -153,8 +158,11 @@ def test_who_comes_later_waits_until_the_others_regroup_and_is_last():
     job.ask(1, 2)
     job.replace(0)
     job.ask(0, knows=0, has_met=False)
-    assert [(to, words["lost"][:6]) for to, words in job.losses] == [(1, "rank 0"), (2, "rank 0")]
-    assert job.answers == [(1, {"awaited": True}), (2, {"awaited": True})]
+    assert [(to, words.description[:6]) for to, words in job.losses] == [
+        (1, "rank 0"),
+        (2, "rank 0"),
+    ]
+    assert job.answers == [(1, protocol.MembershipChanged()), (2, protocol.MembershipChanged())]
     assert len(job.begun) == 1
     job.ask(1, 2, knows=2)
     assert job.begun[1:] == [Generation(3, ((1, 2, 0),))]
@@ -174,7 +182,7 @@ def test_those_who_come_later_are_let_in_together_or_after_a_while(monkeypatch):
     job.end(1, code=1)
     assert job.answers == []
     job.ask(2, knows=0)
-    assert job.answers == [(3, {"awaited": True})]
+    assert job.answers == [(3, protocol.MembershipChanged())]
     job.ask(3, knows=2)
     assert job.begun[1:] == [Generation(3, ((3, 0, 2),))]
     job.replace(1)
@@ -233,8 +241,8 @@ def test_too_few_wait_for_others():
     job.end(0, code=9)
     job.ask(1, 2)
     assert job.begun == []
-    job.generations.hear(2, {"gives_up": True})
-    assert job.answers == [(2, {"few": "2 of at least 3 ranks"})]
+    job.generations.hear(2, protocol.CancelJoin())
+    assert job.answers == [(2, protocol.TooFewRanks(2, 3))]
     job.ask(2)
     job.replace(0)
     job.ask(0, knows=0)
@@ -258,7 +266,7 @@ def failed(place: int, code: int = -9, is_member: bool = True) -> SimpleNamespac
 
 def test_a_place_whose_processes_have_worked_is_always_taken_again():
     recovery, rank = Recovery(Elastic(1)), failed(0)
-    rank.last_words.hear({"has_worked": True})
+    rank.last_words.hear(protocol.MadeProgress())
     for _ in range(10):
         recovery.started(rank)
         assert recovery.replaces(rank)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from hora.launch.elastic.generations import Generation, Generations
 from hora.launch.ranks.exit_report import LastWords
+from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import Placement
 
 SEEDS = int(os.environ.get("SEEDS", "500"))  # for each case
@@ -37,14 +38,14 @@ class World:
 
     # --- what the launcher says ---
 
-    def answer(self, process: int, words: dict) -> None:
-        if "awaited" in words:
+    def answer(self, process: int, words: protocol.Message) -> None:
+        if words == protocol.MembershipChanged():
             self.awaited.add(process)
-        elif "released" in words:
+        elif words == protocol.Released():
             self.released.discard(process)
             self.leaving.append(process)
-        elif "lost" not in words:
-            assert words == {"stays": True}
+        elif not isinstance(words, protocol.PeerExited):
+            assert words == protocol.RetryRendezvous()
             self.asked.discard(process)
 
     def begin(self, generation: Generation) -> None:
@@ -70,7 +71,7 @@ class World:
     def ask(self, process: int) -> None:
         self.asked.add(process)
         knows = self.knows[process]
-        self.generations.hear(process, {"knows": knows, "has_met": knows > 0})
+        self.generations.hear(process, protocol.JoinRequest(knows, knows > 0))
 
     def add_host(self) -> None:
         numbers = range(len(self.ranks), len(self.ranks) + 2)

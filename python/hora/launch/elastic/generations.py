@@ -9,12 +9,13 @@ others form the next group.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from hora.launch.ranks.exit_status import describe_failure, signal_name
 from hora.launch.ranks.worker_group import Rank
+from hora.membership import launcher_protocol as protocol
 from hora.membership.launcher_protocol import ENDED_EARLY
 from hora.membership.topology import Place, Placement
 
@@ -48,7 +49,7 @@ class Messenger(Protocol):
     def ranks(self) -> Sequence[Rank]:
         """All that were started; ``rank`` is the process's number."""
 
-    def answer(self, process: int, words: Mapping[str, Any]) -> None:
+    def answer(self, process: int, words: protocol.Message) -> None:
         """Says something to one of them that asked, or has to know."""
 
     def begin(self, generation: Generation) -> None:
@@ -105,23 +106,24 @@ class Generations:
         """How many of the group still run."""
         return len(self._running)
 
-    def hear(self, process: int, said: Mapping[str, Any]) -> None:
+    def hear(self, process: int, said: protocol.Message) -> None:
         """What a process says: see ``hora.membership.launchers.horarun``."""
-        if said.get("gives_up"):
+        if isinstance(said, protocol.CancelJoin):
             if process in self._waiting | self._at_the_door:
                 self._waiting.discard(process)
                 self._at_the_door.discard(process)
                 self._messenger.answer(process, self._why_not(process))
             return
-        if (knows := said.get("knows")) is None:
+        if not isinstance(said, protocol.JoinRequest):
             return
+        knows = said.generation
         if process not in self._running:
             if not self._at_the_door:
                 self._door_since = time.monotonic()
             self._at_the_door.add(process)
             self.go_on()
             return
-        if knows == self._now.number and said.get("has_met") and not self._is_over:
+        if knows == self._now.number and said.joined and not self._is_over:
             self._is_over = True
             self._call_away(self._trying_again & self._running, process, "has left")
         if self._is_over:  # also for one whose start failed: the others will not come there again
@@ -132,7 +134,7 @@ class Generations:
         elif knows == self._now.number:
             if self._least is not None:
                 self._trying_again.add(process)
-            self._messenger.answer(process, {"stays": True})
+            self._messenger.answer(process, protocol.RetryRendezvous())
 
     def ended(self, ranks: Iterable[Rank]) -> None:
         """These will never ask; ``go_on`` follows.
@@ -151,7 +153,8 @@ class Generations:
 
     def _call_away(self, members: set[int], gone: int, how: str) -> None:
         """Tells them that one has left the group: who still connects would not notice it."""
-        words = {"lost": f"rank {self.number(gone)} {how} {ENDED_EARLY}"}
+        number = self.number(gone) or 0
+        words = protocol.PeerExited(number, f"rank {number} {how} {ENDED_EARLY}")
         for member in sorted(members - {gone}):
             self._messenger.answer(member, words)
 
@@ -218,7 +221,7 @@ class Generations:
     def _call_members(self) -> None:
         """Asks them to form another group, when their work allows it."""
         for member in sorted(self._running - self._waiting):
-            self._messenger.answer(member, {"awaited": True})
+            self._messenger.answer(member, protocol.MembershipChanged())
 
     def _call_to_part(self) -> None:
         """Has the members let those go that were released, if the others are enough."""
@@ -233,24 +236,26 @@ class Generations:
         if not gone or not (left & self._waiting) or len(left) < (self._least or 0):
             return
         for process in sorted(gone):
-            self._messenger.answer(process, {"released": True})
+            self._messenger.answer(process, protocol.Released())
         for processes in (self._running, self._waiting, self._at_the_door):
             processes.difference_update(gone)
 
-    def _why_not(self, asking: int) -> dict[str, str]:
+    def _why_not(self, asking: int) -> protocol.Message:
         """Who keeps the others waiting, or how many are too few."""
         processes = self._running - self._waiting - {asking}
         found = [rank for rank in self._messenger.ranks if rank.rank in processes]
         if not found and self._least:
             here = len(self._waiting | self._at_the_door | {asking})
-            return {"few": f"{here} of at least {self._least} ranks"}
-        return {"missing": ", ".join(f"rank {rank.rank} ({rank.where})" for rank in found)}
+            return protocol.TooFewRanks(here, self._least)
+        return protocol.RanksMissing(
+            ", ".join(f"rank {rank.rank} ({rank.where})" for rank in found)
+        )
 
     def go_on(self) -> None:
         """Begins the next group if nobody is missing any more; called after others have ended."""
         if self._failure:
             for process in self._waiting | self._at_the_door:
-                self._messenger.answer(process, {"failed": self._failure})
+                self._messenger.answer(process, protocol.JobFailed(self._failure))
             self._waiting, self._at_the_door = set(), set()
         self._open_door()
         if self._patience_left() == 0:

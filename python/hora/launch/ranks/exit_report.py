@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+
+from hora.membership import launcher_protocol as protocol
 
 
 @dataclass
@@ -17,16 +17,15 @@ class LastWords:
     ended_because: str = ""  # the launcher has ended it, for others that waited for it
     has_worked: bool = False  # another process in its place would begin further on
 
-    def hear(self, said: Mapping[str, Any]) -> bool:
-        """Takes note of a message; whether it was about this."""
-        if "fails_with" in said:
-            self.exit_code = int(said["fails_with"])
-        elif "ended_because" in said:
-            self.ended_because = str(said["ended_because"])
-        elif "has_worked" in said:
-            self.has_worked = True
-        elif said.get("is_consequence"):
-            self.is_consequence, self.of = True, said.get("of")
-        else:
-            return False
+    def hear(self, said: protocol.Message) -> bool:
+        """Records a message. Returns False if it is not about the exit of the rank."""
+        match said:
+            case protocol.Failure(exit_code):
+                self.exit_code = exit_code
+            case protocol.MadeProgress():
+                self.has_worked = True
+            case protocol.SecondaryFailure(ranks):
+                self.is_consequence, self.of = True, next(iter(ranks), None)
+            case _:
+                return False
         return True

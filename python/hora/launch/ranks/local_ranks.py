@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import resource
 import selectors
@@ -11,7 +10,6 @@ import signal
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 from hora.config.env_vars import seconds_of
 from hora.errors import HoraError
@@ -22,12 +20,12 @@ from hora.launch.ranks.process_tree import descendants, reap_children, signal_pr
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.spares import Spares
 from hora.launch.ranks.stopped_ranks import Standstill
+from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
     ENDED_EARLY,
     MESSAGE_LIMIT_BYTES,
     MeetingPoint,
-    send_document,
 )
 from hora.membership.store import tell_ranks
 from hora.membership.topology import Place, Placement
@@ -47,9 +45,11 @@ class LocalRanks:
     def __init__(
         self,
         selector: selectors.BaseSelector,
-        hear: Callable[[int, Mapping[str, Any]], None],
+        hear: Callable[[int, protocol.Message], None],
         memory: CommitMemory | None = None,
+        evicted: Callable[[int, str], None] = lambda *_: None,
     ) -> None:
+        self._evicted = evicted
         self.ranks: list[RankProcess] = []
         self._selector = selector
         self._hear = hear
@@ -137,32 +137,35 @@ class LocalRanks:
                     process.place = places[process.rank]
                     process.is_member = True
                     with contextlib.suppress(OSError):  # it has ended meanwhile
-                        send_document(process.channel, point.seen_from(process.place))
+                        protocol.send_message(
+                            process.channel, protocol.Assignment(point.seen_from(process.place))
+                        )
         size = max((place.size for place in places.values()), default=1)
         if self._notice:
             self._notice.withdraw()
         self._notice = PeerNotice(point, size, self._env)
 
-    def answer(self, process: int, words: Mapping[str, Any]) -> None:
+    def answer(self, process: int, words: protocol.Message) -> None:
         """Says something to the rank that started with this number."""
         for one in self.ranks:
             if one.rank == process:
                 with contextlib.suppress(OSError):
-                    one.channel.send(json.dumps(words).encode())
+                    protocol.send_message(one.channel, words)
 
     def _listen(self, process: RankProcess) -> None:
         """Takes one message. Who has closed its end, or talks nonsense, is heard no more."""
         try:
-            words = dict(json.loads(process.channel.recv(MESSAGE_LIMIT_BYTES)))
+            words = protocol.decode(process.channel.recv(MESSAGE_LIMIT_BYTES))
         except BlockingIOError:
             return
-        except (OSError, ValueError, TypeError, RecursionError):
+        except (OSError, ValueError):
             self._hang_up(process)
             return
-        process.has_met |= bool(words.get("has_met"))
-        if "imported" in words:
+        if isinstance(words, protocol.RendezvousComplete):
+            process.has_met = True
+        elif isinstance(words, protocol.PreloadModules):
             self._spares.prepare(process, words)
-        elif words.keys() != {"has_met"}:
+        else:
             self._hear(process.rank, words)
 
     def _hang_up(self, process: RankProcess) -> None:
@@ -209,7 +212,8 @@ class LocalRanks:
         """Ends one of them, for whom others would wait in vain."""
         for rank in self.ranks:
             if rank.rank == process and rank.is_running:
-                self._hear(process, {"ended_because": why})
+                rank.last_words.ended_because = why
+                self._evicted(process, why)
                 rank.signal_group(signal.SIGKILL)
 
     def seconds_left(self) -> float | None:

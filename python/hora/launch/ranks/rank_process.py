@@ -12,7 +12,7 @@ from functools import partial
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.exit_report import LastWords
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.membership.launcher_protocol import MeetingPoint, send_document
+from hora.membership.launcher_protocol import Assignment, MeetingPoint, send_message
 from hora.membership.topology import Place
 
 
@@ -85,7 +85,7 @@ class RankProcess:
         channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             channel.setblocking(False)
-            send_document(channel, point.seen_from(place))
+            send_message(channel, Assignment(point.seen_from(place)))
             env = rank_environment(job_env, place, theirs.fileno(), memory)
             fds = [theirs.fileno(), *memory]
             process = open_process(command, env, fds, reads_input=reads_input)

@@ -14,12 +14,11 @@ import signal
 import socket
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from hora.config.env_vars import value_of
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, open_process
-from hora.membership.launcher_protocol import MeetingPoint, send_document
+from hora.membership.launcher_protocol import Assignment, MeetingPoint, PreloadModules, send_message
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.topology import Place
 
@@ -36,11 +35,11 @@ class Spares:
         self._count = int(value_of("HORA_SPARES", env))
         self._waiting: list[Spare] = []
 
-    def prepare(self, rank: RankProcess, said: Mapping[str, Any]) -> None:
+    def prepare(self, rank: RankProcess, said: PreloadModules) -> None:
         """Starts those that are missing. A rank has ``said`` what it is, now that it trains."""
-        if said.get("pid") != rank.pid or _words_of(rank.pid) != list(self._command):
+        if said.pid != rank.pid or _words_of(rank.pid) != list(self._command):
             return
-        named = [str(said["imported"]), self._env.get(_PRELOAD, "")]
+        named = [said.modules, self._env.get(_PRELOAD, "")]
         modules = ",".join(filter(None, named))
         while modules and len(self._waiting) < self._count:
             try:
@@ -111,7 +110,7 @@ class Spare:
         names = [name for name in {**self._env, **env} if self._env.get(name) != env.get(name)]
         changes = json.dumps({name: env.get(name) for name in names}).encode()
         socket.send_fds(self._channel, [changes], [*memory, *[0] * reads_input])
-        send_document(self._channel, point.seen_from(place))
+        send_message(self._channel, Assignment(point.seen_from(place)))
         return RankProcess(place, self._process, self._channel, is_member=False)
 
     def end(self) -> None:

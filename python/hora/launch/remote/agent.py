@@ -40,6 +40,7 @@ from hora.launch.remote.agent_protocol import (
 from hora.launch.remote.function_transfer import CALL, CallFolder, take_part
 from hora.launch.remote.host_checks import Findings, check_host, host_identity
 from hora.launch.supervisor.supervisor import guarded
+from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import MeetingPoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
@@ -89,7 +90,12 @@ class Agent:
         self._keeper = keeper  # of parameter servers
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
-        self._ranks = LocalRanks(self._selector, self._ask)
+        self._ranks = LocalRanks(
+            self._selector,
+            self._ask,
+            None,
+            lambda rank, why: self._say("evicted", rank=rank, why=why),
+        )
         self._pipes = OutputPipes(self._selector, self._forward, self._shut)
         self._writer = DescriptorWriter(STDOUT, self._selector, self._cannot_write)
         self._reader = MessageReader("check")
@@ -168,8 +174,8 @@ class Agent:
     def _shut(self, rank: int, fd: int) -> None:
         self._say("shut", rank=rank, fd=fd)
 
-    def _ask(self, process: int, said: Mapping[str, Any]) -> None:
-        self._say("ask", rank=process, said=dict(said))
+    def _ask(self, process: int, said: protocol.Message) -> None:
+        self._say("ask", rank=process, said=protocol.encode(said).decode())
 
     def _pass_news(self) -> None:
         assert self._keeper
@@ -224,7 +230,7 @@ class Agent:
         elif kind == "end":
             self._ranks.give_up_on(message["rank"], message["why"])
         elif kind == "answer":
-            self._ranks.answer(message["rank"], message["words"])
+            self._ranks.answer(message["rank"], protocol.decode(message["words"].encode()))
         elif kind == "generation":
             self._regroup(message)
         elif kind == "over":

@@ -7,7 +7,7 @@ import itertools
 import os
 import selectors
 import signal
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -30,6 +30,7 @@ from hora.launch.remote.agent_protocol import KEEPS_SERVERS, silence_limit
 from hora.launch.remote.function_transfer import CALL, parts_of, result_of, take_part
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import starting_words
+from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import ENDED_EARLY, MeetingPoint
 
@@ -251,7 +252,11 @@ class HostsCrew:
             agent.keeps_state = bool(message["keeps_state"])
             self._ranks_ended(agent, message["ranks"])
         elif kind == "ask":
-            self._hear(agent, agent.ranks[message["rank"]], dict(message["said"]))
+            self._hear(
+                agent, agent.ranks[message["rank"]], protocol.decode(message["said"].encode())
+            )
+        elif kind == "evicted":
+            agent.ranks[message["rank"]].last_words.ended_because = str(message["why"])
         elif kind == "result" and self._spec.call_folder:
             rank = agent.ranks[message["rank"]].rank
             take_part(self._spec.call_folder / result_of(rank), message)
@@ -267,9 +272,9 @@ class HostsCrew:
         elif kind != "alive":
             raise ValueError(kind)
 
-    def _hear(self, agent: AgentHost, rank: RemoteRank, said: Mapping[str, Any]) -> None:
-        if "cannot_reach" in said:
-            self._part(agent, self._generations.member(int(said["cannot_reach"])))
+    def _hear(self, agent: AgentHost, rank: RemoteRank, said: protocol.Message) -> None:
+        if isinstance(said, protocol.PeerUnreachable):
+            self._part(agent, self._generations.member(said.rank))
         elif not rank.last_words.hear(said):
             self._generations.hear(rank.rank, said)
 
@@ -317,11 +322,11 @@ class HostsCrew:
 
     # --- the next group --------------------------------------------------------------------------
 
-    def answer(self, process: int, words: Mapping[str, Any]) -> None:
+    def answer(self, process: int, words: protocol.Message) -> None:
         """Has its agent say it."""
         for agent in self._agents:
             if process in agent.ranks:
-                agent.send("answer", rank=process, words=dict(words))
+                agent.send("answer", rank=process, words=protocol.encode(words).decode())
 
     def give_up_on(self, process: int, why: str) -> None:
         """Has its agent do it."""

@@ -6,7 +6,6 @@ import array
 import atexit
 import contextlib
 import ctypes
-import json
 import os
 import select
 import socket
@@ -14,10 +13,9 @@ import stat
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
-from hora.membership.launcher_protocol import MESSAGE_LIMIT_BYTES, read_document
+from hora.membership import launcher_protocol as protocol
 from hora.membership.rendezvous.local_error_store import ancestors
 from hora.membership.topology import Bootstrap, whole_number
 
@@ -78,7 +76,7 @@ class Launcher:
         self._socket = socket.socket(fileno=fd)
         self._socket.setblocking(False)
         self._socket.set_inheritable(False)
-        if (told := self._receive()) is None:
+        if (first := self._receive()) is None:
             self._socket.detach()  # it is another process's
             raise UsageError(
                 f"{VARIABLE}={value} is already read: of each rank, only one process can "
@@ -87,9 +85,11 @@ class Launcher:
         atexit.register(self._socket.detach)  # open until the process is gone, as it has to be
         _rank_pid = os.getpid()
         self._is_awaited = False
-        self._lost = ""
-        self._commits = 0  # in the group of today
-        self.place = read_document(*told)
+        self._lost: protocol.PeerExited | None = None
+        self._commits = 0  # in the current generation
+        if not isinstance(first, protocol.Assignment):
+            raise _protocol_mismatch()
+        self.place = first.bootstrap
 
     def next(self, left: Bootstrap | None, timeout: float) -> Bootstrap:
         """Returns the place in the next group, or the one of today while that may still form.
@@ -98,131 +98,151 @@ class Launcher:
         raises WaitTimeoutError that names those who neither ask nor end, PeerFailedError after a
         rank that failed, HoraError without a launcher.
         """
-        while told := self._receive():  # for a call that was interrupted
-            if b'"version"' in told[0]:
-                self._move(*told)
+        while message := self._receive():  # replies to an interrupted call
+            if isinstance(message, protocol.Assignment):
+                self._assign(message)
         self._is_awaited, self._commits = False, 0
-        self._say(knows=self.place.generation, has_met=self.place is left)
-        message, listen_fd = self._await(timeout)
-        answer = json.loads(message)
-        if "missing" in answer:
-            raise WaitTimeoutError(
-                f"the ranks did not form a new group within {timeout:g} s: {answer['missing']} "
-                "neither called init() again nor ended"
-            )
-        if "released" in answer:
-            raise ReleasedError("this rank's host is no longer among those of the job")
-        if "few" in answer:
-            raise WaitTimeoutError(f"after {timeout:g} s there are only {answer['few']}")
-        if "failed" in answer:
-            raise NoNextGroupError(f"the ranks form no new group: {answer['failed']}")
-        if "stays" not in answer:
-            self._is_awaited = False  # who waited for the group is in it
-            self._move(message, listen_fd)
+        self.send(protocol.JoinRequest(self.place.generation, joined=self.place is left))
+        match reply := self._wait_for_reply(timeout):
+            case protocol.Assignment():
+                self._is_awaited = False  # the waiting processes are in the new generation
+                self._assign(reply)
+            case protocol.RanksMissing(description):
+                raise WaitTimeoutError(
+                    f"the ranks did not form a new group within {timeout:g} s: {description} "
+                    "neither called init() again nor ended"
+                )
+            case protocol.TooFewRanks(available, min_size):
+                raise WaitTimeoutError(
+                    f"after {timeout:g} s there are only {available} of at least {min_size} ranks"
+                )
+            case protocol.Released():
+                raise ReleasedError("this rank's host is no longer among those of the job")
+            case protocol.JobFailed(description):
+                raise NoNextGroupError(f"the ranks form no new group: {description}")
         return self.place
 
     @property
     def is_awaited(self) -> bool:
-        """Whether somebody waits for the ranks to form another group. Raises HoraError."""
-        self._take_news()
+        """Whether processes wait to join or leave the group. Raises HoraError."""
+        self._poll_notifications()
         return self._is_awaited
 
     @property
     def lost(self) -> str:
-        """Who of the group of today is gone, and how; "" if nobody is. Raises HoraError."""
-        self._take_news()
+        """The description of ``exited_peer``, or "". Raises HoraError."""
+        return peer.description if (peer := self.exited_peer) else ""
+
+    @property
+    def exited_peer(self) -> protocol.PeerExited | None:
+        """A rank of the current generation that has exited, or None. Raises HoraError."""
+        self._poll_notifications()
         return self._lost
 
     def count_commit(self) -> None:
-        """Between two commits, this process has brought the job forward. Raises HoraError."""
+        """Counts a commit, and reports progress at the second one. Raises HoraError."""
         self._commits += 1
         if self._commits == 2:
-            self._say(has_worked=True)
+            self.send(protocol.MadeProgress())
 
     def say_met(self) -> None:
-        """The ranks are together: none of them waits for this one to come. Raises HoraError."""
-        self._say(has_met=True)
+        """Reports that the rendezvous is complete. Raises HoraError."""
+        self.send(protocol.RendezvousComplete())
 
     def say_imported(self, modules: str) -> None:
-        """Another process may import these and wait for this one's place. Raises HoraError."""
-        self._say(imported=modules, pid=os.getpid())
+        """Reports the modules that a spare may import in advance. Raises HoraError."""
+        self.send(protocol.PreloadModules(modules, os.getpid()))
 
     def say_failure(self, exit_code: int) -> None:
-        """This rank ends with ``exit_code`` once its threads have ended. Raises HoraError."""
-        self._say(fails_with=exit_code)
+        """Reports that this rank exits with ``exit_code``. Raises HoraError."""
+        self.send(protocol.Failure(exit_code))
 
     def say_consequence(self, of: int | None) -> None:
-        """This rank fails because that one has: horarun blames it. Raises HoraError."""
-        self._say(is_consequence=True, of=of)
+        """Reports that this rank fails because rank ``of`` has. Raises HoraError."""
+        self.send(protocol.SecondaryFailure(() if of is None or of < 0 else (of,)))
 
     def say_unreachable(self, rank: int) -> None:
-        """This rank does not reach that one, which may do so as little. Raises HoraError."""
-        self._say(cannot_reach=rank)
+        """Reports that this rank cannot connect to ``rank``. Raises HoraError."""
+        self.send(protocol.PeerUnreachable(rank))
 
-    def _move(self, message: bytes, listen_fd: int | None) -> None:
-        old, self.place = self.place, read_document(message, listen_fd)
-        self._lost = ""
+    def send(self, message: protocol.Message) -> None:
+        """Sends a message to horarun. Raises HoraError."""
+        try:
+            protocol.send_message(self._socket, message)
+        except OSError as error:
+            raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
+
+    def _assign(self, assignment: protocol.Assignment) -> None:
+        old, self.place = self.place, assignment.bootstrap
+        self._lost = None
         if old.listen_fd is not None:
             os.close(old.listen_fd)
 
-    def _await(self, timeout: float) -> tuple[bytes, int | None]:
+    def _wait_for_reply(self, timeout: float) -> protocol.Message:
         deadline = time.monotonic() + timeout
-        gives_up = False
+        cancelled = False
         while True:
-            if told := self._receive():
-                if not self._note(told[0]):
-                    return told
+            if message := self._receive():
+                if not self._handle_notification(message):
+                    return message
                 continue
             left_s = deadline - time.monotonic()
             if left_s > 0:
                 poller = select.poll()
                 poller.register(self._socket, select.POLLIN)
                 poller.poll(left_s * 1000)
-            elif gives_up:
+            elif cancelled:
                 raise HoraError(f"horarun does not answer within {_ANSWER_LIMIT_S:g} s")
             else:
-                gives_up = True
-                self._say(gives_up=True)
+                cancelled = True
+                self.send(protocol.CancelJoin())
                 deadline = time.monotonic() + _ANSWER_LIMIT_S
 
-    def _take_news(self) -> None:
-        while told := self._receive():
-            self._note(told[0])
+    def _poll_notifications(self) -> None:
+        while message := self._receive():
+            self._handle_notification(message)
 
-    def _note(self, message: bytes) -> bool:
-        """Whether this was no answer, but news."""
-        if message.startswith(b'{"lost"'):
-            self._lost = json.loads(message)["lost"]
-            return True
-        is_news = b'"awaited"' in message
-        self._is_awaited |= is_news
-        return is_news
+    def _handle_notification(self, message: protocol.Message) -> bool:
+        """Records a notification. Returns False if ``message`` is a reply instead."""
+        if isinstance(message, protocol.PeerExited):
+            self._lost = message
+        elif isinstance(message, protocol.MembershipChanged):
+            self._is_awaited = True
+        else:
+            return False
+        return True
 
-    def _say(self, **words: Any) -> None:
+    def _receive(self) -> protocol.Message | None:
+        """Returns the next message, or None if none has arrived. Raises HoraError."""
+        capacity = socket.CMSG_SPACE(array.array("i", [0]).itemsize)
         try:
-            self._socket.send(json.dumps(words).encode())
-        except OSError as error:
-            raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
-
-    def _receive(self) -> tuple[bytes, int | None] | None:
-        """The next message and a descriptor that came with it; None when there is none yet."""
-        room = socket.CMSG_SPACE(array.array("i", [0]).itemsize)
-        try:
-            message, beside, _, _ = self._socket.recvmsg(
-                MESSAGE_LIMIT_BYTES, room, socket.MSG_CMSG_CLOEXEC
+            packet, ancillary, _, _ = self._socket.recvmsg(
+                protocol.MESSAGE_LIMIT_BYTES, capacity, socket.MSG_CMSG_CLOEXEC
             )
         except BlockingIOError:
             return None
-        except ConnectionResetError:  # with something unread
-            message, beside = b"", []
+        except ConnectionResetError:  # horarun exited with unread messages
+            packet, ancillary = b"", []
         except OSError as error:
             raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
-        if not message:
+        if not packet:
             raise HoraError("horarun has ended: there is nobody who could tell the ranks' places")
         descriptors = array.array("i")
-        for _, _, data in beside:
+        for _, _, data in ancillary:
             descriptors.frombytes(data)
-        return message, (descriptors[0] if descriptors else None)
+        try:
+            return protocol.decode(packet, descriptors[0] if descriptors else None)
+        except ValueError:
+            for descriptor in descriptors:
+                os.close(descriptor)
+            raise _protocol_mismatch() from None
+
+
+def _protocol_mismatch() -> UsageError:
+    return UsageError(
+        f"invalid message from horarun (expected protocol version {protocol.DOCUMENT_VERSION}). "
+        "Install the same version of hora for horarun and for the ranks"
+    )
 
 
 def _is_socket(fd: int) -> bool:
