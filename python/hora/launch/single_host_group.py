@@ -26,8 +26,8 @@ from hora.membership.launcher_protocol import (
     MeetingPoint,
     Message,
     RetryRendezvous,
-    draw_id,
-    draw_key,
+    new_job_id,
+    new_job_key,
 )
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -113,7 +113,7 @@ class OneHostCrew(LocalRanks):
             return MeetingPoint.on_this_host(size, job_id, generation=generation)
         if self._store:
             self._store.close()
-        key = draw_key()
+        key = new_job_key()
         self._store = host_store(LOOPBACK, 0, job_id, key, settings)
         return MeetingPoint(job_id, key, store=self._store.address, generation=generation)
 
@@ -153,7 +153,7 @@ class OneHostCrew(LocalRanks):
         """Tells the ranks where to meet."""
         self._events.ranks_regroup(generation.size)
         try:
-            point = self._open(generation.size, draw_id(), generation.number)
+            point = self._open(generation.size, new_job_id(), generation.number)
         except (HoraError, OSError) as error:
             self._events.cannot_start([str(error)])
             return

@@ -47,13 +47,13 @@ class MeetingPoint:
         cls, size: int, job_id: str = "", key: str = "", generation: int = 1
     ) -> MeetingPoint:
         """Opens the listening socket. Generates the job id and the key unless they are given."""
-        job_id, key = job_id or draw_id(), key or draw_key()
+        job_id, key = job_id or new_job_id(), key or new_job_key()
         return cls(job_id, key, *open_listener(size), generation=generation)
 
     @classmethod
     def at_the_door(cls) -> MeetingPoint:
         """Returns generation 0, which makes a late process ask to join the next generation."""
-        return cls(draw_id(), draw_key(), generation=0)
+        return cls(new_job_id(), new_job_key(), generation=0)
 
     def closing(self) -> AbstractContextManager[Any]:
         """Returns a context manager that closes the launcher's copy of the listening socket."""
@@ -77,12 +77,12 @@ def is_job_id(text: str) -> bool:
     return re.fullmatch("[A-Za-z0-9_-]{1,64}", text) is not None
 
 
-def draw_id() -> str:
+def new_job_id() -> str:
     """Returns a random job id: 8 bytes in hex, not secret."""
     return secrets.token_hex(8)
 
 
-def draw_key() -> str:
+def new_job_key() -> str:
     """Returns a random job key: 32 bytes in hex, secret."""
     return secrets.token_hex(32)
 

@@ -30,8 +30,8 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
     MESSAGE_LIMIT_BYTES,
     MeetingPoint,
-    draw_id,
-    draw_key,
+    new_job_id,
+    new_job_key,
 )
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
@@ -288,7 +288,7 @@ class ElasticWorkers:
             for process, place in generation.places(host).items()
         }
         members = [worker for worker in self.ranks if worker.rank in places]
-        job_id, key = draw_id(), draw_key()
+        job_id, key = new_job_id(), new_job_key()
         for worker in members:
             with contextlib.suppress(ray.exceptions.RayActorError):  # it has died meanwhile
                 store = ray.get(worker.speak("host_store", job_id, key))

@@ -10,7 +10,7 @@ from pathlib import Path
 from hora.config.env_vars import seconds_of
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
-from hora.membership.launcher_protocol import draw_id
+from hora.membership.launcher_protocol import new_job_id
 from hora.membership.topology import Placement
 
 LOGIN_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
@@ -94,7 +94,7 @@ class JobSpec:
     horovod: bool = False  # also say each rank's place in HOROVOD_* variables
     where: SeveralHosts | OneOfSeveralNodes | None = None
     elastic: Elastic | None = None  # None: the first rank that fails ends the job
-    job_id: str = field(default_factory=draw_id)
+    job_id: str = field(default_factory=new_job_id)
     call_folder: Path | None = None
     adoption_s: float | None = None  # how long it goes on when its launcher is killed
 

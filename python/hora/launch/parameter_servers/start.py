@@ -12,7 +12,7 @@ from hora.errors import HoraError
 from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
 from hora.launch.parameter_servers.monitor import Keeper
 from hora.launch.ranks.environment import reserve_port
-from hora.membership.launcher_protocol import draw_key
+from hora.membership.launcher_protocol import new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import keep_secret
 from hora.membership.store import (
@@ -40,7 +40,7 @@ def servers_beside(spec: JobSpec) -> Iterator[JobSpec]:
         yield spec
         return
     if spec.servers_of(0):
-        secret = keep_secret(draw_key())
+        secret = keep_secret(new_job_key())
         yield replace(spec, settings={**spec.settings, SECRET_FILE: secret})
         return
     holders: list[socket.socket] = []
@@ -51,7 +51,7 @@ def servers_beside(spec: JobSpec) -> Iterator[JobSpec]:
     else:
         holders = [reserve_port(_address(spec)) for _ in range(spec.servers)]
         addresses = [endpoint(*holder.getsockname()[:2]) for holder in holders]
-        secret = keep_secret(draw_key())
+        secret = keep_secret(new_job_key())
     told = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
     job = replace(spec, settings={**spec.settings, **told})
     if isinstance(spec.where, OneOfSeveralNodes) and spec.where.node != 0:

@@ -14,7 +14,7 @@ from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_S, JobSpec, SeveralHosts
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.remote.agent_host import AgentHost, Stage
-from hora.membership.launcher_protocol import draw_id, draw_key
+from hora.membership.launcher_protocol import new_job_id, new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -48,7 +48,7 @@ class Preflight:
         self._check_limit_s = max(_CHECK_LIMIT_S, spec.where.ssh.connect_timeout_s)
         self._agents = agents
         self._job_id = spec.job_id
-        self._key = draw_key()
+        self._key = new_job_key()
         self._silence_limit_s = silence_limit_s
         self._interfaces = interfaces_of({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
@@ -162,7 +162,7 @@ class Preflight:
 
         Raises HoraError when it cannot.
         """
-        self._job_id, self._key = draw_id(), draw_key()
+        self._job_id, self._key = new_job_id(), new_job_key()
         if self._store:
             self._store.close()
             self._store = self._host_store()
