@@ -36,12 +36,11 @@ TABLE = {
     "process_sets": "ops worker_topology",
     "runtime": "config exit_hooks process_sets",
     "elastic": "runtime",
-    "arrays": "runtime",
     # The API of a training script.
-    "data": "arrays",
     "codecs": "errors",
     "torch.compression": "",
-    "torch.operations": "arrays codecs torch.compression",
+    "torch.operations": "codecs runtime torch.compression",
+    "data": "torch.operations",
     "torch.optimizer.reducer": "torch.operations",
     "torch.optimizer": "torch.optimizer.reducer",
     "torch.algorithms": "torch.optimizer",
@@ -50,6 +49,7 @@ TABLE = {
     "c10d_backend": "torch.distributed",
     "torch": "data elastic introspection torch.algorithms",
     "torch.elastic": "torch",
+    "arrays": "torch",
     # The launcher.
     "launch.output": "",
     "launch.options": "config launch.output probes",

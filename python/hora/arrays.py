@@ -56,28 +56,37 @@ class _Memory:
         return True
 
 
-def _of_any_library(
-    operation: Callable[Concatenate[numpy.ndarray[Any, Any], P], Any],
+def _accepts_any_array(
+    numpy_op: Callable[Concatenate[numpy.ndarray[Any, Any], P], Any],
 ) -> Callable[Concatenate[Any, P], Any]:
-    """What is written for NumPy takes everything, and gives it back in its own kind."""
-    word = operation.__name__
+    """Extends a NumPy operation to every array type; the result has the type of the input.
 
-    @wraps(operation)
-    def of_any(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
+    Tensors and GPU arrays are dispatched to the ``hora.torch`` function of the same name.
+    """
+    op_name = numpy_op.__name__
+
+    @wraps(numpy_op)
+    def dispatch(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
         if (tensor := _as_tensor(array)) is not None:
-            if word == "broadcast" and not args:
+            if op_name == "broadcast" and not args:
                 kwargs.setdefault("root_rank", 0)  # hora.torch has no default
-            result = getattr(import_module("hora.torch"), word)(tensor, *args, **kwargs)
+            result = _torch_op(op_name)(tensor, *args, **kwargs)
         else:
-            result = operation(_as_numpy(array, word), *args, **kwargs)
-        if isinstance(result, tuple):  # of alltoall
-            return tuple(_as_given(one, array) for one in result)
-        return _as_given(result, array)
+            result = numpy_op(_as_numpy(array, op_name), *args, **kwargs)
+        if isinstance(result, tuple):  # alltoall with splits
+            return tuple(_to_library_of(part, array) for part in result)
+        return _to_library_of(result, array)
 
-    return cast("Callable[Concatenate[Any, P], Any]", of_any)
+    return cast("Callable[Concatenate[Any, P], Any]", dispatch)
 
 
-@_of_any_library
+def _torch_op(op_name: str) -> Any:
+    import hora.torch  # not at the top: NumPy and JAX users need no PyTorch
+
+    return getattr(hora.torch, op_name)
+
+
+@_accepts_any_array
 def allreduce(
     array: Any,
     *,
@@ -99,7 +108,7 @@ def allreduce(
     return result
 
 
-@_of_any_library
+@_accepts_any_array
 def broadcast(
     array: Any,
     root_rank: int = 0,
@@ -114,7 +123,7 @@ def broadcast(
     return result
 
 
-@_of_any_library
+@_accepts_any_array
 def reducescatter(
     array: Any,
     *,
@@ -135,7 +144,7 @@ def reducescatter(
     return result
 
 
-@_of_any_library
+@_accepts_any_array
 def allgather(
     array: Any, *, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
@@ -144,7 +153,7 @@ def allgather(
     return _gathered("allgather", name, array.reshape(array.shape or 1), options)[0]
 
 
-@_of_any_library
+@_accepts_any_array
 def alltoall(
     array: Any,
     splits: Sequence[int] | None = None,
@@ -184,10 +193,8 @@ def grouped_allreduce(
         raise UsageError("grouped_allreduce: the list of arrays is empty")
     tensors = [_as_tensor(array) for array in arrays]
     if None not in tensors:
-        results = import_module("hora.torch").grouped_allreduce(
-            tensors, name=name, op=op, process_set=process_set
-        )
-        return [_as_given(*pair) for pair in zip(results, arrays, strict=True)]
+        results = _torch_op("grouped_allreduce")(tensors, name=name, op=op, process_set=process_set)
+        return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
     sources = [_as_numpy(array, "grouped_allreduce") for array in arrays]
     results = [numpy.empty_like(source) for source in sources]
     options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
@@ -195,7 +202,7 @@ def grouped_allreduce(
     if (handle := _core.submit(name, given, made, options, True, True)) is None:
         _refuse("grouped_allreduce", options, *sources)
     handle.wait()
-    return [_as_given(*pair) for pair in zip(results, arrays, strict=True)]
+    return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
@@ -259,7 +266,7 @@ def _as_tensor(array: Any) -> Any:
     return import_module("torch").from_dlpack(array) if is_on_gpu else None
 
 
-def _as_given(result: Any, array: Any) -> Any:
+def _to_library_of(result: Any, array: Any) -> Any:
     """The result as an array of the same library."""
     library = type(array).__module__.partition(".")[0]
     if library in ("torch", "numpy") or not hasattr(array, "__dlpack__"):

@@ -15,9 +15,9 @@ from torch.utils.data import Sampler
 
 from hora import runtime
 from hora._internal.stopwatch import stopwatch
-from hora.arrays import allgather
 from hora.data.sampler import DistributedSampler
 from hora.ops import Numbers
+from hora.torch.operations.gather_scatter import allgather
 
 __all__ = ["BalancedBatches", "split_proportionally"]
 

@@ -113,3 +113,45 @@ def test_operations_are_ranges():
 
 def test_without_a_profiler_no_range_is_made():
     assert profiled("allreduce", "grad.w") is profiled("allgather", None)
+
+
+WITHOUT_OPERATORS = """
+import torch
+
+def load_library(path):
+    raise OSError("undefined symbol")
+
+torch.ops.load_library = load_library
+import hora.torch as hvd
+
+def step(x):
+    x = hvd.broadcast(hvd.allreduce(x + 1, prescale_factor=2.0), 0)
+    (x,) = hvd.grouped_allreduce([x])
+    return hvd.alltoall(hvd.reducescatter(hvd.allgather(x))) + 1
+
+hvd.init()
+assert torch.compile(step, backend="eager")(torch.ones(2)).tolist() == [5, 5]
+torch.compiler.reset()
+try:
+    torch.compile(step, backend="eager", fullgraph=True)(torch.ones(2))
+except Exception as error:
+    print(error)
+"""
+
+
+def test_compile_falls_back_to_eager_operations_without_the_library():
+    output = subprocess.run(
+        [sys.executable, "-c", WITHOUT_OPERATORS], check=True, capture_output=True, text=True
+    ).stdout
+    assert "hora has no PyTorch operators" in output
+
+
+def test_array_operations_accept_tensors_without_importing_hora_torch():
+    script = """
+import hora, torch
+hora.init()
+x = torch.ones(2, requires_grad=True)
+hora.allreduce(x, prescale_factor=3.0).sum().backward()
+assert x.grad.tolist() == [3, 3]
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)

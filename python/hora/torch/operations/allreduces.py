@@ -33,6 +33,7 @@ from hora.torch.operations.autograd import (
     linear_grad_or_error,
     needs_grad,
 )
+from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import is_sparse, start_sparse, start_sparse_in_place
 from hora.torch.operations.submission import start, start_in_place
@@ -110,6 +111,7 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
     return start_in_place(name, tensor, options, blocking=True).wait()
 
 
+@eager_fallback
 def allreduce(  # noqa: PLR0917 - Horovod's signature
     tensor: torch.Tensor,
     average: bool | None = None,
@@ -230,8 +232,7 @@ def _allreduce_of_any_kind(
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             none = _no_compression
             return [
-                _allreduce_of_any_kind(g, grad_name, none, options, process_set)
-                for g in gradients
+                _allreduce_of_any_kind(g, grad_name, none, options, process_set) for g in gradients
             ]
 
         return [handle.wait()], linear_grad_or_error(options, gradient)

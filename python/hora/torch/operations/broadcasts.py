@@ -11,6 +11,7 @@ from hora import _core
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.autograd import Gradient, differentiable, needs_grad
+from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import start, start_in_place
 from hora.torch.operations.validation import BROADCAST, Options
@@ -37,6 +38,7 @@ def broadcast_(
     return start_in_place(name, tensor, options, blocking=True).wait()
 
 
+@eager_fallback
 def broadcast(
     tensor: torch.Tensor,
     root_rank: int,

@@ -15,7 +15,6 @@ operations meet in the order of the graph, apart from those outside of it. Error
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -28,6 +27,7 @@ from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.custom_ops import missing
+from hora.torch.operations.eager_fallback import EAGER_OPERATIONS
 
 __all__ = [
     "allgather",
@@ -200,14 +200,11 @@ def _place_in(process_set: int) -> int:
     return rank if process_set == 0 else _core.process_sets()[process_set].index(rank)
 
 
-def _between_graphs(name: str) -> Callable[..., Any]:
-    def run(*arguments: Any, **options: Any) -> Any:
-        return getattr(importlib.import_module("hora.torch"), name)(*arguments, **options)
-
-    reason = f"hora has no PyTorch operators: {missing}"
+def _with_graph_break(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a wrapper that Dynamo does not trace, so ``function`` runs between two graphs."""
     disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
-    return disable(run, reason=reason)
+    return disable(function, reason=f"hora has no PyTorch operators: {missing}")
 
 
 if not available:
-    globals().update({name: _between_graphs(name) for name in __all__ if name != "available"})
+    globals().update({name: _with_graph_break(op) for name, op in EAGER_OPERATIONS.items()})

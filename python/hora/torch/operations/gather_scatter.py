@@ -17,6 +17,7 @@ from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, place_in
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.autograd import Gradient, differentiable, needs_grad
+from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.grouped import (
     grouped_allgather,
     grouped_allgather_async,
@@ -41,6 +42,7 @@ _Splits = torch.Tensor | Sequence[int]
 _INTEGERS = (torch.int32, torch.int64, torch.int16, torch.int8, torch.uint8)
 
 
+@eager_fallback
 def allgather(
     tensor: torch.Tensor,
     name: str | None = None,
@@ -90,6 +92,7 @@ def alltoall(
     *,
     priority: int = ...,
 ) -> tuple[torch.Tensor, torch.Tensor]: ...
+@eager_fallback
 def alltoall(
     tensor: torch.Tensor,
     splits: _Splits | None = None,
@@ -182,6 +185,7 @@ def _started(
     return start_gathering(name, [tensor], options, blocking=blocking)
 
 
+@eager_fallback
 def reducescatter(  # noqa: PLR0917 - Horovod's signature
     tensor: torch.Tensor,
     name: str | None = None,

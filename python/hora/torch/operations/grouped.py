@@ -22,6 +22,7 @@ from hora.torch.operations.autograd import (
     linear_grad_or_error,
     needs_grad,
 )
+from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import (
     GatherResult,
@@ -53,6 +54,7 @@ __all__ = [
 _Tensors = Sequence[torch.Tensor]
 
 
+@eager_fallback
 def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     tensors: _Tensors,
     average: bool | None = None,
@@ -310,9 +312,7 @@ def _reducescatter_group(
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             scaled = gradients if factor == 1.0 else [factor * one for one in gradients]
-            return grouped_allgather(
-                scaled, grad_name, process_set, priority=options.priority
-            )
+            return grouped_allgather(scaled, grad_name, process_set, priority=options.priority)
 
         return handle.wait(), linear_grad_or_error(options, gradient)
 
