@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import enum
+import sys
 import weakref
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from hora.compat.name_rings import NameRing, NameRings, forget_names
+from hora import _core
 
 __all__ = [
-    "Adasum", "Average", "Max", "Min", "NameRing", "NameRings", "Numbers", "Product", "ReduceOp",
-    "Sum", "forget_names", "forget_numbers",
-    "keep_numbers",
+    "Adasum", "Average", "Max", "Min", "Numbers", "Product", "ReduceOp", "Sum",
+    "forget_names", "forget_numbers", "keep_numbers",
 ]  # fmt: skip
 
 
@@ -78,3 +78,21 @@ def keep_numbers() -> None:
     """Called on all ranks at the same point, to which ranks that are new come as well."""
     for numbers in Numbers._all:
         numbers.keep()
+
+
+def forget_names(process_set: int | None = None) -> None:
+    """Restarts the numbering of unnamed operations in one process set, or in all sets if None.
+
+    All ranks must call this at the same point, for example after ``init()`` or ``join()``.
+    """
+    # If the name rings of release 0.1 are loaded, their function resets them and the engine.
+    rings = sys.modules.get("hora.compat.name_rings")
+    getattr(rings, "forget_names", _core.forget_names)(process_set)
+
+
+def __getattr__(name: str) -> Any:
+    if name not in ("NameRing", "NameRings"):  # exported by release 0.1
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from hora.compat import name_rings
+
+    return getattr(name_rings, name)

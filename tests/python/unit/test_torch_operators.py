@@ -155,3 +155,16 @@ hora.allreduce(x, prescale_factor=3.0).sum().backward()
 assert x.grad.tolist() == [3, 3]
 """
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_compatibility_modules_load_on_demand():
+    script = """
+import sys, torch, hora.torch as hvd
+hvd.init()
+hvd.DistributedOptimizer(torch.optim.SGD([torch.ones(1, requires_grad=True)])).step()
+hvd.join()
+assert not {"hora.compat.name_rings", "hora.torch.compat.operations_0_1"} & set(sys.modules)
+from hora.ops import NameRing, NameRings
+assert isinstance(NameRings("allreduce")[0], NameRing)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
