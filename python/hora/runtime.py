@@ -12,6 +12,7 @@ from typing import Any, Literal
 from hora.config.env_vars import misspelt, senseless, settle
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
+    ErrorReason,
     HoraError,
     PeerFailedError,
     ShutDownError,
@@ -20,7 +21,6 @@ from hora.errors import (
     why_no_core,
 )
 from hora.membership import detect as bootstrap
-from hora.membership.launcher_protocol import ENDED_EARLY
 from hora.membership.launchers.horarun import NoNextGroupError
 from hora.ops import forget_names, forget_numbers
 
@@ -120,9 +120,9 @@ def _join(comm: Iterable[int] | Any) -> None:
     except HoraError as error:
         bootstrap.have_left()
         if isinstance(error, PeerFailedError) and (problem := bootstrap.problem_of_another()):
-            raise UsageError(problem) from error
+            raise UsageError(problem, reason=ErrorReason.PEER_INIT_FAILED) from error
         if _is_without_a_rank(error, place.generation):
-            raise PeerFailedError(str(error)) from error
+            raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
         raise
     remember_place(numbers)
     bootstrap.have_met()
@@ -136,10 +136,10 @@ def _join(comm: Iterable[int] | Any) -> None:
 
 def _is_without_a_rank(error: HoraError, generation: int) -> bool:
     """Whether one of the others has ended, or does not come to a group that forms anew."""
-    if " cannot join: " in str(error) and bootstrap.is_elastic():  # said only of others
+    if error.reason is ErrorReason.PEER_INIT_FAILED and bootstrap.is_elastic():
         return True
     if isinstance(error, UsageError):
-        return ENDED_EARLY in str(error)
+        return error.reason is ErrorReason.PEER_EXITED
     if not isinstance(error, WaitTimeoutError) or generation == 1 or not bootstrap.is_elastic():
         return False
     if error.unreachable_rank is not None:  # the next group is without one of the two

@@ -19,7 +19,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (reader.Read(own.get(), std::as_writable_bytes(std::span(&notice, 1))) ==
       Progress::kComplete) {
     const Status cause = notice.cause();
-    fuzz::Require(!cause.ok() && cause.message().size() <= notice.text.size());
+    fuzz::Require(!cause.ok() && cause.message().size() <= StatusRecord::kMaxTextBytes);
   }
   return 0;
 }

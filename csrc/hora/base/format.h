@@ -19,6 +19,12 @@ Status Error(StatusCode code, fmt::format_string<Args...> format, Args&&... args
   return Status(code, fmt::format(format, std::forward<Args>(args)...));
 }
 
+// Returns `cause` with a new message. The code, reason and ranks stay.
+template <class... Args>
+Status Error(const Status& cause, fmt::format_string<Args...> format, Args&&... args) {
+  return cause.WithMessage(fmt::format(format, std::forward<Args>(args)...));
+}
+
 // "1, 2, 3"
 template <class Range>
 std::string Enumerated(const Range& items, std::string_view separator = ", ") {

@@ -1,6 +1,25 @@
 #include "hora/base/status.h"
 
+#include <utility>
+
 namespace hora {
+
+Status::Status(StatusCode code, std::string message, ErrorReason reason, RankSet ranks)
+    : code_(code),
+      details_(std::make_shared<Details>(Details{std::move(message), reason, std::move(ranks)})) {}
+
+const Status::Details& Status::details() const {
+  static const auto* const empty = new Details;  // never destroyed: threads outlive main()
+  return details_ != nullptr ? *details_ : *empty;
+}
+
+Status Status::WithMessage(std::string message) const {
+  return {code_, std::move(message), reason(), ranks()};
+}
+
+Status Status::WithReason(ErrorReason reason, RankSet ranks) const {
+  return {code_, message(), reason, std::move(ranks)};
+}
 
 std::string_view ToString(StatusCode code) {
   switch (code) {
@@ -30,7 +49,7 @@ std::string_view ToString(StatusCode code) {
 
 std::string Status::ToString() const {
   std::string text(hora::ToString(code_));
-  if (!message_.empty()) text.append(": ").append(message_);
+  if (!message().empty()) text.append(": ").append(message());
   return text;
 }
 

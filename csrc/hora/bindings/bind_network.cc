@@ -135,13 +135,15 @@ void BindNetwork(py::module_& module) {
   module.def(
       "tell_peers",
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
-         const py::bytes& key, int rank, const std::string& problem) {
+         const py::bytes& key, int rank, const std::string& problem, bool exited) {
         const MeetingPlace place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
         const WithoutGil release;
-        TellPeers(place, rank, problem);
+        TellPeers(place, rank,
+                  Status(StatusCode::kInvalidArgument, problem,
+                         exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
       },
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
-      py::arg("problem"));
+      py::arg("problem"), py::arg("exited") = false);
   module.def("choose_address", &ChooseAddress, py::arg("wanted"), py::arg("towards"));
   module.def("network_interfaces", &Interfaces);
   module.def("describe_plugin", &DescribePlugin, py::arg("name"), py::arg("directory"));

@@ -35,15 +35,15 @@ std::string_view TextOf(PyObject* name, OpKind kind) {
 
 void RaiseIfRefused(const Status& status, OpKind kind, std::string_view name) {
   if (status.ok()) return;
-  Raise(Error(status.code(), "{} '{}': {}", ToString(kind), name, status.message()));
+  Raise(Error(status, "{} '{}': {}", ToString(kind), name, status.message()));
 }
 
 std::shared_ptr<ProcessSet> SetOf(const Options& options, py::handle name) {
   Result<std::shared_ptr<ProcessSet>> set = FindSet(options.process_set);
   if (set) return std::move(*set);
   const std::string called = name.is_none() ? "" : fmt::format(" '{}'", std::string(py::str(name)));
-  Raise(Error(set.error().code(), "{}{}: {}", ToString(options.params.kind), called,
-              set.error().message()));
+  Raise(
+      Error(set.error(), "{}{}: {}", ToString(options.params.kind), called, set.error().message()));
 }
 
 // What orders the operation among the work of PyTorch on the GPU, one event for all of its tensors.

@@ -23,16 +23,15 @@ Protection ProtectionOfControl() {
 
 }  // namespace
 
-void TellPeers(const MeetingPlace& place, int rank, const std::string& problem) {
+void TellPeers(const MeetingPlace& place, int rank, const Status& error) {
   const TimePoint deadline = SteadyClock::Instance().Now() + kTimeToTell;
   if (!place.store.empty()) {
     const Result<SocketAddress> address = SocketAddress::Parse(place.store);
     if (!address) return;
     // Who is not there cannot be told, and has nothing to wait for.
-    (void)TellStore(*address, rank, place.credentials, ProtectionOfControl(), problem, deadline);
+    (void)TellStore(*address, rank, place.credentials, ProtectionOfControl(), error, deadline);
   } else if (!place.rendezvous.empty()) {
-    (void)TellHostGroup(place.rendezvous, place.credentials.key,
-                        Status(StatusCode::kInvalidArgument, problem), deadline);
+    (void)TellHostGroup(place.rendezvous, place.credentials.key, error, deadline);
   }
 }
 

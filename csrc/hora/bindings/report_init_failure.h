@@ -17,6 +17,6 @@ struct MeetingPlace {
 // `rank` says so, or somebody else who knows (-1). All who wait there to meet for the first time
 // fail with `problem`. Whoever cannot be reached within a second is not told. Does not touch
 // Python; any thread.
-void TellPeers(const MeetingPlace& place, int rank, const std::string& problem);
+void TellPeers(const MeetingPlace& place, int rank, const Status& error);
 
 }  // namespace hora::bindings

@@ -186,7 +186,7 @@ class CudaRuntime final : public DeviceRuntime {
   }
 
   static Status Of(Status status, std::size_t bytes) {
-    return Status(status.code(), fmt::format("{} ({} bytes)", status.message(), bytes));
+    return status.WithMessage(fmt::format("{} ({} bytes)", status.message(), bytes));
   }
 
   const hora_cuda& functions_;

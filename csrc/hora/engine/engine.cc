@@ -191,7 +191,7 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
     entry.symmetric = nullptr;
     entry.set = nullptr;
     if (creator && created) Board::FreeWithin(*board_, entry.offset, options);
-    return Fail(Error(status.code(), "a process set of {} cannot be made: {}", RanksText(ranks),
+    return Fail(Error(status, "a process set of {} cannot be made: {}", RanksText(ranks),
                       status.message()));
   }
   const std::shared_ptr<ProcessSet> added = entry.set;

@@ -88,7 +88,8 @@ Status JobNetwork::Agree(const Status& mine, const std::string& has) {
         group_.host_names[static_cast<std::size_t>(group_.layout.host_of(static_cast<int>(rank)))];
     if (told.starts_with(kFails)) {
       return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
-                   told.substr(1));
+                   told.substr(1))
+          .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(static_cast<int>(rank)));
     }
     if (FamilyOf(told) != FamilyOf(first)) {
       return Error(

@@ -8,7 +8,7 @@ namespace hora {
 
 Status InProcessSet(int process_set, Status status) {
   if (process_set == 0 || status.ok()) return status;
-  return Error(status.code(), "process set {}: {}", process_set, status.message());
+  return Error(status, "process set {}: {}", process_set, status.message());
 }
 
 }  // namespace hora

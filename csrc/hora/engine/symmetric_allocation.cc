@@ -31,8 +31,8 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
     status = AgreeOnStatus(*set_, name + ".made", made, patience_);
   }
   if (!status.ok()) {
-    return Fail(Error(status.code(), "symmetric memory of {} on each of {} ranks: {}", what,
-                      set_->size(), status.message()));
+    return Fail(Error(status, "symmetric memory of {} on each of {} ranks: {}", what, set_->size(),
+                      status.message()));
   }
   region->MapOthers();
   if (!announced_) {

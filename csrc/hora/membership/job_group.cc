@@ -221,7 +221,7 @@ class Forming {
                           .timeout = deadline_ - SteadyClock::Instance().Now()};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {
-      return Error(formed.error().code(), "on host {}, whose first rank is {}: {}",
+      return Error(formed.error(), "on host {}, whose first rank is {}: {}",
                    group_.host_names[static_cast<std::size_t>(group_.layout.host_of(first))], first,
                    formed.error().message());
     }

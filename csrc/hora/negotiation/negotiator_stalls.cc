@@ -153,8 +153,9 @@ void Negotiator::AdvanceStalls(TimePoint now) {
         break;
       }
       case StallDetector::Step::kAbort:
-        return Fail(
-            Status(StatusCode::kStalled, StallAbortText(summary, stalls_.size() - 1, names_)));
+        return Fail(Status(StatusCode::kStalled,
+                           StallAbortText(summary, stalls_.size() - 1, names_),
+                           ErrorReason::kNeverSubmitted, names_.Of(summary.missing)));
     }
   }
 }

@@ -32,6 +32,7 @@ struct Aspect {
   std::string (*text)(const Subject& subject);
   // Whether it means something for operations of this kind; nullptr: for all.
   bool (*applies)(OpKind kind);
+  ErrorReason reason = ErrorReason::kUnspecified;
 };
 
 bool Reduces(OpKind kind) { return kind == OpKind::kAllreduce || kind == OpKind::kReducescatter; }
@@ -58,13 +59,15 @@ constexpr Aspect kOperation = {
     "operation", [](const Subject& s) { return std::string(ToString(s.params.kind)); }, nullptr};
 constexpr Aspect kTensorCount = {
     "number of tensors",
-    [](const Subject& s) { return fmt::format("{}", s.params.tensor_count()); }, nullptr};
+    [](const Subject& s) { return fmt::format("{}", s.params.tensor_count()); }, nullptr,
+    ErrorReason::kTensorCountMismatch};
 constexpr std::array<Aspect, 3> kTensorAspects = {{
     {"dtype", [](const Subject& s) { return std::string(ToString(s.params.dtype_of(s.tensor))); },
      nullptr},
     {"shape", [](const Subject& s) { return s.params.shape_of(s.tensor).ToString(); },
-     FirstDimensionMatters},
-    {"shape after the first dimension", TrailingShape, FirstDimensionMayDiffer},
+     FirstDimensionMatters, ErrorReason::kShapeMismatch},
+    {"shape after the first dimension", TrailingShape, FirstDimensionMayDiffer,
+     ErrorReason::kShapeMismatch},
 }};
 constexpr std::array<Aspect, 7> kOperationAspects = {{
     {"reduce op", [](const Subject& s) { return std::string(ToString(s.params.reduce_op)); },
@@ -115,6 +118,7 @@ class Comparison {
     }
     differences_.push_back(fmt::format("on {}: {}", aspect.name, Listed(values, "; ")));
     aspects_.emplace_back(aspect.name);
+    if (reason_ == ErrorReason::kUnspecified) reason_ = aspect.reason;
     return true;
   }
 
@@ -132,6 +136,8 @@ class Comparison {
     }
     return -1;
   }
+
+  ErrorReason reason() const { return reason_; }
 
   std::string Text(std::string_view what) const {
     return fmt::format("{}: ranks disagree {}. Submit the same {} on every rank.", what,
@@ -162,6 +168,7 @@ class Comparison {
   const RankNames& names_;
   std::vector<std::string> differences_;
   std::vector<std::string> aspects_;
+  ErrorReason reason_ = ErrorReason::kUnspecified;
 };
 
 // What is wrong with one tensor, which is the same on all ranks; "" for nothing.
@@ -316,7 +323,7 @@ Response Decide(SubtreeRequest request, int size, const RankNames& names) {
   response.absent = RankSet::AllOf(size);
   for (const RequestVariant& variant : request.variants) response.absent.Remove(variant.ranks);
   if (request.variants.size() > 1) {
-    response.error = Status(StatusCode::kMismatch, MismatchText(request, names));
+    response.error = MismatchError(request, names);
     return response;
   }
   response.error = CheckAgreed(request.name, agreed.params, size);
@@ -329,7 +336,7 @@ Response Decide(SubtreeRequest request, int size, const RankNames& names) {
   return response;
 }
 
-std::string MismatchText(const SubtreeRequest& request, const RankNames& names) {
+Status MismatchError(const SubtreeRequest& request, const RankNames& names) {
   const Variants variants = request.variants;
   const OpParams& first = variants.front().params;
   Comparison comparison(variants, names);
@@ -342,7 +349,9 @@ std::string MismatchText(const SubtreeRequest& request, const RankNames& names) 
     }
   }
   for (const Aspect& aspect : kOperationAspects) comparison.Differs(aspect);
-  return comparison.Text(what);
+  RankSet submitters;
+  for (const RequestVariant& variant : variants) submitters.Add(variant.ranks);
+  return {StatusCode::kMismatch, comparison.Text(what), comparison.reason(), names.Of(submitters)};
 }
 
 }  // namespace hora

@@ -17,6 +17,6 @@ Response Decide(SubtreeRequest request, int size, const RankNames& names);
 
 // "allreduce 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. Submit the
 // same shape on every rank." Names every aspect in which the variants differ.
-std::string MismatchText(const SubtreeRequest& request, const RankNames& names);
+Status MismatchError(const SubtreeRequest& request, const RankNames& names);
 
 }  // namespace hora

@@ -214,7 +214,7 @@ void Reception::TurnAway(Strangers::iterator stranger, const Status& why, bool i
   last_reason_ = why.message().starts_with(other_end)
                      ? why.message()
                      : fmt::format("{}: {}", other_end, why.message());
-  if (why.code() == StatusCode::kInvalidArgument) misfit_ = Status(why.code(), last_reason_);
+  if (why.code() == StatusCode::kInvalidArgument) misfit_ = why.WithMessage(last_reason_);
   if (is_logged && Now() >= next_log_) {
     Log(LogLevel::kWarning, options_.rank,
         fmt::format("turned away a connection to {} from {} ({} so far)", address().ToString(),

@@ -199,8 +199,9 @@ Status PeerNetwork::Loop::About(int peer, const Purpose& purpose, const Group& g
                                 const Status& cause) const {
   const std::string address = group.addresses[static_cast<std::size_t>(peer)].ToString();
   const bool named = cause.message().starts_with(address);
-  return Error(cause.code(), "rank {} has no {} channel to rank {}{}: {}", rank(), NameOf(purpose),
-               peer, named ? "" : " at " + address, cause.message());
+  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(), NameOf(purpose), peer,
+               named ? "" : " at " + address, cause.message())
+      .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
 }
 
 Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const Purpose& purpose,

@@ -17,6 +17,8 @@ inline constexpr std::size_t kMaxStoreValueBytes = 64u << 10;
 // come to it soon, fail with the value; until the rank that set it comes itself. After the first
 // meeting it has no effect.
 inline constexpr std::string_view kProblemKey = "hora/problem";
+// Like kProblemKey, for a rank that exited (ErrorReason::kPeerExited) instead of failing to init.
+inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
 
 // Everybody who came to a meeting.
 struct Meeting {

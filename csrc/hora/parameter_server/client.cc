@@ -182,7 +182,7 @@ Status ParameterClient::Conversation::Connect(Link& link) {
   const Duration patience = link.lost_at ? options_.return_patience : kFirstHandshake;
   Result<Channel> channel = DialMember(dial, handshake, deadline, patience);
   if (!channel) {
-    return Error(channel.error().code(), "the parameter server at {} cannot be reached: {}",
+    return Error(channel.error(), "the parameter server at {} cannot be reached: {}",
                  link.address.ToString(), channel.error().message());
   }
   link.stream.emplace(std::move(*channel), kMaxServerMessageBytes);

@@ -10,14 +10,14 @@
 
 #include "hora/base/format.h"
 #include "hora/base/int_math.h"
+#include "hora/base/status_record.h"
 
 namespace hora {
 namespace {
 
 constexpr std::uint64_t kMagic = 0x64'72'61'6f'62'61'72'6f;  // "oraboard" in memory
-constexpr std::uint32_t kLayoutVersion = 6;
+constexpr std::uint32_t kLayoutVersion = 7;
 constexpr std::size_t kPage = 4096;
-constexpr std::size_t kTextBytes = 512;
 constexpr int kMaxSize = 1 << 16;
 constexpr std::size_t kMaxWindowBytes = std::size_t{1} << 40;
 
@@ -32,13 +32,6 @@ constexpr std::uint64_t AbortWord(int origin, Phase phase) {
 }
 constexpr Phase PhaseOf(std::uint64_t word) { return static_cast<Phase>(word & 0xffffffffu); }
 constexpr int OriginOf(std::uint64_t word) { return static_cast<int>(word >> 32); }
-
-std::string_view CutAtCharacter(std::string_view text, std::size_t limit) {
-  if (text.size() <= limit) return text;
-  // 10xxxxxx continues a character of UTF-8.
-  while (limit > 0 && (static_cast<unsigned char>(text[limit]) & 0xc0u) == 0x80u) --limit;
-  return text.substr(0, limit);
-}
 
 std::size_t WindowBytes(const BoardOptions& options, Lane lane) {
   if (lane != Lane::kUrgent) return options.window_bytes;
@@ -79,9 +72,7 @@ struct Board::Header {
   std::uint64_t generation;
   std::int32_t cores;  // of the host: ranks that are bound to one each do not share it
   alignas(64) std::atomic<std::uint64_t> abort_word;
-  std::uint32_t cause_code;  // these three: written in kRecording, read in kRecorded
-  std::uint32_t cause_length;
-  char cause_text[kTextBytes];
+  StatusRecord cause;  // written in kRecording, read in kRecorded
 };
 
 // Where everything is, as offsets from the start of the segment.
@@ -230,11 +221,7 @@ ByteRing Board::MessageRing(int from, int to) const {
 void Board::Abort(int origin, const Status& cause) {
   std::uint64_t running = AbortWord(0, kRunning);
   if (header_->abort_word.compare_exchange_strong(running, AbortWord(origin, kRecording))) {
-    const std::string_view text = CutAtCharacter(cause.message(), kTextBytes);
-    const StatusCode code = cause.ok() ? StatusCode::kInternal : cause.code();
-    header_->cause_code = static_cast<std::uint32_t>(code);
-    header_->cause_length = static_cast<std::uint32_t>(text.size());
-    std::copy(text.begin(), text.end(), header_->cause_text);
+    header_->cause = StatusRecord::From(cause);
     header_->abort_word.store(AbortWord(origin, kRecorded));
   }
   // Also when another cause was first: whoever recorded it may have died before waking the others.
@@ -265,11 +252,7 @@ Status Board::abort_status() const {
         "that noticed it died as well",
         OriginOf(word));
   }
-  const std::uint32_t code = header_->cause_code;
-  const std::size_t length = std::min<std::size_t>(header_->cause_length, kTextBytes);
-  const bool known = code != 0 && code <= static_cast<std::uint32_t>(StatusCode::kInternal);
-  return Status(known ? static_cast<StatusCode>(code) : StatusCode::kInternal,
-                std::string(header_->cause_text, length));
+  return header_->cause.ToStatus();
 }
 
 void Board::RingAll(int except_rank, bool urgent) const {

@@ -13,8 +13,6 @@ namespace {
 template <class T>
 using Vector = flatbuffers::Vector<T>;
 
-constexpr std::uint8_t kLastStatusCode = static_cast<std::uint8_t>(StatusCode::kInternal);
-
 // Copies verified tables into values and checks what the verifier cannot: ranges and lengths. The
 // verifier lets several fields point at the same bytes; the budget, as large as the frame, stops a
 // small frame from unfolding into a large message. Remembers the first error; what is read after it
@@ -91,12 +89,16 @@ class Reader {
   }
 
   Status Read(const wire::Status& from) {
-    if (from.code() == 0 || from.code() > kLastStatusCode) {
+    if (!IsErrorCode(from.code())) {
       Fail("status code", fmt::format("is {}", from.code()));
       return {};
     }
-    return {static_cast<StatusCode>(from.code()),
-            Text(from.message(), "message", kMaxMessageBytes)};
+    if (!IsErrorReason(from.reason())) {
+      Fail("status reason", fmt::format("is {}", from.reason()));
+      return {};
+    }
+    return {static_cast<StatusCode>(from.code()), Text(from.message(), "message", kMaxMessageBytes),
+            static_cast<ErrorReason>(from.reason()), Set(from.ranks(), "ranks")};
   }
 
   TensorSpec Read(const wire::TensorSpec& from) {

@@ -46,7 +46,9 @@ wire::Compression Write(const Compression& how) {
 Offset<wire::Status> Write(FlatBufferBuilder& to, const Status& status) {
   const std::string_view text = std::string_view(status.message()).substr(0, kMaxMessageBytes);
   const auto message = to.CreateString(text.data(), text.size());
-  return wire::CreateStatus(to, static_cast<std::uint8_t>(status.code()), message);
+  const auto ranks = status.ranks().empty() ? 0 : to.CreateVector(status.ranks().words());
+  return wire::CreateStatus(to, static_cast<std::uint8_t>(status.code()), message,
+                            static_cast<std::uint8_t>(status.reason()), ranks);
 }
 
 // Stops early once the frame is too large: Encode refuses it, and the builder cannot grow further.

@@ -65,7 +65,7 @@ def tell_ranks(point: MeetingPoint, settings: Mapping[str, str], rank: int, prob
     os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
     key = bytes.fromhex(point.key)
     tell = _native("tell_peers")
-    tell(point.store, point.rendezvous, point.job_id, key, rank, problem)
+    tell(point.store, point.rendezvous, point.job_id, key, rank, problem, exited=True)
 
 
 def choose_address(interfaces: Sequence[str], towards: str) -> str:

@@ -21,7 +21,7 @@ TEST(HeartbeatWord, CutsALongText) {
   const Status cause(StatusCode::kInternal, std::string(5000, 'x'));
   const HeartbeatWord word = HeartbeatWord::Abort(0, cause);
   EXPECT_TRUE(word.Check().ok());
-  EXPECT_EQ(word.cause().message(), std::string(HeartbeatWord::kTextBytes, 'x'));
+  EXPECT_EQ(word.cause().message(), std::string(StatusRecord::kMaxTextBytes, 'x'));
 }
 
 TEST(HeartbeatWord, BeatsAndGoodbyesNeedNothingElse) {
@@ -35,12 +35,12 @@ TEST(HeartbeatWord, RefusesWhatNoNeighbourSays) {
   wrong.kind = static_cast<Kind>(4);
   EXPECT_EQ(wrong.Check().message(), "sent 4 where only a beat, an abort or a goodbye is allowed");
   wrong = good;
-  wrong.code = StatusCode::kOk;
+  wrong.error.code = 0;
   EXPECT_EQ(wrong.Check().code(), StatusCode::kInternal);
-  wrong.code = static_cast<StatusCode>(10);
+  wrong.error.code = 10;
   EXPECT_EQ(wrong.Check().message(), "sent an abort with the code 10 and 3 bytes of text");
   wrong = good;
-  wrong.text_bytes = 513;
+  wrong.error.text_bytes = 513;
   EXPECT_FALSE(wrong.Check().ok());
 }
 

@@ -77,7 +77,7 @@ TEST(Heartbeats, SilenceIsADeath) {
     if (self.rank == 1) {  // connected, but never says anything
       Channel channel = self.Connect(Purpose::Kind::kHeartbeat);
       connected.arrive_and_wait();
-      std::byte word[520];
+      std::byte word[sizeof(HeartbeatWord)];
       while (channel.Read(word)) YieldCore();
       return;
     }

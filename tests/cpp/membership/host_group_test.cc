@@ -263,7 +263,7 @@ TEST(HostGroup, StrangersNeitherJoinNorDelay) {
   EXPECT_LT(SteadyClock::Instance().Now() - start, seconds(2))
       << "nobody waited for the silent one";
   for (const UniqueFd* stranger : {&silent, &web, &wrong_key}) {
-    EXPECT_EQ(NextMessage(stranger->get()).code, 0u) << "they were told nothing";
+    EXPECT_EQ(NextMessage(stranger->get()).error.code, 0u) << "they were told nothing";
   }
 }
 
@@ -309,7 +309,7 @@ TEST(HostGroup, OtherUsersAreTurnedAway) {
     const UniqueFd fd = point.Connect();
     const bool sent = SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok();
     in_queue.Give();
-    return sent && NextMessage(fd.get()).code == 0 ? 0 : 2;
+    return sent && NextMessage(fd.get()).error.code == 0 ? 0 : 2;
   });
   in_queue.Take();
   ExpectGroup(FormTogether(point));

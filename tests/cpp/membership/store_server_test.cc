@@ -129,8 +129,10 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread messenger([&] {
-    const Status told = TellStore(job_.address(), 1, SampleCredentials(), GetParam(),
-                                  "rank 1 on h2 has no disk", In(seconds(20)));
+    const Status told = TellStore(
+        job_.address(), 1, SampleCredentials(), GetParam(),
+        Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
+        In(seconds(20)));
     EXPECT_TRUE(told.ok()) << told.ToString();
   });
   const TimePoint soon = In(seconds(10));
@@ -138,6 +140,7 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
   ASSERT_FALSE(meeting);
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
   EXPECT_EQ(meeting.error().code(), StatusCode::kInvalidArgument);
+  EXPECT_EQ(meeting.error().reason(), ErrorReason::kPeerExited);
   EXPECT_EQ(meeting.error().message(), "rank 1 on h2 has no disk");
 }
 

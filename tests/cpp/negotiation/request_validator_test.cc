@@ -113,7 +113,7 @@ TEST(RequestValidator, AGroupNamesTheTensorThatDiffers) {
 
 TEST(RequestValidator, ARankIsNamedByItsNumberInTheJob) {
   const SubtreeRequest asked = Asked({Broadcast("b", 0), Broadcast("b", 1), Broadcast("b", 7)});
-  EXPECT_EQ(MismatchText(asked, RankNames({2, 4, 6})),
+  EXPECT_EQ(MismatchError(asked, RankNames({2, 4, 6})).message(),
             "broadcast 'b': ranks disagree on root rank: rank 2: 2; rank 4: 4; rank 6: 7. Submit "
             "the same root rank on every rank.");
 }

@@ -173,7 +173,7 @@ TEST_P(HandshakeTest, NamesBothVersions) {
   ASSERT_EQ(listener.Advance(), Progress::kFailed);
   EXPECT_EQ(listener.failure().code(), StatusCode::kInvalidArgument);
   EXPECT_NE(listener.failure().message().find("version 47"), std::string::npos);
-  EXPECT_NE(listener.failure().message().find("version 3;"), std::string::npos);
+  EXPECT_NE(listener.failure().message().find("version 4;"), std::string::npos);
   EXPECT_EQ(ReceiveAll(stranger.get()).size(), kHelloBytes);  // by which the other end knows, too
 }
 

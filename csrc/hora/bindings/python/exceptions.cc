@@ -1,6 +1,7 @@
 #include "hora/bindings/python/exceptions.h"
 
 #include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
 
 namespace hora::bindings {
 namespace {
@@ -47,7 +48,11 @@ Status AskPython(py::handle check) {
 void Raise(const Status& status) {
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();
   const py::object exception = py::module_::import("hora.errors").attr(ExceptionFor(status.code()));
-  PyErr_SetString(exception.ptr(), status.message().c_str());
+  // A message can quote bytes from the environment or a peer that are not valid UTF-8.
+  const py::object message = py::bytes(status.message()).attr("decode")("utf-8", "replace");
+  const py::object error = exception(message, py::arg("reason") = static_cast<int>(status.reason()),
+                                     py::arg("ranks") = status.ranks().ranks());
+  PyErr_SetObject(exception.ptr(), error.ptr());
   throw py::error_already_set();
 }
 

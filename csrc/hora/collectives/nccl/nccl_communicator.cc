@@ -89,7 +89,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
       share_id(wanted.rank == 0 ? MakeId(api, wanted.names.Of(0)) : "", deadline);
   const Result<nccl::UniqueId> id = told ? ReadId(*told) : Fail(told.error());
   if (!id) {
-    return Fail(Error(id.error().code(), "{} {}: {}", made->Where(), kWhat, id.error().message()));
+    return Fail(Error(id.error(), "{} {}: {}", made->Where(), kWhat, id.error().message()));
   }
   {
     const auto draft = std::make_shared<NcclDraft>();
@@ -161,7 +161,7 @@ Status NcclCommunicator::Failed(std::string_view what, nccl::Result result) {
 
 void NcclCommunicator::Abort(const Status& cause) {
   if (comm_->is_lost()) return;
-  comm_->Lose(Error(cause.code(), "{} aborted: {}", Where(), cause.message()));
+  comm_->Lose(Error(cause, "{} aborted: {}", Where(), cause.message()));
 }
 
 // Until NCCL says that what was asked of it is through.

@@ -125,7 +125,7 @@ Status PluginBackend::Execute(CollectiveCall& call) {
   const Status status = Run(LibraryGroup(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, piece_bytes}, call);
   if (!status.ok()) {
-    failure_ = Error(status.code(), "rank {} in group '{}': {}", options_.names.Of(options_.rank),
+    failure_ = Error(status, "rank {} in group '{}': {}", options_.names.Of(options_.rank),
                      options_.group, status.message());
   }
   if (links() != nullptr) failure_ = links_.End(failure_);

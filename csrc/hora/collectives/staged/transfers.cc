@@ -182,7 +182,7 @@ Status Transfers::Await(const StagingArea& area) {
 Status Transfers::OfDevice(Status status) const {
   if (status.ok()) return status;
   const bool lost = status.code() == StatusCode::kInternal;
-  return Error(status.code(), "rank {}: {} of {} bytes through the host's memory, device {}: {}{}",
+  return Error(status, "rank {}: {} of {} bytes through the host's memory, device {}: {}{}",
                options_.names.Of(options_.rank), operation_, bytes_, device_, status.message(),
                lost ? "; this process cannot use the device any more: look for Xid errors in the "
                       "kernel's log, and start the job again"

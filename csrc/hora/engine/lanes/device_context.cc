@@ -16,7 +16,7 @@ Status RankDevice::OpenOnce() {
   if (opened_) return *opened_;
   Result<std::shared_ptr<DeviceRuntime>> runtime = open_();
   if (!runtime) {
-    opened_ = Error(runtime.error().code(), "rank {}: {}", rank_, runtime.error().message());
+    opened_ = Error(runtime.error(), "rank {}: {}", rank_, runtime.error().message());
     return *opened_;
   }
   if ((*runtime)->device_count() < 1) {

@@ -368,7 +368,7 @@ EventPool::Lease DeviceLane::MarkRest() {
 Result<std::span<std::byte>> DeviceLane::Scratch(std::size_t bytes) {
   Result<std::span<std::byte>> memory = opened_->scratch.Reserve(bytes);
   if (memory) return memory;
-  return Fail(Error(memory.error().code(), "rank {}: {}", options_.names.Of(options_.rank),
+  return Fail(Error(memory.error(), "rank {}: {}", options_.names.Of(options_.rank),
                     memory.error().message()));
 }
 

@@ -1,16 +1,11 @@
 #include "hora/membership/health/heartbeat_message.h"
 
-#include <algorithm>
-
 #include "hora/base/format.h"
 
 namespace hora {
 
 HeartbeatWord HeartbeatWord::Abort(int origin, const Status& cause) {
-  HeartbeatWord word{.kind = Kind::kAbort, .code = cause.code(), .origin = origin};
-  word.text_bytes = static_cast<std::uint16_t>(std::min(cause.message().size(), kTextBytes));
-  std::copy_n(cause.message().begin(), word.text_bytes, word.text.begin());
-  return word;
+  return {.kind = Kind::kAbort, .origin = origin, .error = StatusRecord::From(cause)};
 }
 
 Status HeartbeatWord::Check() const {
@@ -19,9 +14,9 @@ Status HeartbeatWord::Check() const {
     case Kind::kGoodbye:
       return Status::Ok();
     case Kind::kAbort:
-      if (code == StatusCode::kOk || code > StatusCode::kInternal || text_bytes > kTextBytes) {
+      if (!error.IsValid()) {
         return Error(StatusCode::kInternal, "sent an abort with the code {} and {} bytes of text",
-                     static_cast<int>(code), text_bytes);
+                     static_cast<int>(error.code), error.text_bytes);
       }
       return Status::Ok();
   }
@@ -29,6 +24,6 @@ Status HeartbeatWord::Check() const {
                static_cast<int>(kind));
 }
 
-Status HeartbeatWord::cause() const { return {code, std::string(text.data(), text_bytes)}; }
+Status HeartbeatWord::cause() const { return error.ToStatus(); }
 
 }  // namespace hora

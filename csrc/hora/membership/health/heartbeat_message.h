@@ -5,7 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "hora/base/status.h"
+#include "hora/base/status_record.h"
 
 namespace hora {
 
@@ -13,13 +13,11 @@ namespace hora {
 // something.
 struct HeartbeatWord {
   enum class Kind : std::uint8_t { kBeat = 1, kGoodbye = 2, kAbort = 3 };
-  static constexpr std::size_t kTextBytes = 512;
 
   Kind kind = Kind::kBeat;
-  StatusCode code = StatusCode::kOk;  // as the rest, of an abort
-  std::uint16_t text_bytes = 0;
-  std::int32_t origin = -1;
-  std::array<char, kTextBytes> text{};
+  std::array<std::uint8_t, 3> reserved{};
+  std::int32_t origin = -1;  // kAbort only, like `error`
+  StatusRecord error;
 
   // The text is cut at what a word, and a board, has room for.
   static HeartbeatWord Abort(int origin, const Status& cause);
@@ -27,6 +25,6 @@ struct HeartbeatWord {
   Status Check() const;  // kInternal: "sent …", what no neighbour says
   Status cause() const;  // of an abort that has been checked
 };
-static_assert(sizeof(HeartbeatWord) == 520);
+static_assert(sizeof(HeartbeatWord) == 784);
 
 }  // namespace hora

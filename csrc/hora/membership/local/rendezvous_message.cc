@@ -17,17 +17,10 @@
 namespace hora {
 
 Notice Notice::Refusal(const Status& cause) {
-  Notice notice{.kind = NoticeKind::kRefusal, .code = static_cast<std::uint32_t>(cause.code())};
-  const std::size_t length = std::min(cause.message().size(), notice.text.size() - 1);
-  std::copy_n(cause.message().begin(), length, notice.text.begin());
-  return notice;
+  return {.kind = NoticeKind::kRefusal, .error = StatusRecord::From(cause)};
 }
 
-Status Notice::cause() const {
-  const bool known = code != 0 && code <= static_cast<std::uint32_t>(StatusCode::kInternal);
-  return Status(known ? static_cast<StatusCode>(code) : StatusCode::kInternal,
-                std::string(text.begin(), std::find(text.begin(), text.end(), '\0')));
-}
+Status Notice::cause() const { return error.ToStatus(); }
 
 bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b) {
   volatile unsigned difference = 0;

@@ -10,13 +10,13 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
-#include "hora/base/status.h"
+#include "hora/base/status_record.h"
 #include "hora/base/unique_fd.h"
 #include "hora/membership/local/host_group.h"
 
 namespace hora {
 
-inline constexpr std::uint32_t kRendezvousVersion = 4;
+inline constexpr std::uint32_t kRendezvousVersion = 5;
 
 // The first and only thing that a rank says unasked. `magic`, `version` and `key` keep their place
 // in every version, so that a member of the job is told about a version that differs.
@@ -39,18 +39,18 @@ enum class NoticeKind : std::uint32_t {
   kWelcome = 1,  // from rank 0, with the board's descriptor: attach it
   kReady = 2,    // to rank 0: attached
   kGo = 3,       // from rank 0: everybody is ready
-  kRefusal = 4,  // both ways: `code` and `text` say why there will be no group
+  kRefusal = 4,  // both ways: `error` says why there will be no group
 };
 
 // Everything after the hello.
 struct Notice {
   NoticeKind kind = NoticeKind::kRefusal;
-  std::uint32_t code = 0;
+  std::uint32_t reserved = 0;
   std::int32_t pid = 0;
   std::int32_t size = 0;
   std::uint64_t generation = 0;
   Tunables tunables;
-  std::array<char, 512> text{};  // zero-terminated
+  StatusRecord error;
 
   static Notice Refusal(const Status& cause);
   Status cause() const;  // of a refusal

@@ -116,8 +116,9 @@ Status RendezvousServer::Advance(Connection& connection) {
       return Status::Ok();
     }
     const Status cause = connection.notice.cause();
-    return Error(cause.code(), "rank {} (pid {}) cannot join: {}", connection.rank,
-                 connection.identity.pid, cause.message());
+    return Error(cause, "rank {} (pid {}) cannot join: {}", connection.rank,
+                 connection.identity.pid, cause.message())
+        .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(connection.rank));
   }
   // It hung up, or talks when it should wait. A retry of that rank may still come.
   if (connection.is_member()) {

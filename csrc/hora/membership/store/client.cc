@@ -173,7 +173,7 @@ Result<Answer> StoreClient::Ask(const std::string& what, TimePoint deadline, Mak
   }
   turn_ends_.notify_one();
   if (!answer) {
-    return Fail(Status(answer.error().code(), what + ": " + answer.error().message()));
+    return Fail(answer.error().WithMessage(what + ": " + answer.error().message()));
   }
   if (Refusal* refusal = std::get_if<Refusal>(&*answer)) return Fail(std::move(refusal->status));
   if (Answer* right = std::get_if<Answer>(&*answer)) return std::move(*right);
@@ -210,7 +210,7 @@ Result<StoreMessage> StoreClient::AwaitAnswer(TimePoint deadline) {
 Status StoreClient::About(const Status& cause) const {
   const std::string address = address_.ToString();
   const bool named = cause.message().starts_with(address);
-  return Error(cause.code(), "the store at {}{}", named ? "" : address + ": ", cause.message());
+  return Error(cause, "the store at {}{}", named ? "" : address + ": ", cause.message());
 }
 
 }  // namespace
@@ -226,10 +226,12 @@ Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int 
 }
 
 Status TellStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 Protection protection, const std::string& problem, TimePoint deadline) {
+                 Protection protection, const Status& error, TimePoint deadline) {
   const auto store = ConnectToStore(address, rank, credentials, protection, deadline);
   if (!store) return store.error();
-  return (*store)->Set(std::string(kProblemKey), problem.substr(0, kMaxStoreValueBytes));
+  const bool exited = error.reason() == ErrorReason::kPeerExited;
+  return (*store)->Set(std::string(exited ? kPeerExitKey : kProblemKey),
+                       error.message().substr(0, kMaxStoreValueBytes));
 }
 
 }  // namespace hora

@@ -19,6 +19,6 @@ Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int 
 // Sets kProblemKey for a rank that will not meet the others, or -1 for somebody else who knows.
 // Waits no longer than the deadline for the store to be there, and a moment for its answer.
 Status TellStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 Protection protection, const std::string& problem, TimePoint deadline);
+                 Protection protection, const Status& error, TimePoint deadline);
 
 }  // namespace hora

@@ -14,7 +14,6 @@ namespace {
 using flatbuffers::FlatBufferBuilder;
 
 constexpr std::size_t kInitialBytes = 1024;
-constexpr std::uint8_t kLastStatusCode = static_cast<std::uint8_t>(StatusCode::kInternal);
 constexpr std::int32_t kMostRanks = static_cast<std::int32_t>(kMaxSetWords * 64);
 
 // Each call writes one body.
@@ -66,7 +65,8 @@ struct BodyWriter {
     const auto message = to.CreateString(text.data(), text.size());
     return {
         membership::store::Body::Refusal,
-        membership::store::CreateRefusal(to, static_cast<std::uint8_t>(from.status.code()), message)
+        membership::store::CreateRefusal(to, static_cast<std::uint8_t>(from.status.code()), message,
+                                         static_cast<std::uint8_t>(from.status.reason()))
             .Union()};
   }
 };
@@ -107,11 +107,16 @@ class Reader {
     return GetAnswer{Text(*from.value())};
   }
   StoreMessage Read(const membership::store::Refusal& from) {
-    if (from.code() == 0 || from.code() > kLastStatusCode) {
+    if (!IsErrorCode(from.code())) {
       Fail("code", fmt::format("is {}", from.code()));
       return Refusal{};
     }
-    return Refusal{Status(static_cast<StatusCode>(from.code()), Text(*from.message()))};
+    if (!IsErrorReason(from.reason())) {
+      Fail("reason", fmt::format("is {}", from.reason()));
+      return Refusal{};
+    }
+    return Refusal{Status(static_cast<StatusCode>(from.code()), Text(*from.message()),
+                          static_cast<ErrorReason>(from.reason()))};
   }
 
  private:

@@ -72,10 +72,9 @@ void StoreServer::Loop::Run() {
 void StoreServer::Loop::TellOfMisfit() {
   const std::optional<Status> misfit = reception_->TakeMisfit();
   if (!misfit) return;
-  Deliver(gathering_.Refuse(
-      Error(misfit->code(), "the store at {} turned away a process of this job: {}",
-            address().ToString(), misfit->message()),
-      Now()));
+  Deliver(gathering_.Refuse(Error(*misfit, "the store at {} turned away a process of this job: {}",
+                                  address().ToString(), misfit->message()),
+                            Now()));
 }
 
 // Sleeps until somebody has something to say, comes, or a patience ends.
@@ -179,9 +178,12 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, SetRequest request
                  "a key of {} bytes, at most {}, with a value of {} bytes, at most {}",
                  request.key.size(), kMaxStoreKeyBytes, request.value.size(), kMaxStoreValueBytes);
   }
-  if (request.key == kProblemKey) {
+  if (request.key == kProblemKey || request.key == kPeerExitKey) {
+    const ErrorReason reason =
+        request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
     Deliver(gathering_.Report(
-        member.rank, Status(StatusCode::kInvalidArgument, std::move(request.value)), Now()));
+        member.rank, Status(StatusCode::kInvalidArgument, std::move(request.value), reason),
+        Now()));
     Answer(id, SetAnswer{});
     return Status::Ok();
   }
@@ -244,7 +246,7 @@ void StoreServer::Loop::ExpirePatience(TimePoint now) {
     Status status;
     if (found->second.waits == Waits::kForMeeting) {
       status = gathering_.GiveUp(id, now);
-      status = Status(status.code(), status.message() + reception_->TurnedAway());
+      status = status.WithMessage(status.message() + reception_->TurnedAway());
     } else {
       const double waited = std::chrono::duration<double>(now - found->second.asked).count();
       status = Error(StatusCode::kTimeout, "nobody set the key '{}' within {:.3g} s",

@@ -162,7 +162,7 @@ Result<bool> Handshake::State::Receive(std::size_t bytes) {
     Result<std::size_t> got = records_ != nullptr && is_tls() ? records_->Read(fd(), missing)
                                                               : ReceiveSome(fd(), missing);
     if (!got) {
-      return Fail(Error(got.error().code(),
+      return Fail(Error(got.error(),
                         "{} during the handshake: it is not a member of job "
                         "'{}', or refused this process, and says why",
                         got.error().message(), hello_.job_id));

@@ -77,7 +77,7 @@ bool IsReady(int fd, short events) {
 }
 
 Status AboutPeer(const std::string& peer, const Status& cause) {
-  return Error(cause.code(), "{}: {}", peer, cause.message());
+  return Error(cause, "{}: {}", peer, cause.message());
 }
 
 }  // namespace hora

@@ -17,7 +17,7 @@ def in_job(error: HoraError, ranks: Sequence[int]) -> HoraError:
     """The same error; ``ranks`` has the number in the job of each rank of the group."""
     text = str(error).replace(_OF_JOB, "give the group a longer timeout")
     if list(ranks) == list(range(len(ranks))):
-        return type(error)(text)
+        return type(error)(text, reason=error.reason, ranks=error.ranks)
 
     def named(found: re.Match[str]) -> str:
         numbers = list(_numbers(found[2]))

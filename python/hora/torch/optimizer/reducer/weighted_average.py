@@ -10,14 +10,13 @@ Only where the size of the numbers matters do they meet before, too: see ``mean_
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 
 from hora import _core
-from hora.errors import MismatchError, UsageError
+from hora.errors import ErrorReason, MismatchError, UsageError
 from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.handle import Handle, wait_all
@@ -37,8 +36,6 @@ __all__ = [
 
 # An operation under way, and what is to be done for each of its tensors after it.
 Started = tuple[Handle[Any], list[Restore | None]]
-
-_OF_MASKS = re.compile(r"shape: rank.*\[0, \d{9,}\]")  # see Kept.mark
 
 
 def start_together(
@@ -149,18 +146,20 @@ def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any
 
 
 def explained(problem: MismatchError) -> MismatchError:
-    """Says more where some ranks have weights, or masks, and others do not."""
-    if _OF_MASKS.search(str(problem)):
-        return MismatchError(
-            f"{problem} These shapes stand for masks: the ranks have pruned this parameter in "
-            "different ways. Call broadcast_parameters(model) after each pruning"
+    """Returns the error with a hint if different weights or pruning masks can have caused it."""
+    if problem.reason is ErrorReason.SHAPE_MISMATCH:
+        hint = (
+            "If the model is pruned, the shapes encode its masks, and the ranks have pruned this "
+            "parameter in different ways. Call broadcast_parameters(model) after each pruning"
         )
-    if "number of tensors" not in str(problem):
+    elif problem.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
+        hint = (
+            "If the optimizers are the same, some ranks have called set_weight() and others have "
+            "not: call it on every rank. The same goes for pruning"
+        )
+    else:
         return problem
-    return MismatchError(
-        f"{problem} If the optimizers are the same, some ranks have called set_weight() and others "
-        "have not: call it on every rank. The same goes for pruning"
-    )
+    return MismatchError(f"{problem} {hint}", reason=problem.reason, ranks=problem.ranks)
 
 
 class _Weights:
