@@ -8,24 +8,24 @@ namespace {
 
 constexpr Duration kBetweenQuestions = std::chrono::milliseconds(100);
 
-thread_local Interruptible* whom_to_ask = nullptr;
+thread_local CancellationScope* whom_to_ask = nullptr;
 
 }  // namespace
 
-Interruptible::Interruptible(std::function<Status()> ask) : ask_(std::move(ask)) {
+CancellationScope::CancellationScope(std::function<Status()> ask) : ask_(std::move(ask)) {
   whom_to_ask = this;
 }
 
-Interruptible::~Interruptible() { whom_to_ask = nullptr; }
+CancellationScope::~CancellationScope() { whom_to_ask = nullptr; }
 
-Status CalledAway() {
+Status CheckCancelled() {
   if (whom_to_ask == nullptr) return Status::Ok();
   Status& answer = whom_to_ask->answer_;
   if (answer.ok()) answer = whom_to_ask->ask_();
   return answer;
 }
 
-TimePoint NextAsk(TimePoint deadline) {
+TimePoint NextCancellationCheck(TimePoint deadline) {
   return whom_to_ask == nullptr ? deadline : std::min(deadline, Now() + kBetweenQuestions);
 }
 

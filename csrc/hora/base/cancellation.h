@@ -10,21 +10,21 @@ namespace hora {
 
 // While it lives, this thread asks now and then, wherever it may wait for long. From the first
 // answer on that is not ok, such waits end, and that answer is why. One at a time on a thread.
-class Interruptible {
+class CancellationScope {
  public:
-  explicit Interruptible(std::function<Status()> ask);
-  ~Interruptible();
-  Interruptible(const Interruptible&) = delete;
-  Interruptible& operator=(const Interruptible&) = delete;
+  explicit CancellationScope(std::function<Status()> ask);
+  ~CancellationScope();
+  CancellationScope(const CancellationScope&) = delete;
+  CancellationScope& operator=(const CancellationScope&) = delete;
 
  private:
-  friend Status CalledAway();
+  friend Status CheckCancelled();
 
   const std::function<Status()> ask_;
   Status answer_;
 };
 
-Status CalledAway();                    // ok on a thread that nobody calls away
-TimePoint NextAsk(TimePoint deadline);  // until when this thread may sleep before it asks again
+Status CheckCancelled();                    // ok on a thread that nobody calls away
+TimePoint NextCancellationCheck(TimePoint deadline);  // until when this thread may sleep before it asks again
 
 }  // namespace hora

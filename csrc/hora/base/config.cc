@@ -48,7 +48,7 @@ class Reader {
       into = *text;
     } else {
       Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not one of {}", name, *text,
-                   Enumerated(allowed)));
+                   StrJoin(allowed)));
     }
   }
 

@@ -64,7 +64,7 @@ struct DeviceConfig {
 
 struct Config {
   Duration stall_warning = std::chrono::seconds(10);  // HORA_STALL_WARNING_SECONDS; 0: kNever
-  Patience stall_abort = std::chrono::seconds(300);   // HORA_STALL_ABORT_SECONDS; 0: kNever
+  SharedTimeout stall_abort = std::chrono::seconds(300);   // HORA_STALL_ABORT_SECONDS; 0: kNever
   Duration start_timeout = std::chrono::seconds(30);  // HORA_START_TIMEOUT_SECONDS
   bool join_divides_by_size = false;                  // HORA_JOIN_DIVIDES_BY_SIZE: 0 or 1
   std::uint32_t cache_capacity = 65536;               // HORA_CACHE_CAPACITY: response-cache entries

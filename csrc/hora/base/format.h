@@ -27,7 +27,7 @@ Status Error(const Status& cause, fmt::format_string<Args...> format, Args&&... 
 
 // "1, 2, 3"
 template <class Range>
-std::string Enumerated(const Range& items, std::string_view separator = ", ") {
+std::string StrJoin(const Range& items, std::string_view separator = ", ") {
   std::string text;
   bool is_first = true;
   for (const auto& item : items) {

@@ -11,10 +11,10 @@ namespace hora {
 
 // A length of time that may change while the job runs: copies share it, and whoever begins to wait
 // asks anew. Any thread.
-class Patience {
+class SharedTimeout {
  public:
   template <class Count, class Unit>
-  explicit(false) Patience(std::chrono::duration<Count, Unit> limit)
+  explicit(false) SharedTimeout(std::chrono::duration<Count, Unit> limit)
       : limit_(std::make_shared<std::atomic<Duration::rep>>(Duration(limit).count())) {}
 
   explicit(false) operator Duration() const {
@@ -28,7 +28,7 @@ class Patience {
   std::shared_ptr<std::atomic<Duration::rep>> limit_;
 };
 
-inline bool operator==(const Patience& one, const Patience& other) {
+inline bool operator==(const SharedTimeout& one, const SharedTimeout& other) {
   return Duration(one) == Duration(other);
 }
 

@@ -43,9 +43,9 @@ void FutexWakeAll(std::atomic<std::uint32_t>& word);
 void YieldCore();
 
 // The turns of a thread that yields while it waits. One thread.
-class YieldTurns {
+class YieldBackoff {
  public:
-  YieldTurns(const WaitPolicy& policy, TimePoint now) : end_(now + policy.yield_for), last_(now) {}
+  YieldBackoff(const WaitPolicy& policy, TimePoint now) : end_(now + policy.yield_for), last_(now) {}
 
   // Yields; false, without, when it is time to sleep: the patience has ended, or the last turn took
   // so long that somebody computes on this core. That thread would get the core again at every
@@ -73,7 +73,7 @@ bool SpinUntil(const WaitPolicy& policy, Ready&& ready, TimePoint deadline = Tim
     CpuRelax();
   }
   TimePoint now = Now();
-  for (YieldTurns turns(policy, now); now < deadline; now = Now()) {
+  for (YieldBackoff turns(policy, now); now < deadline; now = Now()) {
     if (ready()) return true;
     if (!turns.Take(now)) break;
   }

@@ -80,7 +80,7 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   }
   if (patience) config->stall_abort = config->start_timeout = FromSeconds(*patience);
   SetLogLevel(config->log_level);
-  const Interruptible interruptible([&] { return AskPython(meet.check); });
+  const CancellationScope interruptible([&] { return AskPython(meet.check); });
   Result<JobGroup> group = Form(topology, *config, meet);
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());

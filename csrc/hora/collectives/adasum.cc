@@ -175,7 +175,7 @@ class Adasum {
 
   static ByteStream PartOf(ByteStream& batch, const Slice& slice) {
     std::vector<std::span<std::byte>> pieces;
-    batch.ForEachPiece(slice.begin * Element::kBytes, slice.bytes(),
+    batch.ForEachSegment(slice.begin * Element::kBytes, slice.bytes(),
                        [&](std::span<std::byte> piece) { pieces.push_back(piece); });
     return ByteStream(std::move(pieces));
   }

@@ -16,7 +16,7 @@ namespace hora {
 inline std::byte* InOnePiece(ByteStream& stream, std::size_t offset, std::size_t count,
                              std::size_t alignment = 1) {
   if (count == 0) return nullptr;
-  const std::span<std::byte> piece = stream.FirstPiece(offset, count);
+  const std::span<std::byte> piece = stream.FirstSegment(offset, count);
   const bool aligned = reinterpret_cast<std::uintptr_t>(piece.data()) % alignment == 0;
   return piece.size() == count && aligned ? piece.data() : nullptr;
 }
@@ -40,9 +40,9 @@ template <class Visit>
 void ForEachPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count,
                  Visit&& visit) {
   if (count == 0) return;  // the offset may then be the end of the streams
-  to.ForEachPiece(offset, count, [&](std::span<std::byte> target) {
+  to.ForEachSegment(offset, count, [&](std::span<std::byte> target) {
     std::byte* into = target.data();
-    from.ForEachPiece(offset, target.size(), [&](std::span<std::byte> source) {
+    from.ForEachSegment(offset, target.size(), [&](std::span<std::byte> source) {
       visit(source.data(), into, source.size());
       into += source.size();
     });

@@ -111,12 +111,12 @@ class CompressedBackend::Exchange {
   // As far as it lies in one piece everywhere: in one tensor, on every rank alike.
   Chunk ChunkAt(std::uint64_t at, std::uint64_t count) {
     const std::size_t begin = at * element_bytes_;
-    const std::span input = call_.inputs[0].FirstPiece(begin, count * element_bytes_);
-    const std::span output = call_.outputs[0].FirstPiece(begin, input.size());
+    const std::span input = call_.inputs[0].FirstSegment(begin, count * element_bytes_);
+    const std::span output = call_.outputs[0].FirstSegment(begin, input.size());
     Chunk chunk{input.data(), output.data(), nullptr, output.size() / element_bytes_};
     if (!call_.errors.empty()) {
       const std::span error =
-          call_.errors.FirstPiece(at * sizeof(float), chunk.elements * sizeof(float));
+          call_.errors.FirstSegment(at * sizeof(float), chunk.elements * sizeof(float));
       chunk.error = reinterpret_cast<float*>(error.data());
       chunk.elements = error.size() / sizeof(float);
     }

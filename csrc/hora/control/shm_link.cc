@@ -9,7 +9,7 @@
 namespace hora {
 
 std::unique_ptr<ShmLink> ShmLink::ToParent(std::shared_ptr<Board> board, int self, int parent,
-                                           const RankNames& names) {
+                                           const RankMap& names) {
   Check(self != parent && parent >= 0 && parent < board->size(), "a parent on this board");
   ByteRing up = board->UpRing(self);
   ByteRing down = board->DownRing(self);
@@ -18,7 +18,7 @@ std::unique_ptr<ShmLink> ShmLink::ToParent(std::shared_ptr<Board> board, int sel
 }
 
 std::unique_ptr<ShmLink> ShmLink::ToChild(std::shared_ptr<Board> board, int self, int child,
-                                          const RankNames& names) {
+                                          const RankMap& names) {
   Check(self != child && self >= 0 && self < board->size(), "a child on this board");
   ByteRing up = board->UpRing(child);
   ByteRing down = board->DownRing(child);

@@ -20,9 +20,9 @@ class ShmLink final : public Link {
   // The up ring of a rank is written by it and read by its parent, the down ring vice versa.
   // `names` says what errors call the ranks of the board.
   static std::unique_ptr<ShmLink> ToParent(std::shared_ptr<Board> board, int self, int parent,
-                                           const RankNames& names = {});
+                                           const RankMap& names = {});
   static std::unique_ptr<ShmLink> ToChild(std::shared_ptr<Board> board, int self, int child,
-                                          const RankNames& names = {});
+                                          const RankMap& names = {});
 
   Status Send(std::span<const std::byte> frame, bool urgent) override;
   bool Flush() override;

@@ -25,7 +25,7 @@ class ControlPlane {
   };
 
   // `names` says what errors call the neighbours.
-  explicit ControlPlane(std::vector<Edge> edges, RankNames names = {})
+  explicit ControlPlane(std::vector<Edge> edges, RankMap names = {})
       : edges_(std::move(edges)), names_(std::move(names)) {}
 
   // Any thread: true when Receive or Flush has something to do.
@@ -42,7 +42,7 @@ class ControlPlane {
 
  private:
   std::vector<Edge> edges_;
-  RankNames names_;
+  RankMap names_;
   std::vector<std::byte> frame_;  // reused, so that the steady state does not allocate
 };
 

@@ -62,7 +62,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
       network_(std::move(network)),
       liveness_(topology.rank, std::move(group.peers), group.board),
       tunables_(group.tunables),
-      result_memory_(std::make_shared<ResultMemory>(config.data_plane.result_memory_bytes)),
+      result_memory_(std::make_shared<OutputPool>(config.data_plane.result_memory_bytes)),
       device_(std::make_shared<RankDevice>(topology.rank, topology.local_rank,
                                            config.device.pinned_bytes, std::move(open))),
       timeline_(topology.rank),
@@ -85,7 +85,7 @@ void Engine::End::operator()(Engine* engine) const {
   if (EndInTime(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }
 
-std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankNames names, int place,
+std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int place,
                                             std::shared_ptr<Board> board, Reach reach) {
   return ProcessSet::Make(
       ProcessSetOptions{.id = id,
@@ -154,7 +154,7 @@ Status Engine::CheckRanks(const std::vector<int>& ranks) const {
   return Error(
       StatusCode::kInvalidArgument,
       "a process set of ranks [{}]; needed are ascending ranks between 0 and {}, each once",
-      Enumerated(ranks), topology_.size - 1);
+      StrJoin(ranks), topology_.size - 1);
 }
 
 // No two boards of a job are taken for each other.
@@ -206,8 +206,8 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
 
 // This rank's part in a set whose board is there; null when it is not a member.
 Result<std::shared_ptr<ProcessSet>> Engine::Enter(int id, const Entry& entry) {
-  const RankNames names(entry.ranks);
-  const int place = names.PlaceOf(topology_.rank);
+  const RankMap names(entry.ranks);
+  const int place = names.GroupRankOf(topology_.rank);
   if (place < 0) return nullptr;
   Result<std::shared_ptr<Board>> board =
       Board::AttachWithin(*board_, entry.offset, BoardOf(id, entry.here.size()));

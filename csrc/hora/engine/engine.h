@@ -105,7 +105,7 @@ class Engine {
   Engine(const Topology& topology, const Config& config, HostGroup group,
          std::unique_ptr<JobNetwork> network, Reach reach, RankDevice::Open open);
 
-  std::shared_ptr<ProcessSet> MakeSet(int id, RankNames names, int place,
+  std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int place,
                                       std::shared_ptr<Board> board, Reach reach);
   std::shared_ptr<SymmetricAllocator> AllocatorOf(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
@@ -121,7 +121,7 @@ class Engine {
   const std::unique_ptr<JobNetwork> network_;  // null: one host
   Liveness liveness_;
   const Tunables tunables_;
-  const std::shared_ptr<ResultMemory> result_memory_;
+  const std::shared_ptr<OutputPool> result_memory_;
   const std::shared_ptr<RankDevice> device_;
   Metrics metrics_;
   Timeline timeline_;

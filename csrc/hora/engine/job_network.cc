@@ -42,7 +42,7 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
 Status JobNetwork::ConnectAll() {
   bool is_told = false;
   group_.network->AskWhileWaiting([&] {
-    if (Status status = CalledAway(); !status.ok()) return status;
+    if (Status status = CheckCancelled(); !status.ok()) return status;
     const Result<std::string> told = group_.store->Get(FailureKey(), Now());
     is_told = told.has_value();
     return is_told ? Status(StatusCode::kPeerFailed, *told) : Status::Ok();
@@ -160,7 +160,7 @@ std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
   return here;
 }
 
-Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, const RankNames& names,
+Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, const RankMap& names,
                                                         const HostLayout& layout) const {
   auto network = SetNetwork::Connect(group_,
                                      {.id = set,

@@ -35,7 +35,7 @@ class JobNetwork {
   std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
 
   // Collective over the set.
-  Result<std::shared_ptr<SetNetwork>> Connect(int set, int place, const RankNames& names,
+  Result<std::shared_ptr<SetNetwork>> Connect(int set, int place, const RankMap& names,
                                               const HostLayout& layout) const;
 
   void Tell();        // the other hosts, why this one's board is aborted

@@ -159,13 +159,13 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   waiters.fetch_add(1);
   WakeReason reason = WakeReason::kWoken;
   while (!handle.done()) {
-    if (wait_policy_.spins > 0) KeepOwnCore(*board_, local_);
-    bell().BeginAttending();
+    if (wait_policy_.spins > 0) SpreadAcrossCores(*board_, local_);
+    bell().BeginPolling();
     while (!handle.done() && SpinUntil(wait_policy_, can_go_on, deadline)) {
       if (!handle.done()) Work(handle);
       if (!handle.done() && Now() >= deadline) break;  // others may bring work without an end
     }
-    bell().EndAttending();
+    bell().EndPolling();
     if (handle.done()) break;
     const TimePoint tick{Duration(next_tick_.load())};
     Arm();

@@ -49,7 +49,7 @@ class ProcessSet {
   int id() const { return options_.id; }
   int rank() const { return options_.rank; }
   int size() const { return size_; }
-  const RankNames& names() const { return options_.names; }
+  const RankMap& names() const { return options_.names; }
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& compression_errors() const { return *errors_; }
   Tuning tuning() const;  // in force

@@ -18,7 +18,7 @@ TreePosition TreeOf(const ProcessSetOptions& options) {
 }
 
 // The ranks that share the board.
-RankNames NamesOnBoard(const ProcessSetOptions& options) {
+RankMap NamesOnBoard(const ProcessSetOptions& options) {
   if (options.layout.hosts() == 1) return options.names;
   return options.names.Part(options.layout.ranks_of(options.layout.host_of(options.rank)));
 }

@@ -123,7 +123,7 @@ Status SetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
 
 Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
   const std::vector<int> group = Group();
-  const RankNames names = options_.names.Part(group);
+  const RankMap names = options_.names.Part(group);
   auto created =
       PluginBackend::Create(*options_.plugin, *store_,
                             {.rank = PlaceInGroup(),

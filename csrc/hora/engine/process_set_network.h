@@ -25,7 +25,7 @@ namespace hora {
 struct ProcessSetNetworkOptions {
   int id = 0;    // of the set
   int rank = 0;  // place in the set
-  RankNames names;
+  RankMap names;
   HostLayout layout;  // of the set's ranks
   int tree_fan_out = 8;
   NetworkConfig config;

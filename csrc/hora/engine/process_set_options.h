@@ -20,14 +20,14 @@ namespace hora {
 
 // What the sets of a rank share.
 struct RankResources {
-  std::shared_ptr<ResultMemory> result_memory;  // null: each result in new memory
+  std::shared_ptr<OutputPool> result_memory;  // null: each result in new memory
   std::shared_ptr<RankDevice> device;
 };
 
 struct ProcessSetOptions {
   int id = 0;    // 0: the global set
   int rank = 0;  // this rank's place in the set
-  RankNames names;
+  RankMap names;
   HostLayout layout;                    // of its ranks
   std::shared_ptr<Board> board;         // of this set alone, for its ranks on this host
   std::shared_ptr<SetNetwork> network;  // to its ranks on other hosts; may be null

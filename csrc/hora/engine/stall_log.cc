@@ -16,7 +16,7 @@ constexpr std::size_t kMostLines = 5;
 
 std::atomic<void (*)(int)> when_missed{nullptr};
 
-std::string Describe(int process_set, const RankNames& names, const StallSummary& stall) {
+std::string Describe(int process_set, const RankMap& names, const StallSummary& stall) {
   const std::string missing = RanksText(names.Of(stall.missing));
   const std::string where = process_set == 0 ? "" : fmt::format(" in process set {}", process_set);
   return fmt::format(
@@ -28,7 +28,7 @@ std::string Describe(int process_set, const RankNames& names, const StallSummary
 
 }  // namespace
 
-void LogStalls(int process_set, int rank, const RankNames& names, Duration abort,
+void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
                std::span<const StallSummary> stalls) {
   for (const StallSummary& stall : stalls.first(std::min(stalls.size(), kMostLines))) {
     Log(LogLevel::kWarning, rank, Describe(process_set, names, stall));

@@ -11,7 +11,7 @@ namespace hora {
 
 // Warnings of global rank `rank`. A rank that skips a whole step leaves hundreds of names behind;
 // the first few tell enough. `abort`: after so long the job ends.
-void LogStalls(int process_set, int rank, const RankNames& names, Duration abort,
+void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
                std::span<const StallSummary> stalls);
 
 // After such warnings, a rank that they miss calls this with its number, to add where its program

@@ -187,7 +187,7 @@ Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
   return Status::Ok();
 }
 
-Status CheckBroadcast(const TensorEntry& entry, int size, const RankNames& names) {
+Status CheckBroadcast(const TensorEntry& entry, int size, const RankMap& names) {
   const Request& request = entry.request;
   const int root = request.params.root_rank;
   if (root < 0 || root >= size) {
@@ -210,7 +210,7 @@ std::string SplitsText(const std::vector<std::int64_t>& splits) {
   return text + ", …]";
 }
 
-Status CheckAlltoall(const TensorEntry& entry, int size, const RankNames& names) {
+Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
   const Request& request = entry.request;
   const Shape& shape = entry.input.shape;
   if (shape.rank() == 0) {
@@ -241,7 +241,7 @@ Status CheckAlltoall(const TensorEntry& entry, int size, const RankNames& names)
 
 }  // namespace
 
-Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankNames& names) {
+Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankMap& names) {
   if (Status status = CheckName(entry.request); !status.ok()) return status;
   if (Status status = CheckParts(entry); !status.ok()) return status;
   if (Status status = CheckDevices(entry); !status.ok()) return status;

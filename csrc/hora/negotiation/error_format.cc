@@ -35,14 +35,14 @@ std::string RanksText(const RankSet& ranks) {
   return fmt::format("ranks {}, … ({} ranks)", text.substr(0, end), count);
 }
 
-std::string RanksText(const RankSet& places, const RankNames& names) {
+std::string RanksText(const RankSet& places, const RankMap& names) {
   if (names.is_global()) return RanksText(places);
   RankSet named;
   for (const int place : places.ranks()) named.Add(RankName(place, names));
   return RanksText(named);
 }
 
-int RankName(int place, const RankNames& names) {
+int RankName(int place, const RankMap& names) {
   const auto count = names.global_ranks().size();
   return place >= 0 && static_cast<std::size_t>(place) < count ? names.Of(place) : place;
 }

@@ -16,7 +16,7 @@ std::string OpText(OpKind kind, std::string_view name);               // allredu
 std::string RanksText(const RankSet& ranks);                          // rank 1; ranks 0, 2-3
 
 // Of places in a process set; those that it does not have, as a broken peer may send, stay numbers.
-std::string RanksText(const RankSet& places, const RankNames& names);
-int RankName(int place, const RankNames& names);
+std::string RanksText(const RankSet& places, const RankMap& names);
+int RankName(int place, const RankMap& names);
 
 }  // namespace hora

@@ -26,8 +26,8 @@ struct NegotiatorOptions {
   // What is ready beyond it goes into a further message. Far below kMaxFrameBytes.
   std::size_t max_batch_bytes = 1u << 20;
   Duration stall_warning = std::chrono::seconds(10);
-  Patience stall_abort = std::chrono::seconds(300);
-  RankNames names;  // of the process set's ranks, for messages to people
+  SharedTimeout stall_abort = std::chrono::seconds(300);
+  RankMap names;  // of the process set's ranks, for messages to people
 };
 
 // What the caller must do after feeding events: agreement by agreement, send and then execute; at
@@ -167,7 +167,7 @@ class Negotiator {
 
   TreePosition position_;
   StallLimits limits_;
-  RankNames names_;
+  RankMap names_;
   std::vector<RankRange> contributors_;
   const std::size_t max_batch_bytes_;
   std::vector<std::uint64_t> seen_by_;  // by contributor: agreements that it had seen last

@@ -24,7 +24,7 @@ using Variants = std::span<const RequestVariant>;
 struct Subject {
   const OpParams& params;
   std::size_t tensor;  // of a group; smaller than every variant's number of tensors
-  const RankNames& names;
+  const RankMap& names;
 };
 
 struct Aspect {
@@ -104,7 +104,7 @@ std::string Listed(const std::vector<std::string>& items, std::string_view separ
 // Collects what the variants of one name differ in.
 class Comparison {
  public:
-  Comparison(Variants variants, const RankNames& names) : variants_(variants), names_(names) {}
+  Comparison(Variants variants, const RankMap& names) : variants_(variants), names_(names) {}
 
   // True, and remembered, when the aspect differs. `tensor`: which one of a group is compared.
   bool Differs(const Aspect& aspect, std::size_t tensor = 0) {
@@ -165,7 +165,7 @@ class Comparison {
   }
 
   Variants variants_;
-  const RankNames& names_;
+  const RankMap& names_;
   std::vector<std::string> differences_;
   std::vector<std::string> aspects_;
   ErrorReason reason_ = ErrorReason::kUnspecified;
@@ -226,7 +226,7 @@ Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
 
 // Joined ranks have nothing to give, which only an allreduce can make do with.
 Status CheckNobodyIsNeeded(const std::string& name, OpKind kind, const RankSet& absent,
-                           const RankNames& names) {
+                           const RankMap& names) {
   if (absent.empty() || kind == OpKind::kAllreduce) return Status::Ok();
   return Error(StatusCode::kMismatch,
                "{}: {} {} joined, and only an allreduce goes on without {}. Let every rank submit "
@@ -317,7 +317,7 @@ Status CheckRequest(const Request& request) {
   return CheckTensors(request);
 }
 
-Response Decide(SubtreeRequest request, int size, const RankNames& names) {
+Response Decide(SubtreeRequest request, int size, const RankMap& names) {
   RequestVariant& agreed = request.variants.front();
   Response response{.name = request.name, .params = agreed.params};
   response.absent = RankSet::AllOf(size);
@@ -336,7 +336,7 @@ Response Decide(SubtreeRequest request, int size, const RankNames& names) {
   return response;
 }
 
-Status MismatchError(const SubtreeRequest& request, const RankNames& names) {
+Status MismatchError(const SubtreeRequest& request, const RankMap& names) {
   const Variants variants = request.variants;
   const OpParams& first = variants.front().params;
   Comparison comparison(variants, names);

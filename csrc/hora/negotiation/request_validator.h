@@ -13,10 +13,10 @@ Status CheckRequest(const Request& request);
 
 // What `size` ranks, which have all asked for `request.name`, do: the operation when they agree and
 // it is possible, else an error that says which ranks want what. Deterministic, of bounded length.
-Response Decide(SubtreeRequest request, int size, const RankNames& names);
+Response Decide(SubtreeRequest request, int size, const RankMap& names);
 
 // "allreduce 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. Submit the
 // same shape on every rank." Names every aspect in which the variants differ.
-Status MismatchError(const SubtreeRequest& request, const RankNames& names);
+Status MismatchError(const SubtreeRequest& request, const RankMap& names);
 
 }  // namespace hora

@@ -83,7 +83,7 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
 }
 
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
-                           const RankNames& names) {
+                           const RankMap& names) {
   std::string text = fmt::format(
       "{} never submitted {}, for which {} {} waited {:.3g} s", RanksText(summary.missing, names),
       OpText(summary.kind, summary.name), RanksText(summary.submitted, names),

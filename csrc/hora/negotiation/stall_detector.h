@@ -18,7 +18,7 @@ namespace hora {
 
 class StallLimits {
  public:
-  StallLimits(Duration warning, Patience abort) : warning_(warning), abort_(std::move(abort)) {}
+  StallLimits(Duration warning, SharedTimeout abort) : warning_(warning), abort_(std::move(abort)) {}
 
   Duration warning() const;  // at most abort()
   Duration abort() const;
@@ -26,7 +26,7 @@ class StallLimits {
 
  private:
   Duration warning_;
-  Patience abort_;
+  SharedTimeout abort_;
 };
 
 // One case per stalled name: probing → (summary) → reported → confirming → abort. A case ends when
@@ -79,6 +79,6 @@ class StallDetector {
 
 // "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
-                           const RankNames& names);
+                           const RankMap& names);
 
 }  // namespace hora

@@ -17,7 +17,7 @@ constexpr Duration kLongestPause = std::chrono::seconds(4);
 // Many that came again at the same moment would all be too slow again.
 Duration RandomPause(TimePoint deadline) {
   const Duration most = std::min(kLongestPause, (deadline - Now()) / 2);
-  return most / 1000 * static_cast<int>(RandomNumber() % 1000);
+  return most / 1000 * static_cast<int>(SecureRandom() % 1000);
 }
 
 }  // namespace
@@ -38,8 +38,8 @@ Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
     if (is_busy) last_attempt = deadline;
     if (Now() + kBetweenAttempts >= last_attempt) return channel;
     const TimePoint again = Now() + (is_busy ? RandomPause(deadline) : kBetweenAttempts);
-    while (CalledAway().ok() && Now() < again) poll(nullptr, 0, PollTimeoutMs(NextAsk(again)));
-    if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
+    while (CheckCancelled().ok() && Now() < again) poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(again)));
+    if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
   }
 }
 

@@ -271,7 +271,7 @@ Status ParameterServer::Loop::WhyLate(const Member& member) const {
                                       members_.at(place->second).address));
   }
   return Error(StatusCode::kStalled, "step {} waits since {:g} s for {}", member.latest.to.step,
-               member.joined.patience_ms / 1000.0, Enumerated(names));
+               member.joined.patience_ms / 1000.0, StrJoin(names));
 }
 
 ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& config) {

@@ -23,10 +23,10 @@ class Gathered {
  public:
   // 64-byte aligned; large ones come from `memory` and go back to it.
   Gathered(std::vector<std::int64_t> rows_by_rank, std::size_t bytes,
-           const std::shared_ptr<ResultMemory>& memory)
+           const std::shared_ptr<OutputPool>& memory)
       : rows_by_rank_(std::move(rows_by_rank)),
         size_(bytes),
-        on_host_(ResultMemory::Allocate(memory, bytes)) {}
+        on_host_(OutputPool::Allocate(memory, bytes)) {}
   // `memory` of the device has at least that many bytes.
   Gathered(std::vector<std::int64_t> rows_by_rank, std::size_t bytes, Device device,
            std::shared_ptr<std::byte> memory)
@@ -46,7 +46,7 @@ class Gathered {
   std::vector<std::int64_t> rows_by_rank_;
   std::size_t size_;
   Device device_;
-  ResultMemory::Piece on_host_;
+  OutputPool::Piece on_host_;
   std::shared_ptr<std::byte> on_device_;
 };
 

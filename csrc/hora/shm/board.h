@@ -46,7 +46,7 @@ struct LaneFlags {
 
 struct RankFlags {
   Doorbell doorbell;
-  std::atomic<std::int32_t> claimed_core;  // by KeepOwnCore, and one; 0: none yet
+  std::atomic<std::int32_t> claimed_core;  // by SpreadAcrossCores, and one; 0: none yet
   LaneFlags lanes[kLaneCount];
 
   LaneFlags& lane(Lane which) { return lanes[static_cast<int>(which)]; }

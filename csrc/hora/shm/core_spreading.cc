@@ -4,7 +4,7 @@
 
 namespace hora {
 
-void KeepOwnCore(const Board& board, int self) {
+void SpreadAcrossCores(const Board& board, int self) {
   // Of the thread, not of the board: two process sets would else move it by turns.
   thread_local int own = -1;
   const auto is_taken = [&](int core) {

@@ -9,6 +9,6 @@ namespace hora {
 // other. So a thread that is about to work with them claims the core that it is on. If another rank
 // has claimed that, it goes back to its last one, or to a free one. Costs nanoseconds where the
 // thread has not moved. For hosts that have a core for each rank; any thread.
-void KeepOwnCore(const Board& board, int self);
+void SpreadAcrossCores(const Board& board, int self);
 
 }  // namespace hora

@@ -38,8 +38,8 @@ class alignas(64) Doorbell {
 
   // While a thread of the owner attends, it promises to look at everything again before it ends, so
   // that ordinary rings need not wake the owner's backup.
-  void BeginAttending() { pollers_.fetch_add(1); }
-  void EndAttending() { pollers_.fetch_sub(1); }
+  void BeginPolling() { pollers_.fetch_add(1); }
+  void EndPolling() { pollers_.fetch_sub(1); }
   bool attended() const { return pollers_.load() != 0; }
 
   // Sleeps until rung or the deadline; returns at once when `ready()` is true after registering.

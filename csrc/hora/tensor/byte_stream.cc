@@ -15,7 +15,7 @@ ByteStream::ByteStream(std::vector<std::span<std::byte>> segments)
 
 void ByteStream::Gather(std::size_t offset, std::span<std::byte> to) {
   std::byte* into = to.data();
-  ForEachPiece(offset, to.size(), [&into](std::span<const std::byte> piece) {
+  ForEachSegment(offset, to.size(), [&into](std::span<const std::byte> piece) {
     std::memcpy(into, piece.data(), piece.size());
     into += piece.size();
   });
@@ -23,13 +23,13 @@ void ByteStream::Gather(std::size_t offset, std::span<std::byte> to) {
 
 void ByteStream::Scatter(std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
-  ForEachPiece(offset, from.size(), [&next](std::span<std::byte> piece) {
+  ForEachSegment(offset, from.size(), [&next](std::span<std::byte> piece) {
     std::memcpy(piece.data(), next, piece.size());
     next += piece.size();
   });
 }
 
-std::span<std::byte> ByteStream::FirstPiece(std::size_t offset, std::size_t count) {
+std::span<std::byte> ByteStream::FirstSegment(std::size_t offset, std::size_t count) {
   Seek(offset);
   const auto piece = Current().subspan(offset - segment_begin_);
   return piece.first(std::min(count, piece.size()));

@@ -25,11 +25,11 @@ class ByteStream {
   void Scatter(std::size_t offset, std::span<const std::byte> from);
 
   // The beginning of [offset, offset + count), which is not empty, as far as it is contiguous.
-  std::span<std::byte> FirstPiece(std::size_t offset, std::size_t count);
+  std::span<std::byte> FirstSegment(std::size_t offset, std::size_t count);
 
   // Calls visit(span) for each contiguous piece of [offset, offset + count), in order.
   template <class Visit>
-  void ForEachPiece(std::size_t offset, std::size_t count, Visit&& visit) {
+  void ForEachSegment(std::size_t offset, std::size_t count, Visit&& visit) {
     if (count == 0) return;
     Seek(offset);
     std::size_t inside = offset - segment_begin_;

@@ -33,22 +33,22 @@ std::byte* Map(std::size_t bytes) {
 
 }  // namespace
 
-void AskForHugePages(std::span<std::byte> fresh) {
+void AdviseHugePages(std::span<std::byte> fresh) {
   if (fresh.size() < kAlwaysMappedBytes) return;
   const auto at = reinterpret_cast<std::uintptr_t>(fresh.data());
   fresh = fresh.subspan(RoundUp(at, kHugePage) - at);
   madvise(fresh.data(), fresh.size() / kHugePage * kHugePage, MADV_HUGEPAGE);
 }
 
-ResultMemory::ResultMemory(std::size_t limit_bytes) : limit_bytes_(limit_bytes) {
+OutputPool::OutputPool(std::size_t limit_bytes) : limit_bytes_(limit_bytes) {
   kept_.reserve(std::min(limit_bytes / kMinKeptBytes, kMaxPieces));
 }
 
-ResultMemory::~ResultMemory() {
+OutputPool::~OutputPool() {
   for (const Kept& piece : kept_) munmap(piece.data, piece.bytes);
 }
 
-ResultMemory::Piece ResultMemory::Allocate(const std::shared_ptr<ResultMemory>& home,
+OutputPool::Piece OutputPool::Allocate(const std::shared_ptr<OutputPool>& home,
                                            std::size_t bytes) {
   if (bytes < kMinKeptBytes || home == nullptr || home->limit_bytes_ == 0) {
     auto* const data = static_cast<std::byte*>(
@@ -60,26 +60,26 @@ ResultMemory::Piece ResultMemory::Allocate(const std::shared_ptr<ResultMemory>& 
     piece.bytes = RoundUp(bytes, kPage);
     piece.data = Map(piece.bytes);
   }
-  return Piece(piece.data, GiveBack{.home = home, .mapped_bytes = piece.bytes});
+  return Piece(piece.data, PoolDeleter{.home = home, .mapped_bytes = piece.bytes});
 }
 
-void ResultMemory::GiveBack::operator()(std::byte* data) const noexcept {
+void OutputPool::PoolDeleter::operator()(std::byte* data) const noexcept {
   if (mapped_bytes == 0) {
     ::operator delete[](data, std::align_val_t{kAlignment});
     return;
   }
-  const std::shared_ptr<ResultMemory> keeper = home.lock();
+  const std::shared_ptr<OutputPool> keeper = home.lock();
   if (keeper == nullptr || !keeper->Keep({data, mapped_bytes})) munmap(data, mapped_bytes);
 }
 
-std::size_t ResultMemory::kept_bytes() const {
+std::size_t OutputPool::kept_bytes() const {
   const std::lock_guard lock(mutex_);
   return kept_bytes_;
 }
 
 // The smallest piece that is large enough, unless more than a quarter of the result would be
 // wasted; of equals the youngest, which is most likely to be in a cache.
-ResultMemory::Kept ResultMemory::Take(std::size_t bytes) noexcept {
+OutputPool::Kept OutputPool::Take(std::size_t bytes) noexcept {
   const std::unique_lock lock(mutex_, std::try_to_lock);
   if (!lock.owns_lock()) return {};
   auto best = kept_.end();
@@ -94,7 +94,7 @@ ResultMemory::Kept ResultMemory::Take(std::size_t bytes) noexcept {
   return found;
 }
 
-bool ResultMemory::Keep(Kept piece) noexcept {
+bool OutputPool::Keep(Kept piece) noexcept {
   const std::unique_lock lock(mutex_, std::try_to_lock);
   if (!lock.owns_lock() || piece.bytes > limit_bytes_ || kept_.capacity() == 0) return false;
   while (kept_bytes_ + piece.bytes > limit_bytes_ || kept_.size() == kept_.capacity()) DropOldest();
@@ -103,7 +103,7 @@ bool ResultMemory::Keep(Kept piece) noexcept {
   return true;
 }
 
-void ResultMemory::DropOldest() noexcept {
+void OutputPool::DropOldest() noexcept {
   munmap(kept_.front().data, kept_.front().bytes);
   kept_bytes_ -= kept_.front().bytes;
   kept_.erase(kept_.begin());

@@ -16,27 +16,27 @@ namespace hora {
 // back to the operating system. Any thread; nothing blocks: where another thread is just at it, or
 // was when this process was forked, memory is mapped or unmapped as if nothing were kept. Allocate
 // throws std::bad_alloc.
-class ResultMemory {
+class OutputPool {
  public:
   static constexpr std::size_t kMinKeptBytes = 1u << 20;  // smaller pieces are malloc's business
   static constexpr std::size_t kAlignment = 64;
 
-  struct GiveBack {
-    std::weak_ptr<ResultMemory> home;
+  struct PoolDeleter {
+    std::weak_ptr<OutputPool> home;
     std::size_t mapped_bytes = 0;  // 0: by operator new
     void operator()(std::byte* data) const noexcept;
   };
-  using Piece = std::unique_ptr<std::byte[], GiveBack>;
+  using Piece = std::unique_ptr<std::byte[], PoolDeleter>;
 
   // Keeps at most `limit_bytes` in all; what has been kept for longest goes first. 0: everything is
   // malloc's business.
-  explicit ResultMemory(std::size_t limit_bytes);
-  ~ResultMemory();
-  ResultMemory(const ResultMemory&) = delete;
-  ResultMemory& operator=(const ResultMemory&) = delete;
+  explicit OutputPool(std::size_t limit_bytes);
+  ~OutputPool();
+  OutputPool(const OutputPool&) = delete;
+  OutputPool& operator=(const OutputPool&) = delete;
 
   // Of `home`, or of nobody if that is null. Uninitialised, kAlignment-aligned.
-  static Piece Allocate(const std::shared_ptr<ResultMemory>& home, std::size_t bytes);
+  static Piece Allocate(const std::shared_ptr<OutputPool>& home, std::size_t bytes);
 
   std::size_t kept_bytes() const;
 
@@ -58,6 +58,6 @@ class ResultMemory {
 
 // For a result that somebody else has just allocated: the page faults of a large one take longer
 // than the operation.
-void AskForHugePages(std::span<std::byte> fresh);
+void AdviseHugePages(std::span<std::byte> fresh);
 
 }  // namespace hora

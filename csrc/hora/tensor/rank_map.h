@@ -11,19 +11,19 @@ namespace hora {
 
 // Engines number the ranks of a process set 0, 1, …; people know them by their global rank, so
 // every text passes through here. Without a list (the global set) both are the same. A value type.
-class RankNames {
+class RankMap {
  public:
-  RankNames() = default;
-  explicit RankNames(std::vector<int> global_ranks) : global_(std::move(global_ranks)) {}
+  RankMap() = default;
+  explicit RankMap(std::vector<int> global_ranks) : global_(std::move(global_ranks)) {}
 
   int Of(int rank) const {
     return global_.empty() ? rank : global_[static_cast<std::size_t>(rank)];
   }
   RankSet Of(const RankSet& ranks) const;
-  RankNames Part(const std::vector<int>& places) const;  // of the ranks there, in that order
+  RankMap Part(const std::vector<int>& places) const;  // of the ranks there, in that order
   // The place of a global rank; -1 when it is not in the set. In the global set every number is its
   // own place, also those that no rank has.
-  int PlaceOf(int global_rank) const;
+  int GroupRankOf(int global_rank) const;
   bool is_global() const { return global_.empty(); }
   const std::vector<int>& global_ranks() const { return global_; }
 

@@ -80,7 +80,7 @@ Tensor Allgather(Tensor input, std::int64_t rows, std::int64_t size, std::string
            fmt::format("ranks brought {} rows, and this rank's compiled graph expects {} in all: "
                        "in a compiled graph every rank must bring the same number of rows. Pad "
                        "them, or gather outside of the compiled function",
-                       Enumerated(gathered.rows), rows));
+                       StrJoin(gathered.rows), rows));
   }
   return std::move(gathered.tensor);
 }

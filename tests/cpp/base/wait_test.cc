@@ -33,18 +33,18 @@ TEST(WaitPolicy, StaysAwakeLongerOnACoreOfItsOwn) {
 
 TEST(Wait, KnowsAtLeastOneCore) { EXPECT_GE(UsableCores(), 1); }
 
-TEST(YieldTurns, EndWithThePatience) {
+TEST(YieldBackoff, EndWithThePatience) {
   const WaitPolicy policy{.spins = 0, .yield_for = milliseconds(1)};
   const TimePoint begin = In(seconds(0));
-  YieldTurns turns(policy, begin);
+  YieldBackoff turns(policy, begin);
   for (int i = 0; i < 10; ++i) EXPECT_TRUE(turns.Take(begin + microseconds(100 * i))) << i;
   EXPECT_FALSE(turns.Take(begin + milliseconds(1)));
 }
 
-TEST(YieldTurns, EndWhenSomebodyElseKeepsTheCore) {
+TEST(YieldBackoff, EndWhenSomebodyElseKeepsTheCore) {
   const WaitPolicy policy{.spins = 0, .yield_for = seconds(1)};
   const TimePoint begin = In(seconds(0));
-  YieldTurns turns(policy, begin);
+  YieldBackoff turns(policy, begin);
   EXPECT_TRUE(turns.Take(begin + microseconds(300)));
   EXPECT_TRUE(turns.Take(begin + microseconds(600)));
   EXPECT_FALSE(turns.Take(begin + milliseconds(3)));
@@ -119,7 +119,7 @@ TEST(SpinUntil, SeesWhatIsReady) {
   EXPECT_EQ(looks, 5);
 }
 
-// When: see YieldTurns.
+// When: see YieldBackoff.
 TEST(SpinUntil, LosesPatience) {
   int looks = 0;
   const WaitPolicy policy{.spins = 3, .yield_for = milliseconds(2)};

@@ -45,7 +45,7 @@ class Office {
  public:
   explicit Office(int size) : board_(Board::Create({.size = size, .window_bytes = 4096}).value()) {
     for (int rank = 0; rank < size; ++rank) {
-      boxes_.push_back(std::make_unique<Mailbox>(rank, size, RankNames()));
+      boxes_.push_back(std::make_unique<Mailbox>(rank, size, RankMap()));
       for (int peer = 0; peer < size; ++peer) {
         if (peer != rank) {
           boxes_.back()->Connect(peer, std::make_unique<BoardStream>(board_, rank, peer));
@@ -233,7 +233,7 @@ TEST(Mailbox, ReachesOtherHosts) {
   OnTwoHosts([](RankOfTwo& self) {
     const int other = 1 - self.rank;
     Doorbell& bell = self.board->flags(0).doorbell;
-    Mailbox box(self.rank, 2, RankNames());
+    Mailbox box(self.rank, 2, RankMap());
     box.Connect(other, std::make_unique<ChannelStream>(self.Connect(Purpose::Kind::kData),
                                                        self.network, [&] { bell.Wake(); }));
     for (const std::size_t count : {4u, 2'000'000u}) {

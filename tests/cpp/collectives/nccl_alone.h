@@ -25,7 +25,7 @@ class TwinExtents {
     std::vector<std::pair<std::byte*, std::byte*>> pieces;
     const auto add = [&](std::vector<ByteStream> streams) {
       for (ByteStream& stream : streams) {
-        stream.ForEachPiece(0, stream.size(), [&](std::span<std::byte> piece) {
+        stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
           pieces.emplace_back(piece.data(), piece.data() + piece.size());
         });
       }
@@ -64,7 +64,7 @@ class TwinExtents {
   std::vector<ByteStream> Of(std::vector<ByteStream> streams, std::byte* memory) const {
     for (ByteStream& stream : streams) {
       std::vector<std::span<std::byte>> twins;
-      stream.ForEachPiece(0, stream.size(), [&](std::span<std::byte> piece) {
+      stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
         const auto found = std::prev(extents_.upper_bound(piece.data()));
         twins.emplace_back(memory + found->second.offset + (piece.data() - found->first),
                            piece.size());

@@ -140,7 +140,7 @@ TEST_P(PluginBackendLogic, ARankThatNeverComesFailsTheGroup) {
   const auto made = PluginBackend::Create(plugin_, store,
                                           {.rank = 1,
                                            .size = 2,
-                                           .names = RankNames({4, 7}),
+                                           .names = RankMap({4, 7}),
                                            .group = "lonely",
                                            .patience = std::chrono::milliseconds(50)});
   ASSERT_FALSE(made);

@@ -128,7 +128,7 @@ TEST(StagedOrder, WritesBetweenWhatIsOnTheStreamBeforeAndAfter) {
 TEST(StagedFailures, AStreamThatHangsIsNamedAndFinal) {
   StagingOptions options;
   options.patience = std::chrono::milliseconds(30);
-  options.names = RankNames({7});
+  options.names = RankMap({7});
   OneRank rank(options);
   Pieces in(SomeBytes(3 * kStagedPiece), 5, 1, 1), out(Bytes(3 * kStagedPiece), 1, 1, 1);
   rank.device().Hold(rank.stream());

@@ -58,7 +58,7 @@ class DeviceTwins {
   void Replace(std::vector<ByteStream>& streams) {
     for (ByteStream& stream : streams) {
       std::vector<std::span<std::byte>> segments;
-      stream.ForEachPiece(0, stream.size(),
+      stream.ForEachSegment(0, stream.size(),
                           [&](std::span<std::byte> piece) { segments.push_back(TwinOf(piece)); });
       stream = ByteStream(std::move(segments));
     }

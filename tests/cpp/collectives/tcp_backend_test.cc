@@ -203,7 +203,7 @@ TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
 TEST(TcpBackend, NamesWhoHasNotSentWhat) {
   TcpRanks group(3, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
-    options.names = RankNames({4, 5, 6});
+    options.names = RankMap({4, 5, 6});
     options.patience = std::chrono::milliseconds(50);
     return options;
   });

@@ -53,7 +53,7 @@ class ControlPlaneTest : public ::testing::Test {
   }
 
   Wire parent_, child_;
-  ControlPlane plane_{EdgesOver(parent_, child_), RankNames({10, 11, 12})};
+  ControlPlane plane_{EdgesOver(parent_, child_), RankMap({10, 11, 12})};
   Negotiator negotiator_{NegotiatorOptions{.position = TreePosition::Of(1, 3, 1)}};
 };
 

@@ -17,7 +17,7 @@ DeviceCard CardOf(int gpu, const std::string& wanted = "auto", int version = 228
 }
 
 Result<DeviceChoice> Choose(const std::vector<DeviceCard>& cards, std::vector<int> hosts = {},
-                            const RankNames& names = {}, bool flat = false) {
+                            const RankMap& names = {}, bool flat = false) {
   if (hosts.empty()) hosts = {static_cast<int>(cards.size())};
   return ChooseDeviceRoute(cards, names, HostLayout(std::move(hosts)), flat);
 }
@@ -112,7 +112,7 @@ TEST(DeviceChoice, RefusesWhereRanksAskForDifferentBackends) {
 }
 
 TEST(DeviceChoice, CallsRanksAsTheJobDoes) {
-  ExpectStaged(Choose({CardOf(0), CardOf(0)}, {}, RankNames({3, 7})), "ranks 3, 7 share a GPU");
+  ExpectStaged(Choose({CardOf(0), CardOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
 }
 
 TEST(DeviceCard, TravelsAsText) {

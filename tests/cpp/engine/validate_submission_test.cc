@@ -30,7 +30,7 @@ TensorEntry AlltoallOf(Shape shape, std::vector<std::int64_t> splits) {
 }
 
 void ExpectRefused(const TensorEntry& entry, std::vector<std::string> parts, int rank = 0,
-                   int size = 3, const RankNames& names = {}) {
+                   int size = 3, const RankMap& names = {}) {
   const Status status = CheckSubmission(entry, rank, size, names);
   EXPECT_EQ(status.code(), StatusCode::kInvalidArgument);
   parts.push_back("'x': ");
@@ -44,7 +44,7 @@ TEST(CheckSubmission, AlltoallNeedsOneSplitPerRankThatAddUp) {
   EXPECT_TRUE(CheckSubmission(AlltoallOf({0}, {0, 0, 0}), 0, 3).ok());
   ExpectRefused(AlltoallOf({6, 2}, {3, 3}), {"[3, 3]", "2 numbers", "3 ranks"});
   ExpectRefused(AlltoallOf({6, 2}, {1, 2, 2}), {"[1, 2, 2]", "adds up to 5", "[6, 2]", "6 rows"});
-  ExpectRefused(AlltoallOf({6, 2}, {7, -1, 0}), {"-1 rows to rank 5"}, 0, 3, RankNames({1, 5, 9}));
+  ExpectRefused(AlltoallOf({6, 2}, {7, -1, 0}), {"-1 rows to rank 5"}, 0, 3, RankMap({1, 5, 9}));
   constexpr std::int64_t kHuge = std::numeric_limits<std::int64_t>::max();
   ExpectRefused(AlltoallOf({6, 2}, {kHuge, kHuge, 8}), {"6 rows"});
   ExpectRefused(AlltoallOf({}, {1, 1, 1}), {"no dimensions"});

@@ -119,7 +119,7 @@ TEST(HostGroup, OneRankNeedsNoSocket) {
 
 TEST(HostGroup, WhoWaitsCanBeCalledAway) {
   const MeetingPoint point(2);
-  const Interruptible interruptible([] { return Status(StatusCode::kShutDown, "called away"); });
+  const CancellationScope interruptible([] { return Status(StatusCode::kShutDown, "called away"); });
   for (const int rank : {0, 1}) {
     ExpectError(FormHostGroup(point.OptionsOf(rank)), StatusCode::kShutDown, "called away");
   }

@@ -23,7 +23,7 @@ TEST(Wording, CountsTheRanksThatItLeavesOut) {
 }
 
 TEST(Wording, NamesPlacesByTheirGlobalRanks) {
-  const RankNames names({4, 7});
+  const RankMap names({4, 7});
   RankSet places = RankSet::AllOf(2);
   EXPECT_EQ(RanksText(places, names), "ranks 4, 7");
   places.Add(9);  // which the set does not have

@@ -116,7 +116,7 @@ TEST(Join, AGroupGoesOnAsOne) {
 }
 
 TEST(Join, OtherKindsNameTheJoinedRanks) {
-  NegotiatorTree tree(3, {.names = RankNames({10, 20, 30})});
+  NegotiatorTree tree(3, {.names = RankMap({10, 20, 30})});
   tree.Submit(0, Join());
   tree.Submit(2, Join());
   tree.Submit(1, Broadcast("b", 1));

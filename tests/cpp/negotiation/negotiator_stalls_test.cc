@@ -162,7 +162,7 @@ TEST(Stall, WithoutAnAnswerFromTheRootARankGivesUpByItself) {
 
 TEST(Stall, TextsNameRanksByTheirNumberAndSummariesByTheirPlace) {
   NegotiatorOptions options = Limits();
-  options.names = RankNames({3, 5, 8});
+  options.names = RankMap({3, 5, 8});
   NegotiatorTree tree(3, options);
   tree.Submit(1, Allreduce("x"));
   tree.Advance(seconds(11));

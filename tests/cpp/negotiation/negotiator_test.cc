@@ -212,7 +212,7 @@ TEST(Negotiator, ANewTuningHoldsFromTheSameResponseOnEverywhere) {
 }
 
 TEST(Negotiator, TextsNameRanksByTheirNumberInTheJob) {
-  NegotiatorTree tree(2, {.names = RankNames({4, 9})});
+  NegotiatorTree tree(2, {.names = RankMap({4, 9})});
   tree.Submit(0, Broadcast("b", 0));
   tree.Submit(1, Broadcast("b", 1));
   tree.Settle();
@@ -224,7 +224,7 @@ TEST(Negotiator, TextsNameRanksByTheirNumberInTheJob) {
   tree.Settle();
   EXPECT_EQ(tree.outcome(1).failure.message(),
             "rank 9 cannot follow the negotiation with rank 4: rank 9 has left");
-  NegotiatorTree other(2, {.names = RankNames({4, 9})});
+  NegotiatorTree other(2, {.names = RankMap({4, 9})});
   other.Submit(0, Allreduce("x"));
   other[1].Leave();
   other.Settle();

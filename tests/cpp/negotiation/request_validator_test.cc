@@ -113,7 +113,7 @@ TEST(RequestValidator, AGroupNamesTheTensorThatDiffers) {
 
 TEST(RequestValidator, ARankIsNamedByItsNumberInTheJob) {
   const SubtreeRequest asked = Asked({Broadcast("b", 0), Broadcast("b", 1), Broadcast("b", 7)});
-  EXPECT_EQ(MismatchError(asked, RankNames({2, 4, 6})).message(),
+  EXPECT_EQ(MismatchError(asked, RankMap({2, 4, 6})).message(),
             "broadcast 'b': ranks disagree on root rank: rank 2: 2; rank 4: 4; rank 6: 7. Submit "
             "the same root rank on every rank.");
 }
@@ -125,7 +125,7 @@ TEST(RequestValidator, WhoDidNotAskIsAbsent) {
   EXPECT_EQ(response.absent.ToString(), "3-4");
   asked.variants[0].params.kind = OpKind::kAlltoall;
   asked.variants[0].params.shape = {0};
-  response = Decide(asked, 4, RankNames({1, 2, 3, 9}));
+  response = Decide(asked, 4, RankMap({1, 2, 3, 9}));
   EXPECT_EQ(response.error.message(),
             "alltoall 'x': rank 9 has joined, and only an allreduce goes on without it. Let every "
             "rank submit its other operations before it joins.");

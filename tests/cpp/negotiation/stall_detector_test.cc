@@ -17,7 +17,7 @@ class StallDetectorTest : public ::testing::Test {
   }
 
   const TimePoint start_ = TimePoint(seconds(1000));
-  const Patience patience_ = seconds(60);
+  const SharedTimeout patience_ = seconds(60);
   StallDetector detector_{StallLimits(seconds(10), patience_)};
   const StallReport report_{.name = "x", .waited_ms = 10'000};
 };

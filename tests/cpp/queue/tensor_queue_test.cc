@@ -157,7 +157,7 @@ TEST(Handle, CompletesOnce) {
 }
 
 TEST(Gathered, IsAlignedAndMayBeEmpty) {
-  const auto memory = std::make_shared<ResultMemory>(1u << 20);
+  const auto memory = std::make_shared<OutputPool>(1u << 20);
   Gathered gathered({1, 2}, 12, memory);
   EXPECT_EQ(reinterpret_cast<std::uintptr_t>(gathered.bytes().data()) % 64, 0u);
   EXPECT_EQ(gathered.bytes().size(), 12u);

@@ -20,7 +20,7 @@ void ExpectClaim(bool is_bound) {
   ASSERT_TRUE(!is_bound || sched_setaffinity(0, sizeof(only), &only) == 0);
   const int cores = UsableCores();
   board->flags(1).claimed_core = taken + 1;
-  KeepOwnCore(*board, 0);
+  SpreadAcrossCores(*board, 0);
   EXPECT_GT(board->flags(0).claimed_core, 0);
   EXPECT_EQ(board->flags(0).claimed_core == taken + 1, cores == 1);
   EXPECT_EQ(UsableCores(), cores);

@@ -74,7 +74,7 @@ WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool attended, Duration pat
   std::thread sleeper(
       [&] { reason = bell.SleepUnless([] { return false; }, depth, In(patience)); });
   AwaitSleeper(bell, depth);
-  if (attended) bell.BeginAttending();
+  if (attended) bell.BeginPolling();
   // A ring may come before the sleeper has read the counter, where it would count as slept through
   // only if nothing rings later: so keep ringing.
   while (bell.sleepers(depth) != 0) {
@@ -98,7 +98,7 @@ TEST(Doorbell, LeavesAsleepWhomItNeedNotWake) {
   const Duration soon = milliseconds(50);
   EXPECT_EQ(ReasonAfterRing(Sleep::kIdle, false, false, soon), WakeReason::kDeadline);
   Doorbell bell;
-  bell.BeginAttending();
+  bell.BeginPolling();
   std::atomic<bool> rung = false;
   std::thread ringer([&] {
     AwaitSleeper(bell, Sleep::kBackup);

@@ -95,18 +95,18 @@ TEST(ByteStream, VisitsPiecesInOrderAndNoEmptyOnes) {
   Buffers buffers({2, 0, 3, 4});
   ByteStream stream = buffers.Stream();
   std::vector<std::size_t> sizes;
-  stream.ForEachPiece(1, 6, [&](std::span<std::byte> piece) { sizes.push_back(piece.size()); });
+  stream.ForEachSegment(1, 6, [&](std::span<std::byte> piece) { sizes.push_back(piece.size()); });
   EXPECT_EQ(sizes, (std::vector<std::size_t>{1, 3, 2}));
 }
 
 TEST(ByteStream, TellsHowFarItIsContiguous) {
   Buffers buffers({4, 0, 6, 1});
   ByteStream stream = buffers.Stream();
-  EXPECT_EQ(stream.FirstPiece(5, 100).size(), 5u);
-  EXPECT_EQ(stream.FirstPiece(5, 2).size(), 2u);
-  EXPECT_EQ(stream.FirstPiece(1, 11).size(), 3u);
-  EXPECT_EQ(*stream.FirstPiece(4, 1).data(), std::byte{4});
-  EXPECT_THROW(stream.FirstPiece(11, 1), InvariantError);
+  EXPECT_EQ(stream.FirstSegment(5, 100).size(), 5u);
+  EXPECT_EQ(stream.FirstSegment(5, 2).size(), 2u);
+  EXPECT_EQ(stream.FirstSegment(1, 11).size(), 3u);
+  EXPECT_EQ(*stream.FirstSegment(4, 1).data(), std::byte{4});
+  EXPECT_THROW(stream.FirstSegment(11, 1), InvariantError);
 }
 
 TEST(ByteStream, RefusesToLeaveItsBytes) {

@@ -15,8 +15,8 @@
 namespace hora {
 namespace {
 
-std::shared_ptr<ResultMemory> MemoryOf(std::size_t limit) {
-  return std::make_shared<ResultMemory>(limit);
+std::shared_ptr<OutputPool> MemoryOf(std::size_t limit) {
+  return std::make_shared<OutputPool>(limit);
 }
 
 bool IsMapped(const std::byte* page) {
@@ -24,39 +24,39 @@ bool IsMapped(const std::byte* page) {
   return mincore(const_cast<std::byte*>(page), 1, &resident) == 0;
 }
 
-TEST(ResultMemory, GivesTheSamePieceAgain) {
+TEST(OutputPool, GivesTheSamePieceAgain) {
   const auto memory = MemoryOf(64 * kMiB);
-  ResultMemory::Piece piece = ResultMemory::Allocate(memory, 8 * kMiB);
+  OutputPool::Piece piece = OutputPool::Allocate(memory, 8 * kMiB);
   const std::byte* const first = piece.get();
   std::memset(piece.get(), 1, 8 * kMiB);
   piece.reset();
   EXPECT_EQ(memory->kept_bytes(), 8 * kMiB);
-  piece = ResultMemory::Allocate(memory, 8 * kMiB);
+  piece = OutputPool::Allocate(memory, 8 * kMiB);
   EXPECT_EQ(piece.get(), first);
   EXPECT_EQ(memory->kept_bytes(), 0u);
 }
 
-TEST(ResultMemory, ChoosesThePieceThatFitsBest) {
+TEST(OutputPool, ChoosesThePieceThatFitsBest) {
   const auto memory = MemoryOf(64 * kMiB);
-  auto small = ResultMemory::Allocate(memory, 4 * kMiB);
-  auto fitting = ResultMemory::Allocate(memory, 5 * kMiB);
-  auto large = ResultMemory::Allocate(memory, 16 * kMiB);
+  auto small = OutputPool::Allocate(memory, 4 * kMiB);
+  auto fitting = OutputPool::Allocate(memory, 5 * kMiB);
+  auto large = OutputPool::Allocate(memory, 16 * kMiB);
   const std::byte* const expected = fitting.get();
   const std::byte* const huge = large.get();
   small.reset();
   large.reset();
   fitting.reset();
-  EXPECT_EQ(ResultMemory::Allocate(memory, 4 * kMiB + 1).get(), expected);
+  EXPECT_EQ(OutputPool::Allocate(memory, 4 * kMiB + 1).get(), expected);
   // Neither wastes more than a quarter, nor is too small.
-  EXPECT_NE(ResultMemory::Allocate(memory, 10 * kMiB).get(), huge);
+  EXPECT_NE(OutputPool::Allocate(memory, 10 * kMiB).get(), huge);
 }
 
-TEST(ResultMemory, KeepsNoMoreThanTheLimit) {
+TEST(OutputPool, KeepsNoMoreThanTheLimit) {
   const auto memory = MemoryOf(8 * kMiB);
-  auto oldest = ResultMemory::Allocate(memory, 4 * kMiB);
-  auto older = ResultMemory::Allocate(memory, 3 * kMiB);
-  auto newest = ResultMemory::Allocate(memory, 2 * kMiB);
-  auto too_large = ResultMemory::Allocate(memory, 9 * kMiB);
+  auto oldest = OutputPool::Allocate(memory, 4 * kMiB);
+  auto older = OutputPool::Allocate(memory, 3 * kMiB);
+  auto newest = OutputPool::Allocate(memory, 2 * kMiB);
+  auto too_large = OutputPool::Allocate(memory, 9 * kMiB);
   const std::byte* const first = oldest.get();
   const std::byte* const second = older.get();
   const std::byte* const huge = too_large.get();
@@ -71,23 +71,23 @@ TEST(ResultMemory, KeepsNoMoreThanTheLimit) {
   EXPECT_FALSE(IsMapped(huge));
 }
 
-TEST(ResultMemory, KeepsNothingAtLimitZeroAndNothingSmall) {
+TEST(OutputPool, KeepsNothingAtLimitZeroAndNothingSmall) {
   const auto none = MemoryOf(0);
-  ResultMemory::Allocate(none, 2 * kMiB).reset();
+  OutputPool::Allocate(none, 2 * kMiB).reset();
   EXPECT_EQ(none->kept_bytes(), 0u);
-  EXPECT_EQ(ResultMemory::Allocate(none, 2 * kMiB).get_deleter().mapped_bytes, 0u);
+  EXPECT_EQ(OutputPool::Allocate(none, 2 * kMiB).get_deleter().mapped_bytes, 0u);
   const auto some = MemoryOf(64 * kMiB);
   for (const std::size_t bytes : {std::size_t{0}, std::size_t{1}, kMiB - 1}) {
-    const auto piece = ResultMemory::Allocate(some, bytes);
-    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(piece.get()) % ResultMemory::kAlignment, 0u);
+    const auto piece = OutputPool::Allocate(some, bytes);
+    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(piece.get()) % OutputPool::kAlignment, 0u);
   }
   EXPECT_EQ(some->kept_bytes(), 0u);
 }
 
-TEST(ResultMemory, GivesEverythingBackWhenItEnds) {
+TEST(OutputPool, GivesEverythingBackWhenItEnds) {
   auto memory = MemoryOf(64 * kMiB);
-  auto outlives = ResultMemory::Allocate(memory, 4 * kMiB);
-  auto kept = ResultMemory::Allocate(memory, 4 * kMiB);
+  auto outlives = OutputPool::Allocate(memory, 4 * kMiB);
+  auto kept = OutputPool::Allocate(memory, 4 * kMiB);
   std::byte* const outliving = outlives.get();
   const std::byte* const gone = kept.get();
   kept.reset();
@@ -99,13 +99,13 @@ TEST(ResultMemory, GivesEverythingBackWhenItEnds) {
   EXPECT_FALSE(IsMapped(outliving));
 }
 
-TEST(ResultMemory, ServesManyThreads) {
+TEST(OutputPool, ServesManyThreads) {
   const auto memory = MemoryOf(6 * kMiB);
   std::vector<std::jthread> threads;
   for (int id = 1; id <= 4; ++id) {
     threads.emplace_back([&memory, id] {
       for (int i = 0; i < 200; ++i) {
-        const auto piece = ResultMemory::Allocate(memory, static_cast<std::size_t>(id) * kMiB);
+        const auto piece = OutputPool::Allocate(memory, static_cast<std::size_t>(id) * kMiB);
         piece[0] = std::byte(id);
         piece[kMiB - 1] = std::byte(id);
         ASSERT_EQ(piece[0], piece[kMiB - 1]);
@@ -116,16 +116,16 @@ TEST(ResultMemory, ServesManyThreads) {
   EXPECT_LE(memory->kept_bytes(), 6 * kMiB);
 }
 
-TEST(ResultMemory, WorksInAForkedProcess) {
+TEST(OutputPool, WorksInAForkedProcess) {
   const auto memory = MemoryOf(64 * kMiB);
-  auto before = ResultMemory::Allocate(memory, 4 * kMiB);
+  auto before = OutputPool::Allocate(memory, 4 * kMiB);
   std::memset(before.get(), 3, 4 * kMiB);
   const pid_t child = fork();
   ASSERT_GE(child, 0);
   if (child == 0) {
     const bool intact = before[4 * kMiB - 1] == std::byte{3};
     before.reset();
-    const auto again = ResultMemory::Allocate(memory, 4 * kMiB);
+    const auto again = OutputPool::Allocate(memory, 4 * kMiB);
     std::memset(again.get(), 4, 4 * kMiB);
     _exit(intact ? 0 : 1);
   }

@@ -73,7 +73,7 @@ PyObject* New(PyTypeObject* type, PyObject* args, PyObject* kwargs) {
   });
 }
 
-std::optional<double> Patience(PyObject* timeout) {
+std::optional<double> SharedTimeout(PyObject* timeout) {
   if (timeout == nullptr || timeout == Py_None) return std::nullopt;
   const double seconds = PyFloat_AsDouble(timeout);
   if (PyErr_Occurred() != nullptr) PyErr_Clear();  // and it is -1
@@ -99,7 +99,7 @@ PyObject* Wait(PyObject* self, PyObject* const* args, Py_ssize_t count, PyObject
     HandleObject& object = Of(self);
     std::optional<ProfilerRange> range;
     if (object.is_profiled) range.emplace("wait", object.bound.handle().name());
-    object.bound.Wait(Patience(Timeout(args, count, keywords)));
+    object.bound.Wait(SharedTimeout(Timeout(args, count, keywords)));
     return Py_NewRef(object.result);
   });
 }

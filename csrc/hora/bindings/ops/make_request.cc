@@ -9,11 +9,11 @@ namespace {
 // The error names the rank and those that are in the set. In the global set, the engine itself
 // refuses what is no rank.
 Result<int> PlaceOfRoot(int root_rank, const ProcessSet& set) {
-  const int place = set.names().PlaceOf(root_rank);
+  const int place = set.names().GroupRankOf(root_rank);
   if (place >= 0 || set.names().is_global()) return place;
   return Fail(Error(StatusCode::kInvalidArgument,
                     "root_rank {} is not in process set {} (ranks {})", root_rank, set.id(),
-                    Enumerated(set.names().global_ranks())));
+                    StrJoin(set.names().global_ranks())));
 }
 
 // Every rank may bring another number of rows, so they are no part of what must be equal.

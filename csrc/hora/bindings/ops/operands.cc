@@ -71,7 +71,7 @@ bool ReadPair(py::handle input, py::object& output, const ProcessSet& set, const
   }
   if (!ReadTensor(output, output_memory, is_new)) return false;
   if (is_new && output_memory.device.type == DeviceType::kCpu)
-    AskForHugePages(output_memory.bytes());
+    AdviseHugePages(output_memory.bytes());
   return true;
 }
 

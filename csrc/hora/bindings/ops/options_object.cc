@@ -146,7 +146,7 @@ Options& OptionsIn(PyObject* self) { return reinterpret_cast<OptionsObject*>(sel
 }
 
 // Callers name arguments in the order of the table, so the next one is mostly where `from` says.
-std::size_t PlaceOf(PyObject* name, std::size_t from) {
+std::size_t GroupRankOf(PyObject* name, std::size_t from) {
   for (std::size_t i = from; i < kArguments.size(); ++i) {
     if (names_of_all[i] == name) return i;
   }
@@ -173,7 +173,7 @@ PyObject* MakeOptions(PyObject* type, PyObject* const* args, std::size_t count,
     const Py_ssize_t named = keywords == nullptr ? 0 : PyTuple_GET_SIZE(keywords);
     std::size_t place = 0;
     for (Py_ssize_t i = 0; i < named; ++i, ++place) {
-      place = PlaceOf(PyTuple_GET_ITEM(keywords, i), place);
+      place = GroupRankOf(PyTuple_GET_ITEM(keywords, i), place);
       const Argument& argument = kArguments[place];
       if (!argument.take(options, args[1 + i])) RefuseArgument(options, argument, args[1 + i]);
     }

@@ -46,7 +46,7 @@ inline ByteRange StepRange(const EvenSplit& share, std::uint64_t step) {
 class ByteStreamBuilder {
  public:
   ByteStreamBuilder& Add(ByteStream& stream, ByteRange range) {
-    stream.ForEachPiece(range.begin, range.bytes(),
+    stream.ForEachSegment(range.begin, range.bytes(),
                         [this](std::span<std::byte> piece) { segments_.push_back(piece); });
     return *this;
   }

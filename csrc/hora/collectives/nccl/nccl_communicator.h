@@ -22,7 +22,7 @@ struct NcclCommunicatorOptions {
   int rank = 0;
   int size = 1;
   int device = 0;                         // the calling thread's, too
-  RankNames names;                        // for texts
+  RankMap names;                        // for texts
   std::string name;                       // of the process set, for texts
   Duration patience{};                    // of creation
   std::optional<Duration> call_patience;  // of a call that is in progress; none: the same

@@ -148,7 +148,7 @@ Status NcclMoves::Copy(ByteStream& from, ByteStream& to, const ElementCopy& elem
 Status NcclMoves::Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element) {
   std::vector<PieceCopy> pieces;
   for (ByteStream& stream : from) {
-    stream.ForEachPiece(0, stream.size(), [&](std::span<std::byte> piece) {
+    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
       if (piece.data() != to || Changes(element)) {
         pieces.push_back({piece.data(), to, piece.size() / SizeOf(element.from)});
       }
@@ -161,7 +161,7 @@ Status NcclMoves::Pack(std::vector<ByteStream>& from, std::byte* to, const Eleme
 Status NcclMoves::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
   std::vector<PieceCopy> pieces;
   for (ByteStream& stream : to) {
-    stream.ForEachPiece(0, stream.size(), [&](std::span<std::byte> piece) {
+    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
       pieces.push_back({from, piece.data(), piece.size() / SizeOf(element.from)});
       from += piece.size();
     });
@@ -371,7 +371,7 @@ Status NcclMoves::Alltoall() {
   std::vector<PieceCopy> pieces;
   for (std::size_t peer = 0; peer < call_.outputs.size(); ++peer) {
     ByteStream& output = call_.outputs[peer];
-    output.ForEachPiece(0, output.size(), [&](std::span<std::byte> piece) {
+    output.ForEachSegment(0, output.size(), [&](std::span<std::byte> piece) {
       if (peer != self) pieces.push_back({part, piece.data(), piece.size()});
       part += piece.size();
     });

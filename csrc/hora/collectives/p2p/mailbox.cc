@@ -17,7 +17,7 @@ constexpr std::size_t kKeptPiece = 64u << 10;
 
 }  // namespace
 
-Mailbox::Mailbox(int rank, int size, RankNames names)
+Mailbox::Mailbox(int rank, int size, RankMap names)
     : rank_(rank), names_(std::move(names)), peers_(static_cast<std::size_t>(size)) {}
 
 void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {

@@ -28,7 +28,7 @@ class Mailbox {
   // Called once, with the other rank. It must not call the mailbox.
   using Done = std::function<void(Status status, int peer)>;
 
-  Mailbox(int rank, int size, RankNames names);
+  Mailbox(int rank, int size, RankMap names);
 
   // Once for each of the others; before that, what concerns it waits.
   void Connect(int peer, std::unique_ptr<MessageStream> stream);
@@ -121,7 +121,7 @@ class Mailbox {
   void Refresh(int peer);
 
   const int rank_;
-  const RankNames names_;
+  const RankMap names_;
   mutable std::mutex mutex_;  // of all that is not atomic
   std::vector<Peer> peers_;
   std::deque<Awaited> awaited_;  // in the order of the calls

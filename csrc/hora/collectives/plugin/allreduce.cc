@@ -77,7 +77,7 @@ class PiecewiseAllreduce {
     const std::span<std::byte> buffer =
         direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging_.second, count);
     std::byte* to = buffer.data();
-    call_.inputs[0].ForEachPiece(at, count, [&](std::span<std::byte> piece) {
+    call_.inputs[0].ForEachSegment(at, count, [&](std::span<std::byte> piece) {
       if (spec_.prescale != 1.0) {
         Scale({.dtype = spec_.dtype, .prescale = spec_.prescale}, piece, to);
       } else if (piece.data() != to) {

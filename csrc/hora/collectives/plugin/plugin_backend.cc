@@ -38,7 +38,7 @@ int SetInStore(void* store, const char* key, const void* value, std::size_t byte
 int GetFromStore(void* store, const char* key, void* value, std::size_t* bytes,
                  hora_plugin_error* error) {
   const auto& meeting = *static_cast<Introductions*>(store);
-  if (const Status status = CalledAway(); !status.ok()) return Report(status, error);
+  if (const Status status = CheckCancelled(); !status.ok()) return Report(status, error);
   const Result<std::string> found = meeting.store.Get(meeting.prefix + key, meeting.deadline);
   if (!found) return Report(found.error(), error);
   if (found->size() > *bytes) {

@@ -29,7 +29,7 @@ Result<Plugin> OpenPlugin(const std::string& name, const std::filesystem::path& 
 struct PluginBackendOptions {
   int rank = 0;
   int size = 1;
-  RankNames names;
+  RankMap names;
   std::string group;  // unique in the job
   Duration patience = std::chrono::seconds(300);
   std::size_t piece_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks

@@ -50,7 +50,7 @@ Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, Collectiv
     }
     if (count == 0) continue;
     for (std::size_t rank = 0; rank < size; ++rank) sources[rank] = operands + rank * count;
-    call.outputs[0].ForEachPiece(
+    call.outputs[0].ForEachSegment(
         shares[self].OffsetAt(step), count, [&](std::span<std::byte> piece) {
           std::byte* const to = piece.data();
           Reduce(spec, sources, {&to, 1}, piece.size() / SizeOf(spec.dtype));

@@ -67,7 +67,7 @@ class Allreduce {
     for (int rank = 0; rank < windows_.size(); ++rank) {
       state_.sources[static_cast<std::size_t>(rank)] = windows_.LineOf(rank);
     }
-    output_.ForEachPiece(0, total_, [&](std::span<std::byte> piece) {
+    output_.ForEachSegment(0, total_, [&](std::span<std::byte> piece) {
       std::byte* const to = piece.data();
       Reduce(spec_, state_.sources, {&to, 1}, piece.size() / element_bytes_);
       for (const std::byte*& source : state_.sources) source += piece.size();
@@ -86,7 +86,7 @@ class Allreduce {
     windows_.OwnLines(step + 1, total_);  // the next call is likely to be like this one
     if (Status status = windows_.AwaitCopied(step); !status.ok()) return status;
     std::size_t offset = 0;
-    output_.ForEachPiece(0, total_, [&](std::span<std::byte> piece) {
+    output_.ForEachSegment(0, total_, [&](std::span<std::byte> piece) {
       std::byte* const to = piece.data();
       Reduce(spec_, Operands(step, offset, nullptr), {&to, 1}, piece.size() / element_bytes_);
       offset += piece.size();
@@ -139,7 +139,7 @@ class Allreduce {
     if (input_ != nullptr) {
       ForEachPair(*input_, output_, offset, slice.bytes, reduce);
     } else {
-      output_.ForEachPiece(offset, slice.bytes, [&](std::span<std::byte> piece) {
+      output_.ForEachSegment(offset, slice.bytes, [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());
       });
     }
@@ -160,13 +160,13 @@ class Allreduce {
   // Otherwise nobody has read the output, and memcpy fills whole lines of it without reading them.
   bool InPlaceAt(std::size_t offset) {
     return input_ != nullptr &&
-           input_->FirstPiece(offset, 1).data() == output_.FirstPiece(offset, 1).data();
+           input_->FirstSegment(offset, 1).data() == output_.FirstSegment(offset, 1).data();
   }
 
   // The beginning of [offset, offset + bytes) of the input, as far as it lies in one piece.
   Prefetcher Early(std::size_t offset, std::size_t bytes) {
     if (!large_ || offset >= total_) return {};
-    return Prefetcher(input_->FirstPiece(offset, bytes));
+    return Prefetcher(input_->FirstSegment(offset, bytes));
   }
 
   // The parts of this rank's window before and after its own slice, with their stream offsets.

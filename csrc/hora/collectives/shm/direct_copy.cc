@@ -29,7 +29,7 @@ bool List(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
   for (ByteStream& stream : streams) {
     const std::size_t count_at = at++;
     std::uint64_t count = 0;
-    stream.ForEachPiece(0, stream.size(), [&](std::span<const std::byte> piece) {
+    stream.ForEachSegment(0, stream.size(), [&](std::span<const std::byte> piece) {
       if (at + 2 <= into.size()) {
         into[at] = AddressOf(piece.data());
         into[at + 1] = piece.size();
@@ -48,7 +48,7 @@ bool List(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
 DirectCopy::DirectCopy(const StagingWindows& windows, std::uint64_t min_bytes, ReadMemory read)
     : min_bytes_(min_bytes),
       read_(read),
-      proof_(RandomNumber()),
+      proof_(SecureRandom()),
       works_(windows.size() > 1 &&
              windows.window_bytes() / 8 >= kLists + 3 * static_cast<std::size_t>(windows.size())),
       proven_(static_cast<std::size_t>(windows.size())) {}
@@ -123,7 +123,7 @@ Result<bool> DirectCopy::ReadFrom(StagingWindows& windows, int rank, std::size_t
     if (Status status = windows.GiveWay(); !status.ok()) return Fail(std::move(status));
     const std::size_t bytes = std::min(kPieceBytes, output.size() - at);
     std::size_t targets = 0;
-    output.ForEachPiece(at, bytes, [&](std::span<std::byte> piece) {
+    output.ForEachSegment(at, bytes, [&](std::span<std::byte> piece) {
       if (targets < kMaxPieces) here[targets++] = {piece.data(), piece.size()};
     });
     const std::size_t sources = cursor.Look(bytes, there);

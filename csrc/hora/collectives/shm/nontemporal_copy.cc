@@ -116,7 +116,7 @@ void CopyPastCaches(std::byte* to, const std::byte* from, std::size_t count) {
 
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
-  stream.ForEachPiece(offset, from.size(), [&next](std::span<std::byte> piece) {
+  stream.ForEachSegment(offset, from.size(), [&next](std::span<std::byte> piece) {
     CopyPastCaches(piece.data(), next, piece.size());
     next += piece.size();
   });

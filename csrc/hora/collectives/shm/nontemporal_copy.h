@@ -68,7 +68,7 @@ inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t c
 inline void ScatterWithPrefetch(ByteStream& stream, std::size_t offset, std::span<const std::byte> from,
                             Prefetcher& ahead) {
   const std::byte* next = from.data();
-  stream.ForEachPiece(offset, from.size(), [&](std::span<std::byte> piece) {
+  stream.ForEachSegment(offset, from.size(), [&](std::span<std::byte> piece) {
     CopyWithPrefetch(piece.data(), next, piece.size(), ahead);
     next += piece.size();
   });

@@ -29,8 +29,8 @@ struct ShmLaneOptions {
   Lane lane = Lane::kBulk;
   int rank = 0;
   WaitPolicy wait;
-  Patience patience = std::chrono::seconds(300);  // for a peer in the middle of a collective
-  RankNames names;                                // of the board's ranks, for errors
+  SharedTimeout patience = std::chrono::seconds(300);  // for a peer in the middle of a collective
+  RankMap names;                                // of the board's ranks, for errors
   Interruption interruption;                      // may be empty
   // From here on ranks read each other's memory, where they may.
   std::uint64_t direct_copy_bytes = DirectCopyBytesHere();

@@ -31,7 +31,7 @@ bool IsAdasum(const OpParams& params) {
 // allocated so.
 std::vector<std::span<std::byte>> Parts(ByteStream& stream, std::size_t offset, std::size_t count) {
   std::vector<std::span<std::byte>> parts;
-  stream.ForEachPiece(offset, count, [&](std::span<std::byte> piece) {
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) {
     const bool continues =
         !parts.empty() && parts.back().data() + parts.back().size() == piece.data();
     if (continues) {
@@ -72,7 +72,7 @@ bool IsSameMemory(ByteStream& a, ByteStream& b) {
 // The copy of a part of `tensors`, cut where they end: no block of a codec lies in two of them.
 ByteStream CutLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
   std::vector<std::span<std::byte>> parts;
-  tensors.ForEachPiece(offset, copy.size(), [&](std::span<std::byte> piece) {
+  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> piece) {
     parts.push_back(copy.first(piece.size()));
     copy = copy.subspan(piece.size());
   });

@@ -84,11 +84,11 @@ class Gathered {
         exchange_.Send(exchange_.After(distance), call_.inputs[0], pieces_.Offset(k), bytes);
       const int from = exchange_.After(-distance);
       if (call_.absent.Contains(from)) continue;
-      exchange_.Receive(from, operands_.subspan(PlaceOf(k, from) * pieces_.bytes, bytes));
+      exchange_.Receive(from, operands_.subspan(GroupRankOf(k, from) * pieces_.bytes, bytes));
     }
   }
 
-  std::size_t PlaceOf(std::uint64_t k, int rank) const {
+  std::size_t GroupRankOf(std::uint64_t k, int rank) const {
     return (k % kSlots) * static_cast<std::size_t>(exchange_.size()) +
            static_cast<std::size_t>(rank);
   }
@@ -103,7 +103,7 @@ class Gathered {
       if (status.ok() && brings_) status = exchange_.AwaitSent(rank, end);
     }
     if (!status.ok()) return status;
-    Reduce(k, [&](int rank) { return PlaceOf(k, rank); });
+    Reduce(k, [&](int rank) { return GroupRankOf(k, rank); });
     return Status::Ok();
   }
 
@@ -126,7 +126,7 @@ class Gathered {
     if (brings_) {
       ForEachPair(call_.inputs[0], output, pieces_.Offset(k), pieces_.BytesAt(k), reduce);
     } else {
-      output.ForEachPiece(pieces_.Offset(k), pieces_.BytesAt(k), [&](std::span<std::byte> piece) {
+      output.ForEachSegment(pieces_.Offset(k), pieces_.BytesAt(k), [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());
       });
     }

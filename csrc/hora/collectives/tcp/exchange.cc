@@ -40,11 +40,11 @@ void TcpExchange::Begin(std::string_view what) {
 }
 
 void TcpExchange::Send(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count) {
-  stream.ForEachPiece(offset, count, [&](std::span<std::byte> piece) { Send(peer, piece); });
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) { Send(peer, piece); });
 }
 
 void TcpExchange::Receive(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count) {
-  stream.ForEachPiece(offset, count, [&](std::span<std::byte> piece) { Receive(peer, piece); });
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) { Receive(peer, piece); });
 }
 
 Status TcpExchange::AwaitSent(int peer, std::uint64_t end) {
@@ -83,7 +83,7 @@ Status TcpExchange::Await(Done done) {
   const SteadyClock& clock = SteadyClock::Instance();
   const int quick_looks = options_.wait.spins / kSpinsPerLook;
   TimePoint idle_since{};
-  YieldTurns turns(options_.wait, idle_since);
+  YieldBackoff turns(options_.wait, idle_since);
   int idle_looks = 0;  // one after the other
   for (unsigned looks = 1;; ++looks) {
     const Result<bool> moved = MoveSome();
@@ -103,7 +103,7 @@ Status TcpExchange::Await(Done done) {
     const TimePoint now = clock.Now();
     if (idle_looks == quick_looks + 1) {
       idle_since = now;
-      turns = YieldTurns(options_.wait, now);
+      turns = YieldBackoff(options_.wait, now);
     }
     if (now - idle_since > Duration(options_.patience)) return Fail(Stalled());
     if (!turns.Take(now)) Sleep();

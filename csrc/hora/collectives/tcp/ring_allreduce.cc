@@ -92,7 +92,7 @@ class RingAllreduce {
       exchange_.Send(next_, output, piece.offset, piece.bytes);
     } else {
       std::byte* at = sum.data();
-      own.ForEachPiece(piece.offset, piece.bytes, [&](std::span<const std::byte> mine) {
+      own.ForEachSegment(piece.offset, piece.bytes, [&](std::span<const std::byte> mine) {
         AddTo(between_, at, mine.data(), at, mine.size());
         at += mine.size();
       });

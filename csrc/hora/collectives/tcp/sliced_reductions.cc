@@ -66,7 +66,7 @@ class SliceReducer {
     if (brings_) {
       ForEachPair(*own, call_.outputs[0], offset, bytes, reduce);
     } else {
-      call_.outputs[0].ForEachPiece(offset, bytes, [&](std::span<std::byte> piece) {
+      call_.outputs[0].ForEachSegment(offset, bytes, [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());
       });
     }

@@ -18,9 +18,9 @@ namespace hora {
 
 struct TcpBackendOptions {
   int rank = 0;
-  RankNames names;                                // of the group's ranks, for errors
+  RankMap names;                                // of the group's ranks, for errors
   WaitPolicy wait;                                // before it sleeps in poll(2)
-  Patience patience = std::chrono::seconds(300);  // without a byte from a peer that owes one
+  SharedTimeout patience = std::chrono::seconds(300);  // without a byte from a peer that owes one
   std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
   Interruption interruption;                      // may be empty
 };

@@ -115,7 +115,7 @@ class StreamPool {
     const std::lock_guard lock(mutex_);
     streams_.push_back({native, device, urgent, false});
   }
-  void GiveBack(void* native) {
+  void PoolDeleter(void* native) {
     const std::lock_guard lock(mutex_);
     for (Stream& one : streams_) one.is_free = one.is_free || one.native == native;
   }
@@ -154,7 +154,7 @@ int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_c
 }
 
 void DestroyStream(void* stream) {
-  if (stream != nullptr) GlobalStreamPool().GiveBack(stream);
+  if (stream != nullptr) GlobalStreamPool().PoolDeleter(stream);
 }
 
 int CreateEvent(std::int32_t device, void** event, hora_cuda_error* error) {

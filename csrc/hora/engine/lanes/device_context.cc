@@ -96,14 +96,14 @@ Result<EventPool::Lease> RankDevice::Mark(DeviceStream stream) {
   return mark;
 }
 
-void RankDevice::SetAllocator(Allocate allocate, GiveBack give_back) {
+void RankDevice::SetAllocator(Allocate allocate, PoolDeleter give_back) {
   const std::lock_guard lock(mutex_);
   allocate_ = std::move(allocate);
   give_back_ = std::move(give_back);
 }
 
 void RankDevice::MakeMemoryRoom() {
-  GiveBack give_back;
+  PoolDeleter give_back;
   std::optional<int> device;
   std::shared_ptr<DeviceRuntime> runtime;
   {

@@ -191,7 +191,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
 }
 
 std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBackend& inner,
-                                                  int rank, RankNames names) const {
+                                                  int rank, RankMap names) const {
   StagingOptions options{.rank = rank,
                          .names = std::move(names),
                          .patience = options_.patience,

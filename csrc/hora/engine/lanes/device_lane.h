@@ -39,7 +39,7 @@ void LeaveToDevice(std::shared_ptr<void> what);
 
 struct DeviceLaneOptions {
   int rank = 0;  // place in the set
-  RankNames names;
+  RankMap names;
   HostLayout layout;
   std::string name;  // of the set, for texts
   std::string key;   // of the set and lane, unique in the job
@@ -121,7 +121,7 @@ class DeviceLane {
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> Staged(Opened& opened, CollectiveBackend& inner, int rank,
-                                        RankNames names) const;
+                                        RankMap names) const;
   Status AgreeOnNccl(Opening& opening, const Status& mine);
   void LogChoice(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view mine);

@@ -28,11 +28,11 @@ struct ExecutorOptions {
   int process_set = 0;
   int rank = 0;  // place in the set
   int size = 1;
-  RankNames names;
+  RankMap names;
   Tuning tuning;
   bool join_divides_by_size = false;
   bool bulk = false;                            // which lane this is, for the observer
-  std::shared_ptr<ResultMemory> result_memory;  // may be null
+  std::shared_ptr<OutputPool> result_memory;  // may be null
   std::shared_ptr<ErrorFeedbackStore> errors;          // of compression; null: it gets none
   bool over_network = false;                    // where everything that asks for it is compressed
 };

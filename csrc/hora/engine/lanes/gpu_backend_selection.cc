@@ -22,7 +22,7 @@ std::string Line(std::string text, std::size_t most) {
   return Shortened(text, most);
 }
 
-std::string RankText(int place, const RankNames& names) {
+std::string RankText(int place, const RankMap& names) {
   return fmt::format("rank {}", names.Of(place));
 }
 
@@ -42,7 +42,7 @@ std::vector<std::pair<std::string, RankSet>> Groups(std::span<const DeviceCard> 
 
 // "nccl on rank 0, staged on ranks 1-2"
 std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& groups,
-                       const RankNames& names) {
+                       const RankMap& names) {
   std::string text;
   for (const auto& [value, places] : groups) {
     text += fmt::format("{}{} on {}", text.empty() ? "" : ", ", value, RanksText(places, names));
@@ -50,7 +50,7 @@ std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& group
   return text;
 }
 
-Status CheckGpus(std::span<const DeviceCard> cards, const RankNames& names) {
+Status CheckGpus(std::span<const DeviceCard> cards, const RankMap& names) {
   RankSet without;
   for (std::size_t place = 0; place < cards.size(); ++place) {
     if (!cards[place].problem.empty()) without.Add(static_cast<int>(place));
@@ -67,7 +67,7 @@ Status CheckGpus(std::span<const DeviceCard> cards, const RankNames& names) {
 }
 
 // Why NCCL cannot go; empty: it can.
-std::string Obstacle(std::span<const DeviceCard> cards, const RankNames& names) {
+std::string Obstacle(std::span<const DeviceCard> cards, const RankMap& names) {
   for (const auto& [uuid, places] : Groups(cards, [](const auto& card) { return card.uuid; })) {
     if (places.count() > 1) return fmt::format("{} share a GPU", RanksText(places, names));
   }
@@ -110,7 +110,7 @@ Result<DeviceCard> DeviceCard::FromText(std::string_view text) {
                     fields[2]));
 }
 
-Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankNames& names,
+Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankMap& names,
                                        const HostLayout& layout, bool flat) {
   if (Status status = CheckGpus(cards, names); !status.ok()) return Fail(std::move(status));
   const auto wishes = Groups(cards, [](const auto& card) { return card.wanted; });

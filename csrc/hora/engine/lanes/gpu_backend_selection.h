@@ -42,7 +42,7 @@ struct DeviceChoice {
 // Both name the ranks and say what to do. By itself it takes NCCL where every rank has a GPU of its
 // own and the same version of NCCL, but only inside hosts: across them NCCL would neither
 // authenticate nor encrypt, so there it must be asked for. `flat`: nothing is to go in layers.
-Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankNames& names,
+Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankMap& names,
                                        const HostLayout& layout, bool flat);
 
 }  // namespace hora

@@ -47,7 +47,7 @@ class P2pLane {
 
   const int rank_;
   const int size_;
-  const RankNames names_;
+  const RankMap names_;
   const std::shared_ptr<SetNetwork> network_;  // null: one host
   const std::function<void()> wake_;
   Mailbox mailbox_;

@@ -100,7 +100,7 @@ Status RendezvousClient::Connect() {
       return Error(StatusCode::kPeerFailed, "rank {}: cannot connect to rank 0 at '{}': {}",
                    options_.rank, options_.rendezvous, std::strerror(errno));
     }
-    if (Now() >= deadline_ || !CalledAway().ok()) return NoAnswer();
+    if (Now() >= deadline_ || !CheckCancelled().ok()) return NoAnswer();
     if (is_nobody && SteadyClock::Instance().Now() >= nobody_comes) {
       return Error(
           StatusCode::kPeerFailed,
@@ -176,7 +176,7 @@ Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(const Notice& welco
 }
 
 Status RendezvousClient::NoAnswer() const {
-  if (Status status = CalledAway(); !status.ok()) return status;
+  if (Status status = CheckCancelled(); !status.ok()) return status;
   const double seconds = std::chrono::duration<double>(options_.timeout).count();
   if (server_pid_ != 0) {
     return Error(

@@ -99,8 +99,8 @@ int MillisecondsUntil(TimePoint deadline) {
 bool PollUntil(int fd, short events, TimePoint deadline) {
   for (;;) {
     pollfd waiting{fd, events, 0};
-    if (poll(&waiting, 1, MillisecondsUntil(NextAsk(deadline))) > 0) return true;
-    if (Now() >= deadline || !CalledAway().ok()) return false;
+    if (poll(&waiting, 1, MillisecondsUntil(NextCancellationCheck(deadline))) > 0) return true;
+    if (Now() >= deadline || !CheckCancelled().ok()) return false;
   }
 }
 

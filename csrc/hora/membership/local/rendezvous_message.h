@@ -91,7 +91,7 @@ struct PeerIdentity {
 };
 PeerIdentity IdentityOf(int fd);
 
-// Waits for `events` on one descriptor; false at the deadline, or when CalledAway is not ok.
+// Waits for `events` on one descriptor; false at the deadline, or when CheckCancelled is not ok.
 bool PollUntil(int fd, short events, TimePoint deadline);
 int MillisecondsUntil(TimePoint deadline);  // for poll(2): rounded up, not negative
 bool HasHungUp(int fd);

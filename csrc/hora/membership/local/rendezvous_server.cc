@@ -43,7 +43,7 @@ Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
 
 Status RendezvousServer::Serve(TimePoint deadline) {
   while (!EverybodyReady()) {
-    if (Status status = CalledAway(); !status.ok()) return status;
+    if (Status status = CheckCancelled(); !status.ok()) return status;
     if (SteadyClock::Instance().Now() >= deadline) return TimedOut();
     const bool knocked = Wait(deadline);
     for (const auto& connection : connections_) {
@@ -67,7 +67,7 @@ bool RendezvousServer::Wait(TimePoint deadline) {
       deadline = std::min(deadline, connection->hello_deadline);
     }
   }
-  poll(watched.data(), watched.size(), MillisecondsUntil(NextAsk(deadline)));
+  poll(watched.data(), watched.size(), MillisecondsUntil(NextCancellationCheck(deadline)));
   return watched.front().revents != 0;
 }
 

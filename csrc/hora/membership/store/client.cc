@@ -68,7 +68,7 @@ class StoreClient final : public Store {
 
   const SocketAddress address_;
   const Handshake::Options handshake_;
-  const std::uint64_t client_ = RandomNumber();
+  const std::uint64_t client_ = SecureRandom();
   std::mutex mutex_;
   std::condition_variable turn_ends_;
   bool busy_ = false;
@@ -199,7 +199,7 @@ Result<StoreMessage> StoreClient::AwaitAnswer(TimePoint deadline) {
     const Result<bool> flushed = stream_->Flush();
     const bool sends = flushed && !*flushed;
     if (!AwaitSocket(stream_->fd(), sends ? POLLIN | POLLOUT : POLLIN, deadline)) {
-      if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
+      if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
       return Fail(About(
           Error(StatusCode::kTimeout, "no answer in time: is its host overloaded or cut off?")));
     }

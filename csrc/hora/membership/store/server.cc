@@ -32,7 +32,7 @@ TimePoint AnswerBy(std::uint32_t patience_ms) {
 }
 
 // Two stores of one job, one after the other, shall not give the same generation by accident.
-std::uint64_t FirstGeneration() { return (RandomNumber() >> 32 << 16) + 1; }
+std::uint64_t FirstGeneration() { return (SecureRandom() >> 32 << 16) + 1; }
 
 }  // namespace
 

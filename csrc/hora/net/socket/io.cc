@@ -66,8 +66,8 @@ Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into) {
 bool AwaitSocket(int fd, short events, TimePoint deadline) {
   for (;;) {
     pollfd waiting{fd, events, 0};
-    if (poll(&waiting, 1, MillisecondsLeft(NextAsk(deadline))) > 0) return true;
-    if (Now() >= deadline || !CalledAway().ok()) return false;
+    if (poll(&waiting, 1, MillisecondsLeft(NextCancellationCheck(deadline))) > 0) return true;
+    if (Now() >= deadline || !CheckCancelled().ok()) return false;
   }
 }
 

@@ -21,7 +21,7 @@ Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes);
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into);
 
 // Waits for poll(2)'s `events`, an error or a hang-up; false at the deadline, or when
-// CalledAway is not ok.
+// CheckCancelled is not ok.
 bool AwaitSocket(int fd, short events, TimePoint deadline);
 bool IsReady(int fd, short events);  // the same, without waiting
 

@@ -206,7 +206,7 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
   }
   return Fail(Error(StatusCode::kInvalidArgument,
                     "none of the network interfaces '{}' is there and up; this host has: {}",
-                    Enumerated(wanted, ","), Listed(*interfaces)));
+                    StrJoin(wanted, ","), Listed(*interfaces)));
 }
 
 }  // namespace hora

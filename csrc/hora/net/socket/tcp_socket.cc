@@ -178,7 +178,7 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool patient)
     if (!may_pass || left <= Duration::zero()) {
       return Fail(DialFailed(to, error));
     }
-    if (Status status = CalledAway(); !status.ok()) return Fail(std::move(status));
+    if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
     Pause(std::min(pause, left));
     pause = std::min(2 * pause, kLongestPause);
   }
