@@ -20,7 +20,7 @@ TreePosition TreeOf(const ProcessSetOptions& options) {
 // The ranks that share the board.
 RankMap NamesOnBoard(const ProcessSetOptions& options) {
   if (options.layout.hosts() == 1) return options.names;
-  return options.names.Part(options.layout.ranks_of(options.layout.host_of(options.rank)));
+  return options.names.Subset(options.layout.ranks_of(options.layout.host_of(options.rank)));
 }
 
 // Why the set has ended.

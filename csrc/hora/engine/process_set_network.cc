@@ -123,7 +123,7 @@ Status SetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
 
 Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
   const std::vector<int> group = Group();
-  const RankMap names = options_.names.Part(group);
+  const RankMap names = options_.names.Subset(group);
   auto created =
       PluginBackend::Create(*options_.plugin, *store_,
                             {.rank = PlaceInGroup(),
@@ -161,7 +161,7 @@ std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(
   std::unique_ptr<CollectiveBackend> across;
   if (group.size() > 1) {
     options.rank = PlaceInGroup();
-    options.names = options_.names.Part(group);
+    options.names = options_.names.Subset(group);
     across = std::make_unique<CompressedBackend>(
         BackendOver(std::move(ends.channels), ends.library, std::move(options)), PlaceInGroup(),
         /*inside_host=*/false);

@@ -11,7 +11,7 @@ RankSet RankMap::Of(const RankSet& ranks) const {
   return named;
 }
 
-RankMap RankMap::Part(const std::vector<int>& places) const {
+RankMap RankMap::Subset(const std::vector<int>& places) const {
   std::vector<int> named;
   for (const int place : places) named.push_back(Of(place));
   return RankMap(std::move(named));

@@ -184,7 +184,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
   std::unique_ptr<CollectiveBackend> across;
   if (options_.across != nullptr) {
     across = Staged(opened, *options_.across, layout.host_of(options_.rank),
-                    options_.names.Part(layout.column_of(layout.local_of(options_.rank))));
+                    options_.names.Subset(layout.column_of(layout.local_of(options_.rank))));
   }
   opened.direct = std::make_unique<DeviceHierarchy>(layout, options_.rank, std::move(nccl),
                                                     std::move(across), *opened.staged);
@@ -257,7 +257,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
-    group.names = options_.names.Part(layout.ranks_of(host));
+    group.names = options_.names.Subset(layout.ranks_of(host));
     key += fmt::format(".{}", host);
   }
   ShareId share = [this](const std::string& mine, TimePoint) -> Result<std::string> {
