@@ -22,7 +22,7 @@ class SharedTimeout {
   }
   double seconds() const { return std::chrono::duration<double>(Duration(*this)).count(); }
 
-  void Change(Duration limit) const { limit_->store(limit.count(), std::memory_order_relaxed); }
+  void Set(Duration limit) const { limit_->store(limit.count(), std::memory_order_relaxed); }
 
  private:
   std::shared_ptr<std::atomic<Duration::rep>> limit_;

@@ -71,7 +71,7 @@ class Engine {
                                                              std::string_view what);
 
   // How long this rank waits for others from now on, in place of config.stall_abort.
-  void SetTimeout(Duration limit) { config_.stall_abort.Change(limit); }
+  void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 
   // Ends the job for everybody: a rank that is about to fail says why.
   void Abort(const Status& cause);

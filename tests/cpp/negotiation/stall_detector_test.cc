@@ -47,7 +47,7 @@ TEST_F(StallDetectorTest, GoesFromAReportOverAWarningToTheAbort) {
 }
 
 TEST_F(StallDetectorTest, WaitsAsLongAsThePatienceHasBecome) {
-  patience_.Change(seconds(20));
+  patience_.Set(seconds(20));
   detector_.Hear(report_, start_);
   EXPECT_EQ(AdvanceAt(start_ + seconds(10)).step, Step::kSummarise);
   EXPECT_EQ(detector_.NextDeadline(), start_ + seconds(20) - milliseconds(250));
