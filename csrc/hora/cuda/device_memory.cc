@@ -78,7 +78,7 @@ PinnedPool::PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t kept_
 
 PinnedPool::~PinnedPool() { DropFree(); }
 
-Result<PinnedPool::Piece> PinnedPool::Take(std::size_t bytes) {
+Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes) {
   if (bytes > kLargestPinned) {
     return Fail(Error(StatusCode::kResource, "{} bytes of pinned memory are more than any host has",
                       bytes));
@@ -88,7 +88,7 @@ Result<PinnedPool::Piece> PinnedPool::Take(std::size_t bytes) {
     const std::lock_guard lock(mutex_);
     if (const auto found = free_.find(size); found != free_.end()) {
       kept_ -= size;
-      return Piece(free_.extract(found).mapped(), Return{shared_from_this(), size});
+      return Buffer(free_.extract(found).mapped(), Return{shared_from_this(), size});
     }
   }
   Result<std::byte*> memory = runtime_->AllocatePinned(size);
@@ -97,7 +97,7 @@ Result<PinnedPool::Piece> PinnedPool::Take(std::size_t bytes) {
     memory = runtime_->AllocatePinned(size);
   }
   if (!memory) return Fail(memory.error());
-  return Piece(*memory, Return{shared_from_this(), size});
+  return Buffer(*memory, Return{shared_from_this(), size});
 }
 
 void PinnedPool::Return::operator()(std::byte* memory) const noexcept { pool->Keep(memory, bytes); }

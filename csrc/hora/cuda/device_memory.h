@@ -64,8 +64,8 @@ class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
     std::size_t bytes = 0;
     void operator()(std::byte* memory) const noexcept;
   };
-  using Piece = std::unique_ptr<std::byte, Return>;  // 64-byte aligned at least
-  Result<Piece> Take(std::size_t bytes);
+  using Buffer = std::unique_ptr<std::byte, Return>;  // 64-byte aligned at least
+  Result<Buffer> Take(std::size_t bytes);
 
   std::size_t kept_bytes() const;  // free, not given out
 

@@ -46,7 +46,7 @@ class Gathered {
   std::vector<std::int64_t> rows_by_rank_;
   std::size_t size_;
   Device device_;
-  OutputPool::Piece on_host_;
+  OutputPool::Buffer on_host_;
   std::shared_ptr<std::byte> on_device_;
 };
 

@@ -48,19 +48,19 @@ OutputPool::~OutputPool() {
   for (const Kept& piece : kept_) munmap(piece.data, piece.bytes);
 }
 
-OutputPool::Piece OutputPool::Allocate(const std::shared_ptr<OutputPool>& home,
+OutputPool::Buffer OutputPool::Allocate(const std::shared_ptr<OutputPool>& home,
                                            std::size_t bytes) {
   if (bytes < kMinKeptBytes || home == nullptr || home->limit_bytes_ == 0) {
     auto* const data = static_cast<std::byte*>(
         ::operator new[](std::max<std::size_t>(bytes, 1), std::align_val_t{kAlignment}));
-    return Piece(data);
+    return Buffer(data);
   }
   Kept piece = home->Take(bytes);
   if (piece.data == nullptr) {
     piece.bytes = RoundUp(bytes, kPage);
     piece.data = Map(piece.bytes);
   }
-  return Piece(piece.data, PoolDeleter{.home = home, .mapped_bytes = piece.bytes});
+  return Buffer(piece.data, PoolDeleter{.home = home, .mapped_bytes = piece.bytes});
 }
 
 void OutputPool::PoolDeleter::operator()(std::byte* data) const noexcept {

@@ -26,7 +26,7 @@ class OutputPool {
     std::size_t mapped_bytes = 0;  // 0: by operator new
     void operator()(std::byte* data) const noexcept;
   };
-  using Piece = std::unique_ptr<std::byte[], PoolDeleter>;
+  using Buffer = std::unique_ptr<std::byte[], PoolDeleter>;
 
   // Keeps at most `limit_bytes` in all; what has been kept for longest goes first. 0: everything is
   // malloc's business.
@@ -36,7 +36,7 @@ class OutputPool {
   OutputPool& operator=(const OutputPool&) = delete;
 
   // Of `home`, or of nobody if that is null. Uninitialised, kAlignment-aligned.
-  static Piece Allocate(const std::shared_ptr<OutputPool>& home, std::size_t bytes);
+  static Buffer Allocate(const std::shared_ptr<OutputPool>& home, std::size_t bytes);
 
   std::size_t kept_bytes() const;
 

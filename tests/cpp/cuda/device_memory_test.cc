@@ -94,9 +94,9 @@ TEST_F(DeviceMemoryTest, EventsGoRoundBetweenThreads) {
 
 TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
   const auto pool = std::make_shared<PinnedPool>(device_, 24u << 10);
-  Result<PinnedPool::Piece> small = pool->Take(5000);
-  Result<PinnedPool::Piece> large = pool->Take(16u << 10);
-  Result<PinnedPool::Piece> huge = pool->Take(1u << 20);
+  Result<PinnedPool::Buffer> small = pool->Take(5000);
+  Result<PinnedPool::Buffer> large = pool->Take(16u << 10);
+  Result<PinnedPool::Buffer> huge = pool->Take(1u << 20);
   ASSERT_TRUE(small && large && huge);
   EXPECT_EQ(device_->allocated_pinned(), 3u);
   std::byte* const address = small->get();
@@ -107,7 +107,7 @@ TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
   large->reset();  // just fits
   EXPECT_EQ(pool->kept_bytes(), 24u << 10);
 
-  const Result<PinnedPool::Piece> again = pool->Take(8u << 10);
+  const Result<PinnedPool::Buffer> again = pool->Take(8u << 10);
   ASSERT_TRUE(again);
   EXPECT_EQ(again->get(), address);
   EXPECT_EQ(pool->kept_bytes(), 16u << 10);
@@ -117,7 +117,7 @@ TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
 TEST_F(DeviceMemoryTest, PinnedMemoryOutlivesItsPool) {
   auto pool = std::make_shared<PinnedPool>(device_, 1u << 20);
   {
-    const Result<PinnedPool::Piece> piece = pool->Take(1);
+    const Result<PinnedPool::Buffer> piece = pool->Take(1);
     ASSERT_TRUE(piece);
     EXPECT_EQ(reinterpret_cast<std::uintptr_t>(piece->get()) % 64, 0u);
     pool.reset();

@@ -26,7 +26,7 @@ bool IsMapped(const std::byte* page) {
 
 TEST(OutputPool, GivesTheSamePieceAgain) {
   const auto memory = MemoryOf(64 * kMiB);
-  OutputPool::Piece piece = OutputPool::Allocate(memory, 8 * kMiB);
+  OutputPool::Buffer piece = OutputPool::Allocate(memory, 8 * kMiB);
   const std::byte* const first = piece.get();
   std::memset(piece.get(), 1, 8 * kMiB);
   piece.reset();

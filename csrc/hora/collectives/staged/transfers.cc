@@ -108,7 +108,7 @@ void Transfers::Abandon(DeviceStream stream) noexcept {
 Result<StagingArea*> Transfers::Take(std::size_t bytes) {
   StagingArea area;
   if (bytes != 0) {
-    Result<PinnedPool::Piece> memory = pinned_->Take(bytes);
+    Result<PinnedPool::Buffer> memory = pinned_->Take(bytes);
     if (!memory) return Fail(OfDevice(memory.error()));
     area.memory = std::move(*memory);
   }

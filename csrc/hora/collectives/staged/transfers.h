@@ -17,7 +17,7 @@ namespace hora {
 
 // Pinned memory, and the last that the device was told to do with it.
 struct StagingArea {
-  PinnedPool::Piece memory;  // null: of no bytes
+  PinnedPool::Buffer memory;  // null: of no bytes
   EventPool::Lease used;     // null: nothing
 };
 
