@@ -23,12 +23,12 @@ class NcclGpuTest : public GpuTest {
   std::shared_ptr<const NcclLibrary> nccl_;
 };
 
-TEST_F(NcclGpuTest, DoesAllOfItAlone) { ExpectAllOfNcclAlone(gpu_, nccl_); }
+TEST_F(NcclGpuTest, DoesAllOfItAlone) { ExpectNcclSingleRankConformance(gpu_, nccl_); }
 
 TEST_F(NcclGpuTest, LeavesTheCallersDeviceAsItIs) {
   if (gpu_->device_count() < 2) GTEST_SKIP() << "there is one GPU only";
   std::thread caller([&] {  // a thread of its own: devices are the thread's
-    NcclAlone group(gpu_, nccl_);
+    NcclSingleRank group(gpu_, nccl_);
     ASSERT_TRUE(group.is_there());
     Expect(gpu_->MakeCurrent(1));
     float value = 1;

@@ -57,11 +57,11 @@ py::dict TuningValues() {
 
 // What has been chosen for this processor.
 py::dict Processor() {
-  const bool by_turns = FasterLineOrder() == LineOrder::kPagesByTurns;
+  const bool by_turns = FasterLineOrder() == LineOrder::kInterleavedPages;
   py::dict chosen;
   chosen["kernels"] = ToString(ActiveCpuLevel());
   chosen["copies"] = by_turns ? "pages by turns" : "page after page";
-  const bool is_direct = DirectCopyBytesHere() == kDirectCopyBytes;
+  const bool is_direct = DefaultDirectCopyBytes() == kDirectCopyBytes;
   chosen["gathers"] = is_direct ? "from each other's memory" : "through shared memory";
   return chosen;
 }

@@ -22,7 +22,7 @@ bool CopyTensor(py::handle to, py::handle from) {
   const auto target = BytesOnHost(to), source = BytesOnHost(from);
   if (!target || !source || source->empty() || target->size() != source->size()) return false;
   const WithoutGil release;
-  CopyPastCaches(target->data(), source->data(), source->size());
+  CopyNonTemporal(target->data(), source->data(), source->size());
   return true;
 }
 

@@ -11,7 +11,7 @@
 namespace hora {
 
 // What `lost` says within a second; OK where it says nothing, or is empty.
-inline Status AwaitCauseOfLoss(const std::function<Status()>& lost) {
+inline Status WaitForAbortReason(const std::function<Status()>& lost) {
   const SteadyClock& clock = SteadyClock::Instance();
   const TimePoint end = clock.Now() + std::chrono::seconds(1);
   Status why;

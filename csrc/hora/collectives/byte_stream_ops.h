@@ -13,7 +13,7 @@ namespace hora {
 
 // The bytes of [offset, offset + count) where they lie, when that is one piece of memory aligned
 // to `alignment`; else null.
-inline std::byte* InOnePiece(ByteStream& stream, std::size_t offset, std::size_t count,
+inline std::byte* ContiguousDataOrNull(ByteStream& stream, std::size_t offset, std::size_t count,
                              std::size_t alignment = 1) {
   if (count == 0) return nullptr;
   const std::span<std::byte> piece = stream.FirstSegment(offset, count);
@@ -22,12 +22,12 @@ inline std::byte* InOnePiece(ByteStream& stream, std::size_t offset, std::size_t
 }
 
 // The beginning of all streams when they lie one after the other in one piece of memory; else null.
-inline std::byte* OneAfterTheOther(std::vector<ByteStream>& streams) {
+inline std::byte* AdjacentDataOrNull(std::vector<ByteStream>& streams) {
   std::byte* begin = nullptr;
   std::size_t end = 0;
   for (ByteStream& stream : streams) {
     if (stream.empty()) continue;
-    std::byte* const piece = InOnePiece(stream, 0, stream.size());
+    std::byte* const piece = ContiguousDataOrNull(stream, 0, stream.size());
     if (piece == nullptr || (begin != nullptr && piece != begin + end)) return nullptr;
     if (begin == nullptr) begin = piece;
     end += stream.size();

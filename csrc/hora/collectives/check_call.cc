@@ -94,7 +94,7 @@ void CheckCall(const CollectiveCall& call, int self, int size) {
   }
 }
 
-bool CpuCan(const OpParams& params) {
+bool SupportedOnCpu(const OpParams& params) {
   if (params.device.type != DeviceType::kCpu) return false;
   const bool reduces = params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter;
   return !reduces || IsReducible(params.dtype, params.reduce_op);

@@ -10,6 +10,6 @@ namespace hora {
 void CheckCall(const CollectiveCall& call, int self, int size);
 
 // Whether an operation is on host memory, and a reduction one that the kernels can do.
-bool CpuCan(const OpParams& params);
+bool SupportedOnCpu(const OpParams& params);
 
 }  // namespace hora

@@ -9,9 +9,9 @@ namespace hora {
 
 // Asked between the steps of a collective, and while it waits for its peers. Both are called by the
 // thread that runs the collective; neither may start a collective on the same lane.
-struct Interruption {
+struct PreemptionHooks {
   std::function<bool()> wanted;      // cheap: a few loads
-  std::function<Status()> give_way;  // not OK ends the collective
+  std::function<Status()> yield;  // not OK ends the collective
 };
 
 }  // namespace hora

@@ -22,7 +22,7 @@ void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& s
   ForEachPair(input, output, 0, input.size(), reduce);
 }
 
-void RunAlone(CollectiveCall& call) {
+void RunSingleRank(CollectiveCall& call) {
   switch (call.params.kind) {
     case OpKind::kAllreduce:
     case OpKind::kReducescatter:

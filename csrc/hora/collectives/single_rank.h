@@ -11,6 +11,6 @@ ReduceSpec SpecOf(const CollectiveCall& call);
 // The reduction of one rank's operand: scales, or a copy.
 void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
 // The whole call in a group of one.
-void RunAlone(CollectiveCall& call);
+void RunSingleRank(CollectiveCall& call);
 
 }  // namespace hora

@@ -58,10 +58,10 @@ std::vector<std::unique_ptr<CollectiveBackend>> ListOf(std::unique_ptr<Collectiv
 }
 
 std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
-                                       const WaitPolicy& wait, const Interruption& interruption,
+                                       const WaitPolicy& wait, const PreemptionHooks& preemption,
                                        TensorQueue& queue, std::shared_ptr<ErrorFeedbackStore> errors) {
-  std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, interruption);
-  std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, interruption);
+  std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
+  std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
   return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(errors)),
                                     ListOf(std::move(host)), std::move(device), queue,
                                     *options.observer);
@@ -95,7 +95,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
               *options_.observer),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.wanted = [this] { return HasWork() || urgent_waiters_ != 0; },
-                          .give_way = [this] { return YieldToUrgent(); }},
+                          .yield = [this] { return YieldToUrgent(); }},
                          queue_, errors_),
             /*timed=*/options_.autotune != nullptr),
       ordered_(MakeOrderedLane(options_, wait_policy_)),

@@ -17,11 +17,11 @@ void ProcessSet::AbortDevices(const Status& cause) {
 void ProcessSet::CloseDevices() {
   const std::array<DeviceLane*, 2> lanes{&bulk_.device(), &ordered_.device()};
   const TimePoint now = SteadyClock::Instance().Now();
-  const Duration time_to_end = ordered_.device().time_to_end();
-  for (DeviceLane* const lane : lanes) lane->BeginEnd();
-  for (DeviceLane* const lane : lanes) lane->AwaitEnd(now + time_to_end / 2);
-  bulk_.CloseDevice(now + time_to_end);
-  ordered_.device().Close(now + time_to_end);
+  const Duration shutdown_timeout = ordered_.device().shutdown_timeout();
+  for (DeviceLane* const lane : lanes) lane->BeginShutdown();
+  for (DeviceLane* const lane : lanes) lane->AwaitEnd(now + shutdown_timeout / 2);
+  bulk_.CloseDevice(now + shutdown_timeout);
+  ordered_.device().Close(now + shutdown_timeout);
 }
 
 bool ProcessSet::DeviceIsAtWork() const {

@@ -83,14 +83,14 @@ ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
 }
 
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
-                                               const WaitPolicy& wait, Interruption interruption) {
+                                               const WaitPolicy& wait, PreemptionHooks preemption) {
   std::unique_ptr<CollectiveBackend> inside = std::make_unique<ShmBackend>(
       options.board, ShmLaneOptions{.lane = lane,
                                     .rank = options.layout.local_of(options.rank),
                                     .wait = wait,
                                     .patience = options.config.stall_abort,
                                     .names = NamesOnBoard(options),
-                                    .interruption = interruption});
+                                    .preemption = preemption});
   if (options.layout.hosts() == 1) {
     inside = std::make_unique<CompressedBackend>(std::move(inside), options.rank,
                                                  /*inside_host=*/true);
@@ -100,11 +100,11 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                       {.wait = wait,
                                        .patience = options.config.stall_abort,
                                        .lost = LossOf(options),
-                                       .interruption = std::move(interruption)});
+                                       .preemption = std::move(preemption)});
 }
 
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
-                                           CollectiveBackend& host, Interruption interruption) {
+                                           CollectiveBackend& host, PreemptionHooks preemption) {
   const bool alone = options.network == nullptr;
   const std::uint64_t generation = alone ? 0 : options.network->generation();
   return std::make_unique<DeviceLane>(
@@ -119,7 +119,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
           .config = options.config.device,
           .patience = options.config.stall_abort,
           .lost = LossOf(options),
-          .interruption = std::move(interruption),
+          .preemption = std::move(preemption),
           .store = alone ? nullptr : options.network->store(),
           .flat = !alone && options.network->flat(),
           .across = alone ? nullptr : options.network->across(lane)});

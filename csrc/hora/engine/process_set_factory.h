@@ -25,10 +25,10 @@ ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
 // All ranks of the set on one lane. Takes the lane of options.network.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
                                                const WaitPolicy& wait,
-                                               Interruption interruption = {});
+                                               PreemptionHooks preemption = {});
 
 // The same lane's operations on this rank's GPU; `host` is what MakeBackend has made.
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
-                                           CollectiveBackend& host, Interruption interruption = {});
+                                           CollectiveBackend& host, PreemptionHooks preemption = {});
 
 }  // namespace hora

@@ -30,7 +30,7 @@ class SharedBackend final : public CollectiveBackend {
   Status Execute(CollectiveCall& call) override {
     Status status = backend_->Execute(call);
     if (status.code() != StatusCode::kPeerFailed) return status;
-    const Status why = AwaitCauseOfLoss(lost_);
+    const Status why = WaitForAbortReason(lost_);
     return why.ok() ? status : why;
   }
 
@@ -151,7 +151,7 @@ Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectP2p(
   const Purpose purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
   Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);
   if (!channel) return Fail(channel.error());
-  return std::make_unique<ChannelStream>(std::move(*channel), peers_, std::move(wake));
+  return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));
 }
 
 std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(

@@ -59,7 +59,7 @@ class SetNetwork {
   bool flat() const { return options_.config.flat(); }
 
   // Messages to and from a rank of another host, which makes the same call. Any thread; blocks
-  // until the deadline. `wake` as ChannelStream says.
+  // until the deadline. `wake` as TcpStream says.
   Result<std::unique_ptr<MessageStream>> ConnectP2p(int peer, TimePoint deadline,
                                                             std::function<void()> wake) const;
 

@@ -28,10 +28,10 @@ TEST(CheckCall, AReductionMovesWholeElements) {
 }
 
 TEST(CheckCall, KnowsWhatTheCpuCanDo) {
-  EXPECT_TRUE(CpuCan({.dtype = DType::kFloat32, .reduce_op = ReduceOp::kSum}));
-  EXPECT_FALSE(CpuCan({.dtype = DType::kBool, .reduce_op = ReduceOp::kAverage}));
-  EXPECT_TRUE(CpuCan({.kind = OpKind::kAllgather, .dtype = DType::kComplex32}));
-  EXPECT_FALSE(CpuCan({.kind = OpKind::kAllgather, .device = {DeviceType::kCuda, 0}}));
+  EXPECT_TRUE(SupportedOnCpu({.dtype = DType::kFloat32, .reduce_op = ReduceOp::kSum}));
+  EXPECT_FALSE(SupportedOnCpu({.dtype = DType::kBool, .reduce_op = ReduceOp::kAverage}));
+  EXPECT_TRUE(SupportedOnCpu({.kind = OpKind::kAllgather, .dtype = DType::kComplex32}));
+  EXPECT_FALSE(SupportedOnCpu({.kind = OpKind::kAllgather, .device = {DeviceType::kCuda, 0}}));
 }
 
 }  // namespace

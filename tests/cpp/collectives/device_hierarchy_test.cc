@@ -102,7 +102,7 @@ class GpuHosts final : public BackendGroup {
       threads.emplace_back([&, rank] {
         const int host = layout.host_of(rank), local = layout.local_of(rank);
         const std::string name = "host " + std::to_string(host);
-        auto inside = NcclCommunicator::Create(FakeNccl(), OverStore(store_, name, local == 0, {}),
+        auto inside = NcclCommunicator::Create(FakeNccl(), ExchangeViaStore(store_, name, local == 0, {}),
                                                {.rank = local,
                                                 .size = layout.size_of(host),
                                                 .names = {},

@@ -48,7 +48,7 @@ class Office {
       boxes_.push_back(std::make_unique<Mailbox>(rank, size, RankMap()));
       for (int peer = 0; peer < size; ++peer) {
         if (peer != rank) {
-          boxes_.back()->Connect(peer, std::make_unique<BoardStream>(board_, rank, peer));
+          boxes_.back()->Connect(peer, std::make_unique<ShmStream>(board_, rank, peer));
         }
       }
     }
@@ -234,7 +234,7 @@ TEST(Mailbox, ReachesOtherHosts) {
     const int other = 1 - self.rank;
     Doorbell& bell = self.board->flags(0).doorbell;
     Mailbox box(self.rank, 2, RankMap());
-    box.Connect(other, std::make_unique<ChannelStream>(self.Connect(Purpose::Kind::kData),
+    box.Connect(other, std::make_unique<TcpStream>(self.Connect(Purpose::Kind::kData),
                                                        self.network, [&] { bell.Wake(); }));
     for (const std::size_t count : {4u, 2'000'000u}) {
       const std::vector<std::byte> sent = Sample(count, self.rank);

@@ -93,7 +93,7 @@ class NcclOnDevice final : public CollectiveBackend {
         done_(std::make_shared<EventPool>(runtime_, 0)->Take().value()),
         memory_(runtime_, 0),
         backend_(std::make_unique<NcclBackend>(runtime_, 0, std::move(communicator),
-                                               NcclBackendOptions{.call_alone = true})) {}
+                                               NcclBackendOptions{.call_for_single_rank = true})) {}
 
   std::string_view name() const override { return backend_->name(); }
   bool Supports(const OpParams& params) const override {
@@ -136,10 +136,10 @@ class NcclOnDevice final : public CollectiveBackend {
   const std::unique_ptr<NcclBackend> backend_;
 };
 
-class NcclAlone final : public BackendGroup {
+class NcclSingleRank final : public BackendGroup {
  public:
-  NcclAlone(std::shared_ptr<DeviceRuntime> runtime, std::shared_ptr<const NcclLibrary> library) {
-    const ShareId share = [](const std::string& mine, TimePoint) -> Result<std::string> {
+  NcclSingleRank(std::shared_ptr<DeviceRuntime> runtime, std::shared_ptr<const NcclLibrary> library) {
+    const UniqueIdExchange share = [](const std::string& mine, TimePoint) -> Result<std::string> {
       return mine;
     };
     const CurrentDevice current(*runtime, 0);
@@ -160,9 +160,9 @@ class NcclAlone final : public BackendGroup {
 
 // Every kind of operation, on every dtype with every reduction, in place and not, scaled and not,
 // in one piece and in many, against the host's kernels.
-inline void ExpectAllOfNcclAlone(std::shared_ptr<DeviceRuntime> runtime,
+inline void ExpectNcclSingleRankConformance(std::shared_ptr<DeviceRuntime> runtime,
                                  std::shared_ptr<const NcclLibrary> library) {
-  NcclAlone group(std::move(runtime), std::move(library));
+  NcclSingleRank group(std::move(runtime), std::move(library));
   if (!group.is_there()) return;
   const Conformance conformance{
       .in_rank_order = false, .every_reduction = false, .edges = {4096, 40000}};

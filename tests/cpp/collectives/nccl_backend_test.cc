@@ -105,14 +105,14 @@ TEST(NcclBackend, CallsNcclAloneWhereThatIsAskedFor) {
   };
   NcclRanks usual(1);
   EXPECT_EQ(operations_of(usual), 0);
-  NcclAlone alone(device, FakeNccl());
+  NcclSingleRank alone(device, FakeNccl());
   ASSERT_TRUE(alone.is_there());
   EXPECT_EQ(operations_of(alone), 7);  // what goes to oneself is sent and received
 }
 
 TEST(NcclBackend, DoesAllOfItAlone) {
   FakeNcclControls().polls = 2;
-  ExpectAllOfNcclAlone(std::make_shared<SimulatedDevice>(), FakeNccl());
+  ExpectNcclSingleRankConformance(std::make_shared<SimulatedDevice>(), FakeNccl());
   FakeNcclControls().polls = 0;
   EXPECT_EQ(FakeNcclControls().communicators, 0);
   EXPECT_EQ(FakeNcclControls().registrations, 0);
@@ -123,7 +123,7 @@ TEST(NcclBackend, LeavesTheCallersDeviceAsItIs) {
   const auto device = std::make_shared<SimulatedDevice>(2);
   const auto current = [&] { return *device->Current(); };
   std::thread caller([&] {  // a thread of its own: devices are the thread's
-    NcclAlone group(device, FakeNccl());
+    NcclSingleRank group(device, FakeNccl());
     ASSERT_TRUE(group.is_there());
     ASSERT_TRUE(device->MakeCurrent(1).ok());
     float value = 1;
@@ -181,7 +181,7 @@ class NcclMemory : public testing::Test {
   }
 
   static NcclRanks AloneWith(MakeRoom make_room) {
-    return NcclRanks(1, kNcclTimeout, {.call_alone = true, .make_room = std::move(make_room)});
+    return NcclRanks(1, kNcclTimeout, {.call_for_single_rank = true, .make_room = std::move(make_room)});
   }
 };
 

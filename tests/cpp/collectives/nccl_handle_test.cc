@@ -135,7 +135,7 @@ TEST_F(NcclHangs, ARegistrationNeedNotWaitForThat) {
 
 TEST_F(NcclHangs, AMakingIsNotWaitedFor) {
   NcclCommunicatorOptions options = OptionsOf(0, 2, kShort);  // alone
-  options.time_to_end = kShort;
+  options.shutdown_timeout = kShort;
   control_.faults.end.abort_hangs = true;
   ExpectSays(Create(options).error(), StatusCode::kTimeout, {"cannot form a group"});
 }

@@ -22,7 +22,7 @@ class SharingPipe {
     close(ends_[1]);
   }
 
-  ShareId Of(int rank) const {
+  UniqueIdExchange Of(int rank) const {
     return [this, rank](const std::string& mine, TimePoint deadline) -> Result<std::string> {
       if (rank == 0) {
         const auto size = static_cast<ssize_t>(mine.size());
@@ -35,7 +35,7 @@ class SharingPipe {
       if (poll(&ready, 1, static_cast<int>(left.count())) != 1) {
         return Fail(Error(StatusCode::kTimeout, "rank 0 shares nothing"));
       }
-      std::string text(kMaxSharedIdBytes, '\0');
+      std::string text(kMaxUniqueIdMessageBytes, '\0');
       text.resize(static_cast<std::size_t>(read(ends_[0], text.data(), text.size())));
       return text;
     };

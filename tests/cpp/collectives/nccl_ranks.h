@@ -84,7 +84,7 @@ class NcclRanks final : public BackendGroup {
     backends_.resize(static_cast<std::size_t>(size));
     for (int rank = 0; rank < size; ++rank) {
       threads.emplace_back([&, rank] {
-        const ShareId share = OverStore(store_, "nccl/all", rank == 0, {});
+        const UniqueIdExchange share = ExchangeViaStore(store_, "nccl/all", rank == 0, {});
         auto made = NcclCommunicator::Create(FakeNccl(), share,
                                              {.rank = rank,
                                               .size = size,

@@ -39,7 +39,7 @@ class NcclCommunicatorTest : public testing::Test {
 
   Made Create(const NcclCommunicatorOptions& options) {
     return NcclCommunicator::Create(
-        FakeNccl(), OverStore(store_, "id", options.rank == 0, options.lost), options);
+        FakeNccl(), ExchangeViaStore(store_, "id", options.rank == 0, options.lost), options);
   }
   std::vector<std::future<Made>> BeginAll(const std::vector<NcclCommunicatorOptions>& all) {
     std::vector<std::future<Made>> making;
@@ -66,8 +66,8 @@ class NcclSums : public NcclCommunicatorTest {
     std::vector<NcclCommunicatorOptions> all;
     for (int rank = 0; rank < size; ++rank) {
       all.push_back(OptionsOf(rank, size));
-      all.back().call_patience = call_patience_;
-      all.back().time_to_end = rank == 0 ? time_to_end_of_0_.value_or(time_to_end_) : time_to_end_;
+      all.back().call_timeout = call_patience_;
+      all.back().shutdown_timeout = rank == 0 ? time_to_end_of_0_.value_or(time_to_end_) : time_to_end_;
       all.back().enter = [this] { ++ends_; };
       all.back().lost = [this] {
         return lost_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();

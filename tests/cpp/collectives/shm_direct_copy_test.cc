@@ -168,7 +168,7 @@ TEST(ShmDirectCopyOfProcesses, MovesTheRightBytes) {
   EXPECT_EQ(status, 0);
 }
 
-TEST(CopyPastCaches, CopiesWhateverTheAlignment) {
+TEST(CopyNonTemporal, CopiesWhateverTheAlignment) {
   constexpr std::size_t kMost = 40000;
   const Bytes source = RandomBytes(kMost + 64, 5);
   for (const std::size_t count : {0, 1, 63, 64, 130, 4096, 16384, 16385, 39999}) {
@@ -177,9 +177,9 @@ TEST(CopyPastCaches, CopiesWhateverTheAlignment) {
         Bytes expected(kMost + 128, std::byte{0xee});
         std::copy_n(source.begin() + static_cast<std::ptrdiff_t>(from), count,
                     expected.begin() + static_cast<std::ptrdiff_t>(to));
-        for (const LineOrder order : {LineOrder::kPagesByTurns, LineOrder::kSequential}) {
+        for (const LineOrder order : {LineOrder::kInterleavedPages, LineOrder::kSequential}) {
           Bytes target(kMost + 128, std::byte{0xee});
-          CopyPastCaches(order, target.data() + to, source.data() + from, count);
+          CopyNonTemporal(order, target.data() + to, source.data() + from, count);
           EXPECT_TRUE(target == expected) << count << " bytes from " << from << " to " << to;
         }
       }
@@ -187,8 +187,8 @@ TEST(CopyPastCaches, CopiesWhateverTheAlignment) {
   }
 }
 
-TEST(CopyPastCaches, IsHowLargeResultsAreWritten) {
-  constexpr std::size_t kLarge = kPastCachesBytes / 2 + 12345;
+TEST(CopyNonTemporal, IsHowLargeResultsAreWritten) {
+  constexpr std::size_t kLarge = kNonTemporalMinBytes / 2 + 12345;
   ShmGroup group(2, 1u << 20, kLong, /*direct_copy_bytes=*/std::uint64_t{1} << 40);
   group.RunOk([&](int rank, ShmBackend& backend) {
     Exchange exchange(rank, 2, kLarge, 3);

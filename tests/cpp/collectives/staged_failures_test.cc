@@ -159,8 +159,8 @@ TEST(StagedFailures, AWaitGivesWay) {
   OneRank* of_callbacks = nullptr;
   int gave_way = 0;
   StagingOptions options = OneRank::Patient();
-  options.interruption = {.wanted = [&] { return gave_way == 0; },
-                          .give_way =
+  options.preemption = {.wanted = [&] { return gave_way == 0; },
+                          .yield =
                               [&] {
                                 ++gave_way;
                                 of_callbacks->device().Release(of_callbacks->stream());

@@ -136,8 +136,8 @@ TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
     const auto options_of = [&](int rank) {
       TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
       if (rank != size - 1) return options;
-      options.interruption.wanted = [&] { return whole->backend(size - 1).sent_bytes() >= point; };
-      options.interruption.give_way = [&] {
+      options.preemption.wanted = [&] { return whole->backend(size - 1).sent_bytes() >= point; };
+      options.preemption.yield = [&] {
         ++gave_way;
         whole->CloseSocketsOf(size - 1);
         return Status(StatusCode::kShutDown, "this rank leaves");
@@ -220,8 +220,8 @@ TEST(TcpBackend, GivesWayWhileItWaits) {
   TcpRanks group(2, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     if (rank == 1) return options;
-    options.interruption.wanted = [&] { return given == 0; };
-    options.interruption.give_way = [&] {
+    options.preemption.wanted = [&] { return given == 0; };
+    options.preemption.yield = [&] {
       ++given;
       return Status::Ok();
     };

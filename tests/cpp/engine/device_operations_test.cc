@@ -26,7 +26,7 @@ struct Way {
 };
 
 const Way kWays[] = {
-    {"NcclAlone", "auto", 1, 1},
+    {"NcclSingleRank", "auto", 1, 1},
     {"NcclOfTwo", "auto", 2, 2},
     {"NcclOfFour", "nccl", 4, 4},
     {"StagedAlone", "staged", 1, 1},

@@ -157,8 +157,8 @@ void GradientCollector::PutIntoView(std::size_t index) {
     return;
   }
   // Where all the others come before it is read again, it would only push them out of the cache.
-  if (viewed_bytes_ >= kPastCachesBytes && !early) {
-    CopyPastCaches(place.data, memory->data, memory->nbytes());
+  if (viewed_bytes_ >= kNonTemporalMinBytes && !early) {
+    CopyNonTemporal(place.data, memory->data, memory->nbytes());
   } else {
     std::memcpy(place.data, memory->data, memory->nbytes());
   }

@@ -15,7 +15,7 @@ class NcclBackend::State {
         std::unique_ptr<NcclCommunicator> communicator, const NcclBackendOptions& options)
       : runtime_(std::move(runtime)),
         device_(device),
-        call_alone_(options.call_alone),
+        call_alone_(options.call_for_single_rank),
         memory_(runtime_, device, *communicator, options.make_room),
         communicator_(std::move(communicator)) {
     const Result<DeviceFacts> facts = runtime_->Facts(device);
@@ -42,7 +42,7 @@ class NcclBackend::State {
     CheckCall(call, options.rank, options.size);
     const CurrentDevice current(*runtime_, device_);  // NCCL looks at it
     if (!current.status().ok()) return current.status();
-    NcclMoves moves(*runtime_, communicator_.get(), memory_, call);
+    NcclOps moves(*runtime_, communicator_.get(), memory_, call);
     if (options.size == 1 && !call_alone_) return moves.Alone();
     switch (call.params.kind) {
       case OpKind::kAllreduce:
@@ -107,7 +107,7 @@ Status NcclBackend::Check() { return state_->communicator().Check(); }
 
 void NcclBackend::Abort(const Status& cause) { state_->communicator().Abort(cause); }
 
-void NcclBackend::BeginEnd() { state_->communicator().BeginEnd(); }
+void NcclBackend::BeginShutdown() { state_->communicator().BeginShutdown(); }
 
 void NcclBackend::AwaitEnd(TimePoint until) { state_->communicator().AwaitEnd(until); }
 

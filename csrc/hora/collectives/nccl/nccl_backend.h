@@ -13,7 +13,7 @@ namespace hora {
 struct NcclBackendOptions {
   // A group of one calls NCCL as well, though what it asks for is a copy at most: for diagnosis and
   // tests, since that is all of NCCL that a single GPU can show.
-  bool call_alone = false;
+  bool call_for_single_rank = false;
   MakeRoom make_room;  // before device memory is said to be missing; may be empty
 };
 
@@ -46,7 +46,7 @@ class NcclBackend final : public CollectiveBackend {
   Status Check();
   void Abort(const Status& cause);
   // As NcclCommunicator's; false: NCCL may be at it for ever, and the backend must stay as well.
-  void BeginEnd();
+  void BeginShutdown();
   void AwaitEnd(TimePoint until);
   bool End(TimePoint deadline);
 

@@ -70,14 +70,14 @@ std::string MakeId(const nccl::Api& api, int rank) {
   if (made == nccl::Result::kSuccess) return kHasId + std::string(id.internal, sizeof(id));
   std::string why = kHasNone + fmt::format("rank {} got no id: {}{}", rank,
                                            api.get_error_string(made), LastError(api, nullptr));
-  why.resize(std::min(why.size(), kMaxSharedIdBytes));
+  why.resize(std::min(why.size(), kMaxUniqueIdMessageBytes));
   return why;
 }
 
 }  // namespace
 
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
-    std::shared_ptr<const NcclLibrary> library, const ShareId& share_id,
+    std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& share_id,
     NcclCommunicatorOptions options) {
   std::unique_ptr<NcclCommunicator> made(
       new NcclCommunicator(std::move(library), std::move(options)));
@@ -92,8 +92,8 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
     return Fail(Error(id.error(), "{} {}: {}", made->Where(), kWhat, id.error().message()));
   }
   {
-    const auto draft = std::make_shared<NcclDraft>();
-    const NcclComm::Turn turn = made->comm_->TakeTurn();
+    const auto draft = std::make_shared<NcclInitState>();
+    const NcclHandle::Turn turn = made->comm_->TakeTurn();
     const nccl::Result begun =
         api.init_rank_config(&draft->comm, wanted.size, *id, wanted.rank, &draft->config);
     if (!IsTaken(begun)) return Fail(made->Failed(kWhat, begun));
@@ -109,18 +109,18 @@ NcclCommunicator::NcclCommunicator(std::shared_ptr<const NcclLibrary> library,
                                    NcclCommunicatorOptions options)
     : library_(std::move(library)),
       options_(std::move(options)),
-      comm_(std::make_shared<NcclComm>(library_, options_.enter)) {}
+      comm_(std::make_shared<NcclHandle>(library_, options_.enter)) {}
 
 NcclCommunicator::~NcclCommunicator() { End(); }
 
 bool NcclCommunicator::End() {
   const auto now = [] { return SteadyClock::Instance().Now(); };
-  BeginEnd();
-  AwaitEnd(now() + std::min(options_.time_to_end, options_.patience));
-  return End(now() + options_.time_to_end);
+  BeginShutdown();
+  AwaitEnd(now() + std::min(options_.shutdown_timeout, options_.patience));
+  return End(now() + options_.shutdown_timeout);
 }
 
-void NcclCommunicator::BeginEnd() { comm_->Finish(); }
+void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
 
 void NcclCommunicator::AwaitEnd(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
@@ -167,7 +167,7 @@ void NcclCommunicator::Abort(const Status& cause) {
 // Until NCCL says that what was asked of it is through.
 Status NcclCommunicator::AwaitReady(std::string_view what, Duration patience, TimePoint deadline) {
   const auto ask = [&]() -> std::optional<Status> {
-    const NcclComm::Turn turn = comm_->TakeTurn();
+    const NcclHandle::Turn turn = comm_->TakeTurn();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return comm_->failure();
     nccl::Result state = nccl::Result::kSuccess;
@@ -195,13 +195,13 @@ Status NcclCommunicator::AwaitReady(std::string_view what, Duration patience, Ti
 }
 
 Status NcclCommunicator::AwaitCall(std::string_view what) {
-  const Duration patience = options_.call_patience.value_or(options_.patience);
+  const Duration patience = options_.call_timeout.value_or(options_.patience);
   return AwaitReady(what, patience, SteadyClock::Instance().Now() + patience);
 }
 
 Status NcclCommunicator::Enqueue(std::string_view what, const Start& start) {
   {
-    const NcclComm::Turn turn = comm_->TakeTurn();
+    const NcclHandle::Turn turn = comm_->TakeTurn();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return comm_->failure();
     const nccl::Api& api = library_->api();
@@ -222,7 +222,7 @@ Status NcclCommunicator::Check() {
   const Status lost = options_.lost ? options_.lost() : Status::Ok();
   if (!lost.ok()) Abort(lost);
   if (comm_->is_lost()) return comm_->failure();
-  const NcclComm::Turn turn = comm_->TryTurn();
+  const NcclHandle::Turn turn = comm_->TryTurn();
   const nccl::Comm comm = turn.owns_lock() ? comm_->get() : nullptr;
   if (comm == nullptr) return comm_->failure();
   nccl::Result state = nccl::Result::kSuccess;
@@ -234,7 +234,7 @@ Status NcclCommunicator::Check() {
 Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std::size_t bytes) {
   const nccl::Api& api = library_->api();
   if (api.register_buffer == nullptr || api.deregister_buffer == nullptr) return nullptr;
-  const NcclComm::Turn turn = comm_->TakeTurn();
+  const NcclHandle::Turn turn = comm_->TakeTurn();
   const nccl::Comm comm = comm_->get();
   if (comm == nullptr) return Fail(comm_->failure());
   void* registration = nullptr;
@@ -246,7 +246,7 @@ Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std:
   if (registration == nullptr) return nullptr;
   return std::shared_ptr<void>(registration, [of = comm_](void* given) {
     if (of->is_over()) return;  // what has ended takes it along
-    const NcclComm::Turn own = of->TakeTurn();
+    const NcclHandle::Turn own = of->TakeTurn();
     if (of->get() != nullptr) of->api().deregister_buffer(of->get(), given);
   });
 }
@@ -254,9 +254,9 @@ Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std:
 template <class Begin>
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::MakePart(
     std::string_view what, Begin begin, NcclCommunicatorOptions options) {
-  const auto draft = std::make_shared<NcclDraft>();
+  const auto draft = std::make_shared<NcclInitState>();
   {
-    const NcclComm::Turn turn = comm_->TakeTurn();
+    const NcclHandle::Turn turn = comm_->TakeTurn();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return Fail(comm_->failure());
     comm_->BeginPart(draft);
@@ -267,7 +267,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::MakePart(
   if (Status status = AwaitCall(what); !status.ok()) return Fail(status);
   std::unique_ptr<NcclCommunicator> made(new NcclCommunicator(library_, std::move(options)));
   {
-    const NcclComm::Turn turn = comm_->TakeTurn();
+    const NcclHandle::Turn turn = comm_->TakeTurn();
     if (comm_->get() == nullptr) return Fail(comm_->failure());
     comm_->BeginPart(nullptr);
     if (draft->comm == nullptr) {
@@ -285,7 +285,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::MakePart(
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Split(int color,
                                                                   NcclCommunicatorOptions options) {
   const auto begin = [color, key = options.rank](const nccl::Api& api, nccl::Comm comm,
-                                                 NcclDraft& draft) {
+                                                 NcclInitState& draft) {
     return api.split(comm, color, key, &draft.comm, &draft.config);
   };
   return MakePart("cannot split a group", begin, std::move(options));
@@ -302,7 +302,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Shrink(
     return Fail(Error(StatusCode::kInvalidArgument, "{} {}: this rank is among those that leave",
                       Where(), kWhat));
   }
-  const auto begin = [&](const nccl::Api& api, nccl::Comm comm, NcclDraft& draft) {
+  const auto begin = [&](const nccl::Api& api, nccl::Comm comm, NcclInitState& draft) {
     draft.leaving = std::move(leaving);
     return api.shrink(comm, draft.leaving.data(), static_cast<int>(draft.leaving.size()),
                       &draft.comm, &draft.config, nccl::kShrinkAbort);

@@ -25,10 +25,10 @@ struct NcclCommunicatorOptions {
   RankMap names;                        // for texts
   std::string name;                       // of the process set, for texts
   Duration patience{};                    // of creation
-  std::optional<Duration> call_patience;  // of a call that is in progress; none: the same
+  std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
   std::function<Status()> lost;  // why the group has ended elsewhere; any thread; may be empty
   std::function<void()> enter;   // makes the device that of a thread of NCCL's end; may be empty
-  Duration time_to_end = std::chrono::seconds(5);  // what the end, and an abort, get in End()
+  Duration shutdown_timeout = std::chrono::seconds(5);  // what the end, and an abort, get in End()
 };
 
 // Owns a communicator that was created without blocking, so that every wait for it has a deadline
@@ -40,7 +40,7 @@ class NcclCommunicator {
   // All ranks call it. The unique id, or why rank 0 has none, travels by `share_id`. kTimeout: it
   // took longer than the patience; else what NCCL, `share_id` or options.lost said.
   static Result<std::unique_ptr<NcclCommunicator>> Create(
-      std::shared_ptr<const NcclLibrary> library, const ShareId& share_id,
+      std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& share_id,
       NcclCommunicatorOptions options);
   ~NcclCommunicator();  // End
   NcclCommunicator(const NcclCommunicator&) = delete;
@@ -62,14 +62,14 @@ class NcclCommunicator {
   void Abort(const Status& cause);
 
   // The end, in steps, so that those of several may go on at the same time; nothing else may be
-  // called afterwards. BeginEnd begins to finalise. AwaitEnd aborts, without waiting for that, what
+  // called afterwards. BeginShutdown begins to finalise. AwaitEnd aborts, without waiting for that, what
   // has not ended by `until`. End: false: NCCL is still at it; then it is left to itself, and may
   // use what it was given for ever.
-  void BeginEnd();
+  void BeginShutdown();
   void AwaitEnd(TimePoint until);
   bool End(TimePoint deadline);
   bool
-  End();  // all of it, with options.time_to_end for either wait (at most the patience at first)
+  End();  // all of it, with options.shutdown_timeout for either wait (at most the patience at first)
 
   // NCCL keeps `memory` registered for this communicator while the returned object lives; null
   // where the version cannot, or is told not to: the same on all ranks. kResource: it is this
@@ -99,7 +99,7 @@ class NcclCommunicator {
 
   const std::shared_ptr<const NcclLibrary> library_;
   const NcclCommunicatorOptions options_;
-  const std::shared_ptr<NcclComm> comm_;  // shared with registrations, and with its end
+  const std::shared_ptr<NcclHandle> comm_;  // shared with registrations, and with its end
   bool is_left_ = false;
 };
 

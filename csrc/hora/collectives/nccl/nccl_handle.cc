@@ -10,7 +10,7 @@
 
 namespace hora {
 
-NcclDraft::NcclDraft()
+NcclInitState::NcclInitState()
     : config{.size = sizeof(nccl::Config),
              .magic = nccl::kConfigMagic,
              .version = nccl::kConfigVersion,
@@ -21,22 +21,22 @@ NcclDraft::NcclDraft()
              .net_name = nullptr,
              .split_share = nccl::kUndefined} {}
 
-void NcclComm::Begin(std::shared_ptr<NcclDraft> draft) {
+void NcclHandle::Begin(std::shared_ptr<NcclInitState> draft) {
   comm_ = draft->comm;
   own_ = std::move(draft);
   begun_.store(true);
 }
 
-void NcclComm::FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline) {
+void NcclHandle::FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline) {
   if (word.load() == 0) FutexWait(word, 0, deadline);
 }
 
-Status NcclComm::failure() const {
+Status NcclHandle::failure() const {
   const std::lock_guard lock(failure_mutex_);
   return failure_;
 }
 
-void NcclComm::Lose(const Status& cause) {
+void NcclHandle::Lose(const Status& cause) {
   {
     const std::lock_guard lock(failure_mutex_);
     if (!failure_.ok()) return;
@@ -44,15 +44,15 @@ void NcclComm::Lose(const Status& cause) {
   }
   lost_.store(1);
   FutexWakeAll(lost_);
-  Aside(&NcclComm::AbortNow);
+  Aside(&NcclHandle::AbortNow);
 }
 
-void NcclComm::Finish() {
+void NcclHandle::Finish() {
   if (!begun_.load() || ending_.exchange(true) || is_lost()) return;
-  Aside(&NcclComm::FinishNow);
+  Aside(&NcclHandle::FinishNow);
 }
 
-bool NcclComm::AwaitEnd(TimePoint deadline) {
+bool NcclHandle::AwaitEnd(TimePoint deadline) {
   if (!begun_.load()) return true;
   while (ended_.load() == 0 && SteadyClock::Instance().Now() < deadline) {
     FutexSleep(ended_, deadline);
@@ -61,7 +61,7 @@ bool NcclComm::AwaitEnd(TimePoint deadline) {
 }
 
 // Without a thread to end it on it stays, and whoever awaits the end says so.
-void NcclComm::Aside(void (NcclComm::*end)()) {
+void NcclHandle::Aside(void (NcclHandle::*end)()) {
   if (!begun_.load()) return;
   {
     const std::lock_guard lock(aside_mutex_);
@@ -81,7 +81,7 @@ void NcclComm::Aside(void (NcclComm::*end)()) {
 
 // Nobody waits for the thread itself: at the end of the process, what it lets go of after the end
 // is known would go beside static destructors.
-void NcclComm::LeaveAside() {
+void NcclHandle::LeaveAside() {
   std::shared_ptr<const NcclLibrary> library;
   std::function<void()> enter;
   {
@@ -96,14 +96,14 @@ void NcclComm::LeaveAside() {
   FutexWakeAll(ended_);
 }
 
-void NcclComm::Ended() {
+void NcclHandle::Ended() {
   const std::lock_guard lock(aside_mutex_);
   has_ended_ = true;
 }
 
-void NcclComm::AbortNow() {
+void NcclHandle::AbortNow() {
   nccl::Comm comm = nullptr;
-  std::shared_ptr<NcclDraft> part;
+  std::shared_ptr<NcclInitState> part;
   {
     const Turn turn = TakeTurn();  // whoever is in a call comes back first: NCCL wants it so
     if (std::exchange(taken_, true)) return;
@@ -115,7 +115,7 @@ void NcclComm::AbortNow() {
   Ended();
 }
 
-void NcclComm::FinishNow() {
+void NcclHandle::FinishNow() {
   nccl::Result state = nccl::Result::kInProgress;
   for (bool begun = false; state == nccl::Result::kInProgress; begun = true) {
     if (begun) SleepUnlessLost(SteadyClock::Instance().Now() + kNcclNap);

@@ -18,12 +18,12 @@ namespace hora {
 inline constexpr Duration kNcclNap = std::chrono::microseconds(200);  // between questions to NCCL
 
 // What NCCL reads, and writes until the very end, while it makes a communicator.
-struct NcclDraft {
+struct NcclInitState {
   nccl::Comm comm = nullptr;
   nccl::Config config{};  // without blocking
   std::vector<int> leaving;
 
-  NcclDraft();
+  NcclInitState();
 };
 
 // Owns a communicator. One thread at a time calls NCCL through it: whoever has the turn. Its end is
@@ -31,10 +31,10 @@ struct NcclDraft {
 // kernel that never ends. Whoever waits does so with a deadline; what has not ended by then is left
 // to that thread, with the library and all that the communicator has. Any thread may call anything;
 // only TakeTurn and AwaitEnd block, nothing fails.
-class NcclComm : public std::enable_shared_from_this<NcclComm> {
+class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
   // `enter` is called by the thread of the end: it makes the device the thread's; may be empty.
-  NcclComm(std::shared_ptr<const NcclLibrary> library, std::function<void()> enter)
+  NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> enter)
       : library_(std::move(library)), enter_(std::move(enter)) {}
 
   const nccl::Api& api() const { return library_->api(); }
@@ -46,9 +46,9 @@ class NcclComm : public std::enable_shared_from_this<NcclComm> {
   // With a turn:
   nccl::Comm get() const { return is_over() ? nullptr : comm_; }  // null: lost, or it ends
   // NCCL has begun to make it. The draft lives as long.
-  void Begin(std::shared_ptr<NcclDraft> draft);
+  void Begin(std::shared_ptr<NcclInitState> draft);
   // NCCL makes a part of it, which an abort takes along; null: not any more.
-  void BeginPart(std::shared_ptr<NcclDraft> draft) { part_ = std::move(draft); }
+  void BeginPart(std::shared_ptr<NcclInitState> draft) { part_ = std::move(draft); }
 
   // Nobody is to call it any more; begins the abort, unless it ends already. The first cause stays.
   void Lose(const Status& cause);
@@ -63,7 +63,7 @@ class NcclComm : public std::enable_shared_from_this<NcclComm> {
 
  private:
   static void FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline);
-  void Aside(void (NcclComm::*end)());
+  void Aside(void (NcclHandle::*end)());
   void FinishNow();
   void AbortNow();
   void Ended();  // by a thread aside, of which the last one tells
@@ -80,8 +80,8 @@ class NcclComm : public std::enable_shared_from_this<NcclComm> {
   std::mutex turn_;
   nccl::Comm comm_ = nullptr;        // turn_
   bool taken_ = false;               // turn_; by the thread that ends it
-  std::shared_ptr<NcclDraft> own_;   // turn_
-  std::shared_ptr<NcclDraft> part_;  // turn_
+  std::shared_ptr<NcclInitState> own_;   // turn_
+  std::shared_ptr<NcclInitState> part_;  // turn_
 
   mutable std::mutex failure_mutex_;
   Status failure_;  // failure_mutex_

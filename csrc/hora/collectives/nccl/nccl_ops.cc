@@ -95,7 +95,7 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
 
 // Wide numbers are divided at the end, by NCCL itself where the divisor is what it takes. Narrow
 // ones are divided first: the sum of many could leave their range.
-NcclMoves::Scaling NcclMoves::ScalingOf() const {
+NcclOps::Scaling NcclOps::ScalingOf() const {
   const OpParams& params = call_.params;
   const DType dtype = ComponentOf(params.dtype);
   Scaling scaling{.before = {.from = dtype, .to = dtype}, .after = {.from = dtype, .to = dtype}};
@@ -110,7 +110,7 @@ NcclMoves::Scaling NcclMoves::ScalingOf() const {
   return scaling;
 }
 
-Result<std::byte*> NcclMoves::Memory(std::size_t bytes) {
+Result<std::byte*> NcclOps::Memory(std::size_t bytes) {
   if (memory_.Has(bytes, call_.fused)) return memory_.Reserve(bytes, call_.fused);
   const Result<bool> capturing = runtime_.IsCapturing(call_.stream);
   if (!capturing) return Fail(capturing.error());
@@ -122,21 +122,21 @@ Result<std::byte*> NcclMoves::Memory(std::size_t bytes) {
 }
 
 // A batch of several tensors may lie together on one rank, and apart on another.
-std::byte* NcclMoves::Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment) {
-  return call_.fused ? nullptr : InOnePiece(stream, 0, bytes, alignment);
+std::byte* NcclOps::Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment) {
+  return call_.fused ? nullptr : ContiguousDataOrNull(stream, 0, bytes, alignment);
 }
 
-std::byte* NcclMoves::Lying(std::vector<ByteStream>& streams, std::size_t alignment) {
-  std::byte* const data = call_.fused ? nullptr : OneAfterTheOther(streams);
+std::byte* NcclOps::Lying(std::vector<ByteStream>& streams, std::size_t alignment) {
+  std::byte* const data = call_.fused ? nullptr : AdjacentDataOrNull(streams);
   return reinterpret_cast<std::uintptr_t>(data) % alignment == 0 ? data : nullptr;
 }
 
-Status NcclMoves::CopyPieces(const std::vector<PieceCopy>& pieces, const ElementCopy& element) {
+Status NcclOps::CopyPieces(const std::vector<PieceCopy>& pieces, const ElementCopy& element) {
   if (pieces.empty()) return Status::Ok();
   return runtime_.CopyMany(pieces, element, call_.stream);
 }
 
-Status NcclMoves::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
+Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
   std::vector<PieceCopy> pieces;
   const std::size_t size = SizeOf(element.from);
   ForEachPair(from, to, 0, to.size(), [&](std::byte* source, std::byte* target, std::size_t bytes) {
@@ -145,7 +145,7 @@ Status NcclMoves::Copy(ByteStream& from, ByteStream& to, const ElementCopy& elem
   return CopyPieces(pieces, element);
 }
 
-Status NcclMoves::Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element) {
+Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element) {
   std::vector<PieceCopy> pieces;
   for (ByteStream& stream : from) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
@@ -158,7 +158,7 @@ Status NcclMoves::Pack(std::vector<ByteStream>& from, std::byte* to, const Eleme
   return CopyPieces(pieces, element);
 }
 
-Status NcclMoves::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
+Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
   std::vector<PieceCopy> pieces;
   for (ByteStream& stream : to) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
@@ -169,17 +169,17 @@ Status NcclMoves::Unpack(std::byte* from, std::vector<ByteStream>& to, const Ele
   return CopyPieces(pieces, element);
 }
 
-Status NcclMoves::ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element) {
+Status NcclOps::ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element) {
   if (!Changes(element) || bytes == 0) return Status::Ok();
   return CopyPieces({{data, data, bytes / SizeOf(element.from)}}, element);
 }
 
-Status NcclMoves::Neutral(std::byte* to, std::uint64_t bytes) {
+Status NcclOps::Neutral(std::byte* to, std::uint64_t bytes) {
   const NeutralElement neutral(call_.params.dtype, call_.params.reduce_op);
   return runtime_.Fill(to, neutral.bytes(), bytes / neutral.bytes().size(), call_.stream);
 }
 
-Status NcclMoves::Alone() {
+Status NcclOps::Alone() {
   const OpParams& params = call_.params;
   if (params.kind == OpKind::kBarrier || params.kind == OpKind::kJoin) return Status::Ok();
   ElementCopy element = Bytes();
@@ -193,7 +193,7 @@ Status NcclMoves::Alone() {
   return Copy(call_.inputs[0], call_.outputs[0], element);
 }
 
-Status NcclMoves::Allreduce(const NcclReduction& reduction) {
+Status NcclOps::Allreduce(const NcclReduction& reduction) {
   const std::uint64_t bytes = call_.bytes_per_rank[0];
   if (bytes == 0) return Status::Ok();
   const Scaling scaling = ScalingOf();
@@ -223,7 +223,7 @@ Status NcclMoves::Allreduce(const NcclReduction& reduction) {
                           : ScaleInPlace(work, bytes, scaling.after);
 }
 
-Status NcclMoves::Reducescatter(const NcclReduction& reduction) {
+Status NcclOps::Reducescatter(const NcclReduction& reduction) {
   const std::vector<std::uint64_t>& shares = call_.bytes_per_rank;
   const std::uint64_t total = TotalOf(shares);
   if (total == 0) return Status::Ok();
@@ -266,7 +266,7 @@ Status NcclMoves::Reducescatter(const NcclReduction& reduction) {
                           : ScaleInPlace(to, own, scaling.after);
 }
 
-Status NcclMoves::Allgather() {
+Status NcclOps::Allgather() {
   const std::vector<std::uint64_t>& shares = call_.bytes_per_rank;
   const std::uint64_t total = TotalOf(shares);
   if (total == 0) return Status::Ok();
@@ -302,7 +302,7 @@ Status NcclMoves::Allgather() {
   return lying == nullptr ? Unpack(to, call_.outputs, Bytes()) : Status::Ok();
 }
 
-Status NcclMoves::Broadcast() {
+Status NcclOps::Broadcast() {
   const std::uint64_t bytes = call_.bytes_per_rank[0];
   if (bytes == 0) return Status::Ok();
   const int root = call_.params.root_rank;
@@ -326,7 +326,7 @@ Status NcclMoves::Broadcast() {
   return lying != nullptr ? Status::Ok() : Unpack(data, streams, Bytes());
 }
 
-Status NcclMoves::Alltoall() {
+Status NcclOps::Alltoall() {
   if (TotalOf(call_.bytes_per_rank) == 0) return Status::Ok();
   // Own bytes are copied, but where there are no others NCCL gets them: it is called to be tried.
   const std::size_t self = call_.size == 1

@@ -44,9 +44,9 @@ class NcclFusionMemory {
 // called follows from what the ranks have agreed on alone, and so does whether it is registered
 // memory that they are called with: that of batches of several tensors. A single one goes where it
 // lies, or if it cannot, which is each rank's own business, through memory of that rank's own.
-class NcclMoves {
+class NcclOps {
  public:
-  NcclMoves(DeviceRuntime& runtime, NcclCommunicator* communicator, NcclFusionMemory& memory,
+  NcclOps(DeviceRuntime& runtime, NcclCommunicator* communicator, NcclFusionMemory& memory,
             CollectiveCall& call)
       : runtime_(runtime), communicator_(communicator), memory_(memory), call_(call) {}
 

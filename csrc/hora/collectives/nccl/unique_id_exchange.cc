@@ -21,7 +21,7 @@ Result<std::string> Find(Store& store, const std::string& key, const std::functi
 
 }  // namespace
 
-ShareId OverStore(std::shared_ptr<Store> store, std::string key, bool is_first,
+UniqueIdExchange ExchangeViaStore(std::shared_ptr<Store> store, std::string key, bool is_first,
                   std::function<Status()> lost) {
   return [store = std::move(store), key = std::move(key), is_first, lost = std::move(lost)](
              const std::string& mine, TimePoint deadline) -> Result<std::string> {

@@ -291,7 +291,7 @@ void Mailbox::Arm() const {
   }
 }
 
-void Mailbox::BeginParting() {
+void Mailbox::BeginShutdown() {
   const std::lock_guard lock(mutex_);
   is_parting_ = true;
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {

@@ -48,7 +48,7 @@ class Mailbox {
   std::size_t unsent() const { return unsent_.load(); }
 
   // Somebody has left: from now on, so has every rank whose stream ends.
-  void BeginParting();
+  void BeginShutdown();
   // Nothing more comes from that rank but what its stream holds, if there is one.
   void Leave(int peer);
   // Ends what is open, and all that comes later, with `cause`; tells the others.

@@ -16,13 +16,13 @@ Status Broken(int place) {
 
 }  // namespace
 
-BoardStream::BoardStream(std::shared_ptr<Board> board, int self, int other)
+ShmStream::ShmStream(std::shared_ptr<Board> board, int self, int other)
     : board_(std::move(board)),
       other_(other),
       outgoing_(board_->MessageRing(self, other)),
       incoming_(board_->MessageRing(other, self)) {}
 
-Result<std::size_t> BoardStream::Write(std::span<const std::byte> head,
+Result<std::size_t> ShmStream::Write(std::span<const std::byte> head,
                                        std::span<const std::byte> body) {
   const std::size_t taken = outgoing_.Write(head, body);
   if (outgoing_.broken()) return Fail(Broken(other_));
@@ -30,14 +30,14 @@ Result<std::size_t> BoardStream::Write(std::span<const std::byte> head,
   return taken;
 }
 
-Result<std::size_t> BoardStream::Read(std::span<std::byte> into) {
+Result<std::size_t> ShmStream::Read(std::span<std::byte> into) {
   const std::size_t given = incoming_.Read(into);
   if (incoming_.broken()) return Fail(Broken(other_));
   if (incoming_.writer_may_wait()) bell().Ring(/*urgent=*/false);
   return given;
 }
 
-void BoardStream::Close() {
+void ShmStream::Close() {
   outgoing_.Close();
   bell().Ring(/*urgent=*/false);
 }

@@ -9,10 +9,10 @@
 namespace hora {
 
 // Holds the board alive. Whoever writes or makes room rings the other rank's doorbell.
-class BoardStream final : public MessageStream {
+class ShmStream final : public MessageStream {
  public:
   // `self` and `other` are places on the board.
-  BoardStream(std::shared_ptr<Board> board, int self, int other);
+  ShmStream(std::shared_ptr<Board> board, int self, int other);
 
   Result<std::size_t> Write(std::span<const std::byte> head,
                             std::span<const std::byte> body) override;

@@ -14,15 +14,15 @@ constexpr std::size_t kPieceBytes = 256u << 10;
 
 }  // namespace
 
-ChannelStream::ChannelStream(Channel channel, std::shared_ptr<PeerNetwork> network,
+TcpStream::TcpStream(Channel channel, std::shared_ptr<PeerNetwork> network,
                              std::function<void()> wake)
     : channel_(std::move(channel)), network_(std::move(network)) {
   network_->Watch(channel_.fd(), std::move(wake));
 }
 
-ChannelStream::~ChannelStream() { network_->Unwatch(channel_.fd()); }
+TcpStream::~TcpStream() { network_->Unwatch(channel_.fd()); }
 
-Result<std::size_t> ChannelStream::Write(std::span<const std::byte> head,
+Result<std::size_t> TcpStream::Write(std::span<const std::byte> head,
                                          std::span<const std::byte> body) {
   const Result<bool> is_free = Flush();
   if (!is_free) return Fail(is_free.error());
@@ -36,7 +36,7 @@ Result<std::size_t> ChannelStream::Write(std::span<const std::byte> head,
   return head.size() + body.size();
 }
 
-Result<bool> ChannelStream::Flush() {
+Result<bool> TcpStream::Flush() {
   while (sent_ < unsent_.size()) {
     const Result<std::size_t> taken = channel_.Write(std::span(unsent_).subspan(sent_));
     if (!taken) return Fail(taken.error());
@@ -50,20 +50,20 @@ Result<bool> ChannelStream::Flush() {
   return is_free;
 }
 
-Result<std::size_t> ChannelStream::Read(std::span<std::byte> into) {
+Result<std::size_t> TcpStream::Read(std::span<std::byte> into) {
   const Result<std::size_t> got = channel_.Read(into);
   has_unread_.store(got && channel_.HasUnread());
   return got;
 }
 
-bool ChannelStream::can_write() const {
+bool TcpStream::can_write() const {
   return !has_unsent_.load() || IsReady(channel_.fd(), POLLOUT);
 }
 
-bool ChannelStream::can_read() const {
+bool TcpStream::can_read() const {
   return has_unread_.load() || IsReady(channel_.fd(), POLLIN);
 }
 
-void ChannelStream::Arm() { network_->Rearm(channel_.fd()); }
+void TcpStream::Arm() { network_->Rearm(channel_.fd()); }
 
 }  // namespace hora

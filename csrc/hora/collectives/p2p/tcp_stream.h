@@ -14,11 +14,11 @@ namespace hora {
 
 // Owns the channel, shares the network. What Write takes is copied first: a record may be under way
 // that promises bytes which the caller no longer has.
-class ChannelStream final : public MessageStream {
+class TcpStream final : public MessageStream {
  public:
   // `wake` is called on the network's thread after Arm.
-  ChannelStream(Channel channel, std::shared_ptr<PeerNetwork> network, std::function<void()> wake);
-  ~ChannelStream() override;
+  TcpStream(Channel channel, std::shared_ptr<PeerNetwork> network, std::function<void()> wake);
+  ~TcpStream() override;
 
   Result<std::size_t> Write(std::span<const std::byte> head,
                             std::span<const std::byte> body) override;

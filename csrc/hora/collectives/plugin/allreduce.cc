@@ -26,7 +26,7 @@ void UnifyNans(DType dtype, std::span<std::byte> bytes) {
 // ranks: each rank a slice, or, if it is little, everything.
 class PiecewiseAllreduce {
  public:
-  PiecewiseAllreduce(LibraryGroup& group, PluginStaging staging, CollectiveCall& call)
+  PiecewiseAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call)
       : group_(group),
         staging_(staging),
         call_(call),
@@ -73,7 +73,7 @@ class PiecewiseAllreduce {
   }
 
   Status ByLibrary(std::size_t at, std::size_t count) {
-    std::byte* direct = InOnePiece(output_, at, count, element_bytes_);
+    std::byte* direct = ContiguousDataOrNull(output_, at, count, element_bytes_);
     const std::span<std::byte> buffer =
         direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging_.second, count);
     std::byte* to = buffer.data();
@@ -110,7 +110,7 @@ class PiecewiseAllreduce {
   // This rank's operand, where it lies or in `memory`; null when it brings none.
   const std::byte* Operand(std::size_t at, std::size_t count, std::vector<std::byte>& memory) {
     if (!brings_) return nullptr;
-    if (const std::byte* direct = InOnePiece(call_.inputs[0], at, count)) return direct;
+    if (const std::byte* direct = ContiguousDataOrNull(call_.inputs[0], at, count)) return direct;
     const std::span<std::byte> room = EnsureCapacity(memory, count);
     call_.inputs[0].Gather(at, room);
     return room.data();
@@ -153,7 +153,7 @@ class PiecewiseAllreduce {
     Status status = group_.Alltoall(operand, brings_ ? slices : sends, operands, FromEach(own));
     if (!status.ok()) return status;
     ReduceInto(operands, operands, static_cast<std::size_t>(own));
-    std::byte* const direct = InOnePiece(output_, at, count);
+    std::byte* const direct = ContiguousDataOrNull(output_, at, count);
     std::byte* const results =
         direct != nullptr ? direct : EnsureCapacity(staging_.first, count).data();
     status = group_.Allgather(operands, results, slices);
@@ -172,7 +172,7 @@ class PiecewiseAllreduce {
     return bytes;
   }
 
-  LibraryGroup& group_;
+  PluginCommunicator& group_;
   PluginStaging staging_;
   CollectiveCall& call_;
   const ReduceSpec spec_;
@@ -183,7 +183,7 @@ class PiecewiseAllreduce {
 
 }  // namespace
 
-Status PluginAllreduce(LibraryGroup& group, PluginStaging staging, CollectiveCall& call) {
+Status PluginAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   return PiecewiseAllreduce(group, staging, call).Run();
 }
 

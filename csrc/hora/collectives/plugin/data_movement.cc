@@ -37,7 +37,7 @@ std::uint64_t BytesOfStep(const std::vector<EvenSplit>& shares, std::uint64_t st
 
 }  // namespace
 
-Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCall& call) {
+Status PluginAllgather(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(group.rank());
   std::uint64_t total = 0;
   for (const std::uint64_t bytes : call.bytes_per_rank) total += bytes;
@@ -48,16 +48,16 @@ Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCal
   for (std::uint64_t step = 0; step < steps; ++step) {
     const std::uint64_t received = BytesOfStep(shares, step, bytes);
     const std::size_t offset = shares[self].OffsetAt(step);
-    const std::byte* input = InOnePiece(call.inputs[0], offset, bytes[self]);
+    const std::byte* input = ContiguousDataOrNull(call.inputs[0], offset, bytes[self]);
     // An input that is this rank's part of the output would overlap it.
     const bool alias =
-        input != nullptr && input == InOnePiece(call.outputs[self], offset, bytes[self]);
+        input != nullptr && input == ContiguousDataOrNull(call.outputs[self], offset, bytes[self]);
     if (bytes[self] > 0 && (input == nullptr || alias)) {
       const std::span<std::byte> room = EnsureCapacity(staging.first, bytes[self]);
       call.inputs[0].Gather(offset, room);
       input = room.data();
     }
-    std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
+    std::byte* const direct = steps == 1 ? AdjacentDataOrNull(call.outputs) : nullptr;
     std::byte* const output =
         direct != nullptr ? direct : EnsureCapacity(staging.second, received).data();
     if (Status status = group.Allgather(input, output, bytes); !status.ok()) return status;
@@ -66,7 +66,7 @@ Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCal
   return Status::Ok();
 }
 
-Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall& call) {
+Status PluginAlltoall(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());
   const auto from_to = [&](std::size_t from, std::size_t to) {
@@ -91,10 +91,10 @@ Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall
   for (std::uint64_t step = 0; step < steps; ++step) {
     const std::uint64_t sending = BytesOfStep(sends, step, bytes_to);
     const std::uint64_t receiving = BytesOfStep(receives, step, bytes_from);
-    const std::byte* input = steps == 1 ? OneAfterTheOther(call.inputs) : nullptr;
+    const std::byte* input = steps == 1 ? AdjacentDataOrNull(call.inputs) : nullptr;
     if (input == nullptr)
       input = GatherStep(call.inputs, sends, step, EnsureCapacity(staging.first, sending));
-    std::byte* const direct = steps == 1 ? OneAfterTheOther(call.outputs) : nullptr;
+    std::byte* const direct = steps == 1 ? AdjacentDataOrNull(call.outputs) : nullptr;
     std::byte* const output =
         direct != nullptr ? direct : EnsureCapacity(staging.second, receiving).data();
     Status status = group.Alltoall(input, bytes_to, output, bytes_from);
@@ -104,18 +104,18 @@ Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall
   return Status::Ok();
 }
 
-Status PluginBroadcast(LibraryGroup& group, PluginStaging staging, CollectiveCall& call) {
+Status PluginBroadcast(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const bool is_root = group.rank() == call.params.root_rank;
   ByteStream& output = call.outputs[0];
   const std::uint64_t total = call.bytes_per_rank[0];
   for (std::uint64_t at = 0; at < total; at += staging.piece_bytes) {
     const auto count =
         static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging.piece_bytes));
-    std::byte* const direct = InOnePiece(output, at, count);
+    std::byte* const direct = ContiguousDataOrNull(output, at, count);
     const std::span<std::byte> buffer =
         direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging.first, count);
     // Where the root's output is its input, it is its own source.
-    if (is_root && (direct == nullptr || InOnePiece(call.inputs[0], at, count) != direct)) {
+    if (is_root && (direct == nullptr || ContiguousDataOrNull(call.inputs[0], at, count) != direct)) {
       call.inputs[0].Gather(at, buffer);
     }
     Status status = group.Broadcast(buffer, call.params.root_rank);

@@ -51,7 +51,7 @@ int GetFromStore(void* store, const char* key, void* value, std::size_t* bytes,
   return 0;
 }
 
-Status Run(LibraryGroup group, PluginStaging staging, CollectiveCall& call) {
+Status Run(PluginCommunicator group, PluginStaging staging, CollectiveCall& call) {
   switch (call.params.kind) {
     case OpKind::kAllreduce:
       return PluginAllreduce(group, staging, call);
@@ -109,7 +109,7 @@ PluginBackend::~PluginBackend() {
   if (group_ != nullptr) plugin_->destroy(group_);
 }
 
-bool PluginBackend::Supports(const OpParams& params) const { return CpuCan(params); }
+bool PluginBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
 void PluginBackend::Retune(const Tuning&) {}  // the library has its own
 
@@ -117,12 +117,12 @@ Status PluginBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   CheckCall(call, options_.rank, options_.size);
   if (options_.size == 1) {
-    RunAlone(call);
+    RunSingleRank(call);
     return Status::Ok();
   }
   const std::size_t piece_bytes = std::max<std::size_t>(options_.piece_bytes / 64 * 64, 64);
   if (links() != nullptr) links_.Begin(ToString(call.params.kind));
-  const Status status = Run(LibraryGroup(plugin_, group_, options_.rank, options_.size),
+  const Status status = Run(PluginCommunicator(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, piece_bytes}, call);
   if (!status.ok()) {
     failure_ = Error(status, "rank {} in group '{}': {}", options_.names.Of(options_.rank),

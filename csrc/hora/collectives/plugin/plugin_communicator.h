@@ -17,9 +17,9 @@ namespace hora {
 
 // Borrows the group. All ranks call alike. Blocks until this rank's part is done; not OK: the group
 // is lost. One thread at a time.
-class LibraryGroup {
+class PluginCommunicator {
  public:
-  LibraryGroup(const hora_plugin* plugin, void* group, int rank, int size)
+  PluginCommunicator(const hora_plugin* plugin, void* group, int rank, int size)
       : plugin_(plugin), group_(group), rank_(rank), size_(size) {}
 
   int rank() const { return rank_; }
@@ -53,10 +53,10 @@ struct PluginStaging {
 };
 
 // The operations; `call` has been checked and has several ranks.
-Status PluginAllreduce(LibraryGroup& group, PluginStaging staging, CollectiveCall& call);
-Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, CollectiveCall& call);
-Status PluginAllgather(LibraryGroup& group, PluginStaging staging, CollectiveCall& call);
-Status PluginAlltoall(LibraryGroup& group, PluginStaging staging, CollectiveCall& call);
-Status PluginBroadcast(LibraryGroup& group, PluginStaging staging, CollectiveCall& call);
+Status PluginAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
+Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
+Status PluginAllgather(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
+Status PluginAlltoall(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
+Status PluginBroadcast(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
 
 }  // namespace hora

@@ -8,7 +8,7 @@ namespace hora {
 
 // An alltoall brings to each rank its part from everybody, a share of it a step, and hora's kernels
 // reduce it in the order of the ranks.
-Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, CollectiveCall& call) {
+Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());
   std::uint64_t sent = 0;  // by every rank
@@ -33,7 +33,7 @@ Status PluginReducescatter(LibraryGroup& group, PluginStaging staging, Collectiv
       sending += sends[rank];
     }
     const std::size_t count = sends[self];
-    const std::byte* input = steps == 1 ? OneAfterTheOther(call.inputs) : nullptr;
+    const std::byte* input = steps == 1 ? AdjacentDataOrNull(call.inputs) : nullptr;
     if (input == nullptr) {
       std::byte* to = EnsureCapacity(staging.first, sending).data();
       input = to;

@@ -17,7 +17,7 @@ class Allgather {
         call_(call),
         longest_(Chunks::Of(*std::ranges::max_element(call.bytes_per_rank), windows.chunk_bytes())),
         past_caches_(std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end()) >=
-                     kPastCachesBytes),
+                     kNonTemporalMinBytes),
         first_(windows.Begin("allgather", longest_.count)) {}
 
   // Every rank says at every step that it has placed its part, even when it has nothing left: that

@@ -34,7 +34,7 @@ class Alltoall {
         call_(call),
         size_(windows.size()),
         chunks_(Chunks::Of(LongestString(call), windows.chunk_bytes())),
-        past_caches_(Received() >= kPastCachesBytes),
+        past_caches_(Received() >= kNonTemporalMinBytes),
         first_(windows.Begin("alltoall", chunks_.count)) {
     for (int distance = 1; distance < size_; ++distance) {
       begins_.push_back(BeginAt(SourceAt(distance), distance));

@@ -28,7 +28,7 @@ Status Receive(StagingWindows& windows, CollectiveCall& call, const Chunks& chun
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
     if (Status status = windows.AwaitCopied(root, first + k); !status.ok()) return status;
     const std::span<const std::byte> window{windows.Window(root, first + k), chunks.BytesAt(k)};
-    if (chunks.total >= kPastCachesBytes) {
+    if (chunks.total >= kNonTemporalMinBytes) {
       ScatterNonTemporal(call.outputs[0], chunks.Offset(k), window);
     } else {
       call.outputs[0].Scatter(chunks.Offset(k), window);

@@ -65,15 +65,15 @@ LineOrder Try() {
   const auto time_of = [&](LineOrder order) {
     from.swap(to);
     const TimePoint began = Now();
-    CopyPastCaches(order, to.get(), from.get(), kBytes);
+    CopyNonTemporal(order, to.get(), from.get(), kBytes);
     return Now() - began;
   };
   int wins = 0;
   for (int round = 0; round < kRounds; ++round) {
     const Duration in_order = time_of(LineOrder::kSequential);
-    if (time_of(LineOrder::kPagesByTurns) < in_order * 19 / 20) ++wins;
+    if (time_of(LineOrder::kInterleavedPages) < in_order * 19 / 20) ++wins;
   }
-  return wins > kRounds / 2 ? LineOrder::kPagesByTurns : LineOrder::kSequential;
+  return wins > kRounds / 2 ? LineOrder::kInterleavedPages : LineOrder::kSequential;
 }
 
 #endif
@@ -89,13 +89,13 @@ LineOrder FasterLineOrder() {
 #endif
 }
 
-void CopyPastCaches(LineOrder order, std::byte* to, const std::byte* from, std::size_t count) {
+void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std::size_t count) {
 #if defined(__SSE2__)
   const std::size_t head = (kLine - reinterpret_cast<std::uintptr_t>(to) % kLine) % kLine;
   if (count >= head + kLine) {
     std::memcpy(to, from, head);
     std::size_t at = head;
-    if (order == LineOrder::kPagesByTurns) {
+    if (order == LineOrder::kInterleavedPages) {
       at += StreamPagesByTurns(to + at, from + at, count - at);
     }
     at += StreamInOrder(to + at, from + at, count - at);
@@ -110,14 +110,14 @@ void CopyPastCaches(LineOrder order, std::byte* to, const std::byte* from, std::
   std::memcpy(to, from, count);
 }
 
-void CopyPastCaches(std::byte* to, const std::byte* from, std::size_t count) {
-  CopyPastCaches(FasterLineOrder(), to, from, count);
+void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count) {
+  CopyNonTemporal(FasterLineOrder(), to, from, count);
 }
 
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
   stream.ForEachSegment(offset, from.size(), [&next](std::span<std::byte> piece) {
-    CopyPastCaches(piece.data(), next, piece.size());
+    CopyNonTemporal(piece.data(), next, piece.size());
     next += piece.size();
   });
 }
@@ -125,7 +125,7 @@ void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const 
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset,
                              std::size_t count) {
   ForEachPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
-    if (source != target) CopyPastCaches(target, source, bytes);
+    if (source != target) CopyNonTemporal(target, source, bytes);
   });
 }
 

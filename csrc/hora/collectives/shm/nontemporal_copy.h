@@ -20,18 +20,18 @@ namespace hora {
 inline constexpr std::size_t kPrefetchMinBytes = 2u << 20;
 
 // Results from here on are out of the cache before anybody reads them.
-inline constexpr std::size_t kPastCachesBytes = 16u << 20;
+inline constexpr std::size_t kNonTemporalMinBytes = 16u << 20;
 
 // The order in which lines are written around the caches. Processors differ by factors: some fetch
 // ahead in several pages at once, others write slowly to more than one.
-enum class LineOrder : std::uint8_t { kPagesByTurns, kSequential };
+enum class LineOrder : std::uint8_t { kInterleavedPages, kSequential };
 // The faster one here, by a trial of some milliseconds when somebody first asks.
 LineOrder FasterLineOrder();
 
 // memcpy that writes around the caches: lines that are only written need not be read first, and
 // nothing that is needed sooner makes room for them.
-void CopyPastCaches(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
-void CopyPastCaches(std::byte* to, const std::byte* from, std::size_t count);
+void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
+void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count);
 // ByteStream::Scatter, and CopyPieces, that do.
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from);
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);

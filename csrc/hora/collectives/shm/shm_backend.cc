@@ -33,7 +33,7 @@ ShmBackend::ShmBackend(std::shared_ptr<Board> board, ShmLaneOptions options)
       direct_(windows_, options.direct_copy_bytes),
       reduce_(windows_.size()) {}
 
-bool ShmBackend::Supports(const OpParams& params) const { return CpuCan(params); }
+bool ShmBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
 void ShmBackend::Retune(const Tuning& tuning) {
   windows_.set_chunk_bytes(tuning.chunk_bytes);

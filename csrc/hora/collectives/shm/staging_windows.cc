@@ -29,7 +29,7 @@ inline void PrefetchForWriting(const std::byte* line) {
 
 }  // namespace
 
-std::uint64_t DirectCopyBytesHere() {
+std::uint64_t DefaultDirectCopyBytes() {
 #if defined(__x86_64__)
   if (__builtin_cpu_is("amd")) return std::numeric_limits<std::uint64_t>::max();
 #endif
@@ -55,7 +55,7 @@ bool StagingWindows::Peer::HasReleased(std::uint64_t count) {
 StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
     : board_(std::move(board)),
       options_(std::move(options)),
-      interruptible_(static_cast<bool>(options_.interruption.wanted)),
+      interruptible_(static_cast<bool>(options_.preemption.wanted)),
       window_bytes_(board_->window_bytes(options_.lane) / 64 * 64),
       peers_(static_cast<std::size_t>(board_->size())) {
   Check(self() >= 0 && self() < board_->size(), "the rank has a place on the board");
@@ -89,7 +89,7 @@ std::byte* StagingWindows::Window(int rank, std::uint64_t step) const {
 }
 
 Status StagingWindows::GiveWay() {
-  return MustGiveWay() ? options_.interruption.give_way() : Status::Ok();
+  return MustGiveWay() ? options_.preemption.yield() : Status::Ok();
 }
 
 Status StagingWindows::Acquire(std::uint64_t step) {
@@ -198,7 +198,7 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
     status = board_->Await(self(), options_.wait, deadline,
                            [&] { return all_ready() || MustGiveWay(); });
     if (!status.ok() || all_ready()) break;
-    status = options_.interruption.give_way();
+    status = options_.preemption.yield();
   }
   if (status.code() != StatusCode::kTimeout) return status;
   std::vector<int> lagging;

@@ -22,7 +22,7 @@ inline constexpr std::size_t kLineBytes = sizeof(InlineLine::payload);
 // In what the rank that sends most sends to others. Below, two meetings and a call of the kernel
 // cost more than a second copy; on AMD's processors they always do.
 inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
-std::uint64_t DirectCopyBytesHere();
+std::uint64_t DefaultDirectCopyBytes();
 
 // One rank's end of a lane.
 struct ShmLaneOptions {
@@ -31,9 +31,9 @@ struct ShmLaneOptions {
   WaitPolicy wait;
   SharedTimeout patience = std::chrono::seconds(300);  // for a peer in the middle of a collective
   RankMap names;                                // of the board's ranks, for errors
-  Interruption interruption;                      // may be empty
+  PreemptionHooks preemption;                      // may be empty
   // From here on ranks read each other's memory, where they may.
-  std::uint64_t direct_copy_bytes = DirectCopyBytesHere();
+  std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
 };
 
 // Collectives run in steps. Steps are numbered through the life of a lane, all ranks number them
@@ -123,7 +123,7 @@ class StagingWindows {
   Status AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last, Ready ready);
   void NoteCore() const;
   void StepAside(int first, int last) const;
-  bool MustGiveWay() const { return interruptible_ && options_.interruption.wanted(); }
+  bool MustGiveWay() const { return interruptible_ && options_.preemption.wanted(); }
   Status Stalled(std::string_view phase, std::uint64_t step, const std::vector<int>& lagging) const;
 
   std::shared_ptr<Board> board_;

@@ -19,7 +19,7 @@ struct StagingOptions {
   std::size_t piece_bytes = 4u << 20;             // at most; equal on all ranks
   Duration patience = std::chrono::seconds(300);  // for one piece to be copied
   std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
-  Interruption interruption;                      // may be empty
+  PreemptionHooks preemption;                      // may be empty
 };
 
 // For GPUs where NCCL is missing or cannot go, as where ranks share one. A backend of host memory

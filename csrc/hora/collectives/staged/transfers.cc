@@ -168,8 +168,8 @@ Status Transfers::Await(const StagingArea& area) {
     if (options_.lost) {
       if (Status ended = options_.lost(); !ended.ok()) return ended;
     }
-    if (options_.interruption.wanted && options_.interruption.wanted()) {
-      if (Status ended = options_.interruption.give_way(); !ended.ok()) return ended;
+    if (options_.preemption.wanted && options_.preemption.wanted()) {
+      if (Status ended = options_.preemption.yield(); !ended.ok()) return ended;
     }
     if (now < deadline) continue;
     return OfDevice(Error(StatusCode::kStalled,

@@ -169,8 +169,8 @@ Result<bool> TcpExchange::ReceiveSome(Peer& peer) {
 }
 
 Result<bool> TcpExchange::GiveWay() {
-  if (!options_.interruption.wanted || !options_.interruption.wanted()) return false;
-  if (Status status = options_.interruption.give_way(); !status.ok()) {
+  if (!options_.preemption.wanted || !options_.preemption.wanted()) return false;
+  if (Status status = options_.preemption.yield(); !status.ok()) {
     return hora::Fail(std::move(status));
   }
   return true;
@@ -196,7 +196,7 @@ Status TcpExchange::Broken(int peer, const Status& cause) {
   for (const Peer& other : peers_) {
     if (other.channel) other.channel->Abort();
   }
-  if (Status why = AwaitCauseOfLoss(options_.lost); !why.ok()) return why;
+  if (Status why = WaitForAbortReason(options_.lost); !why.ok()) return why;
   return Error(
       StatusCode::kPeerFailed,
       "{}: rank {} has lost its connection with rank {}: {}. Look at what that rank or its "

@@ -45,7 +45,7 @@ TcpBackend::TcpBackend(std::vector<std::optional<Channel>> channels, TcpBackendO
 
 TcpBackend::~TcpBackend() = default;
 
-bool TcpBackend::Supports(const OpParams& params) const { return CpuCan(params); }
+bool TcpBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
 void TcpBackend::Retune(const Tuning& /*tuning*/) {}  // what it has is of shared memory
 
@@ -55,7 +55,7 @@ Status TcpBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
   CheckCall(call, state_->exchange().rank(), state_->exchange().size());
   if (call.size == 1) {
-    RunAlone(call);
+    RunSingleRank(call);
     return Status::Ok();
   }
   failure_ = state_->Run(call);

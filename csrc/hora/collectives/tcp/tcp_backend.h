@@ -22,7 +22,7 @@ struct TcpBackendOptions {
   WaitPolicy wait;                                // before it sleeps in poll(2)
   SharedTimeout patience = std::chrono::seconds(300);  // without a byte from a peer that owes one
   std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
-  Interruption interruption;                      // may be empty
+  PreemptionHooks preemption;                      // may be empty
 };
 
 // Owns the channels. Small reductions gather all operands on every rank (at once, or doubling what

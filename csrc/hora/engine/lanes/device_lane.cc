@@ -72,17 +72,17 @@ DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<RankDevice> devi
 
 DeviceLane::~DeviceLane() {
   const TimePoint now = Now();
-  BeginEnd();
-  AwaitEnd(now + time_to_end() / 2);
-  Close(now + time_to_end());
+  BeginShutdown();
+  AwaitEnd(now + shutdown_timeout() / 2);
+  Close(now + shutdown_timeout());
 }
 
-Duration DeviceLane::time_to_end() const { return std::min(kLongestEnd, options_.patience / 2); }
+Duration DeviceLane::shutdown_timeout() const { return std::min(kLongestEnd, options_.patience / 2); }
 
-void DeviceLane::BeginEnd() {
+void DeviceLane::BeginShutdown() {
   is_closed_ = true;
   const std::shared_ptr<Opened> opened = this->opened();
-  if (opened != nullptr && opened->nccl != nullptr) opened->nccl->BeginEnd();
+  if (opened != nullptr && opened->nccl != nullptr) opened->nccl->BeginShutdown();
 }
 
 void DeviceLane::AwaitEnd(TimePoint until) {
@@ -169,7 +169,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
   Opened& opened = *opening.opened;
   std::unique_ptr<NcclBackend> nccl;
   if (opening.communicator != nullptr) {
-    NcclBackendOptions options{.call_alone = options_.config.nccl_alone,
+    NcclBackendOptions options{.call_for_single_rank = options_.config.nccl_alone,
                                .make_room = [device = device_] { device->MakeMemoryRoom(); }};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,
                                          std::move(opening.communicator), std::move(options));
@@ -196,7 +196,7 @@ std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBack
                          .names = std::move(names),
                          .patience = options_.patience,
                          .lost = options_.lost,
-                         .interruption = options_.interruption};
+                         .preemption = options_.preemption};
   // A copy down may wait for what NCCL will never do.
   if (opened.nccl != nullptr) options.lost = [nccl = opened.nccl] { return nccl->Check(); };
   return std::make_unique<StagedBackend>(opened.runtime, opened.index, device_->pinned(), inner,
@@ -251,7 +251,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
             runtime->ExchangeCaptureMode(
                 CaptureMode::kRelaxed);  // the thread has nothing else to do
           },
-      .time_to_end = time_to_end() / 2};
+      .shutdown_timeout = shutdown_timeout() / 2};
   std::string key = "nccl/" + options_.key;
   if (opening.choice.route == DeviceRoute::kLayers) {
     const int host = layout.host_of(options_.rank);
@@ -260,13 +260,13 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     group.names = options_.names.Subset(layout.ranks_of(host));
     key += fmt::format(".{}", host);
   }
-  ShareId share = [this](const std::string& mine, TimePoint) -> Result<std::string> {
+  UniqueIdExchange share = [this](const std::string& mine, TimePoint) -> Result<std::string> {
     Result<std::vector<std::string>> said = Exchange(mine);
     if (!said) return Fail(std::move(said.error()));
     return std::move(said->front());
   };
   if (options_.store != nullptr) {
-    share = OverStore(options_.store, std::move(key), group.rank == 0, options_.lost);
+    share = ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.lost);
   }
   const CurrentDevice current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
@@ -315,7 +315,7 @@ void DeviceLane::LogChoice(const Opening& opening) const {
 }
 
 Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view mine) {
-  static_assert(DeviceCard::kBytes >= kMaxSharedIdBytes);
+  static_assert(DeviceCard::kBytes >= kMaxUniqueIdMessageBytes);
   return ExchangeOnLane(host_, options_.rank, options_.layout.size(), mine, DeviceCard::kBytes);
 }
 

@@ -46,7 +46,7 @@ struct DeviceLaneOptions {
   DeviceConfig config;
   Duration patience{};
   std::function<Status()> lost;  // not OK: why the set has ended
-  Interruption interruption;
+  PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host: NCCL's id goes through `host`
   bool flat = false;             // HORA_BACKEND: nothing is to go in layers
   // What has the hosts as its ranks, for memory of the host; null in a rank without a part in it.
@@ -64,7 +64,7 @@ class DeviceLane {
   // `host` does the same lane's operations on host memory; it and options.across outlive this.
   DeviceLane(CollectiveBackend& host, std::shared_ptr<RankDevice> device,
              DeviceLaneOptions options);
-  ~DeviceLane();  // Close, within `time_to_end`
+  ~DeviceLane();  // Close, within `shutdown_timeout`
   DeviceLane(const DeviceLane&) = delete;
   DeviceLane& operator=(const DeviceLane&) = delete;
 
@@ -104,14 +104,14 @@ class DeviceLane {
   void Abort(const Status& cause);
 
   // The end, in steps, so that several lanes come to theirs at the same time. Open, and what
-  // follows it, fail with kShutDown from BeginEnd on, which does not wait. AwaitEnd aborts what the
+  // follows it, fail with kShutDown from BeginShutdown on, which does not wait. AwaitEnd aborts what the
   // device has not come to the end of by `until`. Close gives back stream, buffers and
   // communicator, once the device is past all of it. False: it is not by the deadline, and may be
   // at it for ever; all of it stays, and a warning says so.
-  void BeginEnd();
+  void BeginShutdown();
   void AwaitEnd(TimePoint until);
   bool Close(TimePoint deadline);
-  Duration time_to_end() const;  // what all of that should get, the first half before the abort
+  Duration shutdown_timeout() const;  // what all of that should get, the first half before the abort
 
  private:
   struct Opened;   // what there is once it is open

@@ -36,7 +36,7 @@ P2pLane::P2pLane(const ProcessSetOptions& options)
   for (const int peer : options.layout.ranks_of(host)) {
     if (peer == rank_) continue;
     mailbox_.Connect(peer,
-                     std::make_unique<BoardStream>(options.board, rank_ - first, peer - first));
+                     std::make_unique<ShmStream>(options.board, rank_ - first, peer - first));
   }
 }
 
@@ -112,7 +112,7 @@ void P2pLane::Leave(int rank) {
     const std::lock_guard lock(mutex_);
     if (network_ == nullptr || rank == rank_ || !left_.insert(rank).second) return;
   }
-  mailbox_.BeginParting();
+  mailbox_.BeginShutdown();
   // Else whoever connects finds out whether something has come from it before.
   if (mailbox_.is_connected(rank)) mailbox_.Leave(rank);
 }
