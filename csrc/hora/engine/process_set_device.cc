@@ -19,7 +19,7 @@ void ProcessSet::CloseDevices() {
   const TimePoint now = SteadyClock::Instance().Now();
   const Duration shutdown_timeout = ordered_.device().shutdown_timeout();
   for (DeviceLane* const lane : lanes) lane->BeginShutdown();
-  for (DeviceLane* const lane : lanes) lane->AwaitEnd(now + shutdown_timeout / 2);
+  for (DeviceLane* const lane : lanes) lane->AwaitShutdown(now + shutdown_timeout / 2);
   bulk_.CloseDevice(now + shutdown_timeout);
   ordered_.device().Close(now + shutdown_timeout);
 }

@@ -109,7 +109,7 @@ void NcclBackend::Abort(const Status& cause) { state_->communicator().Abort(caus
 
 void NcclBackend::BeginShutdown() { state_->communicator().BeginShutdown(); }
 
-void NcclBackend::AwaitEnd(TimePoint until) { state_->communicator().AwaitEnd(until); }
+void NcclBackend::AwaitShutdown(TimePoint until) { state_->communicator().AwaitShutdown(until); }
 
 bool NcclBackend::End(TimePoint deadline) { return state_->communicator().End(deadline); }
 

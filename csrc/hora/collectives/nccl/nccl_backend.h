@@ -47,7 +47,7 @@ class NcclBackend final : public CollectiveBackend {
   void Abort(const Status& cause);
   // As NcclCommunicator's; false: NCCL may be at it for ever, and the backend must stay as well.
   void BeginShutdown();
-  void AwaitEnd(TimePoint until);
+  void AwaitShutdown(TimePoint until);
   bool End(TimePoint deadline);
 
  private:

@@ -116,15 +116,15 @@ NcclCommunicator::~NcclCommunicator() { End(); }
 bool NcclCommunicator::End() {
   const auto now = [] { return SteadyClock::Instance().Now(); };
   BeginShutdown();
-  AwaitEnd(now() + std::min(options_.shutdown_timeout, options_.patience));
+  AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.patience));
   return End(now() + options_.shutdown_timeout);
 }
 
 void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
 
-void NcclCommunicator::AwaitEnd(TimePoint until) {
+void NcclCommunicator::AwaitShutdown(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
-  while (!is_left_ && !comm_->is_lost() && !comm_->AwaitEnd(std::min(until, now() + kGlance))) {
+  while (!is_left_ && !comm_->is_lost() && !comm_->AwaitShutdown(std::min(until, now() + kGlance))) {
     const Status lost = options_.lost ? options_.lost() : Status::Ok();
     if (!lost.ok()) {
       Abort(lost);
@@ -136,7 +136,7 @@ void NcclCommunicator::AwaitEnd(TimePoint until) {
 
 bool NcclCommunicator::End(TimePoint deadline) {
   if (is_left_) return false;
-  if (comm_->AwaitEnd(deadline)) return true;
+  if (comm_->AwaitShutdown(deadline)) return true;
   is_left_ = true;
   Log(LogLevel::kWarning, options_.names.Of(options_.rank),
       fmt::format("{}; NCCL does not come to an end of it, so that is left to itself with all it "

@@ -62,11 +62,11 @@ class NcclCommunicator {
   void Abort(const Status& cause);
 
   // The end, in steps, so that those of several may go on at the same time; nothing else may be
-  // called afterwards. BeginShutdown begins to finalise. AwaitEnd aborts, without waiting for that, what
+  // called afterwards. BeginShutdown begins to finalise. AwaitShutdown aborts, without waiting for that, what
   // has not ended by `until`. End: false: NCCL is still at it; then it is left to itself, and may
   // use what it was given for ever.
   void BeginShutdown();
-  void AwaitEnd(TimePoint until);
+  void AwaitShutdown(TimePoint until);
   bool End(TimePoint deadline);
   bool
   End();  // all of it, with options.shutdown_timeout for either wait (at most the patience at first)

@@ -52,7 +52,7 @@ void NcclHandle::Finish() {
   Aside(&NcclHandle::FinishNow);
 }
 
-bool NcclHandle::AwaitEnd(TimePoint deadline) {
+bool NcclHandle::AwaitShutdown(TimePoint deadline) {
   if (!begun_.load()) return true;
   while (ended_.load() == 0 && SteadyClock::Instance().Now() < deadline) {
     FutexSleep(ended_, deadline);

@@ -30,7 +30,7 @@ struct NcclInitState {
 // a thread of its own, since NCCL's knows no deadline: finalize, destroy and abort may wait for a
 // kernel that never ends. Whoever waits does so with a deadline; what has not ended by then is left
 // to that thread, with the library and all that the communicator has. Any thread may call anything;
-// only TakeTurn and AwaitEnd block, nothing fails.
+// only TakeTurn and AwaitShutdown block, nothing fails.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
   // `enter` is called by the thread of the end: it makes the device the thread's; may be empty.
@@ -59,7 +59,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
 
   // Begins the orderly end, which waits for streams and graphs.
   void Finish();
-  bool AwaitEnd(TimePoint deadline);  // false: not yet
+  bool AwaitShutdown(TimePoint deadline);  // false: not yet
 
  private:
   static void FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline);

@@ -73,7 +73,7 @@ DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<RankDevice> devi
 DeviceLane::~DeviceLane() {
   const TimePoint now = Now();
   BeginShutdown();
-  AwaitEnd(now + shutdown_timeout() / 2);
+  AwaitShutdown(now + shutdown_timeout() / 2);
   Close(now + shutdown_timeout());
 }
 
@@ -85,12 +85,12 @@ void DeviceLane::BeginShutdown() {
   if (opened != nullptr && opened->nccl != nullptr) opened->nccl->BeginShutdown();
 }
 
-void DeviceLane::AwaitEnd(TimePoint until) {
+void DeviceLane::AwaitShutdown(TimePoint until) {
   const std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr || opened->nccl == nullptr) return;  // nothing can be aborted
   if (!IsPast(*opened, until)) opened->nccl->Abort(Closed());
   // Streams of the callers may have operations of NCCL's besides.
-  opened->nccl->AwaitEnd(until);
+  opened->nccl->AwaitShutdown(until);
 }
 
 bool DeviceLane::Close(TimePoint deadline) {

@@ -104,12 +104,12 @@ class DeviceLane {
   void Abort(const Status& cause);
 
   // The end, in steps, so that several lanes come to theirs at the same time. Open, and what
-  // follows it, fail with kShutDown from BeginShutdown on, which does not wait. AwaitEnd aborts what the
+  // follows it, fail with kShutDown from BeginShutdown on, which does not wait. AwaitShutdown aborts what the
   // device has not come to the end of by `until`. Close gives back stream, buffers and
   // communicator, once the device is past all of it. False: it is not by the deadline, and may be
   // at it for ever; all of it stays, and a warning says so.
   void BeginShutdown();
-  void AwaitEnd(TimePoint until);
+  void AwaitShutdown(TimePoint until);
   bool Close(TimePoint deadline);
   Duration shutdown_timeout() const;  // what all of that should get, the first half before the abort
 
