@@ -81,7 +81,7 @@ TEST_F(NcclHangs, AnAbortIsKnownAtOnceAndLeftToItself) {
   const Status status = ranks_[0]->Check();
   ExpectSays(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
   EXPECT_EQ(PutSum(0), status);
-  EXPECT_FALSE(ranks_[0]->End()) << "NCCL may still use what it has";
+  EXPECT_FALSE(ranks_[0]->Shutdown()) << "NCCL may still use what it has";
   ranks_.clear();
   EXPECT_EQ(control_.communicators, 1);
   control_.faults.end.abort_hangs = false;
@@ -118,9 +118,9 @@ TEST_F(NcclHangs, AnOrderlyEndIsLeftToItselfToo) {
   Make(2);
   control_.faults.rank = 1;
   control_.faults.end.finalize_hangs = true;
-  EXPECT_TRUE(ranks_[0]->End());
-  EXPECT_FALSE(ranks_[1]->End());
-  EXPECT_FALSE(ranks_[1]->End()) << "and waits no more";
+  EXPECT_TRUE(ranks_[0]->Shutdown());
+  EXPECT_FALSE(ranks_[1]->Shutdown());
+  EXPECT_FALSE(ranks_[1]->Shutdown()) << "and waits no more";
   EXPECT_EQ(aborts(), 0) << "nobody else calls NCCL meanwhile";
 }
 
@@ -173,7 +173,7 @@ TEST_F(NcclHangs, AnAbortWaitsForWhoeverIsInACall) {
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "it does not wait either";
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   ExpectSays(ranks_[0]->Check(), StatusCode::kStalled, {"it takes too long"});
-  EXPECT_FALSE(ranks_[0]->End());
+  EXPECT_FALSE(ranks_[0]->Shutdown());
   EXPECT_EQ(aborts(), 0);
   leaves.count_down();
   EXPECT_TRUE(calling.get().ok()) << "was taken before";

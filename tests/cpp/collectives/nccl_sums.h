@@ -68,7 +68,7 @@ class NcclSums : public NcclCommunicatorTest {
       all.push_back(OptionsOf(rank, size));
       all.back().call_timeout = call_patience_;
       all.back().shutdown_timeout = rank == 0 ? time_to_end_of_0_.value_or(time_to_end_) : time_to_end_;
-      all.back().enter = [this] { ++ends_; };
+      all.back().set_device = [this] { ++ends_; };
       all.back().lost = [this] {
         return lost_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();
       };

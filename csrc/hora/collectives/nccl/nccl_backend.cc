@@ -111,6 +111,6 @@ void NcclBackend::BeginShutdown() { state_->communicator().BeginShutdown(); }
 
 void NcclBackend::AwaitShutdown(TimePoint until) { state_->communicator().AwaitShutdown(until); }
 
-bool NcclBackend::End(TimePoint deadline) { return state_->communicator().End(deadline); }
+bool NcclBackend::Shutdown(TimePoint deadline) { return state_->communicator().Shutdown(deadline); }
 
 }  // namespace hora

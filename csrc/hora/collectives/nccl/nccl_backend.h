@@ -48,7 +48,7 @@ class NcclBackend final : public CollectiveBackend {
   // As NcclCommunicator's; false: NCCL may be at it for ever, and the backend must stay as well.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
-  bool End(TimePoint deadline);
+  bool Shutdown(TimePoint deadline);
 
  private:
   class State;

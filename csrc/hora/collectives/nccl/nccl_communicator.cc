@@ -109,15 +109,15 @@ NcclCommunicator::NcclCommunicator(std::shared_ptr<const NcclLibrary> library,
                                    NcclCommunicatorOptions options)
     : library_(std::move(library)),
       options_(std::move(options)),
-      comm_(std::make_shared<NcclHandle>(library_, options_.enter)) {}
+      comm_(std::make_shared<NcclHandle>(library_, options_.set_device)) {}
 
-NcclCommunicator::~NcclCommunicator() { End(); }
+NcclCommunicator::~NcclCommunicator() { Shutdown(); }
 
-bool NcclCommunicator::End() {
+bool NcclCommunicator::Shutdown() {
   const auto now = [] { return SteadyClock::Instance().Now(); };
   BeginShutdown();
   AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.patience));
-  return End(now() + options_.shutdown_timeout);
+  return Shutdown(now() + options_.shutdown_timeout);
 }
 
 void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
@@ -134,7 +134,7 @@ void NcclCommunicator::AwaitShutdown(TimePoint until) {
   }
 }
 
-bool NcclCommunicator::End(TimePoint deadline) {
+bool NcclCommunicator::Shutdown(TimePoint deadline) {
   if (is_left_) return false;
   if (comm_->AwaitShutdown(deadline)) return true;
   is_left_ = true;

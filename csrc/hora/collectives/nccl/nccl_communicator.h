@@ -27,7 +27,7 @@ struct NcclCommunicatorOptions {
   Duration patience{};                    // of creation
   std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
   std::function<Status()> lost;  // why the group has ended elsewhere; any thread; may be empty
-  std::function<void()> enter;   // makes the device that of a thread of NCCL's end; may be empty
+  std::function<void()> set_device;   // makes the device that of a thread of NCCL's end; may be empty
   Duration shutdown_timeout = std::chrono::seconds(5);  // what the end, and an abort, get in End()
 };
 
@@ -67,9 +67,9 @@ class NcclCommunicator {
   // use what it was given for ever.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
-  bool End(TimePoint deadline);
+  bool Shutdown(TimePoint deadline);
   bool
-  End();  // all of it, with options.shutdown_timeout for either wait (at most the patience at first)
+  Shutdown();  // all of it, with options.shutdown_timeout for either wait (at most the patience at first)
 
   // NCCL keeps `memory` registered for this communicator while the returned object lives; null
   // where the version cannot, or is told not to: the same on all ranks. kResource: it is this

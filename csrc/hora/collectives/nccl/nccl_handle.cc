@@ -83,15 +83,15 @@ void NcclHandle::Aside(void (NcclHandle::*end)()) {
 // is known would go beside static destructors.
 void NcclHandle::LeaveAside() {
   std::shared_ptr<const NcclLibrary> library;
-  std::function<void()> enter;
+  std::function<void()> set_device;
   {
     const std::lock_guard lock(aside_mutex_);
     if (--aside_ != 0 || !has_ended_) return;
     library = std::move(library_);
-    enter = std::move(enter_);
+    set_device = std::move(enter_);
   }
   library = nullptr;
-  enter = nullptr;
+  set_device = nullptr;
   ended_.store(1);
   FutexWakeAll(ended_);
 }

@@ -33,9 +33,9 @@ struct NcclInitState {
 // only TakeTurn and AwaitShutdown block, nothing fails.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
-  // `enter` is called by the thread of the end: it makes the device the thread's; may be empty.
-  NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> enter)
-      : library_(std::move(library)), enter_(std::move(enter)) {}
+  // `set_device` is called by the thread of the end: it makes the device the thread's; may be empty.
+  NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> set_device)
+      : library_(std::move(library)), enter_(std::move(set_device)) {}
 
   const nccl::Api& api() const { return library_->api(); }
 

@@ -102,7 +102,7 @@ bool DeviceLane::Close(TimePoint deadline) {
   }
   if (opened == nullptr) return true;
   const bool is_past = IsPast(*opened, deadline);
-  const bool has_ended = opened->nccl == nullptr || opened->nccl->End(deadline);
+  const bool has_ended = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
   marked_.store(0);
   unmarked_.store(false);
   if (is_past && has_ended) return true;
@@ -245,7 +245,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       // Who has failed waits for the others to say so, too.
       .patience = options_.patience / 2,
       .lost = options_.lost,
-      .enter =
+      .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
             static_cast<void>(runtime->MakeCurrent(index));
             runtime->ExchangeCaptureMode(
