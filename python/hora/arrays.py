@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, cast
 from hora import _core
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 if TYPE_CHECKING:
     import numpy
@@ -136,7 +136,7 @@ def reducescatter(
 
     if array.ndim == 0:
         raise UsageError("reducescatter: an array without dimensions has no rows; use allreduce")
-    place, size = place_in(process_set)
+    place, size = rank_in_set(process_set)
     rows, more = divmod(len(array), size)
     result = numpy.empty((rows + (place < more), *array.shape[1:]), array.dtype)
     options = _core.Options(_core.REDUCESCATTER, reduce_op=op, process_set=process_set)

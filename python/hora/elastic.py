@@ -20,8 +20,8 @@ from hora.errors import (
 )
 from hora.membership import detect
 from hora.membership.launchers.horarun import NoNextGroupError, ReleasedError
-from hora.ops import keep_numbers
-from hora.process_sets import ProcessSet, add_process_sets, added_together
+from hora.ops import save_sequence_counters
+from hora.process_sets import ProcessSet, add_process_sets, registration_batches
 
 __all__ = ["Recoverable", "run"]
 
@@ -59,9 +59,9 @@ def run(
 
     def call(state: _State, *args: _Rest.args, **kwargs: _Rest.kwargs) -> _Result:
         _begin()
-        sets = added_together()
+        sets = registration_batches()
         detect.can_be_replaced()
-        keep_numbers()
+        save_sequence_counters()
         has_regrouped = False
         while True:
             try:

@@ -11,7 +11,7 @@ from hora import _core
 
 __all__ = [
     "Adasum", "Average", "Max", "Min", "Numbers", "Product", "ReduceOp", "Sum",
-    "forget_names", "forget_numbers", "keep_numbers",
+    "forget_names", "reset_sequence_counters", "save_sequence_counters",
 ]  # fmt: skip
 
 
@@ -68,13 +68,13 @@ class Numbers:
         self.forgotten += 1
 
 
-def forget_numbers() -> None:
+def reset_sequence_counters() -> None:
     """Lets all ``Numbers`` start again."""
     for numbers in Numbers._all:
         numbers.forget()
 
 
-def keep_numbers() -> None:
+def save_sequence_counters() -> None:
     """Called on all ranks at the same point, to which ranks that are new come as well."""
     for numbers in Numbers._all:
         numbers.keep()

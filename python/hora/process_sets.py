@@ -26,10 +26,10 @@ __all__ = [
     "ProcessSet",
     "add_process_set",
     "add_process_sets",
-    "forget_process_sets",
+    "unregister_all_process_sets",
     "global_process_set",
     "id_of",
-    "place_in",
+    "rank_in_set",
     "remove_process_set",
     "unregistered",
 ]
@@ -163,7 +163,7 @@ def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
     return wanted
 
 
-def added_together() -> list[list[ProcessSet]]:
+def registration_batches() -> list[list[ProcessSet]]:
     """The sets that are registered, by the call that has added them."""
     return list(_calls)
 
@@ -201,7 +201,7 @@ def remove_process_set(process_set: ProcessSet) -> bool:
     return True
 
 
-def forget_process_sets() -> None:
+def unregister_all_process_sets() -> None:
     """Marks every set but the global one as not registered: this process has left the group."""
     with _lock:
         for one in chain.from_iterable(_registered.values()):
@@ -241,7 +241,7 @@ def id_of(process_set: ProcessSet) -> int:
     return number
 
 
-def place_in(process_set: ProcessSet) -> tuple[int, int]:
+def rank_in_set(process_set: ProcessSet) -> tuple[int, int]:
     """This rank's place in a registered set, and the size; ``UsageError`` if it is no member."""
     id_of(process_set)
     rank = _core.topology().rank

@@ -22,7 +22,7 @@ from hora.errors import (
 )
 from hora.membership import detect as bootstrap
 from hora.membership.launchers.horarun import NoNextGroupError
-from hora.ops import forget_names, forget_numbers
+from hora.ops import forget_names, reset_sequence_counters
 
 try:
     from hora import _core
@@ -34,7 +34,7 @@ from hora.exit_hooks import watch_exit
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
-    forget_process_sets,
+    unregister_all_process_sets,
     unregistered,
 )
 from hora.worker_topology import forget_place, has_place, is_worker, own_place, remember_place
@@ -176,10 +176,10 @@ def _check_comm(comm: Iterable[int] | Any, size: int) -> None:
 def _leave_group() -> None:
     forget_place()
     if _core.is_initialized():
-        forget_numbers()
+        reset_sequence_counters()
         bootstrap.have_left()
     _core.shutdown()
-    forget_process_sets()
+    unregister_all_process_sets()
 
 
 def shutdown() -> None:

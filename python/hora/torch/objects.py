@@ -13,7 +13,7 @@ import torch
 from hora import runtime
 from hora.config.env_vars import value_of
 from hora.errors import UsageError
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.broadcasts import broadcast_, broadcast_async_
 from hora.torch.operations.handle import wait_all
@@ -85,7 +85,7 @@ def allgather_object(
     ]
     if failed:
         raise UsageError(f"objects that cannot be packed: {', '.join(failed)}")
-    place, _ = place_in(process_set)
+    place, _ = rank_in_set(process_set)
     read: Callable[[bytes], Any] = pickle.loads if pickles else _read_plain
     return [obj if index == place else read(part[1:]) for index, part in enumerate(parts)]
 

@@ -11,10 +11,10 @@ from hora.torch.objects import broadcast_plain
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
 
-__all__ = ["differs_by_rank", "load_optimizer_state", "resume_optimizer"]
+__all__ = ["has_rank_local_state", "load_optimizer_state", "resume_optimizer"]
 
 
-def differs_by_rank(optimizer: object) -> bool:
+def has_rank_local_state(optimizer: object) -> bool:
     """Whether a rank knows what others do not: parameters, moments, or what it has yet to send."""
     if not isinstance(optimizer, DistributedOptimizer):
         return False

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from hora.errors import UsageError
 from hora.ops import Numbers
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
@@ -62,7 +62,7 @@ class SyncBatchNorm(_BatchNorm):
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         """Normalises ``input`` per channel; updates the running statistics while training."""
-        if not self.training or place_in(self.process_set)[1] == 1:
+        if not self.training or rank_in_set(self.process_set)[1] == 1:
             return super().forward(input)
         self._check_input_dim(input)
         result, mean, variance = self._over_all_ranks(input, self.weight, self.bias, self.eps)
@@ -120,7 +120,7 @@ def _forward_given(
     module: SyncBatchNorm, forward: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
     """A forward that is not this file's, in which ``batch_norm`` is over all ranks."""
-    if not module.training or place_in(module.process_set)[1] == 1:
+    if not module.training or rank_in_set(module.process_set)[1] == 1:
         return forward(*args, **kwargs)
     with _BatchNormOfAllRanks(module):
         return forward(*args, **kwargs)

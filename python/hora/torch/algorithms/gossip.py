@@ -9,7 +9,7 @@ import torch
 
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.process_sets import place_in
+from hora.process_sets import rank_in_set
 from hora.torch.algorithms.delta_codec import refuse_unfit
 from hora.torch.algorithms.neighbor_exchange import Neighbours
 from hora.torch.algorithms.topologies import Topology, chosen_topology
@@ -122,7 +122,7 @@ class Gossip(Strategy):
         start_each(self._named, lambda _: self._exact, None)()
 
     def _begin(self) -> None:
-        send, receive = chosen_topology(self.topology)(*place_in(self._process_set), self._rounds)
+        send, receive = chosen_topology(self.topology)(*rank_in_set(self._process_set), self._rounds)
         self._mixing, values = self._flattened()
         self._neighbours.begin(self._rounds, send, receive, values, self.reducer.codec)
         self._rounds += 1

@@ -18,7 +18,7 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import endpoint, resolve, split_endpoint
 from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, place_in
+from hora.process_sets import ProcessSet, rank_in_set
 from hora.torch.algorithms.server_update_rules import ADDING, Rule
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.optimizer.reducer.encoding import GradientForms
@@ -68,7 +68,7 @@ class ServedParameters:
         self._client = _core.ParameterClient(
             [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
             secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,
-            (group, *place_in(process_set)), staleness, damp, patience or math.inf,
+            (group, *rank_in_set(process_set)), staleness, damp, patience or math.inf,
         )  # fmt: skip
         self._reducer = reducer
         self._learnt = learnt

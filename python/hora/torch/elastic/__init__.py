@@ -38,7 +38,7 @@ from hora.torch.operations.allreduces import Max, allreduce_
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer_state import differs_by_rank, load_optimizer_state, resume_optimizer
+from hora.torch.optimizer_state import has_rank_local_state, load_optimizer_state, resume_optimizer
 from hora.torch.serialization import encode
 from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
 
@@ -365,7 +365,7 @@ class TorchState(ObjectState):
         return found.index(newest)
 
     def _differs_by_rank(self) -> bool:
-        return any(differs_by_rank(getattr(self, name)) for name in self._stateful)
+        return any(has_rank_local_state(getattr(self, name)) for name in self._stateful)
 
     def _recall(self) -> None:
         """Takes up what a process before this one has left."""

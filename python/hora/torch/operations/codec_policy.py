@@ -11,7 +11,7 @@ from hora import _core
 from hora.codecs import Codec
 from hora.torch.operations.validation import Options, with_codec
 
-__all__ = ["Coding", "LossScale", "multiply_errors"]
+__all__ = ["Coding", "LossScale", "scale_residuals"]
 
 
 class Coding:
@@ -54,10 +54,10 @@ class LossScale:
         """Called while none of them is under way."""
         before, self._scale = self._scale, self._scaler.get_scale()
         if before not in (0, self._scale):
-            multiply_errors(*self._operations, self._scale / before)
+            scale_residuals(*self._operations, self._scale / before)
 
 
-def multiply_errors(process_set: int, prefix: str, factor: float) -> None:
+def scale_residuals(process_set: int, prefix: str, factor: float) -> None:
     """Changes what codecs have yet to send for the operations whose names begin so."""
     for name, place, values in _core.compression_errors(process_set, prefix):
         if values:

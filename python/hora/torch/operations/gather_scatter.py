@@ -14,7 +14,7 @@ from torch.compiler import is_dynamo_compiling
 
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.autograd import Gradient, differentiable, needs_grad
 from hora.torch.operations.eager_fallback import eager_fallback
@@ -173,7 +173,7 @@ def _started(
     check_tensor(tensor, what, MOVABLE)
     if tensor.dim() == 0:
         raise UsageError(f"{what}: a 0-dim tensor has no rows to send")
-    _, size = place_in(process_set)
+    _, size = rank_in_set(process_set)
     if splits is None and tensor.shape[0] % size:
         raise UsageError(
             f"{what}: {tensor.shape[0]} rows cannot be split evenly among {size} ranks; pass splits"

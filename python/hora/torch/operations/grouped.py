@@ -14,7 +14,7 @@ from torch.compiler import is_dynamo_compiling
 
 from hora.codecs import Codec
 from hora.ops import ReduceOp
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.compression import Compression, Compressor
 from hora.torch.operations.autograd import (
     Gradient,
@@ -183,7 +183,7 @@ def grouped_allgather(
         handle = _start_allgather(name, group, process_set, priority, blocking=True)
         grad_name = f"{handle.name}.grad"
         gathered = handle.wait()
-        place, _ = place_in(process_set)
+        place, _ = rank_in_set(process_set)
         slices = [(sum(one.rows[:place]), one.rows[place]) for one in gathered]
         shapes = [tensor.shape for tensor in group]
 
@@ -261,7 +261,7 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     group = as_group(tensors, "grouped_reducescatter")
-    place_in(process_set)
+    rank_in_set(process_set)
     return start_group(name, group, options)
 
 
@@ -298,7 +298,7 @@ def _start_allgather(
 def _reducescatter_group(
     name: str | None, group: list[torch.Tensor], options: Options, process_set: ProcessSet
 ) -> list[torch.Tensor]:
-    _, size = place_in(process_set)
+    _, size = rank_in_set(process_set)
     if not needs_grad(*group):
         return start_group(name, group, options, blocking=True).wait()
 

@@ -20,7 +20,7 @@ from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, title
 
-ARE_ON = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
+ENABLED = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
 
 
 class _Loan:
@@ -156,5 +156,5 @@ def _run(name: str | None, given: Any, made: Any, options: Options, /) -> Any:
     return None if handle is None else handle.wait()
 
 
-submit = _submit if ARE_ON else _core.submit
-run = _run if ARE_ON else _core.run
+submit = _submit if ENABLED else _core.submit
+run = _run if ENABLED else _core.run

@@ -22,7 +22,7 @@ from torch.utils.dlpack import from_dlpack
 
 from hora import _core
 from hora.errors import UsageError
-from hora.process_sets import ProcessSet, global_process_set, place_in
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 __all__ = ["symmetric_empty"]
 
@@ -50,7 +50,7 @@ def symmetric_empty(
     """
     shape = _shape_of(size)
     dtype = torch.get_default_dtype() if dtype is None else dtype
-    _, ranks = place_in(process_set)
+    _, ranks = rank_in_set(process_set)
     number = process_set.process_set_id
     if ranks == 1 or number is None:
         return torch.zeros(shape, dtype=dtype, device="cpu")

@@ -14,7 +14,7 @@ import torch
 from hora import _core
 from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.operations.codec_policy import LossScale, multiply_errors
+from hora.torch.operations.codec_policy import LossScale, scale_residuals
 
 __all__ = ["CompressionErrors"]
 
@@ -65,7 +65,7 @@ class CompressionErrors:
             self._scale.follow()
         if not self._is_relative:
             self._is_relative = True
-            multiply_errors(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
+            scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
 
     def share(self) -> None:
         """Gives every rank as much as the others; what is missing in all stays the same.

@@ -159,7 +159,7 @@ class GradientReducer:
         """
         slot = Slot(len(self._slots), name, parameter, sparse_dim, self._forms.of(name, parameter))
         is_direct = slot.forms.are_plain and self._listener is None and self.weight is None
-        self._collector.add(parameter, is_direct and not checks.ARE_ON)
+        self._collector.add(parameter, is_direct and not checks.ENABLED)
         if self._is_named:
             self._collector.set_key(slot.index, self._key(slot))
         self._slots.append(slot)
