@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from hora import _core
 
 __all__ = [
-    "Adasum", "Average", "Max", "Min", "Numbers", "Product", "ReduceOp", "Sum",
+    "Adasum", "Average", "Max", "Min", "SequenceCounter", "Product", "ReduceOp", "Sum",
     "forget_names", "reset_sequence_counters", "save_sequence_counters",
 ]  # fmt: skip
 
@@ -37,20 +37,20 @@ Max = ReduceOp.MAX
 Product = ReduceOp.PRODUCT
 
 
-class Numbers:
+class SequenceCounter:
     """Numbers objects (optimizers, …) in the order in which each rank makes them: 0, 1, ….
 
     Each process set counts for itself, and all count anew when the process has left its group: in
     the next one, ranks that are new count from 0. What was there at ``keep`` stays counted.
     """
 
-    _all: ClassVar[weakref.WeakSet[Numbers]] = weakref.WeakSet()
+    _all: ClassVar[weakref.WeakSet[SequenceCounter]] = weakref.WeakSet()
 
     def __init__(self) -> None:
         self._following: dict[int, int] = {}
         self._kept: dict[int, int] = {}
-        self.forgotten = 0  # how often: tells one group from the next
-        Numbers._all.add(self)
+        self.reset_count = 0  # how often: tells one group from the next
+        SequenceCounter._all.add(self)
 
     def next(self, process_set: int = 0) -> int:
         """Returns the next number of the process set."""
@@ -65,18 +65,18 @@ class Numbers:
     def forget(self) -> None:
         """Starts again from 0, or behind what is kept."""
         self._following = dict(self._kept)
-        self.forgotten += 1
+        self.reset_count += 1
 
 
 def reset_sequence_counters() -> None:
-    """Lets all ``Numbers`` start again."""
-    for numbers in Numbers._all:
+    """Lets all ``SequenceCounter`` start again."""
+    for numbers in SequenceCounter._all:
         numbers.forget()
 
 
 def save_sequence_counters() -> None:
     """Called on all ranks at the same point, to which ranks that are new come as well."""
-    for numbers in Numbers._all:
+    for numbers in SequenceCounter._all:
         numbers.keep()
 
 

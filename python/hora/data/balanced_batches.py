@@ -16,7 +16,7 @@ from torch.utils.data import Sampler
 from hora import runtime
 from hora._internal.stopwatch import stopwatch
 from hora.data.sampler import DistributedSampler
-from hora.ops import Numbers
+from hora.ops import SequenceCounter
 from hora.torch.operations.gather_scatter import allgather
 
 __all__ = ["BalancedBatches", "split_proportionally"]
@@ -25,7 +25,7 @@ _COMPARED_EVERY = 20  # steps
 _MEASURED = 5  # the first ones of these
 
 _Batch = TypeVar("_Batch")
-_groups = Numbers()  # its `forgotten` tells one group of ranks from the next
+_groups = SequenceCounter()  # its `reset_count` tells one group of ranks from the next
 
 
 @dataclass
@@ -70,7 +70,7 @@ class BalancedBatches(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         group, speeds = self._found
-        if group != _groups.forgotten or len(speeds) != runtime.size():  # these are other ranks
+        if group != _groups.reset_count or len(speeds) != runtime.size():  # these are other ranks
             speeds = [1.0] * runtime.size()
         self._pass = _Pass((0, speeds), deque())
         return self._parts(self._pass)
@@ -120,7 +120,7 @@ class BalancedBatches(Sampler[list[int]]):
         """Agrees with the other ranks, which have all ``done`` as many steps."""
         mine = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
         speeds, ahead = allgather(mine, name="hora.data.speeds").T.tolist()
-        self._found = _groups.forgotten, speeds
+        self._found = _groups.reset_count, speeds
         this.next_speeds = done + int(max(ahead)), speeds
 
 

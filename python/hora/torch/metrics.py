@@ -11,17 +11,17 @@ from collections.abc import Mapping
 import torch
 
 from hora.errors import UsageError
-from hora.ops import Numbers
+from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set
-from hora.torch.operations.allreduces import Average, Sum, allreduce_, allreduce_async_, chosen_op
+from hora.torch.operations.allreduces import Average, Sum, allreduce_, allreduce_async_, resolve_op
 from hora.torch.operations.handle import Handle
 
 __all__ = ["DistributedLossReducer", "Metric", "MetricAverager"]
 
 # They number the objects of this process in the order in which the script makes them, the same on
 # all ranks.
-_reducers = Numbers()
-_averagers = Numbers()
+_reducers = SequenceCounter()
+_averagers = SequenceCounter()
 
 
 class DistributedLossReducer:
@@ -58,7 +58,7 @@ class DistributedLossReducer:
     ) -> None:
         if not isinstance(every, int) or every < 1:
             raise UsageError(f"every={every!r} is not a whole number above 0")
-        self._op = chosen_op(op, None)
+        self._op = resolve_op(op, None)
         self._every = every
         self._async = async_
         self._process_set = process_set

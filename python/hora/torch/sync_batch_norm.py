@@ -15,14 +15,14 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from hora.errors import UsageError
-from hora.ops import Numbers
+from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
 # Numbers the instances in the order of their first forward pass in a group, the same on all ranks.
-_numbers = Numbers()
+_numbers = SequenceCounter()
 
 
 class SyncBatchNorm(_BatchNorm):
@@ -84,9 +84,9 @@ class SyncBatchNorm(_BatchNorm):
         eps: float,
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """The normalised input, and the mean and unbiased variance of all ranks' batches."""
-        if self._name is None or self._group != _numbers.forgotten:
+        if self._name is None or self._group != _numbers.reset_count:
             self._name = f"SyncBatchNorm.{_numbers.next()}"
-            self._group = _numbers.forgotten
+            self._group = _numbers.reset_count
         normalise = sync_normalize
         if is_dynamo_compiling():
             from hora.torch.batch_statistics_eager import sync_normalize as normalise

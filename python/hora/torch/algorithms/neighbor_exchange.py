@@ -13,14 +13,14 @@ from hora import _core
 from hora.codecs import Codec
 from hora.config.env_vars import seconds_of
 from hora.errors import MismatchError, StallError, WaitTimeoutError
-from hora.ops import Numbers
+from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
 from hora.torch.algorithms.delta_codec import Link
 
 __all__ = ["Neighbours"]
 
 # Tells the messages of optimizers apart; ranks first exchange in the same order.
-_tags = Numbers()
+_tags = SequenceCounter()
 
 
 class _Incoming(NamedTuple):
@@ -71,8 +71,8 @@ class Neighbours:
         ``codec`` is for messages to other hosts; those of a link go on as they have begun.
         """
         group = id_of(self._process_set)
-        if self._group != _tags.forgotten:
-            self._tag, self._group = _tags.next(group), _tags.forgotten
+        if self._group != _tags.reset_count:
+            self._tag, self._group = _tags.next(group), _tags.reset_count
         self._number, self._values, self._sent = number, values, self.undivided(values)
         self._given = []
         self._outgoing = []

@@ -9,7 +9,7 @@ import torch
 
 from hora import _core
 from hora.errors import UsageError
-from hora.ops import Numbers
+from hora.ops import SequenceCounter
 from hora.torch.algorithms.parameter_client import (
     Change,
     Learnt,
@@ -25,7 +25,7 @@ from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ParameterServer"]
 
-_groups = Numbers()  # its `forgotten` tells one group of ranks from the next
+_groups = SequenceCounter()  # its `reset_count` tells one group of ranks from the next
 
 
 class ParameterServer(Strategy):
@@ -90,9 +90,9 @@ class ParameterServer(Strategy):
 
     def before_step(self) -> bool:
         """Lets this rank step if it is to push what that changes."""
-        if self._served is None or self._group != _groups.forgotten:
+        if self._served is None or self._group != _groups.reset_count:
             self._learnt = self._learnt_so_far()
-            self._group = _groups.forgotten
+            self._group = _groups.reset_count
             self._steps = agreed(self._steps, self._process_set)
             self._served = ServedParameters(
                 server_addresses(self.servers), self.reducer, self._process_set,

@@ -94,7 +94,7 @@ def reduction_terms(  # noqa: PLR0917
     priority: int = 0,
 ) -> Options:
     """The terms of an allreduce from its arguments."""
-    return Terms(kinds.chosen_op(op, average), -1, prescale, postscale, process_set, priority)
+    return Terms(kinds.resolve_op(op, average), -1, prescale, postscale, process_set, priority)
 
 
 def _of(kind: Kind, terms: Options, splits: list[int] | None = None) -> Options:

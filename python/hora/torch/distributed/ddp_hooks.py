@@ -16,7 +16,7 @@ from hora.errors import UsageError
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reductions import reducing
 from hora.torch.operations.auto_codec import fastest_codec
-from hora.torch.operations.codec_policy import Coding, LossScale
+from hora.torch.operations.codec_policy import CodecPolicy, LossScale
 
 __all__ = ["compress_gradients"]
 
@@ -47,7 +47,7 @@ def compress_gradients(
     else:
         chosen = dict.fromkeys(named.values(), fastest_codec(plain) if codec == "auto" else codec)
     prefix = f"model.{next(group.models)}."
-    ways = {one: (f"{prefix}{name}", Coding(plain, chosen[one])) for name, one in named.items()}
+    ways = {one: (f"{prefix}{name}", CodecPolicy(plain, chosen[one])) for name, one in named.items()}
     scale = None if scaler is None else LossScale(scaler, group.number, prefix)
     model.register_comm_hook(_Sending(group, ways, scale), _average)
 
@@ -56,7 +56,7 @@ class _Sending(NamedTuple):
     """What the hook needs to know; DDP calls it for one bucket after the other."""
 
     group: HoraProcessGroup
-    ways: dict[torch.Tensor, tuple[str, Coding]]  # by parameter
+    ways: dict[torch.Tensor, tuple[str, CodecPolicy]]  # by parameter
     scale: LossScale | None
 
 

@@ -37,7 +37,7 @@ from hora.torch.operations.eager_fallback import eager_fallback
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import is_sparse, start_sparse, start_sparse_in_place
 from hora.torch.operations.submission import start, start_in_place
-from hora.torch.operations.validation import ALLREDUCE, Options, chosen_op, with_codec
+from hora.torch.operations.validation import ALLREDUCE, Options, resolve_op, with_codec
 
 __all__ = [
     "Adasum",
@@ -50,7 +50,7 @@ __all__ = [
     "allreduce_",
     "allreduce_async",
     "allreduce_async_",
-    "chosen_op",
+    "resolve_op",
 ]
 
 # These calls are the latency that users see: what they need is at hand, and a tensor that needs no
@@ -98,7 +98,7 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
             )
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -137,7 +137,7 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
         )
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -164,7 +164,7 @@ def allreduce_async_(  # noqa: PLR0917 - Horovod's signature
     """Starts ``allreduce_``."""
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -192,7 +192,7 @@ def allreduce_async(  # noqa: PLR0917 - Horovod's signature
     """Starts ``allreduce``; the handle's result is the new tensor, detached."""
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,

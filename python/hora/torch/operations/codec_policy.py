@@ -11,10 +11,10 @@ from hora import _core
 from hora.codecs import Codec
 from hora.torch.operations.validation import Options, with_codec
 
-__all__ = ["Coding", "LossScale", "scale_residuals"]
+__all__ = ["CodecPolicy", "LossScale", "scale_residuals"]
 
 
-class Coding:
+class CodecPolicy:
     """Compresses those that are worth it, after the first ones of each name. One thread at a time.
 
     Without a ``codec``, none. ``sent`` counts the first ones, by name.

@@ -36,7 +36,7 @@ from hora.torch.operations.validation import (
     ALLREDUCE,
     REDUCESCATTER,
     Options,
-    chosen_op,
+    resolve_op,
     with_codec,
 )
 
@@ -76,7 +76,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
         )
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -106,7 +106,7 @@ def grouped_allreduce_async(  # noqa: PLR0917 - Horovod's signature
     """Starts ``grouped_allreduce``; the handle's result is the list of new, detached tensors."""
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -130,7 +130,7 @@ def grouped_allreduce_(  # noqa: PLR0917 - Horovod's signature
     """``allreduce_`` of a list; returns the same tensors."""
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,
@@ -154,7 +154,7 @@ def grouped_allreduce_async_(  # noqa: PLR0917 - Horovod's signature
     """Starts ``grouped_allreduce_``."""
     options = Options(
         ALLREDUCE,
-        reduce_op=op if average is None else chosen_op(op, average),
+        reduce_op=op if average is None else resolve_op(op, average),
         prescale=prescale_factor,
         postscale=postscale_factor,
         process_set=process_set,

@@ -20,7 +20,7 @@ __all__ = [
     "REDUCESCATTER",
     "Options",
     "check_operand",
-    "chosen_op",
+    "resolve_op",
     "compressed",
     "title",
 ]
@@ -35,7 +35,7 @@ _WORDS = {
 _ADASUM = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 
 
-def chosen_op(op: int | None, average: bool | None = None) -> int:
+def resolve_op(op: int | None, average: bool | None = None) -> int:
     """The number of the reduction that the two arguments ask for; Average when they are None."""
     if average is not None:
         warnings.warn(

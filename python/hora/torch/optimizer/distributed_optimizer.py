@@ -24,11 +24,11 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
-from hora.ops import Numbers, ReduceOp
+from hora.ops import SequenceCounter, ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import fastest_codec
-from hora.torch.operations.validation import chosen_op
+from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.chosen_strategy import chosen_strategy
 from hora.torch.optimizer.exchanged_parameters import exchange_parameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
@@ -49,8 +49,8 @@ __all__ = ["DistributedOptimizer"]
 # Numbers the optimizers of this process, for each process set in the order in which the script
 # makes them, the same on all its ranks, so that two optimizers (of a GAN, say) may have parameters
 # of the same name.
-_made = Numbers()
-_stepping = Numbers()  # … and in the order in which they first step
+_made = SequenceCounter()
+_stepping = SequenceCounter()  # … and in the order in which they first step
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -129,7 +129,7 @@ class DistributedOptimizer(WrappedOptimizer):
         algorithm: Strategy | None = None,
         pruned: torch.nn.Module | None = None,
     ) -> None:
-        op = chosen_op(op)
+        op = resolve_op(op)
         strategy = self._chosen_strategy(op, step_in_backward, algorithm)
         self._hold(optimizer)
         parameters = parameters_of(optimizer)
@@ -251,10 +251,10 @@ class DistributedOptimizer(WrappedOptimizer):
         """Blocks until the gradients are those of all ranks, which mean the same by their names."""
         self._follow()
         reducer = self._reducer
-        is_new = self._compared_in != _stepping.forgotten and not reducer.is_reduced
+        is_new = self._compared_in != _stepping.reset_count and not reducer.is_reduced
         is_first = is_new and self._is_member and self.process_set.size() != 1
         if is_first:
-            self._compared_in = _stepping.forgotten
+            self._compared_in = _stepping.reset_count
             name = f"DistributedOptimizer.{_stepping.next(self._settings.terms().process_set)}"
             parameters = reducer.named_parameters(), reducer.parameters_of_all()
             with ended_if_lost(reducer):

@@ -13,7 +13,7 @@ from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations.codec_policy import Coding
+from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
@@ -52,7 +52,7 @@ class GradientForms:
     ) -> None:
         self.sent: Counter[str] = Counter()
         codec = compression if isinstance(compression, Codec) else None
-        self._coding = Coding(terms, codec, self.sent)
+        self._coding = CodecPolicy(terms, codec, self.sent)
         self._masks = None if pruned is None else Masks(pruned)
         self._parameter: torch.Tensor | None = None  # whose gradients they are, if of one only
         self._by_name = None
@@ -79,7 +79,7 @@ class GradientForms:
         own = copy.copy(self)
         own._parameter = parameter
         if self._by_name is not None:
-            own._coding = Coding(self._terms, self._by_name.of(name), self.sent)
+            own._coding = CodecPolicy(self._terms, self._by_name.of(name), self.sent)
         return own
 
     def use(self, codec: Codec | None) -> None:
