@@ -19,25 +19,25 @@ struct Gradient {
     std::mt19937 random(1);
     std::normal_distribution<float> normal;
     for (float& value : values) value = normal(random);
-    EncodeVector(how, values, {}, coded.data());
+    EncodeTensor(how, values, {}, coded.data());
   }
 
   Compression how;
   std::vector<float> values = std::vector<float>(kElements);
-  std::vector<std::byte> coded = std::vector<std::byte>(CodedVectorBytes(how, kElements));
+  std::vector<std::byte> coded = std::vector<std::byte>(EncodedTensorBytes(how, kElements));
 };
 
 void Encoding(benchmark::State& state, Codec codec, bool feedback) {
   Gradient gradient(codec);
   std::vector<float> lost(feedback ? kElements : 0);
-  for (auto _ : state) EncodeVector(gradient.how, gradient.values, lost, gradient.coded.data());
+  for (auto _ : state) EncodeTensor(gradient.how, gradient.values, lost, gradient.coded.data());
   state.SetBytesProcessed(state.iterations() * std::int64_t{kElements * sizeof(float)});
 }
 
 // As the owner of a slice adds up what has come: the sum of a chunk stays in the cache.
 void DecodingAndAdding(benchmark::State& state, Codec codec) {
   const Gradient gradient(codec);
-  const std::size_t step = CodedBytes(gradient.how, kChunkElements);
+  const std::size_t step = EncodedBytes(gradient.how, kChunkElements);
   std::array<float, kChunkElements> decoded{}, sum{};
   for (auto _ : state) {
     for (std::size_t at = 0; at < gradient.coded.size(); at += step) {

@@ -25,14 +25,14 @@ class CopyManyTest : public GpuTest {
     std::vector<double> values(elements);
     std::normal_distribution<double> normal(0.0, 100.0);
     for (double& value : values) value = normal(random_);
-    const PieceCopy piece{reinterpret_cast<const std::byte*>(values.data()), bytes.data(),
+    const SegmentCopy piece{reinterpret_cast<const std::byte*>(values.data()), bytes.data(),
                           elements};
     OnCpu({&piece, 1}, {.from = DType::kFloat64, .to = dtype});
     return bytes;
   }
 
   // The same on a device of the host's.
-  static void OnCpu(std::span<const PieceCopy> pieces, const ElementCopy& element) {
+  static void OnCpu(std::span<const SegmentCopy> pieces, const ElementCopy& element) {
     const auto cpu = std::make_shared<SimulatedDevice>();
     auto stream = OwnedStream::Create(cpu, 0, false);
     const auto events = std::make_shared<EventPool>(cpu, 0);
@@ -54,7 +54,7 @@ class CopyManyTest : public GpuTest {
     std::vector<std::byte> expected(to_bytes + 64, std::byte{0xCD});
     std::byte* const from = Upload(source);
     std::byte* const to = Upload(expected);
-    std::vector<PieceCopy> on_gpu, on_cpu;
+    std::vector<SegmentCopy> on_gpu, on_cpu;
     for (const Piece& piece : pieces) {
       on_gpu.push_back({from + piece.from, to + piece.to, piece.elements});
       on_cpu.push_back({source.data() + piece.from, expected.data() + piece.to, piece.elements});
@@ -148,7 +148,7 @@ TEST_F(CopyManyTest, CopiesMoreThanFourGigabytes) {
   const std::byte zero{0}, one{1};
   Expect(gpu_->Fill(source->data(), {&one, 1}, kBytes, stream()));
   Expect(gpu_->Fill(destination->data(), {&zero, 1}, kBytes, stream()));
-  const PieceCopy piece{source->data(), destination->data(), kBytes};
+  const SegmentCopy piece{source->data(), destination->data(), kBytes};
   Expect(gpu_->CopyMany({&piece, 1}, {.from = DType::kInt8, .to = DType::kInt8}, stream()));
   EXPECT_EQ(Download(destination->data() + kBytes - 20'000, 20'000),
             std::vector<std::byte>(20'000, one));
@@ -159,7 +159,7 @@ TEST_F(CopyManyTest, ScalesInPlace) {
   std::vector<std::byte> bytes(values.size() * 4);
   std::memcpy(bytes.data(), values.data(), bytes.size());
   std::byte* const memory = Upload(bytes);
-  const PieceCopy piece{memory, memory, values.size()};
+  const SegmentCopy piece{memory, memory, values.size()};
   Expect(gpu_->CopyMany({&piece, 1}, {.scale = 2.0}, stream()));
   std::fill(values.begin(), values.end(), 6.0f);
   std::memcpy(bytes.data(), values.data(), bytes.size());
@@ -168,7 +168,7 @@ TEST_F(CopyManyTest, ScalesInPlace) {
 
 TEST_F(CopyManyTest, RefusesCastsOfIntegers) {
   std::byte* const memory = Upload(std::vector<std::byte>(100));
-  const PieceCopy piece{memory, memory, 1};
+  const SegmentCopy piece{memory, memory, 1};
   const Status status =
       gpu_->CopyMany({&piece, 1}, {.from = DType::kInt32, .to = DType::kFloat32}, stream());
   EXPECT_EQ(status.code(), StatusCode::kResource);

@@ -84,7 +84,7 @@ class Bench {
     const std::vector<std::uint64_t> elements = ResNet50();
     constexpr std::uint64_t kTensorAlignment = 512, kFusedAlignment = 64;
     std::uint64_t tensor_bytes = 0, fused_bytes = 0, bytes = 0;
-    std::vector<PieceCopy> pack, unpack;
+    std::vector<SegmentCopy> pack, unpack;
     const std::span<std::byte> tensors = Value(tensors_.Reserve(1u << 30));
     const std::span<std::byte> fused = Value(fused_.Reserve(1u << 30));
     for (const std::uint64_t count : elements) {
@@ -116,7 +116,7 @@ class Bench {
            }));
     Report("one copy per tensor, there and back", 4 * bytes, Seconds([&] {
              for (const auto* pieces : {&pack, &unpack}) {
-               for (const PieceCopy& piece : *pieces) {
+               for (const SegmentCopy& piece : *pieces) {
                  Expect(gpu_->Copy(piece.to, piece.from, 4 * piece.elements, stream));
                }
              }
@@ -140,7 +140,7 @@ int main() {
     return 0;
   }
   try {
-    const hora::DeviceFacts facts = hora::Value((*gpu)->Facts(0));
+    const hora::DeviceProperties facts = hora::Value((*gpu)->Facts(0));
     fmt::print("{{\"gpu\": \"{}\", \"runtime\": \"{}\"}}\n", facts.name, (*gpu)->description());
     hora::Bench(*gpu).Run();
   } catch (const std::exception& error) {

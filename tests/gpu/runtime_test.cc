@@ -107,7 +107,7 @@ TEST_F(GpuRuntimeTest, ADeviceIsCurrentForAScopeOnly) {
     const int last = gpu_->device_count() - 1;
     Expect(gpu_->MakeCurrent(last));
     {
-      const CurrentDevice first(*gpu_, 0);
+      const DeviceGuard first(*gpu_, 0);
       Expect(first.status());
       EXPECT_EQ(*gpu_->Current(), 0);
     }
@@ -122,7 +122,7 @@ TEST_F(GpuRuntimeTest, PinnedMemoryIsReadByKernels) {
   ASSERT_TRUE(piece);
   std::memset(piece->get(), 0x5A, 10'000);
   std::byte* const to = Upload(std::vector<std::byte>(10'000));
-  const PieceCopy copy{piece->get(), to, 10'000};
+  const SegmentCopy copy{piece->get(), to, 10'000};
   Expect(gpu_->CopyMany({&copy, 1}, {.from = DType::kUInt8, .to = DType::kUInt8}, stream()));
   EXPECT_EQ(Download(to, 10'000), std::vector<std::byte>(10'000, std::byte{0x5A}));
 }

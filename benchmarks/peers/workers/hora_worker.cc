@@ -82,9 +82,9 @@ class Hora final : public Library {
   void MakeSymmetric(Case& what) {
     if (region_ == nullptr || region_->slice().size() < what.bytes()) {
       region_ = heap_->Map(what.bytes()).value();
-      Require(region_->MakeSlice());
+      Require(region_->AllocateSlice());
       Barrier();
-      region_->MapOthers();
+      region_->MapPeerSlices();
     }
     what.input = what.output = region_->slice().data();
     plan_ = {};

@@ -16,7 +16,7 @@ namespace hora {
 struct TunerOptions {
   Tuning start;
   std::uint64_t window_bytes = 0;           // the largest chunk
-  std::uint64_t least_chunk_bytes = 16384;  // the smallest one to try
+  std::uint64_t min_chunk_bytes = 16384;  // the smallest one to try
   int warmup_samples = 3;
   int steps_per_sample = 10;
   int max_samples = 60;

@@ -15,18 +15,18 @@ namespace {
 namespace py = pybind11;
 
 std::size_t CodedBytesOf(const py::object& codec, std::size_t count) {
-  return CodedVectorBytes(CompressionOf(codec), count);
+  return EncodedTensorBytes(CompressionOf(codec), count);
 }
 
 void Encode(const py::object& codec, const py::object& values, const py::object& to) {
   const Compression how = CompressionOf(codec);
   const std::span<float> numbers = FloatsOf(values);
   const std::span<std::byte> bytes = HostBytesOf(to, DType::kUInt8);
-  if (bytes.size() != CodedVectorBytes(how, numbers.size())) {
+  if (bytes.size() != EncodedTensorBytes(how, numbers.size())) {
     throw py::value_error("the codec makes another number of bytes of these values");
   }
   const WithoutGil release;
-  EncodeVector(how, numbers, {}, bytes.data());
+  EncodeTensor(how, numbers, {}, bytes.data());
 }
 
 void Decode(const py::object& codec, const py::object& from, const py::object& values) {
@@ -35,7 +35,7 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
   const std::span<float> numbers = FloatsOf(values);
   const bool is_done = [&] {
     const WithoutGil release;
-    return DecodeVector(how, bytes, numbers);
+    return DecodeTensor(how, bytes, numbers);
   }();
   if (!is_done) throw py::value_error("the codec makes no such bytes of so many values");
 }

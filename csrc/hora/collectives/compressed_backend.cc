@@ -98,8 +98,8 @@ class CompressedBackend::Exchange {
         slice.chunks.push_back(chunk);
         left -= chunk.elements;
         at.elements += chunk.elements;
-        at.brought += CodedBytes(how_, chunk.elements);
-        at.sums += CodedBytes(how_sum_, chunk.elements);
+        at.brought += EncodedBytes(how_, chunk.elements);
+        at.sums += EncodedBytes(how_sum_, chunk.elements);
       }
       slice.size = {at.elements - slice.begin.elements, at.brought - slice.begin.brought,
                     at.sums - slice.begin.sums};
@@ -210,11 +210,11 @@ class CompressedBackend::Exchange {
         if (keeps && !is_own(slice)) {
           const std::span wanted = Wanted(chunk);
           const std::byte* const sent = memory_.sent.data() + chunk.begin.brought;
-          KeepLost(wanted, Decoded(how_, sent, chunk.elements), chunk.errors());
+          StoreResidual(wanted, Decoded(how_, sent, chunk.elements), chunk.errors());
         }
         const std::byte* const coded = memory_.results.data() + chunk.begin.sums;
         const std::span result = Decoded(how_sum_, coded, chunk.elements);
-        if (keeps && is_own(slice)) KeepLost(SumOf(chunk), result, chunk.errors());
+        if (keeps && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.errors());
         StoreFloats(dtype_, result, chunk.output);
       }
     }

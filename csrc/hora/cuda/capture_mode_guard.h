@@ -8,13 +8,13 @@ namespace hora {
 // While it lives, this thread may allocate and ask for events through any library, whoever captures
 // a graph meanwhile: without it the driver refuses, and the capture fails as well. The runtime's
 // own calls need none. Of one thread, on its stack; nothing blocks or fails. `runtime` outlives it.
-class BesideCapture {
+class CaptureModeGuard {
  public:
-  explicit BesideCapture(DeviceRuntime& runtime)
+  explicit CaptureModeGuard(DeviceRuntime& runtime)
       : runtime_(runtime), before_(runtime.ExchangeCaptureMode(CaptureMode::kRelaxed)) {}
-  ~BesideCapture() { runtime_.ExchangeCaptureMode(before_); }
-  BesideCapture(const BesideCapture&) = delete;
-  BesideCapture& operator=(const BesideCapture&) = delete;
+  ~CaptureModeGuard() { runtime_.ExchangeCaptureMode(before_); }
+  CaptureModeGuard(const CaptureModeGuard&) = delete;
+  CaptureModeGuard& operator=(const CaptureModeGuard&) = delete;
 
  private:
   DeviceRuntime& runtime_;

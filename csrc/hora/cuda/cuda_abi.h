@@ -17,18 +17,18 @@ typedef struct hora_cuda_error {
   int32_t lost;   /* the device cannot be used by this process any more */
 } hora_cuda_error;
 
-typedef struct hora_cuda_facts {
+typedef struct hora_cuda_properties {
   char name[256];
   char uuid[64];
   int32_t compute_major, compute_minor;
   uint64_t memory_bytes;
-} hora_cuda_facts;
+} hora_cuda_properties;
 
-typedef struct hora_cuda_piece {
+typedef struct hora_cuda_segment {
   const void* from;
   void* to;
   uint64_t elements;
-} hora_cuda_piece;
+} hora_cuda_segment;
 
 /* ElementCopy of device_runtime.h; dtypes are hora's DType. */
 typedef struct hora_cuda_element {
@@ -48,7 +48,7 @@ typedef struct hora_cuda_blocks {
 typedef struct hora_cuda {
   uint32_t abi;
   int (*describe)(char* text, size_t bytes, int32_t* devices, hora_cuda_error*);
-  int (*facts)(int32_t device, hora_cuda_facts*, hora_cuda_error*);
+  int (*facts)(int32_t device, hora_cuda_properties*, hora_cuda_error*);
   int (*make_current)(int32_t device, hora_cuda_error*);
   int (*current)(int32_t* device, hora_cuda_error*); /* -1: the thread has none */
 
@@ -69,7 +69,7 @@ typedef struct hora_cuda {
   void (*free_pinned)(void* memory);
 
   int (*copy)(void* to, const void* from, size_t bytes, void* stream, hora_cuda_error*);
-  int (*copy_many)(const hora_cuda_piece*, size_t pieces, const hora_cuda_element*, void* stream,
+  int (*copy_many)(const hora_cuda_segment*, size_t pieces, const hora_cuda_element*, void* stream,
                    hora_cuda_error*);
   int (*fill)(void* to, const void* element, size_t element_bytes, uint64_t count, void* stream,
               hora_cuda_error*);

@@ -16,10 +16,10 @@ namespace {
 
 using std::chrono::microseconds;
 
-static_assert(sizeof(PieceCopy) == sizeof(hora_cuda_piece) &&
-              offsetof(PieceCopy, from) == offsetof(hora_cuda_piece, from) &&
-              offsetof(PieceCopy, to) == offsetof(hora_cuda_piece, to) &&
-              offsetof(PieceCopy, elements) == offsetof(hora_cuda_piece, elements));
+static_assert(sizeof(SegmentCopy) == sizeof(hora_cuda_segment) &&
+              offsetof(SegmentCopy, from) == offsetof(hora_cuda_segment, from) &&
+              offsetof(SegmentCopy, to) == offsetof(hora_cuda_segment, to) &&
+              offsetof(SegmentCopy, elements) == offsetof(hora_cuda_segment, elements));
 
 // The C functions as a DeviceRuntime. Owns nothing; any thread. Only Await blocks, and allocations
 // do as CUDA does.
@@ -31,12 +31,12 @@ class CudaRuntime final : public DeviceRuntime {
   std::string description() const override { return description_; }
   int device_count() const override { return devices_; }
 
-  Result<DeviceFacts> Facts(int device) override {
-    hora_cuda_facts facts{};
+  Result<DeviceProperties> Facts(int device) override {
+    hora_cuda_properties facts{};
     Status status =
         Call([&](hora_cuda_error* error) { return functions_.facts(device, &facts, error); });
     if (!status.ok()) return Fail(std::move(status));
-    return DeviceFacts{.name = facts.name,
+    return DeviceProperties{.name = facts.name,
                        .uuid = facts.uuid,
                        .compute_major = facts.compute_major,
                        .compute_minor = facts.compute_minor,
@@ -155,13 +155,13 @@ class CudaRuntime final : public DeviceRuntime {
     });
   }
 
-  Status CopyMany(std::span<const PieceCopy> pieces, const ElementCopy& element,
+  Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
                   DeviceStream stream) override {
     const hora_cuda_element what{.from = static_cast<std::uint8_t>(element.from),
                                  .to = static_cast<std::uint8_t>(element.to),
                                  .divisor = element.divisor,
                                  .scale = element.scale};
-    const auto* const list = reinterpret_cast<const hora_cuda_piece*>(pieces.data());
+    const auto* const list = reinterpret_cast<const hora_cuda_segment*>(pieces.data());
     return Call([&](hora_cuda_error* error) {
       return functions_.copy_many(list, pieces.size(), &what, stream.native, error);
     });
@@ -196,7 +196,7 @@ class CudaRuntime final : public DeviceRuntime {
 
 }  // namespace
 
-Result<std::shared_ptr<DeviceRuntime>> CudaRuntimeOf(const hora_cuda* functions,
+Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* functions,
                                                      const std::string& where) {
   if (functions == nullptr || functions->abi != HORA_CUDA_ABI) {
     return Fail(Error(StatusCode::kResource,
@@ -235,7 +235,7 @@ Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory) {
   }
   using Get = const hora_cuda* (*)();
   const auto get = reinterpret_cast<Get>(dlsym(library, "hora_cuda_get"));
-  return CudaRuntimeOf(get == nullptr ? nullptr : get(), path.string());
+  return MakeCudaRuntime(get == nullptr ? nullptr : get(), path.string());
 }
 
 }  // namespace hora

@@ -17,7 +17,7 @@ Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory);
 
 // The runtime that is made of `functions`, which live as long as the process; null: there are none.
 // `where`: the file that they are from, for messages.
-Result<std::shared_ptr<DeviceRuntime>> CudaRuntimeOf(const hora_cuda* functions,
+Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* functions,
                                                      const std::string& where);
 
 }  // namespace hora

@@ -2,7 +2,7 @@
 
 namespace hora {
 
-CurrentDevice::CurrentDevice(DeviceRuntime& runtime, int device) : runtime_(runtime) {
+DeviceGuard::DeviceGuard(DeviceRuntime& runtime, int device) : runtime_(runtime) {
   const Result<int> now = runtime.Current();
   if (!now) {
     status_ = now.error();
@@ -13,7 +13,7 @@ CurrentDevice::CurrentDevice(DeviceRuntime& runtime, int device) : runtime_(runt
   if (status_.ok()) before_ = *now;
 }
 
-CurrentDevice::~CurrentDevice() {
+DeviceGuard::~DeviceGuard() {
   // What fails here fails again where the thread uses its device.
   if (before_ >= 0) static_cast<void>(runtime_.MakeCurrent(before_));
 }

@@ -10,12 +10,12 @@ namespace hora {
 // (NCCL); afterwards the thread has the one that it had. Asks before it changes anything, which
 // costs less than to change. A thread that has used no device keeps this one: to go back, there
 // would have to be one. Of one thread, on its stack; nothing blocks. `runtime` outlives it.
-class CurrentDevice {
+class DeviceGuard {
  public:
-  CurrentDevice(DeviceRuntime& runtime, int device);
-  ~CurrentDevice();
-  CurrentDevice(const CurrentDevice&) = delete;
-  CurrentDevice& operator=(const CurrentDevice&) = delete;
+  DeviceGuard(DeviceRuntime& runtime, int device);
+  ~DeviceGuard();
+  DeviceGuard(const DeviceGuard&) = delete;
+  DeviceGuard& operator=(const DeviceGuard&) = delete;
 
   const Status& status() const { return status_; }  // not OK: it is not current
 

@@ -132,7 +132,7 @@ std::size_t PinnedPool::kept_bytes() const {
 
 // --- DeviceBuffer --------------------------------------------------------------------------------
 
-DeviceMemorySource DeviceMemorySource::OfRuntime(std::shared_ptr<DeviceRuntime> runtime,
+DeviceMemorySource DeviceMemorySource::FromRuntime(std::shared_ptr<DeviceRuntime> runtime,
                                                  int device) {
   DeviceRuntime* const owned = runtime.get();
   return {

@@ -85,7 +85,7 @@ struct DeviceMemorySource {
   std::function<Result<std::byte*>(std::size_t bytes)> allocate;  // kResource: there is too little
   std::function<void(std::byte*)> free;
 
-  static DeviceMemorySource OfRuntime(std::shared_ptr<DeviceRuntime> runtime, int device);
+  static DeviceMemorySource FromRuntime(std::shared_ptr<DeviceRuntime> runtime, int device);
 };
 
 // Asks others in this process to give back memory of the device that they keep and do not use: it
@@ -101,7 +101,7 @@ class DeviceBuffer {
   DeviceBuffer(DeviceMemorySource source, int device, MakeRoom make_room = {})
       : source_(std::move(source)), device_(device), reclaim_memory_(std::move(make_room)) {}
   DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device, MakeRoom make_room = {})
-      : DeviceBuffer(DeviceMemorySource::OfRuntime(std::move(runtime), device), device,
+      : DeviceBuffer(DeviceMemorySource::FromRuntime(std::move(runtime), device), device,
                      std::move(make_room)) {}
   ~DeviceBuffer();  // what uses it is finished
   DeviceBuffer(const DeviceBuffer&) = delete;

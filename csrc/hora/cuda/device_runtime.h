@@ -33,7 +33,7 @@ enum class CaptureMode : std::int32_t {
   kRelaxed = 2       // none
 };
 
-struct DeviceFacts {
+struct DeviceProperties {
   std::string name;  // "NVIDIA H200"
   std::string uuid;  // of the device, or of its MIG slice: equal in all processes that share it
   int compute_major = 0, compute_minor = 0;
@@ -43,7 +43,7 @@ struct DeviceFacts {
 // One of the copies of a batch: `elements` of them, dense on both sides. `from` may be `to` where
 // both types are as large; else no piece overlaps what another one writes. Any alignment; 16 bytes
 // at once where both addresses leave the same remainder.
-struct PieceCopy {
+struct SegmentCopy {
   const std::byte* from = nullptr;
   std::byte* to = nullptr;
   std::uint64_t elements = 0;
@@ -71,8 +71,8 @@ class DeviceRuntime {
 
   virtual std::string description() const = 0;  // "CUDA 13.0, driver 13.0"
   virtual int device_count() const = 0;
-  virtual Result<DeviceFacts> Facts(int device) = 0;
-  // Of the calling thread, for libraries that look at it: see CurrentDevice, which gives it back.
+  virtual Result<DeviceProperties> Facts(int device) = 0;
+  // Of the calling thread, for libraries that look at it: see DeviceGuard, which gives it back.
   virtual Status MakeCurrent(int device) = 0;
   virtual Result<int> Current() = 0;  // -1: the thread has used none yet
 
@@ -87,7 +87,7 @@ class DeviceRuntime {
   // Whether what is put on the stream becomes part of a graph, and does not happen. Nobody can wait
   // for its events then, and it can wait for none from outside.
   virtual Result<bool> IsCapturing(DeviceStream stream) = 0;
-  // Of the calling thread, for libraries that are called on it: see BesideCapture. The one before.
+  // Of the calling thread, for libraries that are called on it: see CaptureModeGuard. The one before.
   virtual CaptureMode ExchangeCaptureMode(CaptureMode mode) noexcept = 0;
   virtual Result<bool> IsDone(DeviceEvent event) = 0;
   // Blocks the caller: kTimeout at the deadline.
@@ -103,7 +103,7 @@ class DeviceRuntime {
   virtual Status Copy(std::byte* to, const std::byte* from, std::size_t bytes,
                       DeviceStream stream) = 0;
   // Hundreds of pieces per launch; all of device memory (or pinned). `pieces` may go at once.
-  virtual Status CopyMany(std::span<const PieceCopy> pieces, const ElementCopy& element,
+  virtual Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
                           DeviceStream stream) = 0;
   // `count` times `element`, of 1, 2, 4, 8 or 16 bytes.
   virtual Status Fill(std::byte* to, std::span<const std::byte> element, std::uint64_t count,

@@ -25,7 +25,7 @@ std::uint64_t LeastChunkBytes(int ranks, int cores) {
 Autotune::Autotune(const Config& config, const Tunables& tunables, int ranks)
     : tuner_({.start = tunables.tuning,
               .window_bytes = tunables.window_bytes,
-              .least_chunk_bytes = LeastChunkBytes(ranks, UsableCores()),
+              .min_chunk_bytes = LeastChunkBytes(ranks, UsableCores()),
               .warmup_samples = config.autotune.warmup_samples,
               .steps_per_sample = config.autotune.steps_per_sample,
               .max_samples = config.autotune.max_samples}),

@@ -21,20 +21,20 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
 
   // Nobody has touched anything yet; whoever sees no room says so before that changes.
   status = heap_ == nullptr ? Begin() : Status::Ok();
-  if (status.ok()) status = heap_->CheckRoom(bytes);
+  if (status.ok()) status = heap_->CheckCapacity(bytes);
   status = AgreeOnStatus(*set_, name + ".room", status, patience_);
   std::shared_ptr<SymmetricMemory> region;
   if (status.ok()) {
     Result<std::shared_ptr<SymmetricMemory>> mapped = heap_->Map(bytes);
     if (mapped) region = std::move(*mapped);
-    const Status made = mapped ? region->MakeSlice() : mapped.error();
+    const Status made = mapped ? region->AllocateSlice() : mapped.error();
     status = AgreeOnStatus(*set_, name + ".made", made, patience_);
   }
   if (!status.ok()) {
     return Fail(Error(status, "symmetric memory of {} on each of {} ranks: {}", what, set_->size(),
                       status.message()));
   }
-  region->MapOthers();
+  region->MapPeerSlices();
   if (!announced_) {
     status = set_->LookForSymmetricMemory(heap_, patience_);
     if (!status.ok()) return Fail(std::move(status));

@@ -157,8 +157,8 @@ void ParameterClient::Conversation::EncodePush(std::uint64_t key, Piece& piece) 
     memory.resize(piece.length);
     lost = memory;
   }
-  piece.coded.resize(CodedVectorBytes(how, piece.length));
-  EncodeVector(how, piece.tensor->push.subspan(piece.begin, piece.length), lost,
+  piece.coded.resize(EncodedTensorBytes(how, piece.length));
+  EncodeTensor(how, piece.tensor->push.subspan(piece.begin, piece.length), lost,
                std::as_writable_bytes(std::span(piece.coded)).data());
 }
 

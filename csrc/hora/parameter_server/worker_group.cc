@@ -56,7 +56,7 @@ Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
   std::vector<float> decoded(push.coded.empty() ? 0 : length);
   const std::span<const std::byte> coded = std::as_bytes(std::span(push.coded));
   const bool fits = coded.empty() ? push.numbers.empty() || push.numbers.size() == length
-                                  : DecodeVector(push.compression(), coded, decoded);
+                                  : DecodeTensor(push.compression(), coded, decoded);
   if (!fits) {
     return Fail(Error(StatusCode::kMismatch,
                       "worker {} has {} {} where the others have {} numbers: do all ranks have the "

@@ -228,7 +228,7 @@ void Board::Abort(int origin, const Status& cause) {
   for (int rank = 0; rank < options_.size; ++rank) flags_[rank].doorbell.Wake();
 }
 
-bool Board::is_crowded() const { return options_.size > header_->cores; }
+bool Board::is_oversubscribed() const { return options_.size > header_->cores; }
 
 bool Board::aborted() const { return PhaseOf(header_->abort_word.load()) != kRunning; }
 

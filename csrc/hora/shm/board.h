@@ -83,7 +83,7 @@ class Board {
   std::size_t window_bytes() const { return options_.window_bytes; }
   std::uint64_t generation() const { return options_.generation; }
   // Whether ranks outnumber the cores of the host: the same answer for all.
-  bool is_crowded() const;
+  bool is_oversubscribed() const;
   int fd() const { return segment_.fd(); }
 
   RankFlags& flags(int rank) const {

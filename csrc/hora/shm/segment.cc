@@ -119,7 +119,7 @@ Result<Segment> Segment::Create(std::size_t bytes) {
         Error(StatusCode::kResource, "shared memory: memfd_create: {}", std::strerror(errno)));
   }
   Segment segment(fd, {});
-  Status reserved = CheckRoom(0, bytes);
+  Status reserved = CheckCapacity(0, bytes);
   if (reserved.ok()) reserved = Allocate(fd, 0, bytes);
   if (!reserved.ok()) return Fail(std::move(reserved));
   if (fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK) != 0) {
@@ -147,7 +147,7 @@ Result<Segment> Segment::CreatePart(int fd, std::size_t offset, std::size_t byte
     return Fail(
         Error(StatusCode::kInvalidArgument, "shared memory of {} bytes from {}", bytes, offset));
   }
-  Status status = CheckRoom(offset, bytes);
+  Status status = CheckCapacity(offset, bytes);
   if (status.ok()) status = Extend(fd, offset + bytes);
   if (!status.ok()) return Fail(std::move(status));
   return AttachPart(fd, offset, bytes);
@@ -166,7 +166,7 @@ Result<Segment> Segment::AttachPart(int fd, std::size_t offset, std::size_t byte
   return Segment(-1, *mapped);
 }
 
-Status Segment::CheckRoom(std::size_t offset, std::size_t bytes) {
+Status Segment::CheckCapacity(std::size_t offset, std::size_t bytes) {
   if (const std::size_t available = AvailableMemory(); bytes > available) {
     return Error(
         StatusCode::kResource,

@@ -55,7 +55,7 @@ SymmetricMemory::~SymmetricMemory() {
 
 // Touched by its owner before it is reserved: so it lies near the owner's core, and in huge pages
 // where the system has them for shared memory.
-Status SymmetricMemory::MakeSlice() {
+Status SymmetricMemory::AllocateSlice() {
   const std::size_t begin = static_cast<std::size_t>(heap_->rank()) * stride_;
   Segment::Populate({first_slice() + begin, stride_});
   return Segment::ReservePart(heap_->fd_, offset_ + begin, stride_);
@@ -97,14 +97,14 @@ std::size_t SymmetricHeap::StrideFor(std::size_t bytes) const {
   return RoundUp(std::max<std::size_t>(bytes, 1), bytes < kHugePage ? PageBytes() : kHugePage);
 }
 
-Status SymmetricHeap::CheckRoom(std::size_t bytes) const {
+Status SymmetricHeap::CheckCapacity(std::size_t bytes) const {
   const std::size_t most = kOffsetsPerSet / static_cast<std::size_t>(size_) / 2;
   if (bytes > most) {
     return Error(StatusCode::kResource, "{} bytes for each rank; of {} ranks, each can have {}",
                  bytes, size_, most);
   }
   const std::size_t all = StrideFor(bytes) * static_cast<std::size_t>(size_) + PageBytes();
-  return Segment::CheckRoom((static_cast<std::size_t>(set_) + 1) * kOffsetsPerSet, all);
+  return Segment::CheckCapacity((static_cast<std::size_t>(set_) + 1) * kOffsetsPerSet, all);
 }
 
 Result<std::shared_ptr<SymmetricMemory>> SymmetricHeap::Map(std::size_t bytes) {

@@ -38,8 +38,8 @@ class SymmetricMemory {
 
   // Makes this rank's slice (kResource when memory is short), and, once all have made theirs, maps
   // the others'. Nothing may touch a slice before. Block while memory is touched.
-  Status MakeSlice();
-  void MapOthers() { Segment::Populate(segment_.bytes()); }
+  Status AllocateSlice();
+  void MapPeerSlices() { Segment::Populate(segment_.bytes()); }
 
  private:
   friend class SymmetricHeap;
@@ -73,8 +73,8 @@ class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
   int size() const { return size_; }
 
   // Whether there is room for a region of `bytes` per rank, before anybody has made it.
-  Status CheckRoom(std::size_t bytes) const;
-  // This rank's view of the next region; every rank calls it alike, then MakeSlice. Should one
+  Status CheckCapacity(std::size_t bytes) const;
+  // This rank's view of the next region; every rank calls it alike, then AllocateSlice. Should one
   // fail, all drop the region, but not before each has said how it went.
   Result<std::shared_ptr<SymmetricMemory>> Map(std::size_t bytes);
 

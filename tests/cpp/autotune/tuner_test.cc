@@ -44,7 +44,7 @@ TEST(Tuner, ClimbsTheHillWithoutNoise) {
 
 TEST(Tuner, TriesNoSmallerChunksThanItMay) {
   TunerOptions options = Options();
-  options.least_chunk_bytes = 64 * kKiB;
+  options.min_chunk_bytes = 64 * kKiB;
   Tuner tuner(options);
   std::uint64_t smallest = kStart.chunk_bytes;
   const auto watched = [&](const Tuning& tuning) {

@@ -142,7 +142,7 @@ class NcclSingleRank final : public BackendGroup {
     const UniqueIdExchange share = [](const std::string& mine, TimePoint) -> Result<std::string> {
       return mine;
     };
-    const CurrentDevice current(*runtime, 0);
+    const DeviceGuard current(*runtime, 0);
     auto made = NcclCommunicator::Create(
         std::move(library), share,
         {.names = {}, .name = "alone", .patience = std::chrono::seconds(60), .lost = {}});

@@ -21,9 +21,9 @@ namespace {
 
 // What a launch does. Threads of a block may come in any order: here backwards.
 template <class Split, class Part>
-void Launch(std::span<const PieceCopy> pieces, const Part& run) {
+void Launch(std::span<const SegmentCopy> pieces, const Part& run) {
   const auto table = std::make_unique<CopyTable<kLargeTableCapacity>>();
-  for (const PieceCopy& piece : pieces) {
+  for (const SegmentCopy& piece : pieces) {
     const std::uint64_t blocks =
         BlocksOf(Split::Of(piece.from, piece.to, piece.elements), Split::kPerBlock);
     ASSERT_TRUE(table->Add(piece.from, piece.to, piece.elements, blocks));
@@ -75,7 +75,7 @@ class CopyBlockTest : public testing::Test {
       std::byte* const input = from.data() + shift * sizeof(From) % 17;
       std::byte* const output = to.data() + shift * sizeof(To) % 19;
       std::memcpy(input, source.data(), source.size());
-      std::vector<PieceCopy> pieces;
+      std::vector<SegmentCopy> pieces;
       std::size_t at = 0;
       for (const std::size_t count :
            {std::size_t{1}, std::size_t{7}, std::size_t{30}, std::size_t{5000}, elements - 5038}) {
@@ -127,7 +127,7 @@ TEST_F(CopyBlockTest, BytesArriveWhereverTheyLie) {
     std::vector<std::byte> to(source.size() + 64);
     const std::byte* const from = source.data() + shifts % 16;
     std::byte* const output = to.data() + shifts / 16;
-    std::vector<PieceCopy> pieces;
+    std::vector<SegmentCopy> pieces;
     std::size_t at = 0;
     for (const std::size_t bytes : {1u, 2u, 15u, 33u, 4096u, 16384u, 49'000u}) {
       pieces.push_back({from + at, output + at, bytes});

@@ -41,7 +41,7 @@ hora_cuda Functions() {
     *devices = answers.devices;
     return Answer(error);
   };
-  table.facts = [](std::int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
+  table.facts = [](std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
     std::snprintf(facts->name, sizeof(facts->name), "fake %d", device);
     facts->compute_major = 9;
     return Answer(error);
@@ -62,7 +62,7 @@ hora_cuda Functions() {
   table.allocate_device = [](std::int32_t, std::size_t, void**, hora_cuda_error* error) {
     return Answer(error);
   };
-  table.copy_many = [](const hora_cuda_piece* pieces, std::size_t count,
+  table.copy_many = [](const hora_cuda_segment* pieces, std::size_t count,
                        const hora_cuda_element* element, void*, hora_cuda_error* error) {
     answers.element = *element;
     for (std::size_t i = 0; i < count; ++i) answers.elements += pieces[i].elements;
@@ -103,7 +103,7 @@ TEST_F(CudaRuntimeTest, RefusesAnotherVersion) {
   table_.abi = HORA_CUDA_ABI + 1;
   for (const hora_cuda* table :
        {static_cast<const hora_cuda*>(&table_), static_cast<const hora_cuda*>(nullptr)}) {
-    const auto runtime = CudaRuntimeOf(table, "a file");
+    const auto runtime = MakeCudaRuntime(table, "a file");
     ASSERT_FALSE(runtime);
     EXPECT_NE(runtime.error().message().find("a file is of another version"), std::string::npos);
   }
@@ -111,7 +111,7 @@ TEST_F(CudaRuntimeTest, RefusesAnotherVersion) {
 
 TEST_F(CudaRuntimeTest, SaysWhatTheDriverSays) {
   answers.code = 35;
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_FALSE(runtime);
   EXPECT_EQ(runtime.error().code(), StatusCode::kResource);
   EXPECT_NE(runtime.error().message().find("it is fake"), std::string::npos);
@@ -120,39 +120,39 @@ TEST_F(CudaRuntimeTest, SaysWhatTheDriverSays) {
 
 TEST_F(CudaRuntimeTest, SaysThatThereIsNoDevice) {
   answers.devices = 0;
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_FALSE(runtime);
   EXPECT_NE(runtime.error().message().find("CUDA_VISIBLE_DEVICES"), std::string::npos);
 }
 
 TEST_F(CudaRuntimeTest, ADeviceIsCurrentForAScopeOnly) {
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_TRUE(runtime);
   answers.current = 0;
   {
-    const CurrentDevice other(**runtime, 1);
+    const DeviceGuard other(**runtime, 1);
     EXPECT_TRUE(other.status().ok());
     EXPECT_EQ(answers.current, 1);
-    const CurrentDevice same(**runtime, 1);
+    const DeviceGuard same(**runtime, 1);
     EXPECT_EQ(answers.switches, 1);  // it is current already
   }
   EXPECT_EQ(answers.current, 0);
   EXPECT_EQ(answers.switches, 2);
   answers.current = -1;
-  { const CurrentDevice first(**runtime, 1); }
+  { const DeviceGuard first(**runtime, 1); }
   EXPECT_EQ(answers.current, 1);  // there is none to go back to
   answers.code = 100;
-  const CurrentDevice refused(**runtime, 0);
+  const DeviceGuard refused(**runtime, 0);
   EXPECT_NE(refused.status().message().find("it is fake"), std::string::npos);
 }
 
 TEST_F(CudaRuntimeTest, HandsOnWhatItIsTold) {
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_TRUE(runtime);
   EXPECT_EQ((*runtime)->description(), "CUDA 13.0, driver 0.0");
   EXPECT_EQ((*runtime)->device_count(), 2);
   EXPECT_EQ((*runtime)->Facts(1)->name, "fake 1");
-  const PieceCopy pieces[] = {{nullptr, nullptr, 3}, {nullptr, nullptr, 4}};
+  const SegmentCopy pieces[] = {{nullptr, nullptr, 3}, {nullptr, nullptr, 4}};
   const ElementCopy element{
       .from = DType::kBFloat16, .to = DType::kFloat32, .scale = 0.5, .divisor = 3};
   EXPECT_TRUE((*runtime)->CopyMany(pieces, element, {}).ok());
@@ -164,7 +164,7 @@ TEST_F(CudaRuntimeTest, HandsOnWhatItIsTold) {
 }
 
 TEST_F(CudaRuntimeTest, ErrorsAreOfTheDeviceOrOfTheCall) {
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_TRUE(runtime);
   answers.code = 2;
   const auto memory = (*runtime)->AllocateDevice(0, 12345);
@@ -178,7 +178,7 @@ TEST_F(CudaRuntimeTest, ErrorsAreOfTheDeviceOrOfTheCall) {
 }
 
 TEST_F(CudaRuntimeTest, AwaitsAnEventUntilTheDeadline) {
-  const auto runtime = CudaRuntimeOf(&table_, "a file");
+  const auto runtime = MakeCudaRuntime(&table_, "a file");
   ASSERT_TRUE(runtime);
   const TimePoint now = SteadyClock::Instance().Now();
   answers.polls_until_done = 50;

@@ -156,7 +156,7 @@ TEST_F(SimulatedCaptureTest, AScopeIsBesideIt) {
   const OwnedStream stream = NewStream();
   device_->BeginCapture(stream.get());
   std::jthread([this] {
-    const BesideCapture beside(*device_);
+    const CaptureModeGuard beside(*device_);
     const Result<std::byte*> memory = device_->AllocateMinding(0, 1);
     ASSERT_TRUE(memory);
     device_->FreeDevice(*memory);

@@ -115,7 +115,7 @@ namespace hora {
 
 // --- the plugin's kernels, which need nvcc ---
 
-int CopyMany(const hora_cuda_piece*, std::size_t, const hora_cuda_element*, void*,
+int CopyMany(const hora_cuda_segment*, std::size_t, const hora_cuda_element*, void*,
              hora_cuda_error*) {
   return 0;
 }
@@ -149,7 +149,7 @@ TEST_F(CaptureModes, NothingThatOthersCaptureIsBroken) {
   void *stream = nullptr, *event = nullptr, *memory = nullptr, *pinned = nullptr;
   std::int32_t answer = 0;
   char text[64];
-  hora_cuda_facts facts{};
+  hora_cuda_properties facts{};
   EXPECT_EQ(plugin_.describe(text, sizeof(text), &answer, &error_), 0);
   EXPECT_EQ(plugin_.facts(0, &facts, &error_), 0);
   EXPECT_EQ(plugin_.make_current(0, &error_), 0);

@@ -10,7 +10,7 @@ namespace {
 // The memory of one rank alone, and a tensor in it or anywhere else.
 class InPlacePlannerTest : public ::testing::Test {
  protected:
-  InPlacePlannerTest() { EXPECT_TRUE(region_->MakeSlice().ok()); }
+  InPlacePlannerTest() { EXPECT_TRUE(region_->AllocateSlice().ok()); }
 
   static MemberBuffers InPlace(std::byte* data, std::int64_t floats) {
     const TensorView view{.data = data, .dtype = DType::kFloat32, .shape = Shape{floats}};

@@ -32,7 +32,7 @@ Floats Normal(std::size_t elements, unsigned seed = 7) {
 // With guards around both ends, so that a byte too many shows.
 Floats ThereAndBack(const Compression& how, const Floats& values) {
   constexpr std::byte kGuard{0xA5};
-  const std::size_t bytes = CodedBytes(how, values.size());
+  const std::size_t bytes = EncodedBytes(how, values.size());
   std::vector<std::byte> coded(bytes + 1, kGuard);
   Encode(how, values, coded.data());
   EXPECT_EQ(coded.back(), kGuard) << ToString(how);
@@ -66,7 +66,7 @@ TEST(Coding, LosesAsLittleAsItsBitsAllow) {
 TEST(Coding, TakesTheBytesThatItsBitsNeed) {
   constexpr double kFloatBits = 32.0 * kChunkElements;
   const auto ratio = [&](const Compression& how) {
-    return kFloatBits / static_cast<double>(8 * CodedBytes(how, kChunkElements));
+    return kFloatBits / static_cast<double>(8 * EncodedBytes(how, kChunkElements));
   };
   EXPECT_DOUBLE_EQ(ratio(kBFloat16), 2);
   EXPECT_GT(ratio(kInt8), 3.9);
@@ -112,7 +112,7 @@ TEST(Coding, TellsWhatIsNotFinite) {
          {std::numeric_limits<float>::infinity(), -std::numeric_limits<float>::infinity(),
           std::numeric_limits<float>::quiet_NaN()}) {
       Floats values = Normal(1000);
-      std::vector<std::byte> coded(CodedBytes(how, values.size()));
+      std::vector<std::byte> coded(EncodedBytes(how, values.size()));
       Encode(how, values, coded.data());
       EXPECT_TRUE(IsFinite(how, coded.data(), values.size())) << ToString(how);
       values[777] = odd;
@@ -139,7 +139,7 @@ TEST(Coding, ReadsAndWritesEveryCompressibleType) {
 
 TEST(Coding, WhatIsLostEndsAtNothing) {
   Floats lost(3, 1.0f);
-  KeepLost(Floats{1.5f, 0x1p-101f, -0x1p-140f}, Floats{1.0f, 0, 0}, lost);
+  StoreResidual(Floats{1.5f, 0x1p-101f, -0x1p-140f}, Floats{1.0f, 0, 0}, lost);
   EXPECT_EQ(lost, (Floats{0.5f, 0, 0}));
 }
 

@@ -34,10 +34,10 @@ TEST(CodedVector, WhatIsLostComesLater) {
     for (const std::size_t count : {std::size_t{1}, kChunkElements, 2 * kChunkElements + 77}) {
       const std::vector<float> values = Numbers(count);
       std::vector<float> lost(count), received(count), sum(count);
-      std::vector<std::byte> coded(CodedVectorBytes(how, count));
+      std::vector<std::byte> coded(EncodedTensorBytes(how, count));
       for (int step = 0; step < kSteps; ++step) {
-        EncodeVector(how, values, lost, coded.data());
-        ASSERT_TRUE(DecodeVector(how, coded, received));
+        EncodeTensor(how, values, lost, coded.data());
+        ASSERT_TRUE(DecodeTensor(how, coded, received));
         Add(received, sum);
       }
       for (std::size_t i = 0; i < count; ++i) {
@@ -51,9 +51,9 @@ TEST(CodedVector, WithoutMemoryEachIsEncodedByItself) {
   for (const Compression& how : EveryCodec()) {
     const std::vector<float> values = Numbers(kChunkElements + 3);
     std::vector<float> lost(values.size());
-    std::vector<std::byte> alone(CodedVectorBytes(how, values.size())), first = alone;
-    EncodeVector(how, values, {}, alone.data());
-    EncodeVector(how, values, lost, first.data());
+    std::vector<std::byte> alone(EncodedTensorBytes(how, values.size())), first = alone;
+    EncodeTensor(how, values, {}, alone.data());
+    EncodeTensor(how, values, lost, first.data());
     EXPECT_EQ(alone, first) << ToString(how);
   }
 }
@@ -61,15 +61,15 @@ TEST(CodedVector, WithoutMemoryEachIsEncodedByItself) {
 TEST(CodedVector, WhatNobodyEncodesIsRefused) {
   std::vector<float> values(kChunkElements + 3);
   for (const Compression& how : EveryCodec()) {
-    const std::vector<std::byte> coded(CodedVectorBytes(how, values.size()) + 4);
-    EXPECT_FALSE(DecodeVector(how, coded, values)) << ToString(how);
+    const std::vector<std::byte> coded(EncodedTensorBytes(how, values.size()) + 4);
+    EXPECT_FALSE(DecodeTensor(how, coded, values)) << ToString(how);
   }
   const Compression top{.codec = Codec::kTopK, .share = 0.1f};
-  std::vector<std::byte> coded(CodedVectorBytes(top, values.size()));
-  EncodeVector(top, values, {}, coded.data());
-  EXPECT_TRUE(DecodeVector(top, coded, values));
+  std::vector<std::byte> coded(EncodedTensorBytes(top, values.size()));
+  EncodeTensor(top, values, {}, coded.data());
+  EXPECT_TRUE(DecodeTensor(top, coded, values));
   coded.back() = std::byte{0};  // the last number has no place
-  EXPECT_FALSE(DecodeVector(top, coded, values));
+  EXPECT_FALSE(DecodeTensor(top, coded, values));
 }
 
 }  // namespace

@@ -34,7 +34,7 @@ TEST(Board, IsCrowdedWithMoreRanksThanTheHostHasCores) {
   for (const int size : {cores, cores + 1}) {
     const BoardOptions options{.size = size, .window_bytes = 4096};
     const auto board = *Board::Create(options);
-    EXPECT_EQ((*Board::Attach(dup(board->fd()), options))->is_crowded(), size > cores);
+    EXPECT_EQ((*Board::Attach(dup(board->fd()), options))->is_oversubscribed(), size > cores);
   }
 }
 

@@ -27,8 +27,8 @@ class Ranks {
   std::vector<Region> Allocate(std::size_t bytes) {
     std::vector<Region> regions;
     for (const auto& heap : heaps) regions.push_back(heap->Map(bytes).value());
-    for (const Region& region : regions) EXPECT_TRUE(region->MakeSlice().ok());
-    for (const Region& region : regions) region->MapOthers();
+    for (const Region& region : regions) EXPECT_TRUE(region->AllocateSlice().ok());
+    for (const Region& region : regions) region->MapPeerSlices();
     return regions;
   }
 
@@ -151,8 +151,8 @@ TEST(SymmetricMemory, SetsHaveMemoryOfTheirOwn) {
   const auto other = SymmetricHeap::Create(segment.fd(), 7, 1, 2).value();
   const Region first = one->Map(100).value();
   const Region second = other->Map(100).value();
-  ASSERT_TRUE(first->MakeSlice().ok());
-  ASSERT_TRUE(second->MakeSlice().ok());
+  ASSERT_TRUE(first->AllocateSlice().ok());
+  ASSERT_TRUE(second->AllocateSlice().ok());
   first->slice()[0] = std::byte{1};
   EXPECT_EQ(second->slice()[0], std::byte{0});
   EXPECT_EQ(other->Find(first->slice().data(), 1), nullptr);
@@ -162,10 +162,10 @@ TEST(SymmetricMemory, TooMuchIsAnErrorBeforeAnythingIsTouched) {
   Ranks ranks(2);
   const std::size_t before = ranks.UsedBytes();
   for (const std::size_t bytes : {std::size_t{1} << 40, std::size_t{1} << 50, ~std::size_t{0}}) {
-    const Status status = ranks.heaps[0]->CheckRoom(bytes);
+    const Status status = ranks.heaps[0]->CheckCapacity(bytes);
     EXPECT_EQ(status.code(), StatusCode::kResource) << status.ToString();
   }
-  EXPECT_TRUE(ranks.heaps[0]->CheckRoom(1u << 20).ok());
+  EXPECT_TRUE(ranks.heaps[0]->CheckCapacity(1u << 20).ok());
   EXPECT_EQ(ranks.UsedBytes(), before);
 }
 

@@ -70,7 +70,7 @@ void Store(DType dtype, double value, std::byte* to) {
   }
 }
 
-void CopyPiece(const PieceCopy& piece, const ElementCopy& element) {
+void CopyPiece(const SegmentCopy& piece, const ElementCopy& element) {
   const std::size_t from_bytes = SizeOf(element.from), to_bytes = SizeOf(element.to);
   if (element.scale == 1.0 && element.divisor == 1 && element.from == element.to) {
     std::memmove(piece.to, piece.from, piece.elements * from_bytes);
@@ -126,9 +126,9 @@ Status SimulatedDevice::Call(const char* what, int device) {
   return Status::Ok();
 }
 
-Result<DeviceFacts> SimulatedDevice::Facts(int device) {
+Result<DeviceProperties> SimulatedDevice::Facts(int device) {
   if (Status status = Call("facts", device); !status.ok()) return Fail(status);
-  return DeviceFacts{.name = "simulated device",
+  return DeviceProperties{.name = "simulated device",
                      .uuid = fmt::format("SIM-{}", device),
                      .compute_major = 9,
                      .memory_bytes = 1u << 30};
@@ -269,12 +269,12 @@ Status SimulatedDevice::Copy(std::byte* to, const std::byte* from, std::size_t b
   return Status::Ok();
 }
 
-Status SimulatedDevice::CopyMany(std::span<const PieceCopy> pieces, const ElementCopy& element,
+Status SimulatedDevice::CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
                                  DeviceStream stream) {
   if (Status status = Call("copy", At(stream).device()); !status.ok()) return status;
   ++launches_;
   At(stream).Put([own = std::vector(pieces.begin(), pieces.end()), element] {
-    for (const PieceCopy& piece : own) CopyPiece(piece, element);
+    for (const SegmentCopy& piece : own) CopyPiece(piece, element);
   });
   return Status::Ok();
 }

@@ -24,7 +24,7 @@ class SimulatedDevice final : public DeviceRuntime {
 
   std::string description() const override;
   int device_count() const override { return devices_; }
-  Result<DeviceFacts> Facts(int device) override;
+  Result<DeviceProperties> Facts(int device) override;
   Status MakeCurrent(int device) override;
   Result<int> Current() override;
 
@@ -46,7 +46,7 @@ class SimulatedDevice final : public DeviceRuntime {
 
   Status Copy(std::byte* to, const std::byte* from, std::size_t bytes,
               DeviceStream stream) override;
-  Status CopyMany(std::span<const PieceCopy> pieces, const ElementCopy& element,
+  Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
                   DeviceStream stream) override;
   Status Fill(std::byte* to, std::span<const std::byte> element, std::uint64_t count,
               DeviceStream stream) override;

@@ -39,8 +39,8 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return 0;
 }
 
-int Facts(std::int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
-  return Answer(Devices().Facts(device), error, [&](const DeviceFacts& found) {
+int Facts(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
+  return Answer(Devices().Facts(device), error, [&](const DeviceProperties& found) {
     std::snprintf(facts->name, sizeof(facts->name), "%s", found.name.c_str());
     const char* board = std::getenv("SIMULATED_BOARD");
     std::snprintf(facts->uuid, sizeof(facts->uuid), "%s%s", found.uuid.c_str(),
@@ -106,13 +106,13 @@ int Copy(void* to, const void* from, std::size_t bytes, void* stream, hora_cuda_
                 error);
 }
 
-int CopyMany(const hora_cuda_piece* pieces, std::size_t count, const hora_cuda_element* element,
+int CopyMany(const hora_cuda_segment* pieces, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error) {
   const ElementCopy what{.from = static_cast<DType>(element->from),
                          .to = static_cast<DType>(element->to),
                          .scale = element->scale,
                          .divisor = element->divisor};
-  const std::span list(reinterpret_cast<const PieceCopy*>(pieces), count);
+  const std::span list(reinterpret_cast<const SegmentCopy*>(pieces), count);
   return Answer(Devices().CopyMany(list, what, DeviceStream{stream}), error);
 }
 

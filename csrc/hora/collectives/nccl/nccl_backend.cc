@@ -18,7 +18,7 @@ class NcclBackend::State {
         call_alone_(options.call_for_single_rank),
         memory_(runtime_, device, *communicator, options.make_room),
         communicator_(std::move(communicator)) {
-    const Result<DeviceFacts> facts = runtime_->Facts(device);
+    const Result<DeviceProperties> facts = runtime_->Facts(device);
     if (facts) compute_major_ = facts->compute_major;
   }
 
@@ -40,7 +40,7 @@ class NcclBackend::State {
   Status Execute(CollectiveCall& call) {
     const NcclCommunicatorOptions& options = communicator_->options();
     CheckCall(call, options.rank, options.size);
-    const CurrentDevice current(*runtime_, device_);  // NCCL looks at it
+    const DeviceGuard current(*runtime_, device_);  // NCCL looks at it
     if (!current.status().ok()) return current.status();
     NcclOps moves(*runtime_, communicator_.get(), memory_, call);
     if (options.size == 1 && !call_alone_) return moves.Alone();

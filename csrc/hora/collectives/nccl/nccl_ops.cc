@@ -47,7 +47,7 @@ std::uint64_t Rounded(std::uint64_t bytes) { return (bytes + 255) / 256 * 256; }
 // with memory of another kind than the others'.
 DeviceMemorySource NcclMemory(const NcclCommunicator& communicator,
                               const std::shared_ptr<DeviceRuntime>& runtime, int device) {
-  DeviceMemorySource plain = DeviceMemorySource::OfRuntime(runtime, device);
+  DeviceMemorySource plain = DeviceMemorySource::FromRuntime(runtime, device);
   const Api& api = communicator.library().api();
   if (api.mem_alloc == nullptr || api.mem_free == nullptr) return plain;
   return {
@@ -60,7 +60,7 @@ DeviceMemorySource NcclMemory(const NcclCommunicator& communicator,
       },
       .free =
           [runtime, free = api.mem_free](std::byte* memory) {
-            const BesideCapture beside(*runtime);
+            const CaptureModeGuard beside(*runtime);
             static_cast<void>(free(memory));
           }};
 }
@@ -77,7 +77,7 @@ NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime
 Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
   DeviceBuffer& buffer = alike ? alike_ : own_;
   if (Has(bytes, alike)) return buffer.whole().data();
-  const BesideCapture beside(*runtime_);  // NCCL's own calls of the driver mind captures
+  const CaptureModeGuard beside(*runtime_);  // NCCL's own calls of the driver mind captures
   const Result<std::span<std::byte>> memory = buffer.Reserve(bytes);
   if (!memory) {
     const NcclCommunicatorOptions& options = communicator_.options();
@@ -131,13 +131,13 @@ std::byte* NcclOps::Lying(std::vector<ByteStream>& streams, std::size_t alignmen
   return reinterpret_cast<std::uintptr_t>(data) % alignment == 0 ? data : nullptr;
 }
 
-Status NcclOps::CopyPieces(const std::vector<PieceCopy>& pieces, const ElementCopy& element) {
+Status NcclOps::CopyPieces(const std::vector<SegmentCopy>& pieces, const ElementCopy& element) {
   if (pieces.empty()) return Status::Ok();
   return runtime_.CopyMany(pieces, element, call_.stream);
 }
 
 Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
-  std::vector<PieceCopy> pieces;
+  std::vector<SegmentCopy> pieces;
   const std::size_t size = SizeOf(element.from);
   ForEachPair(from, to, 0, to.size(), [&](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target || Changes(element)) pieces.push_back({source, target, bytes / size});
@@ -146,7 +146,7 @@ Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& elemen
 }
 
 Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element) {
-  std::vector<PieceCopy> pieces;
+  std::vector<SegmentCopy> pieces;
   for (ByteStream& stream : from) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
       if (piece.data() != to || Changes(element)) {
@@ -159,7 +159,7 @@ Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const Element
 }
 
 Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
-  std::vector<PieceCopy> pieces;
+  std::vector<SegmentCopy> pieces;
   for (ByteStream& stream : to) {
     stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
       pieces.push_back({from, piece.data(), piece.size() / SizeOf(element.from)});
@@ -368,7 +368,7 @@ Status NcclOps::Alltoall() {
   if (!status.ok() || !unpacks) return status;
   // Own bytes are there already, and what lies in their place here means nothing.
   std::byte* part = to;
-  std::vector<PieceCopy> pieces;
+  std::vector<SegmentCopy> pieces;
   for (std::size_t peer = 0; peer < call_.outputs.size(); ++peer) {
     ByteStream& output = call_.outputs[peer];
     output.ForEachSegment(0, output.size(), [&](std::span<std::byte> piece) {

@@ -77,7 +77,7 @@ class NcclOps {
   Status Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element);
   Status ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element);
   Status Neutral(std::byte* to, std::uint64_t bytes);
-  Status CopyPieces(const std::vector<PieceCopy>& pieces, const ElementCopy& element);
+  Status CopyPieces(const std::vector<SegmentCopy>& pieces, const ElementCopy& element);
   ElementCopy Bytes() const { return {.from = DType::kUInt8, .to = DType::kUInt8}; }
 
   DeviceRuntime& runtime_;

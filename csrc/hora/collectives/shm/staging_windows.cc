@@ -73,7 +73,7 @@ void StagingWindows::set_chunk_bytes(std::uint64_t bytes) {
 }
 
 std::size_t StagingWindows::DefaultChunkBytes() const {
-  if (size() <= 2 || board_->is_crowded()) return window_bytes_;
+  if (size() <= 2 || board_->is_oversubscribed()) return window_bytes_;
   return std::min(window_bytes_, kSharedChunkBytes);
 }
 

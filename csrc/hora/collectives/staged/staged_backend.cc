@@ -43,7 +43,7 @@ std::vector<std::span<std::byte>> Parts(ByteStream& stream, std::size_t offset, 
   return parts;
 }
 
-using Copies = std::vector<PieceCopy>;
+using Copies = std::vector<SegmentCopy>;
 
 void AddDown(ByteStream& stream, std::size_t offset, std::span<std::byte> to, Copies& copies) {
   std::byte* next = to.data();

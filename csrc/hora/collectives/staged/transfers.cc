@@ -115,7 +115,7 @@ Result<StagingArea*> Transfers::Take(std::size_t bytes) {
   return &present_.emplace_back(std::move(area));
 }
 
-Status Transfers::Down(std::span<const PieceCopy> copies, StagingArea& area) {
+Status Transfers::Down(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
   if (area.used) {
     if (Status status = runtime_->Wait(down_->get(), *area.used); !status.ok()) {
@@ -125,17 +125,17 @@ Status Transfers::Down(std::span<const PieceCopy> copies, StagingArea& area) {
   return Copy(copies, area, down_->get());
 }
 
-Status Transfers::Up(std::span<const PieceCopy> copies, StagingArea& area) {
+Status Transfers::Up(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
   Status status = Copy(copies, area, up_->get());
   if (status.ok()) last_up_ = area.used;
   return status;
 }
 
-Status Transfers::Copy(std::span<const PieceCopy> copies, StagingArea& area, DeviceStream stream) {
+Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area, DeviceStream stream) {
   const bool together = copies.size() > 1;
   small_.clear();
-  for (const PieceCopy& copy : copies) {
+  for (const SegmentCopy& copy : copies) {
     if (together && copy.elements < kLargeCopy) {
       small_.push_back(copy);
       continue;

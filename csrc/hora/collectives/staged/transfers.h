@@ -26,7 +26,7 @@ struct StagingArea {
 // one operation ahead.
 //
 // One thread at a time. Only Await and End block, as StagedBackend does. Failures name the rank,
-// the device and the operation. Copies are of bytes: PieceCopy::elements counts them.
+// the device and the operation. Copies are of bytes: SegmentCopy::elements counts them.
 class Transfers {
  public:
   Transfers(std::shared_ptr<DeviceRuntime> runtime, int device, std::shared_ptr<PinnedPool> pinned,
@@ -46,14 +46,14 @@ class Transfers {
   // Belongs to the operation; the reference holds until it ends.
   Result<StagingArea*> Take(std::size_t bytes);
   // After what the area was used for before. Without copies there is nothing to do.
-  Status Down(std::span<const PieceCopy> copies, StagingArea& area);
-  Status Up(std::span<const PieceCopy> copies, StagingArea& area);  // awaited
+  Status Down(std::span<const SegmentCopy> copies, StagingArea& area);
+  Status Up(std::span<const SegmentCopy> copies, StagingArea& area);  // awaited
   // Until the host may read and write the area.
   Status Await(const StagingArea& area);
 
  private:
   Status Open();
-  Status Copy(std::span<const PieceCopy> copies, StagingArea& area, DeviceStream stream);
+  Status Copy(std::span<const SegmentCopy> copies, StagingArea& area, DeviceStream stream);
   bool ComesToAnEnd(DeviceStream stream, TimePoint deadline) noexcept;
   Status OfDevice(Status status) const;  // the same, with where and in what it happened
 
@@ -71,7 +71,7 @@ class Transfers {
 
   // After the areas: streams go first, so that nothing is put back that something of them uses.
   std::optional<OwnedStream> down_, up_;
-  std::vector<PieceCopy> small_;  // of Copy, kept for its memory
+  std::vector<SegmentCopy> small_;  // of Copy, kept for its memory
 };
 
 }  // namespace hora

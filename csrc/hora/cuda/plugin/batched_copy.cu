@@ -26,7 +26,7 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
 }
 
 struct Batch {
-  std::span<const hora_cuda_piece> pieces;
+  std::span<const hora_cuda_segment> pieces;
   std::uint64_t units;  // of what kernels count, in an element
   cudaStream_t stream;
 };
@@ -44,7 +44,7 @@ cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... a
     table.blocks = 0;
     return code;
   };
-  for (const hora_cuda_piece& piece : batch.pieces) {
+  for (const hora_cuda_segment& piece : batch.pieces) {
     const std::uint64_t count = piece.elements * batch.units;
     if (count == 0) continue;
     const auto* const from = static_cast<const std::byte*>(piece.from);
@@ -176,7 +176,7 @@ std::uint64_t BytesOf(DType dtype) {
 
 }  // namespace
 
-int CopyMany(const hora_cuda_piece* pieces, std::size_t count, const hora_cuda_element* element,
+int CopyMany(const hora_cuda_segment* pieces, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error) {
   if (std::max(element->from, element->to) >= kDTypeCount || element->divisor < 1) {
     return ReportInvalidArgument("copies are of elements that hora knows, divided by 1 or more", error);

@@ -14,7 +14,7 @@ int ReportCudaError(int code, const char* what, hora_cuda_error* error);
 // A mistake of the caller.
 int ReportInvalidArgument(const char* why, hora_cuda_error* error);
 
-int CopyMany(const hora_cuda_piece* pieces, std::size_t count, const hora_cuda_element* element,
+int CopyMany(const hora_cuda_segment* pieces, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error);
 int Fill(void* to, const void* element, std::size_t element_bytes, std::uint64_t count,
          void* stream, hora_cuda_error* error);

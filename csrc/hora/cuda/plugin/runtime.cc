@@ -67,7 +67,7 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return ReportCudaError(code, "count the devices", error);
 }
 
-int Facts(std::int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
+int Facts(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
   cudaDeviceProp found{};
   const cudaError_t code = cudaGetDeviceProperties(&found, device);
   if (code != cudaSuccess) return ReportCudaError(code, "ask what a device is", error);

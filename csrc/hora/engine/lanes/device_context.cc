@@ -113,7 +113,7 @@ void RankDevice::MakeMemoryRoom() {
     runtime = runtime_;
   }
   if (!give_back || !device) return;
-  const BesideCapture beside(*runtime);
+  const CaptureModeGuard beside(*runtime);
   give_back(*device);
 }
 
@@ -129,7 +129,7 @@ Result<std::shared_ptr<std::byte>> RankDevice::AllocateResult(std::size_t bytes,
     runtime = runtime_;
   }
   if (allocate) {
-    const BesideCapture beside(*runtime);  // PyTorch's looks at its own streams only
+    const CaptureModeGuard beside(*runtime);  // PyTorch's looks at its own streams only
     return allocate(*device, bytes, stream);
   }
   Result<std::byte*> memory = runtime->AllocateDevice(*device, std::max<std::size_t>(bytes, 1));

@@ -212,9 +212,9 @@ DeviceCard DeviceLane::Prepare(Opening& opening) {
     return card;
   }
   const std::shared_ptr<DeviceRuntime> runtime = device_->runtime().value();
-  const Result<DeviceFacts> facts = runtime->Facts(*index);
+  const Result<DeviceProperties> facts = runtime->Facts(*index);
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
-  const Status current = CurrentDevice(*runtime, *index).status();  // as NCCL will want it
+  const Status current = DeviceGuard(*runtime, *index).status();  // as NCCL will want it
   if (!facts || !stream || !current.ok()) {
     card.problem = (!facts ? facts.error() : !stream ? stream.error() : current).message();
     return card;
@@ -268,9 +268,9 @@ Status DeviceLane::CreateNccl(Opening& opening) {
   if (options_.store != nullptr) {
     share = ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.lost);
   }
-  const CurrentDevice current(*opening.opened->runtime, opening.opened->index);
+  const DeviceGuard current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
-  const BesideCapture beside(*opening.opened->runtime);
+  const CaptureModeGuard beside(*opening.opened->runtime);
   auto created = NcclCommunicator::Create(opening.library, share, std::move(group));
   if (!created) return created.error();
   opening.communicator = std::move(*created);

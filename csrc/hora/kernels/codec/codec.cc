@@ -147,7 +147,7 @@ HORA_TARGET_CLONES void Multiply(std::span<float> values, float factor) {
 
 }  // namespace
 
-std::size_t CodedBytes(const Compression& how, std::size_t elements) {
+std::size_t EncodedBytes(const Compression& how, std::size_t elements) {
   switch (how.codec) {
     case Codec::kNone:
       return 4 * elements;
@@ -257,7 +257,7 @@ HORA_TARGET_CLONES void Add(std::span<const float> values, std::span<float> sum)
   for (std::size_t i = 0; i < sum.size(); ++i) to[i] += from[i];
 }
 
-HORA_TARGET_CLONES void KeepLost(std::span<const float> wanted, std::span<const float> sent,
+HORA_TARGET_CLONES void StoreResidual(std::span<const float> wanted, std::span<const float> sent,
                           std::span<float> lost) {
   const float* const all = wanted.data();
   const float* __restrict const gone = sent.data();

@@ -13,7 +13,7 @@ namespace hora {
 inline constexpr std::size_t kChunkElements = 4096;
 
 // Bytes of a chunk of `elements`; with all codecs a function of their number alone.
-std::size_t CodedBytes(const Compression& how, std::size_t elements);
+std::size_t EncodedBytes(const Compression& how, std::size_t elements);
 
 // A block with an infinity or a NaN comes back as NaNs, and as what it was from the 16-bit codecs
 // and kTopK. Blocks whose numbers are all below 2^-100 are zeros. Neither allocates.
@@ -31,6 +31,6 @@ void StoreFloats(DType dtype, std::span<const float> from, std::byte* to);
 // Element by element, of equal numbers: sum += values; lost = wanted - sent, where that is not too
 // small for anybody to miss it (subnormal numbers would never end).
 void Add(std::span<const float> values, std::span<float> sum);
-void KeepLost(std::span<const float> wanted, std::span<const float> sent, std::span<float> lost);
+void StoreResidual(std::span<const float> wanted, std::span<const float> sent, std::span<float> lost);
 
 }  // namespace hora

@@ -19,12 +19,12 @@ bool ForEachChunk(std::size_t elements, Visit&& visit) {
 
 }  // namespace
 
-std::size_t CodedVectorBytes(const Compression& how, std::size_t elements) {
-  return elements / kChunkElements * CodedBytes(how, kChunkElements) +
-         CodedBytes(how, elements % kChunkElements);
+std::size_t EncodedTensorBytes(const Compression& how, std::size_t elements) {
+  return elements / kChunkElements * EncodedBytes(how, kChunkElements) +
+         EncodedBytes(how, elements % kChunkElements);
 }
 
-void EncodeVector(const Compression& how, std::span<const float> values, std::span<float> lost,
+void EncodeTensor(const Compression& how, std::span<const float> values, std::span<float> lost,
                   std::byte* to) {
   std::array<float, kChunkElements> sent;  // NOLINT(*-member-init): written below
   ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
@@ -36,18 +36,18 @@ void EncodeVector(const Compression& how, std::span<const float> values, std::sp
       Add(chunk, wanted);
       Encode(how, wanted, to);
       Decode(how, to, std::span(sent).first(count));
-      KeepLost(wanted, std::span(sent).first(count), wanted);
+      StoreResidual(wanted, std::span(sent).first(count), wanted);
     }
-    to += CodedBytes(how, count);
+    to += EncodedBytes(how, count);
     return true;
   });
 }
 
-bool DecodeVector(const Compression& how, std::span<const std::byte> from,
+bool DecodeTensor(const Compression& how, std::span<const std::byte> from,
                   std::span<float> values) {
-  if (from.size() != CodedVectorBytes(how, values.size())) return false;
+  if (from.size() != EncodedTensorBytes(how, values.size())) return false;
   return ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
-    const std::span<const std::byte> chunk = from.first(CodedBytes(how, count));
+    const std::span<const std::byte> chunk = from.first(EncodedBytes(how, count));
     from = from.subspan(chunk.size());
     return Decode(how, chunk.data(), values.subspan(first, count));
   });

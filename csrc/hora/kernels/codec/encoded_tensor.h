@@ -9,14 +9,14 @@
 namespace hora {
 
 // A function of the number of elements alone.
-std::size_t CodedVectorBytes(const Compression& how, std::size_t elements);
+std::size_t EncodedTensorBytes(const Compression& how, std::size_t elements);
 
 // `lost` has as many numbers as `values`, or none: what it holds is sent with them, and what is
 // lost now is left there.
-void EncodeVector(const Compression& how, std::span<const float> values, std::span<float> lost,
+void EncodeTensor(const Compression& how, std::span<const float> values, std::span<float> lost,
                   std::byte* to);
 
-// False where the bytes are none that EncodeVector makes of so many values, whoever sent them.
-bool DecodeVector(const Compression& how, std::span<const std::byte> from, std::span<float> values);
+// False where the bytes are none that EncodeTensor makes of so many values, whoever sent them.
+bool DecodeTensor(const Compression& how, std::span<const std::byte> from, std::span<float> values);
 
 }  // namespace hora
