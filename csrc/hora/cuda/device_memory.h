@@ -90,19 +90,19 @@ struct DeviceMemorySource {
 
 // Asks others in this process to give back memory of the device that they keep and do not use: it
 // may wait for the device, and fail in silence.
-using MakeRoom = std::function<void()>;
+using ReclaimMemory = std::function<void()>;
 
 // Device memory that grows to what was asked of it and stays; one thread at a time. Nothing waits
 // for the device: what was outgrown stays until the end, since freeing it would wait for all
 // streams. Sizes double, so that is at most as much again. Where memory is short, it grows to what
-// was asked and no further, and `make_room` is called before anything fails; it may be empty.
+// was asked and no further, and `reclaim_memory` is called before anything fails; it may be empty.
 class DeviceBuffer {
  public:
-  DeviceBuffer(DeviceMemorySource source, int device, MakeRoom make_room = {})
-      : source_(std::move(source)), device_(device), reclaim_memory_(std::move(make_room)) {}
-  DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device, MakeRoom make_room = {})
+  DeviceBuffer(DeviceMemorySource source, int device, ReclaimMemory reclaim_memory = {})
+      : source_(std::move(source)), device_(device), reclaim_memory_(std::move(reclaim_memory)) {}
+  DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device, ReclaimMemory reclaim_memory = {})
       : DeviceBuffer(DeviceMemorySource::FromRuntime(std::move(runtime), device), device,
-                     std::move(make_room)) {}
+                     std::move(reclaim_memory)) {}
   ~DeviceBuffer();  // what uses it is finished
   DeviceBuffer(const DeviceBuffer&) = delete;
   DeviceBuffer& operator=(const DeviceBuffer&) = delete;
@@ -119,7 +119,7 @@ class DeviceBuffer {
 
   const DeviceMemorySource source_;
   const int device_;
-  const MakeRoom reclaim_memory_;
+  const ReclaimMemory reclaim_memory_;
   std::byte* data_ = nullptr;
   std::size_t bytes_ = 0;
   std::vector<std::byte*> outgrown_;

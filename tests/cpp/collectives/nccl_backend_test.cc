@@ -180,8 +180,8 @@ class NcclMemory : public testing::Test {
     return status;
   }
 
-  static NcclRanks AloneWith(MakeRoom make_room) {
-    return NcclRanks(1, kNcclTimeout, {.call_for_single_rank = true, .make_room = std::move(make_room)});
+  static NcclRanks AloneWith(ReclaimMemory reclaim_memory) {
+    return NcclRanks(1, kNcclTimeout, {.call_for_single_rank = true, .reclaim_memory = std::move(reclaim_memory)});
   }
 };
 

@@ -16,7 +16,7 @@ class NcclBackend::State {
       : runtime_(std::move(runtime)),
         device_(device),
         call_alone_(options.call_for_single_rank),
-        memory_(runtime_, device, *communicator, options.make_room),
+        memory_(runtime_, device, *communicator, options.reclaim_memory),
         communicator_(std::move(communicator)) {
     const Result<DeviceProperties> facts = runtime_->Facts(device);
     if (facts) compute_major_ = facts->compute_major;

@@ -14,7 +14,7 @@ struct NcclBackendOptions {
   // A group of one calls NCCL as well, though what it asks for is a copy at most: for diagnosis and
   // tests, since that is all of NCCL that a single GPU can show.
   bool call_for_single_rank = false;
-  MakeRoom make_room;  // before device memory is said to be missing; may be empty
+  ReclaimMemory reclaim_memory;  // before device memory is said to be missing; may be empty
 };
 
 // Owns a communicator and fusion memory on its device. A batch of several tensors is packed into

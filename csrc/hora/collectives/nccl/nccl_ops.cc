@@ -68,11 +68,11 @@ DeviceMemorySource NcclMemory(const NcclCommunicator& communicator,
 }  // namespace
 
 NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
-                                   NcclCommunicator& communicator, const MakeRoom& make_room)
+                                   NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory)
     : runtime_(runtime),
       communicator_(communicator),
-      alike_(NcclMemory(communicator, runtime, device), device, make_room),
-      own_(runtime, device, make_room) {}
+      alike_(NcclMemory(communicator, runtime, device), device, reclaim_memory),
+      own_(runtime, device, reclaim_memory) {}
 
 Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
   DeviceBuffer& buffer = alike ? alike_ : own_;

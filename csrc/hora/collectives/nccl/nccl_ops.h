@@ -22,7 +22,7 @@ namespace hora {
 class NcclFusionMemory {
  public:
   NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
-                   NcclCommunicator& communicator, const MakeRoom& make_room);
+                   NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory);
 
   // `alike`: all ranks ask for some in this very call. The device is current to the caller.
   // Beside all captures. kResource names the rank, and what DeviceBuffer or NCCL says; the group

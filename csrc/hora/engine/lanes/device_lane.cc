@@ -41,11 +41,11 @@ struct DeviceLane::Opened {
     TimePoint since;  // when nothing was before it any more
   };
 
-  Opened(std::shared_ptr<DeviceRuntime> of, int device, OwnedStream own, const MakeRoom& make_room)
+  Opened(std::shared_ptr<DeviceRuntime> of, int device, OwnedStream own, const ReclaimMemory& reclaim_memory)
       : runtime(std::move(of)),
         index(device),
         stream(std::move(own)),
-        scratch(runtime, device, make_room) {}
+        scratch(runtime, device, reclaim_memory) {}
 
   const std::shared_ptr<DeviceRuntime> runtime;
   const int index;
@@ -170,7 +170,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
   std::unique_ptr<NcclBackend> nccl;
   if (opening.communicator != nullptr) {
     NcclBackendOptions options{.call_for_single_rank = options_.config.nccl_alone,
-                               .make_room = [device = device_] { device->MakeMemoryRoom(); }};
+                               .reclaim_memory = [device = device_] { device->MakeMemoryRoom(); }};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
