@@ -140,7 +140,7 @@ int main() {
     return 0;
   }
   try {
-    const hora::DeviceProperties facts = hora::Value((*gpu)->Facts(0));
+    const hora::DeviceProperties facts = hora::Value((*gpu)->GetProperties(0));
     fmt::print("{{\"gpu\": \"{}\", \"runtime\": \"{}\"}}\n", facts.name, (*gpu)->description());
     hora::Bench(*gpu).Run();
   } catch (const std::exception& error) {

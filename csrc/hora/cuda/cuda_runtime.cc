@@ -31,7 +31,7 @@ class CudaRuntime final : public DeviceRuntime {
   std::string description() const override { return description_; }
   int device_count() const override { return devices_; }
 
-  Result<DeviceProperties> Facts(int device) override {
+  Result<DeviceProperties> GetProperties(int device) override {
     hora_cuda_properties facts{};
     Status status =
         Call([&](hora_cuda_error* error) { return functions_.facts(device, &facts, error); });

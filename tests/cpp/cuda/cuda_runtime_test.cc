@@ -151,7 +151,7 @@ TEST_F(CudaRuntimeTest, HandsOnWhatItIsTold) {
   ASSERT_TRUE(runtime);
   EXPECT_EQ((*runtime)->description(), "CUDA 13.0, driver 0.0");
   EXPECT_EQ((*runtime)->device_count(), 2);
-  EXPECT_EQ((*runtime)->Facts(1)->name, "fake 1");
+  EXPECT_EQ((*runtime)->GetProperties(1)->name, "fake 1");
   const SegmentCopy pieces[] = {{nullptr, nullptr, 3}, {nullptr, nullptr, 4}};
   const ElementCopy element{
       .from = DType::kBFloat16, .to = DType::kFloat32, .scale = 0.5, .divisor = 3};

@@ -126,7 +126,7 @@ Status SimulatedDevice::Call(const char* what, int device) {
   return Status::Ok();
 }
 
-Result<DeviceProperties> SimulatedDevice::Facts(int device) {
+Result<DeviceProperties> SimulatedDevice::GetProperties(int device) {
   if (Status status = Call("facts", device); !status.ok()) return Fail(status);
   return DeviceProperties{.name = "simulated device",
                      .uuid = fmt::format("SIM-{}", device),

@@ -24,7 +24,7 @@ class SimulatedDevice final : public DeviceRuntime {
 
   std::string description() const override;
   int device_count() const override { return devices_; }
-  Result<DeviceProperties> Facts(int device) override;
+  Result<DeviceProperties> GetProperties(int device) override;
   Status MakeCurrent(int device) override;
   Result<int> Current() override;
 

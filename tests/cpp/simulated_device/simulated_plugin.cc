@@ -39,8 +39,8 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return 0;
 }
 
-int Facts(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
-  return Answer(Devices().Facts(device), error, [&](const DeviceProperties& found) {
+int GetProperties(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
+  return Answer(Devices().GetProperties(device), error, [&](const DeviceProperties& found) {
     std::snprintf(facts->name, sizeof(facts->name), "%s", found.name.c_str());
     const char* board = std::getenv("SIMULATED_BOARD");
     std::snprintf(facts->uuid, sizeof(facts->uuid), "%s%s", found.uuid.c_str(),
@@ -130,7 +130,7 @@ int Quantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
 
 constexpr hora_cuda kTable{.abi = HORA_CUDA_ABI,
                            .describe = &Describe,
-                           .facts = &Facts,
+                           .facts = &GetProperties,
                            .make_current = &MakeCurrent,
                            .current = &Current,
                            .create_stream = &CreateStream,

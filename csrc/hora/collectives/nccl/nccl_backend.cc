@@ -18,7 +18,7 @@ class NcclBackend::State {
         call_alone_(options.call_for_single_rank),
         memory_(runtime_, device, *communicator, options.reclaim_memory),
         communicator_(std::move(communicator)) {
-    const Result<DeviceProperties> facts = runtime_->Facts(device);
+    const Result<DeviceProperties> facts = runtime_->GetProperties(device);
     if (facts) compute_major_ = facts->compute_major;
   }
 

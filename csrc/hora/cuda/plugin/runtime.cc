@@ -67,7 +67,7 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return ReportCudaError(code, "count the devices", error);
 }
 
-int Facts(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
+int GetProperties(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
   cudaDeviceProp found{};
   const cudaError_t code = cudaGetDeviceProperties(&found, device);
   if (code != cudaSuccess) return ReportCudaError(code, "ask what a device is", error);
@@ -253,7 +253,7 @@ int Copy(void* to, const void* from, std::size_t bytes, void* stream, hora_cuda_
 constexpr hora_cuda kTable{
     .abi = HORA_CUDA_ABI,
     .describe = &Describe,
-    .facts = &Facts,
+    .facts = &GetProperties,
     .make_current = &MakeCurrent,
     .current = &Current,
     .create_stream = &CreateStream,

@@ -212,7 +212,7 @@ DeviceCard DeviceLane::Prepare(Opening& opening) {
     return card;
   }
   const std::shared_ptr<DeviceRuntime> runtime = device_->runtime().value();
-  const Result<DeviceProperties> facts = runtime->Facts(*index);
+  const Result<DeviceProperties> facts = runtime->GetProperties(*index);
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
   const Status current = DeviceGuard(*runtime, *index).status();  // as NCCL will want it
   if (!facts || !stream || !current.ok()) {
