@@ -197,7 +197,7 @@ void ProcessSet::WakeBackgroundThread() {
   if (queue_.pending() == 0 && !p2p_.is_pending()) return;
   const bool has_work = HasWork() || unarmed_.load() || bell().sleepers(Sleep::kIdle) != 0;
   // Who attends for something urgent leaves the bulk lane alone.
-  if (NeedsBulkRunner() || (has_work && !bell().attended())) bell().Wake();
+  if (NeedsBulkRunner() || (has_work && !bell().is_polled())) bell().Wake();
 }
 
 bool ProcessSet::HasWork() const {
@@ -415,15 +415,15 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   const auto must_wake = [&] {
     if (stop.stop_requested() || NeedsBulkRunner() || NeedsDeviceWatch()) return true;
     if (depth == Sleep::kIdle && p2p_.is_pending()) return true;
-    return !bell().attended() && (unarmed_.load() || (HasWork() && !progressing_.load()));
+    return !bell().is_polled() && (unarmed_.load() || (HasWork() && !progressing_.load()));
   };
   const auto enough = [&] { return bulk_waiters_.load() != 0; };
   while (!stop.stop_requested()) {
     // Another thread that works for the set is better placed than this one.
     const TimePoint tick{Duration(next_tick_.load())};
-    if (!bell().attended() && queue_.has_fresh()) CollectSubmissions(stop);
+    if (!bell().is_polled() && queue_.has_fresh()) CollectSubmissions(stop);
     const bool due = HasWork() || Now() >= tick;
-    const bool worked = !bell().attended() && due && TryProgress();
+    const bool worked = !bell().is_polled() && due && TryProgress();
     const bool runs = NeedsBulkRunner();
     if (runs) RunBulk(enough);
     CloseIfFailed();
@@ -433,7 +433,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
     // Whoever attends looks at the network itself; here, each message would only take the core.
     unarmed_.store(options_.network != nullptr);
-    if (!bell().attended()) {
+    if (!bell().is_polled()) {
       Arm();
       unarmed_.store(false);
     }
@@ -447,7 +447,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
 // core from that very pass, so the first one opens a window in which the next ones make no noise.
 void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
   const auto enough = [&] {
-    return stop.stop_requested() || bell().attended() || board_->aborted() || flushed_.load() ||
+    return stop.stop_requested() || bell().is_polled() || board_->aborted() || flushed_.load() ||
            queue_.fresh_bytes() >= GatheringOn(has_spare_cores_).bytes;
   };
   collecting_.store(true);

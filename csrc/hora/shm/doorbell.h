@@ -40,7 +40,7 @@ class alignas(64) Doorbell {
   // that ordinary rings need not wake the owner's backup.
   void BeginPolling() { pollers_.fetch_add(1); }
   void EndPolling() { pollers_.fetch_sub(1); }
-  bool attended() const { return pollers_.load() != 0; }
+  bool is_polled() const { return pollers_.load() != 0; }
 
   // Sleeps until rung or the deadline; returns at once when `ready()` is true after registering.
   template <class Ready>

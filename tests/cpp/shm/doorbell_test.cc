@@ -68,13 +68,13 @@ TEST(Doorbell, LosesNoWakeUpBetweenProcesses) {
 }
 
 // What a sleeper of this depth saw after one ring: kDeadline when it slept through it.
-WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool attended, Duration patience) {
+WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool is_polled, Duration patience) {
   Doorbell bell;
   WakeReason reason{};
   std::thread sleeper(
       [&] { reason = bell.SleepUnless([] { return false; }, depth, In(patience)); });
   AwaitSleeper(bell, depth);
-  if (attended) bell.BeginPolling();
+  if (is_polled) bell.BeginPolling();
   // A ring may come before the sleeper has read the counter, where it would count as slept through
   // only if nothing rings later: so keep ringing.
   while (bell.sleepers(depth) != 0) {
