@@ -71,14 +71,14 @@ Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-// Blocks until all ranks have met. `patience`: in place of the configured limits, in seconds.
-Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<double> patience) {
+// Blocks until all ranks have met. `timeout`: in place of the configured limits, in seconds.
+Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<double> timeout) {
   Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
   if (config->network.plugin_directory.empty()) {
     config->network.plugin_directory = DirectoryOfThisModule();
   }
-  if (patience) config->stall_abort = config->start_timeout = FromSeconds(*patience);
+  if (timeout) config->stall_abort = config->start_timeout = FromSeconds(*timeout);
   SetLogLevel(config->log_level);
   const CancellationScope interruptible([&] { return AskPython(meet.check); });
   Result<JobGroup> group = Form(topology, *config, meet);
@@ -119,14 +119,14 @@ void BindGroups(py::module_& module) {
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces,
-         double patience) {
+         double timeout) {
         const Meet meet{.rendezvous = std::move(rendezvous),
                         .key = std::move(key),
                         .listen_fd = listen_fd,
                         .store = std::move(store),
                         .job_id = std::move(job_id),
                         .interfaces = std::move(interfaces)};
-        return InstallGroup(Start(topology, meet, patience));
+        return InstallGroup(Start(topology, meet, timeout));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("patience"));

@@ -6,8 +6,8 @@
 namespace hora {
 
 bool EndInTime(const std::function<Status()>& end, int rank, std::string_view what,
-               Duration patience) {
-  const TimePoint deadline = SteadyClock::Instance().Now() + patience;
+               Duration timeout) {
+  const TimePoint deadline = SteadyClock::Instance().Now() + timeout;
   while (true) {
     const Status status = end();
     if (status.ok()) return true;

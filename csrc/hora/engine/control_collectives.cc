@@ -10,12 +10,12 @@
 namespace hora {
 
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
-                Duration patience) {
+                Duration timeout) {
   entry.handle = handle;
   Status status = set.Submit(std::move(entry), /*will_wait=*/true);
   if (!status.ok()) return status;
   // The stall detector ends this well before; the entry's memory must stay until it has.
-  const TimePoint deadline = SteadyClock::Instance().Now() + 2 * patience;
+  const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
     set.Abort(Error(StatusCode::kStalled, "rank {} waited too long in '{}'",
@@ -25,7 +25,7 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
 }
 
 Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::string& name,
-                                               std::string_view mine, Duration patience) {
+                                               std::string_view mine, Duration timeout) {
   std::string said = Shortened(std::string(mine), kMaxMessageBytes);
   const auto rows = static_cast<std::int64_t>(said.size());
   TensorEntry entry;
@@ -37,7 +37,7 @@ Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::strin
                  .device = {},
                  .shape = {rows}};
   const auto handle = std::make_shared<Handle>(name);
-  Status status = SubmitAndWait(set, std::move(entry), handle, patience);
+  Status status = SubmitAndWait(set, std::move(entry), handle, timeout);
   if (!status.ok()) return Fail(std::move(status));
   const Gathered& gathered = *handle->gathered().front();
   const auto* next = reinterpret_cast<const char*>(gathered.bytes().data());
@@ -50,10 +50,10 @@ Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::strin
 }
 
 Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& mine,
-                     Duration patience) {
+                     Duration timeout) {
   // One byte for the code, then the text.
   const std::string said = static_cast<char>(mine.code()) + mine.message();
-  const Result<std::vector<std::string>> all = ExchangeTexts(set, name, said, patience);
+  const Result<std::vector<std::string>> all = ExchangeTexts(set, name, said, timeout);
   if (!all) return all.error();
   for (std::size_t place = 0; place < all->size(); ++place) {
     const auto code = static_cast<StatusCode>((*all)[place].front());

@@ -12,17 +12,17 @@ namespace hora {
 
 // What every rank of `set` says, by place. Collective, under a name that nothing else has at the
 // time; blocks until all have spoken. kStalled, and the end of the set, when that takes longer than
-// 2 · `patience`.
+// 2 · `timeout`.
 Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::string& name,
-                                               std::string_view mine, Duration patience);
+                                               std::string_view mine, Duration timeout);
 
 // All ranks say how it went: the first failure, by place, becomes everybody's status.
 Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& mine,
-                     Duration patience);
+                     Duration timeout);
 
 // Submits `entry` with a handle of its own and works until it is done; `what` it refers to must
 // outlive the call only. Blocks, and fails, as ExchangeTexts does.
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
-                Duration patience);
+                Duration timeout);
 
 }  // namespace hora

@@ -170,7 +170,7 @@ Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, cons
                                       .tree_fan_out = group_.host.tunables.tree_fan_out,
                                       .config = config_.network,
                                       .plugin = plugin_ ? &*plugin_ : nullptr,
-                                      .patience = config_.stall_abort},
+                                      .timeout = config_.stall_abort},
                                      Now() + config_.start_timeout);
   if (!network) return Fail(std::move(network.error()));
   return std::shared_ptr<SetNetwork>(std::move(*network));

@@ -400,13 +400,13 @@ void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint en
 }
 
 Status ProcessSet::LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
-                                          Duration patience) {
+                                          Duration timeout) {
   symmetric_ = std::move(heap);
   symmetric_is_new_.store(true);
   const std::string name(kSymmetricMemoryName);
   TensorEntry entry;
   entry.request = {.name = name, .params = {.kind = OpKind::kBarrier}};
-  return SubmitAndWait(*this, std::move(entry), std::make_shared<Handle>(name), patience);
+  return SubmitAndWait(*this, std::move(entry), std::make_shared<Handle>(name), timeout);
 }
 
 void ProcessSet::RunInBackground(std::stop_token stop) {

@@ -85,7 +85,7 @@ class ProcessSet {
 
   // From one operation on, the same on every rank, allreduces reduce memory of `heap` in place.
   // Collective, once; blocks and fails as SubmitAndWait does (agreement.h).
-  Status LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration patience);
+  Status LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
   // Ends the set for all of its ranks.
   void Abort(const Status& cause);
@@ -93,12 +93,12 @@ class ProcessSet {
   int deserter() const { return shut_down_peer_.load(); }
 
   // Leaves the set. What is running everywhere is finished first; what is not agreed within
-  // `patience` fails with kShutDown, on all ranks of the set. Afterwards nothing touches the board,
+  // `timeout` fails with kShutDown, on all ranks of the set. Afterwards nothing touches the board,
   // and nothing of the set's is left on the GPU. Idempotent; not concurrent with itself. kStalled:
   // a thread has not come back from a lane for some seconds after an abort. Nothing is submitted
   // any more then, but what is open stays so, and neither the set nor what it uses may be
   // destroyed; Leave may be called again.
-  Status Leave(Duration patience = kShutdownTimeout);
+  Status Leave(Duration timeout = kShutdownTimeout);
 
  private:
   static constexpr Duration kDevicePollInterval = std::chrono::milliseconds(100);
@@ -144,7 +144,7 @@ class ProcessSet {
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
   void CollectSubmissions(const std::stop_token& stop);
-  Status LeaveGroup(Duration patience);
+  Status LeaveGroup(Duration timeout);
   void FinishWork(TimePoint deadline, const std::function<bool()>& take_ordered);
   Status ReportStuckThread(const Status& gone);
   void SayGoodbye();

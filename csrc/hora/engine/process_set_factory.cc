@@ -88,7 +88,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
       options.board, ShmLaneOptions{.lane = lane,
                                     .rank = options.layout.local_of(options.rank),
                                     .wait = wait,
-                                    .patience = options.config.stall_abort,
+                                    .timeout = options.config.stall_abort,
                                     .names = NamesOnBoard(options),
                                     .preemption = preemption});
   if (options.layout.hosts() == 1) {
@@ -98,7 +98,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
   if (options.network == nullptr) return inside;
   return options.network->MakeBackend(lane, std::move(inside),
                                       {.wait = wait,
-                                       .patience = options.config.stall_abort,
+                                       .timeout = options.config.stall_abort,
                                        .lost = LossOf(options),
                                        .preemption = std::move(preemption)});
 }
@@ -117,7 +117,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
                               lane == Lane::kOrdered ? " in program order" : ""),
           .key = fmt::format("{}.{}.{}", generation, options.id, static_cast<int>(lane)),
           .config = options.config.device,
-          .patience = options.config.stall_abort,
+          .timeout = options.config.stall_abort,
           .lost = LossOf(options),
           .preemption = std::move(preemption),
           .store = alone ? nullptr : options.network->store(),

@@ -131,7 +131,7 @@ Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
                              .names = names,
                              .group = fmt::format("{}.{}.{}.{}", generation_, options_.id,
                                                   static_cast<int>(lane), names.Of(0)),
-                             .patience = options_.patience});
+                             .timeout = options_.timeout});
   if (!created) return created.error();
   ends.library = std::move(*created);
   return Status::Ok();

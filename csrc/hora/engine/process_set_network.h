@@ -30,7 +30,7 @@ struct ProcessSetNetworkOptions {
   int tree_fan_out = 8;
   NetworkConfig config;
   const Plugin* plugin = nullptr;  // null: TCP
-  Duration patience = std::chrono::seconds(300);
+  Duration timeout = std::chrono::seconds(300);
 };
 
 // Owns the channels until links and backends take them; shares the job's network. Made, and used by

@@ -64,21 +64,21 @@ void ProcessSet::Abort(const Status& cause) {
   bell().Wake();
 }
 
-Status ProcessSet::Leave(Duration patience) {
+Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
-  if (Status status = LeaveGroup(patience); !status.ok()) return status;
+  if (Status status = LeaveGroup(timeout); !status.ok()) return status;
   state_.store(State::kLeft);
   background_.request_stop();
   background_.join();
   return Status::Ok();
 }
 
-Status ProcessSet::LeaveGroup(Duration patience) {
+Status ProcessSet::LeaveGroup(Duration timeout) {
   std::unique_lock<std::mutex> ordered;
   const auto take_ordered = [&] {
     return ordered.owns_lock() || (ordered = ordered_.TryLock()).owns_lock();
   };
-  FinishWork(Now() + patience, take_ordered);
+  FinishWork(Now() + timeout, take_ordered);
   const Status gone = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {}; its pending operations: {}",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));

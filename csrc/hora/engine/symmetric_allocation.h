@@ -17,10 +17,10 @@ namespace hora {
 // Shares the set and the host's board. Any thread; calls of one rank take turns.
 class SymmetricAllocator {
  public:
-  // `host`: the board whose descriptor has the memory. `patience`: for the other ranks.
+  // `host`: the board whose descriptor has the memory. `timeout`: for the other ranks.
   SymmetricAllocator(std::shared_ptr<Board> host, std::shared_ptr<ProcessSet> set,
-                     Duration patience)
-      : host_(std::move(host)), set_(std::move(set)), patience_(patience) {}
+                     Duration timeout)
+      : host_(std::move(host)), set_(std::move(set)), patience_(timeout) {}
 
   // Collective over the set: every rank calls it alike, in the same order among such calls. `what`
   // describes the wish to people. Null when there is nothing to share: no bytes, or one rank.

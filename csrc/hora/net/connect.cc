@@ -24,13 +24,13 @@ Duration RandomPause(TimePoint deadline) {
 
 Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
                            const Handshake::Options& options, TimePoint deadline,
-                           Duration patience) {
+                           Duration timeout) {
   TimePoint last_attempt = deadline;
   for (;;) {
     Result<UniqueFd> socket = dial();
     if (!socket) return Fail(std::move(socket.error()));
     const TimePoint began = Now();
-    last_attempt = std::min(last_attempt, began + patience);
+    last_attempt = std::min(last_attempt, began + timeout);
     Result<Channel> channel =
         Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakePatience));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;

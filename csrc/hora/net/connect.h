@@ -12,11 +12,11 @@
 namespace hora {
 
 // Connects by `dial`, whose errors are final, and proves the key. Who hangs up meanwhile may have
-// been short of room, or is being started anew, and is dialled again for `patience`; one with
+// been short of room, or is being started anew, and is dialled again for `timeout`; one with
 // another key does the same each time. Who does not answer may be busy with many ranks, and is
 // dialled until the deadline. Blocks.
 Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
                            const Handshake::Options& options, TimePoint deadline,
-                           Duration patience = std::chrono::seconds(2));
+                           Duration timeout = std::chrono::seconds(2));
 
 }  // namespace hora

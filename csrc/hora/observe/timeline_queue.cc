@@ -41,10 +41,10 @@ void TraceQueue::Push(TraceEvent event, std::string_view name, std::string_view 
   if (batch_.events.size() == kMaxEvents / 2) half_full_or_closed_.notify_one();
 }
 
-bool TraceQueue::Take(TraceBatch& batch, Duration patience) {
+bool TraceQueue::Take(TraceBatch& batch, Duration timeout) {
   std::unique_lock lock(mutex_);
   half_full_or_closed_.wait_for(
-      lock, patience, [this] { return !open_ || batch_.events.size() >= kMaxEvents / 2; });
+      lock, timeout, [this] { return !open_ || batch_.events.size() >= kMaxEvents / 2; });
   std::swap(batch, batch_);
   return open_ || !batch.events.empty() || batch.dropped > 0;
 }

@@ -49,9 +49,9 @@ class TraceQueue {
   // Stamps the event. Does nothing while closed.
   void Push(TraceEvent event, std::string_view name, std::string_view error, const Clock& clock);
 
-  // Waits for `patience`, or until the queue is half full or closed, then swaps everything that is
+  // Waits for `timeout`, or until the queue is half full or closed, then swaps everything that is
   // there into the empty `batch`. Nobody signals in between, so that Push makes no system call.
-  bool Take(TraceBatch& batch, Duration patience);
+  bool Take(TraceBatch& batch, Duration timeout);
 
  private:
   std::mutex mutex_;

@@ -179,8 +179,8 @@ Status ParameterClient::Conversation::Connect(Link& link) {
       .credentials = options_.credentials,
       .mine = {
           .rank = options_.rank, .generation = 0, .purpose = {.kind = Purpose::Kind::kParameters}}};
-  const Duration patience = link.lost_at ? options_.return_patience : kFirstHandshake;
-  Result<Channel> channel = DialMember(dial, handshake, deadline, patience);
+  const Duration timeout = link.lost_at ? options_.return_patience : kFirstHandshake;
+  Result<Channel> channel = DialMember(dial, handshake, deadline, timeout);
   if (!channel) {
     return Error(channel.error(), "the parameter server at {} cannot be reached: {}",
                  link.address.ToString(), channel.error().message());
@@ -201,8 +201,8 @@ Status ParameterClient::Conversation::Advance(Link& link) {
   // What a server that hangs up has said before is worth reading.
   if (Status received = Receive(link); !received.ok()) return received;
   if (!sent.ok()) return sent;
-  const Duration patience = std::chrono::milliseconds(options_.group.patience_ms) + kAnswerDelay;
-  if (link.unanswered == 0 || Now() < link.heard + patience) return Status::Ok();
+  const Duration timeout = std::chrono::milliseconds(options_.group.patience_ms) + kAnswerDelay;
+  if (link.unanswered == 0 || Now() < link.heard + timeout) return Status::Ok();
   return Error(StatusCode::kTimeout, "the parameter server at {} does not answer",
                link.address.ToString());
 }

@@ -68,8 +68,8 @@ TimePoint ParameterServer::Loop::Deadline() const {
   }
   for (const auto& [id, member] : members_) {
     if (member.unanswered == 0) continue;
-    const Duration patience = std::chrono::milliseconds(member.joined.patience_ms);
-    deadline = std::min(deadline, member.quiet_since + patience);
+    const Duration timeout = std::chrono::milliseconds(member.joined.patience_ms);
+    deadline = std::min(deadline, member.quiet_since + timeout);
   }
   return deadline;
 }
@@ -254,8 +254,8 @@ void ParameterServer::Loop::LoseAbsent(TimePoint now) {
 void ParameterServer::Loop::LosePatience(TimePoint now) {
   std::vector<MemberId> tired;
   for (const auto& [id, member] : members_) {
-    const Duration patience = std::chrono::milliseconds(member.joined.patience_ms);
-    if (member.unanswered != 0 && member.quiet_since + patience <= now) tired.push_back(id);
+    const Duration timeout = std::chrono::milliseconds(member.joined.patience_ms);
+    if (member.unanswered != 0 && member.quiet_since + timeout <= now) tired.push_back(id);
   }
   for (const MemberId id : tired) Drop(id, WhyLate(members_.at(id)));
 }

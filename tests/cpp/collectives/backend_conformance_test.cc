@@ -11,7 +11,7 @@ class ShmRanks final : public BackendGroup {
     for (int rank = 0; rank < size; ++rank) {
       const ShmLaneOptions options{.rank = rank,
                                    .wait = WaitPolicy::For(size, UsableCores()),
-                                   .patience = std::chrono::seconds(60)};
+                                   .timeout = std::chrono::seconds(60)};
       backends_.push_back(std::make_unique<ShmBackend>(board_, options));
     }
   }

@@ -75,7 +75,7 @@ class RankOfHost final : public CollectiveBackend {
     StagingOptions options;
     options.rank = rank;
     options.piece_bytes = 16 << 10;
-    options.patience = std::chrono::seconds(60);
+    options.timeout = std::chrono::seconds(60);
     return options;
   }
 
@@ -106,7 +106,7 @@ class GpuHosts final : public BackendGroup {
                                                {.rank = local,
                                                 .size = layout.size_of(host),
                                                 .names = {},
-                                                .patience = kNcclTimeout,
+                                                .timeout = kNcclTimeout,
                                                 .lost = {}});
         std::unique_ptr<CollectiveBackend> across;
         if (local < layout.columns()) {

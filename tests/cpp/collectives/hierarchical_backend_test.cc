@@ -48,11 +48,11 @@ class HostRanks final : public BackendGroup {
     ShmLaneOptions inside;
     inside.rank = local;
     inside.wait = wait;
-    inside.patience = std::chrono::seconds(60);
+    inside.timeout = std::chrono::seconds(60);
     TcpBackendOptions across;
     across.rank = host;
     across.wait = wait;
-    across.patience = std::chrono::seconds(60);
+    across.timeout = std::chrono::seconds(60);
     std::unique_ptr<TcpBackend> column;
     if (local < layout_.columns()) {
       auto& channels = columns[static_cast<std::size_t>(local)][static_cast<std::size_t>(host)];

@@ -61,14 +61,14 @@ int Size() { return IntegerOf("OMPI_COMM_WORLD_SIZE").value_or(IntegerOf("PMI_SI
 
 class MpiRank final : public BackendGroup {
  public:
-  MpiRank(const Plugin& plugin, const std::string& name, Duration patience)
+  MpiRank(const Plugin& plugin, const std::string& name, Duration timeout)
       : store_(std::getenv(kStoreVariable)),
         backend_(PluginBackend::Create(plugin, store_,
                                        {.rank = Rank(),
                                         .size = Size(),
                                         .names = {},
                                         .group = name,
-                                        .patience = patience,
+                                        .timeout = timeout,
                                         .piece_bytes = kMpiPiece})
                      .value()) {}
 
@@ -135,7 +135,7 @@ TEST_F(MpiRanks, DISABLED_RefuseAnMpiThatTheProgramCallsFromOneThreadAtATime) {
                                               .size = Size(),
                                               .names = {},
                                               .group = "refused",
-                                              .patience = std::chrono::seconds(30),
+                                              .timeout = std::chrono::seconds(30),
                                               .piece_bytes = kMpiPiece});
   ASSERT_FALSE(refused);
   EXPECT_NE(refused.error().message().find("MPI_THREAD_MULTIPLE"), std::string::npos)

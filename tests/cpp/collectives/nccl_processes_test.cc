@@ -54,7 +54,7 @@ class OwnRank final : public BackendGroup {
                                           .size = kProcesses,
                                           .names = {},
                                           .name = "all",
-                                          .patience = kNcclTimeout,
+                                          .timeout = kNcclTimeout,
                                           .lost = std::move(lost)});
     EXPECT_TRUE(made) << made.error().ToString();
     own_ = std::make_unique<NcclOnHost>(device_, std::move(made).value());

@@ -78,7 +78,7 @@ class NcclOnHost final : public CollectiveBackend {
 
 class NcclRanks final : public BackendGroup {
  public:
-  explicit NcclRanks(int size, Duration patience = kNcclTimeout,
+  explicit NcclRanks(int size, Duration timeout = kNcclTimeout,
                      const NcclBackendOptions& options = {}) {
     std::vector<std::jthread> threads;
     backends_.resize(static_cast<std::size_t>(size));
@@ -90,7 +90,7 @@ class NcclRanks final : public BackendGroup {
                                               .size = size,
                                               .names = {},
                                               .name = "all",
-                                              .patience = patience,
+                                              .timeout = timeout,
                                               .lost = {}});
         backends_[static_cast<std::size_t>(rank)] =
             std::make_unique<NcclOnHost>(device_, std::move(made).value(), options);

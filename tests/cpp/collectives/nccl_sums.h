@@ -17,13 +17,13 @@ using nccl::RedOp;
 inline constexpr Duration kShort = std::chrono::milliseconds(30);
 inline constexpr int kForEver = 1 << 30;  // answers
 
-inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration patience = kNcclTimeout) {
+inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration timeout = kNcclTimeout) {
   return {.rank = rank,
           .size = size,
           .device = 3,
           .names = RankMap({7, 9, 11, 13}),
           .name = "pairs",
-          .patience = patience,
+          .timeout = timeout,
           .lost = {}};
 }
 

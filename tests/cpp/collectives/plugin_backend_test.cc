@@ -142,7 +142,7 @@ TEST_P(PluginBackendLogic, ARankThatNeverComesFailsTheGroup) {
                                            .size = 2,
                                            .names = RankMap({4, 7}),
                                            .group = "lonely",
-                                           .patience = std::chrono::milliseconds(50)});
+                                           .timeout = std::chrono::milliseconds(50)});
   ASSERT_FALSE(made);
   EXPECT_EQ(made.error().code(), StatusCode::kPeerFailed);
   EXPECT_NE(made.error().message().find("rank 7 cannot join group 'lonely' of 2"),

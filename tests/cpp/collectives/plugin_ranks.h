@@ -16,7 +16,7 @@ namespace hora {
 class PluginRanks final : public BackendGroup {
  public:
   PluginRanks(const Plugin& plugin, int size, std::size_t piece_bytes,
-              Duration patience = std::chrono::seconds(60))
+              Duration timeout = std::chrono::seconds(60))
       : statuses_(static_cast<std::size_t>(size)), backends_(static_cast<std::size_t>(size)) {
     static int groups = 0;
     const std::string name = "group" + std::to_string(groups++);
@@ -28,7 +28,7 @@ class PluginRanks final : public BackendGroup {
                                            .size = size,
                                            .names = {},
                                            .group = name,
-                                           .patience = patience,
+                                           .timeout = timeout,
                                            .piece_bytes = piece_bytes});
         const auto place = static_cast<std::size_t>(rank);
         if (made) backends_[place] = std::move(*made);
@@ -37,7 +37,7 @@ class PluginRanks final : public BackendGroup {
     }
     threads.clear();
     for (const Status& status : statuses_) EXPECT_TRUE(status.ok()) << status.ToString();
-    if (plugin.functions->uses_links != 0 && complete()) ConnectLinks(patience);
+    if (plugin.functions->uses_links != 0 && complete()) ConnectLinks(timeout);
   }
 
   void TellLinksOfALoss() { is_lost_ = true; }
@@ -50,13 +50,13 @@ class PluginRanks final : public BackendGroup {
   }
 
  private:
-  void ConnectLinks(Duration patience) {
+  void ConnectLinks(Duration timeout) {
     auto channels = ConnectRanks(size(), Protection::kTls);
     for (int rank = 0; rank < size(); ++rank) {
       TcpBackendOptions options;
       options.rank = rank;
       options.wait = WaitPolicy::For(size(), UsableCores());
-      options.patience = patience;
+      options.timeout = timeout;
       options.lost = [this] {
         return is_lost_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
       };

@@ -326,7 +326,7 @@ TEST(ShmBackendFailure, ARankThatNeverComesIsNamed) {
 
 TEST(ShmBackendFailure, RanksOfAProcessSetAreNamedAsTheJobKnowsThem) {
   auto board = Board::Create({.size = 2, .window_bytes = 256}).value();
-  ShmBackend backend(board, {.rank = 0, .patience = kPatience, .names = RankMap({3, 17})});
+  ShmBackend backend(board, {.rank = 0, .timeout = kPatience, .names = RankMap({3, 17})});
   Words words(1);
   CollectiveCall call = AllreduceCall(SumOfWords(), 2, Stream(words), Stream(words));
   const Status status = backend.Execute(call);

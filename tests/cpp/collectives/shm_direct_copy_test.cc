@@ -150,7 +150,7 @@ TEST(ShmDirectCopyOfProcesses, MovesTheRightBytes) {
   const auto run = [&](int rank) {
     ShmBackend backend(board, {.rank = rank,
                                .wait = WaitPolicy::For(2, UsableCores()),
-                               .patience = std::chrono::seconds(20),
+                               .timeout = std::chrono::seconds(20),
                                .direct_copy_bytes = 1});
     for (int i = 0; i < 3; ++i) {
       Exchange exchange(rank, 2, 300000, 3);

@@ -21,7 +21,7 @@ class OneRank {
 
   static StagingOptions Patient() {
     StagingOptions options;
-    options.patience = kLong;
+    options.timeout = kLong;
     return options;
   }
 
@@ -127,7 +127,7 @@ TEST(StagedOrder, WritesBetweenWhatIsOnTheStreamBeforeAndAfter) {
 
 TEST(StagedFailures, AStreamThatHangsIsNamedAndFinal) {
   StagingOptions options;
-  options.patience = std::chrono::milliseconds(30);
+  options.timeout = std::chrono::milliseconds(30);
   options.names = RankMap({7});
   OneRank rank(options);
   Pieces in(SomeBytes(3 * kStagedPiece), 5, 1, 1), out(Bytes(3 * kStagedPiece), 1, 1, 1);

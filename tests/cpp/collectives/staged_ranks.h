@@ -19,13 +19,13 @@ using Backends = std::vector<std::unique_ptr<CollectiveBackend>>;  // by rank
 inline constexpr std::size_t kStagedPiece = 4096;  // small, so that tensors have several
 
 inline Backends ShmBackends(int size, std::size_t window_bytes = 1024,
-                            Duration patience = std::chrono::seconds(60)) {
+                            Duration timeout = std::chrono::seconds(60)) {
   const auto board =
       std::shared_ptr<Board>(Board::Create({.size = size, .window_bytes = window_bytes}).value());
   Backends backends;
   for (int rank = 0; rank < size; ++rank) {
     const ShmLaneOptions options{
-        .rank = rank, .wait = WaitPolicy::For(size, UsableCores()), .patience = patience};
+        .rank = rank, .wait = WaitPolicy::For(size, UsableCores()), .timeout = timeout};
     backends.push_back(std::make_unique<ShmBackend>(board, options));
   }
   return backends;
@@ -145,7 +145,7 @@ class StagedRanks final : public BackendGroup {
       StagingOptions options;
       options.rank = static_cast<int>(rank);
       options.piece_bytes = piece_bytes;
-      options.patience = std::chrono::seconds(60);
+      options.timeout = std::chrono::seconds(60);
       ranks_.push_back(
           std::make_unique<DeviceRank>(device_, pinned_, std::move(inner[rank]), options));
     }

@@ -204,7 +204,7 @@ TEST(TcpBackend, NamesWhoHasNotSentWhat) {
   TcpRanks group(3, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.names = RankMap({4, 5, 6});
-    options.patience = std::chrono::milliseconds(50);
+    options.timeout = std::chrono::milliseconds(50);
     return options;
   });
   auto values = Ones(400);

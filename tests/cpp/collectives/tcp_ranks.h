@@ -49,7 +49,7 @@ class TcpRanks final : public BackendGroup {
 
   static TcpBackendOptions DefaultOptions(int /*rank*/) {
     TcpBackendOptions options;
-    options.patience = std::chrono::seconds(60);
+    options.timeout = std::chrono::seconds(60);
     return options;
   }
 

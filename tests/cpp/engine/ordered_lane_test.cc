@@ -25,7 +25,7 @@ class OrderedLaneTest : public ::testing::Test {
                                                DeviceLaneOptions{.layout = HostLayout({size}),
                                                                  .name = "set",
                                                                  .config = {.backend = "staged"},
-                                                                 .patience = kPatience});
+                                                                 .timeout = kPatience});
     lane_.emplace(std::move(host), std::move(device), rank_device_);
   }
 

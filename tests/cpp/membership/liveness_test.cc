@@ -24,8 +24,8 @@ using std::chrono::seconds;
 constexpr WaitPolicy kSleepAtOnce{.spins = 0, .yield_for = Duration::zero()};
 
 // Blocks until somebody aborts the board; kTimeout when nobody does.
-Status AwaitAbort(const Board& board, int self, Duration patience = seconds(20)) {
-  return board.Await(self, kSleepAtOnce, In(patience), [] { return false; });
+Status AwaitAbort(const Board& board, int self, Duration timeout = seconds(20)) {
+  return board.Await(self, kSleepAtOnce, In(timeout), [] { return false; });
 }
 
 // A rank in a process of its own: forms the group, watches, says that it is there, then does

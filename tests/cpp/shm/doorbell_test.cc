@@ -68,11 +68,11 @@ TEST(Doorbell, LosesNoWakeUpBetweenProcesses) {
 }
 
 // What a sleeper of this depth saw after one ring: kDeadline when it slept through it.
-WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool is_polled, Duration patience) {
+WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool is_polled, Duration timeout) {
   Doorbell bell;
   WakeReason reason{};
   std::thread sleeper(
-      [&] { reason = bell.SleepUnless([] { return false; }, depth, In(patience)); });
+      [&] { reason = bell.SleepUnless([] { return false; }, depth, In(timeout)); });
   AwaitSleeper(bell, depth);
   if (is_polled) bell.BeginPolling();
   // A ring may come before the sleeper has read the counter, where it would count as slept through

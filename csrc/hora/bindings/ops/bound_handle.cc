@@ -62,8 +62,8 @@ bool IsThrough(const Handle& handle, const DeviceUse& device) {
 TimePoint DeadlineAfter(std::optional<double> seconds) {
   constexpr double kForever = 1e9;
   if (!seconds || *seconds >= kForever) return TimePoint::max();
-  const std::chrono::duration<double> patience(std::max(*seconds, 0.0));
-  return SteadyClock::Instance().Now() + std::chrono::duration_cast<Duration>(patience);
+  const std::chrono::duration<double> timeout(std::max(*seconds, 0.0));
+  return SteadyClock::Instance().Now() + std::chrono::duration_cast<Duration>(timeout);
 }
 
 }  // namespace

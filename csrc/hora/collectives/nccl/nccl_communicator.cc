@@ -99,7 +99,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
     if (!IsTaken(begun)) return Fail(made->Failed(kWhat, begun));
     made->comm_->Begin(draft);
   }
-  if (Status status = made->AwaitReady(kWhat, wanted.patience, deadline); !status.ok()) {
+  if (Status status = made->AwaitReady(kWhat, wanted.timeout, deadline); !status.ok()) {
     return Fail(status);
   }
   return made;
@@ -116,7 +116,7 @@ NcclCommunicator::~NcclCommunicator() { Shutdown(); }
 bool NcclCommunicator::Shutdown() {
   const auto now = [] { return SteadyClock::Instance().Now(); };
   BeginShutdown();
-  AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.patience));
+  AwaitShutdown(now() + std::min(options_.shutdown_timeout, options_.timeout));
   return Shutdown(now() + options_.shutdown_timeout);
 }
 
@@ -165,7 +165,7 @@ void NcclCommunicator::Abort(const Status& cause) {
 }
 
 // Until NCCL says that what was asked of it is through.
-Status NcclCommunicator::AwaitReady(std::string_view what, Duration patience, TimePoint deadline) {
+Status NcclCommunicator::AwaitReady(std::string_view what, Duration timeout, TimePoint deadline) {
   const auto ask = [&]() -> std::optional<Status> {
     const NcclHandle::Turn turn = comm_->TakeTurn();
     const nccl::Comm comm = comm_->get();
@@ -187,7 +187,7 @@ Status NcclCommunicator::AwaitReady(std::string_view what, Duration patience, Ti
       Abort(Error(StatusCode::kTimeout,
                   "{}: not within {} s; some rank has not come, or cannot be reached "
                   "(NCCL_DEBUG=INFO shows which interface is used, NCCL_SOCKET_IFNAME chooses one)",
-                  what, std::chrono::duration<double>(patience).count()));
+                  what, std::chrono::duration<double>(timeout).count()));
     }
     if ((outcome = ask())) return *outcome;
     comm_->SleepUnlessLost(now + kNcclNap);
@@ -195,8 +195,8 @@ Status NcclCommunicator::AwaitReady(std::string_view what, Duration patience, Ti
 }
 
 Status NcclCommunicator::AwaitCall(std::string_view what) {
-  const Duration patience = options_.call_timeout.value_or(options_.patience);
-  return AwaitReady(what, patience, SteadyClock::Instance().Now() + patience);
+  const Duration timeout = options_.call_timeout.value_or(options_.timeout);
+  return AwaitReady(what, timeout, SteadyClock::Instance().Now() + timeout);
 }
 
 Status NcclCommunicator::Enqueue(std::string_view what, const Start& start) {
@@ -275,8 +275,8 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::MakePart(
     }
     made->comm_->Begin(draft);
   }
-  const Duration patience = made->options_.patience;
-  if (Status status = made->AwaitReady(what, patience, made->Deadline()); !status.ok()) {
+  const Duration timeout = made->options_.timeout;
+  if (Status status = made->AwaitReady(what, timeout, made->Deadline()); !status.ok()) {
     return Fail(status);
   }
   return made;

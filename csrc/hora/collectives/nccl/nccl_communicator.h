@@ -24,7 +24,7 @@ struct NcclCommunicatorOptions {
   int device = 0;                         // the calling thread's, too
   RankMap names;                        // for texts
   std::string name;                       // of the process set, for texts
-  Duration patience{};                    // of creation
+  Duration timeout{};                    // of creation
   std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
   std::function<Status()> lost;  // why the group has ended elsewhere; any thread; may be empty
   std::function<void()> set_device;   // makes the device that of a thread of NCCL's end; may be empty
@@ -91,9 +91,9 @@ class NcclCommunicator {
   template <class Begin>
   Result<std::unique_ptr<NcclCommunicator>> MakePart(std::string_view what, Begin begin,
                                                      NcclCommunicatorOptions options);
-  Status AwaitReady(std::string_view what, Duration patience, TimePoint deadline);
+  Status AwaitReady(std::string_view what, Duration timeout, TimePoint deadline);
   Status AwaitCall(std::string_view what);
-  TimePoint Deadline() const { return SteadyClock::Instance().Now() + options_.patience; }
+  TimePoint Deadline() const { return SteadyClock::Instance().Now() + options_.timeout; }
   Status Failed(std::string_view what, nccl::Result result);  // with the turn; aborts
   std::string Where() const;
 

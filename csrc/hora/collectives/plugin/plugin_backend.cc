@@ -79,7 +79,7 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
     std::vector<std::int32_t> global_ranks;
     for (int rank = 0; rank < options.size; ++rank) global_ranks.push_back(options.names.Of(rank));
     Introductions meeting{store, fmt::format("{}/{}/", plugin.functions->name, options.group),
-                          SteadyClock::Instance().Now() + options.patience};
+                          SteadyClock::Instance().Now() + options.timeout};
     const hora_plugin_group wanted{
         .rank = options.rank,
         .size = options.size,
@@ -87,7 +87,7 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
         .name = options.group.c_str(),
         .links = backend->links_.functions(),
         .timeout_ms = std::max<std::int64_t>(
-            std::chrono::duration_cast<std::chrono::milliseconds>(options.patience).count(), 1),
+            std::chrono::duration_cast<std::chrono::milliseconds>(options.timeout).count(), 1),
         .store = &meeting,
         .set = SetInStore,
         .get = GetFromStore};

@@ -31,7 +31,7 @@ struct PluginBackendOptions {
   int size = 1;
   RankMap names;
   std::string group;  // unique in the job
-  Duration patience = std::chrono::seconds(300);
+  Duration timeout = std::chrono::seconds(300);
   std::size_t piece_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks
 };
 

@@ -192,7 +192,7 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
     if (all_ready()) return Status::Ok();
   }
   if (options_.wait.spins > 0) StepAside(next, last);  // there is a core for each rank
-  const TimePoint deadline = SteadyClock::Instance().Now() + Duration(options_.patience);
+  const TimePoint deadline = SteadyClock::Instance().Now() + Duration(options_.timeout);
   Status status;
   while (status.ok()) {
     status = board_->Await(self(), options_.wait, deadline,
@@ -222,7 +222,7 @@ Status StagingWindows::Stalled(std::string_view phase, std::uint64_t step,
   return Error(StatusCode::kStalled,
                "{}: waited {:.3g} s, but these have not {} {} in shared memory: {}. Rank {} "
                "gives up; look at what those ranks are doing",
-               what_, options_.patience.seconds(), phase, step, who, options_.names.Of(self()));
+               what_, options_.timeout.seconds(), phase, step, who, options_.names.Of(self()));
 }
 
 }  // namespace hora

@@ -29,7 +29,7 @@ struct ShmLaneOptions {
   Lane lane = Lane::kBulk;
   int rank = 0;
   WaitPolicy wait;
-  SharedTimeout patience = std::chrono::seconds(300);  // for a peer in the middle of a collective
+  SharedTimeout timeout = std::chrono::seconds(300);  // for a peer in the middle of a collective
   RankMap names;                                // of the board's ranks, for errors
   PreemptionHooks preemption;                      // may be empty
   // From here on ranks read each other's memory, where they may.
@@ -58,7 +58,7 @@ struct ShmLaneOptions {
 // turn: whoever posts line i has read everybody's line i - 1, so everybody has read line i - 2.
 // They have a count of their own and use up no steps.
 //
-// One thread at a time. The Await, Acquire and Exchange calls block, at most `patience` each; they
+// One thread at a time. The Await, Acquire and Exchange calls block, at most `timeout` each; they
 // fail with the cause of an abort, or with kStalled naming the ranks that lag.
 class StagingWindows {
  public:

@@ -17,7 +17,7 @@ struct StagingOptions {
   int rank = 0;                                   // among those of the inner backend
   RankMap names;                                // for errors
   std::size_t piece_bytes = 4u << 20;             // at most; equal on all ranks
-  Duration patience = std::chrono::seconds(300);  // for one piece to be copied
+  Duration timeout = std::chrono::seconds(300);  // for one piece to be copied
   std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
   PreemptionHooks preemption;                      // may be empty
 };

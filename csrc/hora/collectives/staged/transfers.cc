@@ -29,8 +29,8 @@ Transfers::Transfers(std::shared_ptr<DeviceRuntime> runtime, int device,
 
 Transfers::~Transfers() {
   if (!down_) return;
-  const TimePoint deadline = Now() + (failed_ ? std::min(kLastWait, options_.patience)  //
-                                              : options_.patience);
+  const TimePoint deadline = Now() + (failed_ ? std::min(kLastWait, options_.timeout)  //
+                                              : options_.timeout);
   const bool down_ends = ComesToAnEnd(down_->get(), deadline);
   const bool up_ends = ComesToAnEnd(up_->get(), deadline);
   if (down_ends && up_ends) return;
@@ -159,7 +159,7 @@ Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area, D
 
 Status Transfers::Await(const StagingArea& area) {
   if (!area.used) return Status::Ok();
-  const TimePoint deadline = Now() + options_.patience;
+  const TimePoint deadline = Now() + options_.timeout;
   while (true) {
     const TimePoint now = Now();
     Status status = runtime_->Await(*area.used, std::min(deadline, now + kCopyGlance));
@@ -175,7 +175,7 @@ Status Transfers::Await(const StagingArea& area) {
     return OfDevice(Error(StatusCode::kStalled,
                           "nothing was copied for {:.3g} s, so what is on the stream before may "
                           "never end; a kernel that hangs or waits for another rank does that",
-                          std::chrono::duration<double>(options_.patience).count()));
+                          std::chrono::duration<double>(options_.timeout).count()));
   }
 }
 

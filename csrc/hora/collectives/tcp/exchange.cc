@@ -105,7 +105,7 @@ Status TcpExchange::Await(Done done) {
       idle_since = now;
       turns = YieldBackoff(options_.wait, now);
     }
-    if (now - idle_since > Duration(options_.patience)) return Fail(Stalled());
+    if (now - idle_since > Duration(options_.timeout)) return Fail(Stalled());
     if (!turns.Take(now)) Sleep();
   }
 }
@@ -216,7 +216,7 @@ Status TcpExchange::Stalled() const {
   return Error(StatusCode::kStalled,
                "{}: no byte has moved for {:.3g} s between rank {} and {}. Rank {} gives up; look "
                "at what those ranks are doing, and at the network between their hosts",
-               what_, options_.patience.seconds(), options_.names.Of(rank()), who,
+               what_, options_.timeout.seconds(), options_.names.Of(rank()), who,
                options_.names.Of(rank()));
 }
 

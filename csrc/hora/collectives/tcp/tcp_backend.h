@@ -20,7 +20,7 @@ struct TcpBackendOptions {
   int rank = 0;
   RankMap names;                                // of the group's ranks, for errors
   WaitPolicy wait;                                // before it sleeps in poll(2)
-  SharedTimeout patience = std::chrono::seconds(300);  // without a byte from a peer that owes one
+  SharedTimeout timeout = std::chrono::seconds(300);  // without a byte from a peer that owes one
   std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
   PreemptionHooks preemption;                      // may be empty
 };

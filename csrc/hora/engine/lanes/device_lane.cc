@@ -77,7 +77,7 @@ DeviceLane::~DeviceLane() {
   Close(now + shutdown_timeout());
 }
 
-Duration DeviceLane::shutdown_timeout() const { return std::min(kLongestEnd, options_.patience / 2); }
+Duration DeviceLane::shutdown_timeout() const { return std::min(kLongestEnd, options_.timeout / 2); }
 
 void DeviceLane::BeginShutdown() {
   is_closed_ = true;
@@ -194,7 +194,7 @@ std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBack
                                                   int rank, RankMap names) const {
   StagingOptions options{.rank = rank,
                          .names = std::move(names),
-                         .patience = options_.patience,
+                         .timeout = options_.timeout,
                          .lost = options_.lost,
                          .preemption = options_.preemption};
   // A copy down may wait for what NCCL will never do.
@@ -243,7 +243,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .names = options_.names,
       .name = options_.name,
       // Who has failed waits for the others to say so, too.
-      .patience = options_.patience / 2,
+      .timeout = options_.timeout / 2,
       .lost = options_.lost,
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
@@ -408,12 +408,12 @@ Status DeviceLane::Check() {
   }
   if (status.ok() && opened->nccl != nullptr) status = opened->nccl->Check();
   if (status.ok() && options_.lost) status = options_.lost();
-  if (status.ok() && since && Now() - *since > options_.patience) {
+  if (status.ok() && since && Now() - *since > options_.timeout) {
     status = Error(StatusCode::kStalled,
                    "rank {}: cuda:{} has not come to the end of an operation of {} for {:.3g} s: a "
                    "kernel before it hangs, or a rank has not put the operation on its device",
                    options_.names.Of(options_.rank), opened->index, options_.name,
-                   std::chrono::duration<double>(options_.patience).count());
+                   std::chrono::duration<double>(options_.timeout).count());
   }
   if (!status.ok()) Abort(status);
   return status;

@@ -44,7 +44,7 @@ struct DeviceLaneOptions {
   std::string name;  // of the set, for texts
   std::string key;   // of the set and lane, unique in the job
   DeviceConfig config;
-  Duration patience{};
+  Duration timeout{};
   std::function<Status()> lost;  // not OK: why the set has ended
   PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host: NCCL's id goes through `host`

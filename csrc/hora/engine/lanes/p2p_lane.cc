@@ -76,8 +76,8 @@ void P2pLane::Reach(int peer) {
 }
 
 void P2pLane::Connect(const std::stop_token& stop) {
-  for (Duration patience = kFirstWait; !stop.stop_requested();
-       patience = std::min(2 * patience, kLongestWait)) {
+  for (Duration timeout = kFirstWait; !stop.stop_requested();
+       timeout = std::min(2 * timeout, kLongestWait)) {
     std::set<int> wanted;
     {
       const std::lock_guard lock(mutex_);
@@ -87,14 +87,14 @@ void P2pLane::Connect(const std::stop_token& stop) {
       wanted = wanted_;
     }
     for (const int peer : wanted) {
-      if (!stop.stop_requested()) TryToConnect(peer, patience);
+      if (!stop.stop_requested()) TryToConnect(peer, timeout);
     }
   }
 }
 
-void P2pLane::TryToConnect(int peer, Duration patience) {
+void P2pLane::TryToConnect(int peer, Duration timeout) {
   const bool dials = names_.Of(peer) < names_.Of(rank_);
-  const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialPatience : patience);
+  const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialPatience : timeout);
   auto stream = network_->ConnectP2p(peer, deadline, wake_);
   if (stream) mailbox_.Connect(peer, std::move(*stream));
   const std::lock_guard lock(mutex_);

@@ -43,7 +43,7 @@ class P2pLane {
   Status CheckPeer(int peer) const;
   void Reach(int peer);
   void Connect(const std::stop_token& stop);
-  void TryToConnect(int peer, Duration patience);
+  void TryToConnect(int peer, Duration timeout);
 
   const int rank_;
   const int size_;

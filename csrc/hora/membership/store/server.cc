@@ -27,8 +27,8 @@ constexpr Duration kLongestTravel = std::chrono::milliseconds(250);
 static_assert(kMaxStoreKeyBytes + kMaxStoreValueBytes + 1024 <= kMaxStoreRequestBytes);
 
 TimePoint AnswerBy(std::uint32_t patience_ms) {
-  const Duration patience = std::chrono::milliseconds(patience_ms);
-  return Now() + patience - std::min<Duration>(patience / 8, kLongestTravel);
+  const Duration timeout = std::chrono::milliseconds(patience_ms);
+  return Now() + timeout - std::min<Duration>(timeout / 8, kLongestTravel);
 }
 
 // Two stores of one job, one after the other, shall not give the same generation by accident.
