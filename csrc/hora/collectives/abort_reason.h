@@ -10,12 +10,12 @@
 
 namespace hora {
 
-// What `lost` says within a second; OK where it says nothing, or is empty.
-inline Status WaitForAbortReason(const std::function<Status()>& lost) {
+// What `abort_reason` says within a second; OK where it says nothing, or is empty.
+inline Status WaitForAbortReason(const std::function<Status()>& abort_reason) {
   const SteadyClock& clock = SteadyClock::Instance();
   const TimePoint end = clock.Now() + std::chrono::seconds(1);
   Status why;
-  while (lost && (why = lost()).ok() && clock.Now() < end) poll(nullptr, 0, 1);
+  while (abort_reason && (why = abort_reason()).ok() && clock.Now() < end) poll(nullptr, 0, 1);
   return why;
 }
 

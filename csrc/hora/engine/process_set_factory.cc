@@ -99,7 +99,7 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
   return options.network->MakeBackend(lane, std::move(inside),
                                       {.wait = wait,
                                        .timeout = options.config.stall_abort,
-                                       .lost = LossOf(options),
+                                       .abort_reason = LossOf(options),
                                        .preemption = std::move(preemption)});
 }
 
@@ -118,7 +118,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
           .key = fmt::format("{}.{}.{}", generation, options.id, static_cast<int>(lane)),
           .config = options.config.device,
           .timeout = options.config.stall_abort,
-          .lost = LossOf(options),
+          .abort_reason = LossOf(options),
           .preemption = std::move(preemption),
           .store = alone ? nullptr : options.network->store(),
           .flat = !alone && options.network->flat(),

@@ -18,11 +18,11 @@ namespace hora {
 namespace {
 
 // A backend that somebody else can reach, too, to end what it does. A library knows only that
-// a connection broke; `lost` names the rank.
+// a connection broke; `abort_reason` names the rank.
 class SharedBackend final : public CollectiveBackend {
  public:
-  SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> lost)
-      : backend_(std::move(backend)), lost_(std::move(lost)) {}
+  SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> abort_reason)
+      : backend_(std::move(backend)), lost_(std::move(abort_reason)) {}
 
   std::string_view name() const override { return backend_->name(); }
   bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
@@ -49,7 +49,7 @@ std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel
     links->Connect(std::move(channels), std::move(options));
     return std::make_unique<SharedBackend>(library, nullptr);  // links name the rank themselves
   }
-  return std::make_unique<SharedBackend>(library, std::move(options.lost));
+  return std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
 }
 
 Purpose DataOf(int set, Lane lane) {

@@ -139,12 +139,12 @@ std::vector<double> Mean(const ByRank& operands) {
 }
 
 double RelativeError(const std::vector<double>& wanted, const Floats& got) {
-  double lost = 0, all = 0;
+  double abort_reason = 0, all = 0;
   for (std::size_t i = 0; i < wanted.size(); ++i) {
-    lost += std::pow(wanted[i] - got[i], 2);
+    abort_reason += std::pow(wanted[i] - got[i], 2);
     all += std::pow(wanted[i], 2);
   }
-  return all == 0 ? 0 : std::sqrt(lost / all);
+  return all == 0 ? 0 : std::sqrt(abort_reason / all);
 }
 
 TEST(CompressedBackend, TheLargestNumbersOfAllRanksAreInTheSum) {

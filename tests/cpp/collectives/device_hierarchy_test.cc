@@ -107,7 +107,7 @@ class GpuHosts final : public BackendGroup {
                                                 .size = layout.size_of(host),
                                                 .names = {},
                                                 .timeout = kNcclTimeout,
-                                                .lost = {}});
+                                                .abort_reason = {}});
         std::unique_ptr<CollectiveBackend> across;
         if (local < layout.columns()) {
           across =

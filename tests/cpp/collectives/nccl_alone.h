@@ -145,7 +145,7 @@ class NcclSingleRank final : public BackendGroup {
     const DeviceGuard current(*runtime, 0);
     auto made = NcclCommunicator::Create(
         std::move(library), share,
-        {.names = {}, .name = "alone", .timeout = std::chrono::seconds(60), .lost = {}});
+        {.names = {}, .name = "alone", .timeout = std::chrono::seconds(60), .abort_reason = {}});
     EXPECT_TRUE(made) << made.error().message();
     if (made) backend_ = std::make_unique<NcclOnDevice>(std::move(runtime), std::move(*made));
   }

@@ -51,14 +51,14 @@ TEST_F(NcclCommunicatorTest, OneThatIsNotMadeInTimeIsAborted) {
 }
 
 TEST_F(NcclCommunicatorTest, APeerWhoIsLostMeanwhileEndsTheMaking) {
-  std::atomic<bool> lost = false;
+  std::atomic<bool> abort_reason = false;
   NcclCommunicatorOptions options = OptionsOf(0, 2);
-  options.lost = [&] {
-    return lost ? Error(StatusCode::kPeerFailed, "rank 9 has died") : Status::Ok();
+  options.abort_reason = [&] {
+    return abort_reason ? Error(StatusCode::kPeerFailed, "rank 9 has died") : Status::Ok();
   };
   auto making = BeginAll({options});
   EXPECT_TRUE(Comes([&] { return control_.communicators == 1; }));
-  lost = true;
+  abort_reason = true;
   ExpectSays(making[0].get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 9 has died"});
   EXPECT_TRUE(HaveAborted(1));
 }
@@ -66,14 +66,14 @@ TEST_F(NcclCommunicatorTest, APeerWhoIsLostMeanwhileEndsTheMaking) {
 TEST_F(NcclCommunicatorTest, TheOthersLearnByLostThatOneCouldNot) {
   control_.faults.rank = 1;
   control_.faults.creation = nccl::Result::kSystemError;
-  std::atomic<bool> lost = false;
+  std::atomic<bool> abort_reason = false;
   NcclCommunicatorOptions first = OptionsOf(0, 2);
-  first.lost = [&] {
-    return lost ? Error(StatusCode::kPeerFailed, "rank 9 has no group") : Status::Ok();
+  first.abort_reason = [&] {
+    return abort_reason ? Error(StatusCode::kPeerFailed, "rank 9 has no group") : Status::Ok();
   };
   auto making = BeginAll({first, OptionsOf(1, 2)});
   ExpectSays(making[1].get().error(), StatusCode::kPeerFailed, {"rank 9 ", "system error"});
-  lost = true;
+  abort_reason = true;
   ExpectSays(making[0].get().error(), StatusCode::kPeerFailed, {"rank 9 has no group"});
 }
 

@@ -48,14 +48,14 @@ class SharingPipe {
 // This process's rank of the group.
 class OwnRank final : public BackendGroup {
  public:
-  OwnRank(int rank, const SharingPipe& pipe, std::function<Status()> lost = {}) : rank_(rank) {
+  OwnRank(int rank, const SharingPipe& pipe, std::function<Status()> abort_reason = {}) : rank_(rank) {
     auto made = NcclCommunicator::Create(FakeNccl(), pipe.Of(rank),
                                          {.rank = rank,
                                           .size = kProcesses,
                                           .names = {},
                                           .name = "all",
                                           .timeout = kNcclTimeout,
-                                          .lost = std::move(lost)});
+                                          .abort_reason = std::move(abort_reason)});
     EXPECT_TRUE(made) << made.error().ToString();
     own_ = std::make_unique<NcclOnHost>(device_, std::move(made).value());
   }
@@ -106,7 +106,7 @@ Status Sum(OwnRank& own, int rank, float& value) {
   return own.backend(rank).backend().Execute(call);
 }
 
-// NCCL says nothing of a peer on the same host that is gone: hora's own heartbeat does, by `lost`.
+// NCCL says nothing of a peer on the same host that is gone: hora's own heartbeat does, by `abort_reason`.
 TEST(NcclProcesses, APeerThatIsKilledIsNoticed) {
   const SharingPipe pipe;
   const Signal summed;

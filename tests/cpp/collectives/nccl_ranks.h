@@ -91,7 +91,7 @@ class NcclRanks final : public BackendGroup {
                                               .names = {},
                                               .name = "all",
                                               .timeout = timeout,
-                                              .lost = {}});
+                                              .abort_reason = {}});
         backends_[static_cast<std::size_t>(rank)] =
             std::make_unique<NcclOnHost>(device_, std::move(made).value(), options);
       });

@@ -24,7 +24,7 @@ inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration timeout = 
           .names = RankMap({7, 9, 11, 13}),
           .name = "pairs",
           .timeout = timeout,
-          .lost = {}};
+          .abort_reason = {}};
 }
 
 class NcclCommunicatorTest : public testing::Test {
@@ -39,7 +39,7 @@ class NcclCommunicatorTest : public testing::Test {
 
   Made Create(const NcclCommunicatorOptions& options) {
     return NcclCommunicator::Create(
-        FakeNccl(), ExchangeViaStore(store_, "id", options.rank == 0, options.lost), options);
+        FakeNccl(), ExchangeViaStore(store_, "id", options.rank == 0, options.abort_reason), options);
   }
   std::vector<std::future<Made>> BeginAll(const std::vector<NcclCommunicatorOptions>& all) {
     std::vector<std::future<Made>> making;
@@ -69,7 +69,7 @@ class NcclSums : public NcclCommunicatorTest {
       all.back().call_timeout = call_patience_;
       all.back().shutdown_timeout = rank == 0 ? time_to_end_of_0_.value_or(time_to_end_) : time_to_end_;
       all.back().set_device = [this] { ++ends_; };
-      all.back().lost = [this] {
+      all.back().abort_reason = [this] {
         return lost_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();
       };
       streams_.push_back(OwnedStream::Create(device_, 0, false).value());

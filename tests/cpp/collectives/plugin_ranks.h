@@ -57,7 +57,7 @@ class PluginRanks final : public BackendGroup {
       options.rank = rank;
       options.wait = WaitPolicy::For(size(), UsableCores());
       options.timeout = timeout;
-      options.lost = [this] {
+      options.abort_reason = [this] {
         return is_lost_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
       };
       backend(rank).links()->Connect(std::move(channels[static_cast<std::size_t>(rank)]), options);

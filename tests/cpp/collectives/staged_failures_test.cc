@@ -72,7 +72,7 @@ TEST(StagedOrder, ReadsWhatTheStreamWritesBefore) {
   std::binary_semaphore waits(0);
   std::atomic<bool> told = false;
   StagingOptions options = OneRank::Patient();
-  options.lost = [&] {
+  options.abort_reason = [&] {
     if (!told.exchange(true)) waits.release();
     return Status::Ok();
   };
@@ -146,7 +146,7 @@ TEST(StagedFailures, AStreamThatHangsIsNamedAndFinal) {
 TEST(StagedFailures, TheEndOfTheGroupEndsAWait) {
   StagingOptions options = OneRank::Patient();
   const Status ended(StatusCode::kPeerFailed, "rank 3 has died");
-  options.lost = [&] { return ended; };
+  options.abort_reason = [&] { return ended; };
   OneRank rank(options);
   Pieces in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
   rank.device().Hold(rank.stream());

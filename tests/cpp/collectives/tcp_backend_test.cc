@@ -173,16 +173,16 @@ INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss,
                          NameOfCase);
 
 TEST(TcpBackend, TellsWhyTheGroupHasEndedRatherThanThatASocketHas) {
-  std::atomic<bool> lost{false};
+  std::atomic<bool> abort_reason{false};
   TcpRanks group(2, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
-    options.lost = [&] {
-      return lost ? Status(StatusCode::kPeerFailed, "rank 1 was killed by signal 9") : Status();
+    options.abort_reason = [&] {
+      return abort_reason ? Status(StatusCode::kPeerFailed, "rank 1 was killed by signal 9") : Status();
     };
     return options;
   });
   group.CloseSocketsOf(1);
-  std::jthread tells([&] { lost = true; });  // now or a little later
+  std::jthread tells([&] { abort_reason = true; });  // now or a little later
   auto values = Ones(64);
   CollectiveCall call = InPlaceSum(values, 2);
   EXPECT_EQ(group.backend(0).Execute(call).message(), "rank 1 was killed by signal 9");
@@ -192,7 +192,7 @@ TEST(TcpBackend, TellsWhyTheGroupHasEndedRatherThanThatASocketHas) {
 TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
   TcpRanks group(2, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
-    options.lost = [] { return Status(StatusCode::kShutDown, "the job has ended"); };
+    options.abort_reason = [] { return Status(StatusCode::kShutDown, "the job has ended"); };
     return options;
   });
   auto values = Ones(kMiB);

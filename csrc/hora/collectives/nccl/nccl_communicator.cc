@@ -125,9 +125,9 @@ void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
   while (!is_left_ && !comm_->is_lost() && !comm_->AwaitShutdown(std::min(until, now() + kGlance))) {
-    const Status lost = options_.lost ? options_.lost() : Status::Ok();
-    if (!lost.ok()) {
-      Abort(lost);
+    const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+    if (!abort_reason.ok()) {
+      Abort(abort_reason);
     } else if (now() >= until) {
       Abort(Status(StatusCode::kTimeout, "a stream or a graph still has operations of it"));
     }
@@ -180,9 +180,9 @@ Status NcclCommunicator::AwaitReady(std::string_view what, Duration timeout, Tim
   if (SpinUntil(kPolls, [&] { return (outcome = ask()).has_value(); })) return *outcome;
   while (true) {
     const TimePoint now = SteadyClock::Instance().Now();
-    const Status lost = options_.lost ? options_.lost() : Status::Ok();
-    if (!lost.ok()) {
-      Abort(lost);
+    const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+    if (!abort_reason.ok()) {
+      Abort(abort_reason);
     } else if (now >= deadline) {
       Abort(Error(StatusCode::kTimeout,
                   "{}: not within {} s; some rank has not come, or cannot be reached "
@@ -219,8 +219,8 @@ Status NcclCommunicator::Enqueue(std::string_view what, const Start& start) {
 }
 
 Status NcclCommunicator::Check() {
-  const Status lost = options_.lost ? options_.lost() : Status::Ok();
-  if (!lost.ok()) Abort(lost);
+  const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+  if (!abort_reason.ok()) Abort(abort_reason);
   if (comm_->is_lost()) return comm_->failure();
   const NcclHandle::Turn turn = comm_->TryTurn();
   const nccl::Comm comm = turn.owns_lock() ? comm_->get() : nullptr;

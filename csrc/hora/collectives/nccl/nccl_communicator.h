@@ -26,7 +26,7 @@ struct NcclCommunicatorOptions {
   std::string name;                       // of the process set, for texts
   Duration timeout{};                    // of creation
   std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
-  std::function<Status()> lost;  // why the group has ended elsewhere; any thread; may be empty
+  std::function<Status()> abort_reason;  // why the group has ended elsewhere; any thread; may be empty
   std::function<void()> set_device;   // makes the device that of a thread of NCCL's end; may be empty
   Duration shutdown_timeout = std::chrono::seconds(5);  // what the end, and an abort, get in End()
 };

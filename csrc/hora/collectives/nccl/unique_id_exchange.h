@@ -20,8 +20,8 @@ inline constexpr std::size_t kMaxUniqueIdMessageBytes = 512;
 using UniqueIdExchange = std::function<Result<std::string>(const std::string& mine, TimePoint deadline)>;
 
 // Rank 0 sets `key`, which nobody has set before in this job; the others wait for it, and look now
-// and then whether the group is `lost`, which may be empty.
+// and then whether the group is `abort_reason`, which may be empty.
 UniqueIdExchange ExchangeViaStore(std::shared_ptr<Store> store, std::string key, bool is_first,
-                  std::function<Status()> lost);
+                  std::function<Status()> abort_reason);
 
 }  // namespace hora

@@ -18,7 +18,7 @@ struct StagingOptions {
   RankMap names;                                // for errors
   std::size_t piece_bytes = 4u << 20;             // at most; equal on all ranks
   Duration timeout = std::chrono::seconds(300);  // for one piece to be copied
-  std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
+  std::function<Status()> abort_reason;                   // not OK: why the group has ended; may be empty
   PreemptionHooks preemption;                      // may be empty
 };
 
@@ -34,7 +34,7 @@ struct StagingOptions {
 // One thread at a time. Copies are put on two streams of its own, after what is on call.stream,
 // which continues after the last copy up. Execute blocks until that copy is on its way; it waits
 // for the device where this rank's operand must come down, and where the device is still busy with
-// memory of the operation before the last one. All waits look at `lost` every millisecond, give
+// memory of the operation before the last one. All waits look at `abort_reason` every millisecond, give
 // way, and end with kStalled. kInternal: the device is lost. Every failure is final.
 class StagedBackend final : public CollectiveBackend {
  public:

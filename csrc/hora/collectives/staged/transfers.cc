@@ -165,8 +165,8 @@ Status Transfers::Await(const StagingArea& area) {
     Status status = runtime_->Await(*area.used, std::min(deadline, now + kCopyGlance));
     if (status.ok()) return status;
     if (status.code() != StatusCode::kTimeout) return OfDevice(status);
-    if (options_.lost) {
-      if (Status ended = options_.lost(); !ended.ok()) return ended;
+    if (options_.abort_reason) {
+      if (Status ended = options_.abort_reason(); !ended.ok()) return ended;
     }
     if (options_.preemption.wanted && options_.preemption.wanted()) {
       if (Status ended = options_.preemption.yield(); !ended.ok()) return ended;
@@ -181,10 +181,10 @@ Status Transfers::Await(const StagingArea& area) {
 
 Status Transfers::OfDevice(Status status) const {
   if (status.ok()) return status;
-  const bool lost = status.code() == StatusCode::kInternal;
+  const bool abort_reason = status.code() == StatusCode::kInternal;
   return Error(status, "rank {}: {} of {} bytes through the host's memory, device {}: {}{}",
                options_.names.Of(options_.rank), operation_, bytes_, device_, status.message(),
-               lost ? "; this process cannot use the device any more: look for Xid errors in the "
+               abort_reason ? "; this process cannot use the device any more: look for Xid errors in the "
                       "kernel's log, and start the job again"
                     : "");
 }

@@ -176,7 +176,7 @@ Result<bool> TcpExchange::GiveWay() {
   return true;
 }
 
-Status TcpExchange::Lost() const { return options_.lost ? options_.lost() : Status::Ok(); }
+Status TcpExchange::Lost() const { return options_.abort_reason ? options_.abort_reason() : Status::Ok(); }
 
 void TcpExchange::Sleep() {
   polled_.clear();
@@ -196,7 +196,7 @@ Status TcpExchange::Broken(int peer, const Status& cause) {
   for (const Peer& other : peers_) {
     if (other.channel) other.channel->Abort();
   }
-  if (Status why = WaitForAbortReason(options_.lost); !why.ok()) return why;
+  if (Status why = WaitForAbortReason(options_.abort_reason); !why.ok()) return why;
   return Error(
       StatusCode::kPeerFailed,
       "{}: rank {} has lost its connection with rank {}: {}. Look at what that rank or its "

@@ -22,7 +22,7 @@ namespace hora {
 // next; every wait moves bytes of all peers, both ways at once, so that no two ranks wait for each
 // other to read. Memory that is queued belongs to the exchange until it is sent or received.
 //
-// Waits spin, yield, then sleep in poll(2) for at most 10 ms. They fail with the status of `lost`;
+// Waits spin, yield, then sleep in poll(2) for at most 10 ms. They fail with the status of `abort_reason`;
 // with kPeerFailed, which names the peer and its address; and with kStalled, which tells how far
 // each peer has come, when no byte has moved for the patience. After a failure the channels are
 // aborted, so that peers learn of it.

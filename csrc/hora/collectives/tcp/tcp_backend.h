@@ -21,7 +21,7 @@ struct TcpBackendOptions {
   RankMap names;                                // of the group's ranks, for errors
   WaitPolicy wait;                                // before it sleeps in poll(2)
   SharedTimeout timeout = std::chrono::seconds(300);  // without a byte from a peer that owes one
-  std::function<Status()> lost;                   // not OK: why the group has ended; may be empty
+  std::function<Status()> abort_reason;                   // not OK: why the group has ended; may be empty
   PreemptionHooks preemption;                      // may be empty
 };
 
@@ -31,7 +31,7 @@ struct TcpBackendOptions {
 // ranks and sizes only, so all ranks get the same bits on every run. Pieces are moved and reduced
 // while others are under way; no buffer grows with the size of the message.
 //
-// One thread at a time; Execute blocks as its base says, looks at `lost` at least every 10 ms, and
+// One thread at a time; Execute blocks as its base says, looks at `abort_reason` at least every 10 ms, and
 // gives way between pieces and while it waits. After a failure the streams are out of step, so
 // every later call returns the same status.
 class TcpBackend final : public CollectiveBackend {

@@ -160,9 +160,9 @@ Status DeviceLane::Open() {
     opened_ = std::move(opening.opened);
   }
   // Whoever has lost the group meanwhile found nothing to abort.
-  const Status lost = options_.lost ? options_.lost() : Status::Ok();
-  if (!lost.ok()) Abort(lost);
-  return lost;
+  const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
+  if (!abort_reason.ok()) Abort(abort_reason);
+  return abort_reason;
 }
 
 void DeviceLane::MakeBackends(Opening& opening) {
@@ -195,10 +195,10 @@ std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBack
   StagingOptions options{.rank = rank,
                          .names = std::move(names),
                          .timeout = options_.timeout,
-                         .lost = options_.lost,
+                         .abort_reason = options_.abort_reason,
                          .preemption = options_.preemption};
   // A copy down may wait for what NCCL will never do.
-  if (opened.nccl != nullptr) options.lost = [nccl = opened.nccl] { return nccl->Check(); };
+  if (opened.nccl != nullptr) options.abort_reason = [nccl = opened.nccl] { return nccl->Check(); };
   return std::make_unique<StagedBackend>(opened.runtime, opened.index, device_->pinned(), inner,
                                          std::move(options));
 }
@@ -244,7 +244,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .name = options_.name,
       // Who has failed waits for the others to say so, too.
       .timeout = options_.timeout / 2,
-      .lost = options_.lost,
+      .abort_reason = options_.abort_reason,
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
             static_cast<void>(runtime->MakeCurrent(index));
@@ -266,7 +266,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     return std::move(said->front());
   };
   if (options_.store != nullptr) {
-    share = ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.lost);
+    share = ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.abort_reason);
   }
   const DeviceGuard current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
@@ -407,7 +407,7 @@ Status DeviceLane::Check() {
     if (status.ok() && !opened->marks.empty()) since = opened->marks.front().since;
   }
   if (status.ok() && opened->nccl != nullptr) status = opened->nccl->Check();
-  if (status.ok() && options_.lost) status = options_.lost();
+  if (status.ok() && options_.abort_reason) status = options_.abort_reason();
   if (status.ok() && since && Now() - *since > options_.timeout) {
     status = Error(StatusCode::kStalled,
                    "rank {}: cuda:{} has not come to the end of an operation of {} for {:.3g} s: a "

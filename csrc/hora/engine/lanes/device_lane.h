@@ -45,7 +45,7 @@ struct DeviceLaneOptions {
   std::string key;   // of the set and lane, unique in the job
   DeviceConfig config;
   Duration timeout{};
-  std::function<Status()> lost;  // not OK: why the set has ended
+  std::function<Status()> abort_reason;  // not OK: why the set has ended
   PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host: NCCL's id goes through `host`
   bool flat = false;             // HORA_BACKEND: nothing is to go in layers
