@@ -24,8 +24,8 @@ void CheckReduction(const CollectiveCall& call) {
     Check(call.params.kind == OpKind::kAllreduce, "only an allreduce goes on without some ranks");
     Check(call.absent.count() < call.size, "a reduction has an operand");
   }
-  if (!call.errors.empty()) {
-    Check(call.errors.size() / sizeof(float) * SizeOf(call.params.dtype) == call.bytes_per_rank[0],
+  if (!call.residuals.empty()) {
+    Check(call.residuals.size() / sizeof(float) * SizeOf(call.params.dtype) == call.bytes_per_rank[0],
           "there is an error for each element");
   }
   for (const std::uint64_t bytes : call.bytes_per_rank) {

@@ -94,7 +94,7 @@ class Ranks {
     const ByteStream stream = Parts(values);
     CollectiveCall call = AllreduceCall(params, group_.size(), stream, stream);
     call.absent = absent;
-    if (how.feedback) call.errors = Parts(errors_[rank]);
+    if (how.feedback) call.residuals = Parts(errors_[rank]);
     return backends_[rank]->Execute(call);
   }
 

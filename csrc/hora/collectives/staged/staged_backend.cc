@@ -178,9 +178,9 @@ class StagedBackend::State {
     const bool is_coded = call.params.compression.is_on();
     host.outputs = {is_coded ? CutLike(call.outputs[0], offset, piece) : ByteStream({piece})};
     if (Brings(call)) host.inputs = host.outputs;
-    if (!call.errors.empty()) {
+    if (!call.residuals.empty()) {
       host.errors =
-          PartOf(call.errors, ResidualRangeOf({offset, offset + piece.size()}, call.params.dtype));
+          PartOf(call.residuals, ResidualRangeOf({offset, offset + piece.size()}, call.params.dtype));
     }
     return inner_.Execute(host);
   }

@@ -149,7 +149,7 @@ Status Executor::Fused(const Batch& batch) {
                       .absent = first.absent,
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
-  if (!is_absent) call.errors = ErrorsOf(batch);
+  if (!is_absent) call.residuals = ErrorsOf(batch);
   if (IsAdasum(batch.params)) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
   } else if (placement_ && IsWorthPlacing(call)) {
