@@ -94,7 +94,7 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
-                         {.wanted = [this] { return HasWork() || urgent_waiters_ != 0; },
+                         {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
                          queue_, errors_),
             /*timed=*/options_.autotune != nullptr),

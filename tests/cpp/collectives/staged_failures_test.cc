@@ -159,7 +159,7 @@ TEST(StagedFailures, AWaitGivesWay) {
   OneRank* of_callbacks = nullptr;
   int gave_way = 0;
   StagingOptions options = OneRank::Patient();
-  options.preemption = {.wanted = [&] { return gave_way == 0; },
+  options.preemption = {.requested = [&] { return gave_way == 0; },
                           .yield =
                               [&] {
                                 ++gave_way;

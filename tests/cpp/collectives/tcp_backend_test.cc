@@ -136,7 +136,7 @@ TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
     const auto options_of = [&](int rank) {
       TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
       if (rank != size - 1) return options;
-      options.preemption.wanted = [&] { return whole->backend(size - 1).sent_bytes() >= point; };
+      options.preemption.requested = [&] { return whole->backend(size - 1).sent_bytes() >= point; };
       options.preemption.yield = [&] {
         ++gave_way;
         whole->CloseSocketsOf(size - 1);
@@ -220,7 +220,7 @@ TEST(TcpBackend, GivesWayWhileItWaits) {
   TcpRanks group(2, Protection::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     if (rank == 1) return options;
-    options.preemption.wanted = [&] { return given == 0; };
+    options.preemption.requested = [&] { return given == 0; };
     options.preemption.yield = [&] {
       ++given;
       return Status::Ok();

@@ -55,7 +55,7 @@ bool StagingWindows::Peer::HasReleased(std::uint64_t count) {
 StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
     : board_(std::move(board)),
       options_(std::move(options)),
-      interruptible_(static_cast<bool>(options_.preemption.wanted)),
+      interruptible_(static_cast<bool>(options_.preemption.requested)),
       window_bytes_(board_->window_bytes(options_.lane) / 64 * 64),
       peers_(static_cast<std::size_t>(board_->size())) {
   Check(self() >= 0 && self() < board_->size(), "the rank has a place on the board");

@@ -123,7 +123,7 @@ class StagingWindows {
   Status AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last, Ready ready);
   void NoteCore() const;
   void StepAside(int first, int last) const;
-  bool MustGiveWay() const { return interruptible_ && options_.preemption.wanted(); }
+  bool MustGiveWay() const { return interruptible_ && options_.preemption.requested(); }
   Status Stalled(std::string_view phase, std::uint64_t step, const std::vector<int>& lagging) const;
 
   std::shared_ptr<Board> board_;

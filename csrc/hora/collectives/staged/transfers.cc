@@ -168,7 +168,7 @@ Status Transfers::Await(const StagingArea& area) {
     if (options_.abort_reason) {
       if (Status ended = options_.abort_reason(); !ended.ok()) return ended;
     }
-    if (options_.preemption.wanted && options_.preemption.wanted()) {
+    if (options_.preemption.requested && options_.preemption.requested()) {
       if (Status ended = options_.preemption.yield(); !ended.ok()) return ended;
     }
     if (now < deadline) continue;

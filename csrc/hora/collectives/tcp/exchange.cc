@@ -169,7 +169,7 @@ Result<bool> TcpExchange::ReceiveSome(Peer& peer) {
 }
 
 Result<bool> TcpExchange::GiveWay() {
-  if (!options_.preemption.wanted || !options_.preemption.wanted()) return false;
+  if (!options_.preemption.requested || !options_.preemption.requested()) return false;
   if (Status status = options_.preemption.yield(); !status.ok()) {
     return hora::Fail(std::move(status));
   }
