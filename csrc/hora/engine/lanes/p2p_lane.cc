@@ -102,7 +102,7 @@ void P2pLane::TryToConnect(int peer, Duration timeout) {
   const bool is_parting = !stream && stream.error().code() != StatusCode::kTimeout;
   const bool has_left = left_.contains(peer) || (!left_.empty() && is_parting);
   if (!stream && !has_left) return;  // later: an operation has its own patience
-  if (has_left) mailbox_.Leave(peer);
+  if (has_left) mailbox_.MarkPeerLeft(peer);
   wanted_.erase(peer);
   wake_();
 }
@@ -114,7 +114,7 @@ void P2pLane::Leave(int rank) {
   }
   mailbox_.BeginShutdown();
   // Else whoever connects finds out whether something has come from it before.
-  if (mailbox_.is_connected(rank)) mailbox_.Leave(rank);
+  if (mailbox_.is_connected(rank)) mailbox_.MarkPeerLeft(rank);
 }
 
 void P2pLane::Close(const Status& cause) {
