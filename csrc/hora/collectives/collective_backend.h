@@ -37,7 +37,7 @@ struct CollectiveCall {
   bool fused = false;
   // allreduce that is compressed with feedback: a float for each element, which the backend that
   // compresses reads and writes; else empty.
-  ByteStream errors;
+  ByteStream residuals;
   // adasum: bytes of each tensor in the batch, in order; dot products never cross a tensor.
   std::vector<std::uint64_t> tensor_bytes;
   // allreduce, without absent ranks: what of this rank's memory could be reduced in place, in which

@@ -73,7 +73,7 @@ class CompressedBackend::Exchange {
     std::size_t elements;
     Place begin = {};  // among those of all slices
 
-    std::span<float> errors() const { return {error, error == nullptr ? 0 : elements}; }
+    std::span<float> residuals() const { return {error, error == nullptr ? 0 : elements}; }
   };
   struct Slice {
     std::vector<Chunk> chunks;
@@ -114,9 +114,9 @@ class CompressedBackend::Exchange {
     const std::span input = call_.inputs[0].FirstSegment(begin, count * element_bytes_);
     const std::span output = call_.outputs[0].FirstSegment(begin, input.size());
     Chunk chunk{input.data(), output.data(), nullptr, output.size() / element_bytes_};
-    if (!call_.errors.empty()) {
+    if (!call_.residuals.empty()) {
       const std::span error =
-          call_.errors.FirstSegment(at * sizeof(float), chunk.elements * sizeof(float));
+          call_.residuals.FirstSegment(at * sizeof(float), chunk.elements * sizeof(float));
       chunk.error = reinterpret_cast<float*>(error.data());
       chunk.elements = error.size() / sizeof(float);
     }
@@ -127,7 +127,7 @@ class CompressedBackend::Exchange {
   std::span<float> Wanted(const Chunk& chunk) {
     const auto values = std::span(wanted_).first(chunk.elements);
     LoadFloats(dtype_, chunk.input, factor_, values);
-    if (chunk.error != nullptr) Add(chunk.errors(), values);
+    if (chunk.error != nullptr) Add(chunk.residuals(), values);
     return values;
   }
 
@@ -204,17 +204,17 @@ class CompressedBackend::Exchange {
   }
 
   void Finish() {
-    const bool keeps = !call_.errors.empty() && ResultIsFinite();
+    const bool keeps = !call_.residuals.empty() && ResultIsFinite();
     for (const Slice& slice : slices_) {
       for (const Chunk& chunk : slice.chunks) {
         if (keeps && !is_own(slice)) {
           const std::span wanted = Wanted(chunk);
           const std::byte* const sent = memory_.sent.data() + chunk.begin.brought;
-          StoreResidual(wanted, Decoded(how_, sent, chunk.elements), chunk.errors());
+          StoreResidual(wanted, Decoded(how_, sent, chunk.elements), chunk.residuals());
         }
         const std::byte* const coded = memory_.results.data() + chunk.begin.sums;
         const std::span result = Decoded(how_sum_, coded, chunk.elements);
-        if (keeps && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.errors());
+        if (keeps && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.residuals());
         StoreFloats(dtype_, result, chunk.output);
       }
     }

@@ -68,7 +68,7 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
 }
 
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorFeedbackStore> errors) {
+                            std::shared_ptr<ErrorFeedbackStore> residuals) {
   return {.process_set = options.id,
           .rank = options.rank,
           .size = options.layout.size(),
@@ -77,7 +77,7 @@ ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
           .join_divides_by_size = options.tunables.join_divides_by_size != 0,
           .bulk = lane == Lane::kBulk,
           .result_memory = options.resources.result_memory,
-          .errors = std::move(errors),
+          .residuals = std::move(residuals),
           .over_network = options.network != nullptr &&
                           (options.layout.hosts() > 1 || options.network->flat())};
 }

@@ -20,7 +20,7 @@ ControlPlane Connect(const ProcessSetOptions& options);
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorFeedbackStore> errors);
+                            std::shared_ptr<ErrorFeedbackStore> residuals);
 
 // All ranks of the set on one lane. Takes the lane of options.network.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,

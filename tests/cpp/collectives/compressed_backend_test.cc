@@ -60,7 +60,7 @@ class Ranks {
   std::size_t elements() const {
     return std::accumulate(tensors_.begin(), tensors_.end(), std::size_t{0});
   }
-  const ByRank& errors() const { return errors_; }
+  const ByRank& residuals() const { return errors_; }
   std::uint64_t sent() const { return sent_[0]; }
 
   // The average, which must have the same bits on all ranks.
@@ -212,7 +212,7 @@ TEST(CompressedBackend, WhatIsLostComesLater) {
     }
     for (std::size_t i = 0; i < wanted.size(); ++i) {
       double pending = 0;
-      for (const Floats& errors : ranks.errors()) pending += errors[i];
+      for (const Floats& residuals : ranks.residuals()) pending += residuals[i];
       ASSERT_NEAR(got[i] + pending, wanted[i], 1e-4) << ToString(how);
     }
   }
@@ -224,7 +224,7 @@ TEST(CompressedBackend, NothingIsLeftOfGradientsThatEnd) {
     ranks.Average(how, Operands(2, ranks.elements(), 1));
     const ByRank zeros(2, Floats(ranks.elements()));
     EXPECT_EQ(ranks.Repeat(10'000, how, zeros), zeros[0]) << ToString(how);
-    EXPECT_EQ(ranks.errors(), zeros) << ToString(how);
+    EXPECT_EQ(ranks.residuals(), zeros) << ToString(how);
   }
 }
 
@@ -239,7 +239,7 @@ TEST(CompressedBackend, AnOverflowIsSeenByAllAndForgotten) {
     second[1][500] = std::numeric_limits<float>::infinity();
     const Floats result = seeing.Average(how, second);
     EXPECT_FALSE(std::isfinite(result[500])) << ToString(how);
-    EXPECT_EQ(seeing.errors(), spared.errors()) << ToString(how);
+    EXPECT_EQ(seeing.residuals(), spared.residuals()) << ToString(how);
     EXPECT_EQ(seeing.Average(how, third), spared.Average(how, third)) << ToString(how);
   }
 }

@@ -49,7 +49,7 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
     gather.inputs = across.inputs = across.outputs = scatter.outputs;
     across.bytes_per_rank = {own.bytes()};
     across.params.compression = call.params.compression;
-    if (!call.residuals.empty()) across.errors = PartOf(call.residuals, ResidualRangeOf(own, call.params.dtype));
+    if (!call.residuals.empty()) across.residuals = PartOf(call.residuals, ResidualRangeOf(own, call.params.dtype));
     Status status = inside_->Execute(scatter);
     if (status.ok() && has_column()) status = across_->Execute(across);
     if (status.ok()) status = inside_->Execute(gather);

@@ -179,7 +179,7 @@ class StagedBackend::State {
     host.outputs = {is_coded ? CutLike(call.outputs[0], offset, piece) : ByteStream({piece})};
     if (Brings(call)) host.inputs = host.outputs;
     if (!call.residuals.empty()) {
-      host.errors =
+      host.residuals =
           PartOf(call.residuals, ResidualRangeOf({offset, offset + piece.size()}, call.params.dtype));
     }
     return inner_.Execute(host);

@@ -161,15 +161,15 @@ Status Executor::Fused(const Batch& batch) {
 ByteStream Executor::ErrorsOf(const Batch& batch) const {
   const Compression& how = batch.params.compression;
   const bool compresses = options_.size > 1 && (options_.over_network || how.inside_hosts);
-  if (!how.feedback || !compresses || options_.errors == nullptr) return {};
-  std::vector<std::span<std::byte>> errors;
+  if (!how.feedback || !compresses || options_.residuals == nullptr) return {};
+  std::vector<std::span<std::byte>> residuals;
   for (const Batch::Member& member : batch.members) {
     const Response& response = *agreed_[member.response];
     const auto elements = response.params.shape_of(member.tensor).num_elements();
-    errors.push_back(std::as_writable_bytes(
-        options_.errors->Of(response.name, member.tensor, static_cast<std::size_t>(elements))));
+    residuals.push_back(std::as_writable_bytes(
+        options_.residuals->Of(response.name, member.tensor, static_cast<std::size_t>(elements))));
   }
-  return ByteStream(std::move(errors));
+  return ByteStream(std::move(residuals));
 }
 
 // A function of agreed data: the ranks meet for it, whatever each of them finds.

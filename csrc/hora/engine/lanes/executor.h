@@ -33,7 +33,7 @@ struct ExecutorOptions {
   bool join_divides_by_size = false;
   bool bulk = false;                            // which lane this is, for the observer
   std::shared_ptr<OutputPool> result_memory;  // may be null
-  std::shared_ptr<ErrorFeedbackStore> errors;          // of compression; null: it gets none
+  std::shared_ptr<ErrorFeedbackStore> residuals;          // of compression; null: it gets none
   bool over_network = false;                    // where everything that asks for it is compressed
 };
 
