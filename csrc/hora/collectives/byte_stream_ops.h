@@ -37,7 +37,7 @@ inline std::byte* AdjacentDataOrNull(std::vector<ByteStream>& streams) {
 
 // Calls visit(from, to, bytes) for each part of [offset, offset + count) that is whole in both.
 template <class Visit>
-void ForEachPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count,
+void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count,
                  Visit&& visit) {
   if (count == 0) return;  // the offset may then be the end of the streams
   to.ForEachSegment(offset, count, [&](std::span<std::byte> target) {
@@ -52,7 +52,7 @@ void ForEachPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size
 
 // Copies between this rank's own streams; nothing to do where they are the same memory.
 inline void CopyPieces(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
-  ForEachPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
+  ForEachSegmentPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target) std::memcpy(target, source, bytes);
   });
 }

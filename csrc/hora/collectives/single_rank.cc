@@ -19,7 +19,7 @@ void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& s
   const auto reduce = [&](const std::byte* from, std::byte* to, std::size_t bytes) {
     Reduce(spec, {&from, 1}, {&to, 1}, bytes / element_bytes);
   };
-  ForEachPair(input, output, 0, input.size(), reduce);
+  ForEachSegmentPair(input, output, 0, input.size(), reduce);
 }
 
 void RunSingleRank(CollectiveCall& call) {

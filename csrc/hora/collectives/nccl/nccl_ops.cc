@@ -139,7 +139,7 @@ Status NcclOps::CopyPieces(const std::vector<SegmentCopy>& pieces, const Element
 Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
   std::vector<SegmentCopy> pieces;
   const std::size_t size = SizeOf(element.from);
-  ForEachPair(from, to, 0, to.size(), [&](std::byte* source, std::byte* target, std::size_t bytes) {
+  ForEachSegmentPair(from, to, 0, to.size(), [&](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target || Changes(element)) pieces.push_back({source, target, bytes / size});
   });
   return CopyPieces(pieces, element);

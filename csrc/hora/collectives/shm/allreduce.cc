@@ -137,7 +137,7 @@ class Allreduce {
     };
     const std::size_t offset = chunks_.Offset(k) + slice.begin;
     if (input_ != nullptr) {
-      ForEachPair(*input_, output_, offset, slice.bytes, reduce);
+      ForEachSegmentPair(*input_, output_, offset, slice.bytes, reduce);
     } else {
       output_.ForEachSegment(offset, slice.bytes, [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());

@@ -124,7 +124,7 @@ void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const 
 
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset,
                              std::size_t count) {
-  ForEachPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
+  ForEachSegmentPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target) CopyNonTemporal(target, source, bytes);
   });
 }

@@ -130,7 +130,7 @@ class Reducescatter {
       Reduce(spec_, sources_, {&to, 1}, bytes / element_bytes_);
       at += bytes;
     };
-    ForEachPair(call_.inputs[self], output_, part->chunks.Offset(k), part->chunks.BytesAt(k),
+    ForEachSegmentPair(call_.inputs[self], output_, part->chunks.Offset(k), part->chunks.BytesAt(k),
                 reduce);
     return Status::Ok();
   }

@@ -124,7 +124,7 @@ class Gathered {
     };
     ByteStream& output = call_.outputs[0];
     if (brings_) {
-      ForEachPair(call_.inputs[0], output, pieces_.Offset(k), pieces_.BytesAt(k), reduce);
+      ForEachSegmentPair(call_.inputs[0], output, pieces_.Offset(k), pieces_.BytesAt(k), reduce);
     } else {
       output.ForEachSegment(pieces_.Offset(k), pieces_.BytesAt(k), [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());

@@ -84,7 +84,7 @@ class RingAllreduce {
     ByteStream& output = call_.outputs[0];
     if (complete) {
       const std::byte* from = sum.data();
-      ForEachPair(own, output, piece.offset, piece.bytes,
+      ForEachSegmentPair(own, output, piece.offset, piece.bytes,
                   [&](const std::byte* mine, std::byte* to, std::size_t bytes) {
                     AddTo(last_, from, mine, to, bytes);
                     from += bytes;

@@ -64,7 +64,7 @@ class SliceReducer {
       at += count;
     };
     if (brings_) {
-      ForEachPair(*own, call_.outputs[0], offset, bytes, reduce);
+      ForEachSegmentPair(*own, call_.outputs[0], offset, bytes, reduce);
     } else {
       call_.outputs[0].ForEachSegment(offset, bytes, [&](std::span<std::byte> piece) {
         reduce(nullptr, piece.data(), piece.size());
