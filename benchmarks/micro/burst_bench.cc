@@ -81,7 +81,7 @@ class Rank {
 // Arguments: tensors, elements of each, whether nobody is woken. Rank 0 is timed; rank 1, a thread,
 // does the same for as long as there is somebody to do it with.
 void Burst(benchmark::State& state) {
-  auto groups = MakeLocalGroup(kRanks, TunablesOf({}));
+  auto groups = MakeThreadGroup(kRanks, TunablesOf({}));
   auto first = std::make_unique<Rank>(0, std::move(groups[0]), state.range(0), state.range(1));
   std::thread second([&, group = std::move(groups[1])]() mutable {
     Rank rank(1, std::move(group), state.range(0), state.range(1));

@@ -25,7 +25,7 @@ constexpr std::size_t kSizes[] = {4, kKiB, 16 * kKiB, 64 * kKiB, kMiB, 16 * kMiB
 
 struct Setup {
   int ranks = 2;
-  Protection protection = Protection::kChecksum;
+  SecurityMode security_mode = SecurityMode::kChecksum;
   std::size_t max_bytes = 64 * kMiB;
 };
 
@@ -41,8 +41,8 @@ std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpLis
                                             const std::vector<SocketAddress>& addresses) {
   const TimePoint deadline = SteadyClock::Instance().Now() + std::chrono::seconds(20);
   std::vector<std::optional<Channel>> channels(static_cast<std::size_t>(setup.ranks));
-  Handshake::Options options{.role = Handshake::Role::kDialler,
-                             .protection = setup.protection,
+  Handshake::Options options{.role = Handshake::Role::kDialer,
+                             .security_mode = setup.security_mode,
                              .credentials = {.job_id = "bench"},
                              .mine = {.rank = rank, .purpose = {.kind = Purpose::Kind::kData}}};
   for (std::size_t peer = 0; peer < static_cast<std::size_t>(rank); ++peer) {
@@ -53,7 +53,7 @@ std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpLis
   for (int left = setup.ranks - rank - 1; left > 0; --left) {
     UniqueFd socket;
     while (!socket.valid()) socket = OrExit(listener.Accept());
-    Introduction peer;
+    PeerInfo peer;
     Channel channel = OrExit(Handshake::Run(std::move(socket), options, deadline, &peer));
     channels[static_cast<std::size_t>(peer.rank)] = std::move(channel);
   }
@@ -113,7 +113,7 @@ void RunRank(const Setup& setup, int rank, TcpListener& listener,
 int Main(int argc, char** argv) {
   Setup setup;
   if (argc > 1) setup.ranks = std::atoi(argv[1]);
-  if (argc > 2 && std::string_view(argv[2]) == "tls") setup.protection = Protection::kTls;
+  if (argc > 2 && std::string_view(argv[2]) == "tls") setup.security_mode = SecurityMode::kTls;
   if (argc > 3) setup.max_bytes = static_cast<std::size_t>(std::atoi(argv[3])) * kMiB;
   std::vector<TcpListener> listeners;
   std::vector<SocketAddress> addresses;

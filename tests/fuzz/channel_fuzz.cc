@@ -23,7 +23,7 @@ void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::
   }
   hora::fuzz::Require(delivered >= sent.size());
   hora::fuzz::Require(delivered == sent.size() ||
-                      channel.protection() == hora::Protection::kChecksum);
+                      channel.security_mode() == hora::SecurityMode::kChecksum);
 }
 
 }  // namespace
@@ -31,11 +31,11 @@ void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   fuzz::Input input(data, size);
-  const Protection protection = fuzz::ChooseSecurityMode(input.TakeByte());
+  const SecurityMode security_mode = fuzz::ChooseSecurityMode(input.TakeByte());
   const std::size_t piece = 1 + std::size_t{input.TakeByte()} * 37;
   const std::size_t properly = std::min<std::size_t>(input.TakeByte(), input.rest().size());
 
-  auto [sender, receiver] = fuzz::ChannelPair(protection);
+  auto [sender, receiver] = fuzz::ChannelPair(security_mode);
   const auto sent = input.rest().first(properly);
   fuzz::Require(sender.Write(sent) == properly && sender.Flush());
   fuzz::Feed(sender.fd(), input.rest().subspan(properly));

@@ -19,7 +19,7 @@ std::shared_ptr<hora::PeerNetwork> Network() {
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const fuzz::Input input(data, size);
-  auto [member, own] = fuzz::ChannelPair(Protection::kChecksum);
+  auto [member, own] = fuzz::ChannelPair(SecurityMode::kChecksum);
   fuzz::SendAndClose(std::move(member), input.rest());
   TcpLink link(std::move(own), 1, Network(), [] {});
   std::vector<std::byte> frame;

@@ -50,24 +50,24 @@ inline void Feed(int fd, std::span<const std::byte> bytes) {
   if (!bytes.empty()) (void)SendSome(fd, bytes);
 }
 
-inline Protection ChooseSecurityMode(std::uint8_t choice) {
-  return static_cast<Protection>(1 + choice % 3);
+inline SecurityMode ChooseSecurityMode(std::uint8_t choice) {
+  return static_cast<SecurityMode>(1 + choice % 3);
 }
 
-inline Handshake::Options OptionsOf(Handshake::Role role, Protection protection) {
+inline Handshake::Options OptionsOf(Handshake::Role role, SecurityMode security_mode) {
   KeyBytes key;
   key.fill(std::byte{0x5a});
   return {.role = role,
-          .protection = protection,
+          .security_mode = security_mode,
           .credentials = {.job_id = "fuzz", .key = JobKey(key)},
-          .mine = {.rank = role == Handshake::Role::kDialler ? 1 : 0}};
+          .mine = {.rank = role == Handshake::Role::kDialer ? 1 : 0}};
 }
 
 // The ends of an authenticated connection: who dialled, and who listened.
-inline std::pair<Channel, Channel> ChannelPair(Protection protection) {
+inline std::pair<Channel, Channel> ChannelPair(SecurityMode security_mode) {
   auto [a, b] = SocketPair();
-  Handshake dialer(std::move(a), OptionsOf(Handshake::Role::kDialler, protection));
-  Handshake listener(std::move(b), OptionsOf(Handshake::Role::kListener, protection));
+  Handshake dialer(std::move(a), OptionsOf(Handshake::Role::kDialer, security_mode));
+  Handshake listener(std::move(b), OptionsOf(Handshake::Role::kListener, security_mode));
   for (int i = 0; i < 8; ++i) {
     dialer.Advance();
     listener.Advance();

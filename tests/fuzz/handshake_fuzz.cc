@@ -8,17 +8,17 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using Role = Handshake::Role;
   fuzz::Input input(data, size);
   const std::uint8_t choice = input.TakeByte();
-  const Protection protection = fuzz::ChooseSecurityMode(choice & 0x0f);
-  const Role role = (choice & 0x10) != 0 ? Role::kDialler : Role::kListener;
-  const Handshake::Options options = fuzz::OptionsOf(role, protection);
+  const SecurityMode security_mode = fuzz::ChooseSecurityMode(choice & 0x0f);
+  const Role role = (choice & 0x10) != 0 ? Role::kDialer : Role::kListener;
+  const Handshake::Options options = fuzz::OptionsOf(role, security_mode);
 
   auto [stranger, own] = fuzz::SocketPair();
   Handshake handshake(std::move(own), options);
   handshake.Advance();
   if ((choice & 0x20) != 0) {
     const auto hello =
-        EncodeHello({.protection = protection,
-                     .role = role == Role::kDialler ? Role::kListener : Role::kDialler,
+        EncodeHello({.security_mode = security_mode,
+                     .role = role == Role::kDialer ? Role::kListener : Role::kDialer,
                      .job_id = "fuzz",
                      .nonce = {std::byte{1}}},
                     options.credentials.key);

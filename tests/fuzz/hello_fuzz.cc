@@ -18,7 +18,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   // Of a member, who knows how to seal whatever it says.
   fuzz::Input words(data, size);
   NetworkHello theirs{.version = words.TakeByte(),
-                      .protection = static_cast<Protection>(words.TakeByte()),
+                      .security_mode = static_cast<SecurityMode>(words.TakeByte()),
                       .role = static_cast<Handshake::Role>(words.TakeByte())};
   for (const std::byte letter : words.rest()) theirs.job_id += static_cast<char>(letter);
   if (const auto sealed = EncodeHello(theirs, key)) {
@@ -28,7 +28,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
 
   IntroductionBytes introduction{};
   std::copy_n(input.rest().begin(), std::min(size, introduction.size()), introduction.begin());
-  const Result<Introduction> decoded = DecodeIntroduction(introduction);
+  const Result<PeerInfo> decoded = DecodeIntroduction(introduction);
   fuzz::Require(!decoded || EncodeIntroduction(*decoded) == introduction);
   return 0;
 }

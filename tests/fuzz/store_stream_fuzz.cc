@@ -5,7 +5,7 @@
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const fuzz::Input input(data, size);
-  auto [member, store] = fuzz::ChannelPair(Protection::kChecksum);
+  auto [member, store] = fuzz::ChannelPair(SecurityMode::kChecksum);
   fuzz::SendAndClose(std::move(member), input.rest());
   StoreStream stream(std::move(store), kMaxStoreRequestBytes);
   for (std::size_t messages = 0;; ++messages) {

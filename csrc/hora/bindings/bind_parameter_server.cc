@@ -32,7 +32,7 @@ using RuleNumbers = std::tuple<std::uint32_t, double, double, double, double, do
 using TensorTuple =
     std::tuple<std::string, py::object, py::object, RuleNumbers, std::vector<py::object>, int>;
 
-std::optional<Protection> AskedProtection() {
+std::optional<SecurityMode> AskedProtection() {
   const Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
   return DataProtection(*config);
@@ -80,14 +80,14 @@ class PyParameterClient {
                      double staleness, bool damps, double patience_s)
       : client_({.servers = AddressesOf(servers),
                  .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                 .protection = AskedProtection(),
+                 .security_mode = AskedProtection(),
                  .rank = rank,
                  .group = {.group = std::get<0>(place),
                            .worker = std::get<1>(place),
                            .workers = std::get<2>(place),
                            .staleness = WholeOf(staleness),
                            .damps = damps ? 1u : 0u,
-                           .patience_ms = WholeOf(patience_s * 1000)},
+                           .timeout_ms = WholeOf(patience_s * 1000)},
                  .interrupted = [] { return AskPython({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
@@ -147,7 +147,7 @@ class PyParameterServer {
         .snapshot = std::move(snapshot),
         .save_every =
             std::chrono::duration_cast<Duration>(std::chrono::duration<double>(save_every_s))};
-    options.protection = AskedProtection().value_or(ServerProtection(options.address));
+    options.security_mode = AskedProtection().value_or(DefaultSecurityMode(options.address));
     auto server = ParameterServer::Start(options);
     if (!server) Raise(server.error());
     server_ = std::move(*server);

@@ -15,10 +15,10 @@ namespace {
 constexpr Duration kTimeToTell = std::chrono::seconds(1);
 
 // The problem may be a variable: then the one that matters here is read by itself.
-Protection ProtectionOfControl() {
+SecurityMode ProtectionOfControl() {
   if (const Result<Config> config = Config::FromEnvironment()) return ControlProtection(*config);
   const char* const word = std::getenv("HORA_CONTROL_PLANE");
-  return word != nullptr && std::string_view(word) == "mac" ? Protection::kMac : Protection::kTls;
+  return word != nullptr && std::string_view(word) == "mac" ? SecurityMode::kMac : SecurityMode::kTls;
 }
 
 }  // namespace
@@ -29,9 +29,9 @@ void TellPeers(const MeetingPlace& place, int rank, const Status& error) {
     const Result<SocketAddress> address = SocketAddress::Parse(place.store);
     if (!address) return;
     // Who is not there cannot be told, and has nothing to wait for.
-    (void)TellStore(*address, rank, place.credentials, ProtectionOfControl(), error, deadline);
+    (void)PublishErrorToStore(*address, rank, place.credentials, ProtectionOfControl(), error, deadline);
   } else if (!place.rendezvous.empty()) {
-    (void)TellHostGroup(place.rendezvous, place.credentials.key, error, deadline);
+    (void)PublishErrorToHostGroup(place.rendezvous, place.credentials.key, error, deadline);
   }
 }
 

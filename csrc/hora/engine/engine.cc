@@ -294,8 +294,8 @@ Status Engine::Shutdown() {
     if (set != global_) leave(*set);
   }
   leave(*global_);
-  liveness_.SayGoodbye();
-  if (network_ != nullptr) network_->SayGoodbye();
+  liveness_.SendShutdown();
+  if (network_ != nullptr) network_->SendShutdown();
   left_ = all.ok();
   return all;
 }

@@ -16,14 +16,14 @@ Tunables TunablesOf(const Config& config) {
           .join_divides_by_size = config.join_divides_by_size ? 1u : 0u};
 }
 
-Protection ControlProtection(const Config& config) {
-  return config.network.control_plane == "tls" ? Protection::kTls : Protection::kMac;
+SecurityMode ControlProtection(const Config& config) {
+  return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
 }
 
-std::optional<Protection> DataProtection(const Config& config) {
+std::optional<SecurityMode> DataProtection(const Config& config) {
   const std::string& asked = config.network.data_plane;
   if (asked.empty()) return std::nullopt;
-  return asked == "tls" ? Protection::kTls : Protection::kChecksum;
+  return asked == "tls" ? SecurityMode::kTls : SecurityMode::kChecksum;
 }
 
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,

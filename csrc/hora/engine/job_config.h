@@ -19,8 +19,8 @@ Tunables TunablesOf(const Config& config);
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,
                                   const std::string& store);
 // How connections of the control plane are protected.
-Protection ControlProtection(const Config& config);
+SecurityMode ControlProtection(const Config& config);
 // The same for the data plane; nullopt: nobody has asked for one.
-std::optional<Protection> DataProtection(const Config& config);
+std::optional<SecurityMode> DataProtection(const Config& config);
 
 }  // namespace hora

@@ -41,7 +41,7 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
 // Whoever fails says so in the store, as others wait for it to connect; they look there meanwhile.
 Status JobNetwork::ConnectAll() {
   bool is_told = false;
-  group_.network->AskWhileWaiting([&] {
+  group_.network->SetAbortCheck([&] {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     const Result<std::string> told = group_.store->Get(FailureKey(), Now());
     is_told = told.has_value();
@@ -49,7 +49,7 @@ Status JobNetwork::ConnectAll() {
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
-  group_.network->AskWhileWaiting([board = group_.host.board] {  // for process sets
+  group_.network->SetAbortCheck([board = group_.host.board] {  // for process sets
     return board->abort_status();
   });
   if (status.ok() || is_told) return status;
@@ -125,7 +125,7 @@ Status JobNetwork::StartHeartbeats() {
       TreePosition::Of(host, layout.hosts(), group_.host.tunables.tree_fan_out);
   std::vector<int> hosts = position.children;
   if (!position.is_root()) hosts.push_back(position.parent);
-  std::vector<Heartbeats::Neighbour> neighbours;
+  std::vector<Heartbeats::Neighbor> neighbours;
   const TimePoint deadline = Now() + config_.start_timeout;
   for (const int other : hosts) {
     const int rank = layout.first_of(other);
@@ -180,8 +180,8 @@ void JobNetwork::Tell() {
   if (heartbeats_ != nullptr) heartbeats_->Tell();
 }
 
-void JobNetwork::SayGoodbye() {
-  if (heartbeats_ != nullptr) heartbeats_->SayGoodbye();
+void JobNetwork::SendShutdown() {
+  if (heartbeats_ != nullptr) heartbeats_->SendShutdown();
 }
 
 }  // namespace hora

@@ -39,7 +39,7 @@ class JobNetwork {
                                               const HostLayout& layout) const;
 
   void Tell();        // the other hosts, why this one's board is aborted
-  void SayGoodbye();  // the engine has left
+  void SendShutdown();  // the engine has left
 
   // In the child of a fork; async-signal-safe.
   void CloseInForkedChild() noexcept { group_.network->CloseInForkedChild(); }

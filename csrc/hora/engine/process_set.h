@@ -147,7 +147,7 @@ class ProcessSet {
   Status LeaveGroup(Duration timeout);
   void FinishWork(TimePoint deadline, const std::function<bool()>& take_ordered);
   Status ReportStuckThread(const Status& gone);
-  void SayGoodbye();
+  void SendShutdown();
   int global_rank() const { return options_.names.Of(options_.rank); }
 
   Doorbell& bell() const { return board_->flags(local_).doorbell; }

@@ -98,7 +98,7 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
                        comes([&] { return (bulk = bulk_.TryLock()).owns_lock(); }) &&
                        comes(take_ordered);
   if (!is_free) return ReportStuckThread(gone);
-  if (is_running() && !board_->aborted()) SayGoodbye();
+  if (is_running() && !board_->aborted()) SendShutdown();
   FailAllHandles(gone);
   state_.store(State::kLeaving);
   CloseDevices();
@@ -143,7 +143,7 @@ Status ProcessSet::ReportStuckThread(const Status& gone) {
   return stuck;
 }
 
-void ProcessSet::SayGoodbye() {
+void ProcessSet::SendShutdown() {
   negotiator_.Leave();
   actions_.clear();
   negotiator_.Take(actions_);

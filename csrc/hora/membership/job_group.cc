@@ -158,7 +158,7 @@ class Forming {
   Status Listen(const SocketAddress& store) {
     const Result<SocketAddress> own = ChooseAddress(options_.interfaces, store);
     if (!own) return own.error();
-    data_ = options_.data.value_or(store.IsLoopback() ? Protection::kChecksum : Protection::kTls);
+    data_ = options_.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls);
     auto network = PeerNetwork::Open({.rank = options_.rank,
                                       .bind = *own,
                                       .credentials = options_.credentials,
@@ -232,7 +232,7 @@ class Forming {
 
   const JobGroupOptions& options_;
   const TimePoint deadline_;
-  Protection data_ = Protection::kTls;
+  SecurityMode data_ = SecurityMode::kTls;
   MeetingPoint point_;
   std::vector<RankCard> cards_;
   JobGroup group_;

@@ -26,9 +26,9 @@ struct JobGroupOptions {
   std::string store;                    // "ip:port"
   JobCredentials credentials;           // the id names the job's round, see job_round.h
   std::vector<std::string> interfaces;  // see ChooseAddress
-  Protection control = Protection::kTls;
+  SecurityMode control = SecurityMode::kTls;
   // nullopt, nobody asked: kTls, and kChecksum where all of it stays on the loopback interface.
-  std::optional<Protection> data;
+  std::optional<SecurityMode> data;
   std::string backend;  // what moves data across hosts, as HORA_BACKEND has it; equal on all ranks
   Tunables tunables;    // rank 0's are used by all
   Duration timeout = std::chrono::seconds(30);

@@ -150,19 +150,19 @@ void Reception::Admit(UniqueFd socket) {
 
 // Where members may ask for one of two protections, the hello says for which.
 bool Reception::BeginHandshake(Stranger& stranger) {
-  Protection protection = options_.control;
+  SecurityMode security_mode = options_.control;
   if (options_.data != options_.control) {
     std::array<std::byte, kHelloBytes> hello;
     const ssize_t peeked = recv(stranger.fd, hello.data(), hello.size(), MSG_PEEK);
     if (peeked < static_cast<ssize_t>(hello.size())) return false;
     SetWakingBytes(stranger.fd, 1);
     if (hello[kHelloProtectionAt] == static_cast<std::byte>(options_.data)) {
-      protection = options_.data;
+      security_mode = options_.data;
     }
   }
   Handshake::Options options{
       .role = Handshake::Role::kListener,
-      .protection = protection,
+      .security_mode = security_mode,
       .credentials = options_.credentials,
       .mine = {.rank = options_.rank, .generation = stranger.generation, .purpose = {}}};
   stranger.handshake = std::make_unique<Handshake>(std::move(stranger.socket), options);

@@ -22,7 +22,7 @@ namespace hora {
 // A member of the job that has connected.
 struct Newcomer {
   Channel channel;
-  Introduction said;         // by the other end
+  PeerInfo said;         // by the other end
   std::uint64_t generation;  // that it was told
   std::string address;
 };
@@ -37,8 +37,8 @@ class Reception {
   struct Options {
     JobCredentials credentials;
     int rank = -1;
-    Protection control = Protection::kTls;  // kStore, kControl and kHeartbeat
-    Protection data = Protection::kTls;
+    SecurityMode control = SecurityMode::kTls;  // kStore, kControl and kHeartbeat
+    SecurityMode data = SecurityMode::kTls;
   };
 
   static Result<std::unique_ptr<Reception>> Open(const SocketAddress& address, Options options);

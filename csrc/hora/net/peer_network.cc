@@ -171,13 +171,13 @@ Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) 
   const int size = static_cast<int>(group.addresses.size());
   const bool may_dial = newcomer.said.rank > rank() && newcomer.said.rank < size;
   if (!may_dial || !IsForPeers(purpose) ||
-      newcomer.channel.protection() != ProtectionFor(purpose)) {
+      newcomer.channel.security_mode() != ProtectionFor(purpose)) {
     return Greeting::kUnknownPurpose;
   }
   return arrivals_.HasRoom() ? Greeting::kWelcome : Greeting::kNoRoom;
 }
 
-Protection PeerNetwork::Loop::ProtectionFor(const Purpose& purpose) const {
+SecurityMode PeerNetwork::Loop::ProtectionFor(const Purpose& purpose) const {
   return purpose.kind == Purpose::Kind::kData ? options_.data : options_.control;
 }
 
@@ -256,12 +256,12 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Purp
   }
   if (!socket) return Fail(std::move(socket.error()));
   const Handshake::Options options{
-      .role = Handshake::Role::kDialler,
-      .protection = ProtectionFor(purpose),
+      .role = Handshake::Role::kDialer,
+      .security_mode = ProtectionFor(purpose),
       .credentials = options_.credentials,
       .mine = {.rank = rank(), .generation = group.generation, .purpose = purpose}};
   const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakePatience);
-  Introduction said;
+  PeerInfo said;
   Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_ends, &said);
   if (!channel && channel.error().code() == StatusCode::kInvalidArgument) {
     return Fail(std::move(channel.error()));
@@ -331,8 +331,8 @@ void PeerNetwork::Watch(int fd, std::function<void()> ready) {
 void PeerNetwork::Rearm(int fd) { loop_->watches().Rearm(fd); }
 void PeerNetwork::Unwatch(int fd) { loop_->watches().Unwatch(fd); }
 
-void PeerNetwork::AskWhileWaiting(std::function<Status()> lost) {
-  loop_->AskWhileWaiting(std::move(lost));
+void PeerNetwork::SetAbortCheck(std::function<Status()> lost) {
+  loop_->SetAbortCheck(std::move(lost));
 }
 void PeerNetwork::Tick(Duration period, std::function<void()> tick) {
   loop_->Tick(period, std::move(tick));

@@ -19,8 +19,8 @@ struct PeerNetworkOptions {
   int rank = 0;
   SocketAddress bind;  // the chosen interface; port 0
   JobCredentials credentials;
-  Protection control = Protection::kTls;  // or kMac
-  Protection data = Protection::kTls;     // or kChecksum
+  SecurityMode control = SecurityMode::kTls;  // or kMac
+  SecurityMode data = SecurityMode::kTls;     // or kChecksum
 };
 
 // Owns the listener and one thread, which accepts, shakes hands and watches descriptors, and never
@@ -42,7 +42,7 @@ class PeerNetwork {
 
   // Connect asks this about every second while it waits, and ends with the error that it gets; a
   // null function: no more. In the caller's thread; not while another one calls Connect.
-  void AskWhileWaiting(std::function<Status()> lost);
+  void SetAbortCheck(std::function<Status()> lost);
 
   // Calls `ready`, on the thread, whenever `fd` is readable, until Unwatch returns; after a call it
   // is silent until Rearm. `ready` must not block nor call Unwatch.

@@ -39,7 +39,7 @@ class PeerNetwork::Loop {
 
   void Begin(std::uint64_t generation, std::vector<SocketAddress> addresses);
   Result<Channel> Connect(int peer, const Purpose& purpose, TimePoint deadline);
-  void AskWhileWaiting(std::function<Status()> lost) { lost_ = std::move(lost); }
+  void SetAbortCheck(std::function<Status()> lost) { lost_ = std::move(lost); }
   void Tick(Duration period, std::function<void()> tick);
   void CloseInForkedChild() noexcept;
 
@@ -64,7 +64,7 @@ class PeerNetwork::Loop {
   Result<std::optional<Channel>> TryToDial(int peer, const Purpose& purpose, const Group& group,
                                            TimePoint deadline, std::string& why_not);
   Status Lost() const { return lost_ == nullptr ? Status::Ok() : lost_(); }
-  Protection ProtectionFor(const Purpose& purpose) const;
+  SecurityMode ProtectionFor(const Purpose& purpose) const;
   Status About(int peer, const Purpose& purpose, const Group& group, const Status& cause) const;
   std::shared_ptr<const Group> group();
 

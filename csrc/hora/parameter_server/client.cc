@@ -174,8 +174,8 @@ Status ParameterClient::Conversation::Connect(Link& link) {
     }
   };
   const Handshake::Options handshake{
-      .role = Handshake::Role::kDialler,
-      .protection = options_.protection.value_or(ServerProtection(link.address)),
+      .role = Handshake::Role::kDialer,
+      .security_mode = options_.security_mode.value_or(DefaultSecurityMode(link.address)),
       .credentials = options_.credentials,
       .mine = {
           .rank = options_.rank, .generation = 0, .purpose = {.kind = Purpose::Kind::kParameters}}};
@@ -201,7 +201,7 @@ Status ParameterClient::Conversation::Advance(Link& link) {
   // What a server that hangs up has said before is worth reading.
   if (Status received = Receive(link); !received.ok()) return received;
   if (!sent.ok()) return sent;
-  const Duration timeout = std::chrono::milliseconds(options_.group.patience_ms) + kAnswerDelay;
+  const Duration timeout = std::chrono::milliseconds(options_.group.timeout_ms) + kAnswerDelay;
   if (link.unanswered == 0 || Now() < link.heard + timeout) return Status::Ok();
   return Error(StatusCode::kTimeout, "the parameter server at {} does not answer",
                link.address.ToString());

@@ -37,7 +37,7 @@ class ParameterClient {
   struct Options {
     std::vector<SocketAddress> servers;
     JobCredentials credentials;
-    std::optional<Protection> protection;  // nullopt: as ServerProtection says
+    std::optional<SecurityMode> security_mode;  // nullopt: as DefaultSecurityMode says
     int rank = -1;
     JoinMessage group;
     Duration return_patience = std::chrono::seconds(30);  // for a server that has gone

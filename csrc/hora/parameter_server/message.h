@@ -29,10 +29,10 @@ struct JoinMessage {
   std::uint32_t workers = 0;
   std::uint32_t staleness = 0;
   std::uint32_t damps = 1;
-  std::uint32_t patience_ms = 0;  // for the others' pushes
+  std::uint32_t timeout_ms = 0;  // for the others' pushes
 
   static void ForEachField(auto& self, auto&& visit) {
-    visit(self.group, self.worker, self.workers, self.staleness, self.damps, self.patience_ms);
+    visit(self.group, self.worker, self.workers, self.staleness, self.damps, self.timeout_ms);
   }
 };
 

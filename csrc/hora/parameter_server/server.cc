@@ -68,7 +68,7 @@ TimePoint ParameterServer::Loop::Deadline() const {
   }
   for (const auto& [id, member] : members_) {
     if (member.unanswered == 0) continue;
-    const Duration timeout = std::chrono::milliseconds(member.joined.patience_ms);
+    const Duration timeout = std::chrono::milliseconds(member.joined.timeout_ms);
     deadline = std::min(deadline, member.quiet_since + timeout);
   }
   return deadline;
@@ -254,7 +254,7 @@ void ParameterServer::Loop::LoseAbsent(TimePoint now) {
 void ParameterServer::Loop::LosePatience(TimePoint now) {
   std::vector<MemberId> tired;
   for (const auto& [id, member] : members_) {
-    const Duration timeout = std::chrono::milliseconds(member.joined.patience_ms);
+    const Duration timeout = std::chrono::milliseconds(member.joined.timeout_ms);
     if (member.unanswered != 0 && member.quiet_since + timeout <= now) tired.push_back(id);
   }
   for (const MemberId id : tired) Drop(id, WhyLate(members_.at(id)));
@@ -271,7 +271,7 @@ Status ParameterServer::Loop::WhyLate(const Member& member) const {
                                       members_.at(place->second).address));
   }
   return Error(StatusCode::kStalled, "step {} waits since {:g} s for {}", member.latest.to.step,
-               member.joined.patience_ms / 1000.0, StrJoin(names));
+               member.joined.timeout_ms / 1000.0, StrJoin(names));
 }
 
 ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& config) {
@@ -320,8 +320,8 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
 
 Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& options) {
   auto reception = Reception::Open(options.address, {.credentials = options.credentials,
-                                                     .control = options.protection,
-                                                     .data = options.protection});
+                                                     .control = options.security_mode,
+                                                     .data = options.security_mode});
   if (!reception) return Fail(std::move(reception.error()));
   auto loop = std::make_unique<Loop>(std::move(*reception), options);
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));

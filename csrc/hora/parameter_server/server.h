@@ -14,8 +14,8 @@ namespace hora {
 
 // Of the connections between workers and a server at this address, unless somebody asks for
 // another: what stays on the host is authenticated, and then plain with checksums.
-inline Protection ServerProtection(const SocketAddress& address) {
-  return address.IsLoopback() ? Protection::kChecksum : Protection::kTls;
+inline SecurityMode DefaultSecurityMode(const SocketAddress& address) {
+  return address.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls;
 }
 
 // Owns a listener and one thread. A worker whose connection has ended is waited for a few seconds
@@ -25,7 +25,7 @@ class ParameterServer {
   struct Options {
     SocketAddress address;  // port 0: any
     JobCredentials credentials;
-    Protection protection = Protection::kTls;
+    SecurityMode security_mode = SecurityMode::kTls;
     std::string snapshot;  // a file to go on from, and to save to; empty: none
     Duration save_every = std::chrono::seconds(10);
   };

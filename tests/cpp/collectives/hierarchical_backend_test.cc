@@ -17,7 +17,7 @@ class HostRanks final : public BackendGroup {
       : layout_(layout) {
     std::vector<std::vector<ChannelsByRank>> columns;
     for (int column = 0; column < layout.columns(); ++column) {
-      columns.push_back(ConnectRanks(layout.hosts(), Protection::kChecksum));
+      columns.push_back(ConnectRanks(layout.hosts(), SecurityMode::kChecksum));
     }
     for (int host = 0; host < layout.hosts(); ++host) {
       const int locals = layout.size_of(host);

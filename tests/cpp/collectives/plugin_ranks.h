@@ -51,7 +51,7 @@ class PluginRanks final : public BackendGroup {
 
  private:
   void ConnectLinks(Duration timeout) {
-    auto channels = ConnectRanks(size(), Protection::kTls);
+    auto channels = ConnectRanks(size(), SecurityMode::kTls);
     for (int rank = 0; rank < size(); ++rank) {
       TcpBackendOptions options;
       options.rank = rank;

@@ -32,7 +32,7 @@ inline Backends ShmBackends(int size, std::size_t window_bytes = 1024,
 }
 
 inline Backends TcpBackends(int size) {
-  auto channels = ConnectRanks(size, Protection::kChecksum);
+  auto channels = ConnectRanks(size, SecurityMode::kChecksum);
   Backends backends;
   for (int rank = 0; rank < size; ++rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);

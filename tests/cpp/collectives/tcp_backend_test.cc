@@ -12,25 +12,25 @@ constexpr Duration kSoon = std::chrono::seconds(2);
 
 struct Case {
   int size = 1;
-  Protection protection = Protection::kChecksum;
+  SecurityMode security_mode = SecurityMode::kChecksum;
 };
 
 std::string NameOfCase(const testing::TestParamInfo<Case>& tested) {
   return std::to_string(tested.param.size) +
-         NameOfProtection({tested.param.protection, tested.index});
+         SecurityModeName({tested.param.security_mode, tested.index});
 }
 
 class TcpConformance : public testing::TestWithParam<Case> {};
 
 TEST_P(TcpConformance, DoesWhatEveryBackendDoes) {
-  TcpRanks group(GetParam().size, GetParam().protection);
+  TcpRanks group(GetParam().size, GetParam().security_mode);
   ExpectConformance(group,
                     {.in_rank_order = GetParam().size < 5, .edges = {10 * kKiB, 130 * kKiB}});
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, TcpConformance,
                          testing::Values(Case{1}, Case{2}, Case{3}, Case{4}, Case{5},
-                                         Case{2, Protection::kTls}, Case{3, Protection::kTls}),
+                                         Case{2, SecurityMode::kTls}, Case{3, SecurityMode::kTls}),
                          NameOfCase);
 
 std::vector<float> Ones(std::size_t bytes) { return std::vector<float>(bytes / sizeof(float), 1); }
@@ -126,7 +126,7 @@ class TcpLoss : public testing::TestWithParam<Case> {};
 
 // A peer that goes away after any number of bytes: everybody else returns soon, with its name.
 TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
-  const auto [size, protection] = GetParam();
+  const auto [size, security_mode] = GetParam();
   for (const std::size_t point :
        {std::size_t{0}, std::size_t{1}, std::size_t{77}, 40 * kKiB, 300 * kKiB, kMiB, 3 * kMiB}) {
     SCOPED_TRACE(point);
@@ -144,7 +144,7 @@ TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
       };
       return options;
     };
-    TcpRanks group(size, protection, options_of);
+    TcpRanks group(size, security_mode, options_of);
     whole = &group;
     const TimePoint start = SteadyClock::Instance().Now();
     const auto statuses = group.Run([&](int, CollectiveBackend& backend) {
@@ -169,12 +169,12 @@ TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss,
-                         testing::Values(Case{2}, Case{3}, Case{5}, Case{3, Protection::kTls}),
+                         testing::Values(Case{2}, Case{3}, Case{5}, Case{3, SecurityMode::kTls}),
                          NameOfCase);
 
 TEST(TcpBackend, TellsWhyTheGroupHasEndedRatherThanThatASocketHas) {
   std::atomic<bool> abort_reason{false};
-  TcpRanks group(2, Protection::kChecksum, [&](int rank) {
+  TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.abort_reason = [&] {
       return abort_reason ? Status(StatusCode::kPeerFailed, "rank 1 was killed by signal 9") : Status();
@@ -190,7 +190,7 @@ TEST(TcpBackend, TellsWhyTheGroupHasEndedRatherThanThatASocketHas) {
 }
 
 TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
-  TcpRanks group(2, Protection::kChecksum, [&](int rank) {
+  TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.abort_reason = [] { return Status(StatusCode::kShutDown, "the job has ended"); };
     return options;
@@ -201,7 +201,7 @@ TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
 }
 
 TEST(TcpBackend, NamesWhoHasNotSentWhat) {
-  TcpRanks group(3, Protection::kChecksum, [&](int rank) {
+  TcpRanks group(3, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.names = RankMap({4, 5, 6});
     options.timeout = std::chrono::milliseconds(50);
@@ -217,7 +217,7 @@ TEST(TcpBackend, NamesWhoHasNotSentWhat) {
 
 TEST(TcpBackend, GivesWayWhileItWaits) {
   std::atomic<int> given{0};
-  TcpRanks group(2, Protection::kChecksum, [&](int rank) {
+  TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     if (rank == 1) return options;
     options.preemption.requested = [&] { return given == 0; };

@@ -15,12 +15,12 @@ namespace hora {
 using ChannelsByRank = std::vector<std::optional<Channel>>;
 
 // By rank: its channels to the others.
-inline std::vector<ChannelsByRank> ConnectRanks(int size, Protection protection) {
+inline std::vector<ChannelsByRank> ConnectRanks(int size, SecurityMode security_mode) {
   std::vector<ChannelsByRank> channels(static_cast<std::size_t>(size));
   for (auto& of_rank : channels) of_rank.resize(static_cast<std::size_t>(size));
   for (std::size_t a = 0; a < channels.size(); ++a) {
     for (std::size_t b = 0; b < a; ++b) {
-      auto ends = ConnectChannels(TcpPair(), protection);
+      auto ends = ConnectChannels(TcpPair(), security_mode);
       channels[a][b] = std::move(ends.first);
       channels[b][a] = std::move(ends.second);
     }
@@ -32,9 +32,9 @@ class TcpRanks final : public BackendGroup {
  public:
   using OptionsOf = std::function<TcpBackendOptions(int rank)>;
 
-  explicit TcpRanks(int size, Protection protection = Protection::kChecksum,
+  explicit TcpRanks(int size, SecurityMode security_mode = SecurityMode::kChecksum,
                     const OptionsOf& options_of = DefaultOptions) {
-    auto channels = ConnectRanks(size, protection);
+    auto channels = ConnectRanks(size, security_mode);
     for (int rank = 0; rank < size; ++rank) {
       TcpBackendOptions options = options_of(rank);
       options.rank = rank;

@@ -23,8 +23,8 @@ TEST(JobSettings, AProtectionThatNobodyAskedForStaysOpen) {
   EXPECT_FALSE(JobGroupOptionsOf(topology, config, "10.0.0.1:7").data);
   config.network.data_plane = "tls";
   const JobGroupOptions options = JobGroupOptionsOf(topology, config, "10.0.0.1:7");
-  EXPECT_EQ(options.control, Protection::kMac);
-  EXPECT_EQ(options.data, Protection::kTls);
+  EXPECT_EQ(options.control, SecurityMode::kMac);
+  EXPECT_EQ(options.data, SecurityMode::kTls);
   EXPECT_EQ(options.local_rank, 1);
 }
 

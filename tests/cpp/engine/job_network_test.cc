@@ -33,8 +33,8 @@ class JobNetworkStart : public ::testing::Test {
       auto network = PeerNetwork::Open({.rank = rank,
                                         .bind = Loopback(),
                                         .credentials = SampleCredentials(),
-                                        .control = Protection::kMac,
-                                        .data = Protection::kChecksum});
+                                        .control = SecurityMode::kMac,
+                                        .data = SecurityMode::kChecksum});
       ASSERT_TRUE(network) << network.error().ToString();
       addresses_.push_back((*network)->address());
       networks_.push_back(std::move(*network));

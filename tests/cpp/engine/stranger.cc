@@ -72,13 +72,13 @@ std::vector<SocketAddress> Listeners() {
 }
 
 Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
-                   Protection protection) {
+                   SecurityMode security_mode) {
   Bytes said;
   int ends[2] = {-1, -1};
   EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, ends), 0);
   const UniqueFd between(ends[1]);
-  Handshake member(UniqueFd(ends[0]), {.role = Handshake::Role::kDialler,
-                                       .protection = protection,
+  Handshake member(UniqueFd(ends[0]), {.role = Handshake::Role::kDialer,
+                                       .security_mode = security_mode,
                                        .credentials = credentials,
                                        .mine = {}});
   const auto listener = Dial(address, In(kPatience));

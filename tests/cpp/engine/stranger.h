@@ -21,7 +21,7 @@ std::vector<SocketAddress> Listeners();
 // What a member with the key says to the listener at `address` until it is believed, as who sits
 // between the two hears it.
 Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
-                   Protection protection);
+                   SecurityMode security_mode);
 
 // Attacks one listener. Each conversation ends when the listener ends it; one that does not end,
 // or in which somebody who has said no hello is answered, fails the test. Blocks; one thread.

@@ -19,7 +19,7 @@ constexpr int kRanks = 4;
 struct Planes {
   const char* control;
   const char* data;
-  Protection protection;  // of the control plane
+  SecurityMode security_mode;  // of the control plane
 };
 
 class Strangers : public ::testing::TestWithParam<Planes> {
@@ -36,9 +36,9 @@ class Strangers : public ::testing::TestWithParam<Planes> {
 };
 
 INSTANTIATE_TEST_SUITE_P(Planes, Strangers,
-                         ::testing::Values(Planes{"tls", "tls", Protection::kTls},
-                                           Planes{"tls", "auth", Protection::kTls},
-                                           Planes{"mac", "auth", Protection::kMac}),
+                         ::testing::Values(Planes{"tls", "tls", SecurityMode::kTls},
+                                           Planes{"tls", "auth", SecurityMode::kTls},
+                                           Planes{"mac", "auth", SecurityMode::kMac}),
                          [](const auto& planes) {
                            return std::string(planes.param.control) + "And" + planes.param.data;
                          });
@@ -82,12 +82,12 @@ int Train(RankContext& rank, const std::atomic<bool>& enough) {
   }
 }
 
-void AttackEverything(Protection protection) {
+void AttackEverything(SecurityMode security_mode) {
   const std::vector<SocketAddress> targets = Listeners();
   EXPECT_EQ(targets.size(), 1u + kRanks);  // the store's, and each rank's
   std::vector<Bytes> recorded;
   for (const SocketAddress& target : targets) {
-    recorded.push_back(RecordMember(target, {.job_id = "test"}, protection));
+    recorded.push_back(RecordMember(target, {.job_id = "test"}, security_mode));
   }
   std::size_t conversations = 0;
   for (const SocketAddress& target : targets) {
@@ -106,7 +106,7 @@ TEST_P(Strangers, ChangeNothing) {
     // All ranks are connected once the first of them is here.
     if (rank.rank() == 0) {
       attack = std::jthread([&] {
-        AttackEverything(GetParam().protection);
+        AttackEverything(GetParam().security_mode);
         enough = true;
       });
     }

@@ -19,7 +19,7 @@ class HeartbeatsOfTwo {
       : board(self.board), network(self.network) {
     auto channel = self.Connect(Purpose::Kind::kHeartbeat);
     connected.arrive_and_wait();  // who ends before is nobody's neighbour
-    std::vector<Heartbeats::Neighbour> neighbours;
+    std::vector<Heartbeats::Neighbor> neighbours;
     neighbours.push_back({1 - self.rank, "the other", std::move(channel)});
     beats =
         std::make_unique<Heartbeats>(self.rank, silence, std::move(neighbours), board, *network);
@@ -64,7 +64,7 @@ TEST(Heartbeats, AGoodbyeIsNone) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
     HeartbeatsOfTwo two(self, milliseconds(400), connected);
-    two.beats->SayGoodbye();
+    two.beats->SendShutdown();
     if (self.rank == 1) return;
     const Status status = two.board->Await(0, {}, In(milliseconds(1200)), [] { return false; });
     EXPECT_EQ(status.code(), StatusCode::kTimeout) << status.ToString();

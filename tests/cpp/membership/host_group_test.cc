@@ -284,7 +284,7 @@ TEST(HostGroup, AMessengerEndsTheWait) {
   const HostGroupOptions known = point.OptionsOf(1);
   const Status problem(StatusCode::kInvalidArgument, "SLURM_PROCID='x' is no number");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
-  const Status told = TellHostGroup(known.rendezvous, known.key, problem, deadline);
+  const Status told = PublishErrorToHostGroup(known.rendezvous, known.key, problem, deadline);
   EXPECT_TRUE(told.ok()) << told.ToString();
   ExpectError(waiting.get(), StatusCode::kInvalidArgument, "SLURM_PROCID='x' is no number");
 }
@@ -294,7 +294,7 @@ TEST(HostGroup, AMessengerWithoutTheKeyIsNotHeard) {
   const HostGroupOptions known = point.OptionsOf(0);
   const Status problem(StatusCode::kInvalidArgument, "nothing");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
-  EXPECT_TRUE(TellHostGroup(known.rendezvous, JobKey(), problem, deadline).ok());
+  EXPECT_TRUE(PublishErrorToHostGroup(known.rendezvous, JobKey(), problem, deadline).ok());
   ExpectGroup(FormTogether(point));
 }
 
@@ -416,7 +416,7 @@ TEST(HostGroup, NoDescriptorLeftIsAnError) {
 
 TEST(LocalGroup, SharesOneBoard) {
   const Tunables tunables{.window_bytes = 4096, .tree_fan_out = 3};
-  const std::vector<HostGroup> groups = MakeLocalGroup(4, tunables);
+  const std::vector<HostGroup> groups = MakeThreadGroup(4, tunables);
   ASSERT_EQ(groups.size(), 4u);
   for (const HostGroup& group : groups) {
     EXPECT_EQ(group.board, groups[0].board);
@@ -424,7 +424,7 @@ TEST(LocalGroup, SharesOneBoard) {
     EXPECT_EQ(group.tunables, tunables);
     EXPECT_TRUE(group.peers.empty());
   }
-  EXPECT_THROW(MakeLocalGroup(0, tunables), InvariantError);
+  EXPECT_THROW(MakeThreadGroup(0, tunables), InvariantError);
 }
 
 }  // namespace

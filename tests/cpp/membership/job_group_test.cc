@@ -21,8 +21,8 @@ JobGroupOptions OptionsOf(const StoreJob& job, int rank, const HostLayout& layou
           .local_size = layout.size_of(layout.host_of(rank)),
           .store = job.address().ToString(),
           .credentials = SampleCredentials(),
-          .control = Protection::kMac,
-          .data = Protection::kChecksum,
+          .control = SecurityMode::kMac,
+          .data = SecurityMode::kChecksum,
           .backend = "tcp",
           .tunables = {.window_bytes = 4096u * static_cast<unsigned>(rank + 1), .tree_fan_out = 2},
           .timeout = seconds(20)};
@@ -128,7 +128,7 @@ TEST(JobGroup, BackendsThatDifferAreTold) {
 TEST(JobGroup, ProtectionsThatDifferAreTold) {
   ExpectRefusal(
       [](int rank, JobGroupOptions& options) {
-        if (rank == 3) options.data = Protection::kTls;
+        if (rank == 3) options.data = SecurityMode::kTls;
       },
       "HORA_DATA_PLANE=tls, rank 0");
 }
@@ -137,7 +137,7 @@ TEST(JobGroup, AProtectionThatALibraryCannotKeepIsRefusedByAll) {
   ExpectRefusal(
       [](int rank, JobGroupOptions& options) {
         options.backend = "flat-mpi";
-        options.data = rank == 3 ? std::optional(Protection::kTls) : std::nullopt;
+        options.data = rank == 3 ? std::optional(SecurityMode::kTls) : std::nullopt;
       },
       "cannot be kept by mpi, which neither encrypts nor authenticates",
       StatusCode::kInvalidArgument);

@@ -83,7 +83,7 @@ TEST_F(LivenessTest, ADeathReachesEverybodyWithinASecond) {
 TEST_F(LivenessTest, TheDeathOfRankZeroIsSeenByAllOthers) {
   ForkedChild root([&] { return RunRank(point_, 0, there_, Sleeps); });
   const auto sees_it = [](const Board& board, Liveness& liveness) {
-    liveness.SayGoodbye();  // to a dead peer: must not end this process by a signal
+    liveness.SendShutdown();  // to a dead peer: must not end this process by a signal
     return SeesDeathOf(board, 1, 0);
   };
   ForkedChild first([&] { return RunRank(point_, 1, there_, sees_it); });
@@ -96,7 +96,7 @@ TEST_F(LivenessTest, TheDeathOfRankZeroIsSeenByAllOthers) {
 
 TEST_F(LivenessTest, AGoodbyeIsNoDeath) {
   const auto leaves = [](const Board&, Liveness& liveness) {
-    liveness.SayGoodbye();
+    liveness.SendShutdown();
     return 0;
   };
   ForkedChild first([&] { return RunRank(point_, 1, there_, leaves); });

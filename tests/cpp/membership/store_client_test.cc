@@ -31,7 +31,7 @@ std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStrea
     ASSERT_TRUE(socket && socket->valid());
     auto channel = Handshake::Run(std::move(*socket),
                                   {.role = Handshake::Role::kListener,
-                                   .protection = Protection::kMac,
+                                   .security_mode = SecurityMode::kMac,
                                    .credentials = SampleCredentials(),
                                    .mine = {}},
                                   In(seconds(20)));
@@ -57,12 +57,12 @@ TEST(StoreClient, ALateRefusalIsStillHeard) {
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
     const GetRequest asked = HearGet(stream);
-    const TimePoint late = In(milliseconds(asked.patience_ms + 100));
+    const TimePoint late = In(milliseconds(asked.timeout_ms + 100));
     EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "it has not waited for the answer";
     const auto answer = MakeStoreFrame(Refusal{Status(StatusCode::kTimeout, "nobody set it")});
     EXPECT_TRUE(stream.Send(*answer).ok());
   });
-  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), Protection::kMac,
+  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
                                     In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
@@ -78,7 +78,7 @@ TEST(StoreClient, ASilentStoreIsGivenUp) {
     HearGet(stream);
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   });
-  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), Protection::kMac,
+  const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
                                     In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
@@ -102,7 +102,7 @@ TEST(StoreClient, SaysOnceThatItWaitsForAStoreThatIsNotThere) {
 
   ::testing::internal::CaptureStderr();
   const auto store =
-      ConnectToStore(*address, 3, SampleCredentials(), Protection::kMac, In(milliseconds(2600)));
+      ConnectToStore(*address, 3, SampleCredentials(), SecurityMode::kMac, In(milliseconds(2600)));
   const std::string said = ::testing::internal::GetCapturedStderr();
   ASSERT_FALSE(store);
   EXPECT_EQ(store.error().code(), StatusCode::kPeerFailed);

@@ -19,7 +19,7 @@ inline JobCredentials CredentialsOf(int round) {
 // A store on the loopback interface and the ranks that know of it.
 class StoreJob {
  public:
-  explicit StoreJob(Protection protection = Protection::kMac) : protection_(protection) {
+  explicit StoreJob(SecurityMode security_mode = SecurityMode::kMac) : protection_(security_mode) {
     Start(Loopback());
   }
 
@@ -43,7 +43,7 @@ class StoreJob {
   }
 
  private:
-  Protection protection_;
+  SecurityMode protection_;
   SocketAddress address_;
   std::unique_ptr<StoreServer> server_;
 };

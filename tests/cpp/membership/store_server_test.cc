@@ -18,15 +18,15 @@ namespace {
 using std::chrono::milliseconds;
 using std::chrono::seconds;
 
-class StoreTest : public ::testing::TestWithParam<Protection> {
+class StoreTest : public ::testing::TestWithParam<SecurityMode> {
  protected:
   StoreJob job_{GetParam()};
 };
 
 INSTANTIATE_TEST_SUITE_P(Protections, StoreTest,
-                         ::testing::Values(Protection::kMac, Protection::kTls),
+                         ::testing::Values(SecurityMode::kMac, SecurityMode::kTls),
                          [](const auto& param) {
-                           return param.param == Protection::kTls ? "Tls" : "Mac";
+                           return param.param == SecurityMode::kTls ? "Tls" : "Mac";
                          });
 
 UniqueFd ConnectAsStranger(const SocketAddress& address) {
@@ -105,7 +105,7 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
 
 // Rank 1 can never come: rank 0 need not wait for it.
 TEST_P(StoreTest, AMemberWithAnotherProtectionEndsTheMeeting) {
-  const Protection other = GetParam() == Protection::kTls ? Protection::kMac : Protection::kTls;
+  const SecurityMode other = GetParam() == SecurityMode::kTls ? SecurityMode::kMac : SecurityMode::kTls;
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread differs([&] {
@@ -129,7 +129,7 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread messenger([&] {
-    const Status told = TellStore(
+    const Status told = PublishErrorToStore(
         job_.address(), 1, SampleCredentials(), GetParam(),
         Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
         In(seconds(20)));
@@ -270,7 +270,7 @@ TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
 }
 
 TEST_P(StoreTest, AMemberThatBreaksTheProtocolIsDroppedAlone) {
-  const Handshake::Options options{.protection = GetParam(), .credentials = SampleCredentials()};
+  const Handshake::Options options{.security_mode = GetParam(), .credentials = SampleCredentials()};
   Result<Channel> channel =
       Handshake::Run(ConnectAsStranger(job_.address()), options, In(seconds(20)));
   ASSERT_TRUE(channel) << channel.error().ToString();
@@ -334,7 +334,7 @@ TEST(StoreServer, AClientWaitsForItsStoreAndNamesIt) {
   const SocketAddress address = listener->address();
   { const TcpListener closed = std::move(*listener); }
   const auto store =
-      ConnectToStore(address, 0, SampleCredentials(), Protection::kMac, In(milliseconds(100)));
+      ConnectToStore(address, 0, SampleCredentials(), SecurityMode::kMac, In(milliseconds(100)));
   ASSERT_FALSE(store);
   EXPECT_TRUE(store.error().message().starts_with("the store at " + address.ToString()))
       << store.error().message();

@@ -45,16 +45,16 @@ Status ReadAll(Channel& channel, std::span<std::byte> into) {
   return Status::Ok();
 }
 
-class ChannelTest : public testing::TestWithParam<Protection> {
+class ChannelTest : public testing::TestWithParam<SecurityMode> {
  protected:
   std::pair<Channel, Channel> Connect() { return ConnectChannels(TcpPair(), GetParam()); }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, ChannelTest, kAllSecurityModes, NameOfProtection);
+INSTANTIATE_TEST_SUITE_P(Protections, ChannelTest, kAllSecurityModes, SecurityModeName);
 
 TEST_P(ChannelTest, CarriesEverySize) {
   for (const bool tcp : {true, false}) {
     auto [a, b] = ConnectChannels(tcp ? TcpPair() : SocketPair(), GetParam());
-    EXPECT_EQ(a.protection(), GetParam());
+    EXPECT_EQ(a.security_mode(), GetParam());
     for (const std::size_t size : {1u, 2u, 15u, 16u, 17u, 1000u, 16'383u, 16'384u, 16'385u, 65'536u,
                                    262'143u, 262'145u, 1u << 20, 64u << 20}) {
       const std::vector<std::byte> sent = RandomBytes(size);
@@ -204,7 +204,7 @@ struct Tapped {
   UniqueFd from_sender;
   UniqueFd to_receiver;
 
-  explicit Tapped(Protection protection) : Tapped(Make(protection)) {}
+  explicit Tapped(SecurityMode security_mode) : Tapped(Make(security_mode)) {}
 
   std::vector<std::byte> Capture() {
     std::vector<std::byte> bytes(1u << 20);
@@ -231,11 +231,11 @@ struct Tapped {
     }
   }
 
-  static Tapped Make(Protection protection) {
+  static Tapped Make(SecurityMode security_mode) {
     auto [a, near_a] = SocketPair();
     auto [near_b, b] = SocketPair();
-    Handshake dialer(std::move(a), DialerOptions(protection));
-    Handshake listener(std::move(b), ListenerOptions(protection));
+    Handshake dialer(std::move(a), DialerOptions(security_mode));
+    Handshake listener(std::move(b), ListenerOptions(security_mode));
     for (int i = 0; i < 20; ++i) {
       dialer.Advance();
       Relay(near_a.get(), near_b.get());
@@ -262,7 +262,7 @@ TEST_P(ChannelTest, ReportsAChangeOfAnyBit) {
     std::vector<std::byte> got(sent.size());
     const Status read = ReadAll(tapped.receiver, got);
     EXPECT_EQ(read.code(), StatusCode::kPeerFailed) << place;
-    if (GetParam() != Protection::kChecksum) {
+    if (GetParam() != SecurityMode::kChecksum) {
       EXPECT_EQ(got, std::vector<std::byte>(sent.size())) << "delivered before it was proved";
     }
     std::byte byte{};
@@ -292,7 +292,7 @@ TEST_P(ChannelTest, HidesWhatItCarriesOnlyUnderTls) {
   const std::vector<std::byte> wire = tapped.Capture();
   const bool readable =
       std::search(wire.begin(), wire.end(), sent.begin(), sent.end()) != wire.end();
-  EXPECT_EQ(readable, GetParam() != Protection::kTls);
+  EXPECT_EQ(readable, GetParam() != SecurityMode::kTls);
 }
 
 // A length of a gigabyte must not be believed, whatever comes after it.

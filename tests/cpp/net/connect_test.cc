@@ -13,12 +13,12 @@ TEST(DialMember, WhoIsTooBusyToAnswerIsDialledAgain) {
   const TimePoint deadline = In(std::chrono::seconds(30));
   const std::jthread listener([&] {
     EXPECT_TRUE(
-        Handshake::Run(std::move(answered.second), ListenerOptions(Protection::kMac), deadline));
+        Handshake::Run(std::move(answered.second), ListenerOptions(SecurityMode::kMac), deadline));
   });
   const auto dial = [&]() -> Result<UniqueFd> {
     return std::move(silent.first.valid() ? silent.first : answered.first);
   };
-  const Result<Channel> channel = DialMember(dial, DialerOptions(Protection::kMac), deadline);
+  const Result<Channel> channel = DialMember(dial, DialerOptions(SecurityMode::kMac), deadline);
   EXPECT_TRUE(channel) << channel.error().ToString();
 }
 

@@ -37,9 +37,9 @@ inline JobCredentials TestJob() {
   return {.job_id = "job-7", .key = JobKey(key)};
 }
 
-inline Handshake::Options DialerOptions(Protection protection) {
-  return {.role = Handshake::Role::kDialler,
-          .protection = protection,
+inline Handshake::Options DialerOptions(SecurityMode security_mode) {
+  return {.role = Handshake::Role::kDialer,
+          .security_mode = security_mode,
           .credentials = TestJob(),
           .mine = {
               .rank = 3,
@@ -47,8 +47,8 @@ inline Handshake::Options DialerOptions(Protection protection) {
               .purpose = {.kind = Purpose::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
 }
 
-inline Handshake::Options ListenerOptions(Protection protection) {
-  Handshake::Options options = DialerOptions(protection);
+inline Handshake::Options ListenerOptions(SecurityMode security_mode) {
+  Handshake::Options options = DialerOptions(security_mode);
   options.role = Handshake::Role::kListener;
   options.mine = {.rank = 1, .generation = 17, .purpose = {}};
   return options;
@@ -67,28 +67,28 @@ inline void AdvanceBoth(Handshake& a, Handshake& b) {
 }
 
 inline std::pair<Channel, Channel> ConnectChannels(std::pair<UniqueFd, UniqueFd> sockets,
-                                                   Protection protection) {
-  Handshake dialer(std::move(sockets.first), DialerOptions(protection));
-  Handshake listener(std::move(sockets.second), ListenerOptions(protection));
+                                                   SecurityMode security_mode) {
+  Handshake dialer(std::move(sockets.first), DialerOptions(security_mode));
+  Handshake listener(std::move(sockets.second), ListenerOptions(security_mode));
   AdvanceBoth(dialer, listener);
   EXPECT_EQ(dialer.Advance(), Handshake::Progress::kDone) << dialer.failure().message();
   EXPECT_EQ(listener.Advance(), Handshake::Progress::kDone) << listener.failure().message();
   return {dialer.Take(), listener.Take()};
 }
 
-inline std::string NameOfProtection(const testing::TestParamInfo<Protection>& tested) {
+inline std::string SecurityModeName(const testing::TestParamInfo<SecurityMode>& tested) {
   switch (tested.param) {
-    case Protection::kTls:
+    case SecurityMode::kTls:
       return "Tls";
-    case Protection::kMac:
+    case SecurityMode::kMac:
       return "Mac";
-    case Protection::kChecksum:
+    case SecurityMode::kChecksum:
       return "Checksum";
   }
   return "None";
 }
 
 inline const auto kAllSecurityModes =
-    testing::Values(Protection::kTls, Protection::kMac, Protection::kChecksum);
+    testing::Values(SecurityMode::kTls, SecurityMode::kMac, SecurityMode::kChecksum);
 
 }  // namespace hora

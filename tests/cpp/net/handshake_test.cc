@@ -83,7 +83,7 @@ struct Relayed {
   }
 };
 
-class HandshakeTest : public testing::TestWithParam<Protection> {
+class HandshakeTest : public testing::TestWithParam<SecurityMode> {
  protected:
   Handshake::Options Dials() const { return DialerOptions(GetParam()); }
   Handshake::Options Listens() const { return ListenerOptions(GetParam()); }
@@ -102,7 +102,7 @@ class HandshakeTest : public testing::TestWithParam<Protection> {
     EXPECT_FALSE(listener.is_member());
   }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, NameOfProtection);
+INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, SecurityModeName);
 
 TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   auto sockets = TcpPair();
@@ -119,12 +119,12 @@ TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   EXPECT_EQ(dialer.peer().purpose, Dials().mine.purpose);
   Channel a = dialer.Take();
   Channel b = listener.Take();
-  EXPECT_EQ(a.protection(), GetParam());
+  EXPECT_EQ(a.security_mode(), GetParam());
 }
 
 TEST_P(HandshakeTest, RunsToTheEndForADiallerThatMayBlock) {
   auto sockets = TcpPair();
-  Introduction seen;
+  PeerInfo seen;
   Result<Channel> dialed = Fail(Status());
   {
     std::jthread dialer([&] {
@@ -153,10 +153,10 @@ TEST_P(HandshakeTest, RefusesAnotherJob) {
 }
 
 TEST_P(HandshakeTest, NamesBothProtectionsAndTheSetting) {
-  for (const Protection other : {Protection::kTls, Protection::kMac, Protection::kChecksum}) {
+  for (const SecurityMode other : {SecurityMode::kTls, SecurityMode::kMac, SecurityMode::kChecksum}) {
     if (other == GetParam()) continue;
     Relayed relayed(DialerOptions(other), Listens());
-    const bool is_of_data = other == Protection::kChecksum || GetParam() == Protection::kChecksum;
+    const bool is_of_data = other == SecurityMode::kChecksum || GetParam() == SecurityMode::kChecksum;
     relayed.ExpectRefused(StatusCode::kInvalidArgument,
                           is_of_data ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE");
     relayed.ExpectRefused(StatusCode::kInvalidArgument, ToString(other));
@@ -167,7 +167,7 @@ TEST_P(HandshakeTest, NamesBothProtectionsAndTheSetting) {
 TEST_P(HandshakeTest, NamesBothVersions) {
   auto [stranger, own] = SocketPair();
   Handshake listener(std::move(own), Listens());
-  NetworkHello hello{.version = 47, .protection = GetParam(), .job_id = "job-7"};
+  NetworkHello hello{.version = 47, .security_mode = GetParam(), .job_id = "job-7"};
   const HelloBytes bytes = *EncodeHello(hello, TestJob().key);
   SendAll(stranger.get(), {bytes.begin(), bytes.end()});
   ASSERT_EQ(listener.Advance(), Progress::kFailed);
@@ -232,7 +232,7 @@ TEST_P(HandshakeTest, RefusesATranscriptWithOneBitChanged) {
       // Who hears the wrong bit refuses; a listener whose last word is changed has already ended.
       Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialer;
       if (hears.Advance() == Progress::kFailed) continue;
-      ASSERT_EQ(GetParam(), Protection::kTls) << of_dialler << ' ' << place;
+      ASSERT_EQ(GetParam(), SecurityMode::kTls) << of_dialler << ' ' << place;
       ++ignored;
       EXPECT_EQ(hears.peer().rank, of_dialler ? 3 : 1);
       EXPECT_EQ(hears.peer().generation, 17u);
@@ -275,7 +275,7 @@ TEST_P(HandshakeTest, RefusesOtherProtocolsAtTheirFirstBytes) {
 
 TEST_P(HandshakeTest, RefusesRandomBytesWithOrWithoutAHelloBeforeThem) {
   const HelloBytes hello = *EncodeHello(
-      {.protection = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
+      {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   for (unsigned seed = 0; seed < 200; ++seed) {
     Bytes bytes = RandomBytes(1 + seed * 7, seed);
     ExpectListenerRefuses(bytes);
@@ -286,7 +286,7 @@ TEST_P(HandshakeTest, RefusesRandomBytesWithOrWithoutAHelloBeforeThem) {
 
 TEST_P(HandshakeTest, AllocatesNothingForAGigabyteThatIsAnnounced) {
   const HelloBytes hello = *EncodeHello(
-      {.protection = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
+      {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   Bytes bytes(hello.begin(), hello.end());
   const Bytes length = ToBytes(std::string("\x16\x03\x03\x3f\xff\x01\xff\xff\xff\0\0\0\x40", 13));
   bytes.insert(bytes.end(), length.begin(), length.end());
@@ -302,7 +302,7 @@ TEST_P(HandshakeTest, AllocatesNothingForAGigabyteThatIsAnnounced) {
 
 TEST_P(HandshakeTest, EndsByTheDeadlineHoweverSlowlySomebodySpeaks) {
   const HelloBytes hello = *EncodeHello(
-      {.protection = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
+      {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   for (const std::size_t bytes_sent : {0u, 1u, 64u}) {
     auto [stranger, own] = SocketPair();
     SendAll(stranger.get(), {hello.begin(), hello.begin() + static_cast<int>(bytes_sent)});
@@ -332,7 +332,7 @@ TEST_P(HandshakeTest, EndsByTheDeadlineHoweverSlowlySomebodySpeaks) {
 
 TEST(Handshake, RefusesAJobIdThatDoesNotFit) {
   for (const std::string& id : {std::string(), std::string(65, 'x')}) {
-    Handshake::Options options = DialerOptions(Protection::kTls);
+    Handshake::Options options = DialerOptions(SecurityMode::kTls);
     options.credentials.job_id = id;
     Handshake dialer(SocketPair().first, options);
     ASSERT_EQ(dialer.Advance(), Progress::kFailed);

@@ -42,8 +42,8 @@ TEST(Hello, ShowsNoControlCharactersOfStrangers) {
       << read.error().message();
 }
 
-TEST(Introduction, IsReadAsItWasWritten) {
-  const Introduction said = DialerOptions(Protection::kTls).mine;
+TEST(PeerInfo, IsReadAsItWasWritten) {
+  const PeerInfo said = DialerOptions(SecurityMode::kTls).mine;
   const auto read = DecodeIntroduction(EncodeIntroduction(said));
   ASSERT_TRUE(read);
   EXPECT_EQ(read->rank, said.rank);
@@ -52,7 +52,7 @@ TEST(Introduction, IsReadAsItWasWritten) {
   EXPECT_TRUE(DecodeIntroduction(EncodeIntroduction({.rank = -1})));
 }
 
-TEST(Introduction, IsOfARankAndForAPurpose) {
+TEST(PeerInfo, IsOfARankAndForAPurpose) {
   EXPECT_FALSE(DecodeIntroduction(EncodeIntroduction({.rank = -2})));
   EXPECT_FALSE(DecodeIntroduction(IntroductionBytes{}));
   IntroductionBytes unknown = EncodeIntroduction({.rank = 0});

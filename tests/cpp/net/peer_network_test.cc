@@ -27,8 +27,8 @@ constexpr Purpose kControl{.kind = Purpose::Kind::kControl};
 constexpr Purpose kHeartbeat{.kind = Purpose::Kind::kHeartbeat};
 
 struct Protections {
-  Protection control;
-  Protection data;
+  SecurityMode control;
+  SecurityMode data;
   const char* name;
 };
 
@@ -59,9 +59,9 @@ class PeerNetworkTest : public ::testing::TestWithParam<Protections> {
 
 INSTANTIATE_TEST_SUITE_P(
     Settings, PeerNetworkTest,
-    ::testing::Values(Protections{Protection::kMac, Protection::kChecksum, "MacAndChecksum"},
-                      Protections{Protection::kTls, Protection::kChecksum, "TlsAndChecksum"},
-                      Protections{Protection::kTls, Protection::kTls, "Tls"}),
+    ::testing::Values(Protections{SecurityMode::kMac, SecurityMode::kChecksum, "MacAndChecksum"},
+                      Protections{SecurityMode::kTls, SecurityMode::kChecksum, "TlsAndChecksum"},
+                      Protections{SecurityMode::kTls, SecurityMode::kTls, "Tls"}),
     [](const auto& param) { return std::string(param.param.name); });
 
 void Say(Channel& channel, char word) {
@@ -109,7 +109,7 @@ TEST_P(PeerNetworkTest, FourRanksConnectForEveryPurpose) {
         const int peer = (rank + step) % kRanks;
         auto channel = network.Connect(peer, purpose, In(seconds(20)));
         ASSERT_TRUE(channel) << channel.error().ToString();
-        EXPECT_EQ(channel->protection(),
+        EXPECT_EQ(channel->security_mode(),
                   purpose.kind == Purpose::Kind::kData ? GetParam().data : GetParam().control);
         Say(*channel, static_cast<char>('a' + rank));
         channels.push_back(std::move(*channel));
@@ -230,7 +230,7 @@ TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
     send(socket->get(), words.data(), words.size(), MSG_NOSIGNAL);
     strangers.push_back(std::move(*socket));
   }
-  const Handshake::Options other{.protection = GetParam().control,
+  const Handshake::Options other{.security_mode = GetParam().control,
                                  .credentials = SampleCredentials(9),
                                  .mine = {.rank = 1, .generation = 5, .purpose = kControl}};
   EXPECT_FALSE(Handshake::Run(*Dial(addresses_[0], In(seconds(20))), other, In(seconds(20))));
@@ -246,7 +246,7 @@ TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {
   if (GetParam().control == GetParam().data) GTEST_SKIP() << "there is only one";
   Open(2);
   BeginAll();
-  const Handshake::Options weaker{.protection = GetParam().data,
+  const Handshake::Options weaker{.security_mode = GetParam().data,
                                   .credentials = SampleCredentials(),
                                   .mine = {.rank = 1, .generation = 5, .purpose = kControl}};
   Result<Channel> channel =
@@ -260,7 +260,7 @@ class PeerNetworkThread : public ::testing::Test {
  protected:
   void SetUp() override {
     auto network = PeerNetwork::Open(
-        {.bind = Loopback(), .credentials = SampleCredentials(), .control = Protection::kMac});
+        {.bind = Loopback(), .credentials = SampleCredentials(), .control = SecurityMode::kMac});
     ASSERT_TRUE(network) << network.error().ToString();
     network_ = std::move(*network);
     ASSERT_EQ(pipe(pipe_.data()), 0);

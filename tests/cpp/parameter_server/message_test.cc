@@ -12,7 +12,7 @@ constexpr std::array kNumbers{1.5f, -2.0f, 3.0f};
 
 std::vector<ServerMessage> Samples() {
   const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .lr = 0.1, .first = 0.9, .second = 0.99};
-  const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .patience_ms = 4};
+  const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .timeout_ms = 4};
   return {
       join,
       PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .numbers = kNumbers},

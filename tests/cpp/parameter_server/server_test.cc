@@ -24,7 +24,7 @@ class ServerJob {
     for (int i = 0; i < servers; ++i) addresses_.push_back(Loopback());
     for (int i = 0; i < servers; ++i) Start(i);
     config_.group = 1;
-    if (config_.patience_ms == 0) config_.patience_ms = 60'000;
+    if (config_.timeout_ms == 0) config_.timeout_ms = 60'000;
   }
   ~ServerJob() {
     for (int i = 0; i < static_cast<int>(servers_.size()); ++i) {
@@ -36,7 +36,7 @@ class ServerJob {
   void Start(int index) {
     auto server = ParameterServer::Start({.address = addresses_[index],
                                           .credentials = SampleCredentials(),
-                                          .protection = Protection::kChecksum,
+                                          .security_mode = SecurityMode::kChecksum,
                                           .snapshot = SnapshotOf(index),
                                           .save_every = milliseconds(1)});
     ASSERT_TRUE(server) << server.error().ToString();
@@ -55,7 +55,7 @@ class ServerJob {
     return std::make_unique<ParameterClient>(
         ParameterClient::Options{.servers = addresses_,
                                  .credentials = SampleCredentials(),
-                                 .protection = std::nullopt,
+                                 .security_mode = std::nullopt,
                                  .rank = static_cast<int>(worker),
                                  .group = group});
   }
@@ -223,7 +223,7 @@ TEST(ParameterServer, WhoRestsOrLeavesIsNotAwaited) {
 }
 
 TEST(ParameterServer, WhoKeepsTheOthersWaitingIsNamed) {
-  ServerJob job(1, {.workers = 2, .patience_ms = 200});
+  ServerJob job(1, {.workers = 2, .timeout_ms = 200});
   const auto late = job.Connect(1);
   Model theirs;
   auto read = theirs.Tensors();
@@ -258,7 +258,7 @@ TEST(ParameterServer, AServerThatHasGoneIsNamed) {
   ServerJob job(1, {.workers = 1});
   ParameterClient client({.servers = {*SocketAddress::Parse("127.0.0.1:1")},
                           .credentials = SampleCredentials(),
-                          .protection = std::nullopt,
+                          .security_mode = std::nullopt,
                           .group = {.workers = 1},
                           .return_patience = milliseconds(100)});
   Model model;

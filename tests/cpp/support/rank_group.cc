@@ -244,7 +244,7 @@ void RunRanks(const RankGroupOptions& options, const std::function<void(RankCont
   std::unique_ptr<StoreServer> store;
   const JobCredentials credentials{.job_id = "test"};
   if (options.hosts.empty()) {
-    groups = MakeLocalGroup(options.size, TunablesOf(options.config));
+    groups = MakeThreadGroup(options.size, TunablesOf(options.config));
   } else {
     store = StoreServer::Start(SocketAddress::Parse("127.0.0.1:0").value(), credentials,
                                ControlProtection(options.config))

@@ -32,8 +32,8 @@ inline void OnTwoHosts(const std::function<void(RankOfTwo&)>& body) {
     const PeerNetworkOptions options{.rank = rank,
                                      .bind = Loopback(),
                                      .credentials = SampleCredentials(),
-                                     .control = Protection::kMac,
-                                     .data = Protection::kChecksum};
+                                     .control = SecurityMode::kMac,
+                                     .data = SecurityMode::kChecksum};
     ranks.push_back({rank, Board::Create({.size = 1, .window_bytes = 4096}).value(),
                      PeerNetwork::Open(options).value()});
     addresses.push_back(ranks.back().network->address());

@@ -13,9 +13,9 @@ constexpr int kBeatsPerSilence = 4;
 }  // namespace
 
 struct Heartbeats::Connection {
-  explicit Connection(Neighbour who) : neighbour(std::move(who)) {}
+  explicit Connection(Neighbor who) : neighbour(std::move(who)) {}
 
-  Neighbour neighbour;
+  Neighbor neighbour;
   std::vector<std::byte> unsent;  // mutex_
   HeartbeatWord incoming;         // the network's thread, as all below
   std::size_t received = 0;
@@ -23,10 +23,10 @@ struct Heartbeats::Connection {
   bool over = false;
 };
 
-Heartbeats::Heartbeats(int first_rank, Duration silence, std::vector<Neighbour> neighbours,
+Heartbeats::Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbours,
                        std::shared_ptr<Board> board, PeerNetwork& network)
     : rank_(first_rank), silence_(silence), board_(std::move(board)), network_(network) {
-  for (Neighbour& each : neighbours) {
+  for (Neighbor& each : neighbours) {
     connections_.push_back(std::make_unique<Connection>(std::move(each)));
   }
   for (const auto& each : connections_) {
@@ -107,7 +107,7 @@ bool Heartbeats::Hear(Connection& connection, const HeartbeatWord& word) {
 // After an abort this may only be a consequence, which the board knows: the first cause stays.
 void Heartbeats::Lose(Connection& connection, const std::string& how) {
   connection.over = true;
-  const Neighbour& who = connection.neighbour;
+  const Neighbor& who = connection.neighbour;
   board_->Abort(who.rank, Error(StatusCode::kPeerFailed,
                                 "rank {}, which speaks for host {}, {}. Look at that host and at "
                                 "the network to it",
@@ -122,7 +122,7 @@ void Heartbeats::Tell() {
   for (const auto& each : connections_) Say(*each, word);
 }
 
-void Heartbeats::SayGoodbye() {
+void Heartbeats::SendShutdown() {
   const std::lock_guard lock(mutex_);
   if (std::exchange(goodbye_, true)) return;
   for (const auto& each : connections_) Say(*each, {.kind = HeartbeatWord::Kind::kGoodbye});

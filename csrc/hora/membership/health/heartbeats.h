@@ -21,25 +21,25 @@ namespace hora {
 // connection ends without a goodbye, aborts the board with kPeerFailed naming it. What aborts one
 // host's board travels to all hosts, with its first cause.
 //
-// Works on the network's thread, which never takes the Python lock. Tell and SayGoodbye: any
+// Works on the network's thread, which never takes the Python lock. Tell and SendShutdown: any
 // thread; nothing blocks.
 class Heartbeats {
  public:
-  struct Neighbour {
+  struct Neighbor {
     int rank = -1;     // global
     std::string host;  // for people
     Channel channel;
   };
 
   // `first_rank` is this rank. The network outlives it.
-  Heartbeats(int first_rank, Duration silence, std::vector<Neighbour> neighbours,
+  Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbours,
              std::shared_ptr<Board> board, PeerNetwork& network);
   ~Heartbeats();
 
   // The board is aborted: the other hosts shall know. Does nothing after the first time.
   void Tell();
   // The end of the connections that comes next is intended.
-  void SayGoodbye();
+  void SendShutdown();
 
  private:
   struct Connection;

@@ -57,7 +57,7 @@ Liveness::~Liveness() {
   CloseInForkedChild();  // the same descriptors
 }
 
-void Liveness::SayGoodbye() {
+void Liveness::SendShutdown() {
   for (const PeerSocket& peer : peers_) {
     send(peer.fd, &kGoodbye, sizeof(kGoodbye), MSG_NOSIGNAL | MSG_DONTWAIT);
   }

@@ -18,12 +18,12 @@ class Liveness {
  public:
   // std::system_error where there can be no thread; to the peers this rank has died then.
   Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board);
-  ~Liveness();  // without SayGoodbye, the peers take it for a death
+  ~Liveness();  // without SendShutdown, the peers take it for a death
   Liveness(const Liveness&) = delete;
   Liveness& operator=(const Liveness&) = delete;
 
   // Tells the peers that the coming end-of-file is intended. Any thread; does not block.
-  void SayGoodbye();
+  void SendShutdown();
 
   // In the child of a fork: closes the sockets, so that the parent's death stays visible to its
   // peers. Async-signal-safe; the object must not be used afterwards, not even destroyed.

@@ -81,7 +81,7 @@ Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   return RendezvousServer(options, NextGeneration()).Form(deadline);
 }
 
-Status TellHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
                      TimePoint deadline) {
   if (!IsName(rendezvous)) {
     return Error(StatusCode::kInvalidArgument, "a rendezvous name has 1 to {} bytes, not {}",

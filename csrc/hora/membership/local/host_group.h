@@ -49,7 +49,7 @@ Result<HostGroup> FormHostGroup(const HostGroupOptions& options);
 
 // For somebody who will not join: rank 0, which may still wait, and with it all others fail with
 // this. Waits until the deadline for rank 0 to be there.
-Status TellHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
                      TimePoint deadline);
 
 }  // namespace hora

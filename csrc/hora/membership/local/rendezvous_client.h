@@ -11,7 +11,7 @@ namespace hora {
 // shown only to a process of the same user.
 Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint deadline);
 
-// As TellHostGroup.
+// As PublishErrorToHostGroup.
 Status RefuseRendezvous(const HostGroupOptions& options, const Status& problem, TimePoint deadline);
 
 }  // namespace hora

@@ -6,7 +6,7 @@
 
 namespace hora {
 
-std::vector<HostGroup> MakeLocalGroup(int size, const Tunables& tunables) {
+std::vector<HostGroup> MakeThreadGroup(int size, const Tunables& tunables) {
   auto board =
       Board::Create({.size = size, .window_bytes = tunables.window_bytes, .generation = 1});
   Check(board.has_value(), board ? "" : board.error().message());

@@ -9,6 +9,6 @@ namespace hora {
 
 // `size` groups, by rank, that share one board object (one mapping) and have no peer sockets:
 // threads of one process die together. A board that cannot be made is an InvariantError.
-std::vector<HostGroup> MakeLocalGroup(int size, const Tunables& tunables);
+std::vector<HostGroup> MakeThreadGroup(int size, const Tunables& tunables);
 
 }  // namespace hora

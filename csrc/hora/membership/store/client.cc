@@ -41,11 +41,11 @@ std::uint32_t WholeMillisecondsLeft(TimePoint deadline) {
 class StoreClient final : public Store {
  public:
   StoreClient(const SocketAddress& address, int rank, const JobCredentials& credentials,
-              Protection protection)
+              SecurityMode security_mode)
       : address_(address),
         handshake_{
-            .role = Handshake::Role::kDialler,
-            .protection = protection,
+            .role = Handshake::Role::kDialer,
+            .security_mode = security_mode,
             .credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
             .mine = {.rank = rank,
                      .generation = JobRound::Of(credentials.job_id).number,
@@ -111,8 +111,8 @@ Result<Meeting> StoreClient::Meet(int rank, int size, const std::string& tells,
                       rank, size, tells.size(), size - 1, kMaxStoreValueBytes));
   }
   Result<MeetAnswer> answer = Ask<MeetAnswer>(
-      fmt::format("rank {} waits for the others", rank), deadline, [&](std::uint32_t patience_ms) {
-        return MeetRequest{rank, size, client_, patience_ms, tells};
+      fmt::format("rank {} waits for the others", rank), deadline, [&](std::uint32_t timeout_ms) {
+        return MeetRequest{rank, size, client_, timeout_ms, tells};
       });
   if (!answer) return Fail(std::move(answer.error()));
   if (answer->told.size() != static_cast<std::size_t>(size)) {
@@ -141,8 +141,8 @@ Result<std::string> StoreClient::Get(const std::string& key, TimePoint deadline)
                       kMaxStoreKeyBytes));
   }
   Result<GetAnswer> answer = Ask<GetAnswer>(fmt::format("waiting for '{}'", key), deadline,
-                                            [&](std::uint32_t patience_ms) {
-                                              return GetRequest{key, patience_ms};
+                                            [&](std::uint32_t timeout_ms) {
+                                              return GetRequest{key, timeout_ms};
                                             });
   if (!answer) return Fail(std::move(answer.error()));
   return std::move(answer->value);
@@ -217,17 +217,17 @@ Status StoreClient::About(const Status& cause) const {
 
 Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
                                               const JobCredentials& credentials,
-                                              Protection protection, TimePoint deadline) {
-  auto client = std::make_unique<StoreClient>(address, rank, credentials, protection);
+                                              SecurityMode security_mode, TimePoint deadline) {
+  auto client = std::make_unique<StoreClient>(address, rank, credentials, security_mode);
   if (Status status = client->Connect(deadline, /*patient=*/true); !status.ok()) {
     return Fail(std::move(status));
   }
   return std::unique_ptr<Store>(std::move(client));
 }
 
-Status TellStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 Protection protection, const Status& error, TimePoint deadline) {
-  const auto store = ConnectToStore(address, rank, credentials, protection, deadline);
+Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
+                 SecurityMode security_mode, const Status& error, TimePoint deadline) {
+  const auto store = ConnectToStore(address, rank, credentials, security_mode, deadline);
   if (!store) return store.error();
   const bool exited = error.reason() == ErrorReason::kPeerExited;
   return (*store)->Set(std::string(exited ? kPeerExitKey : kProblemKey),

@@ -14,11 +14,11 @@ namespace hora {
 // counts towards the deadline. Calls of several threads take turns.
 Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
                                               const JobCredentials& credentials,
-                                              Protection protection, TimePoint deadline);
+                                              SecurityMode security_mode, TimePoint deadline);
 
 // Sets kProblemKey for a rank that will not meet the others, or -1 for somebody else who knows.
 // Waits no longer than the deadline for the store to be there, and a moment for its answer.
-Status TellStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 Protection protection, const Status& error, TimePoint deadline);
+Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
+                 SecurityMode security_mode, const Status& error, TimePoint deadline);
 
 }  // namespace hora

@@ -25,7 +25,7 @@ struct BodyWriter {
     const auto tells = to.CreateString(from.tells);
     return {membership::store::Body::MeetRequest,
             membership::store::CreateMeetRequest(to, from.rank, from.size, from.client,
-                                                 from.patience_ms, tells)
+                                                 from.timeout_ms, tells)
                 .Union()};
   }
   Written operator()(const SetRequest& from) const {
@@ -37,7 +37,7 @@ struct BodyWriter {
   Written operator()(const GetRequest& from) const {
     const auto key = to.CreateString(from.key);
     return {membership::store::Body::GetRequest,
-            membership::store::CreateGetRequest(to, key, from.patience_ms).Union()};
+            membership::store::CreateGetRequest(to, key, from.timeout_ms).Union()};
   }
   Written operator()(const MeetAnswer& from) const {
     std::vector<flatbuffers::Offset<flatbuffers::String>> told;
@@ -85,14 +85,14 @@ class Reader {
     if (from.rank() < 0 || from.rank() >= kMostRanks) {
       Fail("rank", fmt::format("is {}", from.rank()));
     }
-    return MeetRequest{from.rank(), from.size(), from.client(), from.patience_ms(),
+    return MeetRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
                        Text(*from.tells())};
   }
   StoreMessage Read(const membership::store::SetRequest& from) {
     return SetRequest{Text(*from.key()), Text(*from.value())};
   }
   StoreMessage Read(const membership::store::GetRequest& from) {
-    return GetRequest{Text(*from.key()), from.patience_ms()};
+    return GetRequest{Text(*from.key()), from.timeout_ms()};
   }
   StoreMessage Read(const membership::store::MeetAnswer& from) {
     MeetAnswer to{.generation = from.generation(), .told = {}};

@@ -23,7 +23,7 @@ struct MeetRequest {
   std::int32_t rank = 0;
   std::int32_t size = 1;
   std::uint64_t client = 0;  // tells a rank that tries again from another one of the same number
-  std::uint32_t patience_ms = 0;
+  std::uint32_t timeout_ms = 0;
   std::string tells;
 
   friend bool operator==(const MeetRequest&, const MeetRequest&) = default;
@@ -38,7 +38,7 @@ struct SetRequest {
 
 struct GetRequest {
   std::string key;
-  std::uint32_t patience_ms = 0;
+  std::uint32_t timeout_ms = 0;
 
   friend bool operator==(const GetRequest&, const GetRequest&) = default;
 };

@@ -26,8 +26,8 @@ constexpr Duration kLongestTravel = std::chrono::milliseconds(250);
 
 static_assert(kMaxStoreKeyBytes + kMaxStoreValueBytes + 1024 <= kMaxStoreRequestBytes);
 
-TimePoint AnswerBy(std::uint32_t patience_ms) {
-  const Duration timeout = std::chrono::milliseconds(patience_ms);
+TimePoint AnswerBy(std::uint32_t timeout_ms) {
+  const Duration timeout = std::chrono::milliseconds(timeout_ms);
   return Now() + timeout - std::min<Duration>(timeout / 8, kLongestTravel);
 }
 
@@ -165,7 +165,7 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, MeetRequest reques
     }
   }
   member.waits = Waits::kForMeeting;
-  member.answer_by = AnswerBy(request.patience_ms);
+  member.answer_by = AnswerBy(request.timeout_ms);
   reception_->Expect(request.size);
   const auto outcome = gathering_.Come(id, std::move(request), member.address, Now());
   if (outcome) Deliver(*outcome);
@@ -213,7 +213,7 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, GetRequest request
     return Status::Ok();
   }
   member.waits = Waits::kForKey;
-  member.answer_by = AnswerBy(request.patience_ms);
+  member.answer_by = AnswerBy(request.timeout_ms);
   member.key = std::move(request.key);
   return Status::Ok();
 }
@@ -289,12 +289,12 @@ void StoreServer::Loop::RefuseAll(const Status& why) {
 
 Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& address,
                                                         const JobCredentials& credentials,
-                                                        Protection protection) {
+                                                        SecurityMode security_mode) {
   auto reception = Reception::Open(
       address,
       {.credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
-       .control = protection,
-       .data = protection});
+       .control = security_mode,
+       .data = security_mode});
   if (!reception) return Fail(std::move(reception.error()));
   auto loop = std::make_unique<Loop>(std::move(*reception));
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));

@@ -17,7 +17,7 @@ class StoreServer {
   // Listens on `address` (port 0: any). kResource as TcpListener::Open.
   static Result<std::unique_ptr<StoreServer>> Start(const SocketAddress& address,
                                                     const JobCredentials& credentials,
-                                                    Protection protection = Protection::kTls);
+                                                    SecurityMode security_mode = SecurityMode::kTls);
   ~StoreServer();  // whoever waits is told that the store is gone
 
   const SocketAddress& address() const;

@@ -11,8 +11,8 @@
 
 namespace hora {
 
-Channel::Channel(UniqueFd socket, Protection protection, std::unique_ptr<Records> records)
-    : socket_(std::move(socket)), protection_(protection), records_(std::move(records)) {
+Channel::Channel(UniqueFd socket, SecurityMode security_mode, std::unique_ptr<Records> records)
+    : socket_(std::move(socket)), protection_(security_mode), records_(std::move(records)) {
   records_->peer_ = PeerName(socket_.get());
 }
 

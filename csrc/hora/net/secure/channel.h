@@ -12,7 +12,7 @@
 namespace hora {
 
 // How the bytes after the handshake travel. All handshakes prove the job's key both ways.
-enum class Protection : std::uint8_t {
+enum class SecurityMode : std::uint8_t {
   kTls = 1,       // TLS 1.3 with the job's pre-shared key: secret and authentic
   kMac = 2,       // records with HMAC-SHA-256 and a number: authentic, readable
   kChecksum = 3,  // records with CRC-32C: authenticated at the start, then against accidents only
@@ -26,12 +26,12 @@ class Channel {
  public:
   class Records;  // the protection: what lies between these calls and the socket
 
-  Channel(UniqueFd socket, Protection protection, std::unique_ptr<Records> records);
+  Channel(UniqueFd socket, SecurityMode security_mode, std::unique_ptr<Records> records);
   Channel(Channel&&) noexcept;
   Channel& operator=(Channel&&) noexcept;
   ~Channel();
 
-  Protection protection() const { return protection_; }
+  SecurityMode security_mode() const { return protection_; }
   int fd() const { return socket_.get(); }
 
   // How many of the first bytes were taken; 0: not now. Bytes once offered must be offered again,
@@ -54,7 +54,7 @@ class Channel {
   Result<T> Answer(Result<T> result) const;
 
   UniqueFd socket_;
-  Protection protection_;
+  SecurityMode protection_;
   std::unique_ptr<Records> records_;
 };
 

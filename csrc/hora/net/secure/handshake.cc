@@ -22,9 +22,9 @@ using Progress = Handshake::Progress;
 
 constexpr std::size_t kProofBytes = kIntroductionBytes + sizeof(Digest);
 
-std::string_view NameOf(Role role) { return role == Role::kDialler ? "dialler" : "listener"; }
+std::string_view NameOf(Role role) { return role == Role::kDialer ? "dialler" : "listener"; }
 
-Role Opposite(Role role) { return role == Role::kDialler ? Role::kListener : Role::kDialler; }
+Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role::kDialer; }
 
 }  // namespace
 
@@ -40,15 +40,15 @@ class Handshake::State {
   int fd() const { return socket_.get(); }
   const Status& failure() const { return failure_; }
   bool is_member() const { return is_member_; }
-  const Introduction& peer() const { return peer_; }
+  const PeerInfo& peer() const { return peer_; }
   const std::string& peer_name() const { return peer_name_; }
   Channel Take();
 
  private:
   enum class Step : std::uint8_t { kStart, kHello, kTls, kProof, kLastWords, kDone, kFailed };
 
-  bool dials() const { return options_.role == Role::kDialler; }
-  bool is_tls() const { return options_.protection == Protection::kTls; }
+  bool dials() const { return options_.role == Role::kDialer; }
+  bool is_tls() const { return options_.security_mode == SecurityMode::kTls; }
 
   Result<Progress> Continue();
   Status Start();
@@ -76,7 +76,7 @@ class Handshake::State {
   std::unique_ptr<TlsSession> tls_;
   std::unique_ptr<Channel::Records> records_;
 
-  Introduction peer_;
+  PeerInfo peer_;
   bool is_member_ = false;
   Status parting_;  // what to fail with when the last words have been said
   Status failure_;
@@ -133,7 +133,7 @@ Status Handshake::State::Start() {
   Result<Nonce> nonce = RandomNonce();
   if (!nonce) return std::move(nonce.error());
   hello_ = {.version = kNetworkVersion,
-            .protection = options_.protection,
+            .security_mode = options_.security_mode,
             .role = options_.role,
             .job_id = options_.credentials.job_id,
             .nonce = *nonce};
@@ -244,7 +244,7 @@ Status Handshake::State::HearProof() {
     is_member_ = true;
     said_.insert(said_.end(), introduction.begin(), introduction.end());
   }
-  Result<Introduction> peer = DecodeIntroduction(introduction);
+  Result<PeerInfo> peer = DecodeIntroduction(introduction);
   if (!peer) return std::move(peer.error());
   peer_ = *peer;
   if (dials() && peer_.purpose != options_.mine.purpose) {
@@ -258,7 +258,7 @@ Status Handshake::State::HearProof() {
 }
 
 Status Handshake::State::MakeRecords() {
-  if (options_.protection == Protection::kChecksum) {
+  if (options_.security_mode == SecurityMode::kChecksum) {
     records_ = MakeChecksumRecords();
     return Status::Ok();
   }
@@ -277,7 +277,7 @@ Status Handshake::State::MakeRecords() {
 Channel Handshake::State::Take() {
   Check(step_ == Step::kDone && records_ != nullptr,
         "a handshake gives its channel once, when done");
-  return Channel(std::move(socket_), options_.protection, std::move(records_));
+  return Channel(std::move(socket_), options_.security_mode, std::move(records_));
 }
 
 Handshake::Handshake(UniqueFd socket, const Options& options)
@@ -289,11 +289,11 @@ Progress Handshake::Advance() { return state_->Advance(); }
 int Handshake::fd() const { return state_->fd(); }
 const Status& Handshake::failure() const { return state_->failure(); }
 bool Handshake::is_member() const { return state_->is_member(); }
-const Introduction& Handshake::peer() const { return state_->peer(); }
+const PeerInfo& Handshake::peer() const { return state_->peer(); }
 Channel Handshake::Take() { return state_->Take(); }
 
 Result<Channel> Handshake::Run(UniqueFd socket, const Options& options, TimePoint deadline,
-                               Introduction* peer) {
+                               PeerInfo* peer) {
   Handshake handshake(std::move(socket), options);
   for (;;) {
     const Progress progress = handshake.Advance();

@@ -34,7 +34,7 @@ struct Purpose {
 };
 
 // What both ends tell each other, protected by the key.
-struct Introduction {
+struct PeerInfo {
   std::int32_t rank = -1;        // -1: not a rank (a launcher)
   std::uint64_t generation = 0;  // kStore: the round of the job
   Purpose purpose;
@@ -50,14 +50,14 @@ struct Introduction {
 // Nothing blocks. One thread.
 class Handshake {
  public:
-  enum class Role : std::uint8_t { kDialler, kListener };
+  enum class Role : std::uint8_t { kDialer, kListener };
   enum class Progress : std::uint8_t { kWantsRead, kWantsWrite, kDone, kFailed };
 
   struct Options {
-    Role role = Role::kDialler;
-    Protection protection = Protection::kTls;
+    Role role = Role::kDialer;
+    SecurityMode security_mode = SecurityMode::kTls;
     JobCredentials credentials;
-    Introduction mine;  // a listener's purpose is that of the dialler
+    PeerInfo mine;  // a listener's purpose is that of the dialler
   };
 
   Handshake(UniqueFd socket, const Options& options);
@@ -70,12 +70,12 @@ class Handshake {
   // waiting would not heal. Else the other end is none (kPeerFailed), or has gone.
   const Status& failure() const;
   bool is_member() const;            // the other end has proved the key
-  const Introduction& peer() const;  // after kDone
+  const PeerInfo& peer() const;  // after kDone
   Channel Take();                    // after kDone, once
 
   // All of it for a dialler that may block.
   static Result<Channel> Run(UniqueFd socket, const Options& options, TimePoint deadline,
-                             Introduction* peer = nullptr);
+                             PeerInfo* peer = nullptr);
 
  private:
   class State;

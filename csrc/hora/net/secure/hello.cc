@@ -61,13 +61,13 @@ Status Stranger(const std::string& theirs, const std::string& ours) {
 
 }  // namespace
 
-std::string_view ToString(Protection protection) {
-  switch (protection) {
-    case Protection::kTls:
+std::string_view ToString(SecurityMode security_mode) {
+  switch (security_mode) {
+    case SecurityMode::kTls:
       return "tls";
-    case Protection::kMac:
+    case SecurityMode::kMac:
       return "mac";
-    case Protection::kChecksum:
+    case SecurityMode::kChecksum:
       return "auth";
   }
   return "unknown";
@@ -81,7 +81,7 @@ Result<HelloBytes> EncodeHello(const NetworkHello& hello, const JobKey& key) {
   HelloBytes bytes{};
   std::memcpy(bytes.data(), kMagic.data(), kMagic.size());
   StoreLittle(std::span(bytes).subspan(kVersionAt), hello.version);
-  bytes[kProtectionAt] = static_cast<std::byte>(hello.protection);
+  bytes[kProtectionAt] = static_cast<std::byte>(hello.security_mode);
   bytes[kRoleAt] = static_cast<std::byte>(hello.role);
   bytes[kIdLengthAt] = static_cast<std::byte>(hello.job_id.size());
   std::memcpy(bytes.data() + kIdAt, hello.job_id.data(), hello.job_id.size());
@@ -105,7 +105,7 @@ Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ou
   const auto tag = TagOf(theirs, key);
   if (!tag) return Fail(tag.error());
   NetworkHello hello{.version = LoadLittle<std::uint32_t>(std::span(theirs).subspan(kVersionAt)),
-                     .protection = static_cast<Protection>(theirs[kProtectionAt]),
+                     .security_mode = static_cast<SecurityMode>(theirs[kProtectionAt]),
                      .role = static_cast<Handshake::Role>(theirs[kRoleAt]),
                      .job_id = JobIdOf(theirs),
                      .nonce = {}};
@@ -123,20 +123,20 @@ Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ou
   if (hello.role == ours.role || hello.nonce == ours.nonce) {
     return Fail(Status(StatusCode::kPeerFailed, "repeats what this process, or one like it, says"));
   }
-  if (hello.protection != ours.protection) {
+  if (hello.security_mode != ours.security_mode) {
     // Checksums are of the data plane alone, MACs of the control plane alone.
     const bool is_of_data =
-        hello.protection == Protection::kChecksum || ours.protection == Protection::kChecksum;
+        hello.security_mode == SecurityMode::kChecksum || ours.security_mode == SecurityMode::kChecksum;
     return Fail(Error(StatusCode::kInvalidArgument,
                       "wants the protection '{}', this process '{}'; set {} to the same value on "
                       "every host",
-                      ToString(hello.protection), ToString(ours.protection),
+                      ToString(hello.security_mode), ToString(ours.security_mode),
                       is_of_data ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE"));
   }
   return hello;
 }
 
-IntroductionBytes EncodeIntroduction(const Introduction& introduction) {
+IntroductionBytes EncodeIntroduction(const PeerInfo& introduction) {
   IntroductionBytes encoded{};
   const std::span<std::byte> bytes(encoded);
   StoreLittle(bytes, introduction.generation);
@@ -148,10 +148,10 @@ IntroductionBytes EncodeIntroduction(const Introduction& introduction) {
   return encoded;
 }
 
-Result<Introduction> DecodeIntroduction(const IntroductionBytes& encoded) {
+Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& encoded) {
   const std::span<const std::byte> bytes(encoded);
   const auto kind = std::to_integer<std::uint8_t>(bytes[18]);
-  const Introduction introduction{
+  const PeerInfo introduction{
       .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
       .generation = LoadLittle<std::uint64_t>(bytes),
       .purpose = {.kind = static_cast<Purpose::Kind>(kind),

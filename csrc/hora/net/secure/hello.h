@@ -24,8 +24,8 @@ using HelloBytes = std::array<std::byte, kHelloBytes>;
 
 struct NetworkHello {
   std::uint32_t version = kNetworkVersion;
-  Protection protection = Protection::kTls;
-  Handshake::Role role = Handshake::Role::kDialler;
+  SecurityMode security_mode = SecurityMode::kTls;
+  Handshake::Role role = Handshake::Role::kDialer;
   std::string job_id;
   Nonce nonce{};
 };
@@ -45,9 +45,9 @@ Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ou
 inline constexpr std::size_t kIntroductionBytes = 24;
 using IntroductionBytes = std::array<std::byte, kIntroductionBytes>;
 
-IntroductionBytes EncodeIntroduction(const Introduction& introduction);
-Result<Introduction> DecodeIntroduction(const IntroductionBytes& bytes);
+IntroductionBytes EncodeIntroduction(const PeerInfo& introduction);
+Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& bytes);
 
-std::string_view ToString(Protection protection);  // as HORA_DATA_PLANE has it; else "mac"
+std::string_view ToString(SecurityMode security_mode);  // as HORA_DATA_PLANE has it; else "mac"
 
 }  // namespace hora

@@ -156,7 +156,7 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
   SSL* const ssl = session->ssl_.get();
   SSL_set_bio(ssl, bio, bio);
   SSL_set_app_data(ssl, session.get());
-  if (role == Handshake::Role::kDialler) {
+  if (role == Handshake::Role::kDialer) {
     // Nobody is trusted for a certificate, so that a listener cannot do without the key.
     SSL_set_verify(ssl, SSL_VERIFY_PEER, nullptr);
     SSL_set_connect_state(ssl);
