@@ -129,7 +129,7 @@ Status JobNetwork::StartHeartbeats() {
   const TimePoint deadline = Now() + config_.start_timeout;
   for (const int other : hosts) {
     const int rank = layout.first_of(other);
-    auto channel = group_.network->Connect(rank, {.kind = Purpose::Kind::kHeartbeat}, deadline);
+    auto channel = group_.network->Connect(rank, {.kind = ChannelId::Kind::kHeartbeat}, deadline);
     if (!channel) return channel.error();
     neighbours.push_back(
         {rank, group_.host_names[static_cast<std::size_t>(other)], std::move(*channel)});

@@ -52,9 +52,9 @@ std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel
   return std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
 }
 
-Purpose DataOf(int set, Lane lane) {
+ChannelId DataOf(int set, Lane lane) {
   return {
-      .kind = Purpose::Kind::kData, .lane = static_cast<std::uint8_t>(lane), .process_set = set};
+      .kind = ChannelId::Kind::kData, .lane = static_cast<std::uint8_t>(lane), .process_set = set};
 }
 
 }  // namespace
@@ -79,7 +79,7 @@ Status SetNetwork::ConnectControl(TimePoint deadline) {
   if (!position.is_root()) neighbours.push_back(position.parent);
   for (const int neighbour : neighbours) {
     if (layout.host_of(neighbour) == host) continue;
-    const Purpose purpose{.kind = Purpose::Kind::kControl, .process_set = options_.id};
+    const ChannelId purpose{.kind = ChannelId::Kind::kControl, .process_set = options_.id};
     Result<Channel> channel = peers_->Connect(options_.names.Of(neighbour), purpose, deadline);
     if (!channel) return channel.error();
     control_.emplace_back(neighbour, std::move(*channel));
@@ -148,7 +148,7 @@ std::unique_ptr<Link> SetNetwork::TakeLink(int neighbour, std::function<void()> 
 
 Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
-  const Purpose purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
+  const ChannelId purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
   Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);
   if (!channel) return Fail(channel.error());
   return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));

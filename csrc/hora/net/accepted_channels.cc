@@ -9,7 +9,7 @@ bool AcceptedChannels::HasRoom() {
   return channels_.size() < kMost;
 }
 
-void AcceptedChannels::Put(int peer, const Purpose& purpose, Channel channel) {
+void AcceptedChannels::Put(int peer, const ChannelId& purpose, Channel channel) {
   {
     const std::lock_guard lock(mutex_);
     const Key key{peer, purpose};
@@ -23,7 +23,7 @@ void AcceptedChannels::Put(int peer, const Purpose& purpose, Channel channel) {
   arrived_.notify_all();
 }
 
-std::optional<Channel> AcceptedChannels::Take(int peer, const Purpose& purpose, TimePoint deadline) {
+std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& purpose, TimePoint deadline) {
   const Key key{peer, purpose};
   std::optional<Channel> channel;
   std::unique_lock lock(mutex_);

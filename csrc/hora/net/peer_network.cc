@@ -22,22 +22,22 @@ constexpr Duration kLongestRedial = std::chrono::milliseconds(100);
 constexpr Duration kAskEvery = std::chrono::seconds(1);
 constexpr Duration kDialPatience = std::chrono::seconds(3);  // a lost packet is sent again by then
 
-std::string NameOf(const Purpose& purpose) {
+std::string NameOf(const ChannelId& purpose) {
   std::string name;
   switch (purpose.kind) {
-    case Purpose::Kind::kStore:
+    case ChannelId::Kind::kStore:
       name = "store";
       break;
-    case Purpose::Kind::kControl:
+    case ChannelId::Kind::kControl:
       name = "control";
       break;
-    case Purpose::Kind::kHeartbeat:
+    case ChannelId::Kind::kHeartbeat:
       name = "heartbeat";
       break;
-    case Purpose::Kind::kData:
+    case ChannelId::Kind::kData:
       name = fmt::format("data (lane {}, stripe {})", purpose.lane, purpose.stripe);
       break;
-    case Purpose::Kind::kParameters:
+    case ChannelId::Kind::kParameters:
       name = "parameters";
       break;
   }
@@ -45,9 +45,9 @@ std::string NameOf(const Purpose& purpose) {
   return name;
 }
 
-bool IsForPeers(const Purpose& purpose) {
-  return purpose.kind == Purpose::Kind::kControl || purpose.kind == Purpose::Kind::kHeartbeat ||
-         purpose.kind == Purpose::Kind::kData;
+bool IsForPeers(const ChannelId& purpose) {
+  return purpose.kind == ChannelId::Kind::kControl || purpose.kind == ChannelId::Kind::kHeartbeat ||
+         purpose.kind == ChannelId::Kind::kData;
 }
 
 // The listener's first byte; nullopt when it does not come.
@@ -167,7 +167,7 @@ Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) 
   if (theirs != newcomer.generation || theirs != group.generation || theirs == 0) {
     return Greeting::kOtherGeneration;
   }
-  const Purpose& purpose = newcomer.said.purpose;
+  const ChannelId& purpose = newcomer.said.purpose;
   const int size = static_cast<int>(group.addresses.size());
   const bool may_dial = newcomer.said.rank > rank() && newcomer.said.rank < size;
   if (!may_dial || !IsForPeers(purpose) ||
@@ -177,11 +177,11 @@ Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) 
   return arrivals_.HasRoom() ? Greeting::kWelcome : Greeting::kNoRoom;
 }
 
-SecurityMode PeerNetwork::Loop::ProtectionFor(const Purpose& purpose) const {
-  return purpose.kind == Purpose::Kind::kData ? options_.data : options_.control;
+SecurityMode PeerNetwork::Loop::ProtectionFor(const ChannelId& purpose) const {
+  return purpose.kind == ChannelId::Kind::kData ? options_.data : options_.control;
 }
 
-Result<Channel> PeerNetwork::Loop::Connect(int peer, const Purpose& purpose, TimePoint deadline) {
+Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& purpose, TimePoint deadline) {
   const std::shared_ptr<const Group> group = this->group();
   const bool is_peer =
       peer >= 0 && peer != rank() && static_cast<std::size_t>(peer) < group->addresses.size();
@@ -195,7 +195,7 @@ Result<Channel> PeerNetwork::Loop::Connect(int peer, const Purpose& purpose, Tim
   return channel;
 }
 
-Status PeerNetwork::Loop::About(int peer, const Purpose& purpose, const Group& group,
+Status PeerNetwork::Loop::About(int peer, const ChannelId& purpose, const Group& group,
                                 const Status& cause) const {
   const std::string address = group.addresses[static_cast<std::size_t>(peer)].ToString();
   const bool named = cause.message().starts_with(address);
@@ -204,7 +204,7 @@ Status PeerNetwork::Loop::About(int peer, const Purpose& purpose, const Group& g
       .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
 }
 
-Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const Purpose& purpose,
+Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& purpose,
                                                 TimePoint deadline) {
   for (bool is_last = false; !is_last;) {
     const TimePoint until = std::min(deadline, Now() + kAskEvery);
@@ -223,7 +223,7 @@ Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const Purpose& purpose
                     address().ToString(), turned_away_));
 }
 
-Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const Purpose& purpose, const Group& group,
+Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& purpose, const Group& group,
                                             TimePoint deadline) {
   std::string why_not;
   TimePoint ask = Now() + kAskEvery;
@@ -241,7 +241,7 @@ Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const Purpose& purpose, co
   }
 }
 
-Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Purpose& purpose,
+Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const ChannelId& purpose,
                                                             const Group& group, TimePoint deadline,
                                                             std::string& why_not) {
   const auto not_now = [&why_not](std::string reason) {
@@ -321,7 +321,7 @@ void PeerNetwork::Begin(std::uint64_t generation, std::vector<SocketAddress> add
   loop_->Begin(generation, std::move(addresses));
 }
 
-Result<Channel> PeerNetwork::Connect(int peer, const Purpose& purpose, TimePoint deadline) {
+Result<Channel> PeerNetwork::Connect(int peer, const ChannelId& purpose, TimePoint deadline) {
   return loop_->Connect(peer, purpose, deadline);
 }
 

@@ -234,7 +234,7 @@ TEST(Mailbox, ReachesOtherHosts) {
     const int other = 1 - self.rank;
     Doorbell& bell = self.board->flags(0).doorbell;
     Mailbox box(self.rank, 2, RankMap());
-    box.Connect(other, std::make_unique<TcpStream>(self.Connect(Purpose::Kind::kData),
+    box.Connect(other, std::make_unique<TcpStream>(self.Connect(ChannelId::Kind::kData),
                                                        self.network, [&] { bell.Wake(); }));
     for (const std::size_t count : {4u, 2'000'000u}) {
       const std::vector<std::byte> sent = Sample(count, self.rank);

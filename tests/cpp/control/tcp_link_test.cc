@@ -9,7 +9,7 @@ namespace {
 
 TEST(TcpLink, FramesArriveInOrderAndWakeWhoSleeps) {
   OnTwoHosts([](const RankOfTwo& self) {
-    Channel channel = self.Connect(Purpose::Kind::kControl);
+    Channel channel = self.Connect(ChannelId::Kind::kControl);
     Doorbell& bell = self.board->flags(0).doorbell;
     TcpLink link(std::move(channel), 1 - self.rank, self.network, [&bell] { bell.Wake(); });
     constexpr std::size_t kFrames = 300;

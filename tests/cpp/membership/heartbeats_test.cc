@@ -17,7 +17,7 @@ class HeartbeatsOfTwo {
  public:
   HeartbeatsOfTwo(const RankOfTwo& self, Duration silence, std::barrier<>& connected)
       : board(self.board), network(self.network) {
-    auto channel = self.Connect(Purpose::Kind::kHeartbeat);
+    auto channel = self.Connect(ChannelId::Kind::kHeartbeat);
     connected.arrive_and_wait();  // who ends before is nobody's neighbour
     std::vector<Heartbeats::Neighbor> neighbours;
     neighbours.push_back({1 - self.rank, "the other", std::move(channel)});
@@ -75,7 +75,7 @@ TEST(Heartbeats, SilenceIsADeath) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
     if (self.rank == 1) {  // connected, but never says anything
-      Channel channel = self.Connect(Purpose::Kind::kHeartbeat);
+      Channel channel = self.Connect(ChannelId::Kind::kHeartbeat);
       connected.arrive_and_wait();
       std::byte word[sizeof(HeartbeatWord)];
       while (channel.Read(word)) YieldCore();

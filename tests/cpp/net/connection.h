@@ -44,7 +44,7 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
           .mine = {
               .rank = 3,
               .generation = 17,
-              .purpose = {.kind = Purpose::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
+              .purpose = {.kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
 }
 
 inline Handshake::Options ListenerOptions(SecurityMode security_mode) {

@@ -23,8 +23,8 @@ namespace {
 using std::chrono::milliseconds;
 using std::chrono::seconds;
 
-constexpr Purpose kControl{.kind = Purpose::Kind::kControl};
-constexpr Purpose kHeartbeat{.kind = Purpose::Kind::kHeartbeat};
+constexpr ChannelId kControl{.kind = ChannelId::Kind::kControl};
+constexpr ChannelId kHeartbeat{.kind = ChannelId::Kind::kHeartbeat};
 
 struct Protections {
   SecurityMode control;
@@ -92,10 +92,10 @@ void ExpectThatTheySpeak(Result<Channel>& channel, int self, int peer) {
 TEST_P(PeerNetworkTest, FourRanksConnectForEveryPurpose) {
   constexpr int kRanks = 4;
   Open(kRanks);
-  std::vector<Purpose> purposes{kControl, kHeartbeat, {Purpose::Kind::kControl, 0, 0, 3}};
+  std::vector<ChannelId> purposes{kControl, kHeartbeat, {ChannelId::Kind::kControl, 0, 0, 3}};
   for (std::uint8_t lane = 0; lane < 2; ++lane) {
     for (std::uint16_t stripe = 0; stripe < 2; ++stripe) {
-      purposes.push_back({Purpose::Kind::kData, lane, stripe, 0});
+      purposes.push_back({ChannelId::Kind::kData, lane, stripe, 0});
     }
   }
   OnThreads(kRanks, [&](int rank) {
@@ -104,13 +104,13 @@ TEST_P(PeerNetworkTest, FourRanksConnectForEveryPurpose) {
     // Each in an order of its own: what comes before it is asked for is kept.
     std::vector<Channel> channels;
     for (std::size_t i = 0; i < purposes.size(); ++i) {
-      const Purpose& purpose = purposes[(i + static_cast<std::size_t>(rank) * 2) % purposes.size()];
+      const ChannelId& purpose = purposes[(i + static_cast<std::size_t>(rank) * 2) % purposes.size()];
       for (int step = 1; step < kRanks; ++step) {
         const int peer = (rank + step) % kRanks;
         auto channel = network.Connect(peer, purpose, In(seconds(20)));
         ASSERT_TRUE(channel) << channel.error().ToString();
         EXPECT_EQ(channel->security_mode(),
-                  purpose.kind == Purpose::Kind::kData ? GetParam().data : GetParam().control);
+                  purpose.kind == ChannelId::Kind::kData ? GetParam().data : GetParam().control);
         Say(*channel, static_cast<char>('a' + rank));
         channels.push_back(std::move(*channel));
       }
@@ -129,7 +129,7 @@ TEST_P(PeerNetworkTest, ManyThreadsConnectAtOnce) {
   BeginAll();
   OnThreads(16, [&](int thread) {
     const int rank = thread % 2;
-    const Purpose purpose{Purpose::Kind::kData, static_cast<std::uint8_t>(thread / 2), 0, 0};
+    const ChannelId purpose{ChannelId::Kind::kData, static_cast<std::uint8_t>(thread / 2), 0, 0};
     for (int round = 0; round < 5; ++round) {
       auto channel = (*this)[rank].Connect(1 - rank, purpose, In(seconds(20)));
       ExpectThatTheySpeak(channel, rank, 1 - rank);

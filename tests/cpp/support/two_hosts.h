@@ -18,7 +18,7 @@ struct RankOfTwo {
   std::shared_ptr<Board> board;
   std::shared_ptr<PeerNetwork> network;
 
-  Channel Connect(Purpose::Kind kind) const {
+  Channel Connect(ChannelId::Kind kind) const {
     auto channel = network->Connect(1 - rank, {.kind = kind}, In(std::chrono::seconds(20)));
     if (!channel) throw std::runtime_error(channel.error().ToString());
     return std::move(*channel);

@@ -16,7 +16,7 @@ inline constexpr std::uint32_t kNetworkVersion = 4;
 inline constexpr Duration kHandshakePatience = std::chrono::seconds(2);
 
 // What a connection is for. Between two ranks there is at most one of a kind.
-struct Purpose {
+struct ChannelId {
   enum class Kind : std::uint8_t {
     kStore = 1,
     kControl = 2,
@@ -30,14 +30,14 @@ struct Purpose {
   std::uint16_t stripe = 0;      // kData: several sockets side by side
   std::int32_t process_set = 0;  // kControl, kData
 
-  friend auto operator<=>(const Purpose&, const Purpose&) = default;
+  friend auto operator<=>(const ChannelId&, const ChannelId&) = default;
 };
 
 // What both ends tell each other, protected by the key.
 struct PeerInfo {
   std::int32_t rank = -1;        // -1: not a rank (a launcher)
   std::uint64_t generation = 0;  // kStore: the round of the job
-  Purpose purpose;
+  ChannelId purpose;
 };
 
 // Owns the socket until it is a channel. The first bytes each way are a hello of a fixed size

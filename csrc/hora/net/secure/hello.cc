@@ -154,12 +154,12 @@ Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& encoded) {
   const PeerInfo introduction{
       .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
       .generation = LoadLittle<std::uint64_t>(bytes),
-      .purpose = {.kind = static_cast<Purpose::Kind>(kind),
+      .purpose = {.kind = static_cast<ChannelId::Kind>(kind),
                   .lane = std::to_integer<std::uint8_t>(bytes[19]),
                   .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
                   .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
-  const bool known = kind >= static_cast<std::uint8_t>(Purpose::Kind::kStore) &&
-                     kind <= static_cast<std::uint8_t>(Purpose::Kind::kParameters);
+  const bool known = kind >= static_cast<std::uint8_t>(ChannelId::Kind::kStore) &&
+                     kind <= static_cast<std::uint8_t>(ChannelId::Kind::kParameters);
   if (!known || introduction.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {
     return Fail(Error(StatusCode::kPeerFailed,
                       "introduces itself as rank {} for a purpose of kind {}, which is none",
