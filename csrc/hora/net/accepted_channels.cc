@@ -9,10 +9,10 @@ bool AcceptedChannels::HasRoom() {
   return channels_.size() < kMost;
 }
 
-void AcceptedChannels::Put(int peer, const ChannelId& purpose, Channel channel) {
+void AcceptedChannels::Put(int peer, const ChannelId& channel_id, Channel channel) {
   {
     const std::lock_guard lock(mutex_);
-    const Key key{peer, purpose};
+    const Key key{peer, channel_id};
     if (const auto earlier = channels_.find(key); earlier != channels_.end()) {
       descriptors_.Remove(earlier->second.fd());
       channels_.erase(earlier);
@@ -23,8 +23,8 @@ void AcceptedChannels::Put(int peer, const ChannelId& purpose, Channel channel) 
   arrived_.notify_all();
 }
 
-std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& purpose, TimePoint deadline) {
-  const Key key{peer, purpose};
+std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& channel_id, TimePoint deadline) {
+  const Key key{peer, channel_id};
   std::optional<Channel> channel;
   std::unique_lock lock(mutex_);
   arrived_.wait_until(lock, deadline, [&] {

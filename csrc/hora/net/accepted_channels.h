@@ -21,10 +21,10 @@ class AcceptedChannels {
 
   bool HasRoom();
   // Takes the place of an earlier one: its dialler has given up and tries again.
-  void Put(int peer, const ChannelId& purpose, Channel channel);
+  void Put(int peer, const ChannelId& channel_id, Channel channel);
   // Waits for it; nullopt at the deadline or after Close. One whose other end has gone meanwhile
   // does not count.
-  std::optional<Channel> Take(int peer, const ChannelId& purpose, TimePoint deadline);
+  std::optional<Channel> Take(int peer, const ChannelId& channel_id, TimePoint deadline);
   void Close();  // nobody waits any more
 
   void CloseInForkedChild() const noexcept { descriptors_.CloseAll(); }

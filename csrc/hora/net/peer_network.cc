@@ -22,9 +22,9 @@ constexpr Duration kLongestRedial = std::chrono::milliseconds(100);
 constexpr Duration kAskEvery = std::chrono::seconds(1);
 constexpr Duration kDialPatience = std::chrono::seconds(3);  // a lost packet is sent again by then
 
-std::string NameOf(const ChannelId& purpose) {
+std::string NameOf(const ChannelId& channel_id) {
   std::string name;
-  switch (purpose.kind) {
+  switch (channel_id.kind) {
     case ChannelId::Kind::kStore:
       name = "store";
       break;
@@ -35,19 +35,19 @@ std::string NameOf(const ChannelId& purpose) {
       name = "heartbeat";
       break;
     case ChannelId::Kind::kData:
-      name = fmt::format("data (lane {}, stripe {})", purpose.lane, purpose.stripe);
+      name = fmt::format("data (lane {}, stripe {})", channel_id.lane, channel_id.stripe);
       break;
     case ChannelId::Kind::kParameters:
       name = "parameters";
       break;
   }
-  if (purpose.process_set != 0) name += fmt::format(" (process set {})", purpose.process_set);
+  if (channel_id.process_set != 0) name += fmt::format(" (process set {})", channel_id.process_set);
   return name;
 }
 
-bool IsForPeers(const ChannelId& purpose) {
-  return purpose.kind == ChannelId::Kind::kControl || purpose.kind == ChannelId::Kind::kHeartbeat ||
-         purpose.kind == ChannelId::Kind::kData;
+bool IsForPeers(const ChannelId& channel_id) {
+  return channel_id.kind == ChannelId::Kind::kControl || channel_id.kind == ChannelId::Kind::kHeartbeat ||
+         channel_id.kind == ChannelId::Kind::kData;
 }
 
 // The listener's first byte; nullopt when it does not come.
@@ -158,7 +158,7 @@ void PeerNetwork::Loop::Welcome(Newcomer newcomer) {
   if (!taken || *taken != says.size()) return;
   const Result<bool> flushed = newcomer.channel.Flush();
   if (!flushed || !*flushed || greeting != Greeting::kWelcome) return;
-  arrivals_.Put(newcomer.said.rank, newcomer.said.purpose, std::move(newcomer.channel));
+  arrivals_.Put(newcomer.said.rank, newcomer.said.channel_id, std::move(newcomer.channel));
 }
 
 Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) {
@@ -167,49 +167,49 @@ Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) 
   if (theirs != newcomer.generation || theirs != group.generation || theirs == 0) {
     return Greeting::kOtherGeneration;
   }
-  const ChannelId& purpose = newcomer.said.purpose;
+  const ChannelId& channel_id = newcomer.said.channel_id;
   const int size = static_cast<int>(group.addresses.size());
   const bool may_dial = newcomer.said.rank > rank() && newcomer.said.rank < size;
-  if (!may_dial || !IsForPeers(purpose) ||
-      newcomer.channel.security_mode() != ProtectionFor(purpose)) {
+  if (!may_dial || !IsForPeers(channel_id) ||
+      newcomer.channel.security_mode() != ProtectionFor(channel_id)) {
     return Greeting::kUnknownPurpose;
   }
   return arrivals_.HasRoom() ? Greeting::kWelcome : Greeting::kNoRoom;
 }
 
-SecurityMode PeerNetwork::Loop::ProtectionFor(const ChannelId& purpose) const {
-  return purpose.kind == ChannelId::Kind::kData ? options_.data : options_.control;
+SecurityMode PeerNetwork::Loop::ProtectionFor(const ChannelId& channel_id) const {
+  return channel_id.kind == ChannelId::Kind::kData ? options_.data : options_.control;
 }
 
-Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& purpose, TimePoint deadline) {
+Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& channel_id, TimePoint deadline) {
   const std::shared_ptr<const Group> group = this->group();
   const bool is_peer =
       peer >= 0 && peer != rank() && static_cast<std::size_t>(peer) < group->addresses.size();
-  if (!is_peer || !IsForPeers(purpose)) {
+  if (!is_peer || !IsForPeers(channel_id)) {
     return Fail(Error(StatusCode::kInternal, "rank {} has no peer {} among {} ranks for {}", rank(),
-                      peer, group->addresses.size(), NameOf(purpose)));
+                      peer, group->addresses.size(), NameOf(channel_id)));
   }
-  Result<Channel> channel = peer > rank() ? AwaitArrival(peer, purpose, deadline)
-                                          : DialPeer(peer, purpose, *group, deadline);
-  if (!channel) return Fail(About(peer, purpose, *group, channel.error()));
+  Result<Channel> channel = peer > rank() ? AwaitArrival(peer, channel_id, deadline)
+                                          : DialPeer(peer, channel_id, *group, deadline);
+  if (!channel) return Fail(About(peer, channel_id, *group, channel.error()));
   return channel;
 }
 
-Status PeerNetwork::Loop::About(int peer, const ChannelId& purpose, const Group& group,
+Status PeerNetwork::Loop::About(int peer, const ChannelId& channel_id, const Group& group,
                                 const Status& cause) const {
   const std::string address = group.addresses[static_cast<std::size_t>(peer)].ToString();
   const bool named = cause.message().starts_with(address);
-  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(), NameOf(purpose), peer,
+  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(), NameOf(channel_id), peer,
                named ? "" : " at " + address, cause.message())
       .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
 }
 
-Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& purpose,
+Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& channel_id,
                                                 TimePoint deadline) {
   for (bool is_last = false; !is_last;) {
     const TimePoint until = std::min(deadline, Now() + kAskEvery);
     is_last = until == deadline;
-    std::optional<Channel> channel = arrivals_.Take(peer, purpose, until);
+    std::optional<Channel> channel = arrivals_.Take(peer, channel_id, until);
     if (channel) return std::move(*channel);
     if (thread_.stopping()) {
       return Fail(Status(StatusCode::kShutDown, "this process closes its network"));
@@ -223,12 +223,12 @@ Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& purpo
                     address().ToString(), turned_away_));
 }
 
-Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& purpose, const Group& group,
+Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& channel_id, const Group& group,
                                             TimePoint deadline) {
   std::string why_not;
   TimePoint ask = Now() + kAskEvery;
   for (Duration pause = kFirstRedial;; pause = std::min(2 * pause, kLongestRedial)) {
-    Result<std::optional<Channel>> channel = TryToDial(peer, purpose, group, deadline, why_not);
+    Result<std::optional<Channel>> channel = TryToDial(peer, channel_id, group, deadline, why_not);
     if (!channel) return Fail(std::move(channel.error()));
     if (channel->has_value()) return std::move(**channel);
     const TimePoint again = Now() + pause;
@@ -241,7 +241,7 @@ Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& purpose, 
   }
 }
 
-Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const ChannelId& purpose,
+Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const ChannelId& channel_id,
                                                             const Group& group, TimePoint deadline,
                                                             std::string& why_not) {
   const auto not_now = [&why_not](std::string reason) {
@@ -257,9 +257,9 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
   if (!socket) return Fail(std::move(socket.error()));
   const Handshake::Options options{
       .role = Handshake::Role::kDialer,
-      .security_mode = ProtectionFor(purpose),
+      .security_mode = ProtectionFor(channel_id),
       .credentials = options_.credentials,
-      .mine = {.rank = rank(), .generation = group.generation, .purpose = purpose}};
+      .mine = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
   const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakePatience);
   PeerInfo said;
   Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_ends, &said);
@@ -321,8 +321,8 @@ void PeerNetwork::Begin(std::uint64_t generation, std::vector<SocketAddress> add
   loop_->Begin(generation, std::move(addresses));
 }
 
-Result<Channel> PeerNetwork::Connect(int peer, const ChannelId& purpose, TimePoint deadline) {
-  return loop_->Connect(peer, purpose, deadline);
+Result<Channel> PeerNetwork::Connect(int peer, const ChannelId& channel_id, TimePoint deadline) {
+  return loop_->Connect(peer, channel_id, deadline);
 }
 
 void PeerNetwork::Watch(int fd, std::function<void()> ready) {

@@ -38,7 +38,7 @@ class PeerNetwork {
 
   // A channel to `peer`, which makes the same call: the higher rank dials. The error names the
   // peer, its address and the reason.
-  Result<Channel> Connect(int peer, const ChannelId& purpose, TimePoint deadline);
+  Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
 
   // Connect asks this about every second while it waits, and ends with the error that it gets; a
   // null function: no more. In the caller's thread; not while another one calls Connect.

@@ -38,7 +38,7 @@ class PeerNetwork::Loop {
   DescriptorWatches& watches() { return *watches_; }
 
   void Begin(std::uint64_t generation, std::vector<SocketAddress> addresses);
-  Result<Channel> Connect(int peer, const ChannelId& purpose, TimePoint deadline);
+  Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
   void SetAbortCheck(std::function<Status()> lost) { lost_ = std::move(lost); }
   void Tick(Duration period, std::function<void()> tick);
   void CloseInForkedChild() noexcept;
@@ -57,15 +57,15 @@ class PeerNetwork::Loop {
   Greeting Judge(const Newcomer& newcomer, const Group& group);
 
   // In the caller's.
-  Result<Channel> AwaitArrival(int peer, const ChannelId& purpose, TimePoint deadline);
-  Result<Channel> DialPeer(int peer, const ChannelId& purpose, const Group& group,
+  Result<Channel> AwaitArrival(int peer, const ChannelId& channel_id, TimePoint deadline);
+  Result<Channel> DialPeer(int peer, const ChannelId& channel_id, const Group& group,
                            TimePoint deadline);
   // nullopt: not now, for a reason that may pass.
-  Result<std::optional<Channel>> TryToDial(int peer, const ChannelId& purpose, const Group& group,
+  Result<std::optional<Channel>> TryToDial(int peer, const ChannelId& channel_id, const Group& group,
                                            TimePoint deadline, std::string& why_not);
   Status Lost() const { return lost_ == nullptr ? Status::Ok() : lost_(); }
-  SecurityMode ProtectionFor(const ChannelId& purpose) const;
-  Status About(int peer, const ChannelId& purpose, const Group& group, const Status& cause) const;
+  SecurityMode ProtectionFor(const ChannelId& channel_id) const;
+  Status About(int peer, const ChannelId& channel_id, const Group& group, const Status& cause) const;
   std::shared_ptr<const Group> group();
 
   const PeerNetworkOptions options_;

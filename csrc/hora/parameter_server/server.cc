@@ -45,7 +45,7 @@ void ParameterServer::Loop::Run() {
     WaitForEvents(ready);
     for (const MemberId id : ready) Serve(id);
     for (Newcomer& newcomer : reception_->Receive()) {
-      if (newcomer.said.purpose.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
+      if (newcomer.said.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
       const MemberId id = next_id_++;
       members_.emplace(
           id, Member{.stream = FrameStream(std::move(newcomer.channel), kMaxServerMessageBytes),

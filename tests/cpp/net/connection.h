@@ -44,13 +44,13 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
           .mine = {
               .rank = 3,
               .generation = 17,
-              .purpose = {.kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
+              .channel_id = {.kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
 }
 
 inline Handshake::Options ListenerOptions(SecurityMode security_mode) {
   Handshake::Options options = DialerOptions(security_mode);
   options.role = Handshake::Role::kListener;
-  options.mine = {.rank = 1, .generation = 17, .purpose = {}};
+  options.mine = {.rank = 1, .generation = 17, .channel_id = {}};
   return options;
 }
 

@@ -48,7 +48,7 @@ TEST(PeerInfo, IsReadAsItWasWritten) {
   ASSERT_TRUE(read);
   EXPECT_EQ(read->rank, said.rank);
   EXPECT_EQ(read->generation, said.generation);
-  EXPECT_EQ(read->purpose, said.purpose);
+  EXPECT_EQ(read->channel_id, said.channel_id);
   EXPECT_TRUE(DecodeIntroduction(EncodeIntroduction({.rank = -1})));
 }
 

@@ -104,13 +104,13 @@ TEST_P(PeerNetworkTest, FourRanksConnectForEveryPurpose) {
     // Each in an order of its own: what comes before it is asked for is kept.
     std::vector<Channel> channels;
     for (std::size_t i = 0; i < purposes.size(); ++i) {
-      const ChannelId& purpose = purposes[(i + static_cast<std::size_t>(rank) * 2) % purposes.size()];
+      const ChannelId& channel_id = purposes[(i + static_cast<std::size_t>(rank) * 2) % purposes.size()];
       for (int step = 1; step < kRanks; ++step) {
         const int peer = (rank + step) % kRanks;
-        auto channel = network.Connect(peer, purpose, In(seconds(20)));
+        auto channel = network.Connect(peer, channel_id, In(seconds(20)));
         ASSERT_TRUE(channel) << channel.error().ToString();
         EXPECT_EQ(channel->security_mode(),
-                  purpose.kind == ChannelId::Kind::kData ? GetParam().data : GetParam().control);
+                  channel_id.kind == ChannelId::Kind::kData ? GetParam().data : GetParam().control);
         Say(*channel, static_cast<char>('a' + rank));
         channels.push_back(std::move(*channel));
       }
@@ -129,9 +129,9 @@ TEST_P(PeerNetworkTest, ManyThreadsConnectAtOnce) {
   BeginAll();
   OnThreads(16, [&](int thread) {
     const int rank = thread % 2;
-    const ChannelId purpose{ChannelId::Kind::kData, static_cast<std::uint8_t>(thread / 2), 0, 0};
+    const ChannelId channel_id{ChannelId::Kind::kData, static_cast<std::uint8_t>(thread / 2), 0, 0};
     for (int round = 0; round < 5; ++round) {
-      auto channel = (*this)[rank].Connect(1 - rank, purpose, In(seconds(20)));
+      auto channel = (*this)[rank].Connect(1 - rank, channel_id, In(seconds(20)));
       ExpectThatTheySpeak(channel, rank, 1 - rank);
       if (rank == 1) {
         Say(*channel, 'x');
@@ -232,7 +232,7 @@ TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
   }
   const Handshake::Options other{.security_mode = GetParam().control,
                                  .credentials = SampleCredentials(9),
-                                 .mine = {.rank = 1, .generation = 5, .purpose = kControl}};
+                                 .mine = {.rank = 1, .generation = 5, .channel_id = kControl}};
   EXPECT_FALSE(Handshake::Run(*Dial(addresses_[0], In(seconds(20))), other, In(seconds(20))));
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(2, [&](int rank) {
@@ -248,7 +248,7 @@ TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {
   BeginAll();
   const Handshake::Options weaker{.security_mode = GetParam().data,
                                   .credentials = SampleCredentials(),
-                                  .mine = {.rank = 1, .generation = 5, .purpose = kControl}};
+                                  .mine = {.rank = 1, .generation = 5, .channel_id = kControl}};
   Result<Channel> channel =
       Handshake::Run(*Dial(addresses_[0], In(seconds(20))), weaker, In(seconds(20)));
   ASSERT_TRUE(channel) << channel.error().ToString();

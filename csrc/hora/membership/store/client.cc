@@ -49,7 +49,7 @@ class StoreClient final : public Store {
             .credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
             .mine = {.rank = rank,
                      .generation = JobRound::Of(credentials.job_id).number,
-                     .purpose = {}}} {}
+                     .channel_id = {}}} {}
 
   Status Connect(TimePoint deadline, bool patient);
 

@@ -98,7 +98,7 @@ TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
 }
 
 void StoreServer::Loop::Welcome(Newcomer newcomer) {
-  if (newcomer.said.purpose.kind != ChannelId::Kind::kStore) return;  // it has dialled a wrong port
+  if (newcomer.said.channel_id.kind != ChannelId::Kind::kStore) return;  // it has dialled a wrong port
   const MemberId id = next_id_++;
   descriptors_.Add(newcomer.channel.fd());
   members_.emplace(id,

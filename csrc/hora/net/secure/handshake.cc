@@ -60,8 +60,8 @@ class Handshake::State {
   Status HearProof();
   Result<Digest> ProofOf(Role role, const IntroductionBytes& introduction);
   Status MakeRecords();
-  Result<SecretKey> Derive(std::string_view purpose) const {
-    return DeriveKey(options_.credentials.key.bytes(), said_, purpose);
+  Result<SecretKey> Derive(std::string_view channel_id) const {
+    return DeriveKey(options_.credentials.key.bytes(), said_, channel_id);
   }
 
   UniqueFd socket_;
@@ -220,7 +220,7 @@ Result<Digest> Handshake::State::ProofOf(Role role, const IntroductionBytes& int
 }
 
 Status Handshake::State::SayProof() {
-  if (!dials()) options_.mine.purpose = peer_.purpose;
+  if (!dials()) options_.mine.channel_id = peer_.channel_id;
   const IntroductionBytes introduction = EncodeIntroduction(options_.mine);
   outbox_.Append(introduction);
   if (is_tls()) return Status::Ok();
@@ -247,7 +247,7 @@ Status Handshake::State::HearProof() {
   Result<PeerInfo> peer = DecodeIntroduction(introduction);
   if (!peer) return std::move(peer.error());
   peer_ = *peer;
-  if (dials() && peer_.purpose != options_.mine.purpose) {
+  if (dials() && peer_.channel_id != options_.mine.channel_id) {
     return Error(StatusCode::kPeerFailed, "answers for another purpose than it was asked for");
   }
   if (!dials()) {

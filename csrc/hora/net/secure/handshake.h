@@ -37,7 +37,7 @@ struct ChannelId {
 struct PeerInfo {
   std::int32_t rank = -1;        // -1: not a rank (a launcher)
   std::uint64_t generation = 0;  // kStore: the round of the job
-  ChannelId purpose;
+  ChannelId channel_id;
 };
 
 // Owns the socket until it is a channel. The first bytes each way are a hello of a fixed size

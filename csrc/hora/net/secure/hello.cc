@@ -141,10 +141,10 @@ IntroductionBytes EncodeIntroduction(const PeerInfo& introduction) {
   const std::span<std::byte> bytes(encoded);
   StoreLittle(bytes, introduction.generation);
   StoreLittle(bytes.subspan(8), introduction.rank);
-  StoreLittle(bytes.subspan(12), introduction.purpose.process_set);
-  StoreLittle(bytes.subspan(16), introduction.purpose.stripe);
-  bytes[18] = static_cast<std::byte>(introduction.purpose.kind);
-  bytes[19] = static_cast<std::byte>(introduction.purpose.lane);
+  StoreLittle(bytes.subspan(12), introduction.channel_id.process_set);
+  StoreLittle(bytes.subspan(16), introduction.channel_id.stripe);
+  bytes[18] = static_cast<std::byte>(introduction.channel_id.kind);
+  bytes[19] = static_cast<std::byte>(introduction.channel_id.lane);
   return encoded;
 }
 
@@ -154,7 +154,7 @@ Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& encoded) {
   const PeerInfo introduction{
       .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
       .generation = LoadLittle<std::uint64_t>(bytes),
-      .purpose = {.kind = static_cast<ChannelId::Kind>(kind),
+      .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
                   .lane = std::to_integer<std::uint8_t>(bytes[19]),
                   .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
                   .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
