@@ -44,7 +44,7 @@ std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpLis
   Handshake::Options options{.role = Handshake::Role::kDialer,
                              .security_mode = setup.security_mode,
                              .credentials = {.job_id = "bench"},
-                             .mine = {.rank = rank, .channel_id = {.kind = ChannelId::Kind::kData}}};
+                             .self = {.rank = rank, .channel_id = {.kind = ChannelId::Kind::kData}}};
   for (std::size_t peer = 0; peer < static_cast<std::size_t>(rank); ++peer) {
     UniqueFd socket = OrExit(Dial(addresses[peer], deadline));
     channels[peer] = OrExit(Handshake::Run(std::move(socket), options, deadline));

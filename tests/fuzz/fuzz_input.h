@@ -60,7 +60,7 @@ inline Handshake::Options OptionsOf(Handshake::Role role, SecurityMode security_
   return {.role = role,
           .security_mode = security_mode,
           .credentials = {.job_id = "fuzz", .key = JobKey(key)},
-          .mine = {.rank = role == Handshake::Role::kDialer ? 1 : 0}};
+          .self = {.rank = role == Handshake::Role::kDialer ? 1 : 0}};
 }
 
 // The ends of an authenticated connection: who dialled, and who listened.

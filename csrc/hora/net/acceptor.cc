@@ -164,7 +164,7 @@ bool Reception::BeginHandshake(Stranger& stranger) {
       .role = Handshake::Role::kListener,
       .security_mode = security_mode,
       .credentials = options_.credentials,
-      .mine = {.rank = options_.rank, .generation = stranger.generation, .channel_id = {}}};
+      .self = {.rank = options_.rank, .generation = stranger.generation, .channel_id = {}}};
   stranger.handshake = std::make_unique<Handshake>(std::move(stranger.socket), options);
   return true;
 }

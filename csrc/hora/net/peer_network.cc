@@ -259,7 +259,7 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
       .role = Handshake::Role::kDialer,
       .security_mode = ProtectionFor(channel_id),
       .credentials = options_.credentials,
-      .mine = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
+      .self = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
   const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakePatience);
   PeerInfo said;
   Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_ends, &said);

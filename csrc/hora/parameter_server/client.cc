@@ -177,7 +177,7 @@ Status ParameterClient::Conversation::Connect(Link& link) {
       .role = Handshake::Role::kDialer,
       .security_mode = options_.security_mode.value_or(DefaultSecurityMode(link.address)),
       .credentials = options_.credentials,
-      .mine = {
+      .self = {
           .rank = options_.rank, .generation = 0, .channel_id = {.kind = ChannelId::Kind::kParameters}}};
   const Duration timeout = link.lost_at ? options_.return_patience : kFirstHandshake;
   Result<Channel> channel = DialMember(dial, handshake, deadline, timeout);

@@ -80,7 +80,7 @@ Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentia
   Handshake member(UniqueFd(ends[0]), {.role = Handshake::Role::kDialer,
                                        .security_mode = security_mode,
                                        .credentials = credentials,
-                                       .mine = {}});
+                                       .self = {}});
   const auto listener = Dial(address, In(kPatience));
   EXPECT_TRUE(listener) << listener.error().ToString();
   if (!listener) return said;

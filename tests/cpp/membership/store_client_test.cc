@@ -33,7 +33,7 @@ std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStrea
                                   {.role = Handshake::Role::kListener,
                                    .security_mode = SecurityMode::kMac,
                                    .credentials = SampleCredentials(),
-                                   .mine = {}},
+                                   .self = {}},
                                   In(seconds(20)));
     ASSERT_TRUE(channel) << channel.error().ToString();
     StoreStream stream(std::move(*channel), kMaxStoreRequestBytes);

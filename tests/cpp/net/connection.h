@@ -41,7 +41,7 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
   return {.role = Handshake::Role::kDialer,
           .security_mode = security_mode,
           .credentials = TestJob(),
-          .mine = {
+          .self = {
               .rank = 3,
               .generation = 17,
               .channel_id = {.kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
@@ -50,7 +50,7 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
 inline Handshake::Options ListenerOptions(SecurityMode security_mode) {
   Handshake::Options options = DialerOptions(security_mode);
   options.role = Handshake::Role::kListener;
-  options.mine = {.rank = 1, .generation = 17, .channel_id = {}};
+  options.self = {.rank = 1, .generation = 17, .channel_id = {}};
   return options;
 }
 

@@ -114,9 +114,9 @@ TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   EXPECT_TRUE(dialer.is_member() && listener.is_member());
   EXPECT_EQ(listener.peer().rank, 3);
   EXPECT_EQ(listener.peer().generation, 17u);
-  EXPECT_EQ(listener.peer().channel_id, Dials().mine.channel_id);
+  EXPECT_EQ(listener.peer().channel_id, Dials().self.channel_id);
   EXPECT_EQ(dialer.peer().rank, 1);
-  EXPECT_EQ(dialer.peer().channel_id, Dials().mine.channel_id);
+  EXPECT_EQ(dialer.peer().channel_id, Dials().self.channel_id);
   Channel a = dialer.Take();
   Channel b = listener.Take();
   EXPECT_EQ(a.security_mode(), GetParam());

@@ -43,7 +43,7 @@ TEST(Hello, ShowsNoControlCharactersOfStrangers) {
 }
 
 TEST(PeerInfo, IsReadAsItWasWritten) {
-  const PeerInfo said = DialerOptions(SecurityMode::kTls).mine;
+  const PeerInfo said = DialerOptions(SecurityMode::kTls).self;
   const auto read = DecodeIntroduction(EncodeIntroduction(said));
   ASSERT_TRUE(read);
   EXPECT_EQ(read->rank, said.rank);

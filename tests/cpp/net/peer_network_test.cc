@@ -232,7 +232,7 @@ TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
   }
   const Handshake::Options other{.security_mode = GetParam().control,
                                  .credentials = SampleCredentials(9),
-                                 .mine = {.rank = 1, .generation = 5, .channel_id = kControl}};
+                                 .self = {.rank = 1, .generation = 5, .channel_id = kControl}};
   EXPECT_FALSE(Handshake::Run(*Dial(addresses_[0], In(seconds(20))), other, In(seconds(20))));
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(2, [&](int rank) {
@@ -248,7 +248,7 @@ TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {
   BeginAll();
   const Handshake::Options weaker{.security_mode = GetParam().data,
                                   .credentials = SampleCredentials(),
-                                  .mine = {.rank = 1, .generation = 5, .channel_id = kControl}};
+                                  .self = {.rank = 1, .generation = 5, .channel_id = kControl}};
   Result<Channel> channel =
       Handshake::Run(*Dial(addresses_[0], In(seconds(20))), weaker, In(seconds(20)));
   ASSERT_TRUE(channel) << channel.error().ToString();

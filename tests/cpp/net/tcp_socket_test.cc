@@ -151,13 +151,13 @@ TEST(TcpSocket, DialsNothingThatIsNowhere) {
 TEST(SocketIo, ToldOfAnEndAndNeverSignalled) {
   int ends[2];
   ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, ends), 0);
-  const UniqueFd mine(ends[0]);
+  const UniqueFd self(ends[0]);
   std::byte byte{7};
-  EXPECT_EQ(*ReceiveSome(mine.get(), std::span(&byte, 1)), 0u);
-  EXPECT_FALSE(AwaitSocket(mine.get(), POLLIN, In(std::chrono::milliseconds(1))));
+  EXPECT_EQ(*ReceiveSome(self.get(), std::span(&byte, 1)), 0u);
+  EXPECT_FALSE(AwaitSocket(self.get(), POLLIN, In(std::chrono::milliseconds(1))));
   close(ends[1]);
-  EXPECT_EQ(ReceiveSome(mine.get(), std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
-  EXPECT_EQ(SendSome(mine.get(), std::span<const std::byte>(&byte, 1)).error().code(),
+  EXPECT_EQ(ReceiveSome(self.get(), std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
+  EXPECT_EQ(SendSome(self.get(), std::span<const std::byte>(&byte, 1)).error().code(),
             StatusCode::kPeerFailed);
 }
 

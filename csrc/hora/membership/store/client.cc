@@ -47,7 +47,7 @@ class StoreClient final : public Store {
             .role = Handshake::Role::kDialer,
             .security_mode = security_mode,
             .credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
-            .mine = {.rank = rank,
+            .self = {.rank = rank,
                      .generation = JobRound::Of(credentials.job_id).number,
                      .channel_id = {}}} {}
 
@@ -92,7 +92,7 @@ Result<UniqueFd> StoreClient::DialPatiently(TimePoint deadline) {
   const bool still_waits = !socket && silent_until < deadline && Now() >= silent_until;
   if (!still_waits) return socket;
   has_warned_ = true;
-  const int rank = handshake_.mine.rank;
+  const int rank = handshake_.self.rank;
   Log(LogLevel::kWarning, rank,
       fmt::format("rank {} still waits for the job's store: {}; gives up in {:.0f} s. Check that "
                   "the launcher of the first host runs, and listens at this address "

@@ -220,8 +220,8 @@ Result<Digest> Handshake::State::ProofOf(Role role, const IntroductionBytes& int
 }
 
 Status Handshake::State::SayProof() {
-  if (!dials()) options_.mine.channel_id = peer_.channel_id;
-  const IntroductionBytes introduction = EncodeIntroduction(options_.mine);
+  if (!dials()) options_.self.channel_id = peer_.channel_id;
+  const IntroductionBytes introduction = EncodeIntroduction(options_.self);
   outbox_.Append(introduction);
   if (is_tls()) return Status::Ok();
   const Result<Digest> digest = ProofOf(options_.role, introduction);
@@ -247,7 +247,7 @@ Status Handshake::State::HearProof() {
   Result<PeerInfo> peer = DecodeIntroduction(introduction);
   if (!peer) return std::move(peer.error());
   peer_ = *peer;
-  if (dials() && peer_.channel_id != options_.mine.channel_id) {
+  if (dials() && peer_.channel_id != options_.self.channel_id) {
     return Error(StatusCode::kPeerFailed, "answers for another purpose than it was asked for");
   }
   if (!dials()) {

@@ -57,7 +57,7 @@ class Handshake {
     Role role = Role::kDialer;
     SecurityMode security_mode = SecurityMode::kTls;
     JobCredentials credentials;
-    PeerInfo mine;  // a listener's purpose is that of the dialler
+    PeerInfo self;  // a listener's purpose is that of the dialler
   };
 
   Handshake(UniqueFd socket, const Options& options);
