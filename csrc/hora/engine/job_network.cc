@@ -77,8 +77,8 @@ Status JobNetwork::ConnectGlobalSet() {
 // would be missed as a neighbour by those who still connect. `has`: the TextOf what all need alike.
 Status JobNetwork::Agree(const Status& mine, const std::string& has) {
   const std::string tells = mine.ok() ? kHas + has : kFails + mine.message();
-  const Result<Meeting> meeting =
-      group_.store->Meet(rank_, group_.layout.size(), tells, Now() + config_.start_timeout);
+  const Result<RendezvousResult> meeting =
+      group_.store->Rendezvous(rank_, group_.layout.size(), tells, Now() + config_.start_timeout);
   if (!mine.ok()) return mine;
   if (!meeting) return meeting.error();
   const std::string& first = meeting->told.front();

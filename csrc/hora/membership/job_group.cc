@@ -115,7 +115,7 @@ Status CheckCards(const std::vector<RankCard>& cards) {
   return Status::Ok();
 }
 
-Result<std::vector<RankCard>> ReadCards(const Meeting& meeting) {
+Result<std::vector<RankCard>> ReadCards(const RendezvousResult& meeting) {
   std::vector<RankCard> cards;
   for (std::size_t rank = 0; rank < meeting.told.size(); ++rank) {
     Result<RankCard> card = DecodeRankCard(meeting.told[rank]);
@@ -149,7 +149,7 @@ class Forming {
                                                 HostName(), status.message()));
       return Fail(std::move(status));
     }
-    if (Status status = Meet(); !status.ok()) return Fail(std::move(status));
+    if (Status status = Rendezvous(); !status.ok()) return Fail(std::move(status));
     if (Status status = FormHost(); !status.ok()) return Fail(std::move(status));
     return std::move(group_);
   }
@@ -176,7 +176,7 @@ class Forming {
     return Status::Ok();
   }
 
-  Status Meet() {
+  Status Rendezvous() {
     const bool says_protection = options_.data || MovesDataItself(options_.backend);
     const RankCard mine{.version = HORA_VERSION,
                         .local_rank = options_.local_rank,
@@ -187,8 +187,8 @@ class Forming {
                         .backend = options_.backend,
                         .data_plane = std::string(says_protection ? ToString(data_) : kUnset),
                         .tunables = options_.tunables};
-    const Result<Meeting> meeting =
-        group_.store->Meet(options_.rank, options_.size, Encode(mine), deadline_);
+    const Result<RendezvousResult> meeting =
+        group_.store->Rendezvous(options_.rank, options_.size, Encode(mine), deadline_);
     if (!meeting) return meeting.error();
     Result<std::vector<RankCard>> cards = ReadCards(*meeting);
     if (!cards) return cards.error();

@@ -21,7 +21,7 @@ inline constexpr std::string_view kProblemKey = "hora/problem";
 inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
 
 // Everybody who came to a meeting.
-struct Meeting {
+struct RendezvousResult {
   std::uint64_t generation = 0;   // larger than of any meeting before
   std::vector<std::string> told;  // by rank
 };
@@ -35,7 +35,7 @@ class Store {
   // Waits until all `size` ranks have come, each with what it tells the others; all see the same
   // meeting. Who leaves before it is complete (gives up, dies) does not count and may come again.
   // A rank that comes twice, or with another size, fails the meeting for all of them (kMismatch).
-  virtual Result<Meeting> Meet(int rank, int size, const std::string& tells,
+  virtual Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& tells,
                                TimePoint deadline) = 0;
 
   virtual Status Set(const std::string& key, const std::string& value) = 0;

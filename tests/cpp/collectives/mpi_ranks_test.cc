@@ -19,7 +19,7 @@ class FileStore final : public Store {
  public:
   explicit FileStore(std::filesystem::path folder) : folder_(std::move(folder)) {}
 
-  Result<Meeting> Meet(int, int, const std::string&, TimePoint) override {
+  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint) override {
     return Fail(Status(StatusCode::kInternal, "no meetings here"));
   }
 

@@ -42,7 +42,7 @@ TEST_F(NcclShareId, TheEndOfTheGroupEndsTheWait) {
 // Refuses everything.
 class NoStore final : public Store {
  public:
-  Result<Meeting> Meet(int, int, const std::string&, TimePoint) override { return Fail(Why()); }
+  Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint) override { return Fail(Why()); }
   Status Set(const std::string&, const std::string&) override { return Why(); }
   Result<std::string> Get(const std::string&, TimePoint) override { return Fail(Why()); }
   static Status Why() { return Status(StatusCode::kShutDown, "the store has ended"); }

@@ -57,7 +57,7 @@ TEST_P(StoreTest, FourRanksMeetAgainAndAgain) {
     std::uint64_t last = 0;
     for (int round = 0; round < 20; ++round) {
       const auto meeting =
-          store->Meet(rank, kRanks, fmt::format("{} in {}", rank, round), In(seconds(20)));
+          store->Rendezvous(rank, kRanks, fmt::format("{} in {}", rank, round), In(seconds(20)));
       ASSERT_TRUE(meeting) << meeting.error().ToString();
       EXPECT_GT(meeting->generation, last);
       last = meeting->generation;
@@ -76,7 +76,7 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
   std::uint64_t first = 0;
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Meet(rank, 4, "", In(seconds(20)));
+    const auto meeting = store->Rendezvous(rank, 4, "", In(seconds(20)));
     ASSERT_TRUE(meeting) << meeting.error().ToString();
     if (rank == 0) first = meeting->generation;
     EXPECT_TRUE(store->Set("key", "old").ok());
@@ -92,13 +92,13 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
   for (int again = 0; again < 2; ++again) {
     OnThreads(2, [&](int rank) {
       const auto store = job_.Connect(rank, 1);
-      const auto meeting = store->Meet(rank, 2, "", In(seconds(20)));
+      const auto meeting = store->Rendezvous(rank, 2, "", In(seconds(20)));
       ASSERT_TRUE(meeting) << meeting.error().ToString();
       EXPECT_GT(meeting->generation, first);
       EXPECT_FALSE(store->Get("key", In(milliseconds(30)))) << "nobody has set it in this round";
     });
     if (waits.joinable()) waits.join();
-    expect_refusal(straggler->Meet(3, 4, "", In(seconds(20))).error());
+    expect_refusal(straggler->Rendezvous(3, 4, "", In(seconds(20))).error());
     expect_refusal(straggler->Set("key", "old"));
   }
 }
@@ -115,7 +115,7 @@ TEST_P(StoreTest, AMemberWithAnotherProtectionEndsTheMeeting) {
     EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
   });
   const TimePoint soon = In(seconds(10));
-  const auto meeting = store->Meet(0, 2, "", In(seconds(60)));
+  const auto meeting = store->Rendezvous(0, 2, "", In(seconds(60)));
   ASSERT_FALSE(meeting);
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
   EXPECT_EQ(meeting.error().code(), StatusCode::kInvalidArgument);
@@ -136,7 +136,7 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
     EXPECT_TRUE(told.ok()) << told.ToString();
   });
   const TimePoint soon = In(seconds(10));
-  const auto meeting = store->Meet(0, 2, "", In(seconds(60)));
+  const auto meeting = store->Rendezvous(0, 2, "", In(seconds(60)));
   ASSERT_FALSE(meeting);
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
   EXPECT_EQ(meeting.error().code(), StatusCode::kInvalidArgument);
@@ -149,7 +149,7 @@ TEST_P(StoreTest, ManyRanksComeAtOnce) {
   OnThreads(kRanks, [&](int rank) {
     const auto store = job_.Connect(rank);
     ASSERT_NE(store, nullptr);
-    const auto meeting = store->Meet(rank, kRanks, std::to_string(rank), In(seconds(60)));
+    const auto meeting = store->Rendezvous(rank, kRanks, std::to_string(rank), In(seconds(60)));
     ASSERT_TRUE(meeting) << meeting.error().ToString();
     EXPECT_EQ(meeting->told.back(), "63");
   });
@@ -181,7 +181,7 @@ TEST_P(StoreTest, RefusesWhatIsTooLarge) {
   EXPECT_EQ(store->Set("k", std::string(kMaxStoreValueBytes + 1, 'v')).code(),
             StatusCode::kInvalidArgument);
   EXPECT_EQ(
-      store->Meet(0, 1, std::string(kMaxStoreValueBytes + 1, 't'), In(seconds(1))).error().code(),
+      store->Rendezvous(0, 1, std::string(kMaxStoreValueBytes + 1, 't'), In(seconds(1))).error().code(),
       StatusCode::kInvalidArgument);
   EXPECT_TRUE(store->Set(std::string(kMaxStoreKeyBytes, 'k'), "").ok());
 }
@@ -204,7 +204,7 @@ TEST_P(StoreTest, NamesTheRankThatIsMissing) {
     const auto store = job_.Connect(rank);
     there.arrive_and_wait();
     // Rank 0 has the least patience; by then the others wait, too.
-    const auto meeting = store->Meet(rank, 4, "", In(milliseconds(rank == 0 ? 1500 : 2000)));
+    const auto meeting = store->Rendezvous(rank, 4, "", In(milliseconds(rank == 0 ? 1500 : 2000)));
     ASSERT_FALSE(meeting);
     EXPECT_EQ(meeting.error().code(), StatusCode::kTimeout);
     EXPECT_NE(meeting.error().message().find("missing 2"), std::string::npos)
@@ -223,11 +223,11 @@ TEST_P(StoreTest, TheDeadlineOfAGetNamesTheKey) {
 
 TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
   const auto first = job_.Connect(0);
-  EXPECT_FALSE(first->Meet(0, 2, "early", In(milliseconds(30))));
-  { job_.Connect(1)->Meet(1, 2, "gone", In(milliseconds(30))).value_or(Meeting{}); }
+  EXPECT_FALSE(first->Rendezvous(0, 2, "early", In(milliseconds(30))));
+  { job_.Connect(1)->Rendezvous(1, 2, "gone", In(milliseconds(30))).value_or(RendezvousResult{}); }
   OnThreads(2, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Meet(rank, 2, fmt::format("late {}", rank), In(seconds(20)));
+    const auto meeting = store->Rendezvous(rank, 2, fmt::format("late {}", rank), In(seconds(20)));
     ASSERT_TRUE(meeting) << meeting.error().ToString();
     EXPECT_EQ(meeting->told, (std::vector<std::string>{"late 0", "late 1"}));
   });
@@ -236,7 +236,7 @@ TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
 TEST_P(StoreTest, ARankTwiceFailsForAllWithBothAddresses) {
   OnThreads(2, [&](int) {
     const auto store = job_.Connect(1);
-    const auto meeting = store->Meet(1, 2, "", In(seconds(20)));
+    const auto meeting = store->Rendezvous(1, 2, "", In(seconds(20)));
     ASSERT_FALSE(meeting);
     EXPECT_EQ(meeting.error().code(), StatusCode::kMismatch);
     EXPECT_NE(meeting.error().message().find("claimed by two processes: one at 127.0.0.1:"),
@@ -244,7 +244,7 @@ TEST_P(StoreTest, ARankTwiceFailsForAllWithBothAddresses) {
         << meeting.error().message();
   });
   // Also for who comes late.
-  const auto meeting = job_.Connect(0)->Meet(0, 2, "", In(seconds(20)));
+  const auto meeting = job_.Connect(0)->Rendezvous(0, 2, "", In(seconds(20)));
   ASSERT_FALSE(meeting);
   EXPECT_EQ(meeting.error().code(), StatusCode::kMismatch);
 }
@@ -261,7 +261,7 @@ TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Meet(rank, 4, "", In(seconds(20)));
+    const auto meeting = store->Rendezvous(rank, 4, "", In(seconds(20)));
     EXPECT_TRUE(meeting) << meeting.error().ToString();
   });
   // Without waiting for the strangers' patience to end.
@@ -278,7 +278,7 @@ TEST_P(StoreTest, AMemberThatBreaksTheProtocolIsDroppedAlone) {
   ASSERT_TRUE(channel->Write(length));
   EXPECT_TRUE(*channel->Flush());
   EXPECT_TRUE(AwaitEnd(channel->fd()));
-  EXPECT_TRUE(job_.Connect(0)->Meet(0, 1, "", In(seconds(20))));
+  EXPECT_TRUE(job_.Connect(0)->Rendezvous(0, 1, "", In(seconds(20))));
 }
 
 TEST_P(StoreTest, AnotherKeyIsRefusedSoon) {
@@ -297,8 +297,8 @@ TEST_P(StoreTest, WhoWaitsIsToldThatTheStoreHasGone) {
       const auto store = job_.Connect(rank);
       there.count_down();
       const auto meeting =
-          rank < 2 ? store->Meet(rank, 4, "", In(seconds(60)))
-                   : store->Get("never", In(seconds(60))).map([](auto&&) { return Meeting{}; });
+          rank < 2 ? store->Rendezvous(rank, 4, "", In(seconds(60)))
+                   : store->Get("never", In(seconds(60))).map([](auto&&) { return RendezvousResult{}; });
       ASSERT_FALSE(meeting);
       EXPECT_EQ(meeting.error().code(), StatusCode::kPeerFailed);
       EXPECT_NE(meeting.error().message().find(job_.address().ToString()), std::string::npos)

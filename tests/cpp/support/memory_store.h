@@ -15,7 +15,7 @@ namespace hora {
 // A Store in this process's memory. Any thread.
 class MemoryStore final : public Store {
  public:
-  Result<Meeting> Meet(int rank, int size, const std::string& tells, TimePoint deadline) override {
+  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& tells, TimePoint deadline) override {
     std::unique_lock lock(mutex_);
     if (told_.empty()) {
       size_ = size;
@@ -68,7 +68,7 @@ class MemoryStore final : public Store {
   int size_ = 0;
   std::uint64_t round_ = 0;  // of meetings that ended
   bool disagreed_ = false;   // the last of them
-  Meeting last_;
+  RendezvousResult last_;
 };
 
 }  // namespace hora

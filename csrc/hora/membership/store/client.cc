@@ -53,7 +53,7 @@ class StoreClient final : public Store {
 
   Status Connect(TimePoint deadline, bool patient);
 
-  Result<Meeting> Meet(int rank, int size, const std::string& tells, TimePoint deadline) override;
+  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& tells, TimePoint deadline) override;
   Status Set(const std::string& key, const std::string& value) override;
   Result<std::string> Get(const std::string& key, TimePoint deadline) override;
 
@@ -102,7 +102,7 @@ Result<UniqueFd> StoreClient::DialPatiently(TimePoint deadline) {
   return Dial(address_, deadline);
 }
 
-Result<Meeting> StoreClient::Meet(int rank, int size, const std::string& tells,
+Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& tells,
                                   TimePoint deadline) {
   if (rank < 0 || rank >= size || tells.size() > kMaxStoreValueBytes) {
     return Fail(Error(StatusCode::kInvalidArgument,
@@ -119,7 +119,7 @@ Result<Meeting> StoreClient::Meet(int rank, int size, const std::string& tells,
     return Fail(About(
         Error(StatusCode::kInternal, "it tells of {} ranks, not {}", answer->told.size(), size)));
   }
-  return Meeting{answer->generation, std::move(answer->told)};
+  return RendezvousResult{answer->generation, std::move(answer->told)};
 }
 
 Status StoreClient::Set(const std::string& key, const std::string& value) {
