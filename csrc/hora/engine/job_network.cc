@@ -18,8 +18,8 @@ constexpr char kHas = '=', kFails = '!';
 std::string TextOf(const Plugin& plugin) {
   return plugin.path.filename().string() + '\n' + plugin.description;
 }
-std::string_view FamilyOf(std::string_view told) { return told.substr(0, told.find('\n')); }
-std::string_view LibraryOf(std::string_view told) { return told.substr(told.find('\n') + 1); }
+std::string_view FamilyOf(std::string_view payloads) { return payloads.substr(0, payloads.find('\n')); }
+std::string_view LibraryOf(std::string_view payloads) { return payloads.substr(payloads.find('\n') + 1); }
 
 }  // namespace
 
@@ -43,9 +43,9 @@ Status JobNetwork::ConnectAll() {
   bool is_told = false;
   group_.network->SetAbortCheck([&] {
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    const Result<std::string> told = group_.store->Get(FailureKey(), Now());
-    is_told = told.has_value();
-    return is_told ? Status(StatusCode::kPeerFailed, *told) : Status::Ok();
+    const Result<std::string> payloads = group_.store->Get(FailureKey(), Now());
+    is_told = payloads.has_value();
+    return is_told ? Status(StatusCode::kPeerFailed, *payloads) : Status::Ok();
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
@@ -81,22 +81,22 @@ Status JobNetwork::Agree(const Status& mine, const std::string& has) {
       group_.store->Rendezvous(rank_, group_.layout.size(), tells, Now() + config_.start_timeout);
   if (!mine.ok()) return mine;
   if (!meeting) return meeting.error();
-  const std::string& first = meeting->told.front();
-  for (std::size_t rank = 0; rank < meeting->told.size(); ++rank) {
-    const std::string& told = meeting->told[rank];
+  const std::string& first = meeting->payloads.front();
+  for (std::size_t rank = 0; rank < meeting->payloads.size(); ++rank) {
+    const std::string& payloads = meeting->payloads[rank];
     const std::string& host =
         group_.host_names[static_cast<std::size_t>(group_.layout.host_of(static_cast<int>(rank)))];
-    if (told.starts_with(kFails)) {
+    if (payloads.starts_with(kFails)) {
       return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
-                   told.substr(1))
+                   payloads.substr(1))
           .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(static_cast<int>(rank)));
     }
-    if (FamilyOf(told) != FamilyOf(first)) {
+    if (FamilyOf(payloads) != FamilyOf(first)) {
       return Error(
           StatusCode::kMismatch,
           "rank {} on {} works with {}, and rank 0 with {}: all ranks need the same library "
           "(look at HORA_MPI, and at what is installed there)",
-          rank, host, LibraryOf(told), LibraryOf(first));
+          rank, host, LibraryOf(payloads), LibraryOf(first));
     }
   }
   return Status::Ok();

@@ -23,7 +23,7 @@ inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
 // Everybody who came to a meeting.
 struct RendezvousResult {
   std::uint64_t generation = 0;   // larger than of any meeting before
-  std::vector<std::string> told;  // by rank
+  std::vector<std::string> payloads;  // by rank
 };
 
 // Blocks at most until the deadline, and a second more for a store that does not answer; kTimeout

@@ -59,7 +59,7 @@ TEST_F(RendezvousStateTest, WhoLeavesDoesNotCountAndMayComeAgain) {
   EXPECT_FALSE(Come(0, 2));
   gathering_.Leave(MemberOf(0));
   EXPECT_FALSE(Come(1, 2));
-  EXPECT_EQ(Met(Come(0, 2)).told.size(), 2u);
+  EXPECT_EQ(Met(Come(0, 2)).payloads.size(), 2u);
 }
 
 TEST_F(RendezvousStateTest, TheSameClientTakesItsOwnPlace) {
@@ -144,21 +144,21 @@ TEST_F(RendezvousStateTest, SaysWhenAMissingRankNeverCame) {
 TEST_F(RendezvousStateTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
   EXPECT_FALSE(Come(0, 3));
   const Status misfit(StatusCode::kInvalidArgument, "another version");
-  const auto told = gathering_.Refuse(misfit, now_);
-  EXPECT_EQ(Refused(told).message(), "another version");
-  EXPECT_EQ(told.members, std::vector<std::uint64_t>{MemberOf(0)});
+  const auto payloads = gathering_.Refuse(misfit, now_);
+  EXPECT_EQ(Refused(payloads).message(), "another version");
+  EXPECT_EQ(payloads.members, std::vector<std::uint64_t>{MemberOf(0)});
   EXPECT_TRUE(gathering_.Refuse(misfit, now_).members.empty());  // another rank of that host
   now_ += seconds(1);
   EXPECT_EQ(Refused(Come(1, 3)).message(), "another version");
   EXPECT_FALSE(Come(0, 3)) << "it has been told, and tries again";
   EXPECT_FALSE(Come(1, 3));
-  EXPECT_EQ(Met(Come(2, 3)).told.size(), 3u);
+  EXPECT_EQ(Met(Come(2, 3)).payloads.size(), 3u);
 }
 
 TEST_F(RendezvousStateTest, ARefusalPasses) {
   EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
   now_ += seconds(6);
-  EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
+  EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
 }
 
 TEST_F(RendezvousStateTest, WhatAMemberSaysIsRememberedForLonger) {
@@ -172,14 +172,14 @@ TEST_F(RendezvousStateTest, WhatAMemberSaysIsRememberedForLonger) {
 
 // What a stranger has recorded must not end a job that runs.
 TEST_F(RendezvousStateTest, NobodyIsRefusedAfterTheFirstMeeting) {
-  EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
+  EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
   EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
-  EXPECT_EQ(Met(Come(1, 2)).told.size(), 2u);
+  EXPECT_EQ(Met(Come(1, 2)).payloads.size(), 2u);
 }
 
 TEST_F(RendezvousStateTest, AMemberEndsTheWaitForOneThatIsGoneAfterTheFirstMeeting) {
-  EXPECT_EQ(Met(Come(0, 1)).told.size(), 1u);
+  EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
   const Status gone(StatusCode::kInvalidArgument, "rank 1 is gone");
   EXPECT_EQ(gathering_.Report(1, gone, now_).members.size(), 1u);

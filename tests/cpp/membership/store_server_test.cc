@@ -62,7 +62,7 @@ TEST_P(StoreTest, FourRanksMeetAgainAndAgain) {
       EXPECT_GT(meeting->generation, last);
       last = meeting->generation;
       for (int other = 0; other < kRanks; ++other) {
-        EXPECT_EQ(meeting->told[static_cast<std::size_t>(other)],
+        EXPECT_EQ(meeting->payloads[static_cast<std::size_t>(other)],
                   fmt::format("{} in {}", other, round));
       }
       const std::lock_guard lock(mutex);
@@ -129,11 +129,11 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread messenger([&] {
-    const Status told = PublishErrorToStore(
+    const Status payloads = PublishErrorToStore(
         job_.address(), 1, SampleCredentials(), GetParam(),
         Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
         In(seconds(20)));
-    EXPECT_TRUE(told.ok()) << told.ToString();
+    EXPECT_TRUE(payloads.ok()) << payloads.ToString();
   });
   const TimePoint soon = In(seconds(10));
   const auto meeting = store->Rendezvous(0, 2, "", In(seconds(60)));
@@ -151,7 +151,7 @@ TEST_P(StoreTest, ManyRanksComeAtOnce) {
     ASSERT_NE(store, nullptr);
     const auto meeting = store->Rendezvous(rank, kRanks, std::to_string(rank), In(seconds(60)));
     ASSERT_TRUE(meeting) << meeting.error().ToString();
-    EXPECT_EQ(meeting->told.back(), "63");
+    EXPECT_EQ(meeting->payloads.back(), "63");
   });
 }
 
@@ -229,7 +229,7 @@ TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
     const auto store = job_.Connect(rank);
     const auto meeting = store->Rendezvous(rank, 2, fmt::format("late {}", rank), In(seconds(20)));
     ASSERT_TRUE(meeting) << meeting.error().ToString();
-    EXPECT_EQ(meeting->told, (std::vector<std::string>{"late 0", "late 1"}));
+    EXPECT_EQ(meeting->payloads, (std::vector<std::string>{"late 0", "late 1"}));
   });
 }
 

@@ -29,8 +29,8 @@ class MemoryStore final : public Store {
       changed_.notify_all();
     } else if (told_.size() == static_cast<std::size_t>(size)) {
       last_.generation += 1;
-      last_.told.clear();
-      for (auto& [of, text] : told_) last_.told.push_back(std::move(text));
+      last_.payloads.clear();
+      for (auto& [of, text] : told_) last_.payloads.push_back(std::move(text));
       told_.clear();
       ++round_;
       changed_.notify_all();

@@ -115,11 +115,11 @@ Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::
         return MeetRequest{rank, size, client_, timeout_ms, tells};
       });
   if (!answer) return Fail(std::move(answer.error()));
-  if (answer->told.size() != static_cast<std::size_t>(size)) {
+  if (answer->payloads.size() != static_cast<std::size_t>(size)) {
     return Fail(About(
-        Error(StatusCode::kInternal, "it tells of {} ranks, not {}", answer->told.size(), size)));
+        Error(StatusCode::kInternal, "it tells of {} ranks, not {}", answer->payloads.size(), size)));
   }
-  return RendezvousResult{answer->generation, std::move(answer->told)};
+  return RendezvousResult{answer->generation, std::move(answer->payloads)};
 }
 
 Status StoreClient::Set(const std::string& key, const std::string& value) {

@@ -40,14 +40,14 @@ struct BodyWriter {
             membership::store::CreateGetRequest(to, key, from.timeout_ms).Union()};
   }
   Written operator()(const MeetAnswer& from) const {
-    std::vector<flatbuffers::Offset<flatbuffers::String>> told;
-    told.reserve(from.told.size());
-    for (const std::string& words : from.told) {
+    std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
+    payloads.reserve(from.payloads.size());
+    for (const std::string& words : from.payloads) {
       // It is refused below, and the builder cannot grow further.
       if (to.GetSize() > kMaxStoreAnswerBytes) break;
-      told.push_back(to.CreateString(words));
+      payloads.push_back(to.CreateString(words));
     }
-    const auto all = to.CreateVector(told);
+    const auto all = to.CreateVector(payloads);
     return {membership::store::Body::MeetAnswer,
             membership::store::CreateMeetAnswer(to, from.generation, all).Union()};
   }
@@ -95,11 +95,11 @@ class Reader {
     return GetRequest{Text(*from.key()), from.timeout_ms()};
   }
   StoreMessage Read(const membership::store::MeetAnswer& from) {
-    MeetAnswer to{.generation = from.generation(), .told = {}};
-    to.told.reserve(from.told()->size());
-    for (const flatbuffers::String* words : *from.told()) {
+    MeetAnswer to{.generation = from.generation(), .payloads = {}};
+    to.payloads.reserve(from.payloads()->size());
+    for (const flatbuffers::String* words : *from.payloads()) {
       if (!status_.ok()) break;
-      to.told.push_back(Text(*words));
+      to.payloads.push_back(Text(*words));
     }
     return to;
   }

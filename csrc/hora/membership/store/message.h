@@ -46,7 +46,7 @@ struct GetRequest {
 // From the store to a rank: the answer of the same name, or a refusal.
 struct MeetAnswer {
   std::uint64_t generation = 0;
-  std::vector<std::string> told;  // by rank
+  std::vector<std::string> payloads;  // by rank
 
   friend bool operator==(const MeetAnswer&, const MeetAnswer&) = default;
 };
