@@ -268,7 +268,7 @@ Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::
 void Engine::FailAll(const Status& cause) {
   board_->Abort(topology_.rank, cause);
   for (const auto& set : Sets()) set->Abort(cause);
-  if (network_ != nullptr) network_->Tell();
+  if (network_ != nullptr) network_->BroadcastAbort();
 }
 
 void Engine::Abort(const Status& cause) { FailAll(cause); }

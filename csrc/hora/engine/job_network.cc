@@ -176,8 +176,8 @@ Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, cons
   return std::shared_ptr<SetNetwork>(std::move(*network));
 }
 
-void JobNetwork::Tell() {
-  if (heartbeats_ != nullptr) heartbeats_->Tell();
+void JobNetwork::BroadcastAbort() {
+  if (heartbeats_ != nullptr) heartbeats_->BroadcastAbort();
 }
 
 void JobNetwork::SendShutdown() {

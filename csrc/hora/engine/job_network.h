@@ -38,7 +38,7 @@ class JobNetwork {
   Result<std::shared_ptr<SetNetwork>> Connect(int set, int place, const RankMap& names,
                                               const HostLayout& layout) const;
 
-  void Tell();        // the other hosts, why this one's board is aborted
+  void BroadcastAbort();        // the other hosts, why this one's board is aborted
   void SendShutdown();  // the engine has left
 
   // In the child of a fork; async-signal-safe.

@@ -40,7 +40,7 @@ TEST(Heartbeats, AnAbortTravelsWithItsCauseAndOrigin) {
     HeartbeatsOfTwo two(self, seconds(60), connected);
     if (self.rank == 1) {
       two.board->Abort(7, Status(StatusCode::kStalled, "rank 7 sleeps"));
-      two.beats->Tell();
+      two.beats->BroadcastAbort();
     }
     EXPECT_EQ(two.AwaitAbort(), Status(StatusCode::kStalled, "rank 7 sleeps"));
     EXPECT_EQ(two.board->abort_origin(), 7);

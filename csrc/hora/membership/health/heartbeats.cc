@@ -44,7 +44,7 @@ Heartbeats::~Heartbeats() {
 
 void Heartbeats::Beat() {
   const TimePoint now = Now();
-  if (board_->aborted()) Tell();
+  if (board_->aborted()) BroadcastAbort();
   for (const auto& each : connections_) {
     if (each->over) continue;
     if (now - each->heard > silence_) {
@@ -99,7 +99,7 @@ bool Heartbeats::Hear(Connection& connection, const HeartbeatWord& word) {
   }
   if (word.kind == HeartbeatWord::Kind::kAbort) {
     board_->Abort(word.origin, word.cause());
-    Tell();
+    BroadcastAbort();
   }
   return word.kind != HeartbeatWord::Kind::kGoodbye;
 }
@@ -112,10 +112,10 @@ void Heartbeats::Lose(Connection& connection, const std::string& how) {
                                 "rank {}, which speaks for host {}, {}. Look at that host and at "
                                 "the network to it",
                                 who.rank, who.host, how));
-  Tell();
+  BroadcastAbort();
 }
 
-void Heartbeats::Tell() {
+void Heartbeats::BroadcastAbort() {
   const HeartbeatWord word = HeartbeatWord::Abort(board_->abort_origin(), board_->abort_status());
   const std::lock_guard lock(mutex_);
   if (std::exchange(told_, true)) return;

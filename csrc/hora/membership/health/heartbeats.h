@@ -37,7 +37,7 @@ class Heartbeats {
   ~Heartbeats();
 
   // The board is aborted: the other hosts shall know. Does nothing after the first time.
-  void Tell();
+  void BroadcastAbort();
   // The end of the connections that comes next is intended.
   void SendShutdown();
 
