@@ -106,9 +106,9 @@ class PyParameterClient {
     for (const SharedTensor& tensor : tensors) updates.push_back(tensor.updates);
     return updates;
   }
-  void Rest() {
+  void Pause() {
     const WithoutGil release;
-    client_.Rest();
+    client_.Pause();
   }
   std::uint64_t staleness() const { return client_.staleness(); }
 
@@ -187,7 +187,7 @@ void BindParameterServer(py::module_& module) {
       .def("exchange", &PyParameterClient::Exchange, py::arg("step"), py::arg("weight"),
            py::arg("tensors"), py::arg("codecs") = std::vector<py::object>())
       .def("read", &PyParameterClient::Read, py::arg("tensors"))
-      .def("rest", &PyParameterClient::Rest)
+      .def("rest", &PyParameterClient::Pause)
       .def_property_readonly("staleness", &PyParameterClient::staleness);
 }
 

@@ -46,7 +46,7 @@ class ParameterClient::Conversation {
   }
 
   Status Hold(const PushMessage* push, std::span<SharedTensor> tensors);
-  void Rest();
+  void Pause();
   std::uint64_t staleness() const { return staleness_; }
 
  private:
@@ -321,7 +321,7 @@ Status ParameterClient::Conversation::Wait() {
   return count > 0 ? Status::Ok() : options_.interrupted();
 }
 
-void ParameterClient::Conversation::Rest() {
+void ParameterClient::Conversation::Pause() {
   const TimePoint deadline = Now() + kRestPatience;
   for (Link& link : links_) {
     if (!link.stream) continue;
@@ -353,7 +353,7 @@ Status ParameterClient::Read(std::span<SharedTensor> tensors) {
   return conversation_->Hold(nullptr, tensors);
 }
 
-void ParameterClient::Rest() { conversation_->Rest(); }
+void ParameterClient::Pause() { conversation_->Pause(); }
 
 std::uint64_t ParameterClient::staleness() const { return conversation_->staleness(); }
 

@@ -53,7 +53,7 @@ class ParameterClient {
   // Gets values, moments and their updates as they are now.
   Status Read(std::span<SharedTensor> tensors);
   // Until the next Exchange no worker waits for this one.
-  void Rest();
+  void Pause();
 
   // The most steps that it has been ahead of what the values have of the slowest worker.
   std::uint64_t staleness() const;

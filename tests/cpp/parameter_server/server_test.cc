@@ -213,10 +213,10 @@ TEST(ParameterServer, WhoRestsOrLeavesIsNotAwaited) {
   OnThreads(3, [&](int worker) {
     const auto client = job.Connect(static_cast<std::uint32_t>(worker));
     exchange(*client, 0);
-    if (worker == 1) client->Rest();
+    if (worker == 1) client->Pause();
     if (worker == 0) {
       exchange(*client, 1);  // the last one has left without a word
-      client->Rest();
+      client->Pause();
     }
     if (worker == 1) exchange(*client, 2);
   });
