@@ -26,9 +26,9 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
     fuzz::Require(believed ? believed->job_id == "fuzz" : !believed.error().message().empty());
   }
 
-  IntroductionBytes introduction{};
-  std::copy_n(input.rest().begin(), std::min(size, introduction.size()), introduction.begin());
-  const Result<PeerInfo> decoded = DecodeIntroduction(introduction);
-  fuzz::Require(!decoded || EncodeIntroduction(*decoded) == introduction);
+  PeerInfoBytes peer_info{};
+  std::copy_n(input.rest().begin(), std::min(size, peer_info.size()), peer_info.begin());
+  const Result<PeerInfo> decoded = DecodePeerInfo(peer_info);
+  fuzz::Require(!decoded || EncodePeerInfo(*decoded) == peer_info);
   return 0;
 }

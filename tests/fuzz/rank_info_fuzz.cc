@@ -4,10 +4,10 @@
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
-  const auto card = DecodeRankCard({reinterpret_cast<const char*>(data), size});
-  if (!card) return 0;
-  fuzz::Require(0 <= card->local_rank && card->local_rank < card->local_size);
-  const auto again = DecodeRankCard(Encode(*card));
-  fuzz::Require(again && *again == *card);
+  const auto info = DecodeRankInfo({reinterpret_cast<const char*>(data), size});
+  if (!info) return 0;
+  fuzz::Require(0 <= info->local_rank && info->local_rank < info->local_size);
+  const auto again = DecodeRankInfo(Encode(*info));
+  fuzz::Require(again && *again == *info);
   return 0;
 }

@@ -15,10 +15,10 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   }
   (void)SameKey(hello.key, KeyBytes{});
   reader.Reset();
-  Notice notice;
-  if (reader.Read(own.get(), std::as_writable_bytes(std::span(&notice, 1))) ==
+  LocalRendezvousMessage message;
+  if (reader.Read(own.get(), std::as_writable_bytes(std::span(&message, 1))) ==
       Progress::kComplete) {
-    const Status cause = notice.cause();
+    const Status cause = message.cause();
     fuzz::Require(!cause.ok() && cause.message().size() <= StatusRecord::kMaxTextBytes);
   }
   return 0;

@@ -4,10 +4,10 @@
 
 namespace hora {
 
-Status TooLarge(std::span<const std::byte> frame, int neighbour) {
+Status TooLarge(std::span<const std::byte> frame, int neighbor) {
   return Error(StatusCode::kResource,
                "a control message of {} bytes to rank {} is too large; at most {} are allowed",
-               frame.size(), neighbour, kMaxFrameBytes);
+               frame.size(), neighbor, kMaxFrameBytes);
 }
 
 void UnsentBytes::Append(std::span<const std::byte> bytes) {

@@ -19,11 +19,11 @@ namespace hora {
 using FramePrefix = std::array<std::byte, sizeof(std::uint32_t)>;
 static_assert(kMaxFrameBytes <= 0xffffffffu);
 
-Status TooLarge(std::span<const std::byte> frame, int neighbour);
+Status TooLarge(std::span<const std::byte> frame, int neighbor);
 
-// kResource: rank `neighbour` would refuse it.
-inline Status CheckFrame(std::span<const std::byte> frame, int neighbour) {
-  return frame.size() <= kMaxFrameBytes ? Status::Ok() : TooLarge(frame, neighbour);
+// kResource: rank `neighbor` would refuse it.
+inline Status CheckFrame(std::span<const std::byte> frame, int neighbor) {
+  return frame.size() <= kMaxFrameBytes ? Status::Ok() : TooLarge(frame, neighbor);
 }
 
 // What goes before a frame that has been checked.
@@ -54,7 +54,7 @@ class UnsentBytes {
 // `frame` that is used again, frames of a size that has come before take no new memory.
 class FrameReader {
  public:
-  explicit FrameReader(int neighbour) : neighbor_(neighbour) {}  // its global rank, for errors
+  explicit FrameReader(int neighbor) : neighbor_(neighbor) {}  // its global rank, for errors
 
   // `read` fills a part of what it is given and says how much; 0: nothing more now. True: the next
   // frame replaces the contents of `frame`. When the neighbour broke the framing, which is final,

@@ -25,10 +25,10 @@ std::unique_ptr<ShmLink> ShmLink::ToChild(std::shared_ptr<Board> board, int self
   return std::unique_ptr<ShmLink>(new ShmLink(std::move(board), child, names.Of(child), down, up));
 }
 
-ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbor_rank, ByteRing outgoing,
+ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbor, int neighbor_rank, ByteRing outgoing,
                  ByteRing incoming)
     : board_(std::move(board)),
-      neighbor_(neighbour),
+      neighbor_(neighbor),
       neighbor_rank_(neighbor_rank),
       outgoing_(outgoing),
       incoming_(incoming),

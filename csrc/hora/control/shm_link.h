@@ -31,7 +31,7 @@ class ShmLink final : public Link {
   const Status& status() const override { return status_; }
 
  private:
-  ShmLink(std::shared_ptr<Board> board, int neighbour, int neighbor_rank, ByteRing outgoing,
+  ShmLink(std::shared_ptr<Board> board, int neighbor, int neighbor_rank, ByteRing outgoing,
           ByteRing incoming);
 
   std::size_t Take(std::span<std::byte> to);

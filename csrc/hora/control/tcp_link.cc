@@ -8,12 +8,12 @@
 
 namespace hora {
 
-TcpLink::TcpLink(Channel channel, int neighbour, std::shared_ptr<PeerNetwork> network,
+TcpLink::TcpLink(Channel channel, int neighbor, std::shared_ptr<PeerNetwork> network,
                  std::function<void()> wake)
     : channel_(std::move(channel)),
-      neighbor_(neighbour),
+      neighbor_(neighbor),
       network_(std::move(network)),
-      reader_(neighbour) {
+      reader_(neighbor) {
   network_->Watch(channel_.fd(), std::move(wake));
 }
 

@@ -18,8 +18,8 @@ namespace hora {
 // in order, and whether it died is the business of Heartbeats.
 class TcpLink final : public Link {
  public:
-  // `neighbour` is its global rank, for errors. `wake` is called on the network's thread after Arm.
-  TcpLink(Channel channel, int neighbour, std::shared_ptr<PeerNetwork> network,
+  // `neighbor` is its global rank, for errors. `wake` is called on the network's thread after Arm.
+  TcpLink(Channel channel, int neighbor, std::shared_ptr<PeerNetwork> network,
           std::function<void()> wake);
   ~TcpLink() override;
 

@@ -32,16 +32,16 @@ std::string HostName() {
 }
 
 // The abstract Unix socket on which a host's first rank waits for its others.
-struct MeetingPoint {
+struct LocalEndpoint {
   std::string name;
   UniqueFd fd;
 
-  static Result<MeetingPoint> Open(int ranks) {
+  static Result<LocalEndpoint> Open(int ranks) {
     std::array<std::uint64_t, 2> random{};
     if (getrandom(random.data(), sizeof(random), 0) != sizeof(random)) {
       return Fail(Status(StatusCode::kResource, "the system has no random bytes"));
     }
-    MeetingPoint point;
+    LocalEndpoint point;
     point.name = fmt::format("hora-{:016x}{:016x}", random[0], random[1]);
     point.fd = UniqueFd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
     sockaddr_un address{};
@@ -65,74 +65,74 @@ constexpr std::string_view kUnset = "(unset)";  // nobody asked
 bool MovesDataItself(std::string_view backend) { return !backend.ends_with("mpi"); }
 
 // A protection that was asked for holds, or the job does not start.
-Status CheckDataPlane(const RankCard& card, std::size_t rank) {
-  if (card.data_plane == kUnset || MovesDataItself(card.backend)) return Status::Ok();
+Status CheckDataPlane(const RankInfo& info, std::size_t rank) {
+  if (info.data_plane == kUnset || MovesDataItself(info.backend)) return Status::Ok();
   return Error(StatusCode::kInvalidArgument,
                "HORA_DATA_PLANE={} (--data-plane; of rank {} on {}) cannot be kept by mpi, which "
                "neither encrypts nor authenticates: unset one of HORA_DATA_PLANE (--data-plane), "
                "HORA_BACKEND (--backend)",
-               card.data_plane, rank, card.host);
+               info.data_plane, rank, info.host);
 }
 
-Status CheckCards(const std::vector<RankCard>& cards) {
-  const auto hosts = std::count_if(cards.begin(), cards.end(),
-                                   [](const RankCard& card) { return card.local_rank == 0; });
-  for (std::size_t rank = 0; rank < cards.size(); ++rank) {
-    const RankCard& card = cards[rank];
-    if (card.version != cards[0].version) {
+Status CheckRankInfos(const std::vector<RankInfo>& infos) {
+  const auto hosts = std::count_if(infos.begin(), infos.end(),
+                                   [](const RankInfo& info) { return info.local_rank == 0; });
+  for (std::size_t rank = 0; rank < infos.size(); ++rank) {
+    const RankInfo& info = infos[rank];
+    if (info.version != infos[0].version) {
       return Error(StatusCode::kMismatch,
                    "rank {} on {} runs hora {}, rank 0 on {} hora {}: install the same version on "
                    "all hosts",
-                   rank, card.host, card.version, cards[0].host, cards[0].version);
+                   rank, info.host, info.version, infos[0].host, infos[0].version);
     }
-    if (card.backend != cards[0].backend) {
+    if (info.backend != infos[0].backend) {
       return Error(StatusCode::kMismatch,
                    "rank {} on {} was started with HORA_BACKEND={}, rank 0 on {} with {}: set the "
                    "same for all ranks",
-                   rank, card.host, card.backend, cards[0].host, cards[0].backend);
+                   rank, info.host, info.backend, infos[0].host, infos[0].backend);
     }
-    if (Status status = CheckDataPlane(card, rank); hosts > 1 && !status.ok()) return status;
-    if (card.data_plane != cards[0].data_plane) {
+    if (Status status = CheckDataPlane(info, rank); hosts > 1 && !status.ok()) return status;
+    if (info.data_plane != infos[0].data_plane) {
       return Error(StatusCode::kMismatch,
                    "rank {} on {} was started with HORA_DATA_PLANE={}, rank 0 on {} with {}: set "
                    "the same for all ranks",
-                   rank, card.host, card.data_plane, cards[0].host, cards[0].data_plane);
+                   rank, info.host, info.data_plane, infos[0].host, infos[0].data_plane);
     }
-    const bool first = card.local_rank == 0;
-    const bool follows = rank > 0 && card.local_rank == cards[rank - 1].local_rank + 1 &&
-                         card.local_size == cards[rank - 1].local_size;
-    const bool last = card.local_rank + 1 == card.local_size;
-    const bool ends = rank + 1 == cards.size() || cards[rank + 1].local_rank == 0;
+    const bool first = info.local_rank == 0;
+    const bool follows = rank > 0 && info.local_rank == infos[rank - 1].local_rank + 1 &&
+                         info.local_size == infos[rank - 1].local_size;
+    const bool last = info.local_rank + 1 == info.local_size;
+    const bool ends = rank + 1 == infos.size() || infos[rank + 1].local_rank == 0;
     if ((first || follows) && last == ends) continue;
     return Error(StatusCode::kMismatch,
                  "rank {} is local rank {} of {} on {}, after local rank {} of {} on {}: ranks "
                  "must be numbered host by host (mpirun --map-by slot, srun --distribution=block)",
-                 rank, card.local_rank, card.local_size, card.host,
-                 rank == 0 ? -1 : cards[rank - 1].local_rank,
-                 rank == 0 ? 0 : cards[rank - 1].local_size,
-                 rank == 0 ? "no host" : cards[rank - 1].host);
+                 rank, info.local_rank, info.local_size, info.host,
+                 rank == 0 ? -1 : infos[rank - 1].local_rank,
+                 rank == 0 ? 0 : infos[rank - 1].local_size,
+                 rank == 0 ? "no host" : infos[rank - 1].host);
   }
   return Status::Ok();
 }
 
-Result<std::vector<RankCard>> ReadCards(const RendezvousResult& meeting) {
-  std::vector<RankCard> cards;
-  for (std::size_t rank = 0; rank < meeting.told.size(); ++rank) {
-    Result<RankCard> card = DecodeRankCard(meeting.told[rank]);
-    if (!card) {
+Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
+  std::vector<RankInfo> infos;
+  for (std::size_t rank = 0; rank < result.told.size(); ++rank) {
+    Result<RankInfo> info = DecodeRankInfo(result.told[rank]);
+    if (!info) {
       return Fail(Error(StatusCode::kMismatch,
                         "what rank {} says of itself cannot be read: is it of another version?",
                         rank));
     }
-    cards.push_back(std::move(*card));
+    infos.push_back(std::move(*info));
   }
-  if (Status status = CheckCards(cards); !status.ok()) return Fail(std::move(status));
-  return cards;
+  if (Status status = CheckRankInfos(infos); !status.ok()) return Fail(std::move(status));
+  return infos;
 }
 
-class Forming {
+class GroupBuilder {
  public:
-  explicit Forming(const JobGroupOptions& options)
+  explicit GroupBuilder(const JobGroupOptions& options)
       : options_(options), deadline_(SteadyClock::Instance().Now() + options.timeout) {}
 
   Result<JobGroup> Run() {
@@ -145,7 +145,7 @@ class Forming {
     if (Status status = Listen(*store); !status.ok()) {
       // The others would wait in vain.
       [[maybe_unused]] const Status told = group_.store->Set(
-          std::string(kProblemKey), fmt::format("rank {} on {} cannot join: {}", options_.rank,
+          std::string(kErrorKey), fmt::format("rank {} on {} cannot join: {}", options_.rank,
                                                 HostName(), status.message()));
       return Fail(std::move(status));
     }
@@ -167,7 +167,7 @@ class Forming {
     if (!network) return network.error();
     group_.network = std::move(*network);
     if (options_.local_rank == 0) {
-      Result<MeetingPoint> point = MeetingPoint::Open(options_.local_size);
+      Result<LocalEndpoint> point = LocalEndpoint::Open(options_.local_size);
       if (!point) return point.error();
       point_ = std::move(*point);
       Log(LogLevel::kInfo, options_.rank,
@@ -178,32 +178,32 @@ class Forming {
 
   Status Rendezvous() {
     const bool says_protection = options_.data || MovesDataItself(options_.backend);
-    const RankCard mine{.version = HORA_VERSION,
+    const RankInfo mine{.version = HORA_VERSION,
                         .local_rank = options_.local_rank,
                         .local_size = options_.local_size,
                         .host = HostName(),
-                        .address = SayToOthers(group_.network->address()),
+                        .address = WithoutZone(group_.network->address()),
                         .rendezvous = point_.name,
                         .backend = options_.backend,
                         .data_plane = std::string(says_protection ? ToString(data_) : kUnset),
                         .tunables = options_.tunables};
-    const Result<RendezvousResult> meeting =
+    const Result<RendezvousResult> result =
         group_.store->Rendezvous(options_.rank, options_.size, Encode(mine), deadline_);
-    if (!meeting) return meeting.error();
-    Result<std::vector<RankCard>> cards = ReadCards(*meeting);
-    if (!cards) return cards.error();
-    cards_ = std::move(*cards);
-    group_.generation = meeting->generation;
+    if (!result) return result.error();
+    Result<std::vector<RankInfo>> infos = DecodeRankInfos(*result);
+    if (!infos) return infos.error();
+    infos_ = std::move(*infos);
+    group_.generation = result->generation;
     std::vector<int> sizes;
     std::vector<SocketAddress> addresses;
-    for (const RankCard& card : cards_) {
-      if (card.local_rank == 0) {
-        sizes.push_back(card.local_size);
-        group_.host_names.push_back(card.host);
+    for (const RankInfo& info : infos_) {
+      if (info.local_rank == 0) {
+        sizes.push_back(info.local_size);
+        group_.host_names.push_back(info.host);
       }
-      const Result<SocketAddress> address = SocketAddress::Parse(card.address);
+      const Result<SocketAddress> address = SocketAddress::Parse(info.address);
       if (!address) return address.error();
-      addresses.push_back(OnLinkOf(group_.network->address(), *address));
+      addresses.push_back(WithLocalZone(group_.network->address(), *address));
     }
     group_.layout = HostLayout(std::move(sizes));
     group_.network->Begin(group_.generation, std::move(addresses));
@@ -214,10 +214,10 @@ class Forming {
     const int first = options_.rank - options_.local_rank;
     HostGroupOptions host{.rank = options_.local_rank,
                           .size = options_.local_size,
-                          .rendezvous = cards_[static_cast<std::size_t>(first)].rendezvous,
+                          .rendezvous = infos_[static_cast<std::size_t>(first)].rendezvous,
                           .key = options_.credentials.key,
                           .listen_fd = point_.fd.get(),
-                          .tunables = cards_[0].tunables,
+                          .tunables = infos_[0].tunables,
                           .timeout = deadline_ - SteadyClock::Instance().Now()};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {
@@ -233,8 +233,8 @@ class Forming {
   const JobGroupOptions& options_;
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
-  MeetingPoint point_;
-  std::vector<RankCard> cards_;
+  LocalEndpoint point_;
+  std::vector<RankInfo> infos_;
   JobGroup group_;
 };
 
@@ -247,6 +247,6 @@ JobGroup JobGroup::OnOneHost(HostGroup group) {
   return job;
 }
 
-Result<JobGroup> FormJobGroup(const JobGroupOptions& options) { return Forming(options).Run(); }
+Result<JobGroup> FormJobGroup(const JobGroupOptions& options) { return GroupBuilder(options).Run(); }
 
 }  // namespace hora

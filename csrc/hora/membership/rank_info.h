@@ -9,7 +9,7 @@
 
 namespace hora {
 
-struct RankCard {
+struct RankInfo {
   std::string version;  // of hora; all the same
   int local_rank = 0;   // on its host
   int local_size = 1;
@@ -20,11 +20,11 @@ struct RankCard {
   std::string data_plane;  // how it is protected on its way, or asked to be; all the same
   Tunables tunables;       // rank 0's count
 
-  friend bool operator==(const RankCard&, const RankCard&) = default;
+  friend bool operator==(const RankInfo&, const RankInfo&) = default;
 };
 
-std::string Encode(const RankCard& card);
+std::string Encode(const RankInfo& info);
 // Any bytes give a card, whose rank is one of its host, or kInternal.
-Result<RankCard> DecodeRankCard(std::string_view bytes);
+Result<RankInfo> DecodeRankInfo(std::string_view bytes);
 
 }  // namespace hora

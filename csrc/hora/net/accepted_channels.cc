@@ -14,10 +14,10 @@ void AcceptedChannels::Put(int peer, const ChannelId& channel_id, Channel channe
     const std::lock_guard lock(mutex_);
     const Key key{peer, channel_id};
     if (const auto earlier = channels_.find(key); earlier != channels_.end()) {
-      descriptors_.Remove(earlier->second.fd());
+      close_on_fork_.Remove(earlier->second.fd());
       channels_.erase(earlier);
     }
-    descriptors_.Add(channel.fd());
+    close_on_fork_.Add(channel.fd());
     channels_.emplace(key, std::move(channel));
   }
   arrived_.notify_all();
@@ -37,7 +37,7 @@ std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& channel
 std::optional<Channel> AcceptedChannels::Find(const Key& key) {
   const auto found = channels_.find(key);
   if (found == channels_.end()) return std::nullopt;
-  descriptors_.Remove(found->second.fd());
+  close_on_fork_.Remove(found->second.fd());
   std::optional<Channel> channel(std::move(found->second));
   channels_.erase(found);
   if (HasClosed(channel->fd())) channel.reset();

@@ -27,7 +27,7 @@ class AcceptedChannels {
   std::optional<Channel> Take(int peer, const ChannelId& channel_id, TimePoint deadline);
   void Close();  // nobody waits any more
 
-  void CloseInForkedChild() const noexcept { descriptors_.CloseAll(); }
+  void CloseInForkedChild() const noexcept { close_on_fork_.CloseAll(); }
 
  private:
   using Key = std::pair<int, ChannelId>;
@@ -38,7 +38,7 @@ class AcceptedChannels {
   std::condition_variable arrived_;
   bool closed_ = false;
   std::map<Key, Channel> channels_;
-  CloseOnForkSet descriptors_{kMost};
+  CloseOnForkSet close_on_fork_{kMost};
 };
 
 }  // namespace hora

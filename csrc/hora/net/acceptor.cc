@@ -42,7 +42,7 @@ void SetWakingBytes(int fd, std::size_t bytes) {
 
 }  // namespace
 
-Result<std::unique_ptr<Reception>> Reception::Open(const SocketAddress& address, Options options) {
+Result<std::unique_ptr<Acceptor>> Acceptor::Open(const SocketAddress& address, Options options) {
   Result<TcpListener> listener = TcpListener::Open(address);
   if (!listener) return Fail(std::move(listener.error()));
   UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
@@ -50,39 +50,39 @@ Result<std::unique_ptr<Reception>> Reception::Open(const SocketAddress& address,
     return Fail(Error(StatusCode::kResource, "cannot watch the listener at {}: {}",
                       listener->address().ToString(), std::strerror(errno)));
   }
-  return std::unique_ptr<Reception>(
-      new Reception(std::move(*listener), std::move(epoll), std::move(options)));
+  return std::unique_ptr<Acceptor>(
+      new Acceptor(std::move(*listener), std::move(epoll), std::move(options)));
 }
 
-Reception::Reception(TcpListener listener, UniqueFd epoll, Options options)
+Acceptor::Acceptor(TcpListener listener, UniqueFd epoll, Options options)
     : listener_(std::move(listener)),
       epoll_(std::move(epoll)),
       options_(std::move(options)),
-      descriptors_(kMostStrangers),
+      close_on_fork_(kMostStrangers),
       most_strangers_(kStrangersBeforeBegin) {}
 
-Reception::~Reception() = default;
+Acceptor::~Acceptor() = default;
 
-void Reception::Expect(int members) {
+void Acceptor::Expect(int members) {
   most_strangers_ =
       std::min(kStrangersBeyondMembers + static_cast<std::size_t>(members), kMostStrangers);
 }
 
-TimePoint Reception::deadline() const {
+TimePoint Acceptor::deadline() const {
   const TimePoint resumes = paused_until_ == TimePoint() ? TimePoint::max() : paused_until_;
   // All strangers have the same patience, so the oldest is the first to lose it.
   return strangers_.empty() ? resumes : std::min(resumes, strangers_.begin()->second.deadline());
 }
 
-std::vector<Newcomer> Reception::Receive() {
-  std::vector<Newcomer> newcomers;
+std::vector<AcceptedConnection> Acceptor::Receive() {
+  std::vector<AcceptedConnection> completed;
   std::array<epoll_event, 64> events;
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   bool knocked = false;
   for (int i = 0; i < count; ++i) {
     const std::uint64_t id = events[static_cast<std::size_t>(i)].data.u64;
     if (id == kListenerId) knocked = true;
-    if (id != kListenerId) Advance(id, newcomers);
+    if (id != kListenerId) Advance(id, completed);
   }
   const TimePoint now = Now();
   while (!strangers_.empty() && strangers_.begin()->second.deadline() <= now) {
@@ -94,10 +94,10 @@ std::vector<Newcomer> Reception::Receive() {
   }
   // Last, so that those who have answered leave their places first.
   if (knocked) AcceptAll();
-  return newcomers;
+  return completed;
 }
 
-void Reception::AcceptAll() {
+void Acceptor::AcceptAll() {
   // No more than may stay: a flood must not keep this from looking at those who are here.
   for (std::size_t i = 0; i < most_strangers_; ++i) {
     if (strangers_.size() >= most_strangers_ && !MakeRoom()) {
@@ -110,7 +110,7 @@ void Reception::AcceptAll() {
   }
 }
 
-bool Reception::MakeRoom() {
+bool Acceptor::MakeRoom() {
   const TimePoint now = Now();
   const auto tiresome = [&](const Strangers::value_type& entry) {
     return now - entry.second.since >= (entry.second.spoke ? kSlowness : kSilence);
@@ -121,7 +121,7 @@ bool Reception::MakeRoom() {
   return true;
 }
 
-void Reception::AcceptWithoutDescriptors(const Status& cause) {
+void Acceptor::AcceptWithoutDescriptors(const Status& cause) {
   if (Now() >= next_log_) {
     Log(LogLevel::kWarning, options_.rank, cause.message() + "; is `ulimit -n` too low?");
     next_log_ = Now() + kBetweenLogLines;
@@ -130,12 +130,12 @@ void Reception::AcceptWithoutDescriptors(const Status& cause) {
 }
 
 // The listener stays readable while somebody waits there, and watching it would be a busy loop.
-void Reception::PauseListening(Duration duration) {
+void Acceptor::PauseListening(Duration duration) {
   Watch(epoll_.get(), EPOLL_CTL_DEL, listener_.fd(), 0, kListenerId);
   paused_until_ = Now() + duration;
 }
 
-void Reception::Admit(UniqueFd socket) {
+void Acceptor::Admit(UniqueFd socket) {
   Stranger stranger{.generation = generation_,
                     .since = Now(),
                     .address = PeerName(socket.get()),
@@ -144,12 +144,12 @@ void Reception::Admit(UniqueFd socket) {
   if (options_.data != options_.control) SetWakingBytes(stranger.fd, kHelloBytes);
   const std::uint64_t id = next_id_++;
   if (!Watch(epoll_.get(), EPOLL_CTL_ADD, stranger.fd, EPOLLIN, id)) return;
-  descriptors_.Add(stranger.fd);
+  close_on_fork_.Add(stranger.fd);
   strangers_.emplace(id, std::move(stranger));
 }
 
 // Where members may ask for one of two protections, the hello says for which.
-bool Reception::BeginHandshake(Stranger& stranger) {
+bool Acceptor::BeginHandshake(Stranger& stranger) {
   SecurityMode security_mode = options_.control;
   if (options_.data != options_.control) {
     std::array<std::byte, kHelloBytes> hello;
@@ -169,7 +169,7 @@ bool Reception::BeginHandshake(Stranger& stranger) {
   return true;
 }
 
-void Reception::Advance(std::uint64_t id, std::vector<Newcomer>& newcomers) {
+void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& completed) {
   const auto found = strangers_.find(id);
   if (found == strangers_.end()) return;
   Stranger& stranger = found->second;
@@ -199,15 +199,15 @@ void Reception::Advance(std::uint64_t id, std::vector<Newcomer>& newcomers) {
       break;
   }
   Watch(epoll_.get(), EPOLL_CTL_DEL, stranger.fd, 0, id);
-  descriptors_.Remove(stranger.fd);
-  newcomers.push_back({.channel = stranger.handshake->Take(),
+  close_on_fork_.Remove(stranger.fd);
+  completed.push_back({.channel = stranger.handshake->Take(),
                        .said = stranger.handshake->peer(),
                        .generation = stranger.generation,
                        .address = std::move(stranger.address)});
   strangers_.erase(found);
 }
 
-void Reception::TurnAway(Strangers::iterator stranger, const Status& why, bool is_logged) {
+void Acceptor::TurnAway(Strangers::iterator stranger, const Status& why, bool is_logged) {
   ++turned_away_;
   // What a handshake says has the name already.
   const std::string& other_end = stranger->second.address;
@@ -224,20 +224,20 @@ void Reception::TurnAway(Strangers::iterator stranger, const Status& why, bool i
   Drop(stranger);
 }
 
-void Reception::Drop(Strangers::iterator stranger) {
-  descriptors_.Remove(stranger->second.fd);
+void Acceptor::Drop(Strangers::iterator stranger) {
+  close_on_fork_.Remove(stranger->second.fd);
   strangers_.erase(stranger);
 }
 
-std::string Reception::TurnedAway() const {
+std::string Acceptor::RejectionSummary() const {
   if (turned_away_ == 0) return "";
   return fmt::format("; turned away {} connections, the last from {}", turned_away_, last_reason_);
 }
 
-void Reception::CloseInForkedChild() const noexcept {
+void Acceptor::CloseInForkedChild() const noexcept {
   close(listener_.fd());
   close(epoll_.get());
-  descriptors_.CloseAll();
+  close_on_fork_.CloseAll();
 }
 
 }  // namespace hora

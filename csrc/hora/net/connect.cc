@@ -22,7 +22,7 @@ Duration RandomPause(TimePoint deadline) {
 
 }  // namespace
 
-Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
+Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
                            const Handshake::Options& options, TimePoint deadline,
                            Duration timeout) {
   TimePoint last_attempt = deadline;
@@ -32,7 +32,7 @@ Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
     const TimePoint began = Now();
     last_attempt = std::min(last_attempt, began + timeout);
     Result<Channel> channel =
-        Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakePatience));
+        Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakeTimeout));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;
     const bool is_busy = channel.error().code() == StatusCode::kTimeout;
     if (is_busy) last_attempt = deadline;

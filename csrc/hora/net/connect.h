@@ -15,7 +15,7 @@ namespace hora {
 // been short of room, or is being started anew, and is dialled again for `timeout`; one with
 // another key does the same each time. Who does not answer may be busy with many ranks, and is
 // dialled until the deadline. Blocks.
-Result<Channel> DialMember(const std::function<Result<UniqueFd>()>& dial,
+Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
                            const Handshake::Options& options, TimePoint deadline,
                            Duration timeout = std::chrono::seconds(2));
 

@@ -12,21 +12,21 @@
 
 namespace hora {
 
-Result<std::unique_ptr<DescriptorWatches>> DescriptorWatches::Open() {
+Result<std::unique_ptr<FdWatcher>> FdWatcher::Open() {
   UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
   if (!epoll.valid()) {
     return Fail(
         Error(StatusCode::kResource, "cannot make an epoll descriptor: {}", std::strerror(errno)));
   }
-  return std::unique_ptr<DescriptorWatches>(new DescriptorWatches(std::move(epoll)));
+  return std::unique_ptr<FdWatcher>(new FdWatcher(std::move(epoll)));
 }
 
-bool DescriptorWatches::Control(int operation, int fd, std::uint64_t id) {
+bool FdWatcher::Control(int operation, int fd, std::uint64_t id) {
   epoll_event event{.events = EPOLLIN | EPOLLRDHUP | EPOLLONESHOT, .data = {.u64 = id}};
   return epoll_ctl(epoll_.get(), operation, fd, &event) == 0;
 }
 
-void DescriptorWatches::Watch(int fd, std::function<void()> ready) {
+void FdWatcher::Watch(int fd, std::function<void()> ready) {
   const std::lock_guard lock(mutex_);
   const std::uint64_t id = next_id_++;
   Watched& watched = by_fd_[fd];
@@ -40,13 +40,13 @@ void DescriptorWatches::Watch(int fd, std::function<void()> ready) {
                   fd, std::strerror(errno)));
 }
 
-void DescriptorWatches::Rearm(int fd) {
+void FdWatcher::Rearm(int fd) {
   const std::lock_guard lock(mutex_);
   const auto found = by_fd_.find(fd);
   if (found != by_fd_.end()) Control(EPOLL_CTL_MOD, fd, found->second.id);
 }
 
-void DescriptorWatches::Unwatch(int fd) {
+void FdWatcher::Unwatch(int fd) {
   std::unique_lock lock(mutex_);
   const auto found = by_fd_.find(fd);
   if (found == by_fd_.end()) return;
@@ -58,7 +58,7 @@ void DescriptorWatches::Unwatch(int fd) {
   call_ends_.wait(lock, [&] { return called_ != id; });
 }
 
-void DescriptorWatches::Dispatch() {
+void FdWatcher::Dispatch() {
   std::array<epoll_event, 32> events;
   const int count = epoll_wait(epoll_.get(), events.data(), static_cast<int>(events.size()), 0);
   for (int i = 0; i < count; ++i) {

@@ -15,9 +15,9 @@ namespace hora {
 
 // See PeerNetwork::Watch. Dispatch is the thread's; any thread may call the rest, which wakes the
 // thread by itself when fd() is being watched.
-class DescriptorWatches {
+class FdWatcher {
  public:
-  static Result<std::unique_ptr<DescriptorWatches>> Open();
+  static Result<std::unique_ptr<FdWatcher>> Open();
 
   int fd() const { return epoll_.get(); }  // readable when Dispatch has something to do
   void Dispatch();                         // calls `ready` of every descriptor that is
@@ -32,7 +32,7 @@ class DescriptorWatches {
     std::shared_ptr<const std::function<void()>> ready;
   };
 
-  explicit DescriptorWatches(UniqueFd epoll) : epoll_(std::move(epoll)) {}
+  explicit FdWatcher(UniqueFd epoll) : epoll_(std::move(epoll)) {}
   bool Control(int operation, int fd, std::uint64_t id);
 
   const UniqueFd epoll_;

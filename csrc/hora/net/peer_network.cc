@@ -51,12 +51,12 @@ bool IsForPeers(const ChannelId& channel_id) {
 }
 
 // The listener's first byte; nullopt when it does not come.
-Result<Greeting> AwaitGreeting(Channel& channel, TimePoint deadline) {
+Result<AcceptReply> AwaitAcceptReply(Channel& channel, TimePoint deadline) {
   std::array<std::byte, 1> said{};
   for (;;) {
     const Result<std::size_t> got = channel.Read(said);
     if (!got) return Fail(got.error());
-    if (*got == said.size()) return static_cast<Greeting>(said.front());
+    if (*got == said.size()) return static_cast<AcceptReply>(said.front());
     if (!AwaitSocket(channel.fd(), POLLIN, deadline)) {
       return Fail(Status(StatusCode::kTimeout, "it did not welcome the connection in time"));
     }
@@ -65,14 +65,14 @@ Result<Greeting> AwaitGreeting(Channel& channel, TimePoint deadline) {
 
 }  // namespace
 
-PeerNetwork::Loop::Loop(PeerNetworkOptions options, std::unique_ptr<Reception> reception,
-                        std::unique_ptr<DescriptorWatches> watches)
+PeerNetwork::Loop::Loop(PeerNetworkOptions options, std::unique_ptr<Acceptor> acceptor,
+                        std::unique_ptr<FdWatcher> watcher)
     : options_(std::move(options)),
-      reception_(std::move(reception)),
-      watches_(std::move(watches)) {}
+      acceptor_(std::move(acceptor)),
+      watcher_(std::move(watcher)) {}
 
 PeerNetwork::Loop::~Loop() {
-  arrivals_.Close();
+  accepted_.Close();
   thread_.Stop();
 }
 
@@ -81,9 +81,9 @@ Status PeerNetwork::Loop::Start() {
 }
 
 void PeerNetwork::Loop::CloseInForkedChild() noexcept {
-  reception_->CloseInForkedChild();
-  close(watches_->fd());
-  arrivals_.CloseInForkedChild();
+  acceptor_->CloseInForkedChild();
+  close(watcher_->fd());
+  accepted_.CloseInForkedChild();
   thread_.CloseInForkedChild();
 }
 
@@ -114,13 +114,13 @@ void PeerNetwork::Loop::Run() {
   while (!thread_.stopping()) {
     const TimePoint next_tick = TickIfDue();
     std::array<pollfd, 3> watched{{{thread_.wake_fd(), POLLIN, 0},
-                                   {watches_->fd(), POLLIN, 0},
-                                   {reception_->fd(), POLLIN, 0}}};
-    const TimePoint deadline = std::min(next_tick, reception_->deadline());
+                                   {watcher_->fd(), POLLIN, 0},
+                                   {acceptor_->fd(), POLLIN, 0}}};
+    const TimePoint deadline = std::min(next_tick, acceptor_->deadline());
     poll(watched.data(), watched.size(), PollTimeoutMs(deadline));
     if (watched[0].revents != 0) thread_.TakeWake();
-    if (watched[1].revents != 0) watches_->Dispatch();
-    if (watched[2].revents != 0 || reception_->deadline() <= Now()) ReceiveNewcomers();
+    if (watched[1].revents != 0) watcher_->Dispatch();
+    if (watched[2].revents != 0 || acceptor_->deadline() <= Now()) ReceiveNewcomers();
   }
 }
 
@@ -141,43 +141,43 @@ TimePoint PeerNetwork::Loop::TickIfDue() {
 
 void PeerNetwork::Loop::ReceiveNewcomers() {
   const std::shared_ptr<const Group> group = this->group();
-  reception_->set_generation(group->generation);
-  if (group->generation != 0) reception_->Expect(static_cast<int>(group->addresses.size()));
-  for (Newcomer& newcomer : reception_->Receive()) Welcome(std::move(newcomer));
-  std::string turned_away = reception_->TurnedAway();
+  acceptor_->set_generation(group->generation);
+  if (group->generation != 0) acceptor_->Expect(static_cast<int>(group->addresses.size()));
+  for (AcceptedConnection& accepted : acceptor_->Receive()) Welcome(std::move(accepted));
+  std::string turned_away = acceptor_->RejectionSummary();
   const std::lock_guard lock(mutex_);
   turned_away_ = std::move(turned_away);
 }
 
-void PeerNetwork::Loop::Welcome(Newcomer newcomer) {
-  const Greeting greeting = Judge(newcomer, *group());
-  const std::array<std::byte, 1> says{static_cast<std::byte>(greeting)};
+void PeerNetwork::Loop::Welcome(AcceptedConnection accepted) {
+  const AcceptReply reply = Judge(accepted, *group());
+  const std::array<std::byte, 1> says{static_cast<std::byte>(reply)};
   // The first byte of a connection does not fill its socket; where it does, the dialler tries
   // again.
-  const Result<std::size_t> taken = newcomer.channel.Write(says);
+  const Result<std::size_t> taken = accepted.channel.Write(says);
   if (!taken || *taken != says.size()) return;
-  const Result<bool> flushed = newcomer.channel.Flush();
-  if (!flushed || !*flushed || greeting != Greeting::kWelcome) return;
-  arrivals_.Put(newcomer.said.rank, newcomer.said.channel_id, std::move(newcomer.channel));
+  const Result<bool> flushed = accepted.channel.Flush();
+  if (!flushed || !*flushed || reply != AcceptReply::kWelcome) return;
+  accepted_.Put(accepted.said.rank, accepted.said.channel_id, std::move(accepted.channel));
 }
 
-Greeting PeerNetwork::Loop::Judge(const Newcomer& newcomer, const Group& group) {
+AcceptReply PeerNetwork::Loop::Judge(const AcceptedConnection& accepted, const Group& group) {
   // Both ends look at the same two numbers, so they agree.
-  const std::uint64_t theirs = newcomer.said.generation;
-  if (theirs != newcomer.generation || theirs != group.generation || theirs == 0) {
-    return Greeting::kOtherGeneration;
+  const std::uint64_t theirs = accepted.said.generation;
+  if (theirs != accepted.generation || theirs != group.generation || theirs == 0) {
+    return AcceptReply::kOtherGeneration;
   }
-  const ChannelId& channel_id = newcomer.said.channel_id;
+  const ChannelId& channel_id = accepted.said.channel_id;
   const int size = static_cast<int>(group.addresses.size());
-  const bool may_dial = newcomer.said.rank > rank() && newcomer.said.rank < size;
+  const bool may_dial = accepted.said.rank > rank() && accepted.said.rank < size;
   if (!may_dial || !IsForPeers(channel_id) ||
-      newcomer.channel.security_mode() != ProtectionFor(channel_id)) {
-    return Greeting::kUnknownPurpose;
+      accepted.channel.security_mode() != SecurityModeFor(channel_id)) {
+    return AcceptReply::kUnknownPurpose;
   }
-  return arrivals_.HasRoom() ? Greeting::kWelcome : Greeting::kNoRoom;
+  return accepted_.HasRoom() ? AcceptReply::kWelcome : AcceptReply::kNoRoom;
 }
 
-SecurityMode PeerNetwork::Loop::ProtectionFor(const ChannelId& channel_id) const {
+SecurityMode PeerNetwork::Loop::SecurityModeFor(const ChannelId& channel_id) const {
   return channel_id.kind == ChannelId::Kind::kData ? options_.data : options_.control;
 }
 
@@ -209,7 +209,7 @@ Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& chann
   for (bool is_last = false; !is_last;) {
     const TimePoint until = std::min(deadline, Now() + kAskEvery);
     is_last = until == deadline;
-    std::optional<Channel> channel = arrivals_.Take(peer, channel_id, until);
+    std::optional<Channel> channel = accepted_.Take(peer, channel_id, until);
     if (channel) return std::move(*channel);
     if (thread_.stopping()) {
       return Fail(Status(StatusCode::kShutDown, "this process closes its network"));
@@ -257,10 +257,10 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
   if (!socket) return Fail(std::move(socket.error()));
   const Handshake::Options options{
       .role = Handshake::Role::kDialer,
-      .security_mode = ProtectionFor(channel_id),
+      .security_mode = SecurityModeFor(channel_id),
       .credentials = options_.credentials,
       .self = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
-  const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakePatience);
+  const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakeTimeout);
   PeerInfo said;
   Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_ends, &said);
   if (!channel && channel.error().code() == StatusCode::kInvalidArgument) {
@@ -276,37 +276,37 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
                       "without it",
                       said.generation, group.generation));
   }
-  const Result<Greeting> greeting = AwaitGreeting(*channel, attempt_ends);
-  if (!greeting) return not_now(greeting.error().message());
-  switch (*greeting) {
-    case Greeting::kWelcome:
+  const Result<AcceptReply> reply = AwaitAcceptReply(*channel, attempt_ends);
+  if (!reply) return not_now(reply.error().message());
+  switch (*reply) {
+    case AcceptReply::kWelcome:
       return std::optional<Channel>(std::move(*channel));
-    case Greeting::kOtherGeneration:
+    case AcceptReply::kOtherGeneration:
       return not_now(
           fmt::format("it is in generation {}, this process in {}: it has not heard of "
                       "the last meeting",
                       said.generation, group.generation));
-    case Greeting::kNoRoom:
+    case AcceptReply::kNoRoom:
       return not_now("it has no room for more connections that it has not asked for");
-    case Greeting::kUnknownPurpose:
+    case AcceptReply::kUnknownPurpose:
       break;
   }
   return Fail(Error(StatusCode::kInternal,
                     "it refuses such a channel (answer {}); are all ranks "
                     "started with the same settings?",
-                    static_cast<int>(*greeting)));
+                    static_cast<int>(*reply)));
 }
 
 Result<std::unique_ptr<PeerNetwork>> PeerNetwork::Open(PeerNetworkOptions options) {
-  auto reception = Reception::Open(options.bind, {.credentials = options.credentials,
+  auto acceptor = Acceptor::Open(options.bind, {.credentials = options.credentials,
                                                   .rank = options.rank,
                                                   .control = options.control,
                                                   .data = options.data});
-  if (!reception) return Fail(std::move(reception.error()));
-  auto watches = DescriptorWatches::Open();
-  if (!watches) return Fail(std::move(watches.error()));
+  if (!acceptor) return Fail(std::move(acceptor.error()));
+  auto watcher = FdWatcher::Open();
+  if (!watcher) return Fail(std::move(watcher.error()));
   auto loop =
-      std::make_unique<Loop>(std::move(options), std::move(*reception), std::move(*watches));
+      std::make_unique<Loop>(std::move(options), std::move(*acceptor), std::move(*watcher));
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
   return std::unique_ptr<PeerNetwork>(new PeerNetwork(std::move(loop)));
 }
@@ -326,10 +326,10 @@ Result<Channel> PeerNetwork::Connect(int peer, const ChannelId& channel_id, Time
 }
 
 void PeerNetwork::Watch(int fd, std::function<void()> ready) {
-  loop_->watches().Watch(fd, std::move(ready));
+  loop_->watcher().Watch(fd, std::move(ready));
 }
-void PeerNetwork::Rearm(int fd) { loop_->watches().Rearm(fd); }
-void PeerNetwork::Unwatch(int fd) { loop_->watches().Unwatch(fd); }
+void PeerNetwork::Rearm(int fd) { loop_->watcher().Rearm(fd); }
+void PeerNetwork::Unwatch(int fd) { loop_->watcher().Unwatch(fd); }
 
 void PeerNetwork::SetAbortCheck(std::function<Status()> lost) {
   loop_->SetAbortCheck(std::move(lost));

@@ -19,7 +19,7 @@
 namespace hora {
 
 // What a listener says first on a new channel.
-enum class Greeting : std::uint8_t {
+enum class AcceptReply : std::uint8_t {
   kWelcome = 'W',
   kOtherGeneration = 'G',  // mostly: it has not heard of this one yet
   kNoRoom = 'F',
@@ -28,14 +28,14 @@ enum class Greeting : std::uint8_t {
 
 class PeerNetwork::Loop {
  public:
-  Loop(PeerNetworkOptions options, std::unique_ptr<Reception> reception,
-       std::unique_ptr<DescriptorWatches> watches);
+  Loop(PeerNetworkOptions options, std::unique_ptr<Acceptor> acceptor,
+       std::unique_ptr<FdWatcher> watcher);
   ~Loop();
 
   Status Start();
   int rank() const { return options_.rank; }
-  const SocketAddress& address() const { return reception_->address(); }
-  DescriptorWatches& watches() { return *watches_; }
+  const SocketAddress& address() const { return acceptor_->address(); }
+  FdWatcher& watcher() { return *watcher_; }
 
   void Begin(std::uint64_t generation, std::vector<SocketAddress> addresses);
   Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
@@ -52,9 +52,9 @@ class PeerNetwork::Loop {
   // On the thread.
   void Run();
   TimePoint TickIfDue();
-  void Welcome(Newcomer newcomer);
+  void Welcome(AcceptedConnection accepted);
   void ReceiveNewcomers();
-  Greeting Judge(const Newcomer& newcomer, const Group& group);
+  AcceptReply Judge(const AcceptedConnection& accepted, const Group& group);
 
   // In the caller's.
   Result<Channel> AwaitArrival(int peer, const ChannelId& channel_id, TimePoint deadline);
@@ -64,14 +64,14 @@ class PeerNetwork::Loop {
   Result<std::optional<Channel>> TryToDial(int peer, const ChannelId& channel_id, const Group& group,
                                            TimePoint deadline, std::string& why_not);
   Status Lost() const { return lost_ == nullptr ? Status::Ok() : lost_(); }
-  SecurityMode ProtectionFor(const ChannelId& channel_id) const;
+  SecurityMode SecurityModeFor(const ChannelId& channel_id) const;
   Status About(int peer, const ChannelId& channel_id, const Group& group, const Status& cause) const;
   std::shared_ptr<const Group> group();
 
   const PeerNetworkOptions options_;
-  std::unique_ptr<Reception> reception_;  // the thread's
-  std::unique_ptr<DescriptorWatches> watches_;
-  AcceptedChannels arrivals_;
+  std::unique_ptr<Acceptor> acceptor_;  // the thread's
+  std::unique_ptr<FdWatcher> watcher_;
+  AcceptedChannels accepted_;
   std::function<Status()> lost_;  // the caller's
 
   std::mutex mutex_;  // of what follows

@@ -75,13 +75,13 @@ class ParameterClient::Conversation {
   Status Advance(Link& link);
   Status Send(Link& link);
   Status Receive(Link& link);
-  Status Take(Link& link, const PieceMessage& message);
+  Status Take(Link& link, const ShardMessage& message);
   Frame Request(const Link& link, std::uint64_t key) const;
   Frame Offer(const Link& link, std::uint64_t key) const;
   Status Wait();
 
   const Options options_;
-  const ServerRing ring_;
+  const KeySharding ring_;
   std::vector<Link> links_;
   const PushMessage* push_ = nullptr;  // what pushes have in common; null: reads
   std::uint64_t staleness_ = 0;
@@ -131,9 +131,9 @@ void ParameterClient::Conversation::Spread(std::span<SharedTensor> tensors) {
     link.lost_at.reset();
   }
   for (SharedTensor& tensor : tensors) {
-    for (std::size_t begin = 0; begin < tensor.values.size(); begin += kPieceNumbers) {
-      const std::uint64_t key = Mixed(tensor.name, begin);
-      const std::size_t length = std::min(kPieceNumbers, tensor.values.size() - begin);
+    for (std::size_t begin = 0; begin < tensor.values.size(); begin += kMaxShardElements) {
+      const std::uint64_t key = CombineHashes(tensor.name, begin);
+      const std::size_t length = std::min(kMaxShardElements, tensor.values.size() - begin);
       Link& link = links_[ring_.ServerOf(key)];
       Piece& piece = link.pieces.emplace(key, Piece{&tensor, begin, length}).first->second;
       // On one host, encoding takes longer than what it saves.
@@ -164,7 +164,7 @@ void ParameterClient::Conversation::EncodePush(std::uint64_t key, Piece& piece) 
 
 // Blocks while there is no server; the others answer meanwhile into their sockets.
 Status ParameterClient::Conversation::Connect(Link& link) {
-  const TimePoint deadline = link.lost_at.value_or(Now()) + options_.return_patience;
+  const TimePoint deadline = link.lost_at.value_or(Now()) + options_.reconnect_timeout;
   const auto dial = [&]() -> Result<UniqueFd> {
     for (;;) {
       if (Status status = options_.interrupted(); !status.ok()) return Fail(std::move(status));
@@ -179,8 +179,8 @@ Status ParameterClient::Conversation::Connect(Link& link) {
       .credentials = options_.credentials,
       .self = {
           .rank = options_.rank, .generation = 0, .channel_id = {.kind = ChannelId::Kind::kParameters}}};
-  const Duration timeout = link.lost_at ? options_.return_patience : kFirstHandshake;
-  Result<Channel> channel = DialMember(dial, handshake, deadline, timeout);
+  const Duration timeout = link.lost_at ? options_.reconnect_timeout : kFirstHandshake;
+  Result<Channel> channel = ConnectAuthenticated(dial, handshake, deadline, timeout);
   if (!channel) {
     return Error(channel.error(), "the parameter server at {} cannot be reached: {}",
                  link.address.ToString(), channel.error().message());
@@ -229,7 +229,7 @@ Status ParameterClient::Conversation::Receive(Link& link) {
     const Result<ServerMessage> said = DecodeServerMessage(**frame);
     if (!said) return said.error();
     link.heard = Now();
-    if (const auto* refused = std::get_if<RefusedMessage>(&*said)) {
+    if (const auto* refused = std::get_if<ErrorMessage>(&*said)) {
       return Error(static_cast<StatusCode>(refused->code), "the parameter server at {}: {}",
                    link.address.ToString(), refused->text);
     }
@@ -238,7 +238,7 @@ Status ParameterClient::Conversation::Receive(Link& link) {
       link.offers.push_back(missing->key);
       link.unsent.push_back(missing->key);
       if (Status status = Send(link); !status.ok()) return status;
-    } else if (const auto* piece = std::get_if<PieceMessage>(&*said)) {
+    } else if (const auto* piece = std::get_if<ShardMessage>(&*said)) {
       link.lost_at.reset();
       if (Status status = Take(link, *piece); !status.ok()) return status;
     }
@@ -246,7 +246,7 @@ Status ParameterClient::Conversation::Receive(Link& link) {
   return Status::Ok();
 }
 
-Status ParameterClient::Conversation::Take(Link& link, const PieceMessage& message) {
+Status ParameterClient::Conversation::Take(Link& link, const ShardMessage& message) {
   const auto found = link.pieces.find(message.key);
   if (found == link.pieces.end() || found->second.is_answered) return Status::Ok();
   Piece& piece = found->second;
@@ -304,7 +304,7 @@ Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) 
     if (has_moments) add(moment);
   }
   return EncodeServerMessage(
-      PieceMessage{.key = key,
+      ShardMessage{.key = key,
                    .updates = tensor.updates,
                    .moments = static_cast<std::uint32_t>(numbers.size() / piece.length - 1),
                    .numbers = numbers});
@@ -325,7 +325,7 @@ void ParameterClient::Conversation::Pause() {
   const TimePoint deadline = Now() + kRestPatience;
   for (Link& link : links_) {
     if (!link.stream) continue;
-    Status status = link.stream->Send(EncodeServerMessage(RestMessage{}));
+    Status status = link.stream->Send(EncodeServerMessage(PauseMessage{}));
     while (status.ok() && link.stream->is_sending() &&
            AwaitSocket(link.stream->fd(), POLLOUT, deadline)) {
       const Result<bool> flushed = link.stream->Flush();

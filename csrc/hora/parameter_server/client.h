@@ -40,7 +40,7 @@ class ParameterClient {
     std::optional<SecurityMode> security_mode;  // nullopt: as DefaultSecurityMode says
     int rank = -1;
     JoinMessage group;
-    Duration return_patience = std::chrono::seconds(30);  // for a server that has gone
+    Duration reconnect_timeout = std::chrono::seconds(30);  // for a server that has gone
     // Asked about every second while it waits, and after signals: the wait ends with its error.
     std::function<Status()> interrupted = [] { return Status::Ok(); };
   };

@@ -8,25 +8,25 @@ namespace hora {
 std::uint64_t HashOf(std::string_view text) {
   std::uint64_t hash = 0xcbf29ce484222325;
   for (const char c : text) hash = (hash ^ static_cast<unsigned char>(c)) * 0x100000001b3;
-  return Mixed(hash, text.size());
+  return CombineHashes(hash, text.size());
 }
 
 // The finaliser of SplitMix64 (Steele, Lea and Flood 2014).
-std::uint64_t Mixed(std::uint64_t a, std::uint64_t b) {
+std::uint64_t CombineHashes(std::uint64_t a, std::uint64_t b) {
   std::uint64_t hash = a ^ (b * 0x9e3779b97f4a7c15);
   hash = (hash ^ (hash >> 30)) * 0xbf58476d1ce4e5b9;
   hash = (hash ^ (hash >> 27)) * 0x94d049bb133111eb;
   return hash ^ (hash >> 31);
 }
 
-ServerRing::ServerRing(std::span<const std::string> names) {
+KeySharding::KeySharding(std::span<const std::string> names) {
   for (const std::string& name : names) servers_.push_back(HashOf(name));
 }
 
-std::size_t ServerRing::ServerOf(std::uint64_t key) const {
+std::size_t KeySharding::ServerOf(std::uint64_t key) const {
   const auto highest = std::max_element(
       servers_.begin(), servers_.end(),
-      [key](std::uint64_t a, std::uint64_t b) { return Mixed(a, key) < Mixed(b, key); });
+      [key](std::uint64_t a, std::uint64_t b) { return CombineHashes(a, key) < CombineHashes(b, key); });
   return static_cast<std::size_t>(highest - servers_.begin());
 }
 

@@ -90,9 +90,9 @@ bool Read(Reader& reader, std::uint32_t kind, ServerMessage& message,
   return ((kind == kinds && read(message.emplace<kinds>())) || ...);
 }
 
-bool IsSensible(const PieceMessage& piece) {
+bool IsSensible(const ShardMessage& piece) {
   return piece.moments <= 2 && piece.numbers.size() % (piece.moments + 1) == 0 &&
-         piece.numbers.size() / (piece.moments + 1) <= kPieceNumbers;
+         piece.numbers.size() / (piece.moments + 1) <= kMaxShardElements;
 }
 
 bool IsSensible(const JoinMessage& join) {
@@ -106,7 +106,7 @@ bool IsSensible(const SavedMessage& saved) {
 
 bool IsSensible(const PushMessage& push) {
   const bool is_codec = push.codec < kCodecCount && IsValid(push.compression());
-  return push.numbers.size() <= kPieceNumbers && push.rule.IsKnown() && push.weight >= 0 &&
+  return push.numbers.size() <= kMaxShardElements && push.rule.IsKnown() && push.weight >= 0 &&
          push.weight <= 1e30 && is_codec && (push.codec != 0 || push.coded.empty());
 }
 

@@ -17,10 +17,10 @@
 namespace hora {
 
 // Parameters travel, and are spread over servers, in pieces of at most so many numbers.
-inline constexpr std::size_t kPieceNumbers = 64u << 10;
+inline constexpr std::size_t kMaxShardElements = 64u << 10;
 inline constexpr std::size_t kMaxWorkers = 64u << 10;
 inline constexpr std::size_t kMaxServerMessageBytes =
-    (3 * kPieceNumbers * sizeof(float)) + (kMaxWorkers * sizeof(std::uint64_t)) + 256;
+    (3 * kMaxShardElements * sizeof(float)) + (kMaxWorkers * sizeof(std::uint64_t)) + 256;
 
 // A worker's first message: who it is, and what all workers of its group agree on.
 struct JoinMessage {
@@ -58,7 +58,7 @@ struct PushMessage {
 
 // A piece as it is now: asked for, or as the answer to a push, without its moments; or offered to
 // the server, which takes the first.
-struct PieceMessage {
+struct ShardMessage {
   std::uint64_t key = 0;
   std::uint64_t updates = 0;
   std::uint64_t slowest = 0;  // of the server: what is in it of every worker, in steps
@@ -78,7 +78,7 @@ struct ReadMessage {
 };
 
 // Nobody needs to wait for this worker until it pushes again. Not answered.
-struct RestMessage {
+struct PauseMessage {
   static void ForEachField(auto&, auto&&) {}
 };
 
@@ -90,7 +90,7 @@ struct MissingMessage {
 };
 
 // Instead of an answer; the server then hangs up.
-struct RefusedMessage {
+struct ErrorMessage {
   std::uint32_t code = 0;
   std::string_view text;
 
@@ -102,18 +102,18 @@ struct SavedMessage {
   JoinMessage group;  // of no worker
   std::uint64_t updated = 0;
   std::vector<std::uint64_t> clocks;
-  PieceMessage piece;
+  ShardMessage piece;
 
   static void ForEachField(auto& self, auto&& visit) {
     JoinMessage::ForEachField(self.group, visit);
     visit(self.updated, self.clocks);
-    PieceMessage::ForEachField(self.piece, visit);
+    ShardMessage::ForEachField(self.piece, visit);
   }
 };
 
 // The order is part of the wire format: append, never reorder.
-using ServerMessage = std::variant<JoinMessage, PushMessage, PieceMessage, ReadMessage, RestMessage,
-                                   MissingMessage, RefusedMessage, SavedMessage>;
+using ServerMessage = std::variant<JoinMessage, PushMessage, ShardMessage, ReadMessage, PauseMessage,
+                                   MissingMessage, ErrorMessage, SavedMessage>;
 
 Frame EncodeServerMessage(const ServerMessage& message);
 // Spans and texts point into `frame`, which is aligned for floats. kInternal says what is wrong.

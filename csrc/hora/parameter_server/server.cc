@@ -18,8 +18,8 @@ constexpr Duration kKeepForNobody = std::chrono::seconds(60);
 
 }  // namespace
 
-ParameterServer::Loop::Loop(std::unique_ptr<Reception> reception, const Options& options)
-    : reception_(std::move(reception)),
+ParameterServer::Loop::Loop(std::unique_ptr<Acceptor> acceptor, const Options& options)
+    : acceptor_(std::move(acceptor)),
       snapshot_(options.snapshot),
       save_every_(options.save_every),
       next_save_(snapshot_.empty() ? TimePoint::max() : Now() + save_every_) {}
@@ -44,13 +44,13 @@ void ParameterServer::Loop::Run() {
   while (!thread_.stopping()) {
     WaitForEvents(ready);
     for (const MemberId id : ready) Serve(id);
-    for (Newcomer& newcomer : reception_->Receive()) {
-      if (newcomer.said.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
+    for (AcceptedConnection& accepted : acceptor_->Receive()) {
+      if (accepted.said.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
       const MemberId id = next_id_++;
       members_.emplace(
-          id, Member{.stream = FrameStream(std::move(newcomer.channel), kMaxServerMessageBytes),
-                     .address = std::move(newcomer.address),
-                     .rank = newcomer.said.rank});
+          id, Member{.stream = FrameStream(std::move(accepted.channel), kMaxServerMessageBytes),
+                     .address = std::move(accepted.address),
+                     .rank = accepted.said.rank});
       Serve(id);  // what came with the end of its handshake
     }
     const TimePoint now = Now();
@@ -61,7 +61,7 @@ void ParameterServer::Loop::Run() {
 }
 
 TimePoint ParameterServer::Loop::Deadline() const {
-  TimePoint deadline = std::min(reception_->deadline(), writer_ ? TimePoint::min() : next_save_);
+  TimePoint deadline = std::min(acceptor_->deadline(), writer_ ? TimePoint::min() : next_save_);
   for (const auto& [id, group] : groups_) {
     for (const auto& [worker, until] : group.absent) deadline = std::min(deadline, until);
     if (group.here.empty()) deadline = std::min(deadline, group.ends);
@@ -75,7 +75,7 @@ TimePoint ParameterServer::Loop::Deadline() const {
 }
 
 void ParameterServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
-  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {reception_->fd(), POLLIN, 0}};
+  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {acceptor_->fd(), POLLIN, 0}};
   const std::size_t first_member = watched.size();
   for (const auto& [id, member] : members_) {
     const int events = POLLIN | (member.stream.is_sending() ? POLLOUT : 0);
@@ -176,7 +176,7 @@ Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const Push
   return Status::Ok();
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PieceMessage& piece) {
+Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ShardMessage& piece) {
   groups_.at(member.joined.group).pieces.Offer(piece);
   return Status::Ok();
 }
@@ -188,7 +188,7 @@ Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const Read
   return SendNext(member);
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const RestMessage& /*rest*/) {
+Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PauseMessage& /*rest*/) {
   Group& group = groups_.at(member.joined.group);
   Deliver(group, group.pieces.Release(member.joined.worker));
   return Status::Ok();
@@ -217,7 +217,7 @@ void ParameterServer::Loop::Drop(MemberId id, const Status& why) {
                     member.address, why.message()));
     if (!member.stream.is_sending()) {
       [[maybe_unused]] const Status sent = member.stream.Send(EncodeServerMessage(
-          RefusedMessage{static_cast<std::uint32_t>(why.code()), why.message()}));
+          ErrorMessage{static_cast<std::uint32_t>(why.code()), why.message()}));
     }
   }
   if (member.joined.workers != 0) {
@@ -319,11 +319,11 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
 }
 
 Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& options) {
-  auto reception = Reception::Open(options.address, {.credentials = options.credentials,
+  auto acceptor = Acceptor::Open(options.address, {.credentials = options.credentials,
                                                      .control = options.security_mode,
                                                      .data = options.security_mode});
-  if (!reception) return Fail(std::move(reception.error()));
-  auto loop = std::make_unique<Loop>(std::move(*reception), options);
+  if (!acceptor) return Fail(std::move(acceptor.error()));
+  auto loop = std::make_unique<Loop>(std::move(*acceptor), options);
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
   return std::unique_ptr<ParameterServer>(new ParameterServer(std::move(loop)));
 }

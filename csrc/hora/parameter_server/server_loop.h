@@ -21,11 +21,11 @@ namespace hora {
 // Start and the destructor are the owner's; everything else happens on the thread.
 class ParameterServer::Loop {
  public:
-  Loop(std::unique_ptr<Reception> reception, const Options& options);
+  Loop(std::unique_ptr<Acceptor> acceptor, const Options& options);
   ~Loop();
 
   Status Start();
-  const SocketAddress& address() const { return reception_->address(); }
+  const SocketAddress& address() const { return acceptor_->address(); }
 
  private:
   using MemberId = std::uint64_t;
@@ -69,14 +69,14 @@ class ParameterServer::Loop {
 
   Status Handle(MemberId id, Member& member, const JoinMessage& join);
   Status Handle(MemberId id, Member& member, const PushMessage& push);
-  Status Handle(MemberId id, Member& member, const PieceMessage& piece);
+  Status Handle(MemberId id, Member& member, const ShardMessage& piece);
   Status Handle(MemberId id, Member& member, const ReadMessage& read);
-  Status Handle(MemberId id, Member& member, const RestMessage& rest);
+  Status Handle(MemberId id, Member& member, const PauseMessage& rest);
 
   void Restore();
   void SaveNext(TimePoint now);  // a piece of it, so that nobody waits for all
 
-  std::unique_ptr<Reception> reception_;
+  std::unique_ptr<Acceptor> acceptor_;
   const std::string snapshot_;
   const Duration save_every_;
   std::map<MemberId, Member> members_;

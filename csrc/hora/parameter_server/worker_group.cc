@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-RuleState StateOf(const PieceMessage& piece) {
+RuleState StateOf(const ShardMessage& piece) {
   const std::size_t length = piece.numbers.size() / (piece.moments + 1);
   const auto part = [&](std::size_t index) {
     const std::span<const float> numbers = piece.numbers.subspan(index * length, length);
@@ -20,7 +20,7 @@ RuleState StateOf(const PieceMessage& piece) {
 }
 
 // `room` holds the numbers for as long as the message is used.
-PieceMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<float>& room) {
+ShardMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<float>& room) {
   room = state.values;
   for (const std::vector<float>& moment : state.moments) {
     room.insert(room.end(), moment.begin(), moment.end());
@@ -93,7 +93,7 @@ void WorkerGroup::Settle(Key key, Shard& piece, std::vector<Answer>& answers) {
   }
 }
 
-void WorkerGroup::Offer(const PieceMessage& piece) {
+void WorkerGroup::Offer(const ShardMessage& piece) {
   if (Has(piece.key)) return;
   const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(config_.workers)};
   shards_.emplace(piece.key, Shard(StateOf(piece), clocks));
@@ -102,7 +102,7 @@ void WorkerGroup::Offer(const PieceMessage& piece) {
 Frame WorkerGroup::Tell(const Answer& answer) {
   Shard& piece = shards_.at(answer.key);
   piece.Answered(answer.to.worker);
-  return EncodeServerMessage(PieceMessage{.key = answer.key,
+  return EncodeServerMessage(ShardMessage{.key = answer.key,
                                           .updates = piece.state().updates,
                                           .slowest = piece.Slowest(workers_),
                                           .numbers = piece.state().values});

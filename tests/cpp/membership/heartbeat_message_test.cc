@@ -7,31 +7,31 @@
 namespace hora {
 namespace {
 
-using Kind = HeartbeatWord::Kind;
+using Kind = HeartbeatMessage::Kind;
 
-TEST(HeartbeatWord, AnAbortKeepsItsCauseAndOrigin) {
+TEST(HeartbeatMessage, AnAbortKeepsItsCauseAndOrigin) {
   const Status cause(StatusCode::kStalled, "rank 3 waits for 'w'");
-  const HeartbeatWord word = HeartbeatWord::Abort(3, cause);
+  const HeartbeatMessage word = HeartbeatMessage::Abort(3, cause);
   EXPECT_TRUE(word.Check().ok());
   EXPECT_EQ(word.cause(), cause);
   EXPECT_EQ(word.origin, 3);
 }
 
-TEST(HeartbeatWord, CutsALongText) {
+TEST(HeartbeatMessage, CutsALongText) {
   const Status cause(StatusCode::kInternal, std::string(5000, 'x'));
-  const HeartbeatWord word = HeartbeatWord::Abort(0, cause);
+  const HeartbeatMessage word = HeartbeatMessage::Abort(0, cause);
   EXPECT_TRUE(word.Check().ok());
   EXPECT_EQ(word.cause().message(), std::string(StatusRecord::kMaxTextBytes, 'x'));
 }
 
-TEST(HeartbeatWord, BeatsAndGoodbyesNeedNothingElse) {
-  EXPECT_TRUE(HeartbeatWord{}.Check().ok());
-  EXPECT_TRUE(HeartbeatWord{.kind = Kind::kGoodbye}.Check().ok());
+TEST(HeartbeatMessage, BeatsAndGoodbyesNeedNothingElse) {
+  EXPECT_TRUE(HeartbeatMessage{}.Check().ok());
+  EXPECT_TRUE(HeartbeatMessage{.kind = Kind::kShutdown}.Check().ok());
 }
 
-TEST(HeartbeatWord, RefusesWhatNoNeighbourSays) {
-  const HeartbeatWord good = HeartbeatWord::Abort(0, Status(StatusCode::kInternal, "why"));
-  HeartbeatWord wrong = good;
+TEST(HeartbeatMessage, RefusesWhatNoNeighbourSays) {
+  const HeartbeatMessage good = HeartbeatMessage::Abort(0, Status(StatusCode::kInternal, "why"));
+  HeartbeatMessage wrong = good;
   wrong.kind = static_cast<Kind>(4);
   EXPECT_EQ(wrong.Check().message(), "sent 4 where only a beat, an abort or a goodbye is allowed");
   wrong = good;

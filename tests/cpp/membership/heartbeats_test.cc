@@ -19,10 +19,10 @@ class HeartbeatsOfTwo {
       : board(self.board), network(self.network) {
     auto channel = self.Connect(ChannelId::Kind::kHeartbeat);
     connected.arrive_and_wait();  // who ends before is nobody's neighbour
-    std::vector<Heartbeats::Neighbor> neighbours;
-    neighbours.push_back({1 - self.rank, "the other", std::move(channel)});
+    std::vector<Heartbeats::Neighbor> neighbors;
+    neighbors.push_back({1 - self.rank, "the other", std::move(channel)});
     beats =
-        std::make_unique<Heartbeats>(self.rank, silence, std::move(neighbours), board, *network);
+        std::make_unique<Heartbeats>(self.rank, silence, std::move(neighbors), board, *network);
   }
 
   Status AwaitAbort() const {
@@ -77,7 +77,7 @@ TEST(Heartbeats, SilenceIsADeath) {
     if (self.rank == 1) {  // connected, but never says anything
       Channel channel = self.Connect(ChannelId::Kind::kHeartbeat);
       connected.arrive_and_wait();
-      std::byte word[sizeof(HeartbeatWord)];
+      std::byte word[sizeof(HeartbeatMessage)];
       while (channel.Read(word)) YieldCore();
       return;
     }

@@ -56,15 +56,15 @@ Hello HelloOf(const HostGroupOptions& options) {
 }
 
 // The next thing that rank 0 says; a hang-up gives a refusal without text.
-Notice NextMessage(int fd) {
-  Notice notice;
+LocalRendezvousMessage NextMessage(int fd) {
+  LocalRendezvousMessage message;
   MessageReader reader;
-  const auto into = std::as_writable_bytes(std::span(&notice, 1));
+  const auto into = std::as_writable_bytes(std::span(&message, 1));
   for (;;) {
     const Progress progress = reader.Read(fd, into);
-    if (progress == Progress::kComplete) return notice;
+    if (progress == Progress::kComplete) return message;
     if (progress == Progress::kClosed) return {};
-    if (!PollUntil(fd, 1, SteadyClock::Instance().Now() + seconds(20))) return {};
+    if (!AwaitSocket(fd, 1, SteadyClock::Instance().Now() + seconds(20))) return {};
   }
 }
 
@@ -98,14 +98,14 @@ void ExpectError(const Result<HostGroup>& result, StatusCode code, const std::st
 
 TEST(HostGroup, FormsForEverySize) {
   for (const int size : {2, 3, 8}) {
-    const auto results = FormTogether(MeetingPoint(size));
+    const auto results = FormTogether(LocalEndpoint(size));
     ExpectGroup(results);
     EXPECT_EQ(results[0]->tunables.tuning.fusion_threshold_bytes, 1000u) << "rank 0's";
   }
 }
 
 TEST(HostGroup, LetsTheOthersReadItsMemory) {
-  ExpectGroup(FormTogether(MeetingPoint(2)));
+  ExpectGroup(FormTogether(LocalEndpoint(2)));
   EXPECT_EQ(named_tracer, static_cast<unsigned long>(getppid()))
       << "the launcher, and its children";
 }
@@ -118,7 +118,7 @@ TEST(HostGroup, OneRankNeedsNoSocket) {
 }
 
 TEST(HostGroup, WhoWaitsCanBeCalledAway) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   const CancellationScope interruptible([] { return Status(StatusCode::kShutDown, "called away"); });
   for (const int rank : {0, 1}) {
     ExpectError(FormHostGroup(point.OptionsOf(rank)), StatusCode::kShutDown, "called away");
@@ -126,7 +126,7 @@ TEST(HostGroup, WhoWaitsCanBeCalledAway) {
 }
 
 TEST(HostGroup, RefusesOptionsWithoutSense) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   auto options = point.OptionsOf(0);
   options.rank = 2;
   ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument, "rank 2 of 2");
@@ -140,7 +140,7 @@ TEST(HostGroup, RefusesOptionsWithoutSense) {
 }
 
 TEST(HostGroup, WaitsForRanksThatComeLate) {
-  MeetingPoint point(3);
+  LocalEndpoint point(3);
   point.Close();  // nobody is bound to the name when rank 1 begins
   auto early = std::async([options = point.OptionsOf(1)] { return FormHostGroup(options); });
   EXPECT_EQ(early.wait_for(milliseconds(30)), std::future_status::timeout);
@@ -154,7 +154,7 @@ TEST(HostGroup, WaitsForRanksThatComeLate) {
 }
 
 TEST(HostGroup, GivesUpSoonWhereRankZeroHasEnded) {
-  MeetingPoint point(2, seconds(60));
+  LocalEndpoint point(2, seconds(60));
   point.Close();
   const TimePoint begun = SteadyClock::Instance().Now();
   ExpectError(FormHostGroup(point.OptionsOf(1)), StatusCode::kPeerFailed, "rank 0 has ended");
@@ -162,7 +162,7 @@ TEST(HostGroup, GivesUpSoonWhereRankZeroHasEnded) {
 }
 
 TEST(HostGroup, NamesTheMissing) {
-  const MeetingPoint point(5, seconds(1));
+  const LocalEndpoint point(5, seconds(1));
   const UniqueFd unready = point.Connect();
   ASSERT_TRUE(SendMessage(unready.get(), HelloOf(point.OptionsOf(1))).ok());
   auto patient = point.OptionsOf(3);
@@ -175,7 +175,7 @@ TEST(HostGroup, NamesTheMissing) {
 }
 
 TEST(HostGroup, SaysThatRankZeroDoesNotAnswer) {
-  MeetingPoint point(2, milliseconds(50));
+  LocalEndpoint point(2, milliseconds(50));
   const auto bound_only = FormHostGroup(point.OptionsOf(1));
   ExpectError(bound_only, StatusCode::kTimeout, "rank 0 did not answer at 'hora-test-");
   point.Close();
@@ -185,11 +185,11 @@ TEST(HostGroup, SaysThatRankZeroDoesNotAnswer) {
 }
 
 TEST(HostGroup, AnotherSizeFailsEverybodyAtOnce) {
-  const MeetingPoint point(3);
+  const LocalEndpoint point(3);
   auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd member = point.Connect();
   ASSERT_TRUE(SendMessage(member.get(), HelloOf(point.OptionsOf(1))).ok());
-  ASSERT_EQ(NextMessage(member.get()).kind, NoticeKind::kWelcome);
+  ASSERT_EQ(NextMessage(member.get()).kind, LocalMessageKind::kWelcome);
   auto other = point.OptionsOf(2);
   other.size = 4;
   const auto text =
@@ -209,20 +209,20 @@ TEST(HostGroup, ClaimsThatContradictAreNamed) {
                {0, kRendezvousVersion, "rank 0 is claimed by two processes: pid "},
                {1, 99, "speaks version 99 of the rendezvous, rank 0"}};
   for (const auto& claim : cases) {
-    const MeetingPoint point(3);
+    const LocalEndpoint point(3);
     const UniqueFd fd = point.Connect();
     Hello hello = HelloOf(point.OptionsOf(1));
     hello.rank = claim.rank;
     hello.version = claim.version;
     ASSERT_TRUE(SendMessage(fd.get(), hello).ok());
     ExpectError(FormHostGroup(point.OptionsOf(0)), StatusCode::kInvalidArgument, claim.text);
-    const Notice notice = NextMessage(fd.get());
-    EXPECT_NE(notice.cause().message().find(claim.text), std::string::npos) << claim.text;
+    const LocalRendezvousMessage message = NextMessage(fd.get());
+    EXPECT_NE(message.cause().message().find(claim.text), std::string::npos) << claim.text;
   }
 }
 
 TEST(HostGroup, TwoLivingClaimantsOfOneRankAreRefused) {
-  const MeetingPoint point(3);
+  const LocalEndpoint point(3);
   const auto results = FormTogether({point.OptionsOf(0), point.OptionsOf(1), point.OptionsOf(1)});
   for (const auto& result : results) {
     ExpectError(result, StatusCode::kInvalidArgument,
@@ -231,7 +231,7 @@ TEST(HostGroup, TwoLivingClaimantsOfOneRankAreRefused) {
 }
 
 TEST(HostGroup, AClaimantThatHungUpIsReplaced) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   {
     const UniqueFd dead_before_it_was_met = point.Connect();
     ASSERT_TRUE(SendMessage(dead_before_it_was_met.get(), HelloOf(point.OptionsOf(1))).ok());
@@ -240,7 +240,7 @@ TEST(HostGroup, AClaimantThatHungUpIsReplaced) {
   {
     const UniqueFd dies_when_ready = point.Connect();
     ASSERT_TRUE(SendMessage(dies_when_ready.get(), HelloOf(point.OptionsOf(1))).ok());
-    ASSERT_EQ(NextMessage(dies_when_ready.get()).kind, NoticeKind::kWelcome);
+    ASSERT_EQ(NextMessage(dies_when_ready.get()).kind, LocalMessageKind::kWelcome);
   }
   std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(1)});
   results.insert(results.begin(), root.get());
@@ -248,7 +248,7 @@ TEST(HostGroup, AClaimantThatHungUpIsReplaced) {
 }
 
 TEST(HostGroup, StrangersNeitherJoinNorDelay) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   const UniqueFd silent = point.Connect();
   const UniqueFd web = point.Connect();
   const std::string request =
@@ -268,7 +268,7 @@ TEST(HostGroup, StrangersNeitherJoinNorDelay) {
 }
 
 TEST(HostGroup, AnotherJobsKeyIsAnErrorForWhoeverShowsIt) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   auto other_job = point.OptionsOf(1);
   other_job.key = JobKey(KeyBytes{std::byte{1}});
@@ -279,7 +279,7 @@ TEST(HostGroup, AnotherJobsKeyIsAnErrorForWhoeverShowsIt) {
 }
 
 TEST(HostGroup, AMessengerEndsTheWait) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   auto waiting = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   const HostGroupOptions known = point.OptionsOf(1);
   const Status problem(StatusCode::kInvalidArgument, "SLURM_PROCID='x' is no number");
@@ -290,7 +290,7 @@ TEST(HostGroup, AMessengerEndsTheWait) {
 }
 
 TEST(HostGroup, AMessengerWithoutTheKeyIsNotHeard) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   const HostGroupOptions known = point.OptionsOf(0);
   const Status problem(StatusCode::kInvalidArgument, "nothing");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
@@ -302,7 +302,7 @@ TEST(HostGroup, AMessengerWithoutTheKeyIsNotHeard) {
 TEST(HostGroup, OtherUsersAreTurnedAway) {
   if (geteuid() != 0) GTEST_SKIP() << "only root can play another user";
   constexpr uid_t kNobody = 65534;
-  MeetingPoint point(2);
+  LocalEndpoint point(2);
   const Signal in_queue;
   ForkedChild intruder([&] {
     if (setuid(kNobody) != 0) return 1;
@@ -334,7 +334,7 @@ TEST(HostGroup, OtherUsersAreTurnedAway) {
 // One byte at a time would keep a connection alive for ever; more of them than there is room for
 // would keep the ranks out.
 TEST(HostGroup, SlowStrangersLoseTheirPlace) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   std::vector<UniqueFd> slow;
   for (int i = 0; i < 18; ++i) {
     slow.push_back(point.Connect());
@@ -347,19 +347,19 @@ TEST(HostGroup, SlowStrangersLoseTheirPlace) {
 }
 
 TEST(HostGroup, AMemberThatCannotAttachFailsEverybodyAtOnce) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
   const UniqueFd fd = point.Connect();
   ASSERT_TRUE(SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok());
-  ASSERT_EQ(NextMessage(fd.get()).kind, NoticeKind::kWelcome);
+  ASSERT_EQ(NextMessage(fd.get()).kind, LocalMessageKind::kWelcome);
   ASSERT_TRUE(
-      SendMessage(fd.get(), Notice::Refusal(Status(StatusCode::kResource, "no room"))).ok());
+      SendMessage(fd.get(), LocalRendezvousMessage::Refusal(Status(StatusCode::kResource, "no room"))).ok());
   ExpectError(root.get(), StatusCode::kResource,
               fmt::format("rank 1 (pid {}) cannot join: no room", getpid()));
 }
 
 TEST(HostGroup, RetriesAfterAFailure) {
-  const MeetingPoint point(3, milliseconds(100));
+  const LocalEndpoint point(3, milliseconds(100));
   const auto failed = FormTogether({point.OptionsOf(0), point.OptionsOf(1)});
   EXPECT_FALSE(failed[0]);
   EXPECT_FALSE(failed[1]);
@@ -372,7 +372,7 @@ TEST(HostGroup, RetriesAfterAFailure) {
 }
 
 TEST(HostGroup, AnotherNumberOfRanksMayMeetThereNext) {
-  const MeetingPoint point(3);
+  const LocalEndpoint point(3);
   ExpectGroup(FormTogether(point));
   std::vector<HostGroupOptions> options{point.OptionsOf(0), point.OptionsOf(1)};
   for (HostGroupOptions& each : options) each.size = 2;
@@ -380,7 +380,7 @@ TEST(HostGroup, AnotherNumberOfRanksMayMeetThereNext) {
 }
 
 TEST(HostGroup, AHundredGenerationsLeaveNothingBehind) {
-  const MeetingPoint point(3);
+  const LocalEndpoint point(3);
   const auto open = [] {
     return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
   };
@@ -396,7 +396,7 @@ TEST(HostGroup, AHundredGenerationsLeaveNothingBehind) {
 }
 
 TEST(HostGroup, NoDescriptorLeftIsAnError) {
-  const MeetingPoint point(2);
+  const LocalEndpoint point(2);
   ForkedChild crowded([&] {
     const UniqueFd waiting = point.Connect();
     // UBSan opens a pipe when it first meets a class with virtual functions, which later it cannot.

@@ -31,7 +31,7 @@ Status AwaitAbort(const Board& board, int self, Duration timeout = seconds(20)) 
 // A rank in a process of its own: forms the group, watches, says that it is there, then does
 // `then`.
 template <class Then>
-int RunRank(const MeetingPoint& point, int rank, const Signal& there, Then&& then) {
+int RunRank(const LocalEndpoint& point, int rank, const Signal& there, Then&& then) {
   Result<HostGroup> group = FormHostGroup(point.OptionsOf(rank));
   if (!group) return 100;
   Liveness liveness(rank, std::move(group->peers), group->board);
@@ -50,7 +50,7 @@ int Sleeps(const Board& board, Liveness&) { return AwaitAbort(board, 1, seconds(
 
 class LivenessTest : public ::testing::Test {
  protected:
-  MeetingPoint point_{3};
+  LocalEndpoint point_{3};
   Signal there_;
 };
 

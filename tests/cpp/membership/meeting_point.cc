@@ -32,7 +32,7 @@ struct AbstractAddress {
 
 }  // namespace
 
-MeetingPoint::MeetingPoint(int size, Duration timeout) : size_(size), timeout_(timeout) {
+LocalEndpoint::LocalEndpoint(int size, Duration timeout) : size_(size), timeout_(timeout) {
   static std::atomic<int> number{0};
   name_ = fmt::format("hora-test-{}-{}", getpid(), ++number);
   KeyBytes key;
@@ -41,7 +41,7 @@ MeetingPoint::MeetingPoint(int size, Duration timeout) : size_(size), timeout_(t
   Listen();
 }
 
-void MeetingPoint::Listen() {
+void LocalEndpoint::Listen() {
   const AbstractAddress address(name_);
   UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
   EXPECT_EQ(bind(fd.get(), address.get(), address.length), 0);
@@ -49,7 +49,7 @@ void MeetingPoint::Listen() {
   listener_ = std::move(fd);
 }
 
-HostGroupOptions MeetingPoint::OptionsOf(int rank) const {
+HostGroupOptions LocalEndpoint::OptionsOf(int rank) const {
   return {
       .rank = rank,
       .size = size_,
@@ -63,7 +63,7 @@ HostGroupOptions MeetingPoint::OptionsOf(int rank) const {
       .timeout = timeout_};
 }
 
-UniqueFd MeetingPoint::Connect() const {
+UniqueFd LocalEndpoint::Connect() const {
   const AbstractAddress address(name_);
   UniqueFd fd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
   EXPECT_EQ(connect(fd.get(), address.get(), address.length), 0);
@@ -80,7 +80,7 @@ std::vector<Result<HostGroup>> FormTogether(const std::vector<HostGroupOptions>&
   return results;
 }
 
-std::vector<Result<HostGroup>> FormTogether(const MeetingPoint& point) {
+std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& point) {
   std::vector<HostGroupOptions> options;
   for (int rank = 0; rank < point.size(); ++rank) options.push_back(point.OptionsOf(rank));
   return FormTogether(options);

@@ -9,9 +9,9 @@
 namespace hora {
 
 // A rendezvous as a launcher prepares it: a bound name, its listening socket and the key of a job.
-class MeetingPoint {
+class LocalEndpoint {
  public:
-  explicit MeetingPoint(int size, Duration timeout = std::chrono::seconds(20));
+  explicit LocalEndpoint(int size, Duration timeout = std::chrono::seconds(20));
 
   HostGroupOptions OptionsOf(int rank) const;
   int size() const { return size_; }
@@ -30,7 +30,7 @@ class MeetingPoint {
 
 // FormHostGroup of several ranks, each on a thread of its own; results in the order of `options`.
 std::vector<Result<HostGroup>> FormTogether(const std::vector<HostGroupOptions>& options);
-std::vector<Result<HostGroup>> FormTogether(const MeetingPoint& point);
+std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& point);
 
 void ClosePeers(const HostGroup& group);
 

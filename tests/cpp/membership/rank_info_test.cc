@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-RankCard Sample() {
+RankInfo Sample() {
   return {.version = "1.2.3",
           .local_rank = 1,
           .local_size = 4,
@@ -26,38 +26,38 @@ RankCard Sample() {
                        .join_divides_by_size = 1}};
 }
 
-TEST(RankCard, ComesBackAsItWent) {
-  const auto card = DecodeRankCard(Encode(Sample()));
-  ASSERT_TRUE(card) << card.error().ToString();
-  EXPECT_EQ(*card, Sample());
+TEST(RankInfo, ComesBackAsItWent) {
+  const auto info = DecodeRankInfo(Encode(Sample()));
+  ASSERT_TRUE(info) << info.error().ToString();
+  EXPECT_EQ(*info, Sample());
 }
 
-TEST(RankCard, EveryCutAndEveryFlippedBitIsACardOrAnError) {
+TEST(RankInfo, EveryCutAndEveryFlippedBitIsACardOrAnError) {
   const std::string whole = Encode(Sample());
   for (std::size_t size = 0; size < whole.size(); ++size) {
-    (void)DecodeRankCard(std::string(whole, 0, size));
+    (void)DecodeRankInfo(std::string(whole, 0, size));
   }
   for (std::size_t bit = 0; bit < whole.size() * 8; ++bit) {
     std::string flipped = whole;
     flipped[bit / 8] = static_cast<char>(flipped[bit / 8] ^ (1 << bit % 8));
-    const auto card = DecodeRankCard(flipped);
-    EXPECT_LT(card ? card->local_rank : 0, card ? card->local_size : 1);
+    const auto info = DecodeRankInfo(flipped);
+    EXPECT_LT(info ? info->local_rank : 0, info ? info->local_size : 1);
   }
-  EXPECT_FALSE(DecodeRankCard(""));
+  EXPECT_FALSE(DecodeRankInfo(""));
 }
 
-TEST(RankCard, IsReadWhereverItLies) {
+TEST(RankInfo, IsReadWhereverItLies) {
   const std::string shifted = "x" + Encode(Sample());
-  const auto card = DecodeRankCard(std::string_view(shifted).substr(1));
-  ASSERT_TRUE(card) << card.error().ToString();
-  EXPECT_EQ(*card, Sample());
+  const auto info = DecodeRankInfo(std::string_view(shifted).substr(1));
+  ASSERT_TRUE(info) << info.error().ToString();
+  EXPECT_EQ(*info, Sample());
 }
 
-TEST(RankCard, APlaceOutsideItsHostIsRefused) {
+TEST(RankInfo, APlaceOutsideItsHostIsRefused) {
   for (const int local_rank : {-1, 4, std::numeric_limits<int>::max()}) {
-    RankCard card = Sample();
-    card.local_rank = local_rank;
-    const auto decoded = DecodeRankCard(Encode(card));
+    RankInfo info = Sample();
+    info.local_rank = local_rank;
+    const auto decoded = DecodeRankInfo(Encode(info));
     ASSERT_FALSE(decoded);
     EXPECT_EQ(decoded.error().code(), StatusCode::kInternal);
   }

@@ -35,12 +35,12 @@ std::string DecodeError(const StoreMessage& message) {
 
 const std::map<std::string, StoreMessage>& Samples() {
   static const std::map<std::string, StoreMessage> samples = {
-      {"meet", MeetRequest{3, 4, 0x0102030405060708, 1500, std::string("a\0b", 3)}},
+      {"meet", RendezvousRequest{3, 4, 0x0102030405060708, 1500, std::string("a\0b", 3)}},
       {"set", SetRequest{"key", "value"}},
       {"get", GetRequest{"key", 250}},
-      {"meet_answer", MeetAnswer{77, {"zero", "", std::string("\xff\0", 2)}}},
-      {"set_answer", SetAnswer{}},
-      {"get_answer", GetAnswer{"value"}},
+      {"meet_answer", RendezvousReply{77, {"zero", "", std::string("\xff\0", 2)}}},
+      {"set_answer", SetReply{}},
+      {"get_answer", GetReply{"value"}},
       {"refusal", Refusal{Status(StatusCode::kTimeout, "missing 2")}},
   };
   return samples;
@@ -106,11 +106,11 @@ TEST(StoreMessage, ReadsFramesAtAnyAddress) {
 }
 
 TEST(StoreMessage, NamesTheFieldThatIsOutOfRange) {
-  EXPECT_EQ(DecodeError(MeetRequest{.rank = -1, .size = 2}), "malformed store message: rank is -1");
-  EXPECT_EQ(DecodeError(MeetRequest{.rank = 1 << 20, .size = 2}),
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = -1, .size = 2}), "malformed store message: rank is -1");
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 1 << 20, .size = 2}),
             "malformed store message: rank is 1048576");
-  EXPECT_EQ(DecodeError(MeetRequest{.rank = 0, .size = 0}), "malformed store message: size is 0");
-  EXPECT_EQ(DecodeError(MeetRequest{.rank = 0, .size = (1 << 20) + 1}),
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = 0}), "malformed store message: size is 0");
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = (1 << 20) + 1}),
             "malformed store message: size is 1048577");
   EXPECT_EQ(DecodeError(Refusal{}), "malformed store message: code is 0");
   EXPECT_EQ(DecodeError(Refusal{Status(static_cast<StatusCode>(10), "")}),
@@ -123,10 +123,10 @@ TEST(StoreMessage, BoundsRequestsAndAnswers) {
   EXPECT_EQ(EncodeStoreMessage(SetRequest{"k", std::string(80u << 10, 'v')}, frame).code(),
             StatusCode::kResource);
   const std::string words(64u << 10, 't');
-  EXPECT_TRUE(EncodeStoreMessage(MeetAnswer{1, std::vector(512, words)}, frame).ok());
-  EXPECT_EQ(EncodeStoreMessage(MeetAnswer{1, std::vector(4096, words)}, frame).code(),
+  EXPECT_TRUE(EncodeStoreMessage(RendezvousReply{1, std::vector(512, words)}, frame).ok());
+  EXPECT_EQ(EncodeStoreMessage(RendezvousReply{1, std::vector(4096, words)}, frame).code(),
             StatusCode::kResource);
-  EXPECT_FALSE(DecodeStoreMessage(Bytes(kMaxStoreAnswerBytes + 1)).has_value());
+  EXPECT_FALSE(DecodeStoreMessage(Bytes(kMaxStoreReplyBytes + 1)).has_value());
   const auto cut =
       DecodeStoreMessage(Encoded(Refusal{Status(StatusCode::kInternal, std::string(100000, 'e'))}));
   ASSERT_TRUE(cut.has_value());
@@ -137,10 +137,10 @@ TEST(StoreMessage, BoundsRequestsAndAnswers) {
 TEST(StoreMessage, RefusesTextsThatShareBytes) {
   flatbuffers::FlatBufferBuilder to;
   const std::vector shared(100000, to.CreateString(std::string(65536, 'x')));
-  const auto answer = membership::store::CreateMeetAnswer(to, 1, to.CreateVector(shared));
+  const auto answer = membership::store::CreateRendezvousReply(to, 1, to.CreateVector(shared));
   membership::store::FinishMessageBuffer(
       to,
-      membership::store::CreateMessage(to, membership::store::Body::MeetAnswer, answer.Union()));
+      membership::store::CreateMessage(to, membership::store::Body::RendezvousReply, answer.Union()));
   const auto decoded =
       DecodeStoreMessage(std::as_bytes(std::span(to.GetBufferPointer(), to.GetSize())));
   ASSERT_FALSE(decoded.has_value());

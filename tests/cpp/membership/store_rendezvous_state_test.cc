@@ -14,29 +14,29 @@ using std::chrono::seconds;
 // Members are numbered like their ranks plus 100; each has a client of its own.
 class RendezvousStateTest : public ::testing::Test {
  protected:
-  using Outcome = StoreGathering::Outcome;
+  using Outcome = RendezvousState::Outcome;
 
   std::optional<Outcome> Come(int rank, int size, std::uint64_t client = 0,
                               std::uint64_t member = 0) {
-    return gathering_.Come(member != 0 ? member : MemberOf(rank),
+    return rendezvous_.Come(member != 0 ? member : MemberOf(rank),
                            {.rank = rank,
                             .size = size,
                             .client = client != 0 ? client : MemberOf(rank),
-                            .tells = fmt::format("words of {}", rank)},
+                            .payload = fmt::format("words of {}", rank)},
                            fmt::format("10.0.0.{}:9", rank), now_);
   }
   static std::uint64_t MemberOf(int rank) { return static_cast<std::uint64_t>(rank) + 100; }
 
-  static MeetAnswer Met(const std::optional<Outcome>& outcome) {
-    EXPECT_TRUE(outcome.has_value() && std::holds_alternative<MeetAnswer>(outcome->answer));
-    return outcome ? std::get<MeetAnswer>(outcome->answer) : MeetAnswer{};
+  static RendezvousReply Met(const std::optional<Outcome>& outcome) {
+    EXPECT_TRUE(outcome.has_value() && std::holds_alternative<RendezvousReply>(outcome->answer));
+    return outcome ? std::get<RendezvousReply>(outcome->answer) : RendezvousReply{};
   }
   static Status Refused(const std::optional<Outcome>& outcome) {
     EXPECT_TRUE(outcome.has_value() && std::holds_alternative<Refusal>(outcome->answer));
     return outcome ? std::get<Refusal>(outcome->answer).status : Status::Ok();
   }
 
-  StoreGathering gathering_{1000};
+  RendezvousState rendezvous_{1000};
   TimePoint now_ = TimePoint(seconds(100));
 };
 
@@ -44,7 +44,7 @@ TEST_F(RendezvousStateTest, IsCompleteWhenEveryRankIsThere) {
   EXPECT_FALSE(Come(2, 3));
   EXPECT_FALSE(Come(0, 3));
   const auto outcome = Come(1, 3);
-  EXPECT_EQ(Met(outcome), (MeetAnswer{1001, {"words of 0", "words of 1", "words of 2"}}));
+  EXPECT_EQ(Met(outcome), (RendezvousReply{1001, {"words of 0", "words of 1", "words of 2"}}));
   EXPECT_EQ(outcome->members, (std::vector<std::uint64_t>{100, 101, 102}));
 }
 
@@ -57,7 +57,7 @@ TEST_F(RendezvousStateTest, GenerationsGrowAndSizesMayChange) {
 
 TEST_F(RendezvousStateTest, WhoLeavesDoesNotCountAndMayComeAgain) {
   EXPECT_FALSE(Come(0, 2));
-  gathering_.Leave(MemberOf(0));
+  rendezvous_.Leave(MemberOf(0));
   EXPECT_FALSE(Come(1, 2));
   EXPECT_EQ(Met(Come(0, 2)).payloads.size(), 2u);
 }
@@ -65,7 +65,7 @@ TEST_F(RendezvousStateTest, WhoLeavesDoesNotCountAndMayComeAgain) {
 TEST_F(RendezvousStateTest, TheSameClientTakesItsOwnPlace) {
   EXPECT_FALSE(Come(0, 2));
   EXPECT_FALSE(Come(0, 2, MemberOf(0), 500));
-  gathering_.Leave(MemberOf(0));  // the end of the old connection arrives late
+  rendezvous_.Leave(MemberOf(0));  // the end of the old connection arrives late
   EXPECT_EQ(Come(1, 2)->members, (std::vector<std::uint64_t>{500, 101}));
 }
 
@@ -115,28 +115,28 @@ TEST_F(RendezvousStateTest, AFailureIsForgottenAfterAWhile) {
 TEST_F(RendezvousStateTest, WhoGivesUpIsToldWhoIsMissing) {
   EXPECT_FALSE(Come(0, 4));
   EXPECT_FALSE(Come(2, 4));
-  gathering_.Leave(MemberOf(2));
+  rendezvous_.Leave(MemberOf(2));
   EXPECT_FALSE(Come(1, 4));
   EXPECT_FALSE(Come(3, 4));
   now_ += seconds(12);
-  const Status first = gathering_.GiveUp(MemberOf(0), now_);
+  const Status first = rendezvous_.GiveUp(MemberOf(0), now_);
   EXPECT_EQ(first.code(), StatusCode::kTimeout);
   EXPECT_EQ(first.message(),
             "the 4 ranks did not all meet within 12 s: have 0-1, 3; missing 2 (2 came from "
             "10.0.0.2:9 and left again)" +
                 kAdvice);
   // Rank 0 had come: that it has tired is not why rank 1 waits.
-  EXPECT_EQ(gathering_.GiveUp(MemberOf(1), now_).message(),
+  EXPECT_EQ(rendezvous_.GiveUp(MemberOf(1), now_).message(),
             "the 4 ranks did not all meet within 12 s: have 1, 3; missing 2; waited and gave up 0 "
             "(2 came from 10.0.0.2:9 and left again)" +
                 kAdvice);
-  EXPECT_EQ(gathering_.WaitingAs(1), std::nullopt);
-  EXPECT_EQ(gathering_.WaitingAs(3), MemberOf(3));
+  EXPECT_EQ(rendezvous_.WaitingAs(1), std::nullopt);
+  EXPECT_EQ(rendezvous_.WaitingAs(3), MemberOf(3));
 }
 
 TEST_F(RendezvousStateTest, SaysWhenAMissingRankNeverCame) {
   EXPECT_FALSE(Come(0, 2));
-  EXPECT_TRUE(gathering_.GiveUp(MemberOf(0), now_)
+  EXPECT_TRUE(rendezvous_.GiveUp(MemberOf(0), now_)
                   .message()
                   .ends_with("have 0; missing 1 (never seen)" + kAdvice));
 }
@@ -144,10 +144,10 @@ TEST_F(RendezvousStateTest, SaysWhenAMissingRankNeverCame) {
 TEST_F(RendezvousStateTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
   EXPECT_FALSE(Come(0, 3));
   const Status misfit(StatusCode::kInvalidArgument, "another version");
-  const auto payloads = gathering_.Refuse(misfit, now_);
+  const auto payloads = rendezvous_.Refuse(misfit, now_);
   EXPECT_EQ(Refused(payloads).message(), "another version");
   EXPECT_EQ(payloads.members, std::vector<std::uint64_t>{MemberOf(0)});
-  EXPECT_TRUE(gathering_.Refuse(misfit, now_).members.empty());  // another rank of that host
+  EXPECT_TRUE(rendezvous_.Refuse(misfit, now_).members.empty());  // another rank of that host
   now_ += seconds(1);
   EXPECT_EQ(Refused(Come(1, 3)).message(), "another version");
   EXPECT_FALSE(Come(0, 3)) << "it has been told, and tries again";
@@ -156,14 +156,14 @@ TEST_F(RendezvousStateTest, ARefusalEndsTheWaitOfThoseWhoAreThereAndComeSoon) {
 }
 
 TEST_F(RendezvousStateTest, ARefusalPasses) {
-  EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
+  EXPECT_TRUE(rendezvous_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
   now_ += seconds(6);
   EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
 }
 
 TEST_F(RendezvousStateTest, WhatAMemberSaysIsRememberedForLonger) {
   const Status problem(StatusCode::kInvalidArgument, "no disk");
-  EXPECT_TRUE(gathering_.Report(2, problem, now_).members.empty());
+  EXPECT_TRUE(rendezvous_.Report(2, problem, now_).members.empty());
   now_ += seconds(50);
   EXPECT_EQ(Refused(Come(0, 3)).message(), "no disk");
   EXPECT_FALSE(Come(2, 3)) << "it has mended what it reported";
@@ -174,7 +174,7 @@ TEST_F(RendezvousStateTest, WhatAMemberSaysIsRememberedForLonger) {
 TEST_F(RendezvousStateTest, NobodyIsRefusedAfterTheFirstMeeting) {
   EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
-  EXPECT_TRUE(gathering_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
+  EXPECT_TRUE(rendezvous_.Refuse(Status(StatusCode::kInvalidArgument, "x"), now_).members.empty());
   EXPECT_EQ(Met(Come(1, 2)).payloads.size(), 2u);
 }
 
@@ -182,7 +182,7 @@ TEST_F(RendezvousStateTest, AMemberEndsTheWaitForOneThatIsGoneAfterTheFirstMeeti
   EXPECT_EQ(Met(Come(0, 1)).payloads.size(), 1u);
   EXPECT_FALSE(Come(0, 2));
   const Status gone(StatusCode::kInvalidArgument, "rank 1 is gone");
-  EXPECT_EQ(gathering_.Report(1, gone, now_).members.size(), 1u);
+  EXPECT_EQ(rendezvous_.Report(1, gone, now_).members.size(), 1u);
   EXPECT_FALSE(Come(0, 2)) << "it may begin again";
 }
 

@@ -56,13 +56,13 @@ TEST_P(StoreTest, FourRanksMeetAgainAndAgain) {
     ASSERT_NE(store, nullptr);
     std::uint64_t last = 0;
     for (int round = 0; round < 20; ++round) {
-      const auto meeting =
+      const auto result =
           store->Rendezvous(rank, kRanks, fmt::format("{} in {}", rank, round), In(seconds(20)));
-      ASSERT_TRUE(meeting) << meeting.error().ToString();
-      EXPECT_GT(meeting->generation, last);
-      last = meeting->generation;
+      ASSERT_TRUE(result) << result.error().ToString();
+      EXPECT_GT(result->generation, last);
+      last = result->generation;
       for (int other = 0; other < kRanks; ++other) {
-        EXPECT_EQ(meeting->payloads[static_cast<std::size_t>(other)],
+        EXPECT_EQ(result->payloads[static_cast<std::size_t>(other)],
                   fmt::format("{} in {}", other, round));
       }
       const std::lock_guard lock(mutex);
@@ -76,9 +76,9 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
   std::uint64_t first = 0;
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Rendezvous(rank, 4, "", In(seconds(20)));
-    ASSERT_TRUE(meeting) << meeting.error().ToString();
-    if (rank == 0) first = meeting->generation;
+    const auto result = store->Rendezvous(rank, 4, "", In(seconds(20)));
+    ASSERT_TRUE(result) << result.error().ToString();
+    if (rank == 0) first = result->generation;
     EXPECT_TRUE(store->Set("key", "old").ok());
   });
   const auto straggler = job_.Connect(3);
@@ -92,9 +92,9 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
   for (int again = 0; again < 2; ++again) {
     OnThreads(2, [&](int rank) {
       const auto store = job_.Connect(rank, 1);
-      const auto meeting = store->Rendezvous(rank, 2, "", In(seconds(20)));
-      ASSERT_TRUE(meeting) << meeting.error().ToString();
-      EXPECT_GT(meeting->generation, first);
+      const auto result = store->Rendezvous(rank, 2, "", In(seconds(20)));
+      ASSERT_TRUE(result) << result.error().ToString();
+      EXPECT_GT(result->generation, first);
       EXPECT_FALSE(store->Get("key", In(milliseconds(30)))) << "nobody has set it in this round";
     });
     if (waits.joinable()) waits.join();
@@ -115,11 +115,11 @@ TEST_P(StoreTest, AMemberWithAnotherProtectionEndsTheMeeting) {
     EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
   });
   const TimePoint soon = In(seconds(10));
-  const auto meeting = store->Rendezvous(0, 2, "", In(seconds(60)));
-  ASSERT_FALSE(meeting);
+  const auto result = store->Rendezvous(0, 2, "", In(seconds(60)));
+  ASSERT_FALSE(result);
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
-  EXPECT_EQ(meeting.error().code(), StatusCode::kInvalidArgument);
-  const std::string& message = meeting.error().message();
+  EXPECT_EQ(result.error().code(), StatusCode::kInvalidArgument);
+  const std::string& message = result.error().message();
   EXPECT_NE(message.find("turned away a process of this job: 127.0.0.1:"), std::string::npos)
       << message;
   EXPECT_NE(message.find("set HORA_CONTROL_PLANE to the same value"), std::string::npos) << message;
@@ -136,12 +136,12 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
     EXPECT_TRUE(payloads.ok()) << payloads.ToString();
   });
   const TimePoint soon = In(seconds(10));
-  const auto meeting = store->Rendezvous(0, 2, "", In(seconds(60)));
-  ASSERT_FALSE(meeting);
+  const auto result = store->Rendezvous(0, 2, "", In(seconds(60)));
+  ASSERT_FALSE(result);
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
-  EXPECT_EQ(meeting.error().code(), StatusCode::kInvalidArgument);
-  EXPECT_EQ(meeting.error().reason(), ErrorReason::kPeerExited);
-  EXPECT_EQ(meeting.error().message(), "rank 1 on h2 has no disk");
+  EXPECT_EQ(result.error().code(), StatusCode::kInvalidArgument);
+  EXPECT_EQ(result.error().reason(), ErrorReason::kPeerExited);
+  EXPECT_EQ(result.error().message(), "rank 1 on h2 has no disk");
 }
 
 TEST_P(StoreTest, ManyRanksComeAtOnce) {
@@ -149,9 +149,9 @@ TEST_P(StoreTest, ManyRanksComeAtOnce) {
   OnThreads(kRanks, [&](int rank) {
     const auto store = job_.Connect(rank);
     ASSERT_NE(store, nullptr);
-    const auto meeting = store->Rendezvous(rank, kRanks, std::to_string(rank), In(seconds(60)));
-    ASSERT_TRUE(meeting) << meeting.error().ToString();
-    EXPECT_EQ(meeting->payloads.back(), "63");
+    const auto result = store->Rendezvous(rank, kRanks, std::to_string(rank), In(seconds(60)));
+    ASSERT_TRUE(result) << result.error().ToString();
+    EXPECT_EQ(result->payloads.back(), "63");
   });
 }
 
@@ -204,11 +204,11 @@ TEST_P(StoreTest, NamesTheRankThatIsMissing) {
     const auto store = job_.Connect(rank);
     there.arrive_and_wait();
     // Rank 0 has the least patience; by then the others wait, too.
-    const auto meeting = store->Rendezvous(rank, 4, "", In(milliseconds(rank == 0 ? 1500 : 2000)));
-    ASSERT_FALSE(meeting);
-    EXPECT_EQ(meeting.error().code(), StatusCode::kTimeout);
-    EXPECT_NE(meeting.error().message().find("missing 2"), std::string::npos)
-        << meeting.error().message();
+    const auto result = store->Rendezvous(rank, 4, "", In(milliseconds(rank == 0 ? 1500 : 2000)));
+    ASSERT_FALSE(result);
+    EXPECT_EQ(result.error().code(), StatusCode::kTimeout);
+    EXPECT_NE(result.error().message().find("missing 2"), std::string::npos)
+        << result.error().message();
   });
 }
 
@@ -227,26 +227,26 @@ TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
   { job_.Connect(1)->Rendezvous(1, 2, "gone", In(milliseconds(30))).value_or(RendezvousResult{}); }
   OnThreads(2, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Rendezvous(rank, 2, fmt::format("late {}", rank), In(seconds(20)));
-    ASSERT_TRUE(meeting) << meeting.error().ToString();
-    EXPECT_EQ(meeting->payloads, (std::vector<std::string>{"late 0", "late 1"}));
+    const auto result = store->Rendezvous(rank, 2, fmt::format("late {}", rank), In(seconds(20)));
+    ASSERT_TRUE(result) << result.error().ToString();
+    EXPECT_EQ(result->payloads, (std::vector<std::string>{"late 0", "late 1"}));
   });
 }
 
 TEST_P(StoreTest, ARankTwiceFailsForAllWithBothAddresses) {
   OnThreads(2, [&](int) {
     const auto store = job_.Connect(1);
-    const auto meeting = store->Rendezvous(1, 2, "", In(seconds(20)));
-    ASSERT_FALSE(meeting);
-    EXPECT_EQ(meeting.error().code(), StatusCode::kMismatch);
-    EXPECT_NE(meeting.error().message().find("claimed by two processes: one at 127.0.0.1:"),
+    const auto result = store->Rendezvous(1, 2, "", In(seconds(20)));
+    ASSERT_FALSE(result);
+    EXPECT_EQ(result.error().code(), StatusCode::kMismatch);
+    EXPECT_NE(result.error().message().find("claimed by two processes: one at 127.0.0.1:"),
               std::string::npos)
-        << meeting.error().message();
+        << result.error().message();
   });
   // Also for who comes late.
-  const auto meeting = job_.Connect(0)->Rendezvous(0, 2, "", In(seconds(20)));
-  ASSERT_FALSE(meeting);
-  EXPECT_EQ(meeting.error().code(), StatusCode::kMismatch);
+  const auto result = job_.Connect(0)->Rendezvous(0, 2, "", In(seconds(20)));
+  ASSERT_FALSE(result);
+  EXPECT_EQ(result.error().code(), StatusCode::kMismatch);
 }
 
 TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
@@ -261,11 +261,11 @@ TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
-    const auto meeting = store->Rendezvous(rank, 4, "", In(seconds(20)));
-    EXPECT_TRUE(meeting) << meeting.error().ToString();
+    const auto result = store->Rendezvous(rank, 4, "", In(seconds(20)));
+    EXPECT_TRUE(result) << result.error().ToString();
   });
   // Without waiting for the strangers' patience to end.
-  EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakePatience);
+  EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakeTimeout);
   for (const UniqueFd& stranger : strangers) EXPECT_TRUE(AwaitEnd(stranger.get()));
 }
 
@@ -296,13 +296,13 @@ TEST_P(StoreTest, WhoWaitsIsToldThatTheStoreHasGone) {
     ranks.emplace_back([&, rank] {
       const auto store = job_.Connect(rank);
       there.count_down();
-      const auto meeting =
+      const auto result =
           rank < 2 ? store->Rendezvous(rank, 4, "", In(seconds(60)))
                    : store->Get("never", In(seconds(60))).map([](auto&&) { return RendezvousResult{}; });
-      ASSERT_FALSE(meeting);
-      EXPECT_EQ(meeting.error().code(), StatusCode::kPeerFailed);
-      EXPECT_NE(meeting.error().message().find(job_.address().ToString()), std::string::npos)
-          << meeting.error().message();
+      ASSERT_FALSE(result);
+      EXPECT_EQ(result.error().code(), StatusCode::kPeerFailed);
+      EXPECT_NE(result.error().message().find(job_.address().ToString()), std::string::npos)
+          << result.error().message();
       const auto again = store->Get("never", In(seconds(60)));
       ASSERT_FALSE(again);
       EXPECT_EQ(again.error().code(), StatusCode::kPeerFailed);

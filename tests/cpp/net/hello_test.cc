@@ -44,20 +44,20 @@ TEST(Hello, ShowsNoControlCharactersOfStrangers) {
 
 TEST(PeerInfo, IsReadAsItWasWritten) {
   const PeerInfo said = DialerOptions(SecurityMode::kTls).self;
-  const auto read = DecodeIntroduction(EncodeIntroduction(said));
+  const auto read = DecodePeerInfo(EncodePeerInfo(said));
   ASSERT_TRUE(read);
   EXPECT_EQ(read->rank, said.rank);
   EXPECT_EQ(read->generation, said.generation);
   EXPECT_EQ(read->channel_id, said.channel_id);
-  EXPECT_TRUE(DecodeIntroduction(EncodeIntroduction({.rank = -1})));
+  EXPECT_TRUE(DecodePeerInfo(EncodePeerInfo({.rank = -1})));
 }
 
 TEST(PeerInfo, IsOfARankAndForAPurpose) {
-  EXPECT_FALSE(DecodeIntroduction(EncodeIntroduction({.rank = -2})));
-  EXPECT_FALSE(DecodeIntroduction(IntroductionBytes{}));
-  IntroductionBytes unknown = EncodeIntroduction({.rank = 0});
+  EXPECT_FALSE(DecodePeerInfo(EncodePeerInfo({.rank = -2})));
+  EXPECT_FALSE(DecodePeerInfo(PeerInfoBytes{}));
+  PeerInfoBytes unknown = EncodePeerInfo({.rank = 0});
   unknown[18] = std::byte{6};
-  EXPECT_FALSE(DecodeIntroduction(unknown));
+  EXPECT_FALSE(DecodePeerInfo(unknown));
 }
 
 }  // namespace

@@ -239,7 +239,7 @@ TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
     auto channel = (*this)[rank].Connect(1 - rank, kControl, In(seconds(20)));
     ExpectThatTheySpeak(channel, rank, 1 - rank);
   });
-  EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakePatience);
+  EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakeTimeout);
 }
 
 TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {

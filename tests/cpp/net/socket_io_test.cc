@@ -37,7 +37,7 @@ TEST(SocketIo, AnEndIsAFailureAndNoSignal) {
   const auto received = ReceiveSome(b.get(), into);
   ASSERT_FALSE(received);
   EXPECT_EQ(received.error().code(), StatusCode::kPeerFailed);
-  EXPECT_EQ(AboutPeer("10.0.0.1:4000", received.error()).message(),
+  EXPECT_EQ(WithPeerName("10.0.0.1:4000", received.error()).message(),
             "10.0.0.1:4000: the other end has closed the connection");
   const auto sent = SendSome(b.get(), into);
   ASSERT_FALSE(sent);

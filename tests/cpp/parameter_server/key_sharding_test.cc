@@ -15,11 +15,11 @@ std::vector<std::string> Names(int count) {
   return names;
 }
 
-std::uint64_t KeyOf(std::uint64_t number) { return Mixed(HashOf("layer.weight"), number); }
+std::uint64_t KeyOf(std::uint64_t number) { return CombineHashes(HashOf("layer.weight"), number); }
 
-TEST(ServerRing, ServersHaveEqualShares) {
+TEST(KeySharding, ServersHaveEqualShares) {
   for (const int count : {1, 2, 3, 7}) {
-    const ServerRing ring(Names(count));
+    const KeySharding ring(Names(count));
     std::vector<int> keys(static_cast<std::size_t>(count));
     for (std::uint64_t i = 0; i < kKeys; ++i) ++keys[ring.ServerOf(KeyOf(i))];
     const double share = static_cast<double>(kKeys) / count;
@@ -28,13 +28,13 @@ TEST(ServerRing, ServersHaveEqualShares) {
   }
 }
 
-TEST(ServerRing, AServerLessMovesItsOwnKeysOnly) {
+TEST(KeySharding, AServerLessMovesItsOwnKeysOnly) {
   const std::vector<std::string> all = Names(5);
   for (std::size_t gone = 0; gone < all.size(); ++gone) {
     std::vector<std::string> rest = all;
     rest.erase(rest.begin() + static_cast<std::ptrdiff_t>(gone));
-    const ServerRing before(all);
-    const ServerRing after(rest);
+    const KeySharding before(all);
+    const KeySharding after(rest);
     for (std::uint64_t i = 0; i < kKeys; ++i) {
       const std::size_t server = before.ServerOf(KeyOf(i));
       const std::string& now = rest[after.ServerOf(KeyOf(i))];

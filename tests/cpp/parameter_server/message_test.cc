@@ -16,11 +16,11 @@ std::vector<ServerMessage> Samples() {
   return {
       join,
       PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .numbers = kNumbers},
-      PieceMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .numbers = kNumbers},
+      ShardMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .numbers = kNumbers},
       ReadMessage{.key = 7},
-      RestMessage{},
+      PauseMessage{},
       MissingMessage{.key = 7},
-      RefusedMessage{.code = 2, .text = "no"},
+      ErrorMessage{.code = 2, .text = "no"},
       SavedMessage{
           .group = join, .updated = 1, .clocks = {3, 4}, .piece = {.key = 7, .numbers = kNumbers}}};
 }
@@ -65,8 +65,8 @@ TEST(ServerMessage, WhatMakesNoSenseIsRefused) {
       PushMessage{.codec = kCodecCount},
       PushMessage{.codec = 6, .share = 2},
       PushMessage{.coded = "x"},
-      PieceMessage{.moments = 1, .numbers = kNumbers},
-      PieceMessage{.moments = 3},
+      ShardMessage{.moments = 1, .numbers = kNumbers},
+      ShardMessage{.moments = 3},
       SavedMessage{.group = {.workers = 2}, .clocks = {1}}};
   for (const ServerMessage& message : senseless) {
     EXPECT_FALSE(DecodeServerMessage(BodyOf(EncodeServerMessage(message)))) << message.index();

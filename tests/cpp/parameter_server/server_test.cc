@@ -73,7 +73,7 @@ class ServerJob {
 
 // A tensor of several pieces, and one of a single number.
 struct Model {
-  std::vector<float> large = std::vector<float>(3 * kPieceNumbers + 5);
+  std::vector<float> large = std::vector<float>(3 * kMaxShardElements + 5);
   std::vector<float> small = std::vector<float>(1);
 
   std::vector<SharedTensor> Tensors(std::span<const float> pushed = {}) {
@@ -92,7 +92,7 @@ struct Model {
 };
 
 const std::vector<float>& Ones() {
-  static const std::vector<float> ones(3 * kPieceNumbers + 5, 1);
+  static const std::vector<float> ones(3 * kMaxShardElements + 5, 1);
   return ones;
 }
 
@@ -260,7 +260,7 @@ TEST(ParameterServer, AServerThatHasGoneIsNamed) {
                           .credentials = SampleCredentials(),
                           .security_mode = std::nullopt,
                           .group = {.workers = 1},
-                          .return_patience = milliseconds(100)});
+                          .reconnect_timeout = milliseconds(100)});
   Model model;
   auto tensors = model.Tensors(Ones());
   const Status status = client.Exchange(0, 1, tensors);

@@ -4,14 +4,14 @@
 
 namespace hora {
 
-HeartbeatWord HeartbeatWord::Abort(int origin, const Status& cause) {
+HeartbeatMessage HeartbeatMessage::Abort(int origin, const Status& cause) {
   return {.kind = Kind::kAbort, .origin = origin, .error = StatusRecord::From(cause)};
 }
 
-Status HeartbeatWord::Check() const {
+Status HeartbeatMessage::Check() const {
   switch (kind) {
-    case Kind::kBeat:
-    case Kind::kGoodbye:
+    case Kind::kHeartbeat:
+    case Kind::kShutdown:
       return Status::Ok();
     case Kind::kAbort:
       if (!error.IsValid()) {
@@ -24,6 +24,6 @@ Status HeartbeatWord::Check() const {
                static_cast<int>(kind));
 }
 
-Status HeartbeatWord::cause() const { return error.ToStatus(); }
+Status HeartbeatMessage::cause() const { return error.ToStatus(); }
 
 }  // namespace hora

@@ -11,20 +11,20 @@ namespace hora {
 
 // Of one size: nothing to parse but four numbers. Any bytes are a word; Check says whether it means
 // something.
-struct HeartbeatWord {
-  enum class Kind : std::uint8_t { kBeat = 1, kGoodbye = 2, kAbort = 3 };
+struct HeartbeatMessage {
+  enum class Kind : std::uint8_t { kHeartbeat = 1, kShutdown = 2, kAbort = 3 };
 
-  Kind kind = Kind::kBeat;
+  Kind kind = Kind::kHeartbeat;
   std::array<std::uint8_t, 3> reserved{};
   std::int32_t origin = -1;  // kAbort only, like `error`
   StatusRecord error;
 
   // The text is cut at what a word, and a board, has room for.
-  static HeartbeatWord Abort(int origin, const Status& cause);
+  static HeartbeatMessage Abort(int origin, const Status& cause);
 
   Status Check() const;  // kInternal: "sent …", what no neighbour says
   Status cause() const;  // of an abort that has been checked
 };
-static_assert(sizeof(HeartbeatWord) == 784);
+static_assert(sizeof(HeartbeatMessage) == 784);
 
 }  // namespace hora

@@ -13,33 +13,33 @@ constexpr int kBeatsPerSilence = 4;
 }  // namespace
 
 struct Heartbeats::Connection {
-  explicit Connection(Neighbor who) : neighbour(std::move(who)) {}
+  explicit Connection(Neighbor who) : neighbor(std::move(who)) {}
 
-  Neighbor neighbour;
+  Neighbor neighbor;
   std::vector<std::byte> unsent;  // mutex_
-  HeartbeatWord incoming;         // the network's thread, as all below
+  HeartbeatMessage incoming;         // the network's thread, as all below
   std::size_t received = 0;
   TimePoint heard = Now();
   bool over = false;
 };
 
-Heartbeats::Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbours,
+Heartbeats::Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbors,
                        std::shared_ptr<Board> board, PeerNetwork& network)
     : rank_(first_rank), silence_(silence), board_(std::move(board)), network_(network) {
-  for (Neighbor& each : neighbours) {
+  for (Neighbor& each : neighbors) {
     connections_.push_back(std::make_unique<Connection>(std::move(each)));
   }
   for (const auto& each : connections_) {
     Connection& connection = *each;
-    network_.Watch(connection.neighbour.channel.fd(), [this, &connection] { Listen(connection); });
-    network_.Rearm(connection.neighbour.channel.fd());
+    network_.Watch(connection.neighbor.channel.fd(), [this, &connection] { Listen(connection); });
+    network_.Rearm(connection.neighbor.channel.fd());
   }
   if (!connections_.empty()) network_.Tick(silence_ / kBeatsPerSilence, [this] { Beat(); });
 }
 
 Heartbeats::~Heartbeats() {
   network_.Tick(silence_, {});
-  for (const auto& each : connections_) network_.Unwatch(each->neighbour.channel.fd());
+  for (const auto& each : connections_) network_.Unwatch(each->neighbor.channel.fd());
 }
 
 void Heartbeats::Beat() {
@@ -53,17 +53,17 @@ void Heartbeats::Beat() {
       continue;
     }
     const std::lock_guard lock(mutex_);
-    if (!goodbye_) Say(*each, HeartbeatWord{});
+    if (!goodbye_) Say(*each, HeartbeatMessage{});
   }
 }
 
-void Heartbeats::Say(Connection& connection, const HeartbeatWord& word) {
+void Heartbeats::Say(Connection& connection, const HeartbeatMessage& word) {
   // A neighbour that does not read is told nothing new: it is silent itself, or soon will be.
-  constexpr std::size_t kMostUnsent = 8 * sizeof(HeartbeatWord);
+  constexpr std::size_t kMostUnsent = 8 * sizeof(HeartbeatMessage);
   const auto bytes = std::as_bytes(std::span(&word, 1));
   std::vector<std::byte>& unsent = connection.unsent;
   if (unsent.size() < kMostUnsent) unsent.insert(unsent.end(), bytes.begin(), bytes.end());
-  Channel& channel = connection.neighbour.channel;
+  Channel& channel = connection.neighbor.channel;
   while (!unsent.empty()) {
     const Result<std::size_t> taken = channel.Write(unsent);
     if (!taken || *taken == 0) break;  // what has ended is noticed by who reads
@@ -73,7 +73,7 @@ void Heartbeats::Say(Connection& connection, const HeartbeatWord& word) {
 }
 
 void Heartbeats::Listen(Connection& connection) {
-  Channel& channel = connection.neighbour.channel;
+  Channel& channel = connection.neighbor.channel;
   while (!connection.over) {
     const auto into = std::as_writable_bytes(std::span(&connection.incoming, 1));
     const Result<std::size_t> got = channel.Read(into.subspan(connection.received));
@@ -84,7 +84,7 @@ void Heartbeats::Listen(Connection& connection) {
     if (*got == 0) break;
     connection.heard = Now();
     connection.received += *got;
-    if (connection.received < sizeof(HeartbeatWord)) continue;
+    if (connection.received < sizeof(HeartbeatMessage)) continue;
     connection.received = 0;
     if (!Hear(connection, connection.incoming)) connection.over = true;
   }
@@ -92,22 +92,22 @@ void Heartbeats::Listen(Connection& connection) {
 }
 
 // False when nothing more is expected.
-bool Heartbeats::Hear(Connection& connection, const HeartbeatWord& word) {
+bool Heartbeats::Hear(Connection& connection, const HeartbeatMessage& word) {
   if (const Status status = word.Check(); !status.ok()) {
     Lose(connection, status.message());
     return false;
   }
-  if (word.kind == HeartbeatWord::Kind::kAbort) {
+  if (word.kind == HeartbeatMessage::Kind::kAbort) {
     board_->Abort(word.origin, word.cause());
     BroadcastAbort();
   }
-  return word.kind != HeartbeatWord::Kind::kGoodbye;
+  return word.kind != HeartbeatMessage::Kind::kShutdown;
 }
 
 // After an abort this may only be a consequence, which the board knows: the first cause stays.
 void Heartbeats::Lose(Connection& connection, const std::string& how) {
   connection.over = true;
-  const Neighbor& who = connection.neighbour;
+  const Neighbor& who = connection.neighbor;
   board_->Abort(who.rank, Error(StatusCode::kPeerFailed,
                                 "rank {}, which speaks for host {}, {}. Look at that host and at "
                                 "the network to it",
@@ -116,7 +116,7 @@ void Heartbeats::Lose(Connection& connection, const std::string& how) {
 }
 
 void Heartbeats::BroadcastAbort() {
-  const HeartbeatWord word = HeartbeatWord::Abort(board_->abort_origin(), board_->abort_status());
+  const HeartbeatMessage word = HeartbeatMessage::Abort(board_->abort_origin(), board_->abort_status());
   const std::lock_guard lock(mutex_);
   if (std::exchange(told_, true)) return;
   for (const auto& each : connections_) Say(*each, word);
@@ -125,7 +125,7 @@ void Heartbeats::BroadcastAbort() {
 void Heartbeats::SendShutdown() {
   const std::lock_guard lock(mutex_);
   if (std::exchange(goodbye_, true)) return;
-  for (const auto& each : connections_) Say(*each, {.kind = HeartbeatWord::Kind::kGoodbye});
+  for (const auto& each : connections_) Say(*each, {.kind = HeartbeatMessage::Kind::kShutdown});
 }
 
 }  // namespace hora

@@ -32,7 +32,7 @@ class Heartbeats {
   };
 
   // `first_rank` is this rank. The network outlives it.
-  Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbours,
+  Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbors,
              std::shared_ptr<Board> board, PeerNetwork& network);
   ~Heartbeats();
 
@@ -46,9 +46,9 @@ class Heartbeats {
 
   void Beat();
   void Listen(Connection& connection);
-  bool Hear(Connection& connection, const HeartbeatWord& word);
+  bool Hear(Connection& connection, const HeartbeatMessage& word);
   void Lose(Connection& connection, const std::string& how);
-  void Say(Connection& connection, const HeartbeatWord& word);
+  void Say(Connection& connection, const HeartbeatMessage& word);
 
   const int rank_;
   const Duration silence_;

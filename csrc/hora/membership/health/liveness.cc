@@ -19,7 +19,7 @@
 namespace hora {
 namespace {
 
-constexpr char kGoodbye = 'B';
+constexpr char kShutdown = 'B';
 constexpr int kLongestSleepMs = 1000;
 constexpr Duration kUntilThereIsMemory = std::chrono::milliseconds(10);
 
@@ -59,7 +59,7 @@ Liveness::~Liveness() {
 
 void Liveness::SendShutdown() {
   for (const PeerSocket& peer : peers_) {
-    send(peer.fd, &kGoodbye, sizeof(kGoodbye), MSG_NOSIGNAL | MSG_DONTWAIT);
+    send(peer.fd, &kShutdown, sizeof(kShutdown), MSG_NOSIGNAL | MSG_DONTWAIT);
   }
 }
 
@@ -95,7 +95,7 @@ bool Liveness::StillThere(const PeerSocket& peer) {
   char said = 0;
   const ssize_t got = recv(peer.fd, &said, sizeof(said), MSG_DONTWAIT);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return true;
-  if (got == 1 && said == kGoodbye) return false;
+  if (got == 1 && said == kShutdown) return false;
   if (got == 1) {
     board_->Abort(peer.rank,
                   Error(StatusCode::kInternal,

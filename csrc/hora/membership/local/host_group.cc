@@ -87,7 +87,7 @@ Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
     return Error(StatusCode::kInvalidArgument, "a rendezvous name has 1 to {} bytes, not {}",
                  kLongestName, rendezvous.size());
   }
-  return RefuseRendezvous({.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key}, problem,
+  return FailRendezvous({.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key}, problem,
                           deadline);
 }
 

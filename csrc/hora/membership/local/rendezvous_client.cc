@@ -35,8 +35,8 @@ class RendezvousClient {
  private:
   Status Connect();
   void Introduce();
-  Status Receive(Notice& notice);  // refusals and hang-ups are errors
-  Result<std::shared_ptr<Board>> AttachBoard(const Notice& welcome);
+  Status Receive(LocalRendezvousMessage& message);  // refusals and hang-ups are errors
+  Result<std::shared_ptr<Board>> AttachBoard(const LocalRendezvousMessage& welcome);
   Status NoAnswer() const;
 
   const HostGroupOptions& options_;
@@ -49,20 +49,20 @@ class RendezvousClient {
 Result<HostGroup> RendezvousClient::Join() {
   if (Status status = Connect(); !status.ok()) return Fail(std::move(status));
   Introduce();
-  Notice welcome;
+  LocalRendezvousMessage welcome;
   if (Status status = Receive(welcome); !status.ok()) return Fail(std::move(status));
   server_pid_ = welcome.pid;
   Result<std::shared_ptr<Board>> board = AttachBoard(welcome);
   if (!board) {
     // Rank 0 tells the others, so that nobody waits for this rank.
-    [[maybe_unused]] const Status told = SendMessage(fd_.get(), Notice::Refusal(board.error()));
+    [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage::Refusal(board.error()));
     return Fail(std::move(board.error()));
   }
-  Notice go;
+  LocalRendezvousMessage go;
   // When this cannot be sent, rank 0 has hung up, and may have said why.
-  [[maybe_unused]] const Status told = SendMessage(fd_.get(), Notice{.kind = NoticeKind::kReady});
+  [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
   Status status = Receive(go);
-  if (status.ok() && go.kind != NoticeKind::kGo) {
+  if (status.ok() && go.kind != LocalMessageKind::kGo) {
     status = Error(StatusCode::kInternal, "rank 0 (pid {}) broke the rendezvous: message {}",
                    server_pid_, static_cast<unsigned>(go.kind));
   }
@@ -75,7 +75,7 @@ Result<HostGroup> RendezvousClient::Join() {
 Status RendezvousClient::Refuse(const Status& problem) {
   if (Status status = Connect(); !status.ok()) return status;
   Introduce();
-  return SendMessage(fd_.get(), Notice::Refusal(problem));
+  return SendMessage(fd_.get(), LocalRendezvousMessage::Refusal(problem));
 }
 
 Status RendezvousClient::Connect() {
@@ -108,7 +108,7 @@ Status RendezvousClient::Connect() {
           "rank is in another network namespace, where it cannot meet the others of its host",
           options_.rank, options_.rendezvous);
     }
-    poll(nullptr, 0, std::min(backoff_ms, MillisecondsUntil(deadline_)));
+    poll(nullptr, 0, std::min(backoff_ms, PollTimeoutMs(deadline_)));
     backoff_ms = std::min(2 * backoff_ms, kLastBackoffMs);
   }
   if (!IdentityOf(fd_.get()).same_user) {
@@ -133,9 +133,9 @@ void RendezvousClient::Introduce() {
   explicit_bzero(&hello, sizeof(hello));
 }
 
-Status RendezvousClient::Receive(Notice& notice) {
+Status RendezvousClient::Receive(LocalRendezvousMessage& message) {
   for (;;) {
-    const auto into = std::as_writable_bytes(std::span(&notice, 1));
+    const auto into = std::as_writable_bytes(std::span(&message, 1));
     const Progress progress = reader_.Read(fd_.get(), into);
     if (progress == Progress::kComplete) break;
     if (progress == Progress::kClosed && server_pid_ == 0) {
@@ -151,15 +151,15 @@ Status RendezvousClient::Receive(Notice& notice) {
           "rank 0 (pid {}) hung up before all ranks were there: see its output for the reason",
           server_pid_);
     }
-    if (!PollUntil(fd_.get(), POLLIN, deadline_)) return NoAnswer();
+    if (!AwaitSocket(fd_.get(), POLLIN, deadline_)) return NoAnswer();
   }
   reader_.Reset();
-  return notice.kind == NoticeKind::kRefusal ? notice.cause() : Status::Ok();
+  return message.kind == LocalMessageKind::kError ? message.cause() : Status::Ok();
 }
 
-Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(const Notice& welcome) {
+Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(const LocalRendezvousMessage& welcome) {
   UniqueFd passed = reader_.TakePassedFd();
-  if (welcome.kind != NoticeKind::kWelcome || welcome.size != options_.size) {
+  if (welcome.kind != LocalMessageKind::kWelcome || welcome.size != options_.size) {
     return Fail(Error(StatusCode::kInternal,
                       "rank 0 (pid {}) broke the rendezvous: message {} for {} ranks", welcome.pid,
                       static_cast<unsigned>(welcome.kind), welcome.size));
@@ -196,7 +196,7 @@ Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint dead
   return RendezvousClient(options, deadline).Join();
 }
 
-Status RefuseRendezvous(const HostGroupOptions& options, const Status& problem,
+Status FailRendezvous(const HostGroupOptions& options, const Status& problem,
                         TimePoint deadline) {
   return RendezvousClient(options, deadline).Refuse(problem);
 }

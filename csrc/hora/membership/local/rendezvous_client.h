@@ -12,6 +12,6 @@ namespace hora {
 Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint deadline);
 
 // As PublishErrorToHostGroup.
-Status RefuseRendezvous(const HostGroupOptions& options, const Status& problem, TimePoint deadline);
+Status FailRendezvous(const HostGroupOptions& options, const Status& problem, TimePoint deadline);
 
 }  // namespace hora

@@ -16,11 +16,11 @@
 
 namespace hora {
 
-Notice Notice::Refusal(const Status& cause) {
-  return {.kind = NoticeKind::kRefusal, .error = StatusRecord::From(cause)};
+LocalRendezvousMessage LocalRendezvousMessage::Refusal(const Status& cause) {
+  return {.kind = LocalMessageKind::kError, .error = StatusRecord::From(cause)};
 }
 
-Status Notice::cause() const { return error.ToStatus(); }
+Status LocalRendezvousMessage::cause() const { return error.ToStatus(); }
 
 bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b) {
   volatile unsigned difference = 0;
@@ -89,22 +89,22 @@ PeerIdentity IdentityOf(int fd) {
   return {.pid = credentials.pid, .same_user = credentials.uid == geteuid()};
 }
 
-int MillisecondsUntil(TimePoint deadline) {
+int PollTimeoutMs(TimePoint deadline) {
   const auto left =
       std::chrono::ceil<std::chrono::milliseconds>(deadline - SteadyClock::Instance().Now());
   return static_cast<int>(
       std::clamp<std::int64_t>(left.count(), 0, std::numeric_limits<int>::max()));
 }
 
-bool PollUntil(int fd, short events, TimePoint deadline) {
+bool AwaitSocket(int fd, short events, TimePoint deadline) {
   for (;;) {
     pollfd waiting{fd, events, 0};
-    if (poll(&waiting, 1, MillisecondsUntil(NextCancellationCheck(deadline))) > 0) return true;
+    if (poll(&waiting, 1, PollTimeoutMs(NextCancellationCheck(deadline))) > 0) return true;
     if (Now() >= deadline || !CheckCancelled().ok()) return false;
   }
 }
 
-bool HasHungUp(int fd) {
+bool HasClosed(int fd) {
   pollfd asked{fd, POLLRDHUP, 0};
   return poll(&asked, 1, 0) > 0 && (asked.revents & (POLLRDHUP | POLLHUP | POLLERR)) != 0;
 }

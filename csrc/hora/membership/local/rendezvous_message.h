@@ -35,16 +35,16 @@ struct Hello {
 };
 static_assert(sizeof(Hello) == 64);
 
-enum class NoticeKind : std::uint32_t {
+enum class LocalMessageKind : std::uint32_t {
   kWelcome = 1,  // from rank 0, with the board's descriptor: attach it
   kReady = 2,    // to rank 0: attached
   kGo = 3,       // from rank 0: everybody is ready
-  kRefusal = 4,  // both ways: `error` says why there will be no group
+  kError = 4,  // both ways: `error` says why there will be no group
 };
 
 // Everything after the hello.
-struct Notice {
-  NoticeKind kind = NoticeKind::kRefusal;
+struct LocalRendezvousMessage {
+  LocalMessageKind kind = LocalMessageKind::kError;
   std::uint32_t reserved = 0;
   std::int32_t pid = 0;
   std::int32_t size = 0;
@@ -52,7 +52,7 @@ struct Notice {
   Tunables tunables;
   StatusRecord error;
 
-  static Notice Refusal(const Status& cause);
+  static LocalRendezvousMessage Refusal(const Status& cause);
   Status cause() const;  // of a refusal
 };
 
@@ -92,8 +92,8 @@ struct PeerIdentity {
 PeerIdentity IdentityOf(int fd);
 
 // Waits for `events` on one descriptor; false at the deadline, or when CheckCancelled is not ok.
-bool PollUntil(int fd, short events, TimePoint deadline);
-int MillisecondsUntil(TimePoint deadline);  // for poll(2): rounded up, not negative
-bool HasHungUp(int fd);
+bool AwaitSocket(int fd, short events, TimePoint deadline);
+int PollTimeoutMs(TimePoint deadline);  // for poll(2): rounded up, not negative
+bool HasClosed(int fd);
 
 }  // namespace hora

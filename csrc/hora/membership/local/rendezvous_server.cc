@@ -67,7 +67,7 @@ bool RendezvousServer::Wait(TimePoint deadline) {
       deadline = std::min(deadline, connection->hello_deadline);
     }
   }
-  poll(watched.data(), watched.size(), MillisecondsUntil(NextCancellationCheck(deadline)));
+  poll(watched.data(), watched.size(), PollTimeoutMs(NextCancellationCheck(deadline)));
   return watched.front().revents != 0;
 }
 
@@ -99,7 +99,7 @@ Status RendezvousServer::Advance(Connection& connection) {
   const bool stranger = connection.stage == Stage::kStranger;
   const std::span<std::byte> into = stranger
                                         ? std::as_writable_bytes(std::span(&connection.hello, 1))
-                                        : std::as_writable_bytes(std::span(&connection.notice, 1));
+                                        : std::as_writable_bytes(std::span(&connection.message, 1));
   const Progress progress = connection.reader.Read(connection.fd.get(), into);
   if (progress == Progress::kIncomplete) {
     const bool late = SteadyClock::Instance().Now() >= connection.hello_deadline;
@@ -109,13 +109,13 @@ Status RendezvousServer::Advance(Connection& connection) {
   const bool complete = progress == Progress::kComplete;
   connection.reader.Reset();
   if (complete && stranger) return MeetStranger(connection);
-  if (complete && connection.stage == Stage::kMessenger) return connection.notice.cause();
+  if (complete && connection.stage == Stage::kMessenger) return connection.message.cause();
   if (complete && connection.stage == Stage::kWelcomed) {
-    if (connection.notice.kind == NoticeKind::kReady) {
+    if (connection.message.kind == LocalMessageKind::kReady) {
       connection.stage = Stage::kReady;
       return Status::Ok();
     }
-    const Status cause = connection.notice.cause();
+    const Status cause = connection.message.cause();
     return Error(cause, "rank {} (pid {}) cannot join: {}", connection.rank,
                  connection.identity.pid, cause.message())
         .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(connection.rank));
@@ -140,7 +140,7 @@ Status RendezvousServer::MeetStranger(Connection& connection) {
     return Status::Ok();
   }
   // A hello can outlive its sender: an attempt that was given up before this one began.
-  if (!proved || HasHungUp(connection.fd.get())) {
+  if (!proved || HasClosed(connection.fd.get())) {
     connection.stage = Stage::kGone;
     return Status::Ok();
   }
@@ -183,7 +183,7 @@ Status RendezvousServer::CheckUnclaimed(const Connection& connection) {
   for (const auto& other : connections_) {
     const bool same_claim = other->is_member() && other->rank == connection.rank;
     if (!same_claim || other.get() == &connection) continue;
-    if (!HasHungUp(other->fd.get())) {
+    if (!HasClosed(other->fd.get())) {
       return Error(StatusCode::kInvalidArgument,
                    "rank {} is claimed by two processes: pid {} and pid {}", connection.rank,
                    other->pid(), connection.pid());
@@ -194,12 +194,12 @@ Status RendezvousServer::CheckUnclaimed(const Connection& connection) {
 }
 
 void RendezvousServer::Welcome(Connection& connection) {
-  const Notice notice{.kind = NoticeKind::kWelcome,
+  const LocalRendezvousMessage message{.kind = LocalMessageKind::kWelcome,
                       .pid = getpid(),
                       .size = options_.size,
                       .generation = generation_,
                       .tunables = options_.tunables};
-  const bool sent = SendMessage(connection.fd.get(), notice, board_->fd()).ok();
+  const bool sent = SendMessage(connection.fd.get(), message, board_->fd()).ok();
   connection.stage = sent ? Stage::kWelcomed : Stage::kGone;
 }
 
@@ -209,7 +209,7 @@ void RendezvousServer::DropTheGone() {
 }
 
 void RendezvousServer::RefuseAll(const Status& cause) {
-  const Notice refusal = Notice::Refusal(cause);
+  const LocalRendezvousMessage refusal = LocalRendezvousMessage::Refusal(cause);
   for (const auto& connection : connections_) {
     if (!connection->is_member()) continue;
     // Who cannot be told sees the hang-up.
@@ -220,7 +220,7 @@ void RendezvousServer::RefuseAll(const Status& cause) {
 
 bool RendezvousServer::EverybodyReady() const {
   const auto is_ready = [](const auto& c) { return c->stage == Stage::kReady; };
-  const auto has_left = [&](const auto& c) { return is_ready(c) && HasHungUp(c->fd.get()); };
+  const auto has_left = [&](const auto& c) { return is_ready(c) && HasClosed(c->fd.get()); };
   return std::count_if(connections_.begin(), connections_.end(), is_ready) == options_.size - 1 &&
          std::none_of(connections_.begin(), connections_.end(), has_left);
 }
@@ -251,7 +251,7 @@ Status RendezvousServer::TimedOut() const {
 // From here on a death is the business of Liveness, also one that this loop runs into.
 HostGroup RendezvousServer::Complete() {
   HostGroup group{.board = board_, .tunables = options_.tunables, .peers = {}};
-  const Notice go{.kind = NoticeKind::kGo};
+  const LocalRendezvousMessage go{.kind = LocalMessageKind::kGo};
   for (const auto& connection : connections_) {
     if (connection->stage != Stage::kReady) continue;
     [[maybe_unused]] const Status told = SendMessage(connection->fd.get(), go);

@@ -36,7 +36,7 @@ class RendezvousServer {
     int rank = -1;
     MessageReader reader;
     Hello hello;
-    Notice notice;
+    LocalRendezvousMessage message;
 
     int pid() const { return identity.pid; }
     bool is_member() const { return stage == Stage::kWelcomed || stage == Stage::kReady; }

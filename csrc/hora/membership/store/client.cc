@@ -46,14 +46,14 @@ class StoreClient final : public Store {
         handshake_{
             .role = Handshake::Role::kDialer,
             .security_mode = security_mode,
-            .credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
+            .credentials = {.job_id = JobAttempt::Of(credentials.job_id).job, .key = credentials.key},
             .self = {.rank = rank,
-                     .generation = JobRound::Of(credentials.job_id).number,
+                     .generation = JobAttempt::Of(credentials.job_id).number,
                      .channel_id = {}}} {}
 
   Status Connect(TimePoint deadline, bool patient);
 
-  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& tells, TimePoint deadline) override;
+  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload, TimePoint deadline) override;
   Status Set(const std::string& key, const std::string& value) override;
   Result<std::string> Get(const std::string& key, TimePoint deadline) override;
 
@@ -80,9 +80,9 @@ Status StoreClient::Connect(TimePoint deadline, bool patient) {
   const auto dial = [&] {
     return patient ? DialPatiently(deadline) : Dial(address_, deadline, /*patient=*/false);
   };
-  Result<Channel> channel = DialMember(dial, handshake_, deadline);
+  Result<Channel> channel = ConnectAuthenticated(dial, handshake_, deadline);
   if (!channel) return About(channel.error());
-  stream_.emplace(std::move(*channel), kMaxStoreAnswerBytes);
+  stream_.emplace(std::move(*channel), kMaxStoreReplyBytes);
   return Status::Ok();
 }
 
@@ -102,17 +102,17 @@ Result<UniqueFd> StoreClient::DialPatiently(TimePoint deadline) {
   return Dial(address_, deadline);
 }
 
-Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& tells,
+Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& payload,
                                   TimePoint deadline) {
-  if (rank < 0 || rank >= size || tells.size() > kMaxStoreValueBytes) {
+  if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "rank {} of {} cannot meet the others with {} bytes to tell; allowed are "
                       "ranks 0 to {} and {} bytes",
-                      rank, size, tells.size(), size - 1, kMaxStoreValueBytes));
+                      rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
   }
-  Result<MeetAnswer> answer = Ask<MeetAnswer>(
+  Result<RendezvousReply> answer = Ask<RendezvousReply>(
       fmt::format("rank {} waits for the others", rank), deadline, [&](std::uint32_t timeout_ms) {
-        return MeetRequest{rank, size, client_, timeout_ms, tells};
+        return RendezvousRequest{rank, size, client_, timeout_ms, payload};
       });
   if (!answer) return Fail(std::move(answer.error()));
   if (answer->payloads.size() != static_cast<std::size_t>(size)) {
@@ -128,8 +128,8 @@ Status StoreClient::Set(const std::string& key, const std::string& value) {
                  "a key of {} bytes, at most {}, with a value of {} bytes, at most {}", key.size(),
                  kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
   }
-  const Result<SetAnswer> answer =
-      Ask<SetAnswer>(fmt::format("setting '{}'", key), Now() + kSetPatience, [&](std::uint32_t) {
+  const Result<SetReply> answer =
+      Ask<SetReply>(fmt::format("setting '{}'", key), Now() + kSetPatience, [&](std::uint32_t) {
         return SetRequest{key, value};
       });
   return answer ? Status::Ok() : answer.error();
@@ -140,7 +140,7 @@ Result<std::string> StoreClient::Get(const std::string& key, TimePoint deadline)
     return Fail(Error(StatusCode::kInvalidArgument, "a key of {} bytes, at most {}", key.size(),
                       kMaxStoreKeyBytes));
   }
-  Result<GetAnswer> answer = Ask<GetAnswer>(fmt::format("waiting for '{}'", key), deadline,
+  Result<GetReply> answer = Ask<GetReply>(fmt::format("waiting for '{}'", key), deadline,
                                             [&](std::uint32_t timeout_ms) {
                                               return GetRequest{key, timeout_ms};
                                             });
@@ -230,7 +230,7 @@ Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCred
   const auto store = ConnectToStore(address, rank, credentials, security_mode, deadline);
   if (!store) return store.error();
   const bool exited = error.reason() == ErrorReason::kPeerExited;
-  return (*store)->Set(std::string(exited ? kPeerExitKey : kProblemKey),
+  return (*store)->Set(std::string(exited ? kPeerExitKey : kErrorKey),
                        error.message().substr(0, kMaxStoreValueBytes));
 }
 

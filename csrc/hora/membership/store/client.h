@@ -16,7 +16,7 @@ Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int 
                                               const JobCredentials& credentials,
                                               SecurityMode security_mode, TimePoint deadline);
 
-// Sets kProblemKey for a rank that will not meet the others, or -1 for somebody else who knows.
+// Sets kErrorKey for a rank that will not meet the others, or -1 for somebody else who knows.
 // Waits no longer than the deadline for the store to be there, and a moment for its answer.
 Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
                  SecurityMode security_mode, const Status& error, TimePoint deadline);

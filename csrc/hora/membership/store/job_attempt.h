@@ -9,11 +9,11 @@ namespace hora {
 // A launcher may start the ranks of a job again, in another number, while its store goes on. Each
 // start is a round, and the job id names it: "a1b2#3" is round 3 of the job "a1b2", and "a1b2" is
 // its round 0. The store belongs to the job, everything else to one round.
-struct JobRound {
+struct JobAttempt {
   std::string job;
   std::uint64_t number = 0;
 
-  static JobRound Of(const std::string& job_id);
+  static JobAttempt Of(const std::string& job_id);
 };
 
 }  // namespace hora

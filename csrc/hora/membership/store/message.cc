@@ -21,11 +21,11 @@ struct BodyWriter {
   FlatBufferBuilder& to;
   using Written = std::pair<membership::store::Body, flatbuffers::Offset<void>>;
 
-  Written operator()(const MeetRequest& from) const {
-    const auto tells = to.CreateString(from.tells);
-    return {membership::store::Body::MeetRequest,
-            membership::store::CreateMeetRequest(to, from.rank, from.size, from.client,
-                                                 from.timeout_ms, tells)
+  Written operator()(const RendezvousRequest& from) const {
+    const auto payload = to.CreateString(from.payload);
+    return {membership::store::Body::RendezvousRequest,
+            membership::store::CreateRendezvousRequest(to, from.rank, from.size, from.client,
+                                                 from.timeout_ms, payload)
                 .Union()};
   }
   Written operator()(const SetRequest& from) const {
@@ -39,25 +39,25 @@ struct BodyWriter {
     return {membership::store::Body::GetRequest,
             membership::store::CreateGetRequest(to, key, from.timeout_ms).Union()};
   }
-  Written operator()(const MeetAnswer& from) const {
+  Written operator()(const RendezvousReply& from) const {
     std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
     payloads.reserve(from.payloads.size());
     for (const std::string& words : from.payloads) {
       // It is refused below, and the builder cannot grow further.
-      if (to.GetSize() > kMaxStoreAnswerBytes) break;
+      if (to.GetSize() > kMaxStoreReplyBytes) break;
       payloads.push_back(to.CreateString(words));
     }
     const auto all = to.CreateVector(payloads);
-    return {membership::store::Body::MeetAnswer,
-            membership::store::CreateMeetAnswer(to, from.generation, all).Union()};
+    return {membership::store::Body::RendezvousReply,
+            membership::store::CreateRendezvousReply(to, from.generation, all).Union()};
   }
-  Written operator()(const SetAnswer&) const {
-    return {membership::store::Body::SetAnswer, membership::store::CreateSetAnswer(to).Union()};
+  Written operator()(const SetReply&) const {
+    return {membership::store::Body::SetReply, membership::store::CreateSetReply(to).Union()};
   }
-  Written operator()(const GetAnswer& from) const {
+  Written operator()(const GetReply& from) const {
     const auto value = to.CreateString(from.value);
-    return {membership::store::Body::GetAnswer,
-            membership::store::CreateGetAnswer(to, value).Union()};
+    return {membership::store::Body::GetReply,
+            membership::store::CreateGetReply(to, value).Union()};
   }
   Written operator()(const Refusal& from) const {
     const std::string_view text =
@@ -65,7 +65,7 @@ struct BodyWriter {
     const auto message = to.CreateString(text.data(), text.size());
     return {
         membership::store::Body::Refusal,
-        membership::store::CreateRefusal(to, static_cast<std::uint8_t>(from.status.code()), message,
+        membership::store::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
                                          static_cast<std::uint8_t>(from.status.reason()))
             .Union()};
   }
@@ -79,14 +79,14 @@ class Reader {
 
   const Status& status() const { return status_; }
 
-  StoreMessage Read(const membership::store::MeetRequest& from) {
+  StoreMessage Read(const membership::store::RendezvousRequest& from) {
     if (from.size() < 1 || from.size() > kMostRanks)
       Fail("size", fmt::format("is {}", from.size()));
     if (from.rank() < 0 || from.rank() >= kMostRanks) {
       Fail("rank", fmt::format("is {}", from.rank()));
     }
-    return MeetRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
-                       Text(*from.tells())};
+    return RendezvousRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
+                       Text(*from.payload())};
   }
   StoreMessage Read(const membership::store::SetRequest& from) {
     return SetRequest{Text(*from.key()), Text(*from.value())};
@@ -94,8 +94,8 @@ class Reader {
   StoreMessage Read(const membership::store::GetRequest& from) {
     return GetRequest{Text(*from.key()), from.timeout_ms()};
   }
-  StoreMessage Read(const membership::store::MeetAnswer& from) {
-    MeetAnswer to{.generation = from.generation(), .payloads = {}};
+  StoreMessage Read(const membership::store::RendezvousReply& from) {
+    RendezvousReply to{.generation = from.generation(), .payloads = {}};
     to.payloads.reserve(from.payloads()->size());
     for (const flatbuffers::String* words : *from.payloads()) {
       if (!status_.ok()) break;
@@ -103,8 +103,8 @@ class Reader {
     }
     return to;
   }
-  StoreMessage Read(const membership::store::GetAnswer& from) {
-    return GetAnswer{Text(*from.value())};
+  StoreMessage Read(const membership::store::GetReply& from) {
+    return GetReply{Text(*from.value())};
   }
   StoreMessage Read(const membership::store::Refusal& from) {
     if (!IsErrorCode(from.code())) {
@@ -141,20 +141,20 @@ class Reader {
 Result<StoreMessage> ReadBody(Reader& reader, const membership::store::Message& message) {
   using membership::store::Body;
   switch (message.body_type()) {
-    case Body::MeetRequest:
-      return reader.Read(*message.body_as_MeetRequest());
+    case Body::RendezvousRequest:
+      return reader.Read(*message.body_as_RendezvousRequest());
     case Body::SetRequest:
       return reader.Read(*message.body_as_SetRequest());
     case Body::GetRequest:
       return reader.Read(*message.body_as_GetRequest());
-    case Body::MeetAnswer:
-      return reader.Read(*message.body_as_MeetAnswer());
-    case Body::SetAnswer:
-      return StoreMessage(SetAnswer{});
-    case Body::GetAnswer:
-      return reader.Read(*message.body_as_GetAnswer());
+    case Body::RendezvousReply:
+      return reader.Read(*message.body_as_RendezvousReply());
+    case Body::SetReply:
+      return StoreMessage(SetReply{});
+    case Body::GetReply:
+      return reader.Read(*message.body_as_GetReply());
     case Body::Refusal:
-      return reader.Read(*message.body_as_Refusal());
+      return reader.Read(*message.body_as_ErrorReply());
     case Body::NONE:
       break;
   }
@@ -163,10 +163,10 @@ Result<StoreMessage> ReadBody(Reader& reader, const membership::store::Message& 
 }
 
 std::size_t BoundOf(const StoreMessage& message) {
-  const bool is_request = std::holds_alternative<MeetRequest>(message) ||
+  const bool is_request = std::holds_alternative<RendezvousRequest>(message) ||
                           std::holds_alternative<SetRequest>(message) ||
                           std::holds_alternative<GetRequest>(message);
-  return is_request ? kMaxStoreRequestBytes : kMaxStoreAnswerBytes;
+  return is_request ? kMaxStoreRequestBytes : kMaxStoreReplyBytes;
 }
 
 }  // namespace
@@ -186,9 +186,9 @@ Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& f
 }
 
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
-  if (frame.size() > kMaxStoreAnswerBytes) {
+  if (frame.size() > kMaxStoreReplyBytes) {
     return Fail(Error(StatusCode::kInternal, "malformed store message: {} bytes, at most {}",
-                      frame.size(), kMaxStoreAnswerBytes));
+                      frame.size(), kMaxStoreReplyBytes));
   }
   // FlatBuffers reads in place, which needs the alignment that the encoder assumed.
   if (reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(std::uint64_t) != 0) {

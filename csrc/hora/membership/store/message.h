@@ -16,17 +16,17 @@ namespace hora {
 
 // A request is small; an answer may hold what every rank of a large job has told.
 inline constexpr std::size_t kMaxStoreRequestBytes = 80u << 10;
-inline constexpr std::size_t kMaxStoreAnswerBytes = 64u << 20;
+inline constexpr std::size_t kMaxStoreReplyBytes = 64u << 20;
 
 // From a rank to the store, one at a time.
-struct MeetRequest {
+struct RendezvousRequest {
   std::int32_t rank = 0;
   std::int32_t size = 1;
   std::uint64_t client = 0;  // tells a rank that tries again from another one of the same number
   std::uint32_t timeout_ms = 0;
-  std::string tells;
+  std::string payload;
 
-  friend bool operator==(const MeetRequest&, const MeetRequest&) = default;
+  friend bool operator==(const RendezvousRequest&, const RendezvousRequest&) = default;
 };
 
 struct SetRequest {
@@ -44,21 +44,21 @@ struct GetRequest {
 };
 
 // From the store to a rank: the answer of the same name, or a refusal.
-struct MeetAnswer {
+struct RendezvousReply {
   std::uint64_t generation = 0;
   std::vector<std::string> payloads;  // by rank
 
-  friend bool operator==(const MeetAnswer&, const MeetAnswer&) = default;
+  friend bool operator==(const RendezvousReply&, const RendezvousReply&) = default;
 };
 
-struct SetAnswer {
-  friend bool operator==(const SetAnswer&, const SetAnswer&) = default;
+struct SetReply {
+  friend bool operator==(const SetReply&, const SetReply&) = default;
 };
 
-struct GetAnswer {
+struct GetReply {
   std::string value;
 
-  friend bool operator==(const GetAnswer&, const GetAnswer&) = default;
+  friend bool operator==(const GetReply&, const GetReply&) = default;
 };
 
 struct Refusal {
@@ -68,7 +68,7 @@ struct Refusal {
 };
 
 using StoreMessage =
-    std::variant<MeetRequest, SetRequest, GetRequest, MeetAnswer, SetAnswer, GetAnswer, Refusal>;
+    std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply, SetReply, GetReply, Refusal>;
 
 // Replaces the contents of `frame`. kResource: larger than the bound of its kind. Any thread.
 Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame);

@@ -14,7 +14,7 @@ constexpr std::size_t kMostFates = 4;  // in one message
 
 }  // namespace
 
-std::optional<StoreGathering::Outcome> StoreGathering::Come(MemberId member, MeetRequest request,
+std::optional<RendezvousState::Outcome> RendezvousState::Come(MemberId member, RendezvousRequest request,
                                                             const std::string& address,
                                                             TimePoint now) {
   const int rank = request.rank;
@@ -50,18 +50,18 @@ std::optional<StoreGathering::Outcome> StoreGathering::Come(MemberId member, Mee
               rank, claimed->second.address, address),
         now);
   }
-  present_[rank] = {member, request.client, std::move(request.tells), address, now};
+  present_[rank] = {member, request.client, std::move(request.payload), address, now};
   left_.erase(rank);
   if (present_.size() < static_cast<std::size_t>(size_)) return std::nullopt;
   return Complete();
 }
 
-StoreGathering::Outcome StoreGathering::Complete() {
+RendezvousState::Outcome RendezvousState::Complete() {
   Outcome outcome;
-  MeetAnswer answer{.generation = ++generation_, .told = {}};
+  RendezvousReply answer{.generation = ++generation_, .told = {}};
   for (auto& [rank, member] : present_) {
     outcome.members.push_back(member.id);
-    answer.told.push_back(std::move(member.tells));
+    answer.told.push_back(std::move(member.payload));
   }
   outcome.answer = std::move(answer);
   present_.clear();
@@ -70,7 +70,7 @@ StoreGathering::Outcome StoreGathering::Complete() {
   return outcome;
 }
 
-StoreGathering::Outcome StoreGathering::FailAll(MemberId member, int rank, Status status,
+RendezvousState::Outcome RendezvousState::FailAll(MemberId member, int rank, Status status,
                                                 TimePoint now) {
   Outcome outcome = FailPresent(std::move(status), RankSet::Of(rank), now + kFailureMemory);
   outcome.members.insert(outcome.members.begin(), member);
@@ -78,16 +78,16 @@ StoreGathering::Outcome StoreGathering::FailAll(MemberId member, int rank, Statu
 }
 
 // Each rank of a host that differs is a reason: who was told of one may begin again.
-RankSet StoreGathering::ToldOfFailure(TimePoint now) const {
+RankSet RendezvousState::ToldOfFailure(TimePoint now) const {
   return failure_ && now < failure_->until ? failure_->told : RankSet();
 }
 
-StoreGathering::Outcome StoreGathering::Refuse(Status status, TimePoint now) {
+RendezvousState::Outcome RendezvousState::Refuse(Status status, TimePoint now) {
   if (has_met_) return {};
   return FailPresent(std::move(status), ToldOfFailure(now), now + kFailureMemory);
 }
 
-StoreGathering::Outcome StoreGathering::Report(int rank, Status status, TimePoint now) {
+RendezvousState::Outcome RendezvousState::Report(int rank, Status status, TimePoint now) {
   if (has_met_) {
     Outcome outcome = FailPresent(std::move(status), {}, now);
     failure_.reset();
@@ -98,7 +98,7 @@ StoreGathering::Outcome StoreGathering::Report(int rank, Status status, TimePoin
   return FailPresent(std::move(status), std::move(told), now + kReportMemory);
 }
 
-StoreGathering::Outcome StoreGathering::FailPresent(Status status, RankSet told, TimePoint until) {
+RendezvousState::Outcome RendezvousState::FailPresent(Status status, RankSet told, TimePoint until) {
   Outcome outcome{{}, Refusal{status}};
   failure_ = Failure{std::move(status), std::move(told), until};
   for (const auto& [present_rank, present] : present_) {
@@ -110,7 +110,7 @@ StoreGathering::Outcome StoreGathering::FailPresent(Status status, RankSet told,
   return outcome;
 }
 
-void StoreGathering::Leave(MemberId member) {
+void RendezvousState::Leave(MemberId member) {
   const auto place = std::find_if(present_.begin(), present_.end(),
                                   [&](const auto& entry) { return entry.second.id == member; });
   if (place == present_.end()) return;
@@ -118,7 +118,7 @@ void StoreGathering::Leave(MemberId member) {
   present_.erase(place);
 }
 
-Status StoreGathering::GiveUp(MemberId member, TimePoint now) {
+Status RendezvousState::GiveUp(MemberId member, TimePoint now) {
   const auto place = std::find_if(present_.begin(), present_.end(),
                                   [&](const auto& entry) { return entry.second.id == member; });
   if (place == present_.end()) return Status(StatusCode::kTimeout, "the meeting took too long");
@@ -145,7 +145,7 @@ Status StoreGathering::GiveUp(MemberId member, TimePoint now) {
 }
 
 // " (2 came from 10.0.0.3:999 and left again)"
-std::string StoreGathering::Fate(const RankSet& missing) const {
+std::string RendezvousState::Fate(const RankSet& missing) const {
   std::string text;
   std::size_t told = 0;
   for (const auto& [rank, fate] : left_) {
@@ -155,7 +155,7 @@ std::string StoreGathering::Fate(const RankSet& missing) const {
   return text.empty() ? " (never seen)" : text + ")";
 }
 
-std::optional<StoreGathering::MemberId> StoreGathering::WaitingAs(int rank) const {
+std::optional<RendezvousState::MemberId> RendezvousState::WaitingAs(int rank) const {
   const auto place = present_.find(rank);
   if (place == present_.end()) return std::nullopt;
   return place->second.id;

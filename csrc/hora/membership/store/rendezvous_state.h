@@ -17,7 +17,7 @@ namespace hora {
 
 // One meeting after the other. A rank leaves when it gives up or its connection ends. One thread;
 // nothing blocks.
-class StoreGathering {
+class RendezvousState {
  public:
   using MemberId = std::uint64_t;  // of a connection
 
@@ -28,12 +28,12 @@ class StoreGathering {
   };
 
   // Generations begin above `base`.
-  explicit StoreGathering(std::uint64_t base) : generation_(base) {}
+  explicit RendezvousState(std::uint64_t base) : generation_(base) {}
   std::uint64_t generation() const { return generation_; }  // of the last meeting
 
   // A rank has come. Members that it takes the place of (the same client, which tries again) get
   // no answer. nullopt: it waits, and so do the others.
-  std::optional<Outcome> Come(MemberId member, MeetRequest request, const std::string& address,
+  std::optional<Outcome> Come(MemberId member, RendezvousRequest request, const std::string& address,
                               TimePoint now);
   void Leave(MemberId member);  // its connection has ended
   // The job cannot meet for this reason; who waits and who comes in the next seconds gets it. Only
@@ -53,7 +53,7 @@ class StoreGathering {
   struct Member {
     MemberId id = 0;
     std::uint64_t client = 0;
-    std::string tells;
+    std::string payload;
     std::string address;
     TimePoint since;
   };

@@ -36,10 +36,10 @@ std::uint64_t FirstGeneration() { return (SecureRandom() >> 32 << 16) + 1; }
 
 }  // namespace
 
-StoreServer::Loop::Loop(std::unique_ptr<Reception> reception)
-    : reception_(std::move(reception)),
-      descriptors_(kMostMembersKnownToForks),
-      gathering_(FirstGeneration()) {}
+StoreServer::Loop::Loop(std::unique_ptr<Acceptor> acceptor)
+    : acceptor_(std::move(acceptor)),
+      close_on_fork_(kMostMembersKnownToForks),
+      rendezvous_(FirstGeneration()) {}
 
 StoreServer::Loop::~Loop() { thread_.Stop(); }
 
@@ -52,8 +52,8 @@ Status StoreServer::Loop::Start() {
 }
 
 void StoreServer::Loop::CloseInForkedChild() noexcept {
-  reception_->CloseInForkedChild();
-  descriptors_.CloseAll();
+  acceptor_->CloseInForkedChild();
+  close_on_fork_.CloseAll();
   thread_.CloseInForkedChild();
 }
 
@@ -62,7 +62,7 @@ void StoreServer::Loop::Run() {
   while (!thread_.stopping()) {
     const TimePoint now = WaitForEvents(ready);
     for (const MemberId id : ready) Serve(id);
-    for (Newcomer& newcomer : reception_->Receive()) Welcome(std::move(newcomer));
+    for (AcceptedConnection& accepted : acceptor_->Receive()) Welcome(std::move(accepted));
     TellOfMisfit();
     ExpirePatience(now);
   }
@@ -70,18 +70,18 @@ void StoreServer::Loop::Run() {
 
 // The others would wait in vain for a rank that this store turns away.
 void StoreServer::Loop::TellOfMisfit() {
-  const std::optional<Status> misfit = reception_->TakeMisfit();
+  const std::optional<Status> misfit = acceptor_->TakeIncompatiblePeerError();
   if (!misfit) return;
-  Deliver(gathering_.Refuse(Error(*misfit, "the store at {} turned away a process of this job: {}",
+  Deliver(rendezvous_.Refuse(Error(*misfit, "the store at {} turned away a process of this job: {}",
                                   address().ToString(), misfit->message()),
                             Now()));
 }
 
 // Sleeps until somebody has something to say, comes, or a patience ends.
 TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
-  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {reception_->fd(), POLLIN, 0}};
+  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {acceptor_->fd(), POLLIN, 0}};
   const std::size_t first_member = watched.size();
-  TimePoint deadline = reception_->deadline();
+  TimePoint deadline = acceptor_->deadline();
   for (const auto& [id, member] : members_) {
     const int events = POLLIN | (member.stream.is_sending() ? POLLOUT : 0);
     watched.push_back({member.stream.fd(), static_cast<short>(events), 0});
@@ -97,15 +97,15 @@ TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
   return Now();
 }
 
-void StoreServer::Loop::Welcome(Newcomer newcomer) {
-  if (newcomer.said.channel_id.kind != ChannelId::Kind::kStore) return;  // it has dialled a wrong port
+void StoreServer::Loop::Welcome(AcceptedConnection accepted) {
+  if (accepted.said.channel_id.kind != ChannelId::Kind::kStore) return;  // it has dialled a wrong port
   const MemberId id = next_id_++;
-  descriptors_.Add(newcomer.channel.fd());
+  close_on_fork_.Add(accepted.channel.fd());
   members_.emplace(id,
-                   Member{.stream = StoreStream(std::move(newcomer.channel), kMaxStoreRequestBytes),
-                          .address = std::move(newcomer.address),
-                          .rank = newcomer.said.rank,
-                          .round = newcomer.said.generation,
+                   Member{.stream = StoreStream(std::move(accepted.channel), kMaxStoreRequestBytes),
+                          .address = std::move(accepted.address),
+                          .rank = accepted.said.rank,
+                          .round = accepted.said.generation,
                           .asked = {},
                           .answer_by = {},
                           .key = {}});
@@ -152,22 +152,22 @@ Status StoreServer::Loop::Listen(MemberId id, Member& member) {
   }
 }
 
-Status StoreServer::Loop::Handle(MemberId id, Member& member, MeetRequest request) {
-  if (request.tells.size() > kMaxStoreValueBytes) {
+Status StoreServer::Loop::Handle(MemberId id, Member& member, RendezvousRequest request) {
+  if (request.payload.size() > kMaxStoreValueBytes) {
     return Error(StatusCode::kInvalidArgument, "rank {} tells {} bytes, at most {}", request.rank,
-                 request.tells.size(), kMaxStoreValueBytes);
+                 request.payload.size(), kMaxStoreValueBytes);
   }
   // Its end may not have been looked at yet.
-  if (const auto claimed = gathering_.WaitingAs(request.rank); claimed) {
+  if (const auto claimed = rendezvous_.WaitingAs(request.rank); claimed) {
     const auto other = members_.find(*claimed);
     if (other != members_.end() && HasClosed(other->second.stream.fd())) {
-      gathering_.Leave(*claimed);
+      rendezvous_.Leave(*claimed);
     }
   }
   member.waits = Waits::kForMeeting;
   member.answer_by = AnswerBy(request.timeout_ms);
-  reception_->Expect(request.size);
-  const auto outcome = gathering_.Come(id, std::move(request), member.address, Now());
+  acceptor_->Expect(request.size);
+  const auto outcome = rendezvous_.Come(id, std::move(request), member.address, Now());
   if (outcome) Deliver(*outcome);
   return Status::Ok();
 }
@@ -178,13 +178,13 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, SetRequest request
                  "a key of {} bytes, at most {}, with a value of {} bytes, at most {}",
                  request.key.size(), kMaxStoreKeyBytes, request.value.size(), kMaxStoreValueBytes);
   }
-  if (request.key == kProblemKey || request.key == kPeerExitKey) {
+  if (request.key == kErrorKey || request.key == kPeerExitKey) {
     const ErrorReason reason =
         request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
-    Deliver(gathering_.Report(
+    Deliver(rendezvous_.Report(
         member.rank, Status(StatusCode::kInvalidArgument, std::move(request.value), reason),
         Now()));
-    Answer(id, SetAnswer{});
+    Answer(id, SetReply{});
     return Status::Ok();
   }
   const auto found = values_.find(request.key);
@@ -196,20 +196,20 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, SetRequest request
                  kMostKeys, value_bytes_, kMostValueBytes);
   }
   value_bytes_ = bytes;
-  StoreGathering::Outcome told{{}, GetAnswer{request.value}};
+  RendezvousState::Outcome told{{}, GetReply{request.value}};
   for (const auto& [other_id, other] : members_) {
     if (other.waits == Waits::kForKey && other.key == request.key) told.members.push_back(other_id);
   }
   values_.insert_or_assign(std::move(request.key), std::move(request.value));
   Deliver(told);
-  Answer(id, SetAnswer{});
+  Answer(id, SetReply{});
   return Status::Ok();
 }
 
 Status StoreServer::Loop::Handle(MemberId id, Member& member, GetRequest request) {
   const auto found = values_.find(request.key);
   if (found != values_.end()) {
-    Answer(id, GetAnswer{found->second});
+    Answer(id, GetReply{found->second});
     return Status::Ok();
   }
   member.waits = Waits::kForKey;
@@ -220,7 +220,7 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, GetRequest request
 
 void StoreServer::Loop::Answer(MemberId id, const StoreMessage& answer) { Deliver({{id}, answer}); }
 
-void StoreServer::Loop::Deliver(const StoreGathering::Outcome& outcome) {
+void StoreServer::Loop::Deliver(const RendezvousState::Outcome& outcome) {
   if (outcome.members.empty()) return;
   Result<Frame> frame = MakeStoreFrame(outcome.answer);
   if (!frame) frame = MakeStoreFrame(Refusal{frame.error()});
@@ -245,8 +245,8 @@ void StoreServer::Loop::ExpirePatience(TimePoint now) {
     if (found == members_.end()) continue;
     Status status;
     if (found->second.waits == Waits::kForMeeting) {
-      status = gathering_.GiveUp(id, now);
-      status = status.WithMessage(status.message() + reception_->TurnedAway());
+      status = rendezvous_.GiveUp(id, now);
+      status = status.WithMessage(status.message() + acceptor_->RejectionSummary());
     } else {
       const double waited = std::chrono::duration<double>(now - found->second.asked).count();
       status = Error(StatusCode::kTimeout, "nobody set the key '{}' within {:.3g} s",
@@ -258,8 +258,8 @@ void StoreServer::Loop::ExpirePatience(TimePoint now) {
 
 void StoreServer::Loop::Drop(MemberId id) {
   const auto found = members_.find(id);
-  gathering_.Leave(id);
-  descriptors_.Remove(found->second.stream.fd());
+  rendezvous_.Leave(id);
+  close_on_fork_.Remove(found->second.stream.fd());
   members_.erase(found);
 }
 
@@ -273,14 +273,14 @@ Status StoreServer::Loop::Enter(std::uint64_t round) {
   if (round < round_) return over;
   RefuseAll(over);
   round_ = round;
-  gathering_ = StoreGathering(gathering_.generation());
+  rendezvous_ = RendezvousState(rendezvous_.generation());
   values_.clear();
   value_bytes_ = 0;
   return Status::Ok();
 }
 
 void StoreServer::Loop::RefuseAll(const Status& why) {
-  StoreGathering::Outcome outcome{{}, Refusal{why}};
+  RendezvousState::Outcome outcome{{}, Refusal{why}};
   for (const auto& [id, member] : members_) {
     if (member.waits != Waits::kNot) outcome.members.push_back(id);
   }
@@ -290,13 +290,13 @@ void StoreServer::Loop::RefuseAll(const Status& why) {
 Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& address,
                                                         const JobCredentials& credentials,
                                                         SecurityMode security_mode) {
-  auto reception = Reception::Open(
+  auto acceptor = Acceptor::Open(
       address,
-      {.credentials = {.job_id = JobRound::Of(credentials.job_id).job, .key = credentials.key},
+      {.credentials = {.job_id = JobAttempt::Of(credentials.job_id).job, .key = credentials.key},
        .control = security_mode,
        .data = security_mode});
-  if (!reception) return Fail(std::move(reception.error()));
-  auto loop = std::make_unique<Loop>(std::move(*reception));
+  if (!acceptor) return Fail(std::move(acceptor.error()));
+  auto loop = std::make_unique<Loop>(std::move(*acceptor));
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
   return std::unique_ptr<StoreServer>(new StoreServer(std::move(loop)));
 }

@@ -10,7 +10,7 @@
 
 namespace hora {
 
-// Owns a listener and one thread. Strangers (no key proved yet) have kHandshakePatience, are few,
+// Owns a listener and one thread. Strangers (no key proved yet) have kHandshakeTimeout, are few,
 // and neither delay nor end anybody's wait. Keys and values are bounded in size and number.
 class StoreServer {
  public:

@@ -20,15 +20,15 @@ namespace hora {
 // Start and the destructor are the owner's; everything else happens on the thread.
 class StoreServer::Loop {
  public:
-  explicit Loop(std::unique_ptr<Reception> reception);
+  explicit Loop(std::unique_ptr<Acceptor> acceptor);
   ~Loop();
 
   Status Start();
-  const SocketAddress& address() const { return reception_->address(); }
+  const SocketAddress& address() const { return acceptor_->address(); }
   void CloseInForkedChild() noexcept;
 
  private:
-  using MemberId = StoreGathering::MemberId;
+  using MemberId = RendezvousState::MemberId;
   enum class Waits : std::uint8_t { kNot, kForMeeting, kForKey };
   struct Member {
     StoreStream stream;
@@ -43,11 +43,11 @@ class StoreServer::Loop {
 
   void Run();
   TimePoint WaitForEvents(std::vector<MemberId>& ready);
-  void Welcome(Newcomer newcomer);
+  void Welcome(AcceptedConnection accepted);
   void Serve(MemberId id);
   Status Listen(MemberId id, Member& member);  // to all that it has said
   void Answer(MemberId id, const StoreMessage& answer);
-  void Deliver(const StoreGathering::Outcome& outcome);
+  void Deliver(const RendezvousState::Outcome& outcome);
   void Send(MemberId id, const Frame& frame);
   void TellOfMisfit();
   void ExpirePatience(TimePoint now);
@@ -55,14 +55,14 @@ class StoreServer::Loop {
   Status Enter(std::uint64_t round);
   void RefuseAll(const Status& why);  // who waits for an answer
 
-  Status Handle(MemberId id, Member& member, MeetRequest request);
+  Status Handle(MemberId id, Member& member, RendezvousRequest request);
   Status Handle(MemberId id, Member& member, SetRequest request);
   Status Handle(MemberId id, Member& member, GetRequest request);
 
-  std::unique_ptr<Reception> reception_;
-  CloseOnForkSet descriptors_;
+  std::unique_ptr<Acceptor> acceptor_;
+  CloseOnForkSet close_on_fork_;
   std::uint64_t round_ = 0;   // of the job: the latest that anybody came from
-  StoreGathering gathering_;  // in this round
+  RendezvousState rendezvous_;  // in this round
   std::map<MemberId, Member> members_;
   MemberId next_id_ = 1;
   std::unordered_map<std::string, std::string> values_;  // set in this round

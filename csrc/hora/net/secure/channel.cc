@@ -26,7 +26,7 @@ Result<T> Channel::Answer(Result<T> result) const {
     return Fail(Error(StatusCode::kPeerFailed, "{}: this process has given the connection up",
                       records_->peer_));
   }
-  if (!result) return Fail(AboutPeer(records_->peer_, result.error()));
+  if (!result) return Fail(WithPeerName(records_->peer_, result.error()));
   return result;
 }
 

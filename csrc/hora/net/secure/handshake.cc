@@ -20,7 +20,7 @@ namespace {
 using Role = Handshake::Role;
 using Progress = Handshake::Progress;
 
-constexpr std::size_t kProofBytes = kIntroductionBytes + sizeof(Digest);
+constexpr std::size_t kProofBytes = kPeerInfoBytes + sizeof(Digest);
 
 std::string_view NameOf(Role role) { return role == Role::kDialer ? "dialler" : "listener"; }
 
@@ -39,7 +39,7 @@ class Handshake::State {
   Progress Advance();
   int fd() const { return socket_.get(); }
   const Status& failure() const { return failure_; }
-  bool is_member() const { return is_member_; }
+  bool is_member() const { return is_authenticated_; }
   const PeerInfo& peer() const { return peer_; }
   const std::string& peer_name() const { return peer_name_; }
   Channel Take();
@@ -58,7 +58,7 @@ class Handshake::State {
   Status AfterHellos();
   Status SayProof();
   Status HearProof();
-  Result<Digest> ProofOf(Role role, const IntroductionBytes& introduction);
+  Result<Digest> ProofOf(Role role, const PeerInfoBytes& peer_info);
   Status MakeRecords();
   Result<SecretKey> Derive(std::string_view channel_id) const {
     return DeriveKey(options_.credentials.key.bytes(), said_, channel_id);
@@ -77,7 +77,7 @@ class Handshake::State {
   std::unique_ptr<Channel::Records> records_;
 
   PeerInfo peer_;
-  bool is_member_ = false;
+  bool is_authenticated_ = false;
   Status parting_;  // what to fail with when the last words have been said
   Status failure_;
 };
@@ -88,7 +88,7 @@ Progress Handshake::State::Advance() {
   Result<Progress> progress = Continue();
   if (progress) return *progress;
   step_ = Step::kFailed;
-  failure_ = AboutPeer(peer_name_, progress.error());
+  failure_ = WithPeerName(peer_name_, progress.error());
   return Progress::kFailed;
 }
 
@@ -111,13 +111,13 @@ Result<Progress> Handshake::State::Continue() {
       Result<Progress> tls = tls_->Advance(fd());
       if (!tls) return tls;
       if (*tls != Progress::kDone) return *tls;
-      is_member_ = true;
+      is_authenticated_ = true;
       records_ = std::move(tls_);
       step_ = Step::kProof;
       if (dials()) status = SayProof();
     } else {
       const std::size_t wanted = step_ == Step::kHello ? kHelloBytes
-                                 : is_tls()            ? kIntroductionBytes
+                                 : is_tls()            ? kPeerInfoBytes
                                                        : kProofBytes;
       Result<bool> complete = Receive(wanted);
       if (!complete) return Fail(std::move(complete.error()));
@@ -209,42 +209,42 @@ Status Handshake::State::AfterHellos() {
   return Status::Ok();
 }
 
-Result<Digest> Handshake::State::ProofOf(Role role, const IntroductionBytes& introduction) {
+Result<Digest> Handshake::State::ProofOf(Role role, const PeerInfoBytes& peer_info) {
   const Result<SecretKey> key = Derive("hora proof");
   if (!key) return Fail(key.error());
   Result<Authenticator> authenticator = Authenticator::Open(*key);
   if (!authenticator) return Fail(authenticator.error());
   const std::array<std::span<const std::byte>, 2> parts{std::as_bytes(std::span(NameOf(role))),
-                                                        introduction};
+                                                        peer_info};
   return authenticator->Sign(parts);
 }
 
 Status Handshake::State::SayProof() {
   if (!dials()) options_.self.channel_id = peer_.channel_id;
-  const IntroductionBytes introduction = EncodeIntroduction(options_.self);
-  outbox_.Append(introduction);
+  const PeerInfoBytes peer_info = EncodePeerInfo(options_.self);
+  outbox_.Append(peer_info);
   if (is_tls()) return Status::Ok();
-  const Result<Digest> digest = ProofOf(options_.role, introduction);
+  const Result<Digest> digest = ProofOf(options_.role, peer_info);
   if (!digest) return digest.error();
   outbox_.Append(*digest);
-  said_.insert(said_.end(), introduction.begin(), introduction.end());
+  said_.insert(said_.end(), peer_info.begin(), peer_info.end());
   return Status::Ok();
 }
 
 Status Handshake::State::HearProof() {
-  IntroductionBytes introduction;
-  std::copy_n(inbox_.held().begin(), introduction.size(), introduction.begin());
+  PeerInfoBytes peer_info;
+  std::copy_n(inbox_.held().begin(), peer_info.size(), peer_info.begin());
   if (!is_tls()) {
-    const Result<Digest> expected = ProofOf(Opposite(options_.role), introduction);
+    const Result<Digest> expected = ProofOf(Opposite(options_.role), peer_info);
     if (!expected) return expected.error();
-    if (!SameBytes(*expected, inbox_.held().subspan(kIntroductionBytes, sizeof(Digest)))) {
+    if (!SameBytes(*expected, inbox_.held().subspan(kPeerInfoBytes, sizeof(Digest)))) {
       return Error(StatusCode::kPeerFailed, "does not prove that it has the key of job '{}'",
                    hello_.job_id);
     }
-    is_member_ = true;
-    said_.insert(said_.end(), introduction.begin(), introduction.end());
+    is_authenticated_ = true;
+    said_.insert(said_.end(), peer_info.begin(), peer_info.end());
   }
-  Result<PeerInfo> peer = DecodeIntroduction(introduction);
+  Result<PeerInfo> peer = DecodePeerInfo(peer_info);
   if (!peer) return std::move(peer.error());
   peer_ = *peer;
   if (dials() && peer_.channel_id != options_.self.channel_id) {

@@ -13,7 +13,7 @@
 namespace hora {
 
 inline constexpr std::uint32_t kNetworkVersion = 4;
-inline constexpr Duration kHandshakePatience = std::chrono::seconds(2);
+inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
 // What a connection is for. Between two ranks there is at most one of a kind.
 struct ChannelId {

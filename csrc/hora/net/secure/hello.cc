@@ -136,22 +136,22 @@ Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ou
   return hello;
 }
 
-IntroductionBytes EncodeIntroduction(const PeerInfo& introduction) {
-  IntroductionBytes encoded{};
+PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info) {
+  PeerInfoBytes encoded{};
   const std::span<std::byte> bytes(encoded);
-  StoreLittle(bytes, introduction.generation);
-  StoreLittle(bytes.subspan(8), introduction.rank);
-  StoreLittle(bytes.subspan(12), introduction.channel_id.process_set);
-  StoreLittle(bytes.subspan(16), introduction.channel_id.stripe);
-  bytes[18] = static_cast<std::byte>(introduction.channel_id.kind);
-  bytes[19] = static_cast<std::byte>(introduction.channel_id.lane);
+  StoreLittle(bytes, peer_info.generation);
+  StoreLittle(bytes.subspan(8), peer_info.rank);
+  StoreLittle(bytes.subspan(12), peer_info.channel_id.process_set);
+  StoreLittle(bytes.subspan(16), peer_info.channel_id.stripe);
+  bytes[18] = static_cast<std::byte>(peer_info.channel_id.kind);
+  bytes[19] = static_cast<std::byte>(peer_info.channel_id.lane);
   return encoded;
 }
 
-Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& encoded) {
+Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& encoded) {
   const std::span<const std::byte> bytes(encoded);
   const auto kind = std::to_integer<std::uint8_t>(bytes[18]);
-  const PeerInfo introduction{
+  const PeerInfo peer_info{
       .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
       .generation = LoadLittle<std::uint64_t>(bytes),
       .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
@@ -160,12 +160,12 @@ Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& encoded) {
                   .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
   const bool known = kind >= static_cast<std::uint8_t>(ChannelId::Kind::kStore) &&
                      kind <= static_cast<std::uint8_t>(ChannelId::Kind::kParameters);
-  if (!known || introduction.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {
+  if (!known || peer_info.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {
     return Fail(Error(StatusCode::kPeerFailed,
                       "introduces itself as rank {} for a purpose of kind {}, which is none",
-                      introduction.rank, kind));
+                      peer_info.rank, kind));
   }
-  return introduction;
+  return peer_info;
 }
 
 }  // namespace hora

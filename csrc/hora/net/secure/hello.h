@@ -42,11 +42,11 @@ Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ou
                                 const JobKey& key);
 
 // [generation 8] [rank 4] [process set 4] [stripe 2] [kind 1] [lane 1] [0 0 0 0]
-inline constexpr std::size_t kIntroductionBytes = 24;
-using IntroductionBytes = std::array<std::byte, kIntroductionBytes>;
+inline constexpr std::size_t kPeerInfoBytes = 24;
+using PeerInfoBytes = std::array<std::byte, kPeerInfoBytes>;
 
-IntroductionBytes EncodeIntroduction(const PeerInfo& introduction);
-Result<PeerInfo> DecodeIntroduction(const IntroductionBytes& bytes);
+PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info);
+Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& bytes);
 
 std::string_view ToString(SecurityMode security_mode);  // as HORA_DATA_PLANE has it; else "mac"
 

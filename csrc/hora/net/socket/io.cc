@@ -76,7 +76,7 @@ bool IsReady(int fd, short events) {
   return poll(&one, 1, 0) > 0;
 }
 
-Status AboutPeer(const std::string& peer, const Status& cause) {
+Status WithPeerName(const std::string& peer, const Status& cause) {
   return Error(cause, "{}: {}", peer, cause.message());
 }
 

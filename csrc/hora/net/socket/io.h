@@ -26,6 +26,6 @@ bool AwaitSocket(int fd, short events, TimePoint deadline);
 bool IsReady(int fd, short events);  // the same, without waiting
 
 // "10.0.0.1:4000: the connection was reset": `cause` with the name of the other end before it.
-Status AboutPeer(const std::string& peer, const Status& cause);
+Status WithPeerName(const std::string& peer, const Status& cause);
 
 }  // namespace hora

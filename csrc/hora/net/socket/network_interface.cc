@@ -143,11 +143,11 @@ SocketAddress WithZone(const SocketAddress& address, std::uint32_t zone) {
 
 }  // namespace
 
-std::string SayToOthers(const SocketAddress& address) {
+std::string WithoutZone(const SocketAddress& address) {
   return (IsLinkLocal(address) ? WithZone(address, 0) : address).ToString();
 }
 
-SocketAddress OnLinkOf(const SocketAddress& here, const SocketAddress& theirs) {
+SocketAddress WithLocalZone(const SocketAddress& here, const SocketAddress& theirs) {
   const bool needs_zone = IsLinkLocal(here) && IsLinkLocal(theirs);
   return needs_zone ? WithZone(theirs, AsIpv6(here).sin6_scope_id) : theirs;
 }
