@@ -59,7 +59,7 @@ TEST(StoreClient, ALateRefusalIsStillHeard) {
     const GetRequest asked = HearGet(stream);
     const TimePoint late = In(milliseconds(asked.timeout_ms + 100));
     EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "it has not waited for the answer";
-    const auto answer = MakeStoreFrame(Refusal{Status(StatusCode::kTimeout, "nobody set it")});
+    const auto answer = MakeStoreFrame(ErrorReply{Status(StatusCode::kTimeout, "nobody set it")});
     EXPECT_TRUE(stream.Send(*answer).ok());
   });
   const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,

@@ -41,7 +41,7 @@ const std::map<std::string, StoreMessage>& Samples() {
       {"meet_answer", RendezvousReply{77, {"zero", "", std::string("\xff\0", 2)}}},
       {"set_answer", SetReply{}},
       {"get_answer", GetReply{"value"}},
-      {"refusal", Refusal{Status(StatusCode::kTimeout, "missing 2")}},
+      {"refusal", ErrorReply{Status(StatusCode::kTimeout, "missing 2")}},
   };
   return samples;
 }
@@ -112,8 +112,8 @@ TEST(StoreMessage, NamesTheFieldThatIsOutOfRange) {
   EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = 0}), "malformed store message: size is 0");
   EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = (1 << 20) + 1}),
             "malformed store message: size is 1048577");
-  EXPECT_EQ(DecodeError(Refusal{}), "malformed store message: code is 0");
-  EXPECT_EQ(DecodeError(Refusal{Status(static_cast<StatusCode>(10), "")}),
+  EXPECT_EQ(DecodeError(ErrorReply{}), "malformed store message: code is 0");
+  EXPECT_EQ(DecodeError(ErrorReply{Status(static_cast<StatusCode>(10), "")}),
             "malformed store message: code is 10");
 }
 
@@ -128,9 +128,9 @@ TEST(StoreMessage, BoundsRequestsAndAnswers) {
             StatusCode::kResource);
   EXPECT_FALSE(DecodeStoreMessage(Bytes(kMaxStoreReplyBytes + 1)).has_value());
   const auto cut =
-      DecodeStoreMessage(Encoded(Refusal{Status(StatusCode::kInternal, std::string(100000, 'e'))}));
+      DecodeStoreMessage(Encoded(ErrorReply{Status(StatusCode::kInternal, std::string(100000, 'e'))}));
   ASSERT_TRUE(cut.has_value());
-  EXPECT_EQ(std::get<Refusal>(*cut).status.message().size(), kMaxMessageBytes);
+  EXPECT_EQ(std::get<ErrorReply>(*cut).status.message().size(), kMaxMessageBytes);
 }
 
 // Many references to one large text: a small frame that would unfold into gigabytes.

@@ -32,8 +32,8 @@ class RendezvousStateTest : public ::testing::Test {
     return outcome ? std::get<RendezvousReply>(outcome->answer) : RendezvousReply{};
   }
   static Status Refused(const std::optional<Outcome>& outcome) {
-    EXPECT_TRUE(outcome.has_value() && std::holds_alternative<Refusal>(outcome->answer));
-    return outcome ? std::get<Refusal>(outcome->answer).status : Status::Ok();
+    EXPECT_TRUE(outcome.has_value() && std::holds_alternative<ErrorReply>(outcome->answer));
+    return outcome ? std::get<ErrorReply>(outcome->answer).status : Status::Ok();
   }
 
   RendezvousState rendezvous_{1000};

@@ -175,7 +175,7 @@ Result<Answer> StoreClient::Ask(const std::string& what, TimePoint deadline, Mak
   if (!answer) {
     return Fail(answer.error().WithMessage(what + ": " + answer.error().message()));
   }
-  if (Refusal* refusal = std::get_if<Refusal>(&*answer)) return Fail(std::move(refusal->status));
+  if (ErrorReply* refusal = std::get_if<ErrorReply>(&*answer)) return Fail(std::move(refusal->status));
   if (Answer* right = std::get_if<Answer>(&*answer)) return std::move(*right);
   return Fail(
       About(Error(StatusCode::kInternal, "{}: it gave the answer to another request", what)));

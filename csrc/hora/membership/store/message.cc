@@ -59,12 +59,12 @@ struct BodyWriter {
     return {membership::store::Body::GetReply,
             membership::store::CreateGetReply(to, value).Union()};
   }
-  Written operator()(const Refusal& from) const {
+  Written operator()(const ErrorReply& from) const {
     const std::string_view text =
         std::string_view(from.status.message()).substr(0, kMaxMessageBytes);
     const auto message = to.CreateString(text.data(), text.size());
     return {
-        membership::store::Body::Refusal,
+        membership::store::Body::ErrorReply,
         membership::store::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
                                          static_cast<std::uint8_t>(from.status.reason()))
             .Union()};
@@ -106,16 +106,16 @@ class Reader {
   StoreMessage Read(const membership::store::GetReply& from) {
     return GetReply{Text(*from.value())};
   }
-  StoreMessage Read(const membership::store::Refusal& from) {
+  StoreMessage Read(const membership::store::ErrorReply& from) {
     if (!IsErrorCode(from.code())) {
       Fail("code", fmt::format("is {}", from.code()));
-      return Refusal{};
+      return ErrorReply{};
     }
     if (!IsErrorReason(from.reason())) {
       Fail("reason", fmt::format("is {}", from.reason()));
-      return Refusal{};
+      return ErrorReply{};
     }
-    return Refusal{Status(static_cast<StatusCode>(from.code()), Text(*from.message()),
+    return ErrorReply{Status(static_cast<StatusCode>(from.code()), Text(*from.message()),
                           static_cast<ErrorReason>(from.reason()))};
   }
 
@@ -153,7 +153,7 @@ Result<StoreMessage> ReadBody(Reader& reader, const membership::store::Message& 
       return StoreMessage(SetReply{});
     case Body::GetReply:
       return reader.Read(*message.body_as_GetReply());
-    case Body::Refusal:
+    case Body::ErrorReply:
       return reader.Read(*message.body_as_ErrorReply());
     case Body::NONE:
       break;

@@ -61,14 +61,14 @@ struct GetReply {
   friend bool operator==(const GetReply&, const GetReply&) = default;
 };
 
-struct Refusal {
+struct ErrorReply {
   Status status;  // never OK; a long message is cut
 
-  friend bool operator==(const Refusal&, const Refusal&) = default;
+  friend bool operator==(const ErrorReply&, const ErrorReply&) = default;
 };
 
 using StoreMessage =
-    std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply, SetReply, GetReply, Refusal>;
+    std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply, SetReply, GetReply, ErrorReply>;
 
 // Replaces the contents of `frame`. kResource: larger than the bound of its kind. Any thread.
 Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame);

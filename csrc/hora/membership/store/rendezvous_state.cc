@@ -20,7 +20,7 @@ std::optional<RendezvousState::Outcome> RendezvousState::Come(MemberId member, R
   const int rank = request.rank;
   if (failure_ && now < failure_->until && !failure_->told.Contains(rank)) {
     failure_->told.Add(rank);
-    return Outcome{{member}, Refusal{failure_->status}};
+    return Outcome{{member}, ErrorReply{failure_->status}};
   }
   failure_.reset();
   if (present_.empty()) {
@@ -99,7 +99,7 @@ RendezvousState::Outcome RendezvousState::Report(int rank, Status status, TimePo
 }
 
 RendezvousState::Outcome RendezvousState::FailPresent(Status status, RankSet told, TimePoint until) {
-  Outcome outcome{{}, Refusal{status}};
+  Outcome outcome{{}, ErrorReply{status}};
   failure_ = Failure{std::move(status), std::move(told), until};
   for (const auto& [present_rank, present] : present_) {
     outcome.members.push_back(present.id);

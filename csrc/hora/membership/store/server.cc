@@ -147,7 +147,7 @@ Status StoreServer::Loop::Listen(MemberId id, Member& member) {
           },
           **said);
     }
-    if (!status.ok()) Answer(id, Refusal{status});
+    if (!status.ok()) Answer(id, ErrorReply{status});
     if (!members_.contains(id)) return Status::Ok();
   }
 }
@@ -223,7 +223,7 @@ void StoreServer::Loop::Answer(MemberId id, const StoreMessage& answer) { Delive
 void StoreServer::Loop::Deliver(const RendezvousState::Outcome& outcome) {
   if (outcome.members.empty()) return;
   Result<Frame> frame = MakeStoreFrame(outcome.answer);
-  if (!frame) frame = MakeStoreFrame(Refusal{frame.error()});
+  if (!frame) frame = MakeStoreFrame(ErrorReply{frame.error()});
   for (const MemberId id : outcome.members) Send(id, *frame);
 }
 
@@ -252,7 +252,7 @@ void StoreServer::Loop::ExpirePatience(TimePoint now) {
       status = Error(StatusCode::kTimeout, "nobody set the key '{}' within {:.3g} s",
                      found->second.key, waited);
     }
-    Answer(id, Refusal{status});
+    Answer(id, ErrorReply{status});
   }
 }
 
@@ -280,7 +280,7 @@ Status StoreServer::Loop::Enter(std::uint64_t round) {
 }
 
 void StoreServer::Loop::RefuseAll(const Status& why) {
-  RendezvousState::Outcome outcome{{}, Refusal{why}};
+  RendezvousState::Outcome outcome{{}, ErrorReply{why}};
   for (const auto& [id, member] : members_) {
     if (member.waits != Waits::kNot) outcome.members.push_back(id);
   }
