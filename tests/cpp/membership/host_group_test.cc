@@ -353,7 +353,7 @@ TEST(HostGroup, AMemberThatCannotAttachFailsEverybodyAtOnce) {
   ASSERT_TRUE(SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok());
   ASSERT_EQ(NextMessage(fd.get()).kind, LocalMessageKind::kWelcome);
   ASSERT_TRUE(
-      SendMessage(fd.get(), LocalRendezvousMessage::Refusal(Status(StatusCode::kResource, "no room"))).ok());
+      SendMessage(fd.get(), LocalRendezvousMessage::FromError(Status(StatusCode::kResource, "no room"))).ok());
   ExpectError(root.get(), StatusCode::kResource,
               fmt::format("rank 1 (pid {}) cannot join: no room", getpid()));
 }

@@ -55,7 +55,7 @@ Result<HostGroup> RendezvousClient::Join() {
   Result<std::shared_ptr<Board>> board = AttachBoard(welcome);
   if (!board) {
     // Rank 0 tells the others, so that nobody waits for this rank.
-    [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage::Refusal(board.error()));
+    [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage::FromError(board.error()));
     return Fail(std::move(board.error()));
   }
   LocalRendezvousMessage go;
@@ -75,7 +75,7 @@ Result<HostGroup> RendezvousClient::Join() {
 Status RendezvousClient::Refuse(const Status& problem) {
   if (Status status = Connect(); !status.ok()) return status;
   Introduce();
-  return SendMessage(fd_.get(), LocalRendezvousMessage::Refusal(problem));
+  return SendMessage(fd_.get(), LocalRendezvousMessage::FromError(problem));
 }
 
 Status RendezvousClient::Connect() {

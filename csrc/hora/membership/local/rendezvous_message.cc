@@ -16,7 +16,7 @@
 
 namespace hora {
 
-LocalRendezvousMessage LocalRendezvousMessage::Refusal(const Status& cause) {
+LocalRendezvousMessage LocalRendezvousMessage::FromError(const Status& cause) {
   return {.kind = LocalMessageKind::kError, .error = StatusRecord::From(cause)};
 }
 

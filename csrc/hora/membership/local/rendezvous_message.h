@@ -52,7 +52,7 @@ struct LocalRendezvousMessage {
   Tunables tunables;
   StatusRecord error;
 
-  static LocalRendezvousMessage Refusal(const Status& cause);
+  static LocalRendezvousMessage FromError(const Status& cause);
   Status cause() const;  // of a refusal
 };
 

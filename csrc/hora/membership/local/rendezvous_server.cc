@@ -209,7 +209,7 @@ void RendezvousServer::DropTheGone() {
 }
 
 void RendezvousServer::RefuseAll(const Status& cause) {
-  const LocalRendezvousMessage refusal = LocalRendezvousMessage::Refusal(cause);
+  const LocalRendezvousMessage refusal = LocalRendezvousMessage::FromError(cause);
   for (const auto& connection : connections_) {
     if (!connection->is_member()) continue;
     // Who cannot be told sees the hang-up.
