@@ -28,7 +28,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   fuzz::Feed(stranger.get(), input.rest());
   for (int i = 0; i < 4; ++i) handshake.Advance();
   stranger = UniqueFd();
-  fuzz::Require(handshake.Advance() == Handshake::Progress::kFailed && !handshake.is_member());
+  fuzz::Require(handshake.Advance() == Handshake::Progress::kFailed && !handshake.is_authenticated());
   fuzz::Require(!handshake.failure().message().empty());
   return 0;
 }

@@ -99,7 +99,7 @@ class HandshakeTest : public testing::TestWithParam<SecurityMode> {
     for (int i = 0; i < 3; ++i) listener.Advance();
     EXPECT_EQ(listener.Advance(), Progress::kFailed);
     EXPECT_EQ(listener.failure().code(), StatusCode::kPeerFailed);
-    EXPECT_FALSE(listener.is_member());
+    EXPECT_FALSE(listener.is_authenticated());
   }
 };
 INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, SecurityModeName);
@@ -111,7 +111,7 @@ TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   AdvanceBoth(dialer, listener);
   ASSERT_EQ(dialer.Advance(), Progress::kDone) << dialer.failure().message();
   ASSERT_EQ(listener.Advance(), Progress::kDone) << listener.failure().message();
-  EXPECT_TRUE(dialer.is_member() && listener.is_member());
+  EXPECT_TRUE(dialer.is_authenticated() && listener.is_authenticated());
   EXPECT_EQ(listener.peer().rank, 3);
   EXPECT_EQ(listener.peer().generation, 17u);
   EXPECT_EQ(listener.peer().channel_id, Dials().self.channel_id);
@@ -212,7 +212,7 @@ TEST_P(HandshakeTest, RefusesAReplay) {
   { const UniqueFd closed = std::move(far); }
   for (int i = 0; i < 3; ++i) dialer.Advance();
   EXPECT_EQ(dialer.Advance(), Progress::kFailed);
-  EXPECT_FALSE(dialer.is_member());
+  EXPECT_FALSE(dialer.is_authenticated());
 }
 
 TEST_P(HandshakeTest, RefusesATranscriptWithOneBitChanged) {

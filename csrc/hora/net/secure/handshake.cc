@@ -39,7 +39,7 @@ class Handshake::State {
   Progress Advance();
   int fd() const { return socket_.get(); }
   const Status& failure() const { return failure_; }
-  bool is_member() const { return is_authenticated_; }
+  bool is_authenticated() const { return is_authenticated_; }
   const PeerInfo& peer() const { return peer_; }
   const std::string& peer_name() const { return peer_name_; }
   Channel Take();
@@ -288,7 +288,7 @@ Handshake::Handshake(Handshake&&) noexcept = default;
 Progress Handshake::Advance() { return state_->Advance(); }
 int Handshake::fd() const { return state_->fd(); }
 const Status& Handshake::failure() const { return state_->failure(); }
-bool Handshake::is_member() const { return state_->is_member(); }
+bool Handshake::is_authenticated() const { return state_->is_authenticated(); }
 const PeerInfo& Handshake::peer() const { return state_->peer(); }
 Channel Handshake::Take() { return state_->Take(); }
 

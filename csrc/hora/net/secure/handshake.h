@@ -69,7 +69,7 @@ class Handshake {
   // After kFailed. kInvalidArgument: a member of the job with another version or protection, which
   // waiting would not heal. Else the other end is none (kPeerFailed), or has gone.
   const Status& failure() const;
-  bool is_member() const;            // the other end has proved the key
+  bool is_authenticated() const;            // the other end has proved the key
   const PeerInfo& peer() const;  // after kDone
   Channel Take();                    // after kDone, once
 
