@@ -54,13 +54,13 @@ class ParameterClient::Conversation {
     SharedTensor* tensor;
     std::size_t begin;
     std::size_t length;
-    std::string coded{};  // what is pushed, if a codec is to be used
+    std::string encoded{};  // what is pushed, if a codec is to be used
     bool is_answered = false;
   };
   struct Link {
     SocketAddress address;
     std::optional<FrameStream> stream{};
-    std::unordered_map<std::uint64_t, Piece> pieces{};
+    std::unordered_map<std::uint64_t, Piece> shards{};
     std::deque<std::uint64_t> unsent{};
     std::deque<std::uint64_t> offers{};
     std::size_t unanswered = 0;
@@ -69,7 +69,7 @@ class ParameterClient::Conversation {
   };
 
   void Spread(std::span<SharedTensor> tensors);
-  void EncodePush(std::uint64_t key, Piece& piece);
+  void EncodePush(std::uint64_t key, Piece& shard);
   Status Connect(Link& link);
   static void Lose(Link& link);
   Status Advance(Link& link);
@@ -124,7 +124,7 @@ void ParameterClient::Conversation::Lose(Link& link) {
 
 void ParameterClient::Conversation::Spread(std::span<SharedTensor> tensors) {
   for (Link& link : links_) {
-    link.pieces.clear();
+    link.shards.clear();
     link.unsent.clear();
     link.offers.clear();
     link.heard = Now();
@@ -135,31 +135,31 @@ void ParameterClient::Conversation::Spread(std::span<SharedTensor> tensors) {
       const std::uint64_t key = CombineHashes(tensor.name, begin);
       const std::size_t length = std::min(kMaxShardElements, tensor.values.size() - begin);
       Link& link = links_[ring_.ServerOf(key)];
-      Piece& piece = link.pieces.emplace(key, Piece{&tensor, begin, length}).first->second;
+      Piece& shard = link.shards.emplace(key, Piece{&tensor, begin, length}).first->second;
       // On one host, encoding takes longer than what it saves.
       const Compression& how = tensor.compression;
       const bool is_worth_it = how.inside_hosts || !link.address.IsLoopback();
-      if (push_ != nullptr && how.is_on() && is_worth_it) EncodePush(key, piece);
+      if (push_ != nullptr && how.is_on() && is_worth_it) EncodePush(key, shard);
       link.unsent.push_back(key);
     }
   }
-  for (Link& link : links_) link.unanswered = link.pieces.size();
+  for (Link& link : links_) link.unanswered = link.shards.size();
 }
 
 // Once for each step, also if the piece is sent again. What does not count may be an infinity,
 // which would stay in what is lost.
-void ParameterClient::Conversation::EncodePush(std::uint64_t key, Piece& piece) {
-  if (piece.tensor->push.empty() || push_->weight == 0) return;
-  const Compression& how = piece.tensor->compression;
+void ParameterClient::Conversation::EncodePush(std::uint64_t key, Piece& shard) {
+  if (shard.tensor->push.empty() || push_->weight == 0) return;
+  const Compression& how = shard.tensor->compression;
   std::span<float> lost;
   if (how.feedback) {
     std::vector<float>& memory = lost_[key];
-    memory.resize(piece.length);
+    memory.resize(shard.length);
     lost = memory;
   }
-  piece.coded.resize(EncodedTensorBytes(how, piece.length));
-  EncodeTensor(how, piece.tensor->push.subspan(piece.begin, piece.length), lost,
-               std::as_writable_bytes(std::span(piece.coded)).data());
+  shard.encoded.resize(EncodedTensorBytes(how, shard.length));
+  EncodeTensor(how, shard.tensor->push.subspan(shard.begin, shard.length), lost,
+               std::as_writable_bytes(std::span(shard.encoded)).data());
 }
 
 // Blocks while there is no server; the others answer meanwhile into their sockets.
@@ -188,8 +188,8 @@ Status ParameterClient::Conversation::Connect(Link& link) {
   link.stream.emplace(std::move(*channel), kMaxServerMessageBytes);
   link.offers.clear();
   link.unsent.clear();
-  for (const auto& [key, piece] : link.pieces) {
-    if (!piece.is_answered) link.unsent.push_back(key);
+  for (const auto& [key, shard] : link.shards) {
+    if (!shard.is_answered) link.unsent.push_back(key);
   }
   // Whether that works, the next message shows.
   [[maybe_unused]] const Status sent = link.stream->Send(EncodeServerMessage(options_.group));
@@ -234,69 +234,69 @@ Status ParameterClient::Conversation::Receive(Link& link) {
                    link.address.ToString(), refused->text);
     }
     if (const auto* missing = std::get_if<MissingMessage>(&*said);
-        missing != nullptr && link.pieces.contains(missing->key)) {
+        missing != nullptr && link.shards.contains(missing->key)) {
       link.offers.push_back(missing->key);
       link.unsent.push_back(missing->key);
       if (Status status = Send(link); !status.ok()) return status;
-    } else if (const auto* piece = std::get_if<ShardMessage>(&*said)) {
+    } else if (const auto* shard = std::get_if<ShardMessage>(&*said)) {
       link.lost_at.reset();
-      if (Status status = Take(link, *piece); !status.ok()) return status;
+      if (Status status = Take(link, *shard); !status.ok()) return status;
     }
   }
   return Status::Ok();
 }
 
 Status ParameterClient::Conversation::Take(Link& link, const ShardMessage& message) {
-  const auto found = link.pieces.find(message.key);
-  if (found == link.pieces.end() || found->second.is_answered) return Status::Ok();
-  Piece& piece = found->second;
-  SharedTensor& tensor = *piece.tensor;
-  if (message.numbers.size() != piece.length * (message.moments + 1)) {
+  const auto found = link.shards.find(message.key);
+  if (found == link.shards.end() || found->second.is_answered) return Status::Ok();
+  Piece& shard = found->second;
+  SharedTensor& tensor = *shard.tensor;
+  if (message.data.size() != shard.length * (message.moments + 1)) {
     return Error(StatusCode::kMismatch,
                  "the parameter server at {} has {} numbers where this worker has {}: do all "
                  "ranks have the same parameters?",
-                 link.address.ToString(), message.numbers.size() / (message.moments + 1),
-                 piece.length);
+                 link.address.ToString(), message.data.size() / (message.moments + 1),
+                 shard.length);
   }
   const auto part = [&](std::size_t index) {
-    return message.numbers.subspan(index * piece.length, piece.length);
+    return message.data.subspan(index * shard.length, shard.length);
   };
-  std::ranges::copy(part(0), tensor.values.subspan(piece.begin).begin());
+  std::ranges::copy(part(0), tensor.values.subspan(shard.begin).begin());
   for (std::size_t i = 0; i < std::min<std::size_t>(message.moments, tensor.moments.size()); ++i) {
-    std::ranges::copy(part(i + 1), tensor.moments[i].subspan(piece.begin).begin());
+    std::ranges::copy(part(i + 1), tensor.moments[i].subspan(shard.begin).begin());
   }
   tensor.updates = std::max(tensor.updates, message.updates);
   if (push_ != nullptr && message.slowest <= push_->step) {
     staleness_ = std::max(staleness_, push_->step + 1 - message.slowest);
   }
-  piece.is_answered = true;
+  shard.is_answered = true;
   --link.unanswered;
   return Status::Ok();
 }
 
 Frame ParameterClient::Conversation::Request(const Link& link, std::uint64_t key) const {
   if (push_ == nullptr) return EncodeServerMessage(ReadMessage{key});
-  const Piece& piece = link.pieces.at(key);
+  const Piece& shard = link.shards.at(key);
   PushMessage push = *push_;
   push.key = key;
-  push.rule = piece.tensor->rule;
-  if (!piece.coded.empty()) {
-    push.codec = static_cast<std::uint32_t>(piece.tensor->compression.codec);
-    push.share = piece.tensor->compression.share;
-    push.coded = piece.coded;
-  } else if (!piece.tensor->push.empty()) {
-    push.numbers = piece.tensor->push.subspan(piece.begin, piece.length);
+  push.rule = shard.tensor->rule;
+  if (!shard.encoded.empty()) {
+    push.codec = static_cast<std::uint32_t>(shard.tensor->compression.codec);
+    push.share = shard.tensor->compression.share;
+    push.encoded = shard.encoded;
+  } else if (!shard.tensor->push.empty()) {
+    push.data = shard.tensor->push.subspan(shard.begin, shard.length);
   }
   return EncodeServerMessage(push);
 }
 
 Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) const {
-  const Piece& piece = link.pieces.at(key);
-  const SharedTensor& tensor = *piece.tensor;
-  std::vector<float> numbers;
+  const Piece& shard = link.shards.at(key);
+  const SharedTensor& tensor = *shard.tensor;
+  std::vector<float> data;
   const auto add = [&](std::span<const float> all) {
-    const std::span<const float> part = all.subspan(piece.begin, piece.length);
-    numbers.insert(numbers.end(), part.begin(), part.end());
+    const std::span<const float> part = all.subspan(shard.begin, shard.length);
+    data.insert(data.end(), part.begin(), part.end());
   };
   add(tensor.values);
   const bool has_moments = push_ != nullptr;  // who reads has none yet
@@ -306,8 +306,8 @@ Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) 
   return EncodeServerMessage(
       ShardMessage{.key = key,
                    .updates = tensor.updates,
-                   .moments = static_cast<std::uint32_t>(numbers.size() / piece.length - 1),
-                   .numbers = numbers});
+                   .moments = static_cast<std::uint32_t>(data.size() / shard.length - 1),
+                   .data = data});
 }
 
 Status ParameterClient::Conversation::Wait() {

@@ -90,9 +90,9 @@ bool Read(Reader& reader, std::uint32_t kind, ServerMessage& message,
   return ((kind == kinds && read(message.emplace<kinds>())) || ...);
 }
 
-bool IsSensible(const ShardMessage& piece) {
-  return piece.moments <= 2 && piece.numbers.size() % (piece.moments + 1) == 0 &&
-         piece.numbers.size() / (piece.moments + 1) <= kMaxShardElements;
+bool IsSensible(const ShardMessage& shard) {
+  return shard.moments <= 2 && shard.data.size() % (shard.moments + 1) == 0 &&
+         shard.data.size() / (shard.moments + 1) <= kMaxShardElements;
 }
 
 bool IsSensible(const JoinMessage& join) {
@@ -100,14 +100,14 @@ bool IsSensible(const JoinMessage& join) {
 }
 
 bool IsSensible(const SavedMessage& saved) {
-  return IsSensible(saved.group) && IsSensible(saved.piece) &&
+  return IsSensible(saved.group) && IsSensible(saved.shard) &&
          saved.clocks.size() == saved.group.workers;
 }
 
 bool IsSensible(const PushMessage& push) {
   const bool is_codec = push.codec < kCodecCount && IsValid(push.compression());
-  return push.numbers.size() <= kMaxShardElements && push.rule.IsKnown() && push.weight >= 0 &&
-         push.weight <= 1e30 && is_codec && (push.codec != 0 || push.coded.empty());
+  return push.data.size() <= kMaxShardElements && push.rule.IsKnown() && push.weight >= 0 &&
+         push.weight <= 1e30 && is_codec && (push.codec != 0 || push.encoded.empty());
 }
 
 bool IsSensible(const auto&) { return true; }

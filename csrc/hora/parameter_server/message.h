@@ -42,17 +42,17 @@ struct PushMessage {
   std::uint64_t step = 0;
   double weight = 1;
   UpdateRule rule;
-  std::span<const float> numbers;  // none: zeros, or what is coded
+  std::span<const float> data;  // none: zeros, or what is coded
   std::uint32_t codec = 0;         // a Codec
   float share = 0;                 // of kTopK
-  std::string_view coded;          // see coded_vector.h
+  std::string_view encoded;          // see coded_vector.h
 
   Compression compression() const { return {.codec = static_cast<Codec>(codec), .share = share}; }
 
   static void ForEachField(auto& self, auto&& visit) {
     visit(self.key, self.step, self.weight, self.rule.kind, self.rule.lr, self.rule.weight_decay,
-          self.rule.beta1, self.rule.beta2, self.rule.epsilon, self.numbers, self.codec,
-          self.share, self.coded);
+          self.rule.beta1, self.rule.beta2, self.rule.epsilon, self.data, self.codec,
+          self.share, self.encoded);
   }
 };
 
@@ -63,10 +63,10 @@ struct ShardMessage {
   std::uint64_t updates = 0;
   std::uint64_t slowest = 0;  // of the server: what is in it of every worker, in steps
   std::uint32_t moments = 0;
-  std::span<const float> numbers;  // the values, then each of the moments
+  std::span<const float> data;  // the values, then each of the moments
 
   static void ForEachField(auto& self, auto&& visit) {
-    visit(self.key, self.updates, self.slowest, self.moments, self.numbers);
+    visit(self.key, self.updates, self.slowest, self.moments, self.data);
   }
 };
 
@@ -102,12 +102,12 @@ struct SavedMessage {
   JoinMessage group;  // of no worker
   std::uint64_t updated = 0;
   std::vector<std::uint64_t> clocks;
-  ShardMessage piece;
+  ShardMessage shard;
 
   static void ForEachField(auto& self, auto&& visit) {
     JoinMessage::ForEachField(self.group, visit);
     visit(self.updated, self.clocks);
-    ShardMessage::ForEachField(self.piece, visit);
+    ShardMessage::ForEachField(self.shard, visit);
   }
 };
 

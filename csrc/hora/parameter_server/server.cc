@@ -126,14 +126,14 @@ Status ParameterServer::Loop::SendNext(Member& member) {
     if (!*flushed || member.outbox.empty()) return Status::Ok();
     const Outgoing next = member.outbox.front();
     member.outbox.pop_front();
-    WorkerGroup& pieces = groups_.at(member.joined.group).pieces;
+    WorkerGroup& shards = groups_.at(member.joined.group).shards;
     Frame frame;
     switch (next.what) {
       case Outgoing::What::kValues:
-        frame = pieces.Tell(next.answer);
+        frame = shards.Tell(next.answer);
         break;
       case Outgoing::What::kWhole:
-        frame = pieces.Read(next.answer.key);
+        frame = shards.Read(next.answer.key);
         break;
       case Outgoing::What::kMissing:
         frame = EncodeServerMessage(MissingMessage{next.answer.key});
@@ -146,7 +146,7 @@ Status ParameterServer::Loop::SendNext(Member& member) {
 Status ParameterServer::Loop::Handle(MemberId id, Member& member, const JoinMessage& join) {
   if (member.joined.workers != 0) return Status(StatusCode::kInternal, "it joins twice");
   Group& group = GroupOf(join);
-  if (const auto misfit = group.pieces.Misfit(join)) {
+  if (const auto misfit = group.shards.Misfit(join)) {
     return Error(StatusCode::kMismatch, "ranks disagree about ParameterServer: {}", *misfit);
   }
   member.joined = join;
@@ -156,33 +156,33 @@ Status ParameterServer::Loop::Handle(MemberId id, Member& member, const JoinMess
     members_.erase(place->second);
     place->second = id;
   }
-  group.pieces.Forget(join.worker);
+  group.shards.Forget(join.worker);
   group.absent.erase(join.worker);
   return Status::Ok();
 }
 
 Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PushMessage& push) {
   Group& group = groups_.at(member.joined.group);
-  if (!group.pieces.Has(push.key)) {
+  if (!group.shards.Has(push.key)) {
     member.outbox.push_back({Outgoing::What::kMissing, {push.key, {}}});
     return SendNext(member);
   }
   member.unanswered += 1;
   member.latest = {push.key, {member.joined.worker, push.step}};
   member.quiet_since = Now();
-  const auto answers = group.pieces.Take(member.joined.worker, push);
+  const auto answers = group.shards.Take(member.joined.worker, push);
   if (!answers) return answers.error();
   Deliver(group, *answers);
   return Status::Ok();
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ShardMessage& piece) {
-  groups_.at(member.joined.group).pieces.Offer(piece);
+Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ShardMessage& shard) {
+  groups_.at(member.joined.group).shards.Offer(shard);
   return Status::Ok();
 }
 
 Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ReadMessage& read) {
-  const bool is_there = groups_.at(member.joined.group).pieces.Has(read.key);
+  const bool is_there = groups_.at(member.joined.group).shards.Has(read.key);
   const auto what = is_there ? Outgoing::What::kWhole : Outgoing::What::kMissing;
   member.outbox.push_back({what, {read.key, {}}});
   return SendNext(member);
@@ -190,7 +190,7 @@ Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const Read
 
 Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PauseMessage& /*rest*/) {
   Group& group = groups_.at(member.joined.group);
-  Deliver(group, group.pieces.Release(member.joined.worker));
+  Deliver(group, group.shards.Release(member.joined.worker));
   return Status::Ok();
 }
 
@@ -223,7 +223,7 @@ void ParameterServer::Loop::Drop(MemberId id, const Status& why) {
   if (member.joined.workers != 0) {
     Group& group = groups_.at(member.joined.group);
     group.here.erase(member.joined.worker);
-    group.pieces.Forget(member.joined.worker);
+    group.shards.Forget(member.joined.worker);
     group.absent[member.joined.worker] = Now() + kWaitForReturn;
     group.ends = Now() + kKeepForNobody;
   }
@@ -240,7 +240,7 @@ void ParameterServer::Loop::LoseAbsent(TimePoint now) {
       }
       const std::uint32_t worker = one->first;
       one = absent.erase(one);
-      const auto answers = group->second.pieces.Release(worker);
+      const auto answers = group->second.shards.Release(worker);
       if (answers.empty()) continue;  // nobody has waited for it
       Log(LogLevel::kWarning, -1,
           fmt::format("parameter server: worker {} has gone, the others go on without it", worker));
@@ -263,7 +263,7 @@ void ParameterServer::Loop::LosePatience(TimePoint now) {
 Status ParameterServer::Loop::WhyLate(const Member& member) const {
   const Group& group = groups_.at(member.joined.group);
   std::vector<std::string> names;
-  for (const std::uint32_t worker : group.pieces.Behind(member.latest.key, member.latest.to.step)) {
+  for (const std::uint32_t worker : group.shards.Behind(member.latest.key, member.latest.to.step)) {
     const auto place = group.here.find(worker);
     names.push_back(place == group.here.end()
                         ? fmt::format("worker {}, which is not here", worker)
@@ -275,7 +275,7 @@ Status ParameterServer::Loop::WhyLate(const Member& member) const {
 }
 
 ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& config) {
-  const auto [place, is_new] = groups_.emplace(config.group, Group{.pieces = WorkerGroup(config)});
+  const auto [place, is_new] = groups_.emplace(config.group, Group{.shards = WorkerGroup(config)});
   Group& group = place->second;
   if (is_new) {
     for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
@@ -289,7 +289,7 @@ ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& 
 void ParameterServer::Loop::Restore() {
   if (snapshot_.empty()) return;
   const Status status = ReadSnapshot(
-      snapshot_, [this](const SavedMessage& saved) { GroupOf(saved.group).pieces.Restore(saved); });
+      snapshot_, [this](const SavedMessage& saved) { GroupOf(saved.group).shards.Restore(saved); });
   if (status.ok()) return;
   Log(LogLevel::kWarning, -1, status.message() + "; workers bring what is missing");
 }
@@ -300,7 +300,7 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
     writer_.emplace(snapshot_);
     unsaved_.clear();
     for (const auto& [id, group] : groups_) {
-      for (const Key key : group.pieces.keys()) unsaved_.emplace_back(id, key);
+      for (const Key key : group.shards.keys()) unsaved_.emplace_back(id, key);
     }
   }
   Status status;
@@ -310,7 +310,7 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
     const auto [id, key] = unsaved_.back();
     unsaved_.pop_back();
     const auto group = groups_.find(id);  // may have ended meanwhile
-    if (group != groups_.end()) status = writer_->Add(group->second.pieces.Save(key));
+    if (group != groups_.end()) status = writer_->Add(group->second.shards.Save(key));
     if (status.ok()) return;
   }
   if (!status.ok()) Log(LogLevel::kWarning, -1, status.message());

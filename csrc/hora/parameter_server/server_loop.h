@@ -48,7 +48,7 @@ class ParameterServer::Loop {
     TimePoint quiet_since{};       // no push nor answer since
   };
   struct Group {
-    WorkerGroup pieces;
+    WorkerGroup shards;
     std::map<std::uint32_t, MemberId> here{};     // by worker
     std::map<std::uint32_t, TimePoint> absent{};  // until when the others wait for it
     TimePoint ends{};                             // if nobody is here
@@ -69,7 +69,7 @@ class ParameterServer::Loop {
 
   Status Handle(MemberId id, Member& member, const JoinMessage& join);
   Status Handle(MemberId id, Member& member, const PushMessage& push);
-  Status Handle(MemberId id, Member& member, const ShardMessage& piece);
+  Status Handle(MemberId id, Member& member, const ShardMessage& shard);
   Status Handle(MemberId id, Member& member, const ReadMessage& read);
   Status Handle(MemberId id, Member& member, const PauseMessage& rest);
 

@@ -45,8 +45,8 @@ void Shard::Take(const Push& push, WorkerSet& workers) {
   if (push.weight == 0) return;
   if (workers.staleness == 0) {
     Gather(push);
-  } else if (!push.numbers.empty()) {
-    Update(push.rule, ShareOf(push, workers), push.numbers, state_);
+  } else if (!push.data.empty()) {
+    Update(push.rule, ShareOf(push, workers), push.data, state_);
   } else if (push.rule.kind != UpdateRule::Kind::kAdd) {
     Update(push.rule, ShareOf(push, workers), std::vector<float>(state_.values.size()), state_);
   }
@@ -55,7 +55,7 @@ void Shard::Take(const Push& push, WorkerSet& workers) {
 void Shard::Gather(const Push& push) {
   sum_.resize(state_.values.size());
   const auto weight = static_cast<float>(push.weight);
-  for (std::size_t i = 0; i < push.numbers.size(); ++i) sum_[i] += weight * push.numbers[i];
+  for (std::size_t i = 0; i < push.data.size(); ++i) sum_[i] += weight * push.data[i];
   sum_weight_ += push.weight;
   sum_rule_ = push.rule;
 }

@@ -31,7 +31,7 @@ struct Push {
   std::uint64_t step = 0;
   double weight = 1;  // in the average; 0: it had no data
   UpdateRule rule;
-  std::span<const float> numbers;  // as many as the piece has, or none for zeros
+  std::span<const float> data;  // as many as the piece has, or none for zeros
 };
 
 // Steps count from 0. A piece's clock of a worker is the number of its next step, and each step

@@ -8,14 +8,14 @@
 namespace hora {
 namespace {
 
-RuleState StateOf(const ShardMessage& piece) {
-  const std::size_t length = piece.numbers.size() / (piece.moments + 1);
+RuleState StateOf(const ShardMessage& shard) {
+  const std::size_t length = shard.data.size() / (shard.moments + 1);
   const auto part = [&](std::size_t index) {
-    const std::span<const float> numbers = piece.numbers.subspan(index * length, length);
-    return std::vector<float>(numbers.begin(), numbers.end());
+    const std::span<const float> data = shard.data.subspan(index * length, length);
+    return std::vector<float>(data.begin(), data.end());
   };
-  RuleState state{.values = part(0), .moments = {}, .updates = piece.updates};
-  for (std::uint32_t i = 1; i <= piece.moments; ++i) state.moments.push_back(part(i));
+  RuleState state{.values = part(0), .moments = {}, .updates = shard.updates};
+  for (std::uint32_t i = 1; i <= shard.moments; ++i) state.moments.push_back(part(i));
   return state;
 }
 
@@ -28,7 +28,7 @@ ShardMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<flo
   return {.key = key,
           .updates = state.updates,
           .moments = static_cast<std::uint32_t>(state.moments.size()),
-          .numbers = room};
+          .data = room};
 }
 
 }  // namespace
@@ -51,61 +51,61 @@ std::optional<std::string> WorkerGroup::Misfit(const JoinMessage& joining) const
 
 Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
                                                            const PushMessage& push) {
-  Shard& piece = shards_.at(push.key);
-  const std::size_t length = piece.state().values.size();
-  std::vector<float> decoded(push.coded.empty() ? 0 : length);
-  const std::span<const std::byte> coded = std::as_bytes(std::span(push.coded));
-  const bool fits = coded.empty() ? push.numbers.empty() || push.numbers.size() == length
-                                  : DecodeTensor(push.compression(), coded, decoded);
+  Shard& shard = shards_.at(push.key);
+  const std::size_t length = shard.state().values.size();
+  std::vector<float> decoded(push.encoded.empty() ? 0 : length);
+  const std::span<const std::byte> encoded = std::as_bytes(std::span(push.encoded));
+  const bool fits = encoded.empty() ? push.data.empty() || push.data.size() == length
+                                  : DecodeTensor(push.compression(), encoded, decoded);
   if (!fits) {
     return Fail(Error(StatusCode::kMismatch,
                       "worker {} has {} {} where the others have {} numbers: do all ranks have the "
                       "same parameters?",
-                      worker, coded.empty() ? push.numbers.size() : coded.size(),
-                      coded.empty() ? "numbers" : "bytes of a codec", length));
+                      worker, encoded.empty() ? push.data.size() : encoded.size(),
+                      encoded.empty() ? "numbers" : "bytes of a codec", length));
   }
   workers_.is_awaited[worker] = true;
-  piece.Take({.worker = worker,
+  shard.Take({.worker = worker,
               .step = push.step,
               .weight = push.weight,
               .rule = push.rule,
-              .numbers = coded.empty() ? push.numbers : decoded},
+              .data = encoded.empty() ? push.data : decoded},
              workers_);
   std::vector<Answer> answers;
-  Settle(push.key, piece, answers);
+  Settle(push.key, shard, answers);
   return answers;
 }
 
 std::vector<WorkerGroup::Answer> WorkerGroup::Release(std::uint32_t worker) {
   std::vector<Answer> answers;
   workers_.is_awaited[worker] = false;
-  for (auto& [key, piece] : shards_) Settle(key, piece, answers);
+  for (auto& [key, shard] : shards_) Settle(key, shard, answers);
   return answers;
 }
 
 void WorkerGroup::Forget(std::uint32_t worker) {
-  for (auto& [key, piece] : shards_) piece.Forget(worker);
+  for (auto& [key, shard] : shards_) shard.Forget(worker);
 }
 
-void WorkerGroup::Settle(Key key, Shard& piece, std::vector<Answer>& answers) {
-  for (const Shard::Waiting& ready : piece.TakeReady(workers_)) {
+void WorkerGroup::Settle(Key key, Shard& shard, std::vector<Answer>& answers) {
+  for (const Shard::Waiting& ready : shard.TakeReady(workers_)) {
     answers.push_back({key, ready});
   }
 }
 
-void WorkerGroup::Offer(const ShardMessage& piece) {
-  if (Has(piece.key)) return;
+void WorkerGroup::Offer(const ShardMessage& shard) {
+  if (Has(shard.key)) return;
   const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(config_.workers)};
-  shards_.emplace(piece.key, Shard(StateOf(piece), clocks));
+  shards_.emplace(shard.key, Shard(StateOf(shard), clocks));
 }
 
 Frame WorkerGroup::Tell(const Answer& answer) {
-  Shard& piece = shards_.at(answer.key);
-  piece.Answered(answer.to.worker);
+  Shard& shard = shards_.at(answer.key);
+  shard.Answered(answer.to.worker);
   return EncodeServerMessage(ShardMessage{.key = answer.key,
-                                          .updates = piece.state().updates,
-                                          .slowest = piece.Slowest(workers_),
-                                          .numbers = piece.state().values});
+                                          .updates = shard.state().updates,
+                                          .slowest = shard.Slowest(workers_),
+                                          .data = shard.state().values});
 }
 
 Frame WorkerGroup::Read(Key key) const {
@@ -121,18 +121,18 @@ std::vector<WorkerGroup::Key> WorkerGroup::keys() const {
 }
 
 Frame WorkerGroup::Save(Key key) const {
-  const Shard& piece = shards_.at(key);
-  Shard::Clocks clocks = piece.clocks();
+  const Shard& shard = shards_.at(key);
+  Shard::Clocks clocks = shard.clocks();
   std::vector<float> room;
   return EncodeServerMessage(SavedMessage{.group = config_,
                                           .updated = clocks.updated,
                                           .clocks = std::move(clocks.next),
-                                          .piece = Whole(key, piece.state(), room)});
+                                          .shard = Whole(key, shard.state(), room)});
 }
 
 void WorkerGroup::Restore(const SavedMessage& saved) {
-  shards_.emplace(saved.piece.key,
-                  Shard(StateOf(saved.piece), {saved.clocks, saved.updated}));
+  shards_.emplace(saved.shard.key,
+                  Shard(StateOf(saved.shard), {saved.clocks, saved.updated}));
 }
 
 }  // namespace hora

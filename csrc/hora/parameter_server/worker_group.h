@@ -35,7 +35,7 @@ class WorkerGroup {
   void Forget(std::uint32_t worker);
 
   bool Has(Key key) const { return shards_.contains(key); }
-  void Offer(const ShardMessage& piece);  // the first one counts
+  void Offer(const ShardMessage& shard);  // the first one counts
   // Of a known piece, for a worker that then has it, or with its moments for somebody who reads.
   Frame Tell(const Answer& answer);
   Frame Read(Key key) const;
@@ -50,7 +50,7 @@ class WorkerGroup {
   }
 
  private:
-  void Settle(Key key, Shard& piece, std::vector<Answer>& answers);
+  void Settle(Key key, Shard& shard, std::vector<Answer>& answers);
 
   JoinMessage config_;
   WorkerSet workers_;

@@ -15,14 +15,14 @@ std::vector<ServerMessage> Samples() {
   const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .timeout_ms = 4};
   return {
       join,
-      PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .numbers = kNumbers},
-      ShardMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .numbers = kNumbers},
+      PushMessage{.key = 7, .step = 8, .weight = 2, .rule = rule, .data = kNumbers},
+      ShardMessage{.key = 7, .updates = 5, .slowest = 6, .moments = 2, .data = kNumbers},
       ReadMessage{.key = 7},
       PauseMessage{},
       MissingMessage{.key = 7},
       ErrorMessage{.code = 2, .text = "no"},
       SavedMessage{
-          .group = join, .updated = 1, .clocks = {3, 4}, .piece = {.key = 7, .numbers = kNumbers}}};
+          .group = join, .updated = 1, .clocks = {3, 4}, .shard = {.key = 7, .data = kNumbers}}};
 }
 
 std::span<const std::byte> BodyOf(const Frame& frame) {
@@ -42,7 +42,7 @@ TEST(ServerMessage, ComesBackAsItWas) {
   const auto push = std::get<PushMessage>(*DecodeServerMessage(BodyOf(frame)));
   EXPECT_EQ(push.step, 8u);
   EXPECT_EQ(push.rule.second, 0.99);
-  EXPECT_TRUE(std::ranges::equal(push.numbers, kNumbers));
+  EXPECT_TRUE(std::ranges::equal(push.data, kNumbers));
 }
 
 TEST(ServerMessage, WhatIsCutOrTooLongIsRefused) {
@@ -64,8 +64,8 @@ TEST(ServerMessage, WhatMakesNoSenseIsRefused) {
       PushMessage{.rule = {.kind = static_cast<UpdateRule::Kind>(9)}},
       PushMessage{.codec = kCodecCount},
       PushMessage{.codec = 6, .share = 2},
-      PushMessage{.coded = "x"},
-      ShardMessage{.moments = 1, .numbers = kNumbers},
+      PushMessage{.encoded = "x"},
+      ShardMessage{.moments = 1, .data = kNumbers},
       ShardMessage{.moments = 3},
       SavedMessage{.group = {.workers = 2}, .clocks = {1}}};
   for (const ServerMessage& message : senseless) {

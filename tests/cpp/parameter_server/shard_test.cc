@@ -15,30 +15,30 @@ class Shared {
  public:
   Shared(std::uint32_t count, std::uint32_t staleness, bool damps = false)
       : workers(count, staleness, damps),
-        piece({.values = {0}, .moments = {}, .updates = 0},
+        shard({.values = {0}, .moments = {}, .updates = 0},
               {.next = std::vector<std::uint64_t>(count), .updated = 0}) {}
 
   // Pushes a number; returns who may go on.
   std::vector<std::uint32_t> Push(std::uint32_t worker, std::uint64_t step, float number,
                                   double weight = 1, const UpdateRule& rule = {}) {
-    piece.Take(
-        {.worker = worker, .step = step, .weight = weight, .rule = rule, .numbers = {&number, 1}},
+    shard.Take(
+        {.worker = worker, .step = step, .weight = weight, .rule = rule, .data = {&number, 1}},
         workers);
     return Ready();
   }
   std::vector<std::uint32_t> Ready() {
     std::vector<std::uint32_t> ready;
-    for (const Shard::Waiting& one : piece.TakeReady(workers)) {
-      piece.Answered(one.worker);
+    for (const Shard::Waiting& one : shard.TakeReady(workers)) {
+      shard.Answered(one.worker);
       ready.push_back(one.worker);
     }
     std::sort(ready.begin(), ready.end());
     return ready;
   }
-  float value() const { return piece.state().values[0]; }
+  float value() const { return shard.state().values[0]; }
 
   WorkerSet workers;
-  Shard piece;
+  Shard shard;
 };
 
 using Workers = std::vector<std::uint32_t>;
@@ -48,10 +48,10 @@ TEST(Shard, InStepAllPushesMakeOneUpdate) {
   EXPECT_EQ(shared.Push(0, 0, 3), Workers{});
   EXPECT_EQ(shared.Push(2, 0, 6), Workers{});
   EXPECT_EQ(shared.value(), 0);
-  EXPECT_EQ(shared.piece.Behind(shared.workers, 0), Workers{1});
+  EXPECT_EQ(shared.shard.Behind(shared.workers, 0), Workers{1});
   EXPECT_EQ(shared.Push(1, 0, 0, 2), (Workers{0, 1, 2}));
   EXPECT_EQ(shared.value(), 2.25f);  // (3 + 6 + 2 · 0) / 4
-  EXPECT_EQ(shared.piece.state().updates, 1u);
+  EXPECT_EQ(shared.shard.state().updates, 1u);
 }
 
 TEST(Shard, AStepCountsFromWhereverAllBegin) {
@@ -66,7 +66,7 @@ TEST(Shard, NobodyIsFurtherAheadThanTheStaleness) {
   EXPECT_EQ(shared.Push(0, 0, 1), Workers{0});
   EXPECT_EQ(shared.Push(0, 1, 1), Workers{0});
   EXPECT_EQ(shared.Push(0, 2, 1), Workers{});
-  EXPECT_EQ(shared.piece.Behind(shared.workers, 2), Workers{1});
+  EXPECT_EQ(shared.shard.Behind(shared.workers, 2), Workers{1});
   EXPECT_EQ(shared.Push(1, 0, 1), (Workers{0, 1}));
   EXPECT_EQ(shared.value(), 2);  // each push counts half
 }
@@ -116,7 +116,7 @@ TEST(Shard, AStepThatNobodyHasDataForChangesNothing) {
   Shared shared(2, 0);
   shared.Push(0, 0, 1, 0, kSgd);
   EXPECT_EQ(shared.Push(1, 0, 1, 0, kSgd), (Workers{0, 1}));
-  EXPECT_EQ(shared.piece.state().updates, 0u);
+  EXPECT_EQ(shared.shard.state().updates, 0u);
 }
 
 TEST(Shard, NoNumbersAreZeros) {
@@ -125,7 +125,7 @@ TEST(Shard, NoNumbersAreZeros) {
     shared.Push(0, 0, 8);
     UpdateRule decays = kSgd;
     decays.weight_decay = 0.5;
-    shared.piece.Take({.worker = 0, .step = 1, .rule = decays}, shared.workers);
+    shared.shard.Take({.worker = 0, .step = 1, .rule = decays}, shared.workers);
     shared.Ready();
     EXPECT_EQ(shared.value(), 4);
   }
@@ -137,9 +137,9 @@ TEST(Shard, ClocksLeaveOutWhatIsGathered) {
   shared.Push(0, 0, 1);
   shared.Push(1, 0, 1);
   shared.Push(0, 1, 1);
-  EXPECT_EQ(shared.piece.clocks().next, (std::vector<std::uint64_t>{1, 1}));
+  EXPECT_EQ(shared.shard.clocks().next, (std::vector<std::uint64_t>{1, 1}));
   Shared restored(2, 0);
-  restored.piece = Shard(shared.piece.state(), shared.piece.clocks());
+  restored.shard = Shard(shared.shard.state(), shared.shard.clocks());
   restored.Push(0, 1, 1);
   EXPECT_EQ(restored.Push(1, 1, 1), (Workers{0, 1}));
   EXPECT_EQ(restored.value(), 2);

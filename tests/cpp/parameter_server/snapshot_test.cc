@@ -14,27 +14,27 @@ class SnapshotTest : public testing::Test {
   SnapshotTest() { std::filesystem::remove(path_); }
   ~SnapshotTest() override { std::filesystem::remove(path_); }
 
-  void Write(std::uint64_t pieces) const {
+  void Write(std::uint64_t shards) const {
     SnapshotWriter writer(path_);
-    for (std::uint64_t key = 0; key < pieces; ++key) {
+    for (std::uint64_t key = 0; key < shards; ++key) {
       ASSERT_TRUE(writer
                       .Add(EncodeServerMessage(
                           SavedMessage{.group = {.workers = 1},
                                        .clocks = {key},
-                                       .piece = {.key = key, .numbers = std::array{1.0f, 2.0f}}}))
+                                       .shard = {.key = key, .data = std::array{1.0f, 2.0f}}}))
                       .ok());
     }
     ASSERT_TRUE(writer.Finish().ok());
   }
   // The number of pieces before the end or the damage.
   std::uint64_t Read(bool is_whole = true) const {
-    std::uint64_t pieces = 0;
+    std::uint64_t shards = 0;
     const Status status = ReadSnapshot(path_, [&](const SavedMessage& saved) {
-      EXPECT_EQ(saved.piece.key, pieces++);
-      EXPECT_EQ(saved.piece.numbers[1], 2.0f);
+      EXPECT_EQ(saved.shard.key, shards++);
+      EXPECT_EQ(saved.shard.data[1], 2.0f);
     });
     EXPECT_EQ(status.ok(), is_whole) << status.message();
-    return pieces;
+    return shards;
   }
 
   const std::string path_ = testing::TempDir() + "hora-snapshot-" + std::to_string(getpid());
