@@ -96,25 +96,25 @@ Result<EventPool::Lease> RankDevice::Mark(DeviceStream stream) {
   return mark;
 }
 
-void RankDevice::SetAllocator(Allocate allocate, PoolDeleter give_back) {
+void RankDevice::SetAllocator(Allocate allocate, PoolDeleter empty_cache) {
   const std::lock_guard lock(mutex_);
   allocate_ = std::move(allocate);
-  give_back_ = std::move(give_back);
+  empty_cache_ = std::move(empty_cache);
 }
 
 void RankDevice::MakeMemoryRoom() {
-  PoolDeleter give_back;
+  PoolDeleter empty_cache;
   std::optional<int> device;
   std::shared_ptr<DeviceRuntime> runtime;
   {
     const std::lock_guard lock(mutex_);
-    give_back = give_back_;
+    empty_cache = empty_cache_;
     device = index_;
     runtime = runtime_;
   }
-  if (!give_back || !device) return;
+  if (!empty_cache || !device) return;
   const CaptureModeGuard beside(*runtime);
-  give_back(*device);
+  empty_cache(*device);
 }
 
 Result<std::shared_ptr<std::byte>> RankDevice::AllocateResult(std::size_t bytes,

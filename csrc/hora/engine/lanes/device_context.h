@@ -42,9 +42,9 @@ class RankDevice {
   std::shared_ptr<PinnedPool> pinned() const;  // after runtime() was OK
 
   // By default the runtime's own, which is freed once the device is past all of its streams.
-  // `give_back`: of what whoever allocates there keeps and does not use; may be empty.
+  // `empty_cache`: of what whoever allocates there keeps and does not use; may be empty.
   using PoolDeleter = std::function<void(int device)>;
-  void SetAllocator(Allocate allocate, PoolDeleter give_back = {});
+  void SetAllocator(Allocate allocate, PoolDeleter empty_cache = {});
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes, DeviceStream stream);
   // Memory of the device is short: others in this process give back what they keep and do not use.
   // May wait for the device.
@@ -66,7 +66,7 @@ class RankDevice {
   std::shared_ptr<EventPool> events_;  // of the chosen device
   std::shared_ptr<PinnedPool> pinned_;
   Allocate allocate_;
-  PoolDeleter give_back_;
+  PoolDeleter empty_cache_;
 };
 
 }  // namespace hora
