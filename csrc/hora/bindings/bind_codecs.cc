@@ -25,7 +25,7 @@ void Encode(const py::object& codec, const py::object& values, const py::object&
   if (bytes.size() != EncodedTensorBytes(how, numbers.size())) {
     throw py::value_error("the codec makes another number of bytes of these values");
   }
-  const WithoutGil release;
+  const GilRelease release;
   EncodeTensor(how, numbers, {}, bytes.data());
 }
 
@@ -34,7 +34,7 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
   const std::span<const std::byte> bytes = HostBytesOf(from, DType::kUInt8);
   const std::span<float> numbers = FloatsOf(values);
   const bool is_done = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return DecodeTensor(how, bytes, numbers);
   }();
   if (!is_done) throw py::value_error("the codec makes no such bytes of so many values");

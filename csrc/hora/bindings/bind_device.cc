@@ -18,7 +18,7 @@ namespace py = pybind11;
 void Choose(int index) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->device().Choose(index);
   }();
   RaiseIfError(status);

@@ -104,7 +104,7 @@ void LogStackSoon(int rank) {
 void StartTimeline(const std::string& path, bool mark_cycles) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->timeline().Start(path, mark_cycles);
   }();
   RaiseIfError(status);
@@ -113,7 +113,7 @@ void StartTimeline(const std::string& path, bool mark_cycles) {
 void StopTimeline() {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->timeline().Stop();
   }();
   RaiseIfError(status);

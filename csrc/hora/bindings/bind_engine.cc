@@ -51,7 +51,7 @@ Result<JobGroup> Form(const Topology& topology, const Config& config, const Meet
     JobGroupOptions options = JobGroupOptionsOf(topology, config, meet.store);
     options.credentials = {.job_id = meet.job_id, .key = key};
     options.interfaces = meet.interfaces;
-    const WithoutGil release;
+    const GilRelease release;
     return FormJobGroup(options);
   }
   const HostGroupOptions options{.rank = topology.rank,
@@ -61,7 +61,7 @@ Result<JobGroup> Form(const Topology& topology, const Config& config, const Meet
                                  .listen_fd = meet.listen_fd,
                                  .tunables = TunablesOf(config),
                                  .timeout = config.start_timeout};
-  const WithoutGil release;
+  const GilRelease release;
   Result<HostGroup> group = FormHostGroup(options);
   if (!group) return Fail(std::move(group.error()));
   return JobGroup::OnOneHost(std::move(*group));
@@ -80,12 +80,12 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   }
   if (timeout) config->stall_abort = config->start_timeout = FromSeconds(*timeout);
   SetLogLevel(config->log_level);
-  const CancellationScope interruptible([&] { return AskPython(meet.check); });
+  const CancellationScope interruptible([&] { return CheckPythonSignals(meet.check); });
   Result<JobGroup> group = Form(topology, *config, meet);
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());
   {
-    const WithoutGil release;
+    const GilRelease release;
     engine = Engine::Start(topology, *config, std::move(*group));
   }
   if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // also in the last moment
@@ -101,7 +101,7 @@ void Init(const Topology& topology, const Meet& meet) {
 void Leave(std::shared_ptr<Engine> engine) {
   if (engine == nullptr) return;
   {
-    const WithoutGil release;  // for results on a GPU, threads of the engine take it
+    const GilRelease release;  // for results on a GPU, threads of the engine take it
     // A thread that is stuck in it still uses it.
     if (!engine->Shutdown().ok()) static_cast<void>(new std::shared_ptr<Engine>(engine));
     engine.reset();
@@ -110,7 +110,7 @@ void Leave(std::shared_ptr<Engine> engine) {
 }
 
 void Abort(std::shared_ptr<Engine> engine, const std::string& message) {
-  const WithoutGil release;
+  const GilRelease release;
   engine->Abort(Status(StatusCode::kPeerFailed, message));
 }
 

@@ -21,7 +21,7 @@ std::optional<std::span<std::byte>> BytesOnHost(py::handle tensor) {
 bool CopyTensor(py::handle to, py::handle from) {
   const auto target = BytesOnHost(to), source = BytesOnHost(from);
   if (!target || !source || source->empty() || target->size() != source->size()) return false;
-  const WithoutGil release;
+  const GilRelease release;
   CopyNonTemporal(target->data(), source->data(), source->size());
   return true;
 }

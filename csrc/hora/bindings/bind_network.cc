@@ -56,7 +56,7 @@ class Server {
   const std::string& address() const { return address_; }
   void Close() {
     std::erase(Living(), this);
-    const WithoutGil release;
+    const GilRelease release;
     server_.reset();
   }
 
@@ -99,7 +99,7 @@ py::list Interfaces() {
 std::string DescribePlugin(const std::string& name, const std::string& directory) {
   Result<Plugin> plugin = Fail(Status());
   {
-    const WithoutGil release;
+    const GilRelease release;
     plugin = OpenPlugin(name, directory);
   }
   if (!plugin) Raise(plugin.error());
@@ -137,7 +137,7 @@ void BindNetwork(py::module_& module) {
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
          const py::bytes& key, int rank, const std::string& problem, bool exited) {
         const MeetingPlace place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
-        const WithoutGil release;
+        const GilRelease release;
         TellPeers(place, rank,
                   Status(StatusCode::kInvalidArgument, problem,
                          exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));

@@ -47,12 +47,12 @@ std::shared_ptr<ProcessSet> SetOf(const Options& options, py::handle name) {
 }
 
 // What orders the operation among the work of PyTorch on the GPU, one event for all of its tensors.
-std::shared_ptr<DeviceUse> UseDevice(Engine& engine, const Operands& operands, TensorEntry& entry) {
+std::shared_ptr<StreamSync> UseDevice(Engine& engine, const Operands& operands, TensorEntry& entry) {
   const OpParams& params = entry.request.params;
   py::handle tensor = operands.input.is_none() ? operands.output : operands.input;
   if (PyTuple_Check(tensor.ptr())) tensor = PyTuple_GET_ITEM(tensor.ptr(), 0);
   auto use =
-      DeviceUse::Begin(engine.device(), params.device.index, StreamQueryOf(tensor), entry.ready);
+      StreamSync::Begin(engine.device(), params.device.index, StreamQueryOf(tensor), entry.ready);
   if (!use) RaiseIfRefused(use.error(), params.kind, entry.request.name);
   return std::move(*use);
 }
@@ -98,7 +98,7 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
                                          : ReadOperands(call.input, call.output, *set, entry);
   if (!operands) return std::nullopt;
 
-  std::optional<NextName> unnamed;
+  std::optional<AutoName> unnamed;
   if (call.name != Py_None) {
     entry.request.name = TextOf(call.name, kind);
   } else {
@@ -109,7 +109,7 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
   }
   const TensorView& described = call.input == Py_None ? entry.output : entry.input;
   RaiseIfRefused(Describe(call.options, *set, described, entry), kind, entry.request.name);
-  std::shared_ptr<DeviceUse> device;
+  std::shared_ptr<StreamSync> device;
   if (entry.request.params.device.type == DeviceType::kCuda) [[unlikely]] {
     device = UseDevice(*EngineOf(call.options.process_set), *operands, entry);
   }
@@ -179,7 +179,7 @@ void BindOperations(py::module_& module) {
       [](py::type handle_class, py::object empty_like, py::object mark_changed,
          py::object is_profiling, py::object profiled) {
         CheckHandleType(handle_class);
-        CallsOfTorch() = {std::move(handle_class), std::move(empty_like), std::move(mark_changed),
+        GetTorchCallbacks() = {std::move(handle_class), std::move(empty_like), std::move(mark_changed),
                           std::move(is_profiling), std::move(profiled)};
       },
       py::arg("handle_class"), py::arg("empty_like"), py::arg("mark_changed"),

@@ -88,7 +88,7 @@ class PyParameterClient {
                            .staleness = WholeOf(staleness),
                            .damps = damps ? 1u : 0u,
                            .timeout_ms = WholeOf(patience_s * 1000)},
-                 .interrupted = [] { return AskPython({}); }}) {}
+                 .interrupted = [] { return CheckPythonSignals({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
                 const std::vector<py::object>& codecs) {
@@ -107,7 +107,7 @@ class PyParameterClient {
     return updates;
   }
   void Pause() {
-    const WithoutGil release;
+    const GilRelease release;
     client_.Pause();
   }
   std::uint64_t staleness() const { return client_.staleness(); }
@@ -127,7 +127,7 @@ class PyParameterClient {
   static void Call(auto&& call) {
     Status status;
     {
-      const WithoutGil release;
+      const GilRelease release;
       status = call();
     }
     if (PyErr_Occurred() != nullptr) throw py::error_already_set();
@@ -159,7 +159,7 @@ class PyParameterServer {
 
   const std::string& address() const { return address_; }
   void Close() {
-    const WithoutGil release;
+    const GilRelease release;
     server_.reset();
   }
 

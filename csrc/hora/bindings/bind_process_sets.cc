@@ -21,7 +21,7 @@ namespace py = pybind11;
 int Add(const std::vector<int>& ranks) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Result<int> id = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->AddProcessSet(ranks);
   }();
   if (!id) Raise(id.error());
@@ -31,7 +31,7 @@ int Add(const std::vector<int>& ranks) {
 void Remove(int id) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->RemoveProcessSet(id);
   }();
   RaiseIfError(status);

@@ -19,7 +19,7 @@ std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
                                           const std::string& what) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   Result<std::shared_ptr<SymmetricMemory>> memory = [&] {
-    const WithoutGil release;
+    const GilRelease release;
     return engine->AllocateSymmetric(process_set, bytes, what);
   }();
   if (!memory) Raise(memory.error());

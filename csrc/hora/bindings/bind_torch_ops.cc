@@ -27,7 +27,7 @@ namespace py = pybind11;
 // Owns what a HoraResult points to.
 struct Operation {
   std::shared_ptr<Handle> handle;     // null: it was not submitted
-  std::shared_ptr<DeviceUse> device;  // null: the CPU's
+  std::shared_ptr<StreamSync> device;  // null: the CPU's
   std::string error;
 };
 
@@ -90,14 +90,14 @@ std::shared_ptr<ProcessSet> Submit(const HoraCall& call, Operation& operation) {
   const Device device = entry.request.params.device;
   if (device.type == DeviceType::kCuda) {
     auto use =
-        DeviceUse::Begin(engine->device(), device.index, StreamQueryOfPyTorch(), entry.ready);
+        StreamSync::Begin(engine->device(), device.index, StreamQueryOfPyTorch(), entry.ready);
     if (!use) {
       operation.error = Refusal(call, use.error());
       return nullptr;
     }
     operation.device = std::move(*use);
   }
-  std::optional<NextName> unnamed;
+  std::optional<AutoName> unnamed;
   if (*call.name == '\0')
     unnamed.emplace(**set, options.process_set, options.params.kind, "compiled");
   entry.request.name = unnamed ? unnamed->text() : call.name;
@@ -158,7 +158,7 @@ void Keep(HoraResult* result, void* tensors, void (*drop)(void* tensors)) {
   KeepOperands(operation.handle, operation.device, py::capsule(tensors, drop));
 }
 
-Status CopyInStream(DeviceUse& device, const Gathered& from, void* to) {
+Status CopyInStream(StreamSync& device, const Gathered& from, void* to) {
   Status status = device.runtime().Copy(static_cast<std::byte*>(to), from.bytes().data(),
                                         from.bytes().size(), device.stream_now());
   // The memory is given back while the copy may still be to come.

@@ -11,18 +11,18 @@ namespace hora::bindings {
 // An interpreter that is ending unwinds a daemon thread that asks for the GIL, and to unwind a
 // destructor aborts the process. So the thread sleeps until the process has ended, as Python 3.14
 // has it do by itself.
-class WithoutGil {
+class GilRelease {
  public:
-  WithoutGil() : state_(PyEval_SaveThread()) {}
-  ~WithoutGil() {
+  GilRelease() : state_(PyEval_SaveThread()) {}
+  ~GilRelease() {
     try {
       PyEval_RestoreThread(state_);
     } catch (...) {
       while (true) pause();
     }
   }
-  WithoutGil(const WithoutGil&) = delete;
-  WithoutGil& operator=(const WithoutGil&) = delete;
+  GilRelease(const GilRelease&) = delete;
+  GilRelease& operator=(const GilRelease&) = delete;
 
  private:
   PyThreadState* const state_;

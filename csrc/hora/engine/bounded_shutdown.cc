@@ -5,7 +5,7 @@
 
 namespace hora {
 
-bool EndInTime(const std::function<Status()>& end, int rank, std::string_view what,
+bool ShutdownWithTimeout(const std::function<Status()>& end, int rank, std::string_view what,
                Duration timeout) {
   const TimePoint deadline = SteadyClock::Instance().Now() + timeout;
   while (true) {

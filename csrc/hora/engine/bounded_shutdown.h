@@ -12,7 +12,7 @@ namespace hora {
 // Calls `end` until it succeeds, and returns true. An `end` that fails takes some seconds itself.
 // After `timeout` this function gives up: it logs that `what` stays in memory, and returns false.
 // The caller then must not destroy it, because a thread still works with it.
-bool EndInTime(const std::function<Status()>& end, int rank, std::string_view what,
+bool ShutdownWithTimeout(const std::function<Status()>& end, int rank, std::string_view what,
                Duration timeout = std::chrono::minutes(1));
 
 }  // namespace hora

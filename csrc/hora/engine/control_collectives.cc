@@ -24,7 +24,7 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   return handle->status();
 }
 
-Result<std::vector<std::string>> ExchangeTexts(ProcessSet& set, const std::string& name,
+Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::string& name,
                                                std::string_view mine, Duration timeout) {
   std::string said = Shortened(std::string(mine), kMaxMessageBytes);
   const auto rows = static_cast<std::int64_t>(said.size());
@@ -53,7 +53,7 @@ Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& min
                      Duration timeout) {
   // One byte for the code, then the text.
   const std::string said = static_cast<char>(mine.code()) + mine.message();
-  const Result<std::vector<std::string>> all = ExchangeTexts(set, name, said, timeout);
+  const Result<std::vector<std::string>> all = AllgatherStrings(set, name, said, timeout);
   if (!all) return all.error();
   for (std::size_t place = 0; place < all->size(); ++place) {
     const auto code = static_cast<StatusCode>((*all)[place].front());

@@ -26,12 +26,12 @@ std::vector<int> AllRanks(int size) { return RankSet::AllOf(size).ranks(); }
 }  // namespace
 
 Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& config, HostGroup group,
-                                    RankDevice::Open open) {
+                                    DeviceContext::Open open) {
   return Start(topology, config, JobGroup::OnOneHost(std::move(group)), std::move(open));
 }
 
 Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& config, JobGroup group,
-                                    RankDevice::Open open) {
+                                    DeviceContext::Open open) {
   if (!open) open = [directory = config.network.plugin_directory] { return OpenCuda(directory); };
   try {
     HostGroup host = group.host;
@@ -55,7 +55,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
 }
 
 Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
-               std::unique_ptr<JobNetwork> network, Reach reach, RankDevice::Open open)
+               std::unique_ptr<JobNetwork> network, Reach reach, DeviceContext::Open open)
     : topology_(topology),
       config_(config),
       board_(group.board),
@@ -63,7 +63,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
       liveness_(topology.rank, std::move(group.peers), group.board),
       tunables_(group.tunables),
       result_memory_(std::make_shared<OutputPool>(config.data_plane.result_memory_bytes)),
-      device_(std::make_shared<RankDevice>(topology.rank, topology.local_rank,
+      device_(std::make_shared<DeviceContext>(topology.rank, topology.local_rank,
                                            config.device.pinned_bytes, std::move(open))),
       timeline_(topology.rank),
       observers_({&metrics_, &timeline_}),
@@ -82,7 +82,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
 
 void Engine::End::operator()(Engine* engine) const {
   const auto shut_down = [engine] { return engine->Shutdown(); };
-  if (EndInTime(shut_down, engine->topology_.rank, "the engine")) delete engine;
+  if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }
 
 std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int place,

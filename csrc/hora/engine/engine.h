@@ -40,16 +40,16 @@ class Engine {
   // Blocks until the ranks of other hosts that this one speaks to are connected. `open` says how
   // GPUs are opened; empty: CUDA's plugin.
   static Result<Owner> Start(const Topology& topology, const Config& config, JobGroup group,
-                             RankDevice::Open open = {});
+                             DeviceContext::Open open = {});
   static Result<Owner> Start(const Topology& topology, const Config& config, HostGroup group,
-                             RankDevice::Open open = {});
+                             DeviceContext::Open open = {});
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
 
   const Topology& topology() const { return topology_; }
   const Metrics& metrics() const { return metrics_; }
   Timeline& timeline() { return timeline_; }
-  RankDevice& device() { return *device_; }
+  DeviceContext& device() { return *device_; }
 
   ProcessSet& global() const { return *global_; }
   // The set of that id, kInvalidArgument when there is none or this rank is not in it.
@@ -99,11 +99,11 @@ class Engine {
   // What a set of several hosts is laid over; of one host, its only one and null.
   struct Reach {
     HostLayout layout;
-    std::shared_ptr<SetNetwork> network;
+    std::shared_ptr<ProcessSetNetwork> network;
   };
 
   Engine(const Topology& topology, const Config& config, HostGroup group,
-         std::unique_ptr<JobNetwork> network, Reach reach, RankDevice::Open open);
+         std::unique_ptr<JobNetwork> network, Reach reach, DeviceContext::Open open);
 
   std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int place,
                                       std::shared_ptr<Board> board, Reach reach);
@@ -122,7 +122,7 @@ class Engine {
   Liveness liveness_;
   const Tunables tunables_;
   const std::shared_ptr<OutputPool> result_memory_;
-  const std::shared_ptr<RankDevice> device_;
+  const std::shared_ptr<DeviceContext> device_;
   Metrics metrics_;
   Timeline timeline_;
   ObserverList observers_;              // the two above

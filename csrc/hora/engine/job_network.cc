@@ -160,9 +160,9 @@ std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
   return here;
 }
 
-Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, const RankMap& names,
+Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(int set, int place, const RankMap& names,
                                                         const HostLayout& layout) const {
-  auto network = SetNetwork::Connect(group_,
+  auto network = ProcessSetNetwork::Connect(group_,
                                      {.id = set,
                                       .rank = place,
                                       .names = names,
@@ -173,7 +173,7 @@ Result<std::shared_ptr<SetNetwork>> JobNetwork::Connect(int set, int place, cons
                                       .timeout = config_.stall_abort},
                                      Now() + config_.start_timeout);
   if (!network) return Fail(std::move(network.error()));
-  return std::shared_ptr<SetNetwork>(std::move(*network));
+  return std::shared_ptr<ProcessSetNetwork>(std::move(*network));
 }
 
 void JobNetwork::BroadcastAbort() {

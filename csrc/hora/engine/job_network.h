@@ -27,7 +27,7 @@ class JobNetwork {
   // with all are told. Blocks as long as start_timeout.
   static Result<std::unique_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
 
-  const std::shared_ptr<SetNetwork>& global_set() const { return global_set_; }
+  const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }
 
   // The layout of a set of these global ranks: hosts without any are left out.
   HostLayout LayoutOf(const std::vector<int>& ranks) const;
@@ -35,7 +35,7 @@ class JobNetwork {
   std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
 
   // Collective over the set.
-  Result<std::shared_ptr<SetNetwork>> Connect(int set, int place, const RankMap& names,
+  Result<std::shared_ptr<ProcessSetNetwork>> Connect(int set, int place, const RankMap& names,
                                               const HostLayout& layout) const;
 
   void BroadcastAbort();        // the other hosts, why this one's board is aborted
@@ -60,7 +60,7 @@ class JobNetwork {
   JobGroup group_;
   std::optional<Plugin> plugin_;
   std::unique_ptr<Heartbeats> heartbeats_;
-  std::shared_ptr<SetNetwork> global_set_;
+  std::shared_ptr<ProcessSetNetwork> global_set_;
 };
 
 }  // namespace hora

@@ -22,7 +22,7 @@ OrderedLane::Outcome NotInGraph(const CollectiveCall& call, std::string_view why
 
 OrderedLane::OrderedLane(std::unique_ptr<CollectiveBackend> host,
                          std::unique_ptr<DeviceLane> device,
-                         std::shared_ptr<RankDevice> rank_device)
+                         std::shared_ptr<DeviceContext> rank_device)
     : host_(std::move(host)), device_(std::move(device)), rank_device_(std::move(rank_device)) {}
 
 OrderedLane::Outcome OrderedLane::Run(CollectiveCall& call) {

@@ -22,7 +22,7 @@ class OrderedLane {
   };
 
   OrderedLane(std::unique_ptr<CollectiveBackend> host, std::unique_ptr<DeviceLane> device,
-              std::shared_ptr<RankDevice> rank_device);
+              std::shared_ptr<DeviceContext> rank_device);
 
   std::unique_lock<std::mutex> Lock() { return std::unique_lock(mutex_); }
   std::unique_lock<std::mutex> TryLock() { return std::unique_lock(mutex_, std::try_to_lock); }
@@ -38,7 +38,7 @@ class OrderedLane {
   std::mutex mutex_;
   const std::unique_ptr<CollectiveBackend> host_;
   const std::unique_ptr<DeviceLane> device_;  // uses host_
-  const std::shared_ptr<RankDevice> rank_device_;
+  const std::shared_ptr<DeviceContext> rank_device_;
 };
 
 }  // namespace hora

@@ -108,7 +108,7 @@ std::shared_ptr<ProcessSet> ProcessSet::Make(ProcessSetOptions options) {
   return {new ProcessSet(std::move(options)), [](ProcessSet* set) {
             const auto leave = [set] { return set->Leave(); };
             const std::string what = fmt::format("process set {}", set->id());
-            if (EndInTime(leave, set->global_rank(), what)) delete set;
+            if (ShutdownWithTimeout(leave, set->global_rank(), what)) delete set;
           }};
 }
 
@@ -332,7 +332,7 @@ void ProcessSet::AnnounceSymmetricMemory(std::span<const Agreed> agreed) {
            each->error.ok();
   };
   if (std::ranges::none_of(agreed, announces)) return;
-  urgent_.LookForSymmetricMemory(symmetric_);
+  urgent_.EnableSymmetricMemory(symmetric_);
   bulk_.Add({.symmetric = symmetric_});
   symmetric_is_new_.store(false);
 }
@@ -399,7 +399,7 @@ void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint en
   if (better) negotiator_.Retune(*better);
 }
 
-Status ProcessSet::LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
+Status ProcessSet::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
                                           Duration timeout) {
   symmetric_ = std::move(heap);
   symmetric_is_new_.store(true);

@@ -85,7 +85,7 @@ class ProcessSet {
 
   // From one operation on, the same on every rank, allreduces reduce memory of `heap` in place.
   // Collective, once; blocks and fails as SubmitAndWait does (agreement.h).
-  Status LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
+  Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
   // Ends the set for all of its ranks.
   void Abort(const Status& cause);

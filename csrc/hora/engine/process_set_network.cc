@@ -59,10 +59,10 @@ ChannelId DataOf(int set, Lane lane) {
 
 }  // namespace
 
-Result<std::unique_ptr<SetNetwork>> SetNetwork::Connect(const JobGroup& job,
+Result<std::unique_ptr<ProcessSetNetwork>> ProcessSetNetwork::Connect(const JobGroup& job,
                                                         const ProcessSetNetworkOptions& options,
                                                         TimePoint deadline) {
-  std::unique_ptr<SetNetwork> network(new SetNetwork(job, options));
+  std::unique_ptr<ProcessSetNetwork> network(new ProcessSetNetwork(job, options));
   Status status = network->ConnectControl(deadline);
   for (int lane = 0; status.ok() && lane < kLaneCount; ++lane) {
     status = network->ConnectLane(static_cast<Lane>(lane), deadline);
@@ -71,7 +71,7 @@ Result<std::unique_ptr<SetNetwork>> SetNetwork::Connect(const JobGroup& job,
   return network;
 }
 
-Status SetNetwork::ConnectControl(TimePoint deadline) {
+Status ProcessSetNetwork::ConnectControl(TimePoint deadline) {
   const HostLayout& layout = options_.layout;
   const int host = layout.host_of(options_.rank);
   const TreePosition position = TreePosition::Of(options_.rank, layout, options_.tree_fan_out);
@@ -87,7 +87,7 @@ Status SetNetwork::ConnectControl(TimePoint deadline) {
   return Status::Ok();
 }
 
-std::vector<int> SetNetwork::Group() const {
+std::vector<int> ProcessSetNetwork::Group() const {
   const HostLayout& layout = options_.layout;
   if (options_.config.flat()) {
     std::vector<int> all(static_cast<std::size_t>(layout.size()));
@@ -99,11 +99,11 @@ std::vector<int> SetNetwork::Group() const {
   return layout.column_of(column);
 }
 
-int SetNetwork::PlaceInGroup() const {
+int ProcessSetNetwork::PlaceInGroup() const {
   return options_.config.flat() ? options_.rank : options_.layout.host_of(options_.rank);
 }
 
-Status SetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
+Status ProcessSetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
   LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
   if (group.size() < 2) return Status::Ok();
@@ -121,7 +121,7 @@ Status SetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
   return Status::Ok();
 }
 
-Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
+Status ProcessSetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
   const std::vector<int> group = Group();
   const RankMap names = options_.names.Subset(group);
   auto created =
@@ -137,7 +137,7 @@ Status SetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
   return Status::Ok();
 }
 
-std::unique_ptr<Link> SetNetwork::TakeLink(int neighbour, std::function<void()> wake) {
+std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbour, std::function<void()> wake) {
   const auto found = std::ranges::find(control_, neighbour, &decltype(control_)::value_type::first);
   Check(found != control_.end() && found->second, "neighbours are connected");
   Channel channel = std::move(*found->second);
@@ -146,7 +146,7 @@ std::unique_ptr<Link> SetNetwork::TakeLink(int neighbour, std::function<void()> 
                                    std::move(wake));
 }
 
-Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectP2p(
+Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
   const ChannelId purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
   Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);
@@ -154,7 +154,7 @@ Result<std::unique_ptr<MessageStream>> SetNetwork::ConnectP2p(
   return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));
 }
 
-std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(
+std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
     Lane lane, std::unique_ptr<CollectiveBackend> inside, TcpBackendOptions options) {
   LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
@@ -173,7 +173,7 @@ std::unique_ptr<CollectiveBackend> SetNetwork::MakeBackend(
                                                std::move(across));
 }
 
-void SetNetwork::Abort() const noexcept {
+void ProcessSetNetwork::Abort() const noexcept {
   for (const LaneEnds& ends : lanes_) {
     if (ends.library != nullptr) ends.library->Abort();
   }

@@ -35,11 +35,11 @@ struct ProcessSetNetworkOptions {
 
 // Owns the channels until links and backends take them; shares the job's network. Made, and used by
 // ProcessSet's constructor, in one thread, unless said otherwise; Abort: any thread.
-class SetNetwork {
+class ProcessSetNetwork {
  public:
   // Collective over the set; blocks until every rank that this one speaks to has come, or the
   // deadline. The error names the peer and why.
-  static Result<std::unique_ptr<SetNetwork>> Connect(const JobGroup& job,
+  static Result<std::unique_ptr<ProcessSetNetwork>> Connect(const JobGroup& job,
                                                      const ProcessSetNetworkOptions& options,
                                                      TimePoint deadline);
 
@@ -76,7 +76,7 @@ class SetNetwork {
     CollectiveBackend* across = nullptr;
   };
 
-  SetNetwork(const JobGroup& job, const ProcessSetNetworkOptions& options)
+  ProcessSetNetwork(const JobGroup& job, const ProcessSetNetworkOptions& options)
       : peers_(job.network), store_(job.store), generation_(job.generation), options_(options) {}
 
   Status ConnectControl(TimePoint deadline);

@@ -21,7 +21,7 @@ namespace hora {
 // What the sets of a rank share.
 struct RankResources {
   std::shared_ptr<OutputPool> result_memory;  // null: each result in new memory
-  std::shared_ptr<RankDevice> device;
+  std::shared_ptr<DeviceContext> device;
 };
 
 struct ProcessSetOptions {
@@ -30,7 +30,7 @@ struct ProcessSetOptions {
   RankMap names;
   HostLayout layout;                    // of its ranks
   std::shared_ptr<Board> board;         // of this set alone, for its ranks on this host
-  std::shared_ptr<SetNetwork> network;  // to its ranks on other hosts; may be null
+  std::shared_ptr<ProcessSetNetwork> network;  // to its ranks on other hosts; may be null
   int ranks_on_host = 1;                // of the job, that share its cores
   Tunables tunables;
   Config config;

@@ -36,7 +36,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
   }
   region->MapPeerSlices();
   if (!announced_) {
-    status = set_->LookForSymmetricMemory(heap_, patience_);
+    status = set_->EnableSymmetricMemory(heap_, patience_);
     if (!status.ok()) return Fail(std::move(status));
     announced_ = true;
   }
@@ -47,7 +47,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
 Status SymmetricAllocator::CheckWishes(const std::string& name, std::size_t bytes,
                                        std::string_view what) {
   const std::string wish = fmt::format("{} ({} bytes)", what, bytes);
-  const Result<std::vector<std::string>> wishes = ExchangeTexts(*set_, name, wish, patience_);
+  const Result<std::vector<std::string>> wishes = AllgatherStrings(*set_, name, wish, patience_);
   if (!wishes) return wishes.error();
   bool differ = false;
   std::string each;

@@ -263,7 +263,7 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
   return Invalid(entry.request, "unknown kind of operation");
 }
 
-Status ChooseDevice(const Request& request, RankDevice& device) {
+Status ChooseDevice(const Request& request, DeviceContext& device) {
   Status status = device.Choose(request.params.device.index);
   if (status.code() != StatusCode::kInvalidArgument) return Status::Ok();
   return Invalid(request, status.message());

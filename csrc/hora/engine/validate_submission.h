@@ -15,6 +15,6 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
 
 // The GPU of the first submission on one is the rank's from then on. kInvalidArgument: this one is
 // on another. That there is none at all is no error yet: all ranks hear it with the operation.
-Status ChooseDevice(const Request& request, RankDevice& device);
+Status ChooseDevice(const Request& request, DeviceContext& device);
 
 }  // namespace hora

@@ -20,7 +20,7 @@ TEST_F(NcclCommunicatorTest, NobodyWaitsForAnIdThatRank0DidNotGet) {
   control_.faults.unique_id = nccl::Result::kSystemError;
   const char* rank = "rank 7 ";
   for (auto& one : BeginAll({OptionsOf(0, 2), OptionsOf(1, 2)})) {
-    ExpectSays(one.get().error(), StatusCode::kPeerFailed,
+    ExpectError(one.get().error(), StatusCode::kPeerFailed,
                {"NCCL, ", rank, "(cuda:3) of 'pairs', ranks ",
                 "cannot form a group: ", "rank 7 got no id: system error"});
     rank = "rank 9 ";
@@ -31,21 +31,21 @@ TEST_F(NcclCommunicatorTest, WhatIsNoIdIsRefused) {
   for (const std::string told : {"", "i", "something else", "izu kurz"}) {
     const Made made = NcclCommunicator::Create(
         FakeNccl(), [&](const std::string&, TimePoint) { return told; }, OptionsOf(1, 2));
-    ExpectSays(made.error(), StatusCode::kInternal, {"rank 9 ", "no id of NCCL"});
+    ExpectError(made.error(), StatusCode::kInternal, {"rank 9 ", "no id of NCCL"});
   }
 }
 
 TEST_F(NcclCommunicatorTest, AnErrorAtOnceIsWhatNcclSays) {
   control_.faults.creation = nccl::Result::kInvalidUsage;
-  ExpectSays(Create(OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
+  ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
              {"invalid usage (as the test wanted)", "two ranks on one GPU"});
   control_.faults.creation = nccl::Result::kUnhandledCudaError;
-  ExpectSays(Create(OptionsOf(0, 1)).error(), StatusCode::kInternal, {"NCCL_DEBUG=WARN"});
+  ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInternal, {"NCCL_DEBUG=WARN"});
 }
 
 TEST_F(NcclCommunicatorTest, OneThatIsNotMadeInTimeIsAborted) {
   const Made made = Create(OptionsOf(0, 2, kShort));  // alone
-  ExpectSays(made.error(), StatusCode::kTimeout,
+  ExpectError(made.error(), StatusCode::kTimeout,
              {"rank 7 ", "cannot form a group", "0.03 s", "NCCL_SOCKET_IFNAME"});
   EXPECT_TRUE(HaveAborted(1));
 }
@@ -59,7 +59,7 @@ TEST_F(NcclCommunicatorTest, APeerWhoIsLostMeanwhileEndsTheMaking) {
   auto making = BeginAll({options});
   EXPECT_TRUE(Comes([&] { return control_.communicators == 1; }));
   abort_reason = true;
-  ExpectSays(making[0].get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 9 has died"});
+  ExpectError(making[0].get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 9 has died"});
   EXPECT_TRUE(HaveAborted(1));
 }
 
@@ -72,14 +72,14 @@ TEST_F(NcclCommunicatorTest, TheOthersLearnByLostThatOneCouldNot) {
     return abort_reason ? Error(StatusCode::kPeerFailed, "rank 9 has no group") : Status::Ok();
   };
   auto making = BeginAll({first, OptionsOf(1, 2)});
-  ExpectSays(making[1].get().error(), StatusCode::kPeerFailed, {"rank 9 ", "system error"});
+  ExpectError(making[1].get().error(), StatusCode::kPeerFailed, {"rank 9 ", "system error"});
   abort_reason = true;
-  ExpectSays(making[0].get().error(), StatusCode::kPeerFailed, {"rank 9 has no group"});
+  ExpectError(making[0].get().error(), StatusCode::kPeerFailed, {"rank 9 has no group"});
 }
 
 TEST_F(NcclCommunicatorTest, OneThatHangsInOneRankIsAborted) {
   control_.faults.creation_hangs = true;
-  ExpectSays(Create(OptionsOf(0, 1, kShort)).error(), StatusCode::kTimeout, {"0.03 s"});
+  ExpectError(Create(OptionsOf(0, 1, kShort)).error(), StatusCode::kTimeout, {"0.03 s"});
   EXPECT_TRUE(HaveAborted(1));
 }
 
@@ -102,7 +102,7 @@ TEST_F(NcclSums, AnErrorAtOnceIsFinal) {
   control_.faults.fail_at = 1;
   control_.faults.failure = nccl::Result::kInvalidArgument;
   const Status status = PutSum(0);
-  ExpectSays(status, StatusCode::kInvalidArgument,
+  ExpectError(status, StatusCode::kInvalidArgument,
              {"rank 7 ", "allreduce: invalid argument (as the test wanted)"});
   control_.faults.Clear();
   EXPECT_EQ(PutSum(0), status);
@@ -116,7 +116,7 @@ TEST_F(NcclSums, AnErrorAtOnceIsFinal) {
 TEST_F(NcclSums, AFailedCallLeavesNoGroupOpen) {
   Make(1);
   const auto fails = [](const Api&, Comm) { return nccl::Result::kInternalError; };
-  ExpectSays(ranks_[0]->Enqueue("nothing", fails), StatusCode::kInternal, {"internal error"});
+  ExpectError(ranks_[0]->Enqueue("nothing", fails), StatusCode::kInternal, {"internal error"});
   ranks_.clear();
   streams_.clear();
   Make(1);
@@ -135,13 +135,13 @@ TEST_F(NcclSums, CheckFindsWhatFailsOnTheStreamAndReleasesIt) {
   EXPECT_TRUE(PutSum(0).ok());
   EXPECT_TRUE(PutSum(1).ok());
   device_->Release(streams_[1].get());
-  ExpectSays(
+  ExpectError(
       AwaitFailure(1), StatusCode::kPeerFailed,
       {"rank 9 ", "operations under way failed: remote process exited", "look at the others"});
   EXPECT_TRUE(AwaitStream(1).ok());
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "NCCL does not tell this one";
   lost_ = true;
-  ExpectSays(AwaitFailure(0), StatusCode::kPeerFailed, {"rank 7 ", "aborted: rank 13 has died"});
+  ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"rank 7 ", "aborted: rank 13 has died"});
   EXPECT_TRUE(AwaitStream(0).ok());
 }
 
@@ -153,7 +153,7 @@ TEST_F(NcclSums, AbortReleasesAStreamThatHangs) {
   std::jthread([&] { ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long")); }).join();
   EXPECT_TRUE(AwaitStream(0).ok());
   const Status status = ranks_[0]->Check();
-  ExpectSays(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
+  ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
   ranks_[0]->Abort(Error(StatusCode::kShutDown, "again"));
   EXPECT_EQ(PutSum(0), status) << "the first cause stays";
   EXPECT_TRUE(HaveAborted(1));
@@ -166,7 +166,7 @@ TEST_F(NcclSums, AbortEndsACallThatIsInProgress) {
   auto calling = std::async(std::launch::async, [&] { return PutSum(0); });
   EXPECT_TRUE(Comes([&] { return control_.operations > operations; }));
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
-  ExpectSays(calling.get(), StatusCode::kStalled, {"aborted: it takes too long"});
+  ExpectError(calling.get(), StatusCode::kStalled, {"aborted: it takes too long"});
 }
 
 TEST_F(NcclSums, TheEndOfTheGroupEndsACallThatIsInProgress) {
@@ -176,14 +176,14 @@ TEST_F(NcclSums, TheEndOfTheGroupEndsACallThatIsInProgress) {
   auto calling = std::async(std::launch::async, [&] { return PutSum(0); });
   EXPECT_TRUE(Comes([&] { return control_.operations > operations; }));
   lost_ = true;
-  ExpectSays(calling.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
+  ExpectError(calling.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
 }
 
 TEST_F(NcclSums, ACallIsInProgressForItsPatienceAtMost) {
   call_patience_ = kShort;
   Make(1);
   control_.polls = kForEver;
-  ExpectSays(PutSum(0), StatusCode::kTimeout, {"rank 7 ", "allreduce: not within 0.03 s"});
+  ExpectError(PutSum(0), StatusCode::kTimeout, {"rank 7 ", "allreduce: not within 0.03 s"});
   EXPECT_TRUE(HaveAborted(1));
 }
 
@@ -226,10 +226,10 @@ TEST_F(NcclSums, APartThatSomebodyDoesNotMakeEndsTheGroup) {
       std::async(std::launch::async, [&] { return ranks_[0]->Split(0, OptionsOf(0, 2)); });
   control_.faults.rank = 1;
   control_.faults.splitting = nccl::Result::kSystemError;
-  ExpectSays(ranks_[1]->Split(0, OptionsOf(1, 2)).error(), StatusCode::kPeerFailed,
+  ExpectError(ranks_[1]->Split(0, OptionsOf(1, 2)).error(), StatusCode::kPeerFailed,
              {"rank 9 ", "cannot split a group: system error"});
   lost_ = true;
-  ExpectSays(making.get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 13 has died"});
+  ExpectError(making.get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 13 has died"});
   EXPECT_TRUE(HaveAborted(2));
 }
 
@@ -237,7 +237,7 @@ TEST_F(NcclSums, APartThatHangsIsNotWaitedForLongerThanThePatience) {
   call_patience_ = kShort;
   Make(1);
   control_.polls = kForEver;
-  ExpectSays(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
+  ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
              {"cannot split", "0.03 s"});
   EXPECT_TRUE(HaveAborted(1)) << "the whole, of which the part was not made";
 }
@@ -269,7 +269,7 @@ TEST_F(NcclSums, ThoseThatStayGoOnWithoutWhoHasLeft) {
 
 TEST_F(NcclSums, WhoLeavesDoesNotShrinkTheGroup) {
   Make(1);
-  ExpectSays(ranks_[0]->Shrink({0}, OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
+  ExpectError(ranks_[0]->Shrink({0}, OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
              {"cannot shrink a group", "among those that leave"});
   EXPECT_TRUE(PutSum(0).ok()) << "nothing was done";
 }
@@ -287,7 +287,7 @@ TEST_F(NcclSums, MemoryIsRegisteredAsLongAsSomebodyHoldsIt) {
   std::jthread([&] { other.reset(); }).join();
   EXPECT_EQ(control_.registrations, 0);
   control_.faults.registration = true;
-  ExpectSays(ranks_[0]->Register(memory.data(), 64).error(), StatusCode::kResource,
+  ExpectError(ranks_[0]->Register(memory.data(), 64).error(), StatusCode::kResource,
              {"rank 7 ", "cannot register 64 bytes: invalid usage"});
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "who asked decides what becomes of the group";
 }

@@ -79,7 +79,7 @@ TEST_F(NcclHangs, AnAbortIsKnownAtOnceAndLeftToItself) {
   EXPECT_TRUE(PutSum(0).ok());
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   const Status status = ranks_[0]->Check();
-  ExpectSays(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
+  ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
   EXPECT_EQ(PutSum(0), status);
   EXPECT_FALSE(ranks_[0]->Shutdown()) << "NCCL may still use what it has";
   ranks_.clear();
@@ -92,7 +92,7 @@ TEST_F(NcclHangs, AnErrorIsToldWhateverBecomesOfTheAbort) {
   Make(1);
   control_.faults.fail_at = 1;
   control_.faults.end.abort_hangs = true;
-  ExpectSays(PutSum(0), StatusCode::kPeerFailed, {"rank 7 ", "system error"});
+  ExpectError(PutSum(0), StatusCode::kPeerFailed, {"rank 7 ", "system error"});
 }
 
 TEST_F(NcclHangs, WhatCheckFindsIsToldWhateverBecomesOfTheAbort) {
@@ -102,7 +102,7 @@ TEST_F(NcclHangs, WhatCheckFindsIsToldWhateverBecomesOfTheAbort) {
   device_->Hold(streams_[0].get());
   EXPECT_TRUE(PutSum(0).ok());
   device_->Release(streams_[0].get());
-  ExpectSays(AwaitFailure(0), StatusCode::kPeerFailed, {"operations under way failed"});
+  ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"operations under way failed"});
 }
 
 TEST_F(NcclHangs, ACallIsNotWaitedForLongerThanItsPatience) {
@@ -110,7 +110,7 @@ TEST_F(NcclHangs, ACallIsNotWaitedForLongerThanItsPatience) {
   Make(1);
   control_.polls = kForEver;
   control_.faults.end.abort_hangs = true;
-  ExpectSays(PutSum(0), StatusCode::kTimeout, {"allreduce: not within 0.03 s"});
+  ExpectError(PutSum(0), StatusCode::kTimeout, {"allreduce: not within 0.03 s"});
 }
 
 TEST_F(NcclHangs, AnOrderlyEndIsLeftToItselfToo) {
@@ -137,7 +137,7 @@ TEST_F(NcclHangs, AMakingIsNotWaitedFor) {
   NcclCommunicatorOptions options = OptionsOf(0, 2, kShort);  // alone
   options.shutdown_timeout = kShort;
   control_.faults.end.abort_hangs = true;
-  ExpectSays(Create(options).error(), StatusCode::kTimeout, {"cannot form a group"});
+  ExpectError(Create(options).error(), StatusCode::kTimeout, {"cannot form a group"});
 }
 
 // What NCCL writes meanwhile is there as long as it is at it.
@@ -146,7 +146,7 @@ TEST_F(NcclHangs, APartIsNotWaitedFor) {
   Make(1);
   control_.polls = kForEver;
   control_.faults.end.abort_hangs = true;
-  ExpectSays(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout, {"cannot split"});
+  ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout, {"cannot split"});
 }
 
 TEST_F(NcclHangs, WhatIsLeftOfAGroupIsNotWaitedFor) {
@@ -154,7 +154,7 @@ TEST_F(NcclHangs, WhatIsLeftOfAGroupIsNotWaitedFor) {
   Make(2);
   control_.polls = kForEver;
   control_.faults.end.abort_hangs = true;
-  ExpectSays(ranks_[0]->Shrink({1}, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
+  ExpectError(ranks_[0]->Shrink({1}, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
              {"cannot shrink"});
 }
 
@@ -172,7 +172,7 @@ TEST_F(NcclHangs, AnAbortWaitsForWhoeverIsInACall) {
   inside.wait();
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "it does not wait either";
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
-  ExpectSays(ranks_[0]->Check(), StatusCode::kStalled, {"it takes too long"});
+  ExpectError(ranks_[0]->Check(), StatusCode::kStalled, {"it takes too long"});
   EXPECT_FALSE(ranks_[0]->Shutdown());
   EXPECT_EQ(aborts(), 0);
   leaves.count_down();

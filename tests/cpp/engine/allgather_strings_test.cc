@@ -11,7 +11,7 @@ TEST(LaneExchange, EveryRankHearsAllAndLongTextsAreCut) {
   ShmGroup group(3, 1024);
   const std::vector<std::string> texts{"", std::string("a\0b", 3), "too long"};
   const auto statuses = group.Run([&](int rank, ShmBackend& backend) {
-    const auto heard = ExchangeOnLane(backend, rank, 3, texts[static_cast<std::size_t>(rank)], 3);
+    const auto heard = AllgatherStringsOnLane(backend, rank, 3, texts[static_cast<std::size_t>(rank)], 3);
     if (!heard) return heard.error();
     EXPECT_EQ(*heard, (std::vector<std::string>{"", std::string("a\0b", 3), "too"}));
     return Status::Ok();

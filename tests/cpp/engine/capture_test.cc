@@ -145,7 +145,7 @@ TEST(OrderedGraph, TheFirstOperationIsRefusedAndMayComeLater) {
     std::vector<float> first(4, 1.0f), second(5, 2.0f);
     CollectiveCall call = TwoPieces(first, second);
     if (self.rank() == 0) {  // the others hear nothing of it
-      ExpectSays(
+      ExpectError(
           rank.Refusal([&] { return rank.Put(call); }), StatusCode::kInvalidArgument,
           {"allreduce in program order cannot be captured into a CUDA graph: it is the first"});
     }
@@ -163,7 +163,7 @@ TEST(OrderedGraph, MemoryDoesNotGrowInACapture) {
     CollectiveCall small = TwoPieces(first, second);
     ASSERT_TRUE(rank.Put(small).ok());
     CollectiveCall call = TwoPieces(first, large);
-    ExpectSays(rank.Refusal([&] { return rank.Put(call); }), StatusCode::kInvalidArgument,
+    ExpectError(rank.Refusal([&] { return rank.Put(call); }), StatusCode::kInvalidArgument,
                {"allreduce needs 200016 bytes that are not there yet"});
     ASSERT_TRUE(rank.Put(call).ok()) << "the set goes on";
     rank.Await();
@@ -181,7 +181,7 @@ TEST(OrderedGraph, WhatIsStagedIsRefused) {
     std::vector<float> first(4, 1.0f), second(5, 2.0f);
     CollectiveCall call = TwoPieces(first, second);
     ASSERT_TRUE(rank.Put(call).ok());
-    ExpectSays(rank.Refusal([&] { return rank.Put(call); }), StatusCode::kInvalidArgument,
+    ExpectError(rank.Refusal([&] { return rank.Put(call); }), StatusCode::kInvalidArgument,
                {"it goes through the host's memory"});
     ASSERT_TRUE(rank.Put(call).ok());
     rank.Await();

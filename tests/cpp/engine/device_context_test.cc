@@ -13,7 +13,7 @@
 namespace hora {
 namespace {
 
-RankDevice::Open Having(std::shared_ptr<DeviceRuntime> runtime) {
+DeviceContext::Open Having(std::shared_ptr<DeviceRuntime> runtime) {
   return [runtime] { return runtime; };
 }
 
@@ -21,8 +21,8 @@ std::shared_ptr<SimulatedDevice> Devices(int count) {
   return std::make_shared<SimulatedDevice>(count);
 }
 
-TEST(RankDevice, IsTheOneThatIsChosenFirst) {
-  RankDevice device(3, 0, 0, Having(Devices(2)));
+TEST(DeviceContext, IsTheOneThatIsChosenFirst) {
+  DeviceContext device(3, 0, 0, Having(Devices(2)));
   EXPECT_FALSE(device.index());
   EXPECT_TRUE(device.Choose(1).ok());
   EXPECT_TRUE(device.Choose(1).ok());
@@ -37,21 +37,21 @@ TEST(RankDevice, IsTheOneThatIsChosenFirst) {
   EXPECT_EQ(device.index(), 1);
 }
 
-TEST(RankDevice, TakesTurnsWhereNobodyChooses) {
+TEST(DeviceContext, TakesTurnsWhereNobodyChooses) {
   const auto devices = Devices(2);
   std::vector<int> chosen;
   for (int local_rank = 0; local_rank < 4; ++local_rank) {
-    chosen.push_back(RankDevice(local_rank, local_rank, 0, Having(devices)).Chosen().value());
+    chosen.push_back(DeviceContext(local_rank, local_rank, 0, Having(devices)).Chosen().value());
   }
   EXPECT_EQ(chosen, (std::vector{0, 1, 0, 1}));
 }
 
-TEST(RankDevice, SaysWhichDevicesThereAre) {
-  RankDevice one(2, 0, 0, Having(Devices(1)));
+TEST(DeviceContext, SaysWhichDevicesThereAre) {
+  DeviceContext one(2, 0, 0, Having(Devices(1)));
   EXPECT_EQ(one.Choose(1).message(),
             "rank 2: there is no cuda:1; this process has cuda:0 (CUDA_VISIBLE_DEVICES may hide "
             "others)");
-  RankDevice three(2, 0, 0, Having(Devices(3)));
+  DeviceContext three(2, 0, 0, Having(Devices(3)));
   EXPECT_EQ(three.Choose(-1).message(),
             "rank 2: there is no cuda:-1; this process has cuda:0 to cuda:2 (CUDA_VISIBLE_DEVICES "
             "may hide others)");
@@ -59,9 +59,9 @@ TEST(RankDevice, SaysWhichDevicesThereAre) {
   EXPECT_FALSE(three.index());
 }
 
-TEST(RankDevice, SaysWhyThereIsNoneAndAsksOnce) {
+TEST(DeviceContext, SaysWhyThereIsNoneAndAsksOnce) {
   int asked = 0;
-  RankDevice device(1, 0, 0, [&]() -> Result<std::shared_ptr<DeviceRuntime>> {
+  DeviceContext device(1, 0, 0, [&]() -> Result<std::shared_ptr<DeviceRuntime>> {
     ++asked;
     return Fail(Error(StatusCode::kResource, "no driver; install one"));
   });
@@ -73,14 +73,14 @@ TEST(RankDevice, SaysWhyThereIsNoneAndAsksOnce) {
   EXPECT_FALSE(device.AllocateResult(8, {}));
   EXPECT_EQ(asked, 1);
 
-  RankDevice none(0, 0, 0, Having(Devices(0)));
+  DeviceContext none(0, 0, 0, Having(Devices(0)));
   EXPECT_EQ(none.Chosen().error().message(),
             "rank 0: there is no GPU for this process (simulated, 0 device(s))");
 }
 
-TEST(RankDevice, MarksAStreamOfItsDevice) {
+TEST(DeviceContext, MarksAStreamOfItsDevice) {
   const auto devices = Devices(2);
-  RankDevice device(0, 0, 0, Having(devices));
+  DeviceContext device(0, 0, 0, Having(devices));
   ASSERT_TRUE(device.Choose(1).ok());
   const OwnedStream stream = OwnedStream::Create(devices, 1, false).value();
   devices->Hold(stream.get());
@@ -90,9 +90,9 @@ TEST(RankDevice, MarksAStreamOfItsDevice) {
   EXPECT_TRUE(devices->Await(*mark, SteadyClock::Instance().Now() + std::chrono::seconds(60)).ok());
 }
 
-TEST(RankDevice, ResultsComeFromTheAllocatorOnceThereIsOne) {
+TEST(DeviceContext, ResultsComeFromTheAllocatorOnceThereIsOne) {
   const auto devices = Devices(2);
-  RankDevice device(0, 1, 0, Having(devices));
+  DeviceContext device(0, 1, 0, Having(devices));
   {
     const auto own = device.AllocateResult(100, {}).value();
     EXPECT_NE(own, nullptr);
@@ -111,20 +111,20 @@ TEST(RankDevice, ResultsComeFromTheAllocatorOnceThereIsOne) {
   EXPECT_EQ(device.AllocateResult(101, {}).error().message(), "out of memory");
 }
 
-TEST(RankDevice, AsksWhoeverAllocatesToGiveMemoryBack) {
-  RankDevice device(0, 1, 0, Having(Devices(2)));
-  device.MakeMemoryRoom();  // there is nobody
+TEST(DeviceContext, AsksWhoeverAllocatesToGiveMemoryBack) {
+  DeviceContext device(0, 1, 0, Having(Devices(2)));
+  device.EmptyAllocatorCache();  // there is nobody
   int asked = -1;
   device.SetAllocator({}, [&](int index) { asked = index; });
-  device.MakeMemoryRoom();
+  device.EmptyAllocatorCache();
   EXPECT_EQ(asked, -1) << "no device has been used yet";
   ASSERT_TRUE(device.Choose(1).ok());
-  device.MakeMemoryRoom();
+  device.EmptyAllocatorCache();
   EXPECT_EQ(asked, 1);
 }
 
-TEST(RankDevice, IsChosenByOneOfManyThreads) {
-  RankDevice device(0, 0, 1 << 20, Having(Devices(2)));
+TEST(DeviceContext, IsChosenByOneOfManyThreads) {
+  DeviceContext device(0, 0, 1 << 20, Having(Devices(2)));
   std::atomic<int> refused{0};
   {
     std::vector<std::jthread> threads;

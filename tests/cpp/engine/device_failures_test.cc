@@ -101,7 +101,7 @@ TEST_F(DeviceFailures, WhatFailsInProgramOrderEndsTheSetForAll) {
     EXPECT_TRUE(status.ok()) << status.ToString();
     all_are_there.arrive_and_wait();
     stream.Release();
-    ExpectSays(
+    ExpectError(
         RunUntilFailure(self), StatusCode::kPeerFailed,
         {"NCCL, rank 1 (cuda:1) of 'process set 0 in program order', ranks 0-2", "system error"});
     const EventPool::Lease end = stream.Mark(self);
@@ -125,7 +125,7 @@ TEST_F(DeviceFailures, SoDoesWhatFailsWhenAGraphIsReplayed) {
     ASSERT_TRUE(graph) << graph.error().ToString();
     both_have_captured.arrive_and_wait();
     job.device().Replay(*graph, stream.get());
-    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
+    ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
     const EventPool::Lease end = stream.Mark(self);
     EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok());
     graph->reset();
@@ -151,7 +151,7 @@ TEST_F(DeviceFailures, AnAbortThatHangsKeepsNobodyFromKnowing) {
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
     all_are_there.arrive_and_wait();
     stream.Release();
-    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
+    ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
     EXPECT_TRUE(self.engine().Shutdown().ok()) << "the GPU keeps what is on it";
     if (self.rank() == 1) FakeNccl().faults.Clear();
     gpu.WaitForDevice(*handle);
@@ -179,7 +179,7 @@ TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
     EXPECT_EQ(FakeNccl().communicators, 0);
     EXPECT_EQ(FakeNccl().allocations, 0);
     EXPECT_EQ(job.device().allocated_device(), 0u);
-    ExpectSays(SumInOrder(member, group[0], stream.get()), StatusCode::kShutDown, {"has left"});
+    ExpectError(SumInOrder(member, group[0], stream.get()), StatusCode::kShutDown, {"has left"});
     EXPECT_EQ(gpu.Wait(gpu.GroupedAllreduce("again", group)).code(), StatusCode::kShutDown);
   });
 }
@@ -198,7 +198,7 @@ TEST_F(DeviceFailures, WhoIsStuckInAnOperationIsNotWaitedForInVain) {
     std::vector<float> rows(10, 1.0f);
     const auto handle = gpu.Allgather("stuck", rows);
     asked.wait();
-    ExpectSays(self.set().Leave(std::chrono::milliseconds(10)), StatusCode::kStalled,
+    ExpectError(self.set().Leave(std::chrono::milliseconds(10)), StatusCode::kStalled,
                {"rank 0 cannot leave", "not freed"});
     EXPECT_FALSE(handle->done()) << "its memory is in use";
     EXPECT_EQ(self.Allreduce("late", rows)->status().code(), StatusCode::kShutDown);

@@ -102,7 +102,7 @@ TEST_F(DeviceLaneTest, AllAreToldWhichRankHasNoGpuAndGoOnWithout) {
     RankContext gpu = self.OnDevice();
     for (int round = 0; round < 2; ++round) {
       std::vector<float> values(10, 1.0f);
-      ExpectSays(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
+      ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
                  {"rank 1 cannot work on GPU tensors: rank 1: this test has no GPU", "to the CPU"});
       std::vector<std::vector<float>> group(3, std::vector<float>(10, 1.0f));
       EXPECT_FALSE(gpu.Wait(gpu.GroupedAllreduce("group", group)).ok());
@@ -119,7 +119,7 @@ TEST_F(DeviceLaneTest, ARankThatHasJoinedMayLackAGpu) {
     if (self.rank() == 0) {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(10, 1.0f);
-      ExpectSays(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource, {"rank 1 cannot"});
+      ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource, {"rank 1 cannot"});
     }
     EXPECT_TRUE(self.Wait(self.Join()).ok());
   });
@@ -141,7 +141,7 @@ TEST_F(DeviceLaneTest, ASecondGpuIsTheSubmissionsOwnError) {
         entry.output = {BytesOf(values).data(), DType::kFloat32, request.params.device, Shape{10}};
     entry.request = request;
     entry.handle = std::make_shared<Handle>("other");
-    ExpectSays(self.set().Submit(std::move(entry), false), StatusCode::kInvalidArgument,
+    ExpectError(self.set().Submit(std::move(entry), false), StatusCode::kInvalidArgument,
                {"'other'", "works on cuda:0, and cannot on cuda:1"});
   });
 }
@@ -152,7 +152,7 @@ TEST_F(DeviceLaneTest, WishesThatDifferAreRefusedOnAll) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    ExpectSays(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
+    ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
                {"HORA_GPU_BACKEND=nccl", "ranks 0-1 share a GPU"});
   });
 }
@@ -179,7 +179,7 @@ TEST_F(DeviceLaneTest, RefusesWhereNcclWasAskedForAndCannotStart) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    ExpectSays(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
+    ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
                {"which does not work: NCCL, rank 0 (cuda:0)", "system error"});
     EXPECT_TRUE(self.Wait(self.Allreduce("cpu", values)).ok());
   });
@@ -201,7 +201,7 @@ TEST_F(DeviceLaneTest, WhatFailsOnTheDeviceEndsTheSetForAll) {
     all_are_there.arrive_and_wait();
     stream.Release();
     gpu.WaitForDevice(*handle);  // the lane's goes on
-    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed,
+    ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed,
                {"NCCL, rank 1 (cuda:1) of 'process set 0', ranks 0-2", "system error"});
   });
 }
@@ -216,7 +216,7 @@ TEST_F(DeviceLaneTest, WhatHangsOnTheDeviceEndsTheSetWithinThePatience) {
     const auto handle = gpu.Allreduce("gpu", values);
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
     gpu.WaitForDevice(*handle);
-    ExpectSays(RunUntilFailure(self), StatusCode::kStalled,
+    ExpectError(RunUntilFailure(self), StatusCode::kStalled,
                {"has not come to the end of an operation of process set 0 for 6 s"});
   });
 }
@@ -228,7 +228,7 @@ TEST_F(DeviceLaneTest, WhatNcclDoesNotTakeFailsTheOperation) {
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
-    ExpectSays(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kInternal,
+    ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kInternal,
                {"NCCL, rank", "internal error"});
   });
 }
@@ -253,7 +253,7 @@ TEST_F(DeviceLaneTest, WhoeverWaitsOnTheDeviceIsFreeWhenARankDies) {
       return;
     }
     gpu.WaitForDevice(*handle);
-    ExpectSays(RunUntilFailure(self), StatusCode::kPeerFailed, {"rank 1 was killed"});
+    ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"rank 1 was killed"});
     others_know.count_down();
   });
 }

@@ -59,8 +59,8 @@ class OrderedLaneTest : public ::testing::Test {
   const std::array<OwnedStream, 2> streams_{
       OwnedStream::Create(gpus_, 0, /*urgent=*/false).value(),
       OwnedStream::Create(gpus_, 1, /*urgent=*/false).value()};
-  const std::shared_ptr<RankDevice> rank_device_ =
-      std::make_shared<RankDevice>(0, 0, 0, [this] { return gpus_; });
+  const std::shared_ptr<DeviceContext> rank_device_ =
+      std::make_shared<DeviceContext>(0, 0, 0, [this] { return gpus_; });
   std::optional<OrderedLane> lane_;
 };
 

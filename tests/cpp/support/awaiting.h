@@ -25,7 +25,7 @@ bool Comes(const Ready& ready) {
   return true;
 }
 
-inline void ExpectSays(const Status& status, StatusCode code,
+inline void ExpectError(const Status& status, StatusCode code,
                        std::initializer_list<std::string_view> parts) {
   EXPECT_EQ(status.code(), code) << status.ToString();
   for (const std::string_view part : parts) {

@@ -50,7 +50,7 @@ Topology TopologyOf(int rank, const RankGroupOptions& options) {
 // How each rank comes to its group.
 using Former = std::function<Result<JobGroup>(const Topology& topology)>;
 
-RankDevice::Open Opener(int rank, const RankGroupOptions& options) {
+DeviceContext::Open Opener(int rank, const RankGroupOptions& options) {
   return [options, rank]() -> Result<std::shared_ptr<DeviceRuntime>> {
     if (options.device != nullptr && !options.without_device.Contains(rank)) return options.device;
     return Fail(Error(StatusCode::kResource, "this test has no GPU"));

@@ -40,20 +40,20 @@ std::shared_ptr<NameRing> RingOf(int process_set, OpKind kind, std::string_view 
 
 }  // namespace
 
-NextName::NextName(ProcessSet& set, int number, OpKind kind, std::string_view word)
+AutoName::AutoName(ProcessSet& set, int number, OpKind kind, std::string_view word)
     : ring_(RingOf(number, kind, word)), place_(ring_->next) {
   ring_->next = ring_->Following(place_);
   const std::shared_ptr<Handle> last = ring_->places[place_].last.lock();
   if (last != nullptr) WaitUntilDone(set, *last);
 }
 
-NextName::~NextName() {
+AutoName::~AutoName() {
   if (!is_kept_ && ring_->next == ring_->Following(place_)) ring_->next = place_;
 }
 
-const std::string& NextName::text() const { return ring_->places[place_].name; }
+const std::string& AutoName::text() const { return ring_->places[place_].name; }
 
-void NextName::Keep(const std::shared_ptr<Handle>& handle) {
+void AutoName::Keep(const std::shared_ptr<Handle>& handle) {
   ring_->places[place_].last = handle;
   is_kept_ = true;
 }

@@ -19,17 +19,17 @@ struct NameRing;
 // had it last: without that back-pressure, the n-th could meet the (n+256)-th.
 //
 // Guarded by the GIL. Which of two racing threads gets which name is up to them.
-class NextName {
+class AutoName {
  public:
   // `word`, a literal, counts for itself: "noname", or "compiled" for those of compiled graphs. May
   // block, and release the GIL; raises what a signal handler raised.
   // `number` is that by which Python knows the set.
-  NextName(ProcessSet& set, int number, OpKind kind, std::string_view word);
+  AutoName(ProcessSet& set, int number, OpKind kind, std::string_view word);
   // An operation that was refused gives its name back: of that one the other ranks know nothing.
   // Not once another thread has a later name.
-  ~NextName();
-  NextName(const NextName&) = delete;
-  NextName& operator=(const NextName&) = delete;
+  ~AutoName();
+  AutoName(const AutoName&) = delete;
+  AutoName& operator=(const AutoName&) = delete;
 
   const std::string& text() const;
   void Keep(const std::shared_ptr<Handle>& handle);  // the operation has been submitted

@@ -20,7 +20,7 @@ struct Orphan {
   std::shared_ptr<Handle> handle;
   py::object input;
   py::object output;
-  std::shared_ptr<DeviceUse> device;
+  std::shared_ptr<StreamSync> device;
 };
 
 std::vector<Orphan>& Orphans() {
@@ -55,7 +55,7 @@ bool EndsWithEngine(const Handle& handle) {
 }
 
 // Whether the device uses none of the operation's memory any more; the handle is done.
-bool IsThrough(const Handle& handle, const DeviceUse& device) {
+bool IsThrough(const Handle& handle, const StreamSync& device) {
   return !EndsWithEngine(handle) && device.IsPast(handle.outcome().on_device);
 }
 
@@ -73,7 +73,7 @@ bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
     const TimePoint now = SteadyClock::Instance().Now();
     if (now >= deadline) return false;
     {
-      const WithoutGil release;
+      const GilRelease release;
       set.Wait(handle, std::min(deadline, now + kSignalCheckInterval));
     }
     if (!handle.done() && PyErr_CheckSignals() != 0) throw py::error_already_set();
@@ -81,14 +81,14 @@ bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
   return true;
 }
 
-bool UsesOperands(const Handle& handle, const DeviceUse* device) {
+bool UsesOperands(const Handle& handle, const StreamSync* device) {
   if (!handle.done()) return true;
   if (device == nullptr) return false;
   if (device->is_followed()) return EndsWithEngine(handle);
   return !IsThrough(handle, *device);
 }
 
-void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<DeviceUse> device,
+void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> device,
                   py::object operands) {
   Orphans().push_back({std::move(handle), std::move(operands), py::object(), std::move(device)});
 }
@@ -110,7 +110,7 @@ void ReleaseFinishedOrphans() {
 }
 
 BoundHandle::BoundHandle(std::shared_ptr<ProcessSet> set, std::shared_ptr<Handle> handle,
-                         py::object input, py::object output, std::shared_ptr<DeviceUse> device)
+                         py::object input, py::object output, std::shared_ptr<StreamSync> device)
     : set_(std::move(set)),
       handle_(std::move(handle)),
       input_(std::move(input)),
@@ -147,10 +147,10 @@ void BoundHandle::Wait(std::optional<double> timeout_seconds) {
 DeviceEvent BoundHandle::FollowOnStream(DeviceEvent known) {
   if (device_ == nullptr) return {};
   const EventPool::Lease& event = handle_->outcome().on_device;
-  const Result<DeviceUse::Order> order = device_->Follow(event, known);
+  const Result<StreamSync::Order> order = device_->Follow(event, known);
   if (!order) Raise(handle_->status().ok() ? order.error() : handle_->status());
   if (!input_) return event == nullptr ? DeviceEvent{} : *event;  // let go before
-  if (*order == DeviceUse::Order::kElsewhere) {
+  if (*order == StreamSync::Order::kElsewhere) {
     RecordOnStream(input_);
     if (!output_.is(input_)) RecordOnStream(output_);
   }

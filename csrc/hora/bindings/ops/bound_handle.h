@@ -23,7 +23,7 @@ class BoundHandle {
  public:
   BoundHandle(std::shared_ptr<ProcessSet> set, std::shared_ptr<Handle> handle,
               pybind11::object input, pybind11::object output,
-              std::shared_ptr<DeviceUse> device = nullptr);
+              std::shared_ptr<StreamSync> device = nullptr);
   ~BoundHandle();  // dropped before it is done, also on the device: the tensors are kept until then
   BoundHandle(const BoundHandle&) = default;
   BoundHandle(BoundHandle&&) = default;
@@ -47,14 +47,14 @@ class BoundHandle {
   std::shared_ptr<Handle> handle_;  // null: moved from
   pybind11::object input_;
   pybind11::object output_;
-  std::shared_ptr<DeviceUse> device_;
+  std::shared_ptr<StreamSync> device_;
 };
 
 // Whether the engine or a device may still use the operands of an operation; `device` is null for
 // those of the CPU. With the GIL held, as for those below.
-bool UsesOperands(const Handle& handle, const DeviceUse* device);
+bool UsesOperands(const Handle& handle, const StreamSync* device);
 // Keeps them until that is over.
-void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<DeviceUse> device,
+void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> device,
                   pybind11::object operands);
 // Lets go of what dropped operations have kept, as far as those are done.
 void ReleaseFinishedOrphans();

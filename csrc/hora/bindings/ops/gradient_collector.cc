@@ -184,9 +184,9 @@ bool GradientCollector::SubmitOne(Slot& slot, bool will_wait) {
   entry.request.params.dtype = memory->dtype;
   entry.request.params.shape = memory->shape;
   entry.request.params.device = memory->device;
-  std::shared_ptr<DeviceUse> device;
+  std::shared_ptr<StreamSync> device;
   if (memory->device.type == DeviceType::kCuda) {
-    auto use = DeviceUse::Begin(CurrentEngine()->device(), memory->device.index,
+    auto use = StreamSync::Begin(CurrentEngine()->device(), memory->device.index,
                                 StreamQueryOf(slot.gradient), entry.ready);
     if (!use) return false;  // Python will find out why
     device = std::move(*use);

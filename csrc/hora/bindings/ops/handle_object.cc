@@ -190,7 +190,7 @@ void CheckHandleType(const py::type& type) {
 }
 
 py::object MakeHandle(BoundHandle&& bound, py::object result, bool is_profiled) {
-  PyObject* chosen = CallsOfTorch().handle_class.ptr();
+  PyObject* chosen = GetTorchCallbacks().handle_class.ptr();
   auto* type = chosen == nullptr ? handle_type : reinterpret_cast<PyTypeObject*>(chosen);
   return Make(type, std::move(bound), std::move(result), is_profiled);
 }

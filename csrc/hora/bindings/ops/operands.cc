@@ -49,7 +49,7 @@ py::object NewOutput(py::handle input, const Shape& shape, OpKind kind, const Pr
     dims[0] = RowsOfRank(dims[0], set.rank(), set.size()).count;
     return input.attr("new_empty")(dims);
   }
-  PyObject* made = PyObject_CallOneArg(CallsOfTorch().empty_like.ptr(), input.ptr());
+  PyObject* made = PyObject_CallOneArg(GetTorchCallbacks().empty_like.ptr(), input.ptr());
   if (made == nullptr) throw py::error_already_set();
   return py::reinterpret_steal<py::object>(made);
 }

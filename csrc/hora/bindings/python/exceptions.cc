@@ -35,7 +35,7 @@ const char* ExceptionFor(StatusCode code) {
 
 }  // namespace
 
-Status AskPython(py::handle check) {
+Status CheckPythonSignals(py::handle check) {
   const py::gil_scoped_acquire gil;
   if (PyErr_CheckSignals() != 0) {
     return Status(StatusCode::kShutDown, "it was interrupted by a signal");

@@ -9,9 +9,9 @@ namespace hora::bindings {
 
 // A signal's handler has raised, or `check()` does, which may be null or None: whoever waits is to
 // end; the exception stays where it is, and Raise throws it. Any thread; takes the GIL.
-Status AskPython(pybind11::handle check);
+Status CheckPythonSignals(pybind11::handle check);
 
-// Throws the class of hora.errors that belongs to the code, or what AskPython has found. The GIL is
+// Throws the class of hora.errors that belongs to the code, or what CheckPythonSignals has found. The GIL is
 // held.
 [[noreturn]] void Raise(const Status& status);
 

@@ -24,7 +24,7 @@ std::atomic<std::uint32_t> gate{0};
 void Close(pid_t owner) {
   gate.fetch_or(kClosed);
   if (getpid() != owner) return;  // those who were inside are in the parent
-  const WithoutGil release;
+  const GilRelease release;
   const TimePoint deadline = SteadyClock::Instance().Now() + kPatience;
   for (std::uint32_t now = gate.load(); now != kClosed; now = gate.load()) {
     if (SteadyClock::Instance().Now() >= deadline) return;

@@ -63,7 +63,7 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
   return {reinterpret_cast<void*>(ask(device).cast<std::uintptr_t>())};
 }
 
-RankDevice::Allocate ResultAllocator() { return AllocateTensor; }
+DeviceContext::Allocate ResultAllocator() { return AllocateTensor; }
 
 void EmptyCache(int device) {
   const GilAcquire inside;

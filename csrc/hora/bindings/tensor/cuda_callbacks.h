@@ -30,7 +30,7 @@ DeviceStream CurrentStream(StreamQuery query, int device);
 // Results are tensors of PyTorch, whose allocator then knows of them. Called on the engine's
 // threads, which hold no lock; each takes the GIL for some microseconds. kResource: why there is no
 // memory.
-RankDevice::Allocate ResultAllocator();
+DeviceContext::Allocate ResultAllocator();
 
 // PyTorch's allocator keeps what was freed; this makes it give that back. Any thread without locks;
 // takes the GIL, may wait for the device, and logs why it could not.

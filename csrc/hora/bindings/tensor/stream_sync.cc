@@ -25,12 +25,12 @@ Status RefuseCapture(DeviceRuntime& runtime, DeviceStream stream, std::string_vi
 
 }  // namespace
 
-DeviceStream DeviceUse::stream_now() const { return CurrentStream(query_, index_); }
+DeviceStream StreamSync::stream_now() const { return CurrentStream(query_, index_); }
 
-Result<std::shared_ptr<DeviceUse>> DeviceUse::Begin(RankDevice& device, int index,
+Result<std::shared_ptr<StreamSync>> StreamSync::Begin(DeviceContext& device, int index,
                                                     StreamQuery query, EventPool::Lease& ready) {
   if (device.index() != index) {
-    const WithoutGil release;
+    const GilRelease release;
     if (Status status = device.Choose(index); !status.ok()) return Fail(std::move(status));
   }
   const DeviceStream stream = CurrentStream(query, index);
@@ -45,10 +45,10 @@ Result<std::shared_ptr<DeviceUse>> DeviceUse::Begin(RankDevice& device, int inde
   Result<EventPool::Lease> mark = device.Mark(stream);
   if (!mark) return Fail(std::move(mark.error()));
   ready = std::move(*mark);
-  return std::make_shared<DeviceUse>(std::move(*runtime), index, query, stream);
+  return std::make_shared<StreamSync>(std::move(*runtime), index, query, stream);
 }
 
-Result<DeviceUse::Order> DeviceUse::Follow(const EventPool::Lease& event, DeviceEvent known) {
+Result<StreamSync::Order> StreamSync::Follow(const EventPool::Lease& event, DeviceEvent known) {
   const DeviceStream now = stream_now();
   if (event != nullptr && !(*event == known)) {
     constexpr std::string_view kNotFromOutside =
@@ -62,7 +62,7 @@ Result<DeviceUse::Order> DeviceUse::Follow(const EventPool::Lease& event, Device
   return Order::kOnSubmitter;
 }
 
-bool DeviceUse::IsPast(const EventPool::Lease& event) const {
+bool StreamSync::IsPast(const EventPool::Lease& event) const {
   if (event == nullptr) return true;
   const Result<bool> done = runtime_->IsDone(*event);
   return !done || *done;  // a device that is lost gets nowhere

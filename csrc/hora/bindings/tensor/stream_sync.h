@@ -13,16 +13,16 @@ namespace hora::bindings {
 
 // Knows the stream that was the caller's current one when the operation was submitted, and which
 // one is now. With the GIL held; nothing waits for the device. Raises when PyTorch does.
-class DeviceUse {
+class StreamSync {
  public:
   // The rank works on GPU `index` from now on; the operation is to come after `ready`, which is all
-  // that the caller's current stream has got so far. The errors are those of RankDevice, and
+  // that the caller's current stream has got so far. The errors are those of DeviceContext, and
   // kInvalidArgument, with nothing done, where that stream is being captured into a graph. Opening
   // the driver, once in a process, gives up the GIL.
-  static Result<std::shared_ptr<DeviceUse>> Begin(RankDevice& device, int index, StreamQuery query,
+  static Result<std::shared_ptr<StreamSync>> Begin(DeviceContext& device, int index, StreamQuery query,
                                                   EventPool::Lease& ready);
 
-  DeviceUse(std::shared_ptr<DeviceRuntime> runtime, int index, StreamQuery query,
+  StreamSync(std::shared_ptr<DeviceRuntime> runtime, int index, StreamQuery query,
             DeviceStream stream)
       : runtime_(std::move(runtime)), index_(index), query_(query), submitted_on_(stream) {}
 

@@ -4,13 +4,13 @@ namespace hora::bindings {
 
 namespace py = pybind11;
 
-TorchCallbacks& CallsOfTorch() {
+TorchCallbacks& GetTorchCallbacks() {
   static auto* calls = new TorchCallbacks();  // never destroyed: there may be no interpreter by then
   return *calls;
 }
 
 void MarkChanged(PyObject* tensors, bool is_group) {
-  PyObject* mark = CallsOfTorch().mark_changed.ptr();
+  PyObject* mark = GetTorchCallbacks().mark_changed.ptr();
   if (mark == nullptr) return;
   const auto all = py::reinterpret_steal<py::object>(is_group ? PySequence_Tuple(tensors)
                                                               : PyTuple_Pack(1, tensors));
@@ -20,7 +20,7 @@ void MarkChanged(PyObject* tensors, bool is_group) {
 }
 
 bool ProfilerRange::IsRecorded() {
-  PyObject* ask = CallsOfTorch().is_profiling.ptr();
+  PyObject* ask = GetTorchCallbacks().is_profiling.ptr();
   if (ask == nullptr) return false;
   const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(ask));
   if (!answer) throw py::error_already_set();
@@ -28,7 +28,7 @@ bool ProfilerRange::IsRecorded() {
 }
 
 ProfilerRange::ProfilerRange(std::string_view kind, std::string_view name) {
-  range_ = CallsOfTorch().profiled(kind, name);
+  range_ = GetTorchCallbacks().profiled(kind, name);
   range_.attr("__enter__")();
 }
 

@@ -16,7 +16,7 @@ struct TorchCallbacks {
   pybind11::object profiled;      // (kind, name) -> the context that is such a range
 };
 
-TorchCallbacks& CallsOfTorch();
+TorchCallbacks& GetTorchCallbacks();
 
 // The engine writes behind autograd's back: tells it of a tensor, or of a sequence of them.
 void MarkChanged(PyObject* tensors, bool is_group);

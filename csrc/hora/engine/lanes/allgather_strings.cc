@@ -10,7 +10,7 @@
 namespace hora {
 
 // Everybody's place has the same size: the length, then the text.
-Result<std::vector<std::string>> ExchangeOnLane(CollectiveBackend& backend, int rank, int size,
+Result<std::vector<std::string>> AllgatherStringsOnLane(CollectiveBackend& backend, int rank, int size,
                                                 std::string_view mine, std::size_t most) {
   const auto ranks = static_cast<std::size_t>(size);
   const std::size_t place = sizeof(std::uint32_t) + most;

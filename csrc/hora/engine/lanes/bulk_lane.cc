@@ -88,7 +88,7 @@ void BulkLane::Drop() {
 
 Status BulkLane::Execute(Work& work) {
   if (work.tuning) executor_->Retune(*work.tuning);
-  if (work.symmetric != nullptr) executor_->LookForSymmetricMemory(work.symmetric);
+  if (work.symmetric != nullptr) executor_->EnableSymmetricMemory(work.symmetric);
   if (work.agreed.empty()) return Status::Ok();
   // How long it takes to put something on a stream says nothing.
   const auto is_on_device = [](const Agreed& each) { return IsOnDevice(each->params); };

@@ -8,11 +8,11 @@
 
 namespace hora {
 
-RankDevice::RankDevice(int rank, int local_rank, std::size_t pinned_bytes, Open open)
+DeviceContext::DeviceContext(int rank, int local_rank, std::size_t pinned_bytes, Open open)
     : rank_(rank), local_rank_(local_rank), pinned_bytes_(pinned_bytes), open_(std::move(open)) {}
 
 // What is missing once stays missing: CUDA does not look for devices a second time either.
-Status RankDevice::OpenOnce() {
+Status DeviceContext::OpenOnce() {
   if (opened_) return *opened_;
   Result<std::shared_ptr<DeviceRuntime>> runtime = open_();
   if (!runtime) {
@@ -30,12 +30,12 @@ Status RankDevice::OpenOnce() {
   return *opened_;
 }
 
-Status RankDevice::Choose(int index) {
+Status DeviceContext::Choose(int index) {
   const std::lock_guard lock(mutex_);
   return ChooseLocked(index);
 }
 
-Status RankDevice::ChooseLocked(int index) {
+Status DeviceContext::ChooseLocked(int index) {
   if (index_ == index) return Status::Ok();
   if (Status status = OpenOnce(); !status.ok()) return status;
   const int count = runtime_->device_count();
@@ -56,7 +56,7 @@ Status RankDevice::ChooseLocked(int index) {
   return Status::Ok();
 }
 
-Result<int> RankDevice::Chosen() {
+Result<int> DeviceContext::Chosen() {
   const std::lock_guard lock(mutex_);
   if (index_) return *index_;
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
@@ -65,23 +65,23 @@ Result<int> RankDevice::Chosen() {
   return turn;
 }
 
-std::optional<int> RankDevice::index() const {
+std::optional<int> DeviceContext::index() const {
   const std::lock_guard lock(mutex_);
   return index_;
 }
 
-Result<std::shared_ptr<DeviceRuntime>> RankDevice::runtime() {
+Result<std::shared_ptr<DeviceRuntime>> DeviceContext::runtime() {
   const std::lock_guard lock(mutex_);
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
   return runtime_;
 }
 
-std::shared_ptr<PinnedPool> RankDevice::pinned() const {
+std::shared_ptr<PinnedPool> DeviceContext::pinned() const {
   const std::lock_guard lock(mutex_);
   return pinned_;
 }
 
-Result<EventPool::Lease> RankDevice::Mark(DeviceStream stream) {
+Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
   if (const Result<int> chosen = Chosen(); !chosen) return Fail(chosen.error());
   std::shared_ptr<EventPool> events;
   {
@@ -96,13 +96,13 @@ Result<EventPool::Lease> RankDevice::Mark(DeviceStream stream) {
   return mark;
 }
 
-void RankDevice::SetAllocator(Allocate allocate, PoolDeleter empty_cache) {
+void DeviceContext::SetAllocator(Allocate allocate, PoolDeleter empty_cache) {
   const std::lock_guard lock(mutex_);
   allocate_ = std::move(allocate);
   empty_cache_ = std::move(empty_cache);
 }
 
-void RankDevice::MakeMemoryRoom() {
+void DeviceContext::EmptyAllocatorCache() {
   PoolDeleter empty_cache;
   std::optional<int> device;
   std::shared_ptr<DeviceRuntime> runtime;
@@ -117,7 +117,7 @@ void RankDevice::MakeMemoryRoom() {
   empty_cache(*device);
 }
 
-Result<std::shared_ptr<std::byte>> RankDevice::AllocateResult(std::size_t bytes,
+Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t bytes,
                                                               DeviceStream stream) {
   const Result<int> device = Chosen();
   if (!device) return Fail(device.error());

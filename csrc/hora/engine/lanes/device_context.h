@@ -17,7 +17,7 @@ namespace hora {
 // One per rank and process, since a process that works on several GPUs is several ranks. Owns the
 // runtime, which is opened when it is first asked for, and what all process sets draw from. Any
 // thread. Only opening the runtime blocks (some 100 ms, for the driver).
-class RankDevice {
+class DeviceContext {
  public:
   using Open = std::function<Result<std::shared_ptr<DeviceRuntime>>()>;
   // Memory of the device for a result whose size is known late, in the order of `stream`: whoever
@@ -26,7 +26,7 @@ class RankDevice {
                                                                     DeviceStream stream)>;
 
   // `pinned_bytes`: of the host's memory that are kept for staging.
-  RankDevice(int rank, int local_rank, std::size_t pinned_bytes, Open open);
+  DeviceContext(int rank, int local_rank, std::size_t pinned_bytes, Open open);
 
   // The rank works on this device from now on. kInvalidArgument: it works on another one already,
   // or there is none of that number; kResource: there are none (both say what to do).
@@ -48,7 +48,7 @@ class RankDevice {
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes, DeviceStream stream);
   // Memory of the device is short: others in this process give back what they keep and do not use.
   // May wait for the device.
-  void MakeMemoryRoom();
+  void EmptyAllocatorCache();
 
  private:
   Status OpenOnce();               // mutex_ held

@@ -27,7 +27,7 @@ Result<std::shared_ptr<const NcclLibrary>> OpenNccl(const std::string& file) {
 
 }  // namespace
 
-void LeaveToDevice(std::shared_ptr<void> what) {
+void LeakUntilExit(std::shared_ptr<void> what) {
   static auto* const left = new std::vector<std::shared_ptr<void>>();  // never destroyed
   static std::mutex mutex;
   const std::lock_guard lock(mutex);
@@ -63,10 +63,10 @@ struct DeviceLane::Opening {
   std::unique_ptr<Opened> opened;  // null: there is a problem
   std::shared_ptr<const NcclLibrary> library;
   std::unique_ptr<NcclCommunicator> communicator;
-  DeviceChoice choice;
+  GpuBackendSelection choice;
 };
 
-DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<RankDevice> device,
+DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
                        DeviceLaneOptions options)
     : host_(host), device_(std::move(device)), options_(std::move(options)) {}
 
@@ -111,7 +111,7 @@ bool DeviceLane::Close(TimePoint deadline) {
       fmt::format("cuda:{} does not come to an end with what {} has put on it; its memory is left "
                   "to it",
                   opened->index, options_.name));
-  LeaveToDevice(std::move(opened));
+  LeakUntilExit(std::move(opened));
   return false;
 }
 
@@ -131,24 +131,24 @@ Status DeviceLane::Open() {
   if (is_closed_) return Closed();
   if (is_open_) return Status::Ok();
   Opening opening;
-  const DeviceCard mine = Prepare(opening);
+  const GpuCapabilities mine = Prepare(opening);
   const Result<std::vector<std::string>> texts = Exchange(mine.ToText());
   if (!texts) return texts.error();
-  std::vector<DeviceCard> cards;
+  std::vector<GpuCapabilities> cards;
   for (const std::string& text : *texts) {
-    Result<DeviceCard> card = DeviceCard::FromText(text);
+    Result<GpuCapabilities> card = GpuCapabilities::FromText(text);
     if (!card) return card.error();
     cards.push_back(std::move(*card));
   }
-  Result<DeviceChoice> choice =
-      ChooseDeviceRoute(cards, options_.names, options_.layout, options_.flat);
+  Result<GpuBackendSelection> choice =
+      SelectGpuBackend(cards, options_.names, options_.layout, options_.flat);
   if (!choice) {
     refusal_ = choice.error();
     is_open_ = true;
     return Status::Ok();
   }
   opening.choice = std::move(*choice);
-  if (opening.choice.route != DeviceRoute::kStaged) {
+  if (opening.choice.route != GpuBackend::kStaged) {
     if (Status status = AgreeOnNccl(opening, CreateNccl(opening)); !status.ok()) return status;
   }
   is_open_ = true;
@@ -170,13 +170,13 @@ void DeviceLane::MakeBackends(Opening& opening) {
   std::unique_ptr<NcclBackend> nccl;
   if (opening.communicator != nullptr) {
     NcclBackendOptions options{.call_for_single_rank = options_.config.nccl_alone,
-                               .reclaim_memory = [device = device_] { device->MakeMemoryRoom(); }};
+                               .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); }};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
   }
   opened.staged = Staged(opened, host_, options_.rank, options_.names);
-  if (opening.choice.route != DeviceRoute::kLayers) {
+  if (opening.choice.route != GpuBackend::kLayers) {
     opened.direct = std::move(nccl);
     return;
   }
@@ -204,8 +204,8 @@ std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBack
 }
 
 // Nothing of it may fail for this rank alone: the others wait for its card.
-DeviceCard DeviceLane::Prepare(Opening& opening) {
-  DeviceCard card{.wanted = options_.config.backend};
+GpuCapabilities DeviceLane::Prepare(Opening& opening) {
+  GpuCapabilities card{.wanted = options_.config.backend};
   const Result<int> index = device_->Chosen();
   if (!index) {
     card.problem = index.error().message();
@@ -221,7 +221,7 @@ DeviceCard DeviceLane::Prepare(Opening& opening) {
   }
   card.uuid = facts->uuid;
   opening.opened = std::make_unique<Opened>(runtime, *index, std::move(*stream),
-                                            [device = device_] { device->MakeMemoryRoom(); });
+                                            [device = device_] { device->EmptyAllocatorCache(); });
   if (options_.config.backend == "staged") return card;
   Result<std::shared_ptr<const NcclLibrary>> library = OpenNccl(options_.config.nccl_library);
   if (library) {
@@ -253,7 +253,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
           },
       .shutdown_timeout = shutdown_timeout() / 2};
   std::string key = "nccl/" + options_.key;
-  if (opening.choice.route == DeviceRoute::kLayers) {
+  if (opening.choice.route == GpuBackend::kLayers) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
@@ -286,7 +286,7 @@ Status DeviceLane::AgreeOnNccl(Opening& opening, const Status& mine) {
     opening.communicator->Abort(Status(StatusCode::kPeerFailed, *failed));
     opening.communicator.reset();
   }
-  opening.choice = {.route = DeviceRoute::kStaged, .why = *failed};
+  opening.choice = {.route = GpuBackend::kStaged, .why = *failed};
   if (options_.config.backend == "nccl") {
     refusal_ = Error(StatusCode::kResource,
                      "HORA_GPU_BACKEND=nccl asks for NCCL, which does not work: {}. "
@@ -301,9 +301,9 @@ void DeviceLane::LogChoice(const Opening& opening) const {
   const std::string what = fmt::format("GPU tensors of {} go ", options_.name);
   const int rank = options_.names.Of(options_.rank);
   const std::string& why = opening.choice.why;
-  if (opening.choice.route == DeviceRoute::kNccl) {
+  if (opening.choice.route == GpuBackend::kNccl) {
     Log(LogLevel::kInfo, rank, what + "by " + opening.library->description());
-  } else if (opening.choice.route == DeviceRoute::kLayers) {
+  } else if (opening.choice.route == GpuBackend::kLayers) {
     Log(LogLevel::kInfo, rank,
         fmt::format("{}by {} inside hosts, and through their memory between them", what,
                     opening.library->description()));
@@ -315,8 +315,8 @@ void DeviceLane::LogChoice(const Opening& opening) const {
 }
 
 Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view mine) {
-  static_assert(DeviceCard::kBytes >= kMaxUniqueIdMessageBytes);
-  return ExchangeOnLane(host_, options_.rank, options_.layout.size(), mine, DeviceCard::kBytes);
+  static_assert(GpuCapabilities::kBytes >= kMaxUniqueIdMessageBytes);
+  return AllgatherStringsOnLane(host_, options_.rank, options_.layout.size(), mine, GpuCapabilities::kBytes);
 }
 
 Device DeviceLane::device() const {

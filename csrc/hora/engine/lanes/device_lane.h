@@ -35,7 +35,7 @@ inline bool IsOnDevice(const OpParams& params) {
 }
 
 // `what` stays until the process ends: a device that does not come to an end may use it.
-void LeaveToDevice(std::shared_ptr<void> what);
+void LeakUntilExit(std::shared_ptr<void> what);
 
 struct DeviceLaneOptions {
   int rank = 0;  // place in the set
@@ -62,7 +62,7 @@ struct DeviceLaneOptions {
 class DeviceLane {
  public:
   // `host` does the same lane's operations on host memory; it and options.across outlive this.
-  DeviceLane(CollectiveBackend& host, std::shared_ptr<RankDevice> device,
+  DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
              DeviceLaneOptions options);
   ~DeviceLane();  // Close, within `shutdown_timeout`
   DeviceLane(const DeviceLane&) = delete;
@@ -117,7 +117,7 @@ class DeviceLane {
   struct Opened;   // what there is once it is open
   struct Opening;  // … and on the way there
 
-  DeviceCard Prepare(Opening& opening);
+  GpuCapabilities Prepare(Opening& opening);
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> Staged(Opened& opened, CollectiveBackend& inner, int rank,
@@ -131,7 +131,7 @@ class DeviceLane {
   Status Closed() const;
 
   CollectiveBackend& host_;
-  const std::shared_ptr<RankDevice> device_;
+  const std::shared_ptr<DeviceContext> device_;
   const DeviceLaneOptions options_;
   bool is_open_ = false;
   Status refusal_;

@@ -73,7 +73,7 @@ void Executor::Retune(const Tuning& tuning) {
   for (const auto& backend : backends_) backend->Retune(tuning);
 }
 
-void Executor::LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
+void Executor::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
   placement_.emplace(std::move(heap));
 }
 
@@ -89,7 +89,7 @@ Status Executor::Execute(std::span<Agreed> agreed) {
 void Executor::CloseDevice(TimePoint deadline) {
   if (device_ == nullptr || device_->Close(deadline)) return;
   // Results, too, that were never handed out.
-  LeaveToDevice(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
+  LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
 }
 
 void Executor::Begin(std::span<Agreed> agreed) {

@@ -56,7 +56,7 @@ class Executor {
   // Both in force from the next Execute on, on all ranks at the same operation: new tuning, and
   // that allreduces of memory which lies in `heap` shall be done in place.
   void Retune(const Tuning& tuning);
-  void LookForSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
+  void EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
 
   std::uint64_t moved_bytes() const { return moved_bytes_; }  // contributed here, by all so far
   DeviceLane* device() const { return device_.get(); }        // any thread

@@ -28,7 +28,7 @@ std::string RankText(int place, const RankMap& names) {
 
 // The ranks with each value, in the order of the first of them.
 template <class ValueOf>
-std::vector<std::pair<std::string, RankSet>> Groups(std::span<const DeviceCard> cards,
+std::vector<std::pair<std::string, RankSet>> Groups(std::span<const GpuCapabilities> cards,
                                                     ValueOf value_of) {
   std::vector<std::pair<std::string, RankSet>> groups;
   for (std::size_t place = 0; place < cards.size(); ++place) {
@@ -50,7 +50,7 @@ std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& group
   return text;
 }
 
-Status CheckGpus(std::span<const DeviceCard> cards, const RankMap& names) {
+Status CheckGpus(std::span<const GpuCapabilities> cards, const RankMap& names) {
   RankSet without;
   for (std::size_t place = 0; place < cards.size(); ++place) {
     if (!cards[place].problem.empty()) without.Add(static_cast<int>(place));
@@ -67,7 +67,7 @@ Status CheckGpus(std::span<const DeviceCard> cards, const RankMap& names) {
 }
 
 // Why NCCL cannot go; empty: it can.
-std::string Obstacle(std::span<const DeviceCard> cards, const RankMap& names) {
+std::string Obstacle(std::span<const GpuCapabilities> cards, const RankMap& names) {
   for (const auto& [uuid, places] : Groups(cards, [](const auto& card) { return card.uuid; })) {
     if (places.count() > 1) return fmt::format("{} share a GPU", RanksText(places, names));
   }
@@ -84,12 +84,12 @@ std::string Obstacle(std::span<const DeviceCard> cards, const RankMap& names) {
 
 }  // namespace
 
-std::string DeviceCard::ToText() const {
+std::string GpuCapabilities::ToText() const {
   return fmt::format("{}\n{}\n{}\n{}\n{}\n", Line(wanted, kMostOfWord), Line(uuid, kMostOfWord),
                      nccl_version, Line(no_nccl, kMostOfText), Line(problem, kMostOfText));
 }
 
-Result<DeviceCard> DeviceCard::FromText(std::string_view text) {
+Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
   std::array<std::string_view, 5> fields;
   for (std::string_view& field : fields) {
     const std::size_t end = text.find('\n');
@@ -99,7 +99,7 @@ Result<DeviceCard> DeviceCard::FromText(std::string_view text) {
     field = text.substr(0, end);
     text.remove_prefix(end + 1);
   }
-  DeviceCard card{.wanted = std::string(fields[0]),
+  GpuCapabilities card{.wanted = std::string(fields[0]),
                   .uuid = std::string(fields[1]),
                   .no_nccl = std::string(fields[3]),
                   .problem = std::string(fields[4])};
@@ -110,7 +110,7 @@ Result<DeviceCard> DeviceCard::FromText(std::string_view text) {
                     fields[2]));
 }
 
-Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankMap& names,
+Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> cards, const RankMap& names,
                                        const HostLayout& layout, bool flat) {
   if (Status status = CheckGpus(cards, names); !status.ok()) return Fail(std::move(status));
   const auto wishes = Groups(cards, [](const auto& card) { return card.wanted; });
@@ -120,10 +120,10 @@ Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const 
                       GroupsText(wishes, names)));
   }
   const std::string& wanted = wishes.front().first;
-  if (wanted == "staged") return DeviceChoice{};
+  if (wanted == "staged") return GpuBackendSelection{};
   std::string obstacle = Obstacle(cards, names);
   if (wanted == "nccl") {
-    if (obstacle.empty()) return DeviceChoice{.route = DeviceRoute::kNccl, .why = {}};
+    if (obstacle.empty()) return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
     return Fail(Error(StatusCode::kResource,
                       "HORA_GPU_BACKEND=nccl asks for NCCL, which cannot go: {}. "
                       "HORA_GPU_BACKEND=auto goes through the host's memory instead",
@@ -131,7 +131,7 @@ Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const 
   }
   const bool has_neighbours = layout.size() > layout.hosts();
   if (obstacle.empty() && layout.hosts() > 1 && has_neighbours && !flat) {
-    return DeviceChoice{.route = DeviceRoute::kLayers, .why = {}};
+    return GpuBackendSelection{.route = GpuBackend::kLayers, .why = {}};
   }
   if (obstacle.empty() && layout.hosts() > 1) {
     obstacle = fmt::format(
@@ -140,9 +140,9 @@ Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const 
         layout.hosts());
   }
   if (!obstacle.empty()) {
-    return DeviceChoice{.route = DeviceRoute::kStaged, .why = std::move(obstacle)};
+    return GpuBackendSelection{.route = GpuBackend::kStaged, .why = std::move(obstacle)};
   }
-  return DeviceChoice{.route = DeviceRoute::kNccl, .why = {}};
+  return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
 }
 
 }  // namespace hora

@@ -13,7 +13,7 @@
 namespace hora {
 
 // What a rank tells the others of its set about its GPU.
-struct DeviceCard {
+struct GpuCapabilities {
   std::string wanted;    // HORA_GPU_BACKEND: auto, nccl or staged
   std::string uuid;      // of the GPU, or its MIG slice
   int nccl_version = 0;  // 0: none
@@ -23,17 +23,17 @@ struct DeviceCard {
   // Of at most kBytes; a problem that is longer is cut.
   static constexpr std::size_t kBytes = 1024;
   std::string ToText() const;
-  static Result<DeviceCard> FromText(std::string_view text);
+  static Result<GpuCapabilities> FromText(std::string_view text);
 };
 
-enum class DeviceRoute {
+enum class GpuBackend {
   kNccl,
   kLayers,  // NCCL inside each host, staged between them
   kStaged
 };
 
-struct DeviceChoice {
-  DeviceRoute route = DeviceRoute::kStaged;
+struct GpuBackendSelection {
+  GpuBackend route = GpuBackend::kStaged;
   std::string why;  // "ranks 0 and 1 share a GPU"; empty where nothing else was to be expected
 };
 
@@ -42,7 +42,7 @@ struct DeviceChoice {
 // Both name the ranks and say what to do. By itself it takes NCCL where every rank has a GPU of its
 // own and the same version of NCCL, but only inside hosts: across them NCCL would neither
 // authenticate nor encrypt, so there it must be asked for. `flat`: nothing is to go in layers.
-Result<DeviceChoice> ChooseDeviceRoute(std::span<const DeviceCard> cards, const RankMap& names,
+Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> cards, const RankMap& names,
                                        const HostLayout& layout, bool flat);
 
 }  // namespace hora

@@ -48,7 +48,7 @@ class P2pLane {
   const int rank_;
   const int size_;
   const RankMap names_;
-  const std::shared_ptr<SetNetwork> network_;  // null: one host
+  const std::shared_ptr<ProcessSetNetwork> network_;  // null: one host
   const std::function<void()> wake_;
   Mailbox mailbox_;
 
