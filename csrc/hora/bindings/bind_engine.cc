@@ -138,7 +138,7 @@ void BindGroups(py::module_& module) {
       "leave_group",
       [](int group) {
         Leave(RemoveGroup(group));
-        ForgetNames(group);
+        ResetAutoNames(group);
       },
       py::arg("group"));
   module.def(

@@ -136,9 +136,9 @@ void BindNetwork(py::module_& module) {
       "tell_peers",
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
          const py::bytes& key, int rank, const std::string& problem, bool exited) {
-        const MeetingPlace place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
+        const RendezvousEndpoint place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
         const GilRelease release;
-        TellPeers(place, rank,
+        ReportInitFailure(place, rank,
                   Status(StatusCode::kInvalidArgument, problem,
                          exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
       },

@@ -172,7 +172,7 @@ void BindOperations(py::module_& module) {
       {"can_read", CanRead, METH_O, "Whether the engine can work on a tensor as it is."},
       {}};
   if (PyModule_AddFunctions(module.ptr(), functions) != 0) throw py::error_already_set();
-  module.def("forget_names", &ForgetNames, py::arg("process_set") = py::none());
+  module.def("forget_names", &ResetAutoNames, py::arg("process_set") = py::none());
   module.def("set_tensor_types", [](const py::args& types) { SetTensorTypes(types); });
   module.def(
       "set_torch_calls",

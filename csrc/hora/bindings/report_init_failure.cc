@@ -23,7 +23,7 @@ SecurityMode ProtectionOfControl() {
 
 }  // namespace
 
-void TellPeers(const MeetingPlace& place, int rank, const Status& error) {
+void ReportInitFailure(const RendezvousEndpoint& place, int rank, const Status& error) {
   const TimePoint deadline = SteadyClock::Instance().Now() + kTimeToTell;
   if (!place.store.empty()) {
     const Result<SocketAddress> address = SocketAddress::Parse(place.store);

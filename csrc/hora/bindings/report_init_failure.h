@@ -8,7 +8,7 @@
 namespace hora::bindings {
 
 // Where the ranks of a job meet: at a store ("ip:port"), or at a Unix socket of this host.
-struct MeetingPlace {
+struct RendezvousEndpoint {
   std::string store;
   std::string rendezvous;
   JobCredentials credentials;
@@ -17,6 +17,6 @@ struct MeetingPlace {
 // `rank` says so, or somebody else who knows (-1). All who wait there to meet for the first time
 // fail with `problem`. Whoever cannot be reached within a second is not told. Does not touch
 // Python; any thread.
-void TellPeers(const MeetingPlace& place, int rank, const Status& error);
+void ReportInitFailure(const RendezvousEndpoint& place, int rank, const Status& error);
 
 }  // namespace hora::bindings

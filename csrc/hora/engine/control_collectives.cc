@@ -49,7 +49,7 @@ Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::st
   return texts;
 }
 
-Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& mine,
+Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& mine,
                      Duration timeout) {
   // One byte for the code, then the text.
   const std::string said = static_cast<char>(mine.code()) + mine.message();

@@ -17,7 +17,7 @@ Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::st
                                                std::string_view mine, Duration timeout);
 
 // All ranks say how it went: the first failure, by place, becomes everybody's status.
-Status AgreeOnStatus(ProcessSet& set, const std::string& name, const Status& mine,
+Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& mine,
                      Duration timeout);
 
 // Submits `entry` with a handle of its own and works until it is done; `what` it refers to must

@@ -253,7 +253,7 @@ Status Engine::RemoveProcessSet(int id) {
 }
 
 Status Engine::Agree(const std::string& name, const Status& mine) {
-  return AgreeOnStatus(*global_, name, mine, config_.stall_abort);
+  return AllgatherStatus(*global_, name, mine, config_.stall_abort);
 }
 
 Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::size_t bytes,
@@ -278,7 +278,7 @@ int Engine::failed_rank() const {
   // In a stall nobody has ended; the text says who is late.
   if (cause != StatusCode::kOk && cause != StatusCode::kStalled) return board_->abort_origin();
   for (const auto& set : Sets()) {
-    if (set->deserter() >= 0) return set->deserter();
+    if (set->shut_down_peer() >= 0) return set->shut_down_peer();
   }
   return -1;
 }

@@ -263,7 +263,7 @@ void ProcessSet::Progress() {
   negotiator_.Take(actions_);
   next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
   const bool peer_shut_down = PeerShutDown();
-  if (peer_shut_down && deserter() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
+  if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   LogStalls(options_.id, global_rank(), options_.names, options_.config.stall_abort,

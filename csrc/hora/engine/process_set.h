@@ -90,7 +90,7 @@ class ProcessSet {
   // Ends the set for all of its ranks.
   void Abort(const Status& cause);
   // The rank of the job that shut down while this one waited for it; -1: none.
-  int deserter() const { return shut_down_peer_.load(); }
+  int shut_down_peer() const { return shut_down_peer_.load(); }
 
   // Leaves the set. What is running everywhere is finished first; what is not agreed within
   // `timeout` fails with kShutDown, on all ranks of the set. Afterwards nothing touches the board,

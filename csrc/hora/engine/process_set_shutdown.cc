@@ -53,7 +53,7 @@ void ProcessSet::CloseIfFailed() {
 void ProcessSet::FailAllHandles(const Status& cause) {
   bulk_.Drop();
   p2p_.Close(cause);
-  const EventPool::Lease rest = bulk_.device().MarkRest();
+  const EventPool::Lease rest = bulk_.device().MarkPending();
   for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = rest});
 }
 

@@ -15,20 +15,20 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
   const std::lock_guard one_at_a_time(mutex_);
   const std::string name = fmt::format("hora.symmetric_memory.{}", count_++);
   if (set_->size() == 1) return nullptr;
-  Status status = CheckWishes(name + ".wish", bytes, what);
+  Status status = CheckSameRequest(name + ".wish", bytes, what);
   if (!status.ok()) return Fail(std::move(status));
   if (bytes == 0) return nullptr;
 
   // Nobody has touched anything yet; whoever sees no room says so before that changes.
   status = heap_ == nullptr ? Begin() : Status::Ok();
   if (status.ok()) status = heap_->CheckCapacity(bytes);
-  status = AgreeOnStatus(*set_, name + ".room", status, patience_);
+  status = AllgatherStatus(*set_, name + ".room", status, patience_);
   std::shared_ptr<SymmetricMemory> region;
   if (status.ok()) {
     Result<std::shared_ptr<SymmetricMemory>> mapped = heap_->Map(bytes);
     if (mapped) region = std::move(*mapped);
     const Status made = mapped ? region->AllocateSlice() : mapped.error();
-    status = AgreeOnStatus(*set_, name + ".made", made, patience_);
+    status = AllgatherStatus(*set_, name + ".made", made, patience_);
   }
   if (!status.ok()) {
     return Fail(Error(status, "symmetric memory of {} on each of {} ranks: {}", what, set_->size(),
@@ -44,7 +44,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
 }
 
 // Ranks that want different things would otherwise reduce what does not belong together.
-Status SymmetricAllocator::CheckWishes(const std::string& name, std::size_t bytes,
+Status SymmetricAllocator::CheckSameRequest(const std::string& name, std::size_t bytes,
                                        std::string_view what) {
   const std::string wish = fmt::format("{} ({} bytes)", what, bytes);
   const Result<std::vector<std::string>> wishes = AllgatherStrings(*set_, name, wish, patience_);

@@ -29,7 +29,7 @@ class SymmetricAllocator {
   Result<std::shared_ptr<SymmetricMemory>> Allocate(std::size_t bytes, std::string_view what);
 
  private:
-  Status CheckWishes(const std::string& name, std::size_t bytes, std::string_view what);
+  Status CheckSameRequest(const std::string& name, std::size_t bytes, std::string_view what);
   Status Begin();
 
   const std::shared_ptr<Board> host_;

@@ -71,7 +71,7 @@ TEST(GpuBackendSelection, GoesInLayersOverHosts) {
   const std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
   const auto choice = Choose(cards, {2, 1});
   ASSERT_TRUE(choice);
-  EXPECT_EQ(choice->route, GpuBackend::kLayers);
+  EXPECT_EQ(choice->route, GpuBackend::kHierarchical);
   const auto flat = Choose(cards, {2, 1}, {}, /*flat=*/true);
   ASSERT_TRUE(flat);
   EXPECT_EQ(flat->route, GpuBackend::kStaged);

@@ -22,7 +22,7 @@ class InPlacePlannerTest : public ::testing::Test {
   const std::shared_ptr<SymmetricHeap> heap_ =
       SymmetricHeap::Create(segment_.fd(), 0, 0, 1).value();
   const std::shared_ptr<SymmetricMemory> region_ = heap_->Map(4096).value();
-  InPlacePlanner placement_{heap_};
+  InPlacePlanner in_place_planner_{heap_};
 };
 
 TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
@@ -30,7 +30,7 @@ TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
   auto* const other = reinterpret_cast<std::byte*>(elsewhere.data());
   const std::array members{InPlace(At(0), 4), InPlace(other, 4), InPlace(At(16), 2),
                            InPlace(At(64), 1)};
-  const InPlacePlan& plan = placement_.Plan(members);
+  const InPlacePlan& plan = in_place_planner_.Plan(members);
   ASSERT_EQ(plan.ranges.size(), 2u);
   EXPECT_EQ(plan.ranges[0].bytes, 24u);
   EXPECT_EQ(plan.ranges[1].first, region_->first_slice() + 64);
@@ -40,7 +40,7 @@ TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
 
 TEST_F(InPlacePlannerTest, TheDigestSaysWhichMembersLieWhere) {
   const auto digest = [&](std::span<const MemberBuffers> members) {
-    return placement_.Plan(members).digest;
+    return in_place_planner_.Plan(members).digest;
   };
   const std::array first{InPlace(At(0), 4), InPlace(At(16), 4)};
   const std::array swapped{first[1], first[0]};
@@ -53,7 +53,7 @@ TEST_F(InPlacePlannerTest, WhatIsNotInPlaceOrNotAlignedStaysOut) {
   MemberBuffers copied = InPlace(At(0), 4);
   copied.output.data = At(64);
   const std::array members{copied, InPlace(At(2), 1)};
-  const InPlacePlan& plan = placement_.Plan(members);
+  const InPlacePlan& plan = in_place_planner_.Plan(members);
   EXPECT_EQ(plan.digest, 0u);
   EXPECT_TRUE(plan.ranges.empty());
 }

@@ -58,7 +58,7 @@ void AutoName::Keep(const std::shared_ptr<Handle>& handle) {
   is_kept_ = true;
 }
 
-void ForgetNames(std::optional<int> process_set) {
+void ResetAutoNames(std::optional<int> process_set) {
   std::erase_if(Rings(), [&](const auto& entry) {
     return !process_set || std::get<0>(entry.first) == *process_set;
   });

@@ -42,6 +42,6 @@ class AutoName {
 
 // Counts from 0 again, in one process set or in all. Every rank does so at the same point: when it
 // joins a group, and after join(), before which some ranks have submitted more than others.
-void ForgetNames(std::optional<int> process_set);
+void ResetAutoNames(std::optional<int> process_set);
 
 }  // namespace hora::bindings

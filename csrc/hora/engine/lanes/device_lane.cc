@@ -149,7 +149,7 @@ Status DeviceLane::Open() {
   }
   opening.choice = std::move(*choice);
   if (opening.choice.route != GpuBackend::kStaged) {
-    if (Status status = AgreeOnNccl(opening, CreateNccl(opening)); !status.ok()) return status;
+    if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok()) return status;
   }
   is_open_ = true;
   if (!refusal_.ok()) return Status::Ok();
@@ -176,7 +176,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
     opened.nccl = nccl.get();
   }
   opened.staged = Staged(opened, host_, options_.rank, options_.names);
-  if (opening.choice.route != GpuBackend::kLayers) {
+  if (opening.choice.route != GpuBackend::kHierarchical) {
     opened.direct = std::move(nccl);
     return;
   }
@@ -253,7 +253,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
           },
       .shutdown_timeout = shutdown_timeout() / 2};
   std::string key = "nccl/" + options_.key;
-  if (opening.choice.route == GpuBackend::kLayers) {
+  if (opening.choice.route == GpuBackend::kHierarchical) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
@@ -277,7 +277,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
   return Status::Ok();
 }
 
-Status DeviceLane::AgreeOnNccl(Opening& opening, const Status& mine) {
+Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& mine) {
   const Result<std::vector<std::string>> all = Exchange(mine.message());
   if (!all) return all.error();
   const auto failed = std::ranges::find_if(*all, [](const auto& text) { return !text.empty(); });
@@ -303,7 +303,7 @@ void DeviceLane::LogChoice(const Opening& opening) const {
   const std::string& why = opening.choice.why;
   if (opening.choice.route == GpuBackend::kNccl) {
     Log(LogLevel::kInfo, rank, what + "by " + opening.library->description());
-  } else if (opening.choice.route == GpuBackend::kLayers) {
+  } else if (opening.choice.route == GpuBackend::kHierarchical) {
     Log(LogLevel::kInfo, rank,
         fmt::format("{}by {} inside hosts, and through their memory between them", what,
                     opening.library->description()));
@@ -360,7 +360,7 @@ void DeviceLane::LeaveUnmarked() {
 }
 
 // A device that cannot even mark it is lost, and does nothing any more.
-EventPool::Lease DeviceLane::MarkRest() {
+EventPool::Lease DeviceLane::MarkPending() {
   if (opened_ == nullptr) return nullptr;
   return device_->Mark(stream()).value_or(nullptr);
 }

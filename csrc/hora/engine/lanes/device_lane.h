@@ -87,7 +87,7 @@ class DeviceLane {
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes);
 
   // What operations may have put on the stream that failed on the way; null: nothing is left of it.
-  EventPool::Lease MarkRest();
+  EventPool::Lease MarkPending();
   // Something was put on a stream of the caller's, and nobody knows when the device is past it: a
   // graph may come back to it. From now on Check asks NCCL as long as the lane is open.
   void LeaveUnmarked();
@@ -122,7 +122,7 @@ class DeviceLane {
   void MakeBackends(Opening& opening);
   std::unique_ptr<StagedBackend> Staged(Opened& opened, CollectiveBackend& inner, int rank,
                                         RankMap names) const;
-  Status AgreeOnNccl(Opening& opening, const Status& mine);
+  Status CheckNcclOnAllRanks(Opening& opening, const Status& mine);
   void LogChoice(const Opening& opening) const;
   Result<std::vector<std::string>> Exchange(std::string_view mine);
   std::shared_ptr<Opened> opened() const;

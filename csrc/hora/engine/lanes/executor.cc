@@ -74,7 +74,7 @@ void Executor::Retune(const Tuning& tuning) {
 }
 
 void Executor::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) {
-  placement_.emplace(std::move(heap));
+  in_place_planner_.emplace(std::move(heap));
 }
 
 Status Executor::Execute(std::span<Agreed> agreed) {
@@ -149,16 +149,16 @@ Status Executor::Fused(const Batch& batch) {
                       .absent = first.absent,
                       .divisor = DivisorOf(first),
                       .fused = batch.members.size() > 1};
-  if (!is_absent) call.residuals = ErrorsOf(batch);
+  if (!is_absent) call.residuals = ResidualsOf(batch);
   if (IsAdasum(batch.params)) {
     for (const MemberBuffers& each : buffers_) call.tensor_bytes.push_back(each.input.nbytes());
-  } else if (placement_ && IsWorthPlacing(call)) {
-    call.in_place = &placement_->Plan(buffers_);
+  } else if (in_place_planner_ && ShouldPlanInPlace(call)) {
+    call.in_place = &in_place_planner_->Plan(buffers_);
   }
   return Run(call, batch, first);
 }
 
-ByteStream Executor::ErrorsOf(const Batch& batch) const {
+ByteStream Executor::ResidualsOf(const Batch& batch) const {
   const Compression& how = batch.params.compression;
   const bool compresses = options_.size > 1 && (options_.over_network || how.inside_hosts);
   if (!how.feedback || !compresses || options_.residuals == nullptr) return {};
@@ -173,7 +173,7 @@ ByteStream Executor::ErrorsOf(const Batch& batch) const {
 }
 
 // A function of agreed data: the ranks meet for it, whatever each of them finds.
-bool Executor::IsWorthPlacing(const CollectiveCall& call) const {
+bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
   return call.params.kind == OpKind::kAllreduce && !IsOnDevice(call.params) &&
          call.absent.empty() && call.bytes_per_rank[0] > options_.tuning.small_allreduce_bytes;
 }
@@ -208,7 +208,7 @@ Status Executor::FindBuffers(const Batch& batch) {
     }
     if (batch.params.kind != OpKind::kAllgather) continue;
     const Response& response = *agreed_[member.response];
-    Result<std::shared_ptr<Gathered>> gathered = FindRoom(
+    Result<std::shared_ptr<Gathered>> gathered = AllocateOutput(
         response.params, member.tensor, RowsByRank(response, member.tensor), buffers_.back());
     if (!gathered) return gathered.error();
     auto& results = in_flight_[member.response].gathered;
@@ -219,7 +219,7 @@ Status Executor::FindBuffers(const Batch& batch) {
 }
 
 // Makes `buffers.output` the place for so many rows of each rank.
-Result<std::shared_ptr<Gathered>> Executor::FindRoom(const OpParams& params, std::size_t tensor,
+Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& params, std::size_t tensor,
                                                      std::vector<std::int64_t> rows,
                                                      MemberBuffers& buffers) {
   const MemberBuffers given = buffers;
@@ -287,7 +287,7 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
 
   MemberBuffers buffers{input, entry.output};
   std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
-  Result<std::shared_ptr<Gathered>> gathered = FindRoom(response.params, 0, received, buffers);
+  Result<std::shared_ptr<Gathered>> gathered = AllocateOutput(response.params, 0, received, buffers);
   if (!gathered) return gathered.error();
   in_flight.gathered.push_back(std::move(*gathered));
   CollectiveCall call{.params = batch.params,

@@ -83,12 +83,12 @@ class Executor {
   Status MakeScratch(const Batch& batch);
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Memory for `rows` together, whose number only became known with the agreement.
-  Result<std::shared_ptr<Gathered>> FindRoom(const OpParams& params, std::size_t tensor,
+  Result<std::shared_ptr<Gathered>> AllocateOutput(const OpParams& params, std::size_t tensor,
                                              std::vector<std::int64_t> rows,
                                              MemberBuffers& buffers);
   void BatchDone(const Batch& batch);
-  bool IsWorthPlacing(const CollectiveCall& call) const;
-  ByteStream ErrorsOf(const Batch& batch) const;
+  bool ShouldPlanInPlace(const CollectiveCall& call) const;
+  ByteStream ResidualsOf(const Batch& batch) const;
   int DivisorOf(const Response& response) const;
   CollectiveBackend& BackendFor(const OpParams& params);
   CollectiveBackend& BackendForAdasum(OpParams params);
@@ -103,7 +103,7 @@ class Executor {
   std::vector<MemberBuffers> buffers_;  // by member of the present batch
   std::vector<std::byte> scratch_;      // what an absent rank works on; kept while it is absent
   EventPool::Lease mark_;               // of the present batch, where it is on a device
-  std::optional<InPlacePlanner> placement_;  // once the set has symmetric memory
+  std::optional<InPlacePlanner> in_place_planner_;  // once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
   // Of BatchDone, kept for their memory.
   std::vector<std::uint32_t> done_;  // responses

@@ -131,7 +131,7 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> ca
   }
   const bool has_neighbours = layout.size() > layout.hosts();
   if (obstacle.empty() && layout.hosts() > 1 && has_neighbours && !flat) {
-    return GpuBackendSelection{.route = GpuBackend::kLayers, .why = {}};
+    return GpuBackendSelection{.route = GpuBackend::kHierarchical, .why = {}};
   }
   if (obstacle.empty() && layout.hosts() > 1) {
     obstacle = fmt::format(

@@ -28,7 +28,7 @@ struct GpuCapabilities {
 
 enum class GpuBackend {
   kNccl,
-  kLayers,  // NCCL inside each host, staged between them
+  kHierarchical,  // NCCL inside each host, staged between them
   kStaged
 };
 
