@@ -35,7 +35,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
   if (!open) open = [directory = config.network.plugin_directory] { return OpenCuda(directory); };
   try {
     HostGroup host = group.host;
-    Reach reach{.layout = group.layout, .network = nullptr};
+    SetTopology set_topology{.layout = group.layout, .network = nullptr};
     std::unique_ptr<JobNetwork> network;
     if (group.network != nullptr) {
       auto opened = JobNetwork::Open(topology.rank, config, std::move(group));
@@ -44,9 +44,9 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
         return Fail(std::move(opened.error()));
       }
       network = std::move(*opened);
-      reach.network = network->global_set();
+      set_topology.network = network->global_set();
     }
-    return Owner(new Engine(topology, config, std::move(host), std::move(network), std::move(reach),
+    return Owner(new Engine(topology, config, std::move(host), std::move(network), std::move(set_topology),
                             std::move(open)));
   } catch (const std::exception& failure) {  // no memory, no thread
     return Fail(Error(StatusCode::kResource, "rank {}: the engine cannot start: {}", topology.rank,
@@ -55,7 +55,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
 }
 
 Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
-               std::unique_ptr<JobNetwork> network, Reach reach, DeviceContext::Open open)
+               std::unique_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open)
     : topology_(topology),
       config_(config),
       board_(group.board),
@@ -72,28 +72,28 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
   if (config.autotune.enabled && topology.rank == 0) {
     autotune_ = std::make_unique<Autotune>(config, tunables_, topology.size);
   }
-  global_ = MakeSet(0, {}, topology.rank, board_, std::move(reach));
+  global_ = MakeSet(0, {}, topology.rank, board_, std::move(set_topology));
   const std::lock_guard lock(sets_mutex_);
   sets_[0] = {.ranks = AllRanks(topology.size),
-              .here = {},
+              .local_ranks = {},
               .set = global_,
-              .symmetric = AllocatorOf(global_)};
+              .symmetric = MakeAllocator(global_)};
 }
 
-void Engine::End::operator()(Engine* engine) const {
+void Engine::Deleter::operator()(Engine* engine) const {
   const auto shut_down = [engine] { return engine->Shutdown(); };
   if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }
 
 std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int place,
-                                            std::shared_ptr<Board> board, Reach reach) {
+                                            std::shared_ptr<Board> board, SetTopology set_topology) {
   return ProcessSet::Make(
       ProcessSetOptions{.id = id,
                         .rank = place,
                         .names = std::move(names),
-                        .layout = std::move(reach.layout),
+                        .layout = std::move(set_topology.layout),
                         .board = std::move(board),
-                        .network = std::move(reach.network),
+                        .network = std::move(set_topology.network),
                         .ranks_on_host = topology_.local_size,
                         .tunables = tunables_,
                         .config = config_,
@@ -103,7 +103,7 @@ std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int place,
                         .on_failure = [this](const Status& cause) { FailAll(cause); }});
 }
 
-std::shared_ptr<SymmetricAllocator> Engine::AllocatorOf(std::shared_ptr<ProcessSet> set) const {
+std::shared_ptr<SymmetricAllocator> Engine::MakeAllocator(std::shared_ptr<ProcessSet> set) const {
   return std::make_shared<SymmetricAllocator>(board_, std::move(set), config_.stall_abort);
 }
 
@@ -170,22 +170,22 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
   // The place is used once, also when this fails: a rank that is late may still touch it.
   const int id = next_id_++;
   Entry entry{.ranks = ranks,
-              .here = network_ == nullptr ? ranks : network_->OnThisHost(ranks),
+              .local_ranks = network_ == nullptr ? ranks : network_->OnThisHost(ranks),
               .offset = next_offset_};
-  const BoardOptions options = BoardOf(id, std::max<std::size_t>(entry.here.size(), 1));
-  if (!entry.here.empty()) next_offset_ += Board::BytesFor(options);
+  const BoardOptions options = BoardOf(id, std::max<std::size_t>(entry.local_ranks.size(), 1));
+  if (!entry.local_ranks.empty()) next_offset_ += Board::BytesFor(options);
 
   Result<std::shared_ptr<Board>> created{nullptr};
-  const bool creator = !entry.here.empty() && topology_.rank == entry.here.front();
+  const bool creator = !entry.local_ranks.empty() && topology_.rank == entry.local_ranks.front();
   if (creator) created = Board::CreateWithin(*board_, entry.offset, options);
-  Status status = Agree("hora.process_set.created", created ? Status::Ok() : created.error());
+  Status status = SyncStatus("hora.process_set.created", created ? Status::Ok() : created.error());
   if (status.ok()) {
-    Result<std::shared_ptr<ProcessSet>> set = Enter(id, entry);
+    Result<std::shared_ptr<ProcessSet>> set = AttachSet(id, entry);
     if (set && *set != nullptr) {
       entry.set = *set;
-      entry.symmetric = AllocatorOf(*set);
+      entry.symmetric = MakeAllocator(*set);
     }
-    status = Agree("hora.process_set.entered", set ? Status::Ok() : set.error());
+    status = SyncStatus("hora.process_set.entered", set ? Status::Ok() : set.error());
   }
   if (!status.ok()) {
     entry.symmetric = nullptr;
@@ -205,22 +205,22 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
 }
 
 // This rank's part in a set whose board is there; null when it is not a member.
-Result<std::shared_ptr<ProcessSet>> Engine::Enter(int id, const Entry& entry) {
+Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry) {
   const RankMap names(entry.ranks);
   const int place = names.GroupRankOf(topology_.rank);
   if (place < 0) return nullptr;
   Result<std::shared_ptr<Board>> board =
-      Board::AttachWithin(*board_, entry.offset, BoardOf(id, entry.here.size()));
+      Board::AttachWithin(*board_, entry.offset, BoardOf(id, entry.local_ranks.size()));
   if (!board) return Fail(std::move(board.error()));
-  Reach reach{.layout = HostLayout({static_cast<int>(entry.ranks.size())}), .network = nullptr};
+  SetTopology set_topology{.layout = HostLayout({static_cast<int>(entry.ranks.size())}), .network = nullptr};
   if (network_ != nullptr) {
-    reach.layout = network_->LayoutOf(entry.ranks);
-    auto connected = network_->Connect(id, place, names, reach.layout);
+    set_topology.layout = network_->LayoutOf(entry.ranks);
+    auto connected = network_->Connect(id, place, names, set_topology.layout);
     if (!connected) return Fail(std::move(connected.error()));
-    reach.network = std::move(*connected);
+    set_topology.network = std::move(*connected);
   }
   try {
-    return MakeSet(id, names, place, std::move(*board), std::move(reach));
+    return MakeSet(id, names, place, std::move(*board), std::move(set_topology));
   } catch (const std::exception& failure) {  // no memory, no thread
     return Fail(Status(StatusCode::kResource, failure.what()));
   }
@@ -242,17 +242,17 @@ Status Engine::RemoveProcessSet(int id) {
   }
   // A peer may be far behind with what is pending here; if it never comes, that is a stall.
   const Status left = entry.set != nullptr ? entry.set->Leave(config_.stall_abort) : Status::Ok();
-  Status status = Agree("hora.process_set.left", left);
+  Status status = SyncStatus("hora.process_set.left", left);
   if (!status.ok()) return status;
-  if (!entry.here.empty() && topology_.rank == entry.here.front()) {
-    Board::FreeWithin(*board_, entry.offset, BoardOf(id, entry.here.size()));
+  if (!entry.local_ranks.empty() && topology_.rank == entry.local_ranks.front()) {
+    Board::FreeWithin(*board_, entry.offset, BoardOf(id, entry.local_ranks.size()));
   }
   const std::lock_guard lock(sets_mutex_);
   sets_.erase(id);
   return Status::Ok();
 }
 
-Status Engine::Agree(const std::string& name, const Status& mine) {
+Status Engine::SyncStatus(const std::string& name, const Status& mine) {
   return AllgatherStatus(*global_, name, mine, config_.stall_abort);
 }
 
@@ -284,7 +284,7 @@ int Engine::failed_rank() const {
 }
 
 Status Engine::Shutdown() {
-  if (left_) return Status::Ok();
+  if (is_shut_down_) return Status::Ok();
   Status all;
   const auto leave = [&](ProcessSet& set) {
     Status status = set.Leave();
@@ -296,7 +296,7 @@ Status Engine::Shutdown() {
   leave(*global_);
   liveness_.SendShutdown();
   if (network_ != nullptr) network_->SendShutdown();
-  left_ = all.ok();
+  is_shut_down_ = all.ok();
   return all;
 }
 

@@ -31,10 +31,10 @@ namespace hora {
 class Engine {
  public:
   // Shuts it down; where a thread is stuck in it for a minute, it stays until the process ends.
-  struct End {
+  struct Deleter {
     void operator()(Engine* engine) const;
   };
-  using Owner = std::unique_ptr<Engine, End>;
+  using Owner = std::unique_ptr<Engine, Deleter>;
 
   // `group` comes from FormJobGroup or FormHostGroup; the engine takes it over, also when it fails.
   // Blocks until the ranks of other hosts that this one speaks to are connected. `open` says how
@@ -90,28 +90,28 @@ class Engine {
   // A set that exists.
   struct Entry {
     std::vector<int> ranks;
-    std::vector<int> here;            // those on this host
+    std::vector<int> local_ranks;            // those on this host
     std::size_t offset = 0;           // of their board in the segment
     std::shared_ptr<ProcessSet> set;  // null: this rank is not in it, as of the next
     std::shared_ptr<SymmetricAllocator> symmetric;
   };
 
   // What a set of several hosts is laid over; of one host, its only one and null.
-  struct Reach {
+  struct SetTopology {
     HostLayout layout;
     std::shared_ptr<ProcessSetNetwork> network;
   };
 
   Engine(const Topology& topology, const Config& config, HostGroup group,
-         std::unique_ptr<JobNetwork> network, Reach reach, DeviceContext::Open open);
+         std::unique_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open);
 
   std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int place,
-                                      std::shared_ptr<Board> board, Reach reach);
-  std::shared_ptr<SymmetricAllocator> AllocatorOf(std::shared_ptr<ProcessSet> set) const;
+                                      std::shared_ptr<Board> board, SetTopology set_topology);
+  std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
   BoardOptions BoardOf(int id, std::size_t size) const;
-  Result<std::shared_ptr<ProcessSet>> Enter(int id, const Entry& entry);
-  Status Agree(const std::string& name, const Status& mine);
+  Result<std::shared_ptr<ProcessSet>> AttachSet(int id, const Entry& entry);
+  Status SyncStatus(const std::string& name, const Status& mine);
   Result<Entry> EntryOf(int id) const;  // kInvalidArgument as Find
   void FailAll(const Status& cause);
 
@@ -134,7 +134,7 @@ class Engine {
 
   mutable std::mutex sets_mutex_;
   std::map<int, Entry> sets_;  // sets_mutex_
-  bool left_ = false;
+  bool is_shut_down_ = false;
   std::shared_ptr<ProcessSet> global_;  // its threads use all of the above
 };
 
