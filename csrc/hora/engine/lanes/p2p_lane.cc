@@ -50,7 +50,7 @@ Status P2pLane::CheckPeer(int peer) const {
 Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
                          std::shared_ptr<Handle> handle) {
   if (Status status = CheckPeer(to); !status.ok()) return status;
-  Reach(to);
+  EnsureConnecting(to);
   mailbox_.Send(to, tag, bytes, Completing(std::move(handle)));
   return Status::Ok();
 }
@@ -58,19 +58,19 @@ Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
 Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
                             std::shared_ptr<Handle> handle) {
   if (from == Mailbox::kAnyRank) {
-    for (int peer = 0; peer < size_; ++peer) Reach(peer);
+    for (int peer = 0; peer < size_; ++peer) EnsureConnecting(peer);
   } else {
     if (Status status = CheckPeer(from); !status.ok()) return status;
-    Reach(from);
+    EnsureConnecting(from);
   }
   mailbox_.Receive(from, tag, into, Completing(std::move(handle)));
   return Status::Ok();
 }
 
-void P2pLane::Reach(int peer) {
+void P2pLane::EnsureConnecting(int peer) {
   if (network_ == nullptr || peer == rank_ || mailbox_.is_connected(peer)) return;
   const std::lock_guard lock(mutex_);
-  wanted_.insert(peer);
+  pending_peers_.insert(peer);
   if (std::exchange(is_connecting_, true)) return;
   connecting_ = std::jthread([this](const std::stop_token& stop) { Connect(stop); });
 }
@@ -81,10 +81,10 @@ void P2pLane::Connect(const std::stop_token& stop) {
     std::set<int> wanted;
     {
       const std::lock_guard lock(mutex_);
-      std::erase_if(wanted_, [&](int peer) { return mailbox_.is_connected(peer); });
-      is_connecting_ = !wanted_.empty();
+      std::erase_if(pending_peers_, [&](int peer) { return mailbox_.is_connected(peer); });
+      is_connecting_ = !pending_peers_.empty();
       if (!is_connecting_) return;
-      wanted = wanted_;
+      wanted = pending_peers_;
     }
     for (const int peer : wanted) {
       if (!stop.stop_requested()) TryToConnect(peer, timeout);
@@ -100,17 +100,17 @@ void P2pLane::TryToConnect(int peer, Duration timeout) {
   const std::lock_guard lock(mutex_);
   // Once somebody has left, one that cannot be reached has, too.
   const bool is_parting = !stream && stream.error().code() != StatusCode::kTimeout;
-  const bool has_left = left_.contains(peer) || (!left_.empty() && is_parting);
+  const bool has_left = closed_peers_.contains(peer) || (!closed_peers_.empty() && is_parting);
   if (!stream && !has_left) return;  // later: an operation has its own patience
   if (has_left) mailbox_.MarkPeerLeft(peer);
-  wanted_.erase(peer);
+  pending_peers_.erase(peer);
   wake_();
 }
 
 void P2pLane::Leave(int rank) {
   {
     const std::lock_guard lock(mutex_);
-    if (network_ == nullptr || rank == rank_ || !left_.insert(rank).second) return;
+    if (network_ == nullptr || rank == rank_ || !closed_peers_.insert(rank).second) return;
   }
   mailbox_.BeginShutdown();
   // Else whoever connects finds out whether something has come from it before.

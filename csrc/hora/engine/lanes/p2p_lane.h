@@ -41,7 +41,7 @@ class P2pLane {
 
  private:
   Status CheckPeer(int peer) const;
-  void Reach(int peer);
+  void EnsureConnecting(int peer);
   void Connect(const std::stop_token& stop);
   void TryToConnect(int peer, Duration timeout);
 
@@ -53,8 +53,8 @@ class P2pLane {
   Mailbox mailbox_;
 
   std::mutex mutex_;
-  std::set<int> wanted_;        // to be connected; mutex_, as those below
-  std::set<int> left_;          // the set
+  std::set<int> pending_peers_;        // to be connected; mutex_, as those below
+  std::set<int> closed_peers_;          // the set
   bool is_connecting_ = false;  // the thread runs
   std::jthread connecting_;
 };
