@@ -57,7 +57,7 @@ TEST_F(NcclCommunicatorTest, APeerWhoIsLostMeanwhileEndsTheMaking) {
     return abort_reason ? Error(StatusCode::kPeerFailed, "rank 9 has died") : Status::Ok();
   };
   auto making = BeginAll({options});
-  EXPECT_TRUE(Comes([&] { return control_.communicators == 1; }));
+  EXPECT_TRUE(Eventually([&] { return control_.communicators == 1; }));
   abort_reason = true;
   ExpectError(making[0].get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 9 has died"});
   EXPECT_TRUE(HaveAborted(1));
@@ -164,7 +164,7 @@ TEST_F(NcclSums, AbortEndsACallThatIsInProgress) {
   control_.polls = kForEver;
   const int operations = control_.operations;
   auto calling = std::async(std::launch::async, [&] { return PutSum(0); });
-  EXPECT_TRUE(Comes([&] { return control_.operations > operations; }));
+  EXPECT_TRUE(Eventually([&] { return control_.operations > operations; }));
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   ExpectError(calling.get(), StatusCode::kStalled, {"aborted: it takes too long"});
 }
@@ -174,7 +174,7 @@ TEST_F(NcclSums, TheEndOfTheGroupEndsACallThatIsInProgress) {
   control_.polls = kForEver;
   const int operations = control_.operations;
   auto calling = std::async(std::launch::async, [&] { return PutSum(0); });
-  EXPECT_TRUE(Comes([&] { return control_.operations > operations; }));
+  EXPECT_TRUE(Eventually([&] { return control_.operations > operations; }));
   lost_ = true;
   ExpectError(calling.get(), StatusCode::kPeerFailed, {"rank 13 has died"});
 }

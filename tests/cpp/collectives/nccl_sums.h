@@ -32,7 +32,7 @@ class NcclCommunicatorTest : public testing::Test {
   void TearDown() override {
     control_.faults.Clear();
     control_.polls = 0;
-    EXPECT_TRUE(Comes([&] { return control_.communicators == 0; }));
+    EXPECT_TRUE(Eventually([&] { return control_.communicators == 0; }));
     EXPECT_EQ(control_.registrations, 0);
     EXPECT_EQ(control_.late, 0);
   }
@@ -50,7 +50,7 @@ class NcclCommunicatorTest : public testing::Test {
   }
   int aborts() const { return control_.aborts - aborts_before_; }
   bool HaveAborted(int count) const {  // in a moment: nobody waits for it
-    return Comes([&] { return aborts() >= count; }) && aborts() == count;
+    return Eventually([&] { return aborts() >= count; }) && aborts() == count;
   }
 
   FakeNcclControl& control_ = FakeNcclControls();
@@ -98,13 +98,13 @@ class NcclSums : public NcclCommunicatorTest {
   Status AwaitStream(int rank) {
     const DeviceEvent end = device_->CreateEvent(0).value();
     Status status = device_->Record(end, streams_[rank].get());
-    if (status.ok()) status = device_->Await(end, In(kLong));
+    if (status.ok()) status = device_->Await(end, In(kLongTimeout));
     device_->Destroy(end);
     return status;
   }
   Status AwaitFailure(int rank) {
     Status status;
-    EXPECT_TRUE(Comes([&] { return !(status = ranks_[rank]->Check()).ok(); }));
+    EXPECT_TRUE(Eventually([&] { return !(status = ranks_[rank]->Check()).ok(); }));
     return status;
   }
 

@@ -17,16 +17,16 @@ class NcclShareId : public testing::Test {
 
 TEST_F(NcclShareId, TheOthersGetTheTextOfTheFirst) {
   auto other = std::async(std::launch::async,
-                          [&] { return ExchangeViaStore(store_, "id", false, {})("", In(kLong)); });
+                          [&] { return ExchangeViaStore(store_, "id", false, {})("", In(kLongTimeout)); });
   const std::string text("any\0bytes", 9);
-  EXPECT_EQ(ExchangeViaStore(store_, "id", true, {})(text, In(kLong)).value(), text);
+  EXPECT_EQ(ExchangeViaStore(store_, "id", true, {})(text, In(kLongTimeout)).value(), text);
   EXPECT_EQ(other.get().value(), text);
 }
 
 TEST_F(NcclShareId, GroupsHaveKeysOfTheirOwn) {
-  EXPECT_TRUE(ExchangeViaStore(store_, "one", true, {})("1", In(kLong)));
-  EXPECT_TRUE(ExchangeViaStore(store_, "two", true, {})("2", In(kLong)));
-  EXPECT_EQ(ExchangeViaStore(store_, "one", false, {})("", In(kLong)).value(), "1");
+  EXPECT_TRUE(ExchangeViaStore(store_, "one", true, {})("1", In(kLongTimeout)));
+  EXPECT_TRUE(ExchangeViaStore(store_, "two", true, {})("2", In(kLongTimeout)));
+  EXPECT_EQ(ExchangeViaStore(store_, "one", false, {})("", In(kLongTimeout)).value(), "1");
 }
 
 TEST_F(NcclShareId, TheDeadlineEndsTheWait) {
@@ -36,7 +36,7 @@ TEST_F(NcclShareId, TheDeadlineEndsTheWait) {
 
 TEST_F(NcclShareId, TheEndOfTheGroupEndsTheWait) {
   const Status ended(StatusCode::kPeerFailed, "rank 0 has died");
-  EXPECT_EQ(ExchangeViaStore(store_, "id", false, [&] { return ended; })("", In(kLong)).error(), ended);
+  EXPECT_EQ(ExchangeViaStore(store_, "id", false, [&] { return ended; })("", In(kLongTimeout)).error(), ended);
 }
 
 // Refuses everything.
@@ -51,7 +51,7 @@ class NoStore final : public Store {
 TEST_F(NcclShareId, AStoreThatRefusesIsHeard) {
   const auto store = std::make_shared<NoStore>();
   for (const bool is_first : {true, false}) {
-    const auto told = ExchangeViaStore(store, "id", is_first, {})(is_first ? "text" : "", In(kLong));
+    const auto told = ExchangeViaStore(store, "id", is_first, {})(is_first ? "text" : "", In(kLongTimeout));
     EXPECT_EQ(told.error(), NoStore::Why());
   }
 }

@@ -58,7 +58,7 @@ class ShmDirectCopy : public testing::TestWithParam<int> {};
 TEST_P(ShmDirectCopy, TakesTwoStepsHoweverLargeAndInWhateverPieces) {
   for (const std::size_t bytes : {std::size_t{1}, std::size_t{5000}, std::size_t{1300000}}) {
     for (const int pieces : {1, 2, 60}) {
-      ShmGroup group(GetParam(), 4 * kCopyWindow, kLong, 1);
+      ShmGroup group(GetParam(), 4 * kCopyWindow, kLongTimeout, 1);
       group.RunOk([&](int rank, ShmBackend& backend) {
         Exchange exchange(rank, group.size(), bytes, pieces);
         CollectiveCall call = exchange.Call();
@@ -72,7 +72,7 @@ TEST_P(ShmDirectCopy, TakesTwoStepsHoweverLargeAndInWhateverPieces) {
 }
 
 TEST_P(ShmDirectCopy, LeavesToTheWindowsWhatLiesInTooManyPieces) {
-  ShmGroup group(GetParam(), kCopyWindow, kLong, 1);
+  ShmGroup group(GetParam(), kCopyWindow, kLongTimeout, 1);
   for (const int pieces : {1000, 1}) {  // it may be direct again after that
     const std::uint64_t before = StepsOf(group);
     group.RunOk([&](int rank, ShmBackend& backend) {
@@ -91,7 +91,7 @@ TEST_P(ShmDirectCopy, LeavesToTheWindowsWhatLiesInTooManyPieces) {
 }
 
 TEST_P(ShmDirectCopy, GathersUnevenParts) {
-  ShmGroup group(GetParam(), kCopyWindow, kLong, 1000);
+  ShmGroup group(GetParam(), kCopyWindow, kLongTimeout, 1000);
   const auto length = [](int rank) { return static_cast<std::size_t>(rank % 2 * 70000 + rank); };
   group.RunOk([&](int rank, ShmBackend& backend) {
     Pieces in(Sent(length(rank), rank, 0), 5, 1, 3);
@@ -189,7 +189,7 @@ TEST(CopyNonTemporal, CopiesWhateverTheAlignment) {
 
 TEST(CopyNonTemporal, IsHowLargeResultsAreWritten) {
   constexpr std::size_t kLarge = kNonTemporalMinBytes / 2 + 12345;
-  ShmGroup group(2, 1u << 20, kLong, /*direct_copy_bytes=*/std::uint64_t{1} << 40);
+  ShmGroup group(2, 1u << 20, kLongTimeout, /*direct_copy_bytes=*/std::uint64_t{1} << 40);
   group.RunOk([&](int rank, ShmBackend& backend) {
     Exchange exchange(rank, 2, kLarge, 3);
     CollectiveCall call = exchange.Call();

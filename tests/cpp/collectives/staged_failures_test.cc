@@ -21,7 +21,7 @@ class OneRank {
 
   static StagingOptions Patient() {
     StagingOptions options;
-    options.timeout = kLong;
+    options.timeout = kLongTimeout;
     return options;
   }
 
@@ -42,7 +42,7 @@ class OneRank {
   void AwaitStream() {
     const DeviceEvent end = device_->CreateEvent(0).value();
     EXPECT_TRUE(device_->Record(end, stream()).ok());
-    EXPECT_TRUE(device_->Await(end, std::chrono::steady_clock::now() + kLong).ok());
+    EXPECT_TRUE(device_->Await(end, std::chrono::steady_clock::now() + kLongTimeout).ok());
     device_->Destroy(end);
   }
 
@@ -87,7 +87,7 @@ TEST(StagedOrder, ReadsWhatTheStreamWritesBefore) {
                       ByteStream({std::span(output)}));
     return rank.Execute(call);
   });
-  EXPECT_TRUE(waits.try_acquire_for(kLong)) << "nobody waits for the stream";
+  EXPECT_TRUE(waits.try_acquire_for(kLongTimeout)) << "nobody waits for the stream";
   rank.device().Release(rank.stream());
   EXPECT_TRUE(executed.get().ok());
   rank.AwaitStream();

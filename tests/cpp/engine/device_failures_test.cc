@@ -43,7 +43,7 @@ class DeviceFailures : public ::testing::Test {
  protected:
   ~DeviceFailures() override {
     FakeNccl().faults.Clear();
-    EXPECT_TRUE(Comes([] { return FakeNccl().communicators == 0; }));
+    EXPECT_TRUE(Eventually([] { return FakeNccl().communicators == 0; }));
   }
 };
 
@@ -105,7 +105,7 @@ TEST_F(DeviceFailures, WhatFailsInProgramOrderEndsTheSetForAll) {
         RunUntilFailure(self), StatusCode::kPeerFailed,
         {"NCCL, rank 1 (cuda:1) of 'process set 0 in program order', ranks 0-2", "system error"});
     const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok()) << "the stream was released";
+    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok()) << "the stream was released";
   });
 }
 
@@ -127,7 +127,7 @@ TEST_F(DeviceFailures, SoDoesWhatFailsWhenAGraphIsReplayed) {
     job.device().Replay(*graph, stream.get());
     ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
     const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok());
+    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok());
     graph->reset();
   });
 }
@@ -171,7 +171,7 @@ TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
     ProgramStream stream(job.device(), self);
     ASSERT_TRUE(SumInOrder(member, group[0], stream.get()).ok());
     const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLong)).ok());
+    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok());
     EXPECT_GT(FakeNccl().communicators, 0);
     EXPECT_GT(FakeNccl().allocations, 0);
     self.RemoveSet(id);

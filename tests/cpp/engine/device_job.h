@@ -87,7 +87,7 @@ class ProgramStream {
 
 // Operations on the CPU until one fails, as all do once the set has ended.
 inline Status RunUntilFailure(RankContext& self) {
-  const TimePoint deadline = In(kLong);
+  const TimePoint deadline = In(kLongTimeout);
   while (SteadyClock::Instance().Now() < deadline) {
     std::vector<float> values(10, 1.0f);
     if (Status status = self.Wait(self.Allreduce("cpu", values)); !status.ok()) return status;

@@ -167,10 +167,10 @@ void Stranger::Replay() {
 void Stranger::AnnounceGigabytes() {
   constexpr std::string_view kLittle("\0\0\0\x40", 4);
   constexpr std::string_view kBig("\x40\0\0\0", 4);
-  constexpr std::string_view kLong("\0\0\0\x40\0\0\0\0", 8);
+  constexpr std::string_view kLongTimeout("\0\0\0\x40\0\0\0\0", 8);
   constexpr std::string_view kTlsRecord("\x16\x03\x03\xff\xff", 5);
   const Bytes rest(1024, std::byte{1});
-  for (const std::string_view length : {kLittle, kBig, kLong, kTlsRecord}) {
+  for (const std::string_view length : {kLittle, kBig, kLongTimeout, kTlsRecord}) {
     const Bytes words = Joined(BytesOf(length), rest);
     EXPECT_EQ(Say(words, After::kLeave), 0u);
     for (const Bytes& stream : recorded_) {

@@ -16,8 +16,8 @@ namespace hora {
 
 // Until `ready`, which somebody else makes so.
 template <class Ready>
-bool Comes(const Ready& ready) {
-  const TimePoint deadline = In(kLong);
+bool Eventually(const Ready& ready) {
+  const TimePoint deadline = In(kLongTimeout);
   while (!ready()) {
     if (SteadyClock::Instance().Now() > deadline) return false;
     std::this_thread::yield();

@@ -8,7 +8,7 @@
 namespace hora {
 
 // More than anything takes on a busy machine, also with sanitizers.
-inline constexpr Duration kLong = std::chrono::seconds(60);
+inline constexpr Duration kLongTimeout = std::chrono::seconds(60);
 
 inline TimePoint In(Duration duration) { return SteadyClock::Instance().Now() + duration; }
 
