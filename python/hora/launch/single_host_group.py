@@ -23,7 +23,7 @@ from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.worker_group import CrewEvents, Rank
 from hora.membership.launcher_protocol import (
-    MeetingPoint,
+    RendezvousEndpoint,
     Message,
     RetryRendezvous,
     new_job_id,
@@ -98,7 +98,7 @@ class OneHostCrew(LocalRanks):
         if problem:
             self._events.cannot_start([problem])
 
-    def _alone(self) -> tuple[Surroundings, MeetingPoint]:
+    def _alone(self) -> tuple[Surroundings, RendezvousEndpoint]:
         spec = self._spec
         port = reserve_port()
         self._held.append(port)
@@ -106,18 +106,18 @@ class OneHostCrew(LocalRanks):
         around = Surroundings(spec.placement, 0, "localhost", address, number, horovod=spec.horovod)
         return around, self._open(spec.size, spec.job_id, 1)
 
-    def _open(self, size: int, job_id: str, generation: int) -> MeetingPoint:
+    def _open(self, size: int, job_id: str, generation: int) -> RendezvousEndpoint:
         """Makes the place where a generation meets. Raises HoraError or OSError."""
         settings = self._spec.settings
         if size == 1 or not needs_store({**os.environ, **settings}):
-            return MeetingPoint.on_this_host(size, job_id, generation=generation)
+            return RendezvousEndpoint.on_this_host(size, job_id, generation=generation)
         if self._store:
             self._store.close()
         key = new_job_key()
         self._store = host_store(LOOPBACK, 0, job_id, key, settings)
-        return MeetingPoint(job_id, key, store=self._store.address, generation=generation)
+        return RendezvousEndpoint(job_id, key, store=self._store.address, generation=generation)
 
-    def _join_nodes(self, node: OneOfSeveralNodes) -> tuple[Surroundings, MeetingPoint]:
+    def _join_nodes(self, node: OneOfSeveralNodes) -> tuple[Surroundings, RendezvousEndpoint]:
         """Node 0 hosts the store; the ranks' own MASTER_PORT is the next one."""
         spec = self._spec
         secret = read_secret(node.secret_file)
@@ -135,7 +135,7 @@ class OneHostCrew(LocalRanks):
             node.master_port + 1, horovod=spec.horovod,
         )  # fmt: skip
         interfaces = interfaces_of(environ)
-        point = MeetingPoint(secret.job_id, secret.key, store=address, interfaces=interfaces)
+        point = RendezvousEndpoint(secret.job_id, secret.key, store=address, interfaces=interfaces)
         return around, point
 
     # --- the next group --------------------------------------------------------------------------

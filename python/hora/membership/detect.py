@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from hora.errors import HoraError, PeerFailedError, UsageError
-from hora.membership.launcher_protocol import DOCUMENT_VERSION, is_job_id
+from hora.membership.launcher_protocol import PROTOCOL_VERSION, is_job_id
 from hora.membership.launchers import cluster_task as called
 from hora.membership.launchers import horarun, mpi, slurm, torchrun
 from hora.membership.rendezvous.file_store import FOLDER, NoticeFiles
@@ -43,7 +43,7 @@ from hora.membership.topology import (
 )
 
 __all__ = [
-    "DOCUMENT_VERSION", "MAX_SIZE", "Bootstrap", "cannot_join", "detect", "have_met",
+    "PROTOCOL_VERSION", "MAX_SIZE", "Bootstrap", "cannot_join", "detect", "have_met",
     "open_listener", "problem_of_another",
 ]  # fmt: skip
 

@@ -19,13 +19,13 @@ from typing import Any
 from hora.errors import ErrorReason
 from hora.membership.topology import MAX_SIZE, Bootstrap, Place, keep_key, open_listener
 
-DOCUMENT_VERSION = 4
+PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
 ENDED_EARLY = "before all ranks had met"
 
 
 @dataclass(frozen=True)
-class MeetingPoint:
+class RendezvousEndpoint:
     """The rendezvous address of one generation, and the key that authenticates its ranks.
 
     On one host, rank 0 accepts its peers on ``listener``, which the launcher owns until it has sent
@@ -45,13 +45,13 @@ class MeetingPoint:
     @classmethod
     def on_this_host(
         cls, size: int, job_id: str = "", key: str = "", generation: int = 1
-    ) -> MeetingPoint:
+    ) -> RendezvousEndpoint:
         """Opens the listening socket. Generates the job id and the key unless they are given."""
         job_id, key = job_id or new_job_id(), key or new_job_key()
         return cls(job_id, key, *open_listener(size), generation=generation)
 
     @classmethod
-    def at_the_door(cls) -> MeetingPoint:
+    def at_the_door(cls) -> RendezvousEndpoint:
         """Returns generation 0, which makes a late process ask to join the next generation."""
         return cls(new_job_id(), new_job_key(), generation=0)
 
@@ -59,7 +59,7 @@ class MeetingPoint:
         """Returns a context manager that closes the launcher's copy of the listening socket."""
         return self.listener or nullcontext()
 
-    def seen_from(self, place: Place) -> Bootstrap:
+    def bootstrap_for(self, place: Place) -> Bootstrap:
         """Returns the bootstrap information for one rank."""
         numbers = asdict(place)
         del numbers["host"]
@@ -241,7 +241,7 @@ def decode(packet: bytes, listen_fd: int | None = None) -> Message:
         message: Message = cls(**values)
         if all(_VALIDATORS[one.type](getattr(message, one.name)) for one in fields(message)):
             return message
-    raise ValueError(f"invalid launcher message (expected protocol version {DOCUMENT_VERSION})")
+    raise ValueError(f"invalid launcher message (expected protocol version {PROTOCOL_VERSION})")
 
 
 def send_message(channel: socket.socket, message: Message) -> None:
@@ -257,7 +257,7 @@ def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
     bootstrap = message.bootstrap
     values = {one.name: getattr(bootstrap, one.name) for one in fields(bootstrap)}
     del values["launcher"], values["listen_fd"]
-    return {**values, "version": DOCUMENT_VERSION, "key": bootstrap.key.hex()}
+    return {**values, "version": PROTOCOL_VERSION, "key": bootstrap.key.hex()}
 
 
 def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap:
@@ -271,7 +271,7 @@ def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap
     )
     strings = (bootstrap.rendezvous, bootstrap.job_id, bootstrap.store, *bootstrap.interfaces)
     if not (
-        version == DOCUMENT_VERSION
+        version == PROTOCOL_VERSION
         and all(type(r) is int and type(n) is int and 0 <= r < n <= MAX_SIZE for r, n in pairs)
         and all(isinstance(string, str) for string in strings)
         and type(bootstrap.generation) is int

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from hora.errors import HoraError, UsageError, why_no_core
 
 if TYPE_CHECKING:
-    from hora.membership.launcher_protocol import MeetingPoint
+    from hora.membership.launcher_protocol import RendezvousEndpoint
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
 LOOPBACK = "127.0.0.1"
@@ -56,7 +56,7 @@ def host_store(
     return StoreHost(endpoint(resolve(address), port), job_id, key)
 
 
-def tell_ranks(point: MeetingPoint, settings: Mapping[str, str], rank: int, problem: str) -> None:
+def tell_ranks(point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, problem: str) -> None:
     """Says to all ranks that wait to meet why ``rank`` will not come; nothing once all have.
 
     Blocks for a second or two; tells nobody where nobody listens. The core reads this process's

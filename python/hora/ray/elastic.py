@@ -29,7 +29,7 @@ from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
     MESSAGE_LIMIT_BYTES,
-    MeetingPoint,
+    RendezvousEndpoint,
     new_job_id,
     new_job_key,
 )
@@ -57,7 +57,7 @@ class _Member:
         """Makes the socket of the next call; returns the node's address."""
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._fd = theirs.detach()  # whoever joins the group owns it
-        self.meet(MeetingPoint.at_the_door(), Placement((1,)).place(0))
+        self.meet(RendezvousEndpoint.at_the_door(), Placement((1,)).place(0))
         return str(ray.util.get_node_ip_address())
 
     def call(self, call: Call, number: int) -> Any:
@@ -80,9 +80,9 @@ class _Member:
         """Answers the rank, or has news for it."""
         protocol.send_message(self._channel, words)
 
-    def meet(self, point: MeetingPoint, place: Place) -> None:
+    def meet(self, point: RendezvousEndpoint, place: Place) -> None:
         """Tells the rank where its next group meets."""
-        self.tell(protocol.Assignment(point.seen_from(place)))
+        self.tell(protocol.Assignment(point.bootstrap_for(place)))
 
     def host_store(self, job_id: str, key: str) -> str:
         """Opens the place where a group meets; returns its address."""
@@ -295,7 +295,7 @@ class ElasticWorkers:
                 break
         else:
             return
-        point = MeetingPoint(job_id, key, store=store, generation=generation.number)
+        point = RendezvousEndpoint(job_id, key, store=store, generation=generation.number)
         self._notice = PeerNotice(point, generation.size, os.environ)
         for worker in members:
             worker.place = places[worker.rank]

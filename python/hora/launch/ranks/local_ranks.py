@@ -25,7 +25,7 @@ from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
     ENDED_EARLY,
     MESSAGE_LIMIT_BYTES,
-    MeetingPoint,
+    RendezvousEndpoint,
 )
 from hora.membership.store import tell_ranks
 from hora.membership.topology import Place, Placement
@@ -53,7 +53,7 @@ class LocalRanks:
         self.ranks: list[RankProcess] = []
         self._selector = selector
         self._hear = hear
-        self._start: Callable[[int, MeetingPoint], RankProcess] | None = None
+        self._start: Callable[[int, RendezvousEndpoint], RankProcess] | None = None
         self._env: Mapping[str, str] = {}
         # Of elastic jobs:
         self._memory = memory
@@ -69,7 +69,7 @@ class LocalRanks:
         host: int,
         command: Sequence[str],
         env: Mapping[str, str],
-        point: MeetingPoint,
+        point: RendezvousEndpoint,
         *,
         input_rank: int | None,
         started: Callable[[RankProcess], None],
@@ -79,7 +79,7 @@ class LocalRanks:
         ranks = placement.ranks_of(host)
         self._env = env
 
-        def start(rank: int, point: MeetingPoint) -> RankProcess:
+        def start(rank: int, point: RendezvousEndpoint) -> RankProcess:
             place = placement.place(rank)
             own_env = {**env, **gpus[place.local_rank]}
             own_env |= as_task_of_slurm(env, place) if are_slurm_tasks else {}
@@ -124,12 +124,12 @@ class LocalRanks:
         It meets the others when they form their next group.
         """
         assert self._start
-        process = self._start(rank, MeetingPoint.at_the_door())
+        process = self._start(rank, RendezvousEndpoint.at_the_door())
         self.ranks = [process if one.rank == rank else one for one in self.ranks]
         self._children_left = True
         self._started(process)
 
-    def tell(self, places: Mapping[int, Place], point: MeetingPoint) -> None:
+    def tell(self, places: Mapping[int, Place], point: RendezvousEndpoint) -> None:
         """Says to ranks, by the number with which they started, where the next group meets."""
         with point.closing():
             for process in self.ranks:
@@ -138,7 +138,7 @@ class LocalRanks:
                     process.is_member = True
                     with contextlib.suppress(OSError):  # it has ended meanwhile
                         protocol.send_message(
-                            process.channel, protocol.Assignment(point.seen_from(process.place))
+                            process.channel, protocol.Assignment(point.bootstrap_for(process.place))
                         )
         size = max((place.size for place in places.values()), default=1)
         if self._notice:
@@ -280,7 +280,7 @@ class PeerNotice:
     more, and has come before.
     """
 
-    def __init__(self, point: MeetingPoint, size: int, environ: Mapping[str, str]) -> None:
+    def __init__(self, point: RendezvousEndpoint, size: int, environ: Mapping[str, str]) -> None:
         self._point = point
         self._size = size
         self._environ = environ

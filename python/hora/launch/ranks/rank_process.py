@@ -12,7 +12,7 @@ from functools import partial
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.exit_report import LastWords
 from hora.launch.ranks.process_tree import die_with_parent
-from hora.membership.launcher_protocol import Assignment, MeetingPoint, send_message
+from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, send_message
 from hora.membership.topology import Place
 
 
@@ -72,7 +72,7 @@ class RankProcess:
         place: Place,
         command: Sequence[str],
         job_env: Mapping[str, str],
-        point: MeetingPoint,
+        point: RendezvousEndpoint,
         *,
         reads_input: bool,
         memory: Sequence[int] = (),
@@ -85,7 +85,7 @@ class RankProcess:
         channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             channel.setblocking(False)
-            send_message(channel, Assignment(point.seen_from(place)))
+            send_message(channel, Assignment(point.bootstrap_for(place)))
             env = rank_environment(job_env, place, theirs.fileno(), memory)
             fds = [theirs.fileno(), *memory]
             process = open_process(command, env, fds, reads_input=reads_input)

@@ -18,7 +18,7 @@ from pathlib import Path
 from hora.config.env_vars import value_of
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, open_process
-from hora.membership.launcher_protocol import Assignment, MeetingPoint, PreloadModules, send_message
+from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, PreloadModules, send_message
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.topology import Place
 
@@ -51,7 +51,7 @@ class Spares:
         self,
         place: Place,
         env: Mapping[str, str],
-        point: MeetingPoint,
+        point: RendezvousEndpoint,
         *,
         reads_input: bool,
         memory: Sequence[int],
@@ -97,7 +97,7 @@ class Spare:
         self,
         place: Place,
         env: Mapping[str, str],
-        point: MeetingPoint,
+        point: RendezvousEndpoint,
         *,
         reads_input: bool,
         memory: Sequence[int],
@@ -110,7 +110,7 @@ class Spare:
         names = [name for name in {**self._env, **env} if self._env.get(name) != env.get(name)]
         changes = json.dumps({name: env.get(name) for name in names}).encode()
         socket.send_fds(self._channel, [changes], [*memory, *[0] * reads_input])
-        send_message(self._channel, Assignment(point.seen_from(place)))
+        send_message(self._channel, Assignment(point.bootstrap_for(place)))
         return RankProcess(place, self._process, self._channel, is_member=False)
 
     def end(self) -> None:

@@ -42,7 +42,7 @@ from hora.launch.remote.host_checks import Findings, check_host, host_identity
 from hora.launch.supervisor.supervisor import guarded
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.launcher_protocol import MeetingPoint
+from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import keep_secret
 from hora.membership.topology import Placement
@@ -259,7 +259,7 @@ class Agent:
         if self._keeper:
             self._keeper.start(self._found.server_addresses, env)
         if told["is_late"]:
-            point = MeetingPoint.at_the_door()
+            point = RendezvousEndpoint.at_the_door()
         else:
             point = self._meeting_point(told, placement.size, 1)
         command = check["command"]
@@ -280,13 +280,13 @@ class Agent:
             point = self._meeting_point(told, generation.size, generation.number)
             self._ranks.tell(generation.places(self._index), point)
 
-    def _meeting_point(self, told: Mapping[str, Any], size: int, generation: int) -> MeetingPoint:
+    def _meeting_point(self, told: Mapping[str, Any], size: int, generation: int) -> RendezvousEndpoint:
         """Where a generation meets: always at the same store, with another key."""
         job_id, key, store = told["job_id"], told["key"], self._check["store"]
         if not store:
-            return MeetingPoint.on_this_host(size, job_id, key, generation)
+            return RendezvousEndpoint.on_this_host(size, job_id, key, generation)
         interfaces = tuple(self._check["interfaces"])
-        return MeetingPoint(job_id, key, store=store, interfaces=interfaces, generation=generation)
+        return RendezvousEndpoint(job_id, key, store=store, interfaces=interfaces, generation=generation)
 
     def _started(self, process: RankProcess) -> None:
         self._pipes.end(process.rank)  # of another one in its place

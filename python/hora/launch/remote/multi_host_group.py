@@ -32,7 +32,7 @@ from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import starting_words
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.launcher_protocol import ENDED_EARLY, MeetingPoint
+from hora.membership.launcher_protocol import ENDED_EARLY, RendezvousEndpoint
 
 _ENDING_LIMIT_S = 5.0  # between telling agents to kill their ranks and cutting the connections
 _NOBODY_LEFT = (
@@ -348,7 +348,7 @@ class HostsCrew:
         for agent in self._agents:
             agent.send("generation", number=generation.number, hosts=generation.hosts, **secret)
         store = self._preflight.meeting_point
-        point = MeetingPoint(secret["job_id"], secret["key"], store=store)
+        point = RendezvousEndpoint(secret["job_id"], secret["key"], store=store)
         if self._notice:
             self._notice.withdraw()
         self._notice = PeerNotice(point, generation.size, self._spec.settings)

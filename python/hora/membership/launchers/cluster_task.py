@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.errors import UsageError
-from hora.membership.launcher_protocol import MeetingPoint
+from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import interfaces_of
@@ -41,5 +41,5 @@ def from_caller(environ: Mapping[str, str]) -> Bootstrap:
         return alone(_LAUNCHER)
     secret = read_secret(Path(environ[SECRET_FILE]))
     interfaces = interfaces_of(environ)
-    found = MeetingPoint(secret.job_id, "", store=store, interfaces=interfaces).seen_from(place)
+    found = RendezvousEndpoint(secret.job_id, "", store=store, interfaces=interfaces).bootstrap_for(place)
     return replace(found, key=keep_key(bytes.fromhex(secret.key)), launcher=_LAUNCHER)

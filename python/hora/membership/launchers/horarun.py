@@ -240,7 +240,7 @@ class Launcher:
 
 def _protocol_mismatch() -> UsageError:
     return UsageError(
-        f"invalid message from horarun (expected protocol version {protocol.DOCUMENT_VERSION}). "
+        f"invalid message from horarun (expected protocol version {protocol.PROTOCOL_VERSION}). "
         "Install the same version of hora for horarun and for the ranks"
     )
 
