@@ -132,7 +132,7 @@ void ProcessSet::FinishWork(TimePoint deadline, const std::function<bool()>& tak
 // To go on without that thread would be a race for the memory that it works on.
 Status ProcessSet::ReportStuckThread(const Status& gone) {
   Fail(gone);
-  queue_.Refuse(gone);
+  queue_.RejectNew(gone);
   const Status stuck = InProcessSet(
       options_.id,
       Error(StatusCode::kStalled,

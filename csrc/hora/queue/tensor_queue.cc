@@ -97,7 +97,7 @@ void TensorQueue::Remove(std::span<TensorEntry* const> entries,
   pending_count_.store(entries_.size());
 }
 
-void TensorQueue::Refuse(Status status) {
+void TensorQueue::RejectNew(Status status) {
   const std::lock_guard lock(mutex_);
   if (closed_.ok()) closed_ = std::move(status);
 }
