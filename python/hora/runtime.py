@@ -37,7 +37,7 @@ from hora.process_sets import (
     unregister_all_process_sets,
     unregistered,
 )
-from hora.worker_topology import forget_place, has_place, is_worker, own_place, remember_place
+from hora.worker_topology import clear_topology, has_place, is_worker, own_place, publish_topology
 
 __all__ = [
     "cross_rank",
@@ -124,7 +124,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         if _is_without_a_rank(error, place.generation):
             raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
         raise
-    remember_place(numbers)
+    publish_topology(numbers)
     bootstrap.have_met()
     if place.rank == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # which has said it
         for remark in misspelt(os.environ):
@@ -174,7 +174,7 @@ def _check_comm(comm: Iterable[int] | Any, size: int) -> None:
 
 
 def _leave_group() -> None:
-    forget_place()
+    clear_topology()
     if _core.is_initialized():
         reset_sequence_counters()
         bootstrap.have_left()

@@ -23,7 +23,7 @@ from hora.errors import HoraError
 from hora.membership.launchers import horarun
 from hora.membership.rendezvous.local_error_store import ancestors
 
-__all__ = ["forget_place", "has_place", "is_worker", "own_place", "remember_place"]
+__all__ = ["clear_topology", "has_place", "is_worker", "own_place", "publish_topology"]
 
 _NAME = "hora-place"
 _CLOSE_ON_EXEC = 1
@@ -36,7 +36,7 @@ _memory: mmap.mmap | None = None
 _known: _core.Topology | None = None  # what was there last, while the rank was in a group
 
 
-def remember_place(numbers: tuple[int, ...]) -> None:
+def publish_topology(numbers: tuple[int, ...]) -> None:
     """This process has joined a group; ``numbers`` are those of its topology, for workers."""
     global _known, _memory, _writer  # noqa: PLW0603
     if _memory is None or _writer != os.getpid():
@@ -45,7 +45,7 @@ def remember_place(numbers: tuple[int, ...]) -> None:
     _known = _core.Topology(*numbers)
 
 
-def forget_place() -> None:
+def clear_topology() -> None:
     """It has left the group. Does nothing in a worker."""
     global _known  # noqa: PLW0603
     if _memory is not None and _writer == os.getpid():

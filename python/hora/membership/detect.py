@@ -32,7 +32,7 @@ from hora.membership.rendezvous.file_store import FOLDER, NoticeFiles
 from hora.membership.rendezvous.local_error_store import LocalNotices
 from hora.membership.rendezvous.rendezvous import Kept, find_host, meet
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.spare_preload import early_imports
+from hora.membership.spare_preload import preloadable_modules
 from hora.membership.topology import (
     MAX_SIZE,
     Bootstrap,
@@ -203,7 +203,7 @@ def refuse_broken_group() -> None:
 
 def can_be_replaced() -> None:
     """Tells horarun that another process can go on in the place of this one."""
-    modules = early_imports() if is_elastic() else None
+    modules = preloadable_modules() if is_elastic() else None
     if modules is None:
         return
     with contextlib.suppress(HoraError):  # it has ended, and soon ends this process

@@ -13,7 +13,7 @@ _SLOW = ("torch", "torch._dynamo", "hora.torch")
 _READ_ONCE = ("OMP_", "GOMP_", "MKL_", "OPENBLAS_", "PYTORCH_", "TORCH_")
 
 
-def early_imports() -> str | None:
+def preloadable_modules() -> str | None:
     """What the other one may import while it waits; None if it cannot wait.
 
     It cannot where Python does not look for a ``sitecustomize``, and must not where the script has
