@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <charconv>
 #include <cstdlib>
-#include <initializer_list>
 #include <string_view>
 #include <utility>
 
@@ -12,74 +11,62 @@
 namespace hora {
 namespace {
 
-// Collects the first error, so that From() reads as a list of settings.
-class Reader {
+// Parses variables and remembers the first error. An unset variable leaves `into` unchanged.
+class EnvReader {
  public:
-  explicit Reader(const Config::Lookup& lookup) : lookup_(lookup) {}
-
-  // 0: never.
-  template <class Time>
-  void SecondsOrNever(const char* name, Time& into, double low, double high) {
-    if (lookup_(name) == "0") {
-      into = kNever;
-    } else {
-      Seconds(name, into, low, high, " (0: never)");
-    }
-  }
-
-  template <class Time>
-  void Seconds(const char* name, Time& into, double low, double high, const char* or_else = "") {
-    const auto store = [&](double seconds) {
-      into = std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-    };
-    Number<double>(name, "a number of seconds", low, high, store, or_else);
-  }
+  explicit EnvReader(const Config::Lookup& lookup) : lookup_(lookup) {}
 
   template <class Int>
-  void Integer(const char* name, Int& into, long long low, long long high) {
-    Number<long long>(name, "an integer", low, high,
-                      [&](long long value) { into = static_cast<Int>(value); });
+  void Read(const env::IntegerSpec& spec, Int& into) {
+    if (const auto value = ReadNumber(spec, "an integer", "")) into = static_cast<Int>(*value);
   }
 
-  void Word(const char* name, std::string& into, std::initializer_list<const char*> allowed) {
-    const auto text = lookup_(name);
+  template <class Time>
+  void Read(const env::SecondsSpec& spec, Time& into) {
+    const char* const note = spec.zero_is_never ? " (0: never)" : "";
+    if (spec.zero_is_never && lookup_(spec.name) == "0") {
+      into = kNever;
+    } else if (const auto seconds = ReadNumber(spec, "a number of seconds", note)) {
+      into = std::chrono::duration_cast<Duration>(std::chrono::duration<double>(*seconds));
+    }
+  }
+
+  void Read(const env::ChoiceSpec& spec, std::string& into) {
+    const auto text = lookup_(spec.name);
     if (!text) return;
-    if (std::find(allowed.begin(), allowed.end(), *text) != allowed.end()) {
+    if (std::ranges::find(spec.choices, *text) != spec.choices.end()) {
       into = *text;
     } else {
-      Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not one of {}", name, *text,
-                   StrJoin(allowed)));
+      Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not one of {}", spec.name, *text,
+                   StrJoin(spec.choices)));
     }
   }
 
-  void Level(const char* name, LogLevel& into) {
-    const auto text = lookup_(name);
-    if (!text) return;
-    if (const auto level = ParseLogLevel(*text)) {
-      into = *level;
-    } else {
-      Reject(Error(StatusCode::kInvalidArgument,
-                   "{}='{}' is not one of trace, debug, info, warning, error, off", name, *text));
-    }
+  void Read(const env::ChoiceSpec& spec, LogLevel& into) {
+    std::string name;
+    Read(spec, name);
+    into = ParseLogLevel(name).value_or(into);
+  }
+
+  void Read(const env::TextSpec& spec, std::string& into) {
+    into = lookup_(spec.name).value_or(into);
   }
 
   const Status& status() const { return status_; }
 
  private:
-  template <class Value, class Store>
-  void Number(const char* name, std::string_view kind, Value low, Value high, Store store,
-              const char* or_else = "") {
-    const auto text = lookup_(name);
-    if (!text) return;
+  template <class Spec, class Value = decltype(Spec::low)>
+  std::optional<Value> ReadNumber(const Spec& spec, std::string_view kind, const char* note) {
+    const auto text = lookup_(spec.name);
+    if (!text) return std::nullopt;
     Value value{};
     const char* end = text->data() + text->size();
     const auto [stop, error] = std::from_chars(text->data(), end, value);
-    if (error != std::errc{} || stop != end || !(value >= low && value <= high)) {
-      Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not {} between {} and {}{}", name,
-                   *text, kind, low, high, or_else));
-      return;
-    }
-    store(value);
+    if (error == std::errc{} && stop == end && value >= spec.low && value <= spec.high)
+      return value;
+    Reject(Error(StatusCode::kInvalidArgument, "{}='{}' is not {} between {} and {}{}", spec.name,
+                 *text, kind, spec.low, spec.high, note));
+    return std::nullopt;
   }
 
   void Reject(Status status) {
@@ -94,44 +81,39 @@ class Reader {
 
 Result<Config> Config::From(const Lookup& lookup) {
   Config config;
-  Reader read(lookup);
-  read.SecondsOrNever("HORA_STALL_WARNING_SECONDS", config.stall_warning, 0.01, 86400);
-  read.SecondsOrNever("HORA_STALL_ABORT_SECONDS", config.stall_abort, 0.01, 604800);
-  read.Seconds("HORA_START_TIMEOUT_SECONDS", config.start_timeout, 0.01, 86400);
-  read.Integer("HORA_FUSION_THRESHOLD_BYTES", config.data_plane.fusion_threshold_bytes, 0,
-               1LL << 40);
-  read.Integer("HORA_WINDOW_BYTES", config.data_plane.window_bytes, 4096, 64LL << 20);
-  read.Integer("HORA_CHUNK_BYTES", config.data_plane.chunk_bytes, 0, 64LL << 20);
-  read.Integer("HORA_SMALL_ALLREDUCE_BYTES", config.data_plane.small_allreduce_bytes, 0,
-               64LL << 20);
-  read.Integer("HORA_URGENT_BYTES", config.data_plane.urgent_bytes, 0, 1LL << 40);
-  read.Integer("HORA_RESULT_MEMORY_BYTES", config.data_plane.result_memory_bytes, 0, 1LL << 40);
-  read.Integer("HORA_JOIN_DIVIDES_BY_SIZE", config.join_divides_by_size, 0, 1);
-  read.Integer("HORA_AUTOTUNE", config.autotune.enabled, 0, 1);
-  read.Integer("HORA_AUTOTUNE_WARMUP_SAMPLES", config.autotune.warmup_samples, 0, 1000000);
-  read.Integer("HORA_AUTOTUNE_STEPS_PER_SAMPLE", config.autotune.steps_per_sample, 1, 1000000);
-  read.Integer("HORA_AUTOTUNE_MAX_SAMPLES", config.autotune.max_samples, 1, 1000000);
-  if (const auto path = lookup("HORA_AUTOTUNE_LOG")) config.autotune.log = *path;
-  read.Integer("HORA_CACHE_CAPACITY", config.cache_capacity, 0, 1LL << 20);
-  read.Integer("HORA_TREE_FAN_OUT", config.tree_fan_out, 2, 1024);
-  NetworkConfig& network = config.network;
-  read.Word("HORA_BACKEND", network.backend,
-            {"tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"});
-  read.Word("HORA_CONTROL_PLANE", network.control_plane, {"tls", "mac"});
-  read.Word("HORA_DATA_PLANE", network.data_plane, {"tls", "auth"});
-  if (const auto path = lookup("HORA_PLUGIN_DIRECTORY")) network.plugin_directory = *path;
-  read.Seconds("HORA_HEARTBEAT_SECONDS", network.heartbeat, 0.2, 3600);
-  DeviceConfig& device = config.device;
-  read.Word("HORA_GPU_BACKEND", device.backend, {"auto", "nccl", "staged"});
-  if (const auto path = lookup("HORA_NCCL_LIBRARY")) device.nccl_library = *path;
-  read.Integer("HORA_NCCL_ALONE", device.nccl_alone, 0, 1);
-  read.Integer("HORA_PINNED_MEMORY_BYTES", device.pinned_bytes, 0, 1LL << 40);
-  read.Level("HORA_LOG_LEVEL", config.log_level);
-  if (!read.status().ok()) return Fail(read.status());
-  if (config.data_plane.window_bytes % 4096 != 0) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "HORA_WINDOW_BYTES='{}' is not a multiple of 4096",
-                      config.data_plane.window_bytes));
+  EnvReader reader(lookup);
+  reader.Read(env::kStallWarningSeconds, config.stall_warning);
+  reader.Read(env::kStallAbortSeconds, config.stall_abort);
+  reader.Read(env::kStartTimeoutSeconds, config.start_timeout);
+  reader.Read(env::kFusionThresholdBytes, config.data_plane.fusion_threshold_bytes);
+  reader.Read(env::kWindowBytes, config.data_plane.window_bytes);
+  reader.Read(env::kChunkBytes, config.data_plane.chunk_bytes);
+  reader.Read(env::kSmallAllreduceBytes, config.data_plane.small_allreduce_bytes);
+  reader.Read(env::kUrgentBytes, config.data_plane.urgent_bytes);
+  reader.Read(env::kResultMemoryBytes, config.data_plane.result_memory_bytes);
+  reader.Read(env::kJoinDividesBySize, config.join_divides_by_size);
+  reader.Read(env::kAutotune, config.autotune.enabled);
+  reader.Read(env::kAutotuneWarmupSamples, config.autotune.warmup_samples);
+  reader.Read(env::kAutotuneStepsPerSample, config.autotune.steps_per_sample);
+  reader.Read(env::kAutotuneMaxSamples, config.autotune.max_samples);
+  reader.Read(env::kAutotuneLog, config.autotune.log);
+  reader.Read(env::kCacheCapacity, config.cache_capacity);
+  reader.Read(env::kTreeFanOut, config.tree_fan_out);
+  reader.Read(env::kBackend, config.network.backend);
+  reader.Read(env::kControlPlane, config.network.control_plane);
+  reader.Read(env::kDataPlane, config.network.data_plane);
+  reader.Read(env::kPluginDirectory, config.network.plugin_directory);
+  reader.Read(env::kHeartbeatSeconds, config.network.heartbeat);
+  reader.Read(env::kGpuBackend, config.device.backend);
+  reader.Read(env::kNcclLibrary, config.device.nccl_library);
+  reader.Read(env::kNcclAlone, config.device.nccl_alone);
+  reader.Read(env::kPinnedMemoryBytes, config.device.pinned_bytes);
+  reader.Read(env::kLogLevel, config.log_level);
+  if (!reader.status().ok()) return Fail(reader.status());
+  if (config.data_plane.window_bytes % env::kWindowBytes.step != 0) {
+    return Fail(Error(StatusCode::kInvalidArgument, "{}='{}' is not a multiple of {}",
+                      env::kWindowBytes.name, config.data_plane.window_bytes,
+                      env::kWindowBytes.step));
   }
   return config;
 }

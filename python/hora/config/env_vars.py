@@ -1,8 +1,7 @@
-"""Every HORA_* variable that hora reads: what it means, what it may be, what holds without it.
+"""The table of HORA_* environment variables: defaults, valid values and descriptions.
 
-``init`` and ``horarun`` bring values into the form that the engine reads; ``hora check`` judges
-an environment by this table, ``hora env --variables`` prints it, and tools/write_variables.py makes
-docs/variables.md of it.
+``init`` and ``horarun`` normalize values with this table, and ``hora check`` validates them.
+tools/write_variables.py generates docs/variables.md and the C++ engine's env_table.h from it.
 """
 
 from __future__ import annotations
@@ -14,14 +13,9 @@ from typing import NamedTuple
 
 from hora.config.horovod_env_vars import COUNTERPARTS, WITHOUT_COUNTERPART
 from hora.config.parsers import (
-    BACKENDS,
-    LOG_LEVELS,
-    LONGEST_ABORT_S,
-    LONGEST_WARNING_S,
     NEVER_STALLED,
     Reader,
     did_you_mean,
-    log_level,
     modules,
     one_of,
     output_file,
@@ -34,7 +28,7 @@ from hora.config.parsers import (
 from hora.errors import HoraError, UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launcher_protocol import is_job_id
-from hora.membership.launchers.cluster_task import VARIABLE as MEETING
+from hora.membership.launchers.cluster_task import VARIABLE as CLUSTER_TASK
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     FAR_AWAY,
@@ -48,6 +42,7 @@ __all__ = [
     "TOPICS",
     "VARIABLES",
     "Variable",
+    "horovod_parser",
     "instead_of",
     "misspelt",
     "seconds_of",
@@ -59,28 +54,52 @@ __all__ = [
 ]
 
 
-def _any(word: str) -> str:
-    return word
+class IntegerSpec(NamedTuple):
+    """An integer from ``low`` to ``high`` that is a multiple of ``step``."""
+
+    default: int
+    low: int
+    high: int
+    step: int = 1
+
+
+class SecondsSpec(NamedTuple):
+    """A duration from ``low`` to ``high`` seconds. With ``zero_is_never``, 0 means no limit."""
+
+    default: int
+    low: float
+    high: int
+    zero_is_never: bool = False
+
+
+class ChoiceSpec(NamedTuple):
+    """One of ``choices``. An empty default means that the engine chooses."""
+
+    default: str
+    choices: tuple[str, ...]
+
+
+def _any(text: str) -> str:
+    return text
 
 
 class Variable(NamedTuple):
-    """One variable. ``read`` raises ValueError for a value that makes no sense.
-
-    ``look`` does for one whose file, folder or interface is not on this host.
-    """
+    """An environment variable. ``default``, ``values`` and ``meaning`` are shown to users."""
 
     name: str
     default: str
     values: str
     meaning: str
-    read: Reader
-    look: Reader = _any
+    read: Reader  # raises ValueError for an invalid value
+    look: Reader = _any  # raises ValueError if this host lacks the file, folder or interface
+    spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
+    in_engine: bool = False  # the C++ engine reads the variable
 
 
 def settled(environ: Mapping[str, str]) -> dict[str, str]:
-    """What the engine shall read where people have written something else; "" for nothing.
+    """Returns the canonical value of each variable that differs from it, or "" for an empty one.
 
-    A value without sense stays as it is: see ``senseless``.
+    Invalid values are left out; ``senseless`` reports them.
     """
     found = {}
     for name in VARIABLES.keys() & environ.keys():
@@ -95,7 +114,7 @@ def settled(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def settle(environ: MutableMapping[str, str]) -> None:
-    """Puts what is ``settled`` into the environment, without variables that are empty."""
+    """Replaces values in ``environ`` with their canonical form, and removes empty variables."""
     for name, value in settled(environ).items():
         if value:
             environ[name] = value
@@ -104,7 +123,7 @@ def settle(environ: MutableMapping[str, str]) -> None:
 
 
 def senseless(environ: Mapping[str, str]) -> str:
-    """What is wrong with the first variable whose value makes no sense; "" if nothing is."""
+    """Returns the error message for the first invalid variable, or "" if all are valid."""
     for name in sorted(VARIABLES.keys() & environ.keys()):
         try:
             VARIABLES[name].read(environ[name])
@@ -114,12 +133,12 @@ def senseless(environ: Mapping[str, str]) -> str:
 
 
 def seconds_of(name: str, environ: Mapping[str, str]) -> float:
-    """What such a variable says."""
+    """Returns ``value_of`` a duration variable, in seconds."""
     return float(value_of(name, environ))
 
 
 def value_of(name: str, environ: Mapping[str, str]) -> str:
-    """What a variable says; its default for a value without sense, which ranks refuse."""
+    """Returns a variable's value, or its default if unset or invalid (which ``init`` reports)."""
     variable = VARIABLES[name]
     try:
         return variable.read(environ.get(name) or variable.default)
@@ -128,17 +147,17 @@ def value_of(name: str, environ: Mapping[str, str]) -> str:
 
 
 def misspelt(environ: Mapping[str, str]) -> list[str]:
-    """A line for each HORA_* variable that is none, but nearly one, or Horovod's."""
+    """Returns a warning for each unknown HORA_* name that resembles a hora or Horovod variable."""
     unknown = sorted(name for name in environ if name[:5] == "HORA_" and name not in VARIABLES)
     hints = ((name, instead_of(name)) for name in unknown)
     return [f"{name}: hora has no such variable{hint}" for name, hint in hints if hint]
 
 
 def instead_of(name: str) -> str:
-    """What to write for a HORA_* variable that is none, as the end of a message; else ""."""
+    """Returns a suggestion to append to the warning about an unknown variable, or ""."""
     key = name.removeprefix("HORA_")
     if key in COUNTERPARTS:
-        return f": did you mean {COUNTERPARTS[key][0]}?"
+        return f": did you mean {COUNTERPARTS[key]}?"
     if key == "STALL_CHECK_DISABLE":
         return f": did you mean {' and '.join(f'{name}=0' for name in NEVER_STALLED)}?"
     if key in WITHOUT_COUNTERPART:
@@ -146,220 +165,257 @@ def instead_of(name: str) -> str:
     return did_you_mean(name, VARIABLES)
 
 
+def horovod_parser(key: str) -> Reader:
+    """Returns the parser that converts a value of HOROVOD_<key> to one of its counterpart."""
+    if key in ("TIMELINE", "AUTOTUNE_LOG"):
+        return output_file
+    variable = VARIABLES[COUNTERPARTS[key]]
+    spec = variable.spec
+    if not (isinstance(spec, SecondsSpec) and spec.zero_is_never):
+        return variable.read
+
+    def parse_stall_time(text: str) -> str:
+        value = float(seconds(spec.high, 0)(text))
+        # In Horovod, a warning time of 0 means "at once"; only a shutdown time of 0 means "never".
+        never = value == 0 and key == "STALL_SHUTDOWN_TIME_SECONDS"
+        return "0" if never else f"{max(spec.low, value):.12g}"
+
+    return parse_stall_time
+
+
 def size(count: int) -> str:
-    """Bytes in the largest binary unit that leaves a whole number."""
+    """Formats a byte count in the largest binary unit that divides it."""
     for power, unit in ((40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")):
         if count and count % (1 << power) == 0:
             return f"{count >> power} {unit}"
     return f"{count} B" if count else "0"
 
 
-def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40) -> Variable:
-    return Variable(name, size(default), f"bytes, 0 to {size(high)}", meaning, whole(0, high))
+def _engine(variable: Variable) -> Variable:
+    return variable._replace(in_engine=True)
+
+
+def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int = 1) -> Variable:
+    low = step if step > 1 else 0
+
+    def parse(text: str) -> str:
+        value = whole(low, high)(text)
+        if int(value) % step:
+            raise ValueError(f"{text!r} is not a multiple of {step}")
+        return value
+
+    values = f"bytes, {size(low)} to {size(high)}" + (f", in steps of {size(step)}" if low else "")
+    spec = IntegerSpec(default, low, high, step)
+    return Variable(name, size(default), values, meaning, parse, spec=spec)
 
 
 def _count(name: str, default: int, low: int, high: int, meaning: str) -> Variable:
-    return Variable(name, str(default), f"{low:,} to {high:,}", meaning, whole(low, high))
-
-
-def _seconds(name: str, default: int, low: float, high: int, meaning: str) -> Variable:
+    spec = IntegerSpec(default, low, high)
     return Variable(
-        name, str(default), f"seconds, {low:g} to {high:,}", meaning, seconds(high, low)
+        name, str(default), f"{low:,} to {high:,}", meaning, whole(low, high), spec=spec
     )
 
 
-def _seconds_or_never(name: str, default: int, high: int, meaning: str) -> Variable:
-    values = f"seconds, 0.01 to {high:,}; 0: never"
-    return Variable(name, str(default), values, meaning, seconds_or_never(high))
+def _seconds(name: str, spec: SecondsSpec, meaning: str) -> Variable:
+    values = f"seconds, {spec.low:g} to {spec.high:,}" + (
+        "; 0: never" if spec.zero_is_never else ""
+    )
+    parse = (seconds_or_never if spec.zero_is_never else seconds)(spec.high, spec.low)
+    return Variable(name, str(spec.default), values, meaning, parse, spec=spec)
 
 
 def _switch(name: str, meaning: str) -> Variable:
-    return Variable(name, "0", "0 or 1", meaning, switch)
+    return Variable(name, "0", "0 or 1", meaning, switch, spec=IntegerSpec(0, 0, 1))
 
 
-def _word(name: str, default: str, words: tuple[str, ...], meaning: str) -> Variable:
-    return Variable(name, default, ", ".join(words), meaning, one_of(*words))
+def _choice(name: str, default: str, choices: tuple[str, ...], meaning: str) -> Variable:
+    spec = ChoiceSpec(default, choices)
+    return Variable(name, default, ", ".join(choices), meaning, one_of(*choices), spec=spec)
 
 
-def _timeline(word: str) -> str:
-    return "DYNAMIC" if word.strip().upper() == "DYNAMIC" else output_file(word)
+def _log_level(text: str) -> str:
+    # hora has no fatal messages, so Horovod's "fatal" level logs nothing.
+    return "off" if text.strip().lower() == "fatal" else one_of(*_LOG_LEVELS)(text)
 
 
-def _job_id(word: str) -> str:
-    if not is_job_id(word):
-        raise ValueError(f"{word!r} is not 1 to 64 letters, digits, - and _")
-    return word
+def _timeline(text: str) -> str:
+    return "DYNAMIC" if text.strip().upper() == "DYNAMIC" else output_file(text)
 
 
-def _descriptors(word: str) -> str:
-    return ",".join(map(whole(3, (1 << 31) - 1), word.split(",")))
+def _job_id(text: str) -> str:
+    if not is_job_id(text):
+        raise ValueError(f"{text!r} is not 1 to 64 letters, digits, - and _")
+    return text
 
 
-def _addresses(word: str) -> str:
-    words = [part.strip() for part in word.split(",")]
-    if not all(re.fullmatch(r"\S+:\d{1,5}", part) for part in words):
-        raise ValueError(f"{word!r} is not a list as in 10.0.0.1:4000,10.0.0.2:4000")
-    return ",".join(words)
+def _descriptors(text: str) -> str:
+    return ",".join(map(whole(3, (1 << 31) - 1), text.split(",")))
 
 
-def _window(word: str) -> str:
-    value = whole(4096, 64 << 20)(word)
-    if int(value) % 4096:
-        raise ValueError(f"{word!r} is not a multiple of 4096")
-    return value
+def _addresses(text: str) -> str:
+    addresses = [part.strip() for part in text.split(",")]
+    if not all(re.fullmatch(r"\S+:\d{1,5}", part) for part in addresses):
+        raise ValueError(f"{text!r} is not a list as in 10.0.0.1:4000,10.0.0.2:4000")
+    return ",".join(addresses)
 
 
-def _mpi(word: str) -> str:
-    if "/" in word:
-        return own_path(word)
-    if word.lower() not in ("openmpi", "mpich"):
-        raise ValueError(f"{word!r} is not openmpi, mpich or the path of a library")
-    return word.lower()
+def _mpi(text: str) -> str:
+    if "/" in text:
+        return own_path(text)
+    if text.lower() not in ("openmpi", "mpich"):
+        raise ValueError(f"{text!r} is not openmpi, mpich or the path of a library")
+    return text.lower()
 
 
-def _mpi_library(word: str) -> str:
-    if "/" in word and not Path(word).exists():
-        raise ValueError(f"{word!r}: there is no such file")
-    return word
+def _mpi_library(text: str) -> str:
+    if "/" in text and not Path(text).exists():
+        raise ValueError(f"{text!r}: there is no such file")
+    return text
 
 
-def _folder(word: str) -> str:
-    if not Path(word).is_dir():
-        raise ValueError(f"{word!r}: there is no such folder")
-    return word
+def _folder(text: str) -> str:
+    if not Path(text).is_dir():
+        raise ValueError(f"{text!r}: there is no such folder")
+    return text
 
 
-def _interfaces(word: str) -> str:
-    """Also that one of them is up on this host, where that can be told."""
+def _interfaces(text: str) -> str:
+    """Checks that one of the interfaces is up on this host."""
     try:
-        choose_address(interfaces_of({INTERFACES: word}), FAR_AWAY)
+        choose_address(interfaces_of({INTERFACES: text}), FAR_AWAY)
     except UsageError:
-        pass  # this installation's core cannot look
+        pass  # the installed core cannot list interfaces
     except HoraError as error:
         raise ValueError(str(error)) from None
-    return word
+    return text
 
 
-def _secret(word: str) -> str:
+def _secret(text: str) -> str:
     try:
-        read_secret(Path(word))
+        read_secret(Path(text))
     except HoraError as error:
         raise ValueError(str(error)) from None
-    return word
+    return text
 
 
 _MILLION = 1_000_000
+_LOG_LEVELS = ("trace", "debug", "info", "warning", "error", "off")
 
 TOPICS: Mapping[str, tuple[Variable, ...]] = {
-    "Waiting": (
-        _seconds("HORA_START_TIMEOUT_SECONDS", 30, 0.01, 86400,
-                 "how long `init` waits for the other ranks"),
-        _seconds_or_never("HORA_STALL_WARNING_SECONDS", 10, LONGEST_WARNING_S,
-                          "a tensor that some rank has not submitted for so long is reported"),
-        _seconds_or_never("HORA_STALL_ABORT_SECONDS", 300, LONGEST_ABORT_S,
-                          "after so long, its operation fails on all ranks"),
-        _seconds("HORA_HEARTBEAT_SECONDS", 3, 0.2, 3600,
-                 "a host that is silent for so long is dead; a launcher, after ten times that"),
-        _switch("HORA_JOIN_DIVIDES_BY_SIZE",
-                "averages divide by all ranks, also by those that have joined, as Horovod's do"),
+    "Timeouts and join": (
+        _engine(_seconds("HORA_START_TIMEOUT_SECONDS", SecondsSpec(30, 0.01, 86400),
+                         "how long `init` waits for the other ranks")),
+        _engine(_seconds("HORA_STALL_WARNING_SECONDS",
+                         SecondsSpec(10, 0.01, 86400, zero_is_never=True),
+                         "warn when some rank has not submitted a tensor for this long")),
+        _engine(_seconds("HORA_STALL_ABORT_SECONDS",
+                         SecondsSpec(300, 0.01, 604800, zero_is_never=True),
+                         "fail a stalled operation on all ranks after this long")),
+        _engine(_seconds("HORA_HEARTBEAT_SECONDS", SecondsSpec(3, 0.2, 3600),
+                         "heartbeat timeout of a host; that of a launcher is ten times as long")),
+        _engine(_switch("HORA_JOIN_DIVIDES_BY_SIZE",
+                        "averages also count ranks that have called `join`, as in Horovod")),
     ),
     "Elastic jobs": (
-        _seconds(ELASTIC_TIMEOUT, 600, 0.01, 86400,
-                 "how long ranks wait until enough of them are there"),
-        _count("HORA_SPARES", 0, 0, 1024, "processes that each host keeps ready to take the place "
-               "of a rank; 1 where `--min-np` names all ranks"),
-        Variable("HORA_PRELOAD", "none", "names with commas between them",
-                 "modules that these import early, besides torch", modules),
+        _seconds(ELASTIC_TIMEOUT, SecondsSpec(600, 0.01, 86400),
+                 "how long ranks wait until the minimum number of ranks is available"),
+        _count("HORA_SPARES", 0, 0, 1024, "spare processes per host that are ready to replace a "
+               "rank; the default is 1 if `--min-np` equals the number of ranks"),
+        Variable("HORA_PRELOAD", "none", "comma-separated module names",
+                 "modules that spares import in advance, in addition to torch", modules),
     ),
     "Several hosts": (
-        Variable("HORA_NETWORK_INTERFACES", "the way to the other hosts",
+        Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
                  "names or networks, as in `eth0,10.0.0.0/8`",
-                 "the job uses the first one that is up", checked_interfaces,
-                 _interfaces),
-        _word("HORA_BACKEND", "tcp", BACKENDS,
-              "what moves data between hosts; with `flat-`, between all ranks"),
-        Variable("HORA_DATA_PLANE", "tls; auth where all traffic stays on the loopback interface",
-                 "tls, auth", "how data between hosts are protected: encrypted, or authenticated "
-                 "at the start and then plain with checksums", one_of("tls", "auth")),
-        _word("HORA_CONTROL_PLANE", "tls", ("tls", "mac"),
-              "the same for agreements and heartbeats: encrypted, or authenticated but readable"),
-        _switch("HORA_NO_PICKLE", "objects and elastic states travel as plain data, unless a call "
-                "says `allow_pickle=True`"),
-        Variable("HORA_MPI", "the launcher's, else what is installed",
-                 "openmpi, mpich, or the path of a library", "the MPI that moves data", _mpi,
+                 "the job uses the first interface that is up", checked_interfaces, _interfaces),
+        _engine(_choice("HORA_BACKEND", "tcp",
+                        ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"),
+                        "the backend between hosts; with `flat-`, between all ranks")),
+        _engine(_choice("HORA_DATA_PLANE", "", ("tls", "auth"),
+                        "security of tensor data between hosts: encrypted, or authenticated on "
+                        "connection and then sent in plaintext with checksums")
+                ._replace(default="tls; auth if all traffic stays on the loopback interface")),
+        _engine(_choice("HORA_CONTROL_PLANE", "tls", ("tls", "mac"), "security of negotiation and "
+                        "heartbeats: encrypted, or authenticated but not encrypted")),
+        _switch("HORA_NO_PICKLE", "send objects and elastic state without pickle, unless a call "
+                "passes `allow_pickle=True`"),
+        Variable("HORA_MPI", "the launcher's MPI, else the installed one",
+                 "openmpi, mpich, or the path of a library", "the MPI implementation to use", _mpi,
                  _mpi_library),
-        Variable("HORA_PLUGIN_DIRECTORY", "beside hora's core", "a folder",
-                 "where the plugins for Gloo, MPI and CUDA lie", own_path, _folder),
+        _engine(Variable("HORA_PLUGIN_DIRECTORY", "the folder of hora's core", "a folder",
+                         "the location of the Gloo, MPI and CUDA plugins", own_path, _folder)),
         _switch("HORA_PLUGIN_NO_DEEPBIND",
-                "open Gloo's plugin without RTLD_DEEPBIND, which preloaded allocators need"),
+                "load the Gloo plugin without RTLD_DEEPBIND; needed with a preloaded allocator"),
     ),
-    "Meeting under torchrun, Slurm and mpirun": (
-        Variable("HORA_SECRET_FILE", "a key that is made for the job", "a file of mode 0600",
-                 "holds the job's key, 64 hexadecimal digits", own_path, _secret),
+    "Rendezvous under torchrun, Slurm and mpirun": (
+        Variable("HORA_SECRET_FILE", "a key generated for the job", "a file of mode 0600",
+                 "holds the job key, 64 hexadecimal digits", own_path, _secret),
         Variable("HORA_RENDEZVOUS_DIR", "`~/.cache/hora/jobs`", "a folder that all hosts share",
-                 "where ranks that srun or mpirun started find each other", own_path, _folder),
-        Variable("HORA_JOB_ID", "what the launcher says", "1 to 64 letters, digits, `-` and `_`",
-                 "names the job; new for each job, the same on all its ranks", _job_id),
+                 "the rendezvous folder for ranks started by srun or mpirun", own_path, _folder),
+        Variable("HORA_JOB_ID", "the launcher's job ID", "1 to 64 letters, digits, `-` and `_`",
+                 "identifies the job; unique for each job, the same on all its ranks", _job_id),
     ),
     "Parameter servers": (
-        Variable("HORA_SERVERS", "none", "addresses with commas between them",
-                 "where the job's parameter servers are; `horarun --servers` sets it, and "
-                 "`HORA_SECRET_FILE`, for its ranks", _addresses),
+        Variable("HORA_SERVERS", "none", "comma-separated addresses",
+                 "the job's parameter servers; `horarun --servers` sets this variable and "
+                 "`HORA_SECRET_FILE` for its ranks", _addresses),
     ),
     "GPUs": (
-        _word("HORA_GPU_BACKEND", "auto", ("auto", "nccl", "staged"),
-              "what moves GPU tensors: NCCL, or the host's memory; auto: NCCL where it can"),
+        _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "nccl", "staged"), "the backend for "
+                        "GPU tensors: NCCL, or staging in host memory; auto: NCCL where possible")),
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
-                 "how many GPUs of its own `horarun` shows each rank", whole(1, 64)),
-        Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
-                 "the NCCL that is used", own_path),
-        _switch("HORA_NCCL_ALONE", "a single rank calls NCCL, too, to see whether it works"),
-        _bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
-               "the pinned memory that a rank keeps for copies between host and GPU"),
+                 "the number of GPUs that `horarun` assigns to each rank", whole(1, 64)),
+        _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
+                         "the NCCL library to load", own_path)),
+        _engine(_switch("HORA_NCCL_ALONE", "call NCCL even with a single rank, to test it")),
+        _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
+                       "pinned memory that a rank caches for copies between host and GPU")),
     ),
-    "Speed": (
-        _bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,
-               "the most that travels together; 0: each tensor alone"),
-        _bytes("HORA_CHUNK_BYTES", 0, "what moves in one step; 0: a window, but 64 KiB for 3 or "
-               "more ranks on a host with as many cores", 64 << 20),
-        Variable("HORA_WINDOW_BYTES", size(256 << 10), "bytes, 4 KiB to 64 MiB, in steps of 4 KiB",
-                 "one window of the memory that the ranks of a host share", _window),
-        _bytes("HORA_SMALL_ALLREDUCE_BYTES", 4 << 10,
-               "up to here, every rank reduces the whole tensor itself", 64 << 20),
-        _bytes("HORA_URGENT_BYTES", 64 << 10, "up to here, an operation overtakes larger ones"),
-        _bytes("HORA_RESULT_MEMORY_BYTES", 256 << 20,
-               "the most that is kept of freed results of allgather and alltoall"),
-        _count("HORA_CACHE_CAPACITY", 65536, 0, 1 << 20,
-               "operations that ranks agree on again with one bit; 0: none"),
-        _count("HORA_TREE_FAN_OUT", 8, 2, 1024, "children of a rank in the tree of agreement"),
+    "Performance": (
+        _engine(_bytes("HORA_FUSION_THRESHOLD_BYTES", 128 << 20,
+                       "the maximum size of a fused batch; 0: no fusion")),
+        _engine(_bytes("HORA_CHUNK_BYTES", 0, "bytes per step; 0: one window, or 64 KiB "
+                       "on a host with 3 or more ranks and a core for each", 64 << 20)),
+        _engine(_bytes("HORA_WINDOW_BYTES", 256 << 10, "the size of one window, a rank's staging "
+                       "buffer in shared memory", 64 << 20, step=4096)),
+        _engine(_bytes("HORA_SMALL_ALLREDUCE_BYTES", 4 << 10,
+                       "up to this size, every rank reduces the whole tensor itself", 64 << 20)),
+        _engine(_bytes("HORA_URGENT_BYTES", 64 << 10,
+                       "up to this size, an operation preempts larger ones")),
+        _engine(_bytes("HORA_RESULT_MEMORY_BYTES", 256 << 20,
+                       "the limit of the cache of freed allgather and alltoall outputs")),
+        _engine(_count("HORA_CACHE_CAPACITY", 65536, 0, 1 << 20, "entries of the response cache, "
+                       "which negotiates a repeated operation with one bit; 0: no cache")),
+        _engine(_count("HORA_TREE_FAN_OUT", 8, 2, 1024, "children of a rank in the control tree")),
     ),
     "Autotuner": (
-        _switch("HORA_AUTOTUNE", "search for the fastest settings while the job runs"),
-        Variable("HORA_AUTOTUNE_LOG", "none", "a file", "rank 0 writes each sample there",
-                 own_path, output_file),
-        _count("HORA_AUTOTUNE_WARMUP_SAMPLES", 3, 0, _MILLION, "samples before the search begins"),
-        _count("HORA_AUTOTUNE_STEPS_PER_SAMPLE", 10, 1, _MILLION, "agreements in a sample"),
-        _count("HORA_AUTOTUNE_MAX_SAMPLES", 60, 1, _MILLION, "samples after which it ends"),
+        _engine(_switch("HORA_AUTOTUNE", "search for the fastest settings while the job runs")),
+        _engine(Variable("HORA_AUTOTUNE_LOG", "none", "a file",
+                         "rank 0 appends each sample to this file", own_path, output_file)),
+        _engine(_count("HORA_AUTOTUNE_WARMUP_SAMPLES", 3, 0, _MILLION,
+                       "samples to discard before the search begins")),
+        _engine(_count("HORA_AUTOTUNE_STEPS_PER_SAMPLE", 10, 1, _MILLION, "agreements per sample")),
+        _engine(_count("HORA_AUTOTUNE_MAX_SAMPLES", 60, 1, _MILLION,
+                       "samples after which the search ends")),
     ),
-    "Seeing what happens": (
-        Variable("HORA_LOG_LEVEL", "warning", ", ".join(LOG_LEVELS), "what is logged, on stderr",
-                 log_level),
+    "Logging and diagnostics": (
+        _engine(_choice("HORA_LOG_LEVEL", "warning", _LOG_LEVELS,
+                        "the lowest level that is logged to stderr")._replace(read=_log_level)),
         Variable("HORA_TIMELINE", "none", "a file",
-                 "rank 0 writes its timeline there, rank 1 beside it to `….rank1.json`",
-                 _timeline),
-        _switch("HORA_CHECK_TENSORS", "names tensors that are touched while an operation uses "
+                 "rank 0 writes its timeline to this file, rank 1 to `….rank1.json`", _timeline),
+        _switch("HORA_CHECK_TENSORS", "report tensors that are accessed while an operation uses "
                 "them, and NaN and infinities in reductions; slow"),
-        _switch("HORA_TIMELINE_MARK_CYCLES", "the timeline has a mark for each decision"),
+        _switch("HORA_TIMELINE_MARK_CYCLES", "mark each agreement in the timeline"),
     ),
     "Set by `horarun`, `hora.ray` and `hora.spark` for their ranks": (
-        Variable("HORA_BOOTSTRAP_FD", "", "a descriptor", "the socket from which `init` learns "
-                 "rank, size, meeting point and key", whole(3, (1 << 31) - 1)),
-        Variable(MEMORY, "", "descriptors", "memory of an elastic job that outlives the rank",
-                 _descriptors),
-        Variable("HORA_LAUNCHER", "", "horarun", "says who started the rank", _any),
-        Variable(MEETING, "", "an address, and numbers of ranks", "`hora.ray` and `hora.spark` say "
-                 "so where the ranks meet, and how many each host has", _any),
-        Variable("HORA_TERMINAL", "", "1", "somebody watches the output on a terminal", _any),
+        Variable("HORA_BOOTSTRAP_FD", "", "a descriptor", "the socket from which `init` reads the "
+                 "rank, size, rendezvous endpoint and job key", whole(3, (1 << 31) - 1)),
+        Variable(MEMORY, "", "descriptors",
+                 "checkpoint memory of an elastic job, which survives the rank", _descriptors),
+        Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _any),
+        Variable(CLUSTER_TASK, "", "an address, and numbers of ranks", "the rendezvous endpoint and the "
+                 "number of ranks on each host, under `hora.ray` and `hora.spark`", _any),
+        Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _any),
     ),
 }  # fmt: skip
 

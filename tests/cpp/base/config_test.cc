@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <map>
+#include <set>
 #include <string>
 
 namespace hora {
@@ -28,6 +29,16 @@ TEST(Config, HasDefaults) {
   EXPECT_EQ(config->stall_warning, std::chrono::seconds(10));
   EXPECT_EQ(config->stall_abort, std::chrono::seconds(300));
   EXPECT_EQ(config->log_level, LogLevel::kWarning);
+}
+
+TEST(Config, LooksUpEveryVariableOfTheTable) {
+  std::set<std::string> names;
+  const Result<Config> config = Config::From([&](const char* name) -> std::optional<std::string> {
+    names.insert(name);
+    return std::nullopt;
+  });
+  ASSERT_TRUE(config.has_value());
+  EXPECT_EQ(names, std::set<std::string>(std::begin(env::kAllNames), std::end(env::kAllNames)));
 }
 
 TEST(Config, ReadsEverySetting) {
@@ -58,7 +69,7 @@ TEST(Config, ReadsEverySetting) {
   EXPECT_EQ(config->log_level, LogLevel::kDebug);
 }
 
-TEST(Config, ReadsHowToAutotune) {
+TEST(Config, ReadsAutotuneSettings) {
   EXPECT_FALSE(ConfigOf({})->autotune.enabled);
   const Result<Config> config = ConfigOf({{"HORA_AUTOTUNE", "1"},
                                           {"HORA_AUTOTUNE_LOG", "a.csv"},
@@ -73,7 +84,7 @@ TEST(Config, ReadsHowToAutotune) {
   EXPECT_EQ(config->autotune.max_samples, 5);
 }
 
-TEST(Config, NamesVariableValueAndRangeOfWhatItRejects) {
+TEST(Config, ErrorNamesVariableValueAndRange) {
   EXPECT_EQ(ErrorOf({{"HORA_TREE_FAN_OUT", "1"}}),
             "HORA_TREE_FAN_OUT='1' is not an integer between 2 and 1024");
   EXPECT_EQ(
@@ -84,7 +95,7 @@ TEST(Config, NamesVariableValueAndRangeOfWhatItRejects) {
             "HORA_LOG_LEVEL='loud' is not one of trace, debug, info, warning, error, off");
 }
 
-TEST(Config, RejectsNumbersThatAreNone) {
+TEST(Config, RejectsMalformedNumbers) {
   for (const char* value : {"", " 4", "4 ", "4x", "0x10", "3.5", "99999999999999999999", "-2"}) {
     EXPECT_NE(ErrorOf({{"HORA_TREE_FAN_OUT", value}}), "") << "'" << value << "'";
   }
@@ -93,7 +104,7 @@ TEST(Config, RejectsNumbersThatAreNone) {
   }
 }
 
-TEST(Config, StallsMayBeNoConcern) {
+TEST(Config, ZeroDisablesStallTimeouts) {
   const Result<Config> config =
       ConfigOf({{"HORA_STALL_WARNING_SECONDS", "0"}, {"HORA_STALL_ABORT_SECONDS", "0"}});
   ASSERT_TRUE(config);
@@ -102,7 +113,7 @@ TEST(Config, StallsMayBeNoConcern) {
   EXPECT_NE(ErrorOf({{"HORA_START_TIMEOUT_SECONDS", "0"}}), "");
 }
 
-TEST(Config, WindowsAreWholePages) {
+TEST(Config, WindowSizeMustBeAMultipleOfThePageSize) {
   EXPECT_EQ(ErrorOf({{"HORA_WINDOW_BYTES", "5000"}}),
             "HORA_WINDOW_BYTES='5000' is not a multiple of 4096");
 }
@@ -113,7 +124,7 @@ TEST(Config, ReportsTheFirstOfSeveralErrors) {
   EXPECT_EQ(error.rfind("HORA_STALL_WARNING_SECONDS", 0), 0u) << error;
 }
 
-TEST(Config, SaysHowGpuTensorsGo) {
+TEST(Config, ReadsGpuSettings) {
   EXPECT_EQ(ConfigOf({})->device.backend, "auto");
   EXPECT_EQ(ConfigOf({})->device.nccl_library, "");
   EXPECT_EQ(ConfigOf({})->device.pinned_bytes, 256u << 20);

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from hora.config.env_vars import VARIABLES
 from hora.config.parsers import NEVER_STALLED, marks_cycles, timeline_path
 from hora.errors import UsageError
 from hora.launch.options.horovod_variables import (
@@ -14,7 +15,6 @@ from hora.launch.options.horovod_variables import (
     translate,
 )
 
-CONFIG_H = Path(__file__).resolve().parents[3] / "csrc" / "hora" / "base" / "config.h"
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "migrating-from-horovod.md"
 READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
 
@@ -93,17 +93,15 @@ def test_malformed_values_name_the_variable(variable, value):
     assert str(caught.value).startswith(f"HOROVOD_{variable}: '{value}'")
 
 
-@pytest.mark.skipif(not CONFIG_H.exists(), reason="needs the source tree")
 def test_every_counterpart_is_read_by_somebody():
-    text = CONFIG_H.read_text()
-    variables = {variable for variable, _ in COUNTERPARTS.values()}
-    assert [name for name in variables - READ_BY_PYTHON if f"// {name}" not in text] == []
+    variables = set(COUNTERPARTS.values()) - READ_BY_PYTHON
+    assert [name for name in variables if not VARIABLES[name].in_engine] == []
 
 
 @pytest.mark.skipif(not GUIDE.exists(), reason="needs the source tree")
 def test_the_guide_lists_every_counterpart():
     text = GUIDE.read_text()
-    for key, (variable, _) in COUNTERPARTS.items():
+    for key, variable in COUNTERPARTS.items():
         assert f"| `HOROVOD_{key}` | `{variable}`" in text
     for key in FULFILLED:
         assert f"`HOROVOD_{key}`" in text or f"`_{key}`" in text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from hora.config.env_vars import VARIABLES
-from hora.config.parsers import modules, own_path, seconds, whole
+from hora.config.parsers import own_path, whole
 from hora.errors import UsageError
 from hora.launch.options.flags import Setting, add_settings, typed
 from hora.launch.options.hosts import HostScript
@@ -18,13 +18,13 @@ _ONLY_ELASTIC = {
     "host_failures": "--host-failures", "script": "--host-discovery-script",
 }  # fmt: skip
 _SETTINGS = (
-    Setting(("--elastic-timeout",), ELASTIC_TIMEOUT, seconds(86400),
+    Setting(("--elastic-timeout",), ELASTIC_TIMEOUT,
             "how long ranks wait until enough of them are there (default "
             f"{VARIABLES[ELASTIC_TIMEOUT].default})", "S"),
-    Setting(("--spares",), "HORA_SPARES", whole(0, 1024),
+    Setting(("--spares",), "HORA_SPARES",
             "how many processes each host keeps ready, with torch imported, to take the place of a "
             "rank (default 1 where --min-np names all ranks, else 0)"),
-    Setting(("--preload",), "HORA_PRELOAD", modules,
+    Setting(("--preload",), "HORA_PRELOAD",
             "what else they have imported: modules with commas between them", "M,…"),
 )  # fmt: skip
 

@@ -12,20 +12,12 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from hora.config.env_vars import VARIABLES, horovod_parser
 from hora.config.parsers import (
-    BACKENDS,
-    LONGEST_ABORT_S,
-    LONGEST_WARNING_S,
     NEVER_STALLED,
     Reader,
-    log_level,
     number,
-    one_of,
     output_file,
-    seconds,
-    seconds_or_never,
-    stall_abort,
-    stall_warning,
     switch,
     whole,
 )
@@ -38,9 +30,9 @@ class Setting:
 
     flags: tuple[str, ...]
     variable: str
-    read: Reader
     help: str
     metavar: str = "N"
+    read: Reader | None = None  # overrides the variable's parser
 
 
 @dataclass(frozen=True)
@@ -66,57 +58,59 @@ class Unused:
 
 
 TIMES = (
-    Setting(("--start-timeout",), "HORA_START_TIMEOUT_SECONDS", seconds(86400),
+    Setting(("--start-timeout",), "HORA_START_TIMEOUT_SECONDS",
             "give up when the ranks do not all meet", "S"),
-    Setting(("--stall-warning",), "HORA_STALL_WARNING_SECONDS", seconds_or_never(LONGEST_WARNING_S),
+    Setting(("--stall-warning",), "HORA_STALL_WARNING_SECONDS",
             "warn of a tensor some rank never submits; 0: never", "S"),
-    Setting(("--stall-abort",), "HORA_STALL_ABORT_SECONDS", seconds_or_never(LONGEST_ABORT_S),
+    Setting(("--stall-abort",), "HORA_STALL_ABORT_SECONDS",
             "give up on such a tensor; 0: never", "S"),
 )  # fmt: skip
 ENGINE = (
-    Setting(("--backend",), "HORA_BACKEND", one_of(*BACKENDS),
+    Setting(("--backend",), "HORA_BACKEND",
             "what moves data between hosts, with shared memory inside each: tcp (default), gloo, "
             "mpi; flat-tcp, flat-gloo, flat-mpi: between all ranks", "B"),
-    Setting(("--data-plane",), "HORA_DATA_PLANE", one_of("tls", "auth"),
+    Setting(("--data-plane",), "HORA_DATA_PLANE",
             "how data are protected between hosts: tls (default), or auth: authenticated, then "
             "plain with checksums", "P"),
-    Setting(("--control-plane",), "HORA_CONTROL_PLANE", one_of("tls", "mac"),
+    Setting(("--control-plane",), "HORA_CONTROL_PLANE",
             "the same for agreements: tls (default), or mac: authentic, but readable", "P"),
-    Setting(("--heartbeat",), "HORA_HEARTBEAT_SECONDS", seconds(3600, low=0.2),
+    Setting(("--heartbeat",), "HORA_HEARTBEAT_SECONDS",
             "a host silent for so long is dead (default 3), a launcher after ten times that", "S"),
 )  # fmt: skip
 GPUS = (
-    Setting(("--gpus-per-rank",), "HORA_GPUS_PER_RANK", whole(1, 64),
+    Setting(("--gpus-per-rank",), "HORA_GPUS_PER_RANK",
             "each rank sees N GPUs of its own alone, its cuda:0 and up, of those that "
             "CUDA_VISIBLE_DEVICES lists, or of all; by default all ranks see the same"),
-    Setting(("--gpu-backend",), "HORA_GPU_BACKEND", one_of("auto", "nccl", "staged"),
+    Setting(("--gpu-backend",), "HORA_GPU_BACKEND",
             "what moves GPU tensors: nccl; staged: through the host's memory; auto (default)", "B"),
 )  # fmt: skip
 DIAGNOSIS = (
-    Setting(("--log-level",), "HORA_LOG_LEVEL", log_level,
+    Setting(("--log-level",), "HORA_LOG_LEVEL",
             "trace, debug, info, warning, error, off", "LEVEL"),
 )  # fmt: skip
 
-_MILLION = 1_000_000
 HOROVODS = (
-    Setting(("--fusion-threshold-mb",), "HORA_FUSION_THRESHOLD_BYTES", whole(0, 1 << 20, 1 << 20),
-            "most MiB to reduce together; 0: each tensor alone"),
-    Setting(("--cache-capacity",), "HORA_CACHE_CAPACITY", whole(0, 1 << 20),
+    Setting(("--fusion-threshold-mb",), "HORA_FUSION_THRESHOLD_BYTES",
+            "most MiB to reduce together; 0: each tensor alone", read=whole(0, 1 << 20, 1 << 20)),
+    Setting(("--cache-capacity",), "HORA_CACHE_CAPACITY",
             "tensors that are agreed on by one bit; 0: none"),
-    Setting(("--autotune-log-file",), "HORA_AUTOTUNE_LOG", output_file,
-            "write every trial to this file", "F"),
-    Setting(("--autotune-warmup-samples",), "HORA_AUTOTUNE_WARMUP_SAMPLES", whole(0, _MILLION),
+    Setting(("--autotune-log-file",), "HORA_AUTOTUNE_LOG",
+            "write every trial to this file", "F", read=output_file),
+    Setting(("--autotune-warmup-samples",), "HORA_AUTOTUNE_WARMUP_SAMPLES",
             "trials to throw away first"),
-    Setting(("--autotune-steps-per-sample",), "HORA_AUTOTUNE_STEPS_PER_SAMPLE", whole(1, _MILLION),
+    Setting(("--autotune-steps-per-sample",), "HORA_AUTOTUNE_STEPS_PER_SAMPLE",
             "steps per trial"),
-    Setting(("--autotune-bayes-opt-max-samples",), "HORA_AUTOTUNE_MAX_SAMPLES", whole(1, _MILLION),
+    Setting(("--autotune-bayes-opt-max-samples",), "HORA_AUTOTUNE_MAX_SAMPLES",
             "trials before the best is kept"),
-    Setting(("--timeline-filename",), "HORA_TIMELINE", output_file,
-            "write a trace from the start: rank 0 to F, rank 1 to F with .rank1, …", "F"),
-    Setting(("--stall-check-warning-time-seconds",), "HORA_STALL_WARNING_SECONDS", stall_warning,
-            "the same as --stall-warning", "S"),
-    Setting(("--stall-check-shutdown-time-seconds",), "HORA_STALL_ABORT_SECONDS", stall_abort,
-            "the same as --stall-abort; 0: never", "S"),
+    Setting(("--timeline-filename",), "HORA_TIMELINE",
+            "write a trace from the start: rank 0 to F, rank 1 to F with .rank1, …", "F",
+            read=output_file),
+    Setting(("--stall-check-warning-time-seconds",), "HORA_STALL_WARNING_SECONDS",
+            "the same as --stall-warning", "S",
+            read=horovod_parser("STALL_CHECK_TIME_SECONDS")),
+    Setting(("--stall-check-shutdown-time-seconds",), "HORA_STALL_ABORT_SECONDS",
+            "the same as --stall-abort; 0: never", "S",
+            read=horovod_parser("STALL_SHUTDOWN_TIME_SECONDS")),
 )  # fmt: skip
 SWITCHES = (
     Switch("--autotune", "--no-autotune", "HORA_AUTOTUNE", "search for the fastest settings"),
@@ -191,7 +185,8 @@ def add_settings(group: argparse._ArgumentGroup, settings: Sequence[Setting]) ->
     """Adds flags that set variables."""
     for setting in settings:
         group.add_argument(
-            *setting.flags, dest=setting.variable, type=typed(setting.read),
+            *setting.flags, dest=setting.variable,
+            type=typed(setting.read or VARIABLES[setting.variable].read),
             metavar=setting.metavar, help=f"{setting.help} (sets {setting.variable})",
         )  # fmt: skip
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from hora.config.env_vars import horovod_parser
 from hora.config.horovod_env_vars import COUNTERPARTS
 from hora.config.parsers import NEVER_STALLED, Reader, switch
 from hora.errors import UsageError
@@ -53,8 +54,7 @@ def translate(environ: Mapping[str, str]) -> Translation:
         if key == name or not environ[name].strip():
             continue
         if key in COUNTERPARTS:
-            variable, read = COUNTERPARTS[key]
-            found[variable] = _value(name, environ[name], read)
+            found[COUNTERPARTS[key]] = _value(name, environ[name], horovod_parser(key))
         elif key == "STALL_CHECK_DISABLE":
             continue  # below, because it wins over the times
         elif key not in FULFILLED and not key.startswith(_BUILD):

@@ -20,19 +20,19 @@ from hora.launch.options.job_spec import OneOfSeveralNodes, SeveralHosts, SshOpt
 from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.store import INTERFACES, checked_interfaces
+from hora.membership.store import INTERFACES
 from hora.membership.topology import Placement
 
 _MASTER_PORT = 29500  # torchrun's
 _MOST_NODES = 1 << 16
 _COUNTED = ("gpu", "cpu", "auto")
 _NETWORK = (
-    Setting(("--network-interfaces", "--network-interface"), INTERFACES, checked_interfaces,
+    Setting(("--network-interfaces", "--network-interface"), INTERFACES,
             "names or networks (eth0,10.0.0.0/8) that may be listened on; the first that is up "
             "counts, on each host; by default the way to the other hosts", "I"),
 )  # fmt: skip
 _SECRET = (
-    Setting(("--secret-file",), SECRET_FILE, own_path,
+    Setting(("--secret-file",), SECRET_FILE,
             "with --nnodes: 64 hexadecimal digits, the same on all nodes, mode 0600", "F"),
 )  # fmt: skip
 # What one host has no use for: the flag and its destination.
