@@ -79,7 +79,7 @@ class ChoiceSpec(NamedTuple):
     choices: tuple[str, ...]
 
 
-def _any(text: str) -> str:
+def _accept_any(text: str) -> str:
     return text
 
 
@@ -91,7 +91,7 @@ class Variable(NamedTuple):
     values: str
     meaning: str
     read: Reader  # raises ValueError for an invalid value
-    look: Reader = _any  # raises ValueError if this host lacks the file, folder or interface
+    look: Reader = _accept_any  # raises ValueError if this host lacks the file, folder or interface
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 
@@ -183,7 +183,7 @@ def horovod_parser(key: str) -> Reader:
     return parse_stall_time
 
 
-def size(count: int) -> str:
+def format_size(count: int) -> str:
     """Formats a byte count in the largest binary unit that divides it."""
     for power, unit in ((40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")):
         if count and count % (1 << power) == 0:
@@ -204,9 +204,9 @@ def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int
             raise ValueError(f"{text!r} is not a multiple of {step}")
         return value
 
-    values = f"bytes, {size(low)} to {size(high)}" + (f", in steps of {size(step)}" if low else "")
+    values = f"bytes, {format_size(low)} to {format_size(high)}" + (f", in steps of {format_size(step)}" if low else "")
     spec = IntegerSpec(default, low, high, step)
-    return Variable(name, size(default), values, meaning, parse, spec=spec)
+    return Variable(name, format_size(default), values, meaning, parse, spec=spec)
 
 
 def _count(name: str, default: int, low: int, high: int, meaning: str) -> Variable:
@@ -267,19 +267,19 @@ def _mpi(text: str) -> str:
     return text.lower()
 
 
-def _mpi_library(text: str) -> str:
+def _check_mpi_library(text: str) -> str:
     if "/" in text and not Path(text).exists():
         raise ValueError(f"{text!r}: there is no such file")
     return text
 
 
-def _folder(text: str) -> str:
+def _check_folder(text: str) -> str:
     if not Path(text).is_dir():
         raise ValueError(f"{text!r}: there is no such folder")
     return text
 
 
-def _interfaces(text: str) -> str:
+def _check_interfaces(text: str) -> str:
     """Checks that one of the interfaces is up on this host."""
     try:
         choose_address(interfaces_of({INTERFACES: text}), FAR_AWAY)
@@ -290,7 +290,7 @@ def _interfaces(text: str) -> str:
     return text
 
 
-def _secret(text: str) -> str:
+def _check_secret_file(text: str) -> str:
     try:
         read_secret(Path(text))
     except HoraError as error:
@@ -327,7 +327,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Several hosts": (
         Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
                  "names or networks, as in `eth0,10.0.0.0/8`",
-                 "the job uses the first interface that is up", checked_interfaces, _interfaces),
+                 "the job uses the first interface that is up", checked_interfaces, _check_interfaces),
         _engine(_choice("HORA_BACKEND", "tcp",
                         ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"),
                         "the backend between hosts; with `flat-`, between all ranks")),
@@ -341,17 +341,17 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                 "passes `allow_pickle=True`"),
         Variable("HORA_MPI", "the launcher's MPI, else the installed one",
                  "openmpi, mpich, or the path of a library", "the MPI implementation to use", _mpi,
-                 _mpi_library),
+                 _check_mpi_library),
         _engine(Variable("HORA_PLUGIN_DIRECTORY", "the folder of hora's core", "a folder",
-                         "the location of the Gloo, MPI and CUDA plugins", own_path, _folder)),
+                         "the location of the Gloo, MPI and CUDA plugins", own_path, _check_folder)),
         _switch("HORA_PLUGIN_NO_DEEPBIND",
                 "load the Gloo plugin without RTLD_DEEPBIND; needed with a preloaded allocator"),
     ),
     "Rendezvous under torchrun, Slurm and mpirun": (
         Variable("HORA_SECRET_FILE", "a key generated for the job", "a file of mode 0600",
-                 "holds the job key, 64 hexadecimal digits", own_path, _secret),
+                 "holds the job key, 64 hexadecimal digits", own_path, _check_secret_file),
         Variable("HORA_RENDEZVOUS_DIR", "`~/.cache/hora/jobs`", "a folder that all hosts share",
-                 "the rendezvous folder for ranks started by srun or mpirun", own_path, _folder),
+                 "the rendezvous folder for ranks started by srun or mpirun", own_path, _check_folder),
         Variable("HORA_JOB_ID", "the launcher's job ID", "1 to 64 letters, digits, `-` and `_`",
                  "identifies the job; unique for each job, the same on all its ranks", _job_id),
     ),
@@ -412,10 +412,10 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "rank, size, rendezvous endpoint and job key", whole(3, (1 << 31) - 1)),
         Variable(MEMORY, "", "descriptors",
                  "checkpoint memory of an elastic job, which survives the rank", _descriptors),
-        Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _any),
+        Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
         Variable(CLUSTER_TASK, "", "an address, and numbers of ranks", "the rendezvous endpoint and the "
-                 "number of ranks on each host, under `hora.ray` and `hora.spark`", _any),
-        Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _any),
+                 "number of ranks on each host, under `hora.ray` and `hora.spark`", _accept_any),
+        Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _accept_any),
     ),
 }  # fmt: skip
 
