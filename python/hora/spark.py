@@ -8,7 +8,7 @@ from contextlib import closing, nullcontext
 from typing import Any
 
 from hora.errors import UsageError
-from hora.integrations.cluster_task import Call, MeetingHost, host_by_host
+from hora.integrations.cluster_task import ClusterTask, RendezvousHost, assign_ranks_by_host
 
 __all__ = ["run"]
 
@@ -36,14 +36,14 @@ def run(
     if context is None:
         raise UsageError("hora.spark.run needs a session: SparkSession.builder.getOrCreate()")
     size = num_proc or context.defaultParallelism
-    call = Call.of(fn, args, kwargs or {}, size)
+    call = ClusterTask.of(fn, args, kwargs or {}, size)
 
     def task(_: Iterator[int]) -> Iterator[tuple[int, Any]]:
         here = BarrierTaskContext.get()
         place = here.partitionId()
         hosts = [info.address.rpartition(":")[0] for info in here.getTaskInfos()]
-        rank = host_by_host(hosts)[place]
-        with closing(MeetingHost(call.key, hosts)) if rank == 0 else nullcontext() as meeting:
+        rank = assign_ranks_by_host(hosts)[place]
+        with closing(RendezvousHost(call.key, hosts)) if rank == 0 else nullcontext() as meeting:
             told = here.allGather(json.dumps(meeting.variables) if meeting else "")
             yield rank, call.as_rank(rank, json.loads("".join(told)))
 

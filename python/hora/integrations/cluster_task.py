@@ -22,11 +22,11 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
 from hora.membership.topology import Placement
 
-__all__ = ["Call", "MeetingHost", "first_cause", "host_by_host", "is_consequence"]
+__all__ = ["ClusterTask", "RendezvousHost", "first_cause", "assign_ranks_by_host", "is_consequence"]
 
 
 @dataclass(frozen=True)
-class Call:
+class ClusterTask:
     """What all ranks are to do. It travels through the engine's own channel, with the job's key."""
 
     function: Callable[..., Any]
@@ -38,12 +38,12 @@ class Call:
     @classmethod
     def of(
         cls, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], size: int
-    ) -> Call:
+    ) -> ClusterTask:
         """With a key of its own."""
         return cls(function, args, kwargs, size, secrets.token_hex(32))
 
     def as_rank(self, rank: int, meeting: Mapping[str, str]) -> Any:
-        """Returns the function's result; ``meeting``: the variables of a ``MeetingHost``."""
+        """Returns the function's result; ``meeting``: the variables of a ``RendezvousHost``."""
         with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # others cannot read it
             file.write(self.key)
             file.flush()
@@ -71,15 +71,15 @@ class Call:
             os.environ.update(before)
 
 
-class MeetingHost:
-    """Where the ranks of a ``Call`` meet, in the process of rank 0, until all have returned.
+class RendezvousHost:
+    """Where the ranks of a ``ClusterTask`` meet, in the process of rank 0, until all have returned.
 
     Owns a store, and a free port for a store of PyTorch's, if the function wants one.
     ``variables`` tell the ranks of both.
     """
 
     def __init__(self, key: str, hosts: Sequence[str]) -> None:
-        """``hosts``: that of each process, as for ``host_by_host``."""
+        """``hosts``: that of each process, as for ``assign_ranks_by_host``."""
         sizes = Counter(hosts)
         names = list(sizes)
         secret = Secret.of(bytes.fromhex(key))
@@ -96,7 +96,7 @@ class MeetingHost:
         self._port.close()
 
 
-def host_by_host(hosts: Sequence[str]) -> list[int]:
+def assign_ranks_by_host(hosts: Sequence[str]) -> list[int]:
     """The rank of each process, given its host: all of one host come before those of the next."""
     first = {host: place for place, host in reversed(list(enumerate(hosts)))}
     order = sorted(range(len(hosts)), key=lambda place: (first[hosts[place]], place))

@@ -13,26 +13,26 @@ from pathlib import Path
 from hora.config.env_vars import misspelt, seconds_of, settle, settled
 from hora.errors import HoraError, UsageError
 from hora.launch.external_launcher import (
-    Handover,
-    hand_over_to_mpirun,
-    hand_over_to_srun,
-    notes_on_starters,
+    ExecCommand,
+    mpirun_command,
+    srun_command,
+    unused_launcher_option_warnings,
 )
 from hora.launch.job import EXIT_CANNOT_START, Job
 from hora.launch.options.command import resolve_command
-from hora.launch.options.config_file import config_words
-from hora.launch.options.dry_run import outline
-from hora.launch.options.elastic_options import elastic_of, notes_on_handover, refuse_adoption
-from hora.launch.options.flags import notes_on, settings_of
-from hora.launch.options.host_options import notes_on_one_host, place_ranks
-from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
+from hora.launch.options.config_file import config_argv
+from hora.launch.options.dry_run import format_dry_run
+from hora.launch.options.elastic_options import elastic_spec, external_launcher_warnings, validate_adopt_option
+from hora.launch.options.flags import ignored_flag_warnings, settings_from_args
+from hora.launch.options.host_options import single_host_warnings, place_ranks
+from hora.launch.options.job_spec import JobSpec, NodeSpec, MultiHostSpec
 from hora.launch.options.parser import OptionParser, build_parser, split_command
-from hora.launch.options.slurm_allocation import refuse_with_slurm
-from hora.launch.output.streams import OutputStyle, rank_folder
-from hora.launch.parameter_servers.start import servers_beside
-from hora.launch.ranks.checkpoint_memory import CommitMemory
-from hora.launch.supervisor.adoption import adopt, open_door
-from hora.launch.supervisor.supervisor import guarded
+from hora.launch.options.slurm_allocation import validate_slurm_options
+from hora.launch.output.streams import OutputStyle, rank_directory
+from hora.launch.parameter_servers.start import start_parameter_servers
+from hora.launch.ranks.checkpoint_memory import CheckpointMemory
+from hora.launch.supervisor.adoption import adopt, open_adoption_socket
+from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.store import needs_store
 from hora.membership.topology import Placement
@@ -46,13 +46,13 @@ def parse(argv: Sequence[str], program: str = "horarun") -> JobSpec | None:
 
     Raises UsageError, also for ranks that somebody else would start.
     """
-    read = read_line(argv, program)
-    if isinstance(read, Handover):
+    read = parse_command_line(argv, program)
+    if isinstance(read, ExecCommand):
         raise UsageError("--slurm and --mpi: only horarun itself, on a command line, can do that")
     return read
 
 
-def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
+def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecCommand | None:
     """Returns the job to run, or the command that runs it; None after printing information.
 
     Raises UsageError.
@@ -65,25 +65,25 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
         print(f"hora {__version__}")
         return None
     if given.check_build:
-        return Handover([sys.executable, "-m", "hora.cli", "check", "--build"], os.environ)
+        return ExecCommand([sys.executable, "-m", "hora.cli", "check", "--build"], os.environ)
     filed = _read_config(given.config_file, parser)
     args = parser.parse_args(filed + options)  # of two flags the last one counts
     if bool(given.hosts) != bool(given.hostfile):  # one of them on the line hides both in the file
         args.hosts, args.hostfile = given.hosts, given.hostfile
-    settings, notes = _settings(args, settings_of(given), settings_of(parser.parse_args(filed)))
+    settings, notes = _settings(args, settings_from_args(given), settings_from_args(parser.parse_args(filed)))
     command = resolve_command(words, args.module)
     if args.servers and (args.slurm or args.mpi):
         raise UsageError(
             "--servers is for ranks that horarun starts: for others, start 'hora server' on any "
             "host, and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
         )
-    refuse_adoption(args)
-    refuse_with_slurm(args)
+    validate_adopt_option(args)
+    validate_slurm_options(args)
     if args.mpi or (args.slurm and not args.least):
-        hand_over = hand_over_to_srun if args.slurm else hand_over_to_mpirun
+        hand_over = srun_command if args.slurm else mpirun_command
         handover = hand_over(args, command, settings, os.environ)
         if not args.dry_run:
-            return replace(handover, notes=notes_on_handover(args))
+            return replace(handover, notes=external_launcher_warnings(args))
         print(shlex.join(handover.words))
         return None
     environ = {**os.environ, **settings}
@@ -92,9 +92,9 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
     if args.directory and not args.dry_run:
         _make_writable(args.directory, placement, where)
     style = OutputStyle(not args.no_prefix, args.prefix_timestamp, args.quiet, args.directory)
-    notes += notes_on(args) + notes_on_starters(args)
-    notes += notes_on_one_host(args, needs_store(environ)) if where is None else []
-    elastic = elastic_of(args, placement.size)
+    notes += ignored_flag_warnings(args) + unused_launcher_option_warnings(args)
+    notes += single_host_warnings(args, needs_store(environ)) if where is None else []
+    elastic = elastic_spec(args, placement.size)
     settings.pop(ELASTIC_TIMEOUT, None)
     if elastic:  # it also tells the ranks that others may join
         settings[ELASTIC_TIMEOUT] = f"{seconds_of(ELASTIC_TIMEOUT, environ):g}"
@@ -103,38 +103,38 @@ def read_line(argv: Sequence[str], program: str) -> JobSpec | Handover | None:
     spec = JobSpec(
         placement, command, settings, style, float(args.grace_period), args.verbose, notes,
         horovod=args.horovod, where=where, elastic=elastic, servers=int(args.servers or 0),
-        adoption_s=seconds_of(ELASTIC_TIMEOUT, environ) if args.adopt else None,
+        adoption_timeout_s=seconds_of(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
     if not args.dry_run:
         return spec
-    print(outline(spec))
+    print(format_dry_run(spec))
     return None
 
 
 def main(
-    argv: Sequence[str] | None = None, program: str = "horarun", call_folder: Path | None = None
+    argv: Sequence[str] | None = None, program: str = "horarun", function_dir: Path | None = None
 ) -> int:
     """Runs the command line and returns the exit code: the job's, or 2 for a usage error.
 
-    ``call_folder``: as of ``JobSpec``.
+    ``function_dir``: as of ``JobSpec``.
     """
     door = None
     try:
-        spec = read_line(sys.argv[1:] if argv is None else argv, program)
-        if isinstance(spec, JobSpec) and spec.adoption_s and not (door := open_door(spec.command)):
+        spec = parse_command_line(sys.argv[1:] if argv is None else argv, program)
+        if isinstance(spec, JobSpec) and spec.adoption_timeout_s and not (door := open_adoption_socket(spec.command)):
             return adopt(spec.command)
     except UsageError as error:
         print(f"{program}: {error}\nTry '{program} --help'.", file=sys.stderr)
         return EXIT_USAGE
     if spec is None:
         return 0
-    if isinstance(spec, Handover):
+    if isinstance(spec, ExecCommand):
         return spec.run()
     try:
-        with servers_beside(replace(spec, call_folder=call_folder)) as job:
+        with start_parameter_servers(replace(spec, function_dir=function_dir)) as job:
             is_kept = job.elastic is not None and job.where is None
-            memory = CommitMemory(range(job.size)) if is_kept else None
-            return guarded(lambda lifeline: Job(job, lifeline, memory, door).run(), goes_on=is_kept)
+            memory = CheckpointMemory(range(job.size)) if is_kept else None
+            return run_supervised(lambda lifeline: Job(job, lifeline, memory, door).run(), goes_on=is_kept)
     except HoraError as error:
         print(f"{program}: no parameter server can run here: {error}", file=sys.stderr)
         return EXIT_CANNOT_START
@@ -153,7 +153,7 @@ def _refuse_mpi(backend: str, size: int, has_several_hosts: bool) -> None:
 
 def _read_config(path: str | None, parser: OptionParser) -> list[str]:
     return (
-        config_words(path, parser.options(), parser.destinations(), parser.parse_args)
+        config_argv(path, parser.options(), parser.destinations(), parser.parse_args)
         if path
         else []
     )
@@ -194,12 +194,12 @@ def _variables(words: Sequence[str]) -> dict[str, str]:
 
 
 def _make_writable(
-    directory: Path, placement: Placement, where: SeveralHosts | OneOfSeveralNodes | None
+    directory: Path, placement: Placement, where: MultiHostSpec | NodeSpec | None
 ) -> None:
     """Makes the first rank's folder now, so that a bad path fails before anything starts."""
-    node = where.node if isinstance(where, OneOfSeveralNodes) else 0
+    node = where.node if isinstance(where, NodeSpec) else 0
     first = placement.ranks_of(node)[0]
     try:
-        rank_folder(directory, first, placement.size).mkdir(parents=True, exist_ok=True)
+        rank_directory(directory, first, placement.size).mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"--output-dir {directory}: {error.strerror} ({error.filename})") from None

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hora.errors import UsageError
-from hora.launch.options.host_options import hosts_and_size, split_words
+from hora.launch.options.host_options import hosts_and_size, split_option_value
 from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment
@@ -33,7 +33,7 @@ _PLACES = ("OMPI_COMM_WORLD_", "PMI_", "MPI_LOCAL", "PMIX_")
 
 
 @dataclass(frozen=True)
-class Handover:
+class ExecCommand:
     """A complete command: its arguments and its environment; ``notes`` are said before."""
 
     words: Sequence[str]
@@ -49,7 +49,7 @@ class Handover:
         os.execvpe(self.words[0], list(self.words), dict(self.environment))
 
 
-def notes_on_starters(args: argparse.Namespace) -> list[str]:
+def unused_launcher_option_warnings(args: argparse.Namespace) -> list[str]:
     """One line for each option that only speaks to somebody else who starts ranks."""
     pairs = (("--mpi", "--mpi-args", args.mpi_args),
              ("--slurm", "--slurm-options", args.slurm_options))  # fmt: skip
@@ -60,12 +60,12 @@ def notes_on_starters(args: argparse.Namespace) -> list[str]:
     ]
 
 
-def hand_over_to_srun(
+def srun_command(
     args: argparse.Namespace,
     command: Sequence[str],
     settings: Mapping[str, str],
     environ: Mapping[str, str],
-) -> Handover:
+) -> ExecCommand:
     """Builds the srun line. Raises UsageError outside an allocation and without srun."""
     _refuse_ours(args, "--slurm")
     srun = slurm_program("srun", environ)
@@ -81,18 +81,18 @@ def hand_over_to_srun(
         words.append(f"--ntasks-per-node={args.per_node}")
     if not args.no_prefix:
         words.append("--label")
-    words += split_words("--slurm-options", args.slurm_options)
+    words += split_option_value("--slurm-options", args.slurm_options)
     inherited = {name: value for name, value in environ.items() if name not in _OUTER}
     environment = {"PYTHONUNBUFFERED": "1", **inherited, **settings}
-    return Handover([*words, "--", *command], environment, args.verbose)
+    return ExecCommand([*words, "--", *command], environment, args.verbose)
 
 
-def hand_over_to_mpirun(
+def mpirun_command(
     args: argparse.Namespace,
     command: Sequence[str],
     settings: Mapping[str, str],
     environ: Mapping[str, str],
-) -> Handover:
+) -> ExecCommand:
     """Builds the mpirun line. Raises UsageError when there is no mpirun, or one of a third kind.
 
     Blocks until mpirun has said of which family it is.
@@ -117,8 +117,8 @@ def hand_over_to_mpirun(
         words += _open_mpi_options(hosts, names, not args.no_prefix)
     else:
         words += _mpich_options(hosts, not args.no_prefix)
-    words += split_words("--mpi-args", args.mpi_args)
-    return Handover([*words, *command], environment, args.verbose)
+    words += split_option_value("--mpi-args", args.mpi_args)
+    return ExecCommand([*words, *command], environment, args.verbose)
 
 
 def _open_mpi_options(hosts: Sequence[Host], names: Sequence[str], label: bool) -> list[str]:

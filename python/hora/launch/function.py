@@ -28,7 +28,7 @@ _ENDING_DEADLINE_S = 30.0
 _CONSEQUENCES = ("PeerFailedError", "ShutDownError")
 _SIZES = ("--num-proc", "--min-num-proc", "--max-num-proc", "--hosts", "--hostfile")
 # hora may be importable here only because of what this process did to sys.path.
-_ENTER = "import sys; sys.path.append(sys.argv.pop(1)); from hora.launch.function_main import main; main()"
+_ENTRY_CODE = "import sys; sys.path.append(sys.argv.pop(1)); from hora.launch.function_main import main; main()"
 
 
 class RankError(HoraError):
@@ -118,7 +118,7 @@ def run(  # noqa: PLR0917 - Horovod's order
         flags += ["--blacklist-cooldown-range", *map(str, cooldown_range)]
     if all(given[name] is None for name in _SIZES):
         flags.append("--num-proc=1")
-    words = [*flags, "--", executable or sys.executable, "-c", _ENTER, IMPORTED_FROM]
+    words = [*flags, "--", executable or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM]
     spec = parse(words, "hora.run")  # mistakes are the caller's exceptions
     assert spec is not None
     with tempfile.TemporaryDirectory(prefix="hora-run-") as folder:
@@ -161,7 +161,7 @@ def _launch(words: Sequence[str]) -> int:
     """Runs horarun to its end and returns its code; an exception here ends the ranks first."""
     # A session of its own: a terminal's Ctrl-C reaches the ranks once, through here.
     launcher = subprocess.Popen(
-        [sys.executable, "-c", _ENTER, IMPORTED_FROM, str(os.getpid()), *words],
+        [sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, str(os.getpid()), *words],
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )

@@ -10,27 +10,27 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hora.launch.elastic.generations import soonest
-from hora.launch.elastic.restart_policy import Recovery
-from hora.launch.options.job_spec import JobSpec, SeveralHosts
+from hora.launch.elastic.restart_policy import RestartPolicy
+from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
-from hora.launch.ranks.checkpoint_memory import CommitMemory
+from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.event_loop import handle_ready
 from hora.launch.ranks.exit_status import (
     count_oom_kills,
     describe_failure,
     describe_late_end,
-    rank_list,
+    format_ranks,
     shell_code,
     signal_name,
     summarise,
 )
-from hora.launch.ranks.shutdown_schedule import Escalation, Step
-from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
+from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
+from hora.launch.ranks.signals import JOB_CONTROL, FORWARDED_SIGNALS, SignalPipe
 from hora.launch.ranks.worker_group import Crew, Rank
 from hora.launch.remote.multi_host_group import HostsCrew
 from hora.launch.single_host_group import OneHostCrew
-from hora.launch.supervisor.parent_watch import Lifeline
+from hora.launch.supervisor.parent_watch import ParentWatch
 
 EXIT_HOST_LOST = 69  # sysexits.h: a service is unavailable
 EXIT_CANNOT_START = 126
@@ -53,7 +53,7 @@ class Job:
         self,
         spec: JobSpec,
         lifeline: int,
-        memory: CommitMemory | None = None,
+        memory: CheckpointMemory | None = None,
         door: socket.socket | None = None,
     ) -> None:
         """``memory``: of an elastic job on this host, which goes on from what is there.
@@ -68,10 +68,10 @@ class Job:
         style = replace(spec.style, appends=memory is not None and memory.is_used)
         self._outputs = RankOutputs(spec.size, style, self._selector, self._screen)
         parts = spec, self._selector, self._outputs, self._screen, self
-        several = isinstance(spec.where, SeveralHosts)
+        several = isinstance(spec.where, MultiHostSpec)
         self._crew: Crew = HostsCrew(*parts) if several else OneHostCrew(*parts, memory=memory)
-        self._recovery = Recovery(spec.elastic) if spec.elastic else None
-        self._escalation = Escalation()
+        self._recovery = RestartPolicy(spec.elastic) if spec.elastic else None
+        self._escalation = ShutdownSchedule()
         self._exit_code: int | None = None  # None: nothing has ended the job
         self._failed: list[Rank] = []  # while it is not yet said which of them was the first
         self._described: list[Rank] = []
@@ -82,9 +82,9 @@ class Job:
         self._abandoned = False
         self._oom_kills_before = count_oom_kills()
         self._selector.register(self._signals, selectors.EVENT_READ, self._take_signals)
-        self._lifeline = Lifeline(lifeline, self._selector, self._screen, self._lifeline_cut)
+        self._lifeline = ParentWatch(lifeline, self._selector, self._screen, self._lifeline_cut)
         if door:
-            self._lifeline.allow_adoption(door, spec.adoption_s or 0)
+            self._lifeline.allow_adoption(door, spec.adoption_timeout_s or 0)
 
     def run(self) -> int:
         """Runs the job to its end and returns the launcher's exit code."""
@@ -119,7 +119,7 @@ class Job:
         handle_ready(self._selector, soonest(*waits, self._lifeline.seconds_left()))
         self._lifeline.tick()
         self._crew.tick()
-        step = self._escalation.take_due()
+        step = self._escalation.pop_due()
         if step is Step.BLAME:
             self._blame()
         elif step is Step.TERMINATE:
@@ -166,9 +166,9 @@ class Job:
         if self._recovery and self._exit_code is None:
             failed = self._recover(self._recovery, failed)
         if failed and self._exit_code is None:
-            if all(rank.last_words.is_consequence for rank in self._failed):
+            if all(rank.exit_report.is_consequence for rank in self._failed):
                 # The one that the others name may take its time to end.
-                is_known = not all(rank.last_words.is_consequence for rank in failed)
+                is_known = not all(rank.exit_report.is_consequence for rank in failed)
                 if is_known or not self._failed:
                     wait_s = _BLAME_AFTER_S if is_known else self._spec.grace_s
                     self._escalation.plan((wait_s, Step.BLAME))
@@ -191,12 +191,12 @@ class Job:
             self._screen.note("the ranks may form no more new groups (--reset-limit)")
             self._end(1, (0, Step.TERMINATE), (self._spec.grace_s, Step.KILL))
 
-    def _recover(self, recovery: Recovery, failed: Sequence[Rank]) -> list[Rank]:
+    def _recover(self, recovery: RestartPolicy, failed: Sequence[Rank]) -> list[Rank]:
         """Has others take the places of these; returns whom the job does not outlive."""
         failed = [rank for rank in failed if not rank.sent]  # these had waited for those that ended
         places = [rank for rank in failed if recovery.replaces(rank)]
         for rank in failed:
-            if not rank.last_words.is_consequence:
+            if not rank.exit_report.is_consequence:
                 self._describe(rank)
         goes_on = self._crew.members > 0 or (recovery.was_killed and self._crew.keeps_state)
         goes_on |= self._crew.awaits_hosts
@@ -227,7 +227,7 @@ class Job:
         for signum in self._signals.read():
             if signum == signal.SIGCHLD:
                 self._reap()
-            elif signum in PASSED_ON:
+            elif signum in FORWARDED_SIGNALS:
                 self._crew.signal(signum)
             elif signum in JOB_CONTROL:
                 self._crew.signal(JOB_CONTROL[signal.Signals(signum)])
@@ -262,17 +262,17 @@ class Job:
 
     def _blame(self) -> None:
         """Says who failed first: a signal's victim, or else none of those who noticed."""
-        causes = [rank for rank in self._failed if not rank.last_words.is_consequence]
+        causes = [rank for rank in self._failed if not rank.exit_report.is_consequence]
         self._late = None if causes else self._running_cause()
         rank = self._late or next(filter(_was_killed, causes), (causes or self._failed)[0])
         exit_code = shell_code(self._failed[0].exit_code or 0)
         self._failed = []
         self._first_failure = rank.rank
-        self._outputs.catch_up(rank.rank)  # its own last words come before ours
+        self._outputs.drain(rank.rank)  # its own last words come before ours
         grace = self._spec.grace_s
         if self._late:
             self._screen.note(describe_late_end(rank, grace))
-            exit_code = rank.last_words.exit_code or exit_code
+            exit_code = rank.exit_report.exit_code or exit_code
         else:
             exit_code = self._describe(rank)
         self._end(exit_code, (grace, Step.TERMINATE), (grace, Step.KILL))
@@ -291,15 +291,15 @@ class Job:
     def _running_cause(self) -> Rank | None:
         """Who still runs, but has failed before those that ended: it says so, or they do."""
         running = [one for one in self._crew.ranks if one.exit_code is None and not one.is_lost]
-        named = [self._crew.member(rank.last_words.of) for rank in self._failed]
-        said = [rank for rank in running if rank.last_words.exit_code]
-        others = [rank for rank in running if rank in named and not rank.last_words.is_consequence]
+        named = [self._crew.member(rank.exit_report.of) for rank in self._failed]
+        said = [rank for rank in running if rank.exit_report.exit_code]
+        others = [rank for rank in running if rank in named and not rank.exit_report.is_consequence]
         return next(iter(said + others), None)
 
     def _take_late_end(self, rank: Rank) -> None:
         """Its own exit code is the job's, or what it has said if it had to be ended."""
         self._late = None
-        if rank.exit_code and (rank.exit_code > 0 or rank.last_words.exit_code is None):
+        if rank.exit_code and (rank.exit_code > 0 or rank.exit_report.exit_code is None):
             self._exit_code = self._describe(rank)
 
     def _end_leftovers(self) -> None:
@@ -330,7 +330,7 @@ class Job:
             self._screen.note(left)
         if self._exit_code != EXIT_OUTPUT_CLOSED:
             for ranks, exception in self._outputs.tracebacks.repeated():
-                self._screen.note(f"{rank_list(ranks)} showed the same traceback: {exception}")
+                self._screen.note(f"{format_ranks(ranks)} showed the same traceback: {exception}")
         if self._exit_code in (None, 0, EXIT_OUTPUT_CLOSED):
             return
         if self._first_failure is not None and self._spec.style.quiet:
@@ -338,8 +338,8 @@ class Job:
                 self._screen.line(STDERR, f"[{self._first_failure}]! ".encode() + line)
         if self._crew.ranks:
             self._screen.note(summarise(self._crew.ranks, self._crew.expected))
-        last_words = b"".join(self._outputs.tail(self._first_failure or 0))
-        if b"No module named 'horovod" in last_words and not self._spec.horovod:
+        exit_report = b"".join(self._outputs.tail(self._first_failure or 0))
+        if b"No module named 'horovod" in exit_report and not self._spec.horovod:
             self._screen.note("horarun --horovod runs scripts that import horovod")
 
 

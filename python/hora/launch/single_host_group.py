@@ -9,12 +9,12 @@ from typing import Any
 
 from hora.errors import HoraError
 from hora.launch.elastic.generations import Generation, Generations, soonest
-from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes
+from hora.launch.options.job_spec import JobSpec, NodeSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import Terminal
-from hora.launch.ranks.checkpoint_memory import CommitMemory
+from hora.launch.ranks.checkpoint_memory import CheckpointMemory
 from hora.launch.ranks.environment import (
-    Surroundings,
+    HostEnvironment,
     job_environment,
     reserve_port,
     terminal_variables,
@@ -54,7 +54,7 @@ class OneHostCrew(LocalRanks):
         screen: Terminal,
         events: CrewEvents,
         *,
-        memory: CommitMemory | None = None,
+        memory: CheckpointMemory | None = None,
     ) -> None:
         super().__init__(selector, self._take, memory)
         self._spec = spec
@@ -65,7 +65,7 @@ class OneHostCrew(LocalRanks):
         self._store: StoreHost | None = None
         least = spec.elastic.least if spec.elastic else None
         self._generations = Generations(spec.placement, self, least, spec.start_timeout_s)
-        self._node = spec.where if isinstance(spec.where, OneOfSeveralNodes) else None
+        self._node = spec.where if isinstance(spec.where, NodeSpec) else None
 
     @property
     def expected(self) -> Iterable[int]:
@@ -98,12 +98,12 @@ class OneHostCrew(LocalRanks):
         if problem:
             self._events.cannot_start([problem])
 
-    def _alone(self) -> tuple[Surroundings, RendezvousEndpoint]:
+    def _alone(self) -> tuple[HostEnvironment, RendezvousEndpoint]:
         spec = self._spec
         port = reserve_port()
         self._held.append(port)
         address, number = port.getsockname()[:2]
-        around = Surroundings(spec.placement, 0, "localhost", address, number, horovod=spec.horovod)
+        around = HostEnvironment(spec.placement, 0, "localhost", address, number, horovod=spec.horovod)
         return around, self._open(spec.size, spec.job_id, 1)
 
     def _open(self, size: int, job_id: str, generation: int) -> RendezvousEndpoint:
@@ -117,7 +117,7 @@ class OneHostCrew(LocalRanks):
         self._store = host_store(LOOPBACK, 0, job_id, key, settings)
         return RendezvousEndpoint(job_id, key, store=self._store.address, generation=generation)
 
-    def _join_nodes(self, node: OneOfSeveralNodes) -> tuple[Surroundings, RendezvousEndpoint]:
+    def _join_nodes(self, node: NodeSpec) -> tuple[HostEnvironment, RendezvousEndpoint]:
         """Node 0 hosts the store; the ranks' own MASTER_PORT is the next one."""
         spec = self._spec
         secret = read_secret(node.secret_file)
@@ -130,7 +130,7 @@ class OneHostCrew(LocalRanks):
             address = store.address
         else:
             address = endpoint(resolve(node.master_address), node.master_port)
-        around = Surroundings(
+        around = HostEnvironment(
             spec.placement, node.node, os.uname().nodename, node.master_address,
             node.master_port + 1, horovod=spec.horovod,
         )  # fmt: skip
@@ -142,7 +142,7 @@ class OneHostCrew(LocalRanks):
 
     def _take(self, process: int, said: Message) -> None:
         rank = next(one for one in self.ranks if one.rank == process)
-        if rank.last_words.hear(said):
+        if rank.exit_report.hear(said):
             return
         if self._node:  # nobody here knows who runs on other nodes: the same ranks meet again
             self.answer(process, RetryRendezvous())

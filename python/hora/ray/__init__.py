@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.integrations.cluster_task import Call, MeetingHost, first_cause, host_by_host
+from hora.integrations.cluster_task import ClusterTask, RendezvousHost, first_cause, assign_ranks_by_host
 
 __all__ = ["RayExecutor", "run"]
 
@@ -19,7 +19,7 @@ _WISHES = {"PACK": "DEFAULT", "SPREAD": "SPREAD"}  # what Ray calls them for sin
 class _Rank:
     """An actor."""
 
-    _meeting: MeetingHost | None = None
+    _meeting: RendezvousHost | None = None
 
     def address(self) -> str:
         """Of its node."""
@@ -31,10 +31,10 @@ class _Rank:
         """Has the ranks of the next call meet here; returns what they have to know."""
         if self._meeting:
             self._meeting.close()
-        self._meeting = MeetingHost(key, hosts)
+        self._meeting = RendezvousHost(key, hosts)
         return self._meeting.variables
 
-    def call(self, call: Call, rank: int, meeting: Mapping[str, str]) -> Any:
+    def call(self, call: ClusterTask, rank: int, meeting: Mapping[str, str]) -> Any:
         """Returns the function's result on this rank."""
         return call.as_rank(rank, meeting)
 
@@ -78,7 +78,7 @@ class RayExecutor:
         from ray.util.placement_group import placement_group
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-        from hora.ray.resources import await_room
+        from hora.ray.resources import wait_for_resources
 
         of_each = self._bundles[0]
         if self._least is not None:
@@ -93,7 +93,7 @@ class RayExecutor:
             return
         self._group = placement_group(self._bundles, strategy=self._strategy)
         room = self._group.ready()
-        await_room([room], 1, of_each, len(self._bundles), self._strategy)
+        wait_for_resources([room], 1, of_each, len(self._bundles), self._strategy)
         ray.get(room)
         actor = ray.remote(_Rank)
         actors = [
@@ -106,7 +106,7 @@ class RayExecutor:
             for place, bundle in enumerate(self._bundles)
         ]  # fmt: skip
         self._hosts = ray.get([one.address.remote() for one in actors])
-        ranks = host_by_host(self._hosts)
+        ranks = assign_ranks_by_host(self._hosts)
         self._actors = [actors[ranks.index(rank)] for rank in range(len(actors))]
 
     def run(
@@ -120,7 +120,7 @@ class RayExecutor:
 
         if not (self._actors or self._elastic):
             raise UsageError("RayExecutor.run() needs actors: call start() first")
-        call = Call.of(fn, args, kwargs or {}, len(self._bundles))
+        call = ClusterTask.of(fn, args, kwargs or {}, len(self._bundles))
         if self._elastic:
             return list(self._elastic.run(call))
         meeting = ray.get(self._actors[0].host.remote(call.key, self._hosts))

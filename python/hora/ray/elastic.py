@@ -19,11 +19,11 @@ from typing import Any
 import ray
 
 from hora.errors import HoraError
-from hora.integrations.cluster_task import Call, first_cause, is_consequence
+from hora.integrations.cluster_task import ClusterTask, first_cause, is_consequence
 from hora.launch.elastic.generations import Generation, Generations
-from hora.launch.elastic.restart_policy import Recovery
-from hora.launch.options.job_spec import Elastic
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.elastic.restart_policy import RestartPolicy
+from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.exit_report import ExitReport
 from hora.launch.ranks.local_ranks import PeerNotice, how_it_ended
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -37,7 +37,7 @@ from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.store import StoreHost, endpoint
 from hora.membership.topology import Place, Placement
-from hora.ray.resources import await_room
+from hora.ray.resources import wait_for_resources
 
 __all__ = ["ElasticWorkers"]
 
@@ -60,7 +60,7 @@ class _Member:
         self.meet(RendezvousEndpoint.at_the_door(), Placement((1,)).place(0))
         return str(ray.util.get_node_ip_address())
 
-    def call(self, call: Call, number: int) -> Any:
+    def call(self, call: ClusterTask, number: int) -> Any:
         """Returns the function's result."""
         variables = {
             CHANNEL: str(self._fd), LAUNCHER: "horarun", ELASTIC_TIMEOUT: _PATIENCE_S,
@@ -108,7 +108,7 @@ class _Worker:
     is_lost: bool = False
     sent: signal.Signals | None = None
     oom_kills: int | None = None
-    last_words: LastWords = field(default_factory=LastWords)
+    exit_report: ExitReport = field(default_factory=ExitReport)
 
     @property
     def where(self) -> str:
@@ -133,7 +133,7 @@ class ElasticWorkers:
         self.ranks: list[Any] = []  # of _Worker
         self._coming: dict[Any, _Worker] = {}  # by the node's address, once Ray knows it
         self._events: dict[Any, Callable[[Any], None]] = {}  # by what they wait for
-        self._recovery = Recovery(Elastic(least))
+        self._recovery = RestartPolicy(ElasticSpec(least))
 
     def start(self) -> None:
         """Blocks until Ray has room for ``least``; the others have half a minute to come, too."""
@@ -143,14 +143,14 @@ class ElasticWorkers:
         least = min(self._least, len(self._coming))
         options = self._options
         of_each = {"CPU": options["num_cpus"], "GPU": options["num_gpus"]}
-        await_room(list(self._coming), least, of_each, least, options["scheduling_strategy"])
+        wait_for_resources(list(self._coming), least, of_each, least, options["scheduling_strategy"])
         ray.wait(list(self._coming), num_returns=len(self._coming), timeout=_OTHERS_S)
 
-    def run(self, call: Call) -> list[Any]:
+    def run(self, call: ClusterTask) -> list[Any]:
         """The results of the last group, in rank order; raises what a rank raises."""
         self._call = call
         self._generations = Generations(Placement(()), self, self._least)
-        self._recovery = Recovery(Elastic(self._least))
+        self._recovery = RestartPolicy(ElasticSpec(self._least))
         self._nodes: list[str] = []
         self._results: list[tuple[int, Any]] = []  # with the rank in the last group
         self._notice: PeerNotice | None = None  # of the group of today
@@ -232,7 +232,7 @@ class ElasticWorkers:
         if not said:  # its function has ended
             return
         worker.has_met |= isinstance(said, protocol.RendezvousComplete)
-        if not worker.last_words.hear(said):
+        if not worker.exit_report.hear(said):
             self._generations.hear(worker.rank, said)
         self._listen(worker)
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import ray
 
-__all__ = ["await_room"]
+__all__ = ["wait_for_resources"]
 
 _SILENT_S = 5.0
 _logger = logging.getLogger("hora.ray")
 
 
-def await_room(
+def wait_for_resources(
     coming: Sequence[Any], count: int, of_each: Mapping[str, float], ranks: int, strategy: str
 ) -> None:
     """Blocks until ``count`` of those that come are there: room for so many ranks."""

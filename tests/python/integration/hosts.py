@@ -29,7 +29,7 @@ LOSE_WAY = f"ip neigh replace {_NETWORK}.{{}} lladdr 02:00:00:00:00:01 dev eth0 
 _TOOLS = ("ip", "sshd", "ssh", "ssh-keygen", "unshare")
 _READY_LIMIT_S = 20.0
 _numbers = count(1)  # of the networks that this process made
-_ENTER = 'hostname "$1"; shift; exec "$@"'
+_ENTRY_CODE = 'hostname "$1"; shift; exec "$@"'
 
 
 def why_impossible() -> str:
@@ -113,7 +113,7 @@ class Hosts:
 
     def command(self, name: str, *words: str) -> list[str]:
         """The argument vector that runs ``words`` on the host."""
-        enter = [_find("unshare"), "--uts", "sh", "-c", _ENTER, "sh", name]
+        enter = [_find("unshare"), "--uts", "sh", "-c", _ENTRY_CODE, "sh", name]
         return [_find("ip"), "netns", "exec", self.namespace(name), *enter, *words]
 
     def horarun(self, *words: str) -> list[str]:

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from hora.errors import PeerFailedError, UsageError, WaitTimeoutError
-from hora.integrations.cluster_task import Call, MeetingHost, first_cause, host_by_host
+from hora.integrations.cluster_task import ClusterTask, RendezvousHost, first_cause, assign_ranks_by_host
 from hora.membership.detect import detect
 
 HOSTS = ["127.0.0.1"] * 2
@@ -23,8 +23,8 @@ def call():
         processes = stack.enter_context(ProcessPoolExecutor(2, mp_context=spawn))
 
         def on_ranks(function):
-            job = Call.of(function, [], {}, 2)
-            meeting = stack.enter_context(closing(MeetingHost(job.key, HOSTS)))
+            job = ClusterTask.of(function, [], {}, 2)
+            meeting = stack.enter_context(closing(RendezvousHost(job.key, HOSTS)))
             return [processes.submit(job.as_rank, rank, meeting.variables) for rank in range(2)]
 
         yield on_ranks
@@ -84,4 +84,4 @@ def test_who_waits_in_vain_is_not_the_cause():
 
 
 def test_ranks_are_numbered_host_by_host():
-    assert host_by_host(["a", "b", "a", "c", "b"]) == [0, 2, 1, 4, 3]
+    assert assign_ranks_by_host(["a", "b", "a", "c", "b"]) == [0, 2, 1, 4, 3]

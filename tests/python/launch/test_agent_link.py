@@ -13,9 +13,9 @@ from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import (
     MessageReader,
     ProtocolError,
-    alive_every,
+    heartbeat_interval,
     encode,
-    silence_limit,
+    heartbeat_timeout,
 )
 from launched import DEADLINE_S, wait_until_gone
 
@@ -55,10 +55,10 @@ def connect():
     links = []
 
     def connect(
-        code: str, silence_limit_s: float = 30
+        code: str, heartbeat_timeout_s: float = 30
     ) -> tuple[AgentLink, list[dict], selectors.BaseSelector]:
         heard: list[dict] = []
-        link = AgentLink([sys.executable, "-c", code], selector, heard.append, silence_limit_s)
+        link = AgentLink([sys.executable, "-c", code], selector, heard.append, heartbeat_timeout_s)
         links.append(link)
         return link, heard, selector
 
@@ -82,8 +82,8 @@ def turn_until(selector, condition) -> None:
 )
 def test_the_silence_that_is_borne_follows_the_heartbeat(heartbeat, limit_s):
     environ = {} if heartbeat is None else {"HORA_HEARTBEAT_SECONDS": heartbeat}
-    assert silence_limit(environ) == limit_s
-    assert 0 < alive_every(limit_s) <= limit_s / 6
+    assert heartbeat_timeout(environ) == limit_s
+    assert 0 < heartbeat_interval(limit_s) <= limit_s / 6
 
 
 @pytest.mark.parametrize(("limit_s", "is_awaited"), [(0.5, False), (2.5, True)])
@@ -95,7 +95,7 @@ line = sys.stdin.readline()
 print('{"kind": "got", "line": ' + line.strip() + '}', flush=True)
 sys.stdin.read()
 """
-    link, heard, selector = connect(code, silence_limit_s=limit_s)
+    link, heard, selector = connect(code, heartbeat_timeout_s=limit_s)
 
     def is_silent() -> bool:
         link.tick(is_awaited)

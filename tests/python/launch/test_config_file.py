@@ -7,7 +7,7 @@ from hora.config.parsers import NEVER_STALLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
 
-HOROVODS = """\
+HOROVOD_SETTINGS = """\
 verbose: true
 controller: gloo
 params:
@@ -53,7 +53,7 @@ def job(tmp_path):
 
 
 def test_every_key_of_horovods_sections(job):
-    spec = job(HOROVODS, "-np", "2")
+    spec = job(HOROVOD_SETTINGS, "-np", "2")
     assert spec.verbose
     assert spec.settings == NEVER_STALLED | {
         "HORA_FUSION_THRESHOLD_BYTES": str(32 << 20),

@@ -6,7 +6,7 @@ import os
 
 import pytest
 from hora.errors import UsageError
-from hora.launch.cli import read_line
+from hora.launch.cli import parse_command_line
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def words(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
 
     def words(*options: str) -> list[str]:
-        return list(read_line(["--mpi", *options, "true"], "horarun").words)[1:-1]
+        return list(parse_command_line(["--mpi", *options, "true"], "horarun").words)[1:-1]
 
     return words
 
@@ -53,8 +53,8 @@ def test_what_mpirun_would_not_do_is_refused(words, options, problem):
 
 def test_a_job_under_mpirun_is_told_that_it_is_not_elastic(words):
     assert words("-np", "2", "--min-np", "1", "--no-prefix") == ["-np", "2"]
-    assert read_line(["--mpi", "-np", "2", "true"], "horarun").notes == []
-    assert read_line(["--mpi", "-np", "2", "--min-np", "1", "true"], "horarun").notes == [
+    assert parse_command_line(["--mpi", "-np", "2", "true"], "horarun").notes == []
+    assert parse_command_line(["--mpi", "-np", "2", "--min-np", "1", "true"], "horarun").notes == [
         "--min-np has no effect: mpirun ends the job when a rank fails; "
         "leave --mpi out to outlive it"
     ]

@@ -6,8 +6,8 @@ import os
 
 import pytest
 from hora.errors import ResourceError, UsageError
-from hora.launch.cli import parse, read_line
-from hora.launch.options.gpu_slices import gpus_of_ranks, visible_gpus
+from hora.launch.cli import parse, parse_command_line
+from hora.launch.options.gpu_slices import gpu_environments, visible_gpus
 
 SEES = 'echo sees "${CUDA_VISIBLE_DEVICES-all}"'
 LISTED = "GPU 0: Chip (UUID: GPU-a)\nGPU 1: Chip (UUID: GPU-b)\nGPU 2: Chip (UUID: GPU-c)\n"
@@ -17,7 +17,7 @@ def slices(visible: str | None, each: str, ranks: int) -> list[str]:
     environ = {"HORA_GPUS_PER_RANK": each}
     if visible is not None:
         environ["CUDA_VISIBLE_DEVICES"] = visible
-    return [one["CUDA_VISIBLE_DEVICES"] for one in gpus_of_ranks(environ, ranks)]
+    return [one["CUDA_VISIBLE_DEVICES"] for one in gpu_environments(environ, ranks)]
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_else_of_all_gpus_by_their_unique_names(nvidia_smi):
 
 @pytest.mark.parametrize("unset", [{}, {"HORA_GPUS_PER_RANK": ""}])
 def test_without_the_option_nothing_changes(unset):
-    assert gpus_of_ranks({"CUDA_VISIBLE_DEVICES": "0", **unset}, 2) == [{}, {}]
+    assert gpu_environments({"CUDA_VISIBLE_DEVICES": "0", **unset}, 2) == [{}, {}]
 
 
 @pytest.mark.parametrize("hidden", ["", "-1", "-1,0", "none"])
@@ -109,7 +109,7 @@ def test_a_job_without_enough_gpus_does_not_start(launch):
 def test_who_else_starts_ranks_gives_them_their_gpus():
     line = ["--mpi", "-np", "2", "--gpus-per-rank=1", "true"]
     with pytest.raises(UsageError, match="--gpus-per-rank cannot be combined with --mpi"):
-        read_line(line, "horarun")
+        parse_command_line(line, "horarun")
 
 
 def test_what_moves_gpu_tensors_is_an_option():

@@ -10,7 +10,7 @@ import sys
 import pytest
 from hora.errors import UsageError
 from hora.launch.cli import parse
-from hora.launch.options.job_spec import OneOfSeveralNodes
+from hora.launch.options.job_spec import NodeSpec
 from hora.membership.secret_file import read_secret
 
 REPORT = """
@@ -41,7 +41,7 @@ def free_port() -> int:
 def test_torchruns_flags(secret):
     words = ["--nproc_per_node=3", "--nnodes=2", "--node_rank=1", "--master_addr=h1"]
     spec = parse([*words, "--master_port=2950", "--secret-file", str(secret), "true"])
-    assert spec.where == OneOfSeveralNodes(1, "h1", 2950, secret)
+    assert spec.where == NodeSpec(1, "h1", 2950, secret)
     assert (spec.size, spec.placement.sizes) == (6, (3, 3))
     spec = nodes("-np", "4", "--node-rank=0", "--secret-file", str(secret))
     assert (spec.placement.sizes, spec.where.master_port) == ((2, 2), 29500)

@@ -12,7 +12,7 @@ import sys
 import time
 
 import pytest
-from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_folder
+from hora.launch.output.streams import LINE_LIMIT_BYTES, Line, LineSplitter, rank_directory
 from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 from launched import DEADLINE_S, environment, wait_until_gone
 
@@ -65,7 +65,7 @@ def test_carriage_returns_survive_in_a_pipe(start):
     ],
 )
 def test_rank_folders_sort_by_rank(tmp_path, size, rank, name):
-    assert rank_folder(tmp_path, rank, size) == tmp_path / name
+    assert rank_directory(tmp_path, rank, size) == tmp_path / name
 
 
 @pytest.mark.parametrize("option", ["--output-dir", "--output-filename", "--output_dir"])

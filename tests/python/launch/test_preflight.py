@@ -62,7 +62,7 @@ def test_silent_hosts_are_given_up(ssh, launch):
 def test_an_sshd_has_4_s_to_answer_and_a_login_6_more(ssh, launch):
     assert launch("-H", "one", "true")[0] == 0
     assert "ConnectTimeout=4" in ssh.calls()[0]
-    assert SshOptions().hello_limit_s == 10
+    assert SshOptions().hello_timeout_s == 10
 
 
 def test_two_names_of_one_host(ssh, launch, tmp_path):

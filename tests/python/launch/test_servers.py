@@ -82,9 +82,9 @@ def test_servers_end_with_a_launcher_that_is_killed(ssh, start, go, where):
 def test_servers_are_spread_over_the_hosts():
     words = ["-H", "one:2,two:1,three:1", "--servers", "4"]
     spread = parse([*words, "true"])
-    assert [spread.servers_of(host) for host in range(3)] == [2, 1, 1]
+    assert [spread.servers_on_host(host) for host in range(3)] == [2, 1, 1]
     elastic = parse([*words, "--min-np", "1", "true"])  # these are the launcher's own
-    assert [elastic.servers_of(host) for host in range(3)] == [0, 0, 0]
+    assert [elastic.servers_on_host(host) for host in range(3)] == [0, 0, 0]
 
 
 def test_a_launcher_on_each_host(start, tmp_path):

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 from hora.launch.elastic.generations import Generation, Generations
-from hora.launch.elastic.restart_policy import Recovery
+from hora.launch.elastic.restart_policy import RestartPolicy
 from hora.launch.options.hosts import HostScript
-from hora.launch.options.job_spec import Elastic
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.exit_report import ExitReport
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import Placement
 
@@ -24,7 +24,7 @@ class Ranks:
                 where=f"pid {rank}",
                 exit_code=None,
                 is_lost=False,
-                last_words=LastWords(),
+                exit_report=ExitReport(),
             )
             for rank in range(sum(sizes))
         ]
@@ -261,12 +261,12 @@ def test_when_all_are_gone_those_in_their_places_begin_together():
 
 
 def failed(place: int, code: int = -9, is_member: bool = True) -> SimpleNamespace:
-    return SimpleNamespace(rank=place, exit_code=code, is_member=is_member, last_words=LastWords())
+    return SimpleNamespace(rank=place, exit_code=code, is_member=is_member, exit_report=ExitReport())
 
 
 def test_a_place_whose_processes_have_worked_is_always_taken_again():
-    recovery, rank = Recovery(Elastic(1)), failed(0)
-    rank.last_words.hear(protocol.MadeProgress())
+    recovery, rank = RestartPolicy(ElasticSpec(1)), failed(0)
+    rank.exit_report.hear(protocol.MadeProgress())
     for _ in range(10):
         recovery.started(rank)
         assert recovery.replaces(rank)
@@ -275,7 +275,7 @@ def test_a_place_whose_processes_have_worked_is_always_taken_again():
 def test_a_place_whose_processes_end_early_again_and_again_stays_empty(monkeypatch):
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr("hora.launch.elastic.restart_policy.time.monotonic", lambda: clock.now)
-    recovery = Recovery(Elastic(1))
+    recovery = RestartPolicy(ElasticSpec(1))
     for lived_s, is_replaced in ((1, True), (1, True), (100, True), (1, True), (1, False)):
         recovery.started(failed(0))
         clock.now += lived_s
@@ -283,7 +283,7 @@ def test_a_place_whose_processes_end_early_again_and_again_stays_empty(monkeypat
 
 
 def test_what_a_job_has_outlived_until_the_others_regroup():
-    recovery = Recovery(Elastic(2, reset_limit=1))
+    recovery = RestartPolicy(ElasticSpec(2, reset_limit=1))
     recovery.started(failed(0))
     recovery.started(failed(1))
     recovery.replaces(failed(0, code=1))
@@ -296,4 +296,4 @@ def test_what_a_job_has_outlived_until_the_others_regroup():
     assert [rank.rank for rank in recovery.take_outlived()] == [1]
     assert not recovery.go_on()
     assert [recovery.is_enough(ranks) for ranks in (1, 2)] == [False, True]
-    assert Recovery(Elastic(2, script=HostScript("hosts.sh"))).is_enough(1)  # others may come
+    assert RestartPolicy(ElasticSpec(2, script=HostScript("hosts.sh"))).is_enough(1)  # others may come

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from hora.launch.elastic.generations import Generation, Generations
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.ranks.exit_report import ExitReport
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import Placement
 
@@ -33,7 +33,7 @@ class World:
     @staticmethod
     def process(number: int) -> SimpleNamespace:
         return SimpleNamespace(
-            rank=number, exit_code=None, is_lost=False, where="here", last_words=LastWords()
+            rank=number, exit_code=None, is_lost=False, where="here", exit_report=ExitReport()
         )
 
     # --- what the launcher says ---

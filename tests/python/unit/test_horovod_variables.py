@@ -9,7 +9,7 @@ from hora.config.env_vars import VARIABLES
 from hora.config.parsers import NEVER_STALLED, marks_cycles, timeline_path
 from hora.errors import UsageError
 from hora.launch.options.horovod_variables import (
-    AS_HOROVOD_DOES,
+    HOROVOD_DEFAULTS,
     COUNTERPARTS,
     FULFILLED,
     translate,
@@ -52,18 +52,18 @@ READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
 )
 def test_counterparts(variable, value, settings):
     found = translate({f"HOROVOD_{variable}": value, "HOME": "/"})
-    assert (found.settings, found.unmatched) == (AS_HOROVOD_DOES | settings, [])
+    assert (found.settings, found.unmatched) == (HOROVOD_DEFAULTS | settings, [])
 
 
 def test_turning_the_stall_check_off_wins_over_its_times():
     environ = {"HOROVOD_STALL_CHECK_DISABLE": "1", "HOROVOD_STALL_CHECK_TIME_SECONDS": "5"}
-    assert translate(environ).settings == AS_HOROVOD_DOES | NEVER_STALLED
+    assert translate(environ).settings == HOROVOD_DEFAULTS | NEVER_STALLED
 
 
 def test_a_variable_of_ours_wins():
     environ = {"HOROVOD_CACHE_CAPACITY": "1", "HORA_CACHE_CAPACITY": "2"}
-    assert translate(environ).settings == AS_HOROVOD_DOES
-    assert translate(dict.fromkeys(AS_HOROVOD_DOES, "9")).settings == {}
+    assert translate(environ).settings == HOROVOD_DEFAULTS
+    assert translate(dict.fromkeys(HOROVOD_DEFAULTS, "9")).settings == {}
 
 
 def test_what_has_no_counterpart_is_listed():

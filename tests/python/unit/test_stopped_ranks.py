@@ -8,7 +8,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from hora.launch.ranks.stopped_ranks import Standstill
+from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 
 
 class Rank(SimpleNamespace):
@@ -29,7 +29,7 @@ def test_who_is_stopped_has_some_time_to_go_on(rank, monkeypatch):
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr("hora.launch.ranks.stopped_ranks.time.monotonic", lambda: clock.now)
     ranks = [rank, Rank(pid=os.getpid(), is_running=True)]
-    standstill = Standstill(3.0)
+    standstill = StoppedRankDetector(3.0)
     standstill.look(ranks)
     assert standstill.seconds_left() is None
 
@@ -41,16 +41,16 @@ def test_who_is_stopped_has_some_time_to_go_on(rank, monkeypatch):
     stop()
     assert standstill.seconds_left() == 3.0
     clock.now += 2
-    assert standstill.take_due() == []
+    assert standstill.pop_due() == []
     clock.now += 1
-    assert standstill.take_due() == ranks[:1]
+    assert standstill.pop_due() == ranks[:1]
     assert standstill.seconds_left() is None
 
     standstill.look(ranks)
     clock.now += 3
     os.kill(rank.pid, signal.SIGCONT)
     os.waitid(os.P_PID, rank.pid, os.WCONTINUED)
-    assert standstill.take_due() == []  # it goes on just in time
+    assert standstill.pop_due() == []  # it goes on just in time
 
     standstill.is_wanted = True  # Ctrl-Z
     stop()

@@ -82,7 +82,7 @@ class Discovery:
             self._fail(f"exit code {code}" if code > 0 else f"signal {-code}")
             return
         try:
-            hosts = self._script.hosts_in(text)
+            hosts = self._script.parse_output(text)
         except UsageError as error:
             self._fail(str(error))
             return

@@ -74,7 +74,7 @@ class Generations:
     """Counts who has asked for the next group. Main thread only; nothing blocks.
 
     ``least``: with how few ranks an elastic job goes on; None for one that a failure ends. There,
-    who has not asked ``patience_s`` after the first one is ended, and replaced like any other. All
+    who has not asked ``timeout_s`` after the first one is ended, and replaced like any other. All
     who come later are let in together, or after so long.
     """
 
@@ -83,7 +83,7 @@ class Generations:
         placement: Placement,
         messenger: Messenger,
         least: int | None = None,
-        patience_s: float = 30.0,
+        timeout_s: float = 30.0,
     ) -> None:
         hosts = tuple(tuple(placement.ranks_of(host)) for host in range(len(placement.sizes)))
         self._now = Generation(1, hosts)
@@ -97,7 +97,7 @@ class Generations:
         self._failure = ""
         self._messenger = messenger
         self._least = least
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._waiting_since: float | None = None
         self._door_since: float | None = None  # who is there has yet to be let in
 
@@ -201,7 +201,7 @@ class Generations:
         return None if self._waiting == self._running else self._left_of(self._waiting_since)
 
     def _left_of(self, since: float | None) -> float | None:
-        return None if since is None else max(0.0, since + self._patience_s - time.monotonic())
+        return None if since is None else max(0.0, since + self._timeout_s - time.monotonic())
 
     def _coming(self) -> set[int]:
         """Who runs and is not of the group."""
@@ -260,7 +260,7 @@ class Generations:
         self._open_door()
         if self._patience_left() == 0:
             for process in sorted(self._running - self._waiting):
-                why = f"it did not form another group with the others within {self._patience_s:g} s"
+                why = f"it did not form another group with the others within {self._timeout_s:g} s"
                 self._messenger.give_up_on(process, why)
             self._waiting_since = None
         if self._running:

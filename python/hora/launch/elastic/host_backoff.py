@@ -12,8 +12,8 @@ _LONGEST_PAUSE_S = 60.0
 class Absences:
     """Of a job whose hosts a script names. The pause before a host's next try doubles each time."""
 
-    def __init__(self, patience_s: float) -> None:
-        self.patience_s = patience_s
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
         self._pauses: dict[str, float] = {}
         self._next_tries: dict[str, float] = {}
         self._spent: set[str] = set()
@@ -41,7 +41,7 @@ class Absences:
 
     def wait(self) -> None:
         """No rank is left."""
-        self._deadline = self._deadline or time.monotonic() + self.patience_s
+        self._deadline = self._deadline or time.monotonic() + self.timeout_s
 
     def stop_waiting(self) -> None:
         """There are ranks again, or the job ends."""

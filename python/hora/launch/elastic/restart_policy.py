@@ -5,20 +5,20 @@ from __future__ import annotations
 import time
 from collections import Counter
 
-from hora.launch.options.job_spec import Elastic
+from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.worker_group import Rank
 
-_MOST_EARLY_ENDS = 3
-_EARLY_S = 60.0  # after the start of a process
+_MAX_EARLY_EXITS = 3
+_EARLY_EXIT_S = 60.0  # after the start of a process
 
 
-class Recovery:
+class RestartPolicy:
     """Remembers what was outlived since the ranks last met. Main thread only.
 
     A place whose processes fail again and again, soon and before they have worked, stays empty.
     """
 
-    def __init__(self, elastic: Elastic) -> None:
+    def __init__(self, elastic: ElasticSpec) -> None:
         self._elastic = elastic
         self._started: dict[int, float] = {}
         self._early_ends: Counter[int] = Counter()
@@ -38,10 +38,10 @@ class Recovery:
         """Whether another process is to take the place of this one, which has failed."""
         if rank.is_member:
             self._outlived.append(rank)
-        if rank.last_words.has_worked or time.monotonic() - self._started[rank.rank] > _EARLY_S:
+        if rank.exit_report.has_worked or time.monotonic() - self._started[rank.rank] > _EARLY_EXIT_S:
             self._early_ends[rank.rank] = 0
         self._early_ends[rank.rank] += 1
-        return self._early_ends[rank.rank] < _MOST_EARLY_ENDS
+        return self._early_ends[rank.rank] < _MAX_EARLY_EXITS
 
     @property
     def was_killed(self) -> bool:

@@ -47,7 +47,7 @@ _COMMAS = ("--hosts", "--network-interfaces", "--network-interface", "--preload"
 _NULL = "tag:yaml.org,2002:null"
 
 
-class _Mistake(Exception):
+class _ConfigError(Exception):
     """What is wrong at a place in the file."""
 
     def __init__(self, node: Any, message: str) -> None:
@@ -55,7 +55,7 @@ class _Mistake(Exception):
         self.line = node.start_mark.line + 1
 
 
-def config_words(
+def config_argv(
     path: str,
     options: Mapping[str, int],
     destinations: Mapping[str, str],
@@ -85,14 +85,14 @@ def config_words(
         for flag, key, value in _flags(root, options):
             first = seen.setdefault(destinations.get(flag, flag), _text(key))
             if flag in destinations and first != _text(key):
-                raise _Mistake(key, f"{_text(key)} sets the same as {first}: keep one of them")
+                raise _ConfigError(key, f"{_text(key)} sets the same as {first}: keep one of them")
             flag_words = _with_value(flag, value, options)
             try:
                 check(flag_words)
             except UsageError as error:
-                raise _Mistake(key, str(error)) from None
+                raise _ConfigError(key, str(error)) from None
             words += flag_words
-    except _Mistake as mistake:
+    except _ConfigError as mistake:
         raise UsageError(f"{path}:{mistake.line}: {mistake}") from None
     return words
 
@@ -115,21 +115,21 @@ def _flags(root: Any, options: Mapping[str, int]) -> Iterator[tuple[str, Any, An
             yield from _section(section, value)
         elif section in _SECTIONS and f"--{name}" not in options:
             keys = ", ".join(_SECTIONS[section][1])
-            raise _Mistake(key, f"{name} is a section with the keys {keys}")
+            raise _ConfigError(key, f"{name} is a section with the keys {keys}")
         elif name == "controller":
             kind = _text(value).lower()
             if kind not in _CONTROLLERS:
                 kinds = ", ".join(_CONTROLLERS)
-                raise _Mistake(key, f"controller: {kind!r} is not one of {kinds}")
+                raise _ConfigError(key, f"controller: {kind!r} is not one of {kinds}")
             yield f"--{kind}", key, None
         else:
             bare = name.replace("_", "-")
             flag = next((f for f in (f"--{bare}", f"-{bare}") if f in options), None)
             if flag == "--config-file":
-                raise _Mistake(key, "a configuration file cannot name another one")
+                raise _ConfigError(key, "a configuration file cannot name another one")
             if flag is None:
                 known = [*_SECTIONS, "controller", *(option.lstrip("-") for option in options)]
-                raise _Mistake(key, f"unknown key {name}{did_you_mean(name, known)}")
+                raise _ConfigError(key, f"unknown key {name}{did_you_mean(name, known)}")
             if not _is_empty(value):
                 yield flag, key, value
 
@@ -140,7 +140,7 @@ def _section(section: str, node: Any) -> Iterator[tuple[str, Any, Any]]:
         name = _name(key).replace("-", "_")
         if name not in keys:
             hint = did_you_mean(name, keys) or f" (it has {', '.join(keys)})"
-            raise _Mistake(key, f"{section} has no key {name}{hint}")
+            raise _ConfigError(key, f"{section} has no key {name}{hint}")
         name = name.replace("_", "-")
         if not _is_empty(value):
             yield (prefix[:-1] if name == "enabled" else prefix + name), key, value
@@ -150,12 +150,12 @@ def _pairs(node: Any) -> list[tuple[Any, Any]]:
     if node is None or _is_empty(node):
         return []
     if type(node).__name__ != "MappingNode":
-        raise _Mistake(node, "expected lines of the form 'key: value'")
+        raise _ConfigError(node, "expected lines of the form 'key: value'")
     seen: set[str] = set()
     for key, _ in node.value:
         name = _text(key)
         if (bare := name.replace("_", "-")) in seen:
-            raise _Mistake(key, f"{name} is there twice")
+            raise _ConfigError(key, f"{name} is there twice")
         seen.add(bare)
     return list(node.value)
 
@@ -178,7 +178,7 @@ def _with_value(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
         try:
             return switched(flag, _text(value), options)
         except ValueError as error:
-            raise _Mistake(value, f"{flag[2:]}: {error}") from None
+            raise _ConfigError(value, f"{flag[2:]}: {error}") from None
     if type(value).__name__ == "SequenceNode":
         texts = [_text(item) for item in value.value]
         if flag in _COMMAS:
@@ -189,7 +189,7 @@ def _with_value(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
 
 def _text(node: Any) -> str:
     if not isinstance(node.value, str):
-        raise _Mistake(node, "expected a single value")
+        raise _ConfigError(node, "expected a single value")
     if UNKNOWN in node.value:
-        raise _Mistake(node, f"{node.value!r} is in an unknown encoding: save the file as UTF-8")
+        raise _ConfigError(node, f"{node.value!r} is in an unknown encoding: save the file as UTF-8")
     return node.value

@@ -6,10 +6,10 @@ import os
 import shlex
 
 from hora.config.env_vars import VARIABLES
-from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
+from hora.launch.options.job_spec import JobSpec, NodeSpec, MultiHostSpec
 
 
-def outline(spec: JobSpec) -> str:
+def format_dry_run(spec: JobSpec) -> str:
     """One line for each fact; of variables that are not hora's the names alone: some are secret."""
     lines = [f"command: {shlex.join(spec.command)}"]
     for node, count in enumerate(spec.placement.sizes):
@@ -27,8 +27,8 @@ def outline(spec: JobSpec) -> str:
 
 
 def _host(spec: JobSpec, node: int) -> str:
-    if isinstance(spec.where, SeveralHosts):
+    if isinstance(spec.where, MultiHostSpec):
         return spec.where.hosts[node].name
-    if isinstance(spec.where, OneOfSeveralNodes) and spec.where.node != node:
+    if isinstance(spec.where, NodeSpec) and spec.where.node != node:
         return f"node {node}, by the horarun there"
     return "this host"

@@ -9,7 +9,7 @@ from hora.config.parsers import own_path, whole
 from hora.errors import UsageError
 from hora.launch.options.flags import Setting, add_settings, typed
 from hora.launch.options.hosts import HostScript
-from hora.launch.options.job_spec import Elastic
+from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import ELASTIC_TIMEOUT
 
 _MOST = 1 << 20
@@ -69,7 +69,7 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
     add_settings(group, _SETTINGS)
 
 
-def refuse_adoption(args: argparse.Namespace) -> None:
+def validate_adopt_option(args: argparse.Namespace) -> None:
     """Raises UsageError where ``--adopt`` cannot work."""
     if args.adopt and (args.slurm or args.mpi):
         raise UsageError("--adopt is for ranks that horarun starts, not srun or mpirun")
@@ -80,7 +80,7 @@ def refuse_adoption(args: argparse.Namespace) -> None:
         )
 
 
-def notes_on_handover(args: argparse.Namespace) -> list[str]:
+def external_launcher_warnings(args: argparse.Namespace) -> list[str]:
     """Where srun or mpirun is to run a job with options that only an elastic one has a use for."""
     given = [flag for name, flag in _ONLY_ELASTIC.items() if getattr(args, name) is not None]
     starter, cure = ("mpirun", "leave --mpi out") if args.mpi else ("srun", "add --min-np")
@@ -90,7 +90,7 @@ def notes_on_handover(args: argparse.Namespace) -> list[str]:
     ]
 
 
-def script_of(args: argparse.Namespace) -> HostScript | None:
+def discovery_script(args: argparse.Namespace) -> HostScript | None:
     """The program that knows the hosts. Raises UsageError."""
     if args.script is None:
         return None
@@ -99,14 +99,14 @@ def script_of(args: argparse.Namespace) -> HostScript | None:
     return HostScript(args.script, int(args.slots_per_host))
 
 
-def elastic_of(args: argparse.Namespace, size: int) -> Elastic | None:
+def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
     """What the options say of a job that starts with ``size`` ranks; None: it is not elastic.
 
     Raises UsageError.
     """
     if args.most and int(args.most) < size:
         raise UsageError(f"--max-np {args.most}, but the job starts with {size} ranks")
-    script = script_of(args)
+    script = discovery_script(args)
     if args.least is None and script is None:
         return None
     least = int(args.least or args.size or 1)
@@ -117,7 +117,7 @@ def elastic_of(args: argparse.Namespace, size: int) -> Elastic | None:
             "--min-np with --nnodes: no horarun knows of the others' ranks; start all of them from "
             "one, with --hosts"
         )
-    return Elastic(
+    return ElasticSpec(
         least,
         None if args.reset_limit is None else int(args.reset_limit),
         script,

@@ -46,7 +46,7 @@ class Switch:
 
 
 @dataclass(frozen=True)
-class Unused:
+class IgnoredFlag:
     """Flags that choose between things hora has only one of; ``values`` are checked all the same.
 
     ``because`` completes "… has no effect: ".
@@ -89,7 +89,7 @@ DIAGNOSIS = (
             "trace, debug, info, warning, error, off", "LEVEL"),
 )  # fmt: skip
 
-HOROVODS = (
+HOROVOD_SETTINGS = (
     Setting(("--fusion-threshold-mb",), "HORA_FUSION_THRESHOLD_BYTES",
             "most MiB to reduce together; 0: each tensor alone", read=whole(0, 1 << 20, 1 << 20)),
     Setting(("--cache-capacity",), "HORA_CACHE_CAPACITY",
@@ -127,28 +127,28 @@ _COUNT = whole(0, 1 << 31)
 _OWN_CONTROL = "ranks agree through hora itself; --backend gloo moves their data between hosts"
 _OWN_CHOICE = "the engine chooses the algorithm for each tensor itself"
 _FREE = "a place is free again as soon as its rank has failed"
-UNUSED = (
-    Unused(("--cycle-time-ms",), "the engine acts when tensors are ready, not in cycles",
+IGNORED_FLAGS = (
+    IgnoredFlag(("--cycle-time-ms",), "the engine acts when tensors are ready, not in cycles",
            (number(0, 1e9),)),
-    Unused(("--hierarchical-allreduce", "--no-hierarchical-allreduce"), _OWN_CHOICE),
-    Unused(("--hierarchical-allgather", "--no-hierarchical-allgather"), _OWN_CHOICE),
-    Unused(("--torus-allreduce", "--no-torus-allreduce"), _OWN_CHOICE),
-    Unused(("--autotune-gaussian-process-noise",), "the autotuner has no Gaussian process",
+    IgnoredFlag(("--hierarchical-allreduce", "--no-hierarchical-allreduce"), _OWN_CHOICE),
+    IgnoredFlag(("--hierarchical-allgather", "--no-hierarchical-allgather"), _OWN_CHOICE),
+    IgnoredFlag(("--torus-allreduce", "--no-torus-allreduce"), _OWN_CHOICE),
+    IgnoredFlag(("--autotune-gaussian-process-noise",), "the autotuner has no Gaussian process",
            (number(0, 1),)),
-    Unused(("--disable-cache",), "nothing about hosts is remembered between jobs"),
-    Unused(("--tcp",), "between hosts everything goes over TCP"),
-    Unused(("--jsrun",), "there is no jsrun; see --mpi and --slurm"),
-    Unused(("--mpi-threads-disable", "--no-mpi-threads-disable"),
+    IgnoredFlag(("--disable-cache",), "nothing about hosts is remembered between jobs"),
+    IgnoredFlag(("--tcp",), "between hosts everything goes over TCP"),
+    IgnoredFlag(("--jsrun",), "there is no jsrun; see --mpi and --slurm"),
+    IgnoredFlag(("--mpi-threads-disable", "--no-mpi-threads-disable"),
            "hora asks MPI which threads may call it"),
-    Unused(("--binding-args",), "--mpi-args takes all options of mpirun", (_any_word,)),
-    Unused(("--gloo",), _OWN_CONTROL),
-    Unused(("--gloo-timeout-seconds",), f"{_OWN_CONTROL}; see --stall-abort", (_COUNT,)),
-    Unused(("--num-nccl-streams",), "GPU operations of a process set keep one order on one stream",
+    IgnoredFlag(("--binding-args",), "--mpi-args takes all options of mpirun", (_any_word,)),
+    IgnoredFlag(("--gloo",), _OWN_CONTROL),
+    IgnoredFlag(("--gloo-timeout-seconds",), f"{_OWN_CONTROL}; see --stall-abort", (_COUNT,)),
+    IgnoredFlag(("--num-nccl-streams",), "GPU operations of a process set keep one order on one stream",
            (_COUNT,)),
-    Unused(("--thread-affinity",), "the engine's threads run where the rank runs (see taskset)",
+    IgnoredFlag(("--thread-affinity",), "the engine's threads run where the rank runs (see taskset)",
            (_any_word,)),
-    Unused(("--blacklist-cooldown-range",), _FREE, (_COUNT, _COUNT)),
-    Unused(("--log-with-timestamp", "--no-log-hide-timestamp"),
+    IgnoredFlag(("--blacklist-cooldown-range",), _FREE, (_COUNT, _COUNT)),
+    IgnoredFlag(("--log-with-timestamp", "--no-log-hide-timestamp"),
            "the engine's log has no time; --prefix-timestamp gives one to every line"),
 )  # fmt: skip
 # What these ask for is always so.
@@ -191,10 +191,10 @@ def add_settings(group: argparse._ArgumentGroup, settings: Sequence[Setting]) ->
         )  # fmt: skip
 
 
-def add_horovods_flags(parser: argparse.ArgumentParser) -> None:
+def add_horovod_flags(parser: argparse.ArgumentParser) -> None:
     """Adds every flag of horovodrun that is not one of ours anyway."""
     group = parser.add_argument_group("Horovod's options")
-    add_settings(group, HOROVODS)
+    add_settings(group, HOROVOD_SETTINGS)
     for one in SWITCHES:
         text = f"{one.help} (sets {one.variable})"
         group.add_argument(one.on, dest=one.variable, action="store_const", const="1",
@@ -210,16 +210,16 @@ def add_horovods_flags(parser: argparse.ArgumentParser) -> None:
     )
     for flag in _SILENT:
         group.add_argument(flag, action="store_true", help=argparse.SUPPRESS)
-    for unused in UNUSED:
+    for unused in IGNORED_FLAGS:
         group.add_argument(
-            *unused.flags, dest="unused", action=_NoteUnused, unused=unused,
+            *unused.flags, dest="unused", action=_IgnoredFlagAction, unused=unused,
             help=argparse.SUPPRESS,
         )  # fmt: skip
-    shown = ", ".join(unused.flags[0] for unused in UNUSED)
+    shown = ", ".join(unused.flags[0] for unused in IGNORED_FLAGS)
     group.description = textwrap.fill(f"Accepted without effect: {shown}.", break_on_hyphens=False)
 
 
-def settings_of(given: argparse.Namespace) -> dict[str, str]:
+def settings_from_args(given: argparse.Namespace) -> dict[str, str]:
     """The variables that the flags stand for."""
     settings = {
         name: value
@@ -229,7 +229,7 @@ def settings_of(given: argparse.Namespace) -> dict[str, str]:
     return settings if given.stall_check else settings | NEVER_STALLED
 
 
-def notes_on(given: argparse.Namespace) -> list[str]:
+def ignored_flag_warnings(given: argparse.Namespace) -> list[str]:
     """One line for each reason why flags have no effect."""
     by_reason: dict[str, list[str]] = {}
     for flag, because in dict(given.unused or ()).items():
@@ -240,10 +240,10 @@ def notes_on(given: argparse.Namespace) -> list[str]:
     ]
 
 
-class _NoteUnused(argparse.Action):
+class _IgnoredFlagAction(argparse.Action):
     """Checks the values, and remembers the flag and why it does nothing."""
 
-    def __init__(self, *, unused: Unused, **kwargs: Any) -> None:
+    def __init__(self, *, unused: IgnoredFlag, **kwargs: Any) -> None:
         super().__init__(nargs=len(unused.values), **kwargs)
         self._unused = unused
 

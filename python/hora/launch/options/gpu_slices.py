@@ -11,14 +11,14 @@ from hora.config.parsers import whole
 from hora.errors import UsageError
 from hora.probes.gpus import listed_gpus
 
-__all__ = ["MOST_GPUS", "VARIABLE", "gpus_of_ranks", "visible_gpus"]
+__all__ = ["MAX_GPUS", "VARIABLE", "gpu_environments", "visible_gpus"]
 
 VARIABLE = "HORA_GPUS_PER_RANK"
-MOST_GPUS = 64
+MAX_GPUS = 64
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
-def gpus_of_ranks(environ: Mapping[str, str], local_size: int) -> list[dict[str, str]]:
+def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[str, str]]:
     """By local rank, what its environment gets beside the host's: nothing unless it is asked for.
 
     Raises UsageError when there are not enough GPUs, ResourceError when they cannot be listed. May
@@ -28,7 +28,7 @@ def gpus_of_ranks(environ: Mapping[str, str], local_size: int) -> list[dict[str,
     if not wanted:
         return [{} for _ in range(local_size)]
     try:
-        each = int(whole(1, MOST_GPUS)(wanted))
+        each = int(whole(1, MAX_GPUS)(wanted))
     except ValueError as error:
         raise UsageError(f"--gpus-per-rank: {error}") from None
     visible = visible_gpus(environ)

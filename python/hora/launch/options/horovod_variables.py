@@ -12,7 +12,7 @@ from hora.config.parsers import NEVER_STALLED, Reader, switch
 from hora.errors import UsageError
 
 # Where Horovod's results differ from hora's on purpose, its scripts get Horovod's.
-AS_HOROVOD_DOES: Mapping[str, str] = {
+HOROVOD_DEFAULTS: Mapping[str, str] = {
     "HORA_JOIN_DIVIDES_BY_SIZE": "1",
     "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work alone for as long as it likes
 }
@@ -47,7 +47,7 @@ def translate(environ: Mapping[str, str]) -> Translation:
 
     Raises UsageError naming the variable and its value when that means nothing.
     """
-    found = dict(AS_HOROVOD_DOES)
+    found = dict(HOROVOD_DEFAULTS)
     unmatched = []
     for name in sorted(environ):
         key = name.removeprefix(_PREFIX)

@@ -12,11 +12,11 @@ from pathlib import Path
 from hora.config.env_vars import seconds_of
 from hora.config.parsers import own_path, seconds, whole
 from hora.errors import ResourceError, UsageError
-from hora.launch.options.elastic_options import script_of
-from hora.launch.options.flags import Setting, add_settings, settings_of, typed
+from hora.launch.options.elastic_options import discovery_script
+from hora.launch.options.flags import Setting, add_settings, settings_from_args, typed
 from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.options.hosts import Host, read_hosts
-from hora.launch.options.job_spec import OneOfSeveralNodes, SeveralHosts, SshOptions
+from hora.launch.options.job_spec import NodeSpec, MultiHostSpec, SshOptions
 from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
@@ -100,7 +100,7 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
 
 def place_ranks(
     args: argparse.Namespace, environ: Mapping[str, str]
-) -> tuple[Placement, SeveralHosts | OneOfSeveralNodes | None]:
+) -> tuple[Placement, MultiHostSpec | NodeSpec | None]:
     """How many ranks each host gets, and who starts them. Raises UsageError.
 
     ``environ`` is what the ranks will see of the settings. May block in the resolver.
@@ -119,7 +119,7 @@ def place_ranks(
     hosts, size = hosts_and_size(args)
     placement = Placement.fill([host.slots for host in hosts] or [size], size)
     used = hosts[: len(placement.sizes)]
-    if not args.script and (not used or (len(used) == 1 and used[0].is_here)):
+    if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
         return placement, None
     ssh = SshOptions(
         int(args.ssh_port) if args.ssh_port else None,
@@ -128,7 +128,7 @@ def place_ranks(
         args.remote_python,
         float(args.connect_timeout),
     )
-    return placement, SeveralHosts(used, ssh)
+    return placement, MultiHostSpec(used, ssh)
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
@@ -136,12 +136,12 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
 
     Raises UsageError when the options do not say, or contradict each other.
     """
-    script = script_of(args)
+    script = discovery_script(args)
     if args.slurm:
-        hosts = allocated_hosts(os.environ, split_words("--slurm-options", args.slurm_options))
+        hosts = allocated_hosts(os.environ, split_option_value("--slurm-options", args.slurm_options))
     elif script:
-        patience_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_of(args)})
-        hosts = script.wait_for(int(args.least or args.size or 1), patience_s)
+        timeout_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
+        hosts = script.wait_for(int(args.least or args.size or 1), timeout_s)
     else:
         hosts = read_hosts(args.hosts, args.hostfile)
     per_node = _count_per_node(args.per_node)
@@ -150,7 +150,7 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     return hosts, _size(args, hosts, per_node)
 
 
-def split_words(flag: str, text: str | None) -> list[str]:
+def split_option_value(flag: str, text: str | None) -> list[str]:
     """An option's value as a shell would divide it. Raises UsageError for an open quote."""
     try:
         return shlex.split(text or "")
@@ -158,7 +158,7 @@ def split_words(flag: str, text: str | None) -> list[str]:
         raise UsageError(f"{flag} {text!r}: {error}") from None
 
 
-def notes_on_one_host(given: argparse.Namespace, uses_network: bool = False) -> list[str]:
+def single_host_warnings(given: argparse.Namespace, uses_network: bool = False) -> list[str]:
     """One line on options that a job on this host has no use for."""
     flags = [
         flag for name, flag in _SEVERAL_ONLY.items()
@@ -189,7 +189,7 @@ def _size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | Non
 
 def _one_of_several(
     args: argparse.Namespace, environ: Mapping[str, str]
-) -> tuple[Placement, OneOfSeveralNodes]:
+) -> tuple[Placement, NodeSpec]:
     count = int(args.nnodes)
     if args.hosts or args.hostfile:
         raise UsageError(f"--nnodes {count} with --hosts or --hostfile: one of them starts ranks")
@@ -212,7 +212,7 @@ def _one_of_several(
             "made with (umask 077; openssl rand -hex 32 > FILE)"
         )
     port = int(args.master_port or _MASTER_PORT)
-    where = OneOfSeveralNodes(node, args.master_addr, port, Path(secret))
+    where = NodeSpec(node, args.master_addr, port, Path(secret))
     return Placement((per_node,) * count), where
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from hora.errors import UsageError
 
-__all__ = ["plain_lines", "without_comment"]
+__all__ = ["normalize_lines", "without_comment"]
 
 _SEPARATORS = ",;\t"
 _BETWEEN_COLUMNS = re.compile(rf"\s*[{_SEPARATORS}]\s*")
@@ -33,7 +33,7 @@ def without_comment(line: str) -> str:
     return _COMMENT.sub(r"\1", line)
 
 
-def plain_lines(lines: Sequence[Line]) -> list[Line]:
+def normalize_lines(lines: Sequence[Line]) -> list[Line]:
     """The same hosts, one a line, as ``HOST slots=N`` or ``HOST:N``; other lines as they are.
 
     Raises UsageError where a table does not say clearly which hosts there are.

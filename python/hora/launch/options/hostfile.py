@@ -34,7 +34,7 @@ _OTHER_FORMS = (
 _MOST_SLOTS = 1 << 20
 
 
-def host_and_slots(where: str, text: str, slots: int = 1) -> tuple[str, int]:
+def parse_host(where: str, text: str, slots: int = 1) -> tuple[str, int]:
     """Reads ``HOST``, ``HOST:N`` or ``HOST slots=N``; ``where`` begins the UsageError.
 
     ``slots`` is for a host without a number.
@@ -60,7 +60,7 @@ def host_and_slots(where: str, text: str, slots: int = 1) -> tuple[str, int]:
     return name, int(number)
 
 
-def refuse_title(where: str, text: str) -> None:
+def reject_heading(where: str, text: str) -> None:
     """Raises UsageError if the first line of a list is a heading rather than a host."""
     if _TITLE.fullmatch(text):
         raise UsageError(

@@ -16,22 +16,22 @@ from typing import Any
 
 from hora._internal.text_decoding import read_text
 from hora.errors import UsageError
-from hora.launch.options.host_sheet import plain_lines, without_comment
-from hora.launch.options.hostfile import host_and_slots, refuse_title
+from hora.launch.options.host_sheet import normalize_lines, without_comment
+from hora.launch.options.hostfile import parse_host, reject_heading
 
 _RESOLVER_LIMIT_S = 3.0
 
 
 @dataclass(frozen=True)
 class Host:
-    """A host and how many ranks it has room for; ``is_here``: it is this one.
+    """A host and how many ranks it has room for; ``is_local``: it is this one.
 
     ``srun``: the words that start a command there, instead of ssh.
     """
 
     name: str
     slots: int
-    is_here: bool = False
+    is_local: bool = False
     srun: tuple[str, ...] = ()
 
     @property
@@ -57,7 +57,7 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"--hostfile {hostfile}: {reason}") from None
-    if found := _hosts_in(text, hostfile):
+    if found := _parse_hosts(text, hostfile):
         return found
     raise UsageError(f"--hostfile {hostfile}: it names no host")
 
@@ -103,23 +103,23 @@ class HostScript:
             raise UsageError(f"{where}: it did not end within {limit_s:g} s") from None
         except subprocess.CalledProcessError as error:
             raise UsageError(f"{where}: it ended with code {error.returncode}") from None
-        return self.hosts_in(done.stdout)
+        return self.parse_output(done.stdout)
 
-    def hosts_in(self, output: bytes) -> tuple[Host, ...]:
+    def parse_output(self, output: bytes) -> tuple[Host, ...]:
         """What the script has printed; perhaps no host. Raises UsageError."""
-        return _hosts_in(output.decode(errors="replace"), "its output", self.slots)
+        return _parse_hosts(output.decode(errors="replace"), "its output", self.slots)
 
 
-def _hosts_in(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
+def _parse_hosts(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
     lines = enumerate(text.split("\n"), 1)
-    entries = plain_lines([(f"{source}:{at}", without_comment(line)) for at, line in lines])
+    entries = normalize_lines([(f"{source}:{at}", without_comment(line)) for at, line in lines])
     if len(entries) > 1:
-        refuse_title(*entries[0])
+        reject_heading(*entries[0])
     return _each_once(_host(where, line, slots) for where, line in entries)
 
 
 def _host(where: str, text: str, slots: int = 1) -> Host:
-    return Host(*host_and_slots(where, text, slots))
+    return Host(*parse_host(where, text, slots))
 
 
 def _each_once(hosts: Iterable[Host]) -> tuple[Host, ...]:
@@ -130,9 +130,9 @@ def _each_once(hosts: Iterable[Host]) -> tuple[Host, ...]:
     here = _names_of_this_host(list(named))
     found: dict[str, Host] = {}
     for name, slots in named.items():
-        is_here = name in here
-        known = found.get("" if is_here else name, Host(name, 0, is_here))
-        found["" if is_here else name] = replace(known, slots=known.slots + slots)
+        is_local = name in here
+        known = found.get("" if is_local else name, Host(name, 0, is_local))
+        found["" if is_local else name] = replace(known, slots=known.slots + slots)
     return tuple(found.values())
 
 

@@ -13,7 +13,7 @@ from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
 from hora.membership.topology import Placement
 
-LOGIN_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
+LOGIN_TIMEOUT_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
 
 
 @dataclass(frozen=True)
@@ -31,13 +31,13 @@ class SshOptions:
     connect_timeout_s: float = 4.0
 
     @property
-    def hello_limit_s(self) -> float:
+    def hello_timeout_s(self) -> float:
         """By when the agent must be there: after the login, the shell and the start of Python."""
-        return self.connect_timeout_s + LOGIN_S
+        return self.connect_timeout_s + LOGIN_TIMEOUT_S
 
 
 @dataclass(frozen=True)
-class SeveralHosts:
+class MultiHostSpec:
     """This launcher starts the ranks of all hosts: by ssh, except on its own."""
 
     hosts: tuple[Host, ...]
@@ -45,7 +45,7 @@ class SeveralHosts:
 
 
 @dataclass(frozen=True)
-class OneOfSeveralNodes:
+class NodeSpec:
     """One launcher on each host, told apart by ``node``; the store is node 0's.
 
     ``master_address`` and ``master_port`` are where the store listens; all launchers read the same
@@ -59,7 +59,7 @@ class OneOfSeveralNodes:
 
 
 @dataclass(frozen=True)
-class Elastic:
+class ElasticSpec:
     """How a job goes on when ranks fail: others take their place, up to the number at the start.
 
     ``least``: with fewer ranks than that, the others wait. ``reset_limit``: how many new groups
@@ -79,7 +79,7 @@ class Elastic:
 class JobSpec:
     """What to run: ``settings`` are environment variables that the options stand for.
 
-    ``where`` None: on this host. ``notes`` are said before the ranks start. ``call_folder``, the
+    ``where`` None: on this host. ``notes`` are said before the ranks start. ``function_dir``, the
     last word of ``command``, has the function of ``hora.run``, and gets what it returns.
     """
 
@@ -92,23 +92,23 @@ class JobSpec:
     notes: Sequence[str] = ()
     servers: int = 0  # of parameters, beside the ranks
     horovod: bool = False  # also say each rank's place in HOROVOD_* variables
-    where: SeveralHosts | OneOfSeveralNodes | None = None
-    elastic: Elastic | None = None  # None: the first rank that fails ends the job
+    where: MultiHostSpec | NodeSpec | None = None
+    elastic: ElasticSpec | None = None  # None: the first rank that fails ends the job
     job_id: str = field(default_factory=new_job_id)
-    call_folder: Path | None = None
-    adoption_s: float | None = None  # how long it goes on when its launcher is killed
+    function_dir: Path | None = None
+    adoption_timeout_s: float | None = None  # how long it goes on when its launcher is killed
 
     @property
     def size(self) -> int:
         """The number of ranks of the whole job."""
         return self.placement.size
 
-    def servers_of(self, host: int) -> int:
+    def servers_on_host(self, host: int) -> int:
         """How many parameter servers the agent on this one of several hosts starts.
 
         None in an elastic job, which would not outlive the host: its launcher has them.
         """
-        if not isinstance(self.where, SeveralHosts) or self.elastic:
+        if not isinstance(self.where, MultiHostSpec) or self.elastic:
             return 0
         return len(range(host, self.servers, len(self.where.hosts)))
 

@@ -14,7 +14,7 @@ from hora.launch.options.flags import (
     ENGINE,
     GPUS,
     TIMES,
-    add_horovods_flags,
+    add_horovod_flags,
     add_settings,
     switched,
     typed,
@@ -131,7 +131,7 @@ def build_parser(program: str) -> OptionParser:
     diagnosis.add_argument(
         "--version", "-v", action="store_true", help="print the version and exit"
     )
-    add_horovods_flags(parser)
+    add_horovod_flags(parser)
     return parser
 
 

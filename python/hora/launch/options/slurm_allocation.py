@@ -19,7 +19,7 @@ _OF_OTHER_STARTS = {
 }  # fmt: skip
 
 
-def refuse_with_slurm(args: argparse.Namespace) -> None:
+def validate_slurm_options(args: argparse.Namespace) -> None:
     """Raises UsageError for options that find or reach hosts in another way."""
     if args.slurm and (args.hosts or args.hostfile):
         raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")

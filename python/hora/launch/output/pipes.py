@@ -47,7 +47,7 @@ class OutputPipes:
             else:
                 self._selector.unregister(pipe)
 
-    def catch_up(self, rank: int) -> None:
+    def drain(self, rank: int) -> None:
         """Reads what an ended rank has left (one read takes all that a pipe can hold)."""
         for fd in (STDOUT, STDERR):
             if (rank, fd) in self._open:

@@ -17,7 +17,7 @@ from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 
 LINE_LIMIT_BYTES = 1 << 20
 _TAIL_LINES = 20
-_COLOURS = (36, 32, 33, 34, 35, 96)  # never red: that is stderr's
+_COLORS = (36, 32, 33, 34, 35, 96)  # never red: that is stderr's
 _NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 # A "\r" at the very end stays pending: the next byte tells whether it belongs to a "\r\n".
 _LINE_END = re.compile(rb"\r?\n|\r(?!\Z)")
@@ -91,9 +91,9 @@ class RankStream:
         self._tracebacks = TracebackFilter(rank, known) if fd == STDERR else None
         self._file: BinaryIO | None = None
 
-    def record_to(self, path: Path, *, after_another: bool) -> None:
+    def record_to(self, path: Path, *, append: bool) -> None:
         """Also writes every byte, unchanged, to ``path``; raises OSError."""
-        self._file = path.open("ab" if after_another else "wb", buffering=0)
+        self._file = path.open("ab" if append else "wb", buffering=0)
 
     def feed(self, data: bytes) -> None:
         """Shows the lines that ``data`` completes, and of rank 0 also the unfinished one."""
@@ -175,7 +175,7 @@ class RankOutputs:
         ``pipes`` are the read ends of (stdout, stderr), which are taken over. Called again for
         another process in the place of a rank.
         """
-        after_another = self._style.appends or (rank, STDOUT) in self._streams
+        append = self._style.appends or (rank, STDOUT) in self._streams
         self._pipes.end(rank)
         for fd in _NAMES:
             self.close(rank, fd)
@@ -185,10 +185,10 @@ class RankOutputs:
         if pipes:
             self._pipes.add(rank, *pipes)
         if self._style.directory:
-            folder = rank_folder(self._style.directory, rank, self._size)
+            folder = rank_directory(self._style.directory, rank, self._size)
             folder.mkdir(parents=True, exist_ok=True)
             for fd, name in _NAMES.items():
-                self._streams[rank, fd].record_to(folder / name, after_another=after_another)
+                self._streams[rank, fd].record_to(folder / name, append=append)
 
     def feed(self, rank: int, fd: int, data: bytes) -> None:
         """What the rank wrote to STDOUT or STDERR."""
@@ -211,9 +211,9 @@ class RankOutputs:
         """Called once per turn: full pipes hold the ranks back, as a slow terminal would."""
         self._pipes.listen(self._screen.backlog_bytes < BACKLOG_LIMIT_BYTES)
 
-    def catch_up(self, rank: int) -> None:
+    def drain(self, rank: int) -> None:
         """Shows what an ended rank has left in its pipes (one read takes all they can hold)."""
-        self._pipes.catch_up(rank)
+        self._pipes.drain(rank)
 
     def finish(self) -> None:
         """Shows what is left; called when no process holds the pipes' other ends."""
@@ -228,13 +228,13 @@ class RankOutputs:
         return list(stream.tail) if stream else []
 
 
-def rank_folder(directory: Path, rank: int, size: int) -> Path:
+def rank_directory(directory: Path, rank: int, size: int) -> Path:
     """``directory/rank.<r>``, padded with zeros so that a listing sorts by rank."""
     return directory / f"rank.{rank:0{len(str(size - 1))}d}"
 
 
 def _prefix(rank: int, fd: int, is_tty: bool) -> bytes:
     if is_tty and "NO_COLOR" not in os.environ:
-        colour = 31 if fd == STDERR else _COLOURS[rank % len(_COLOURS)]
+        colour = 31 if fd == STDERR else _COLORS[rank % len(_COLORS)]
         return f"\x1b[{colour}m[{rank}]\x1b[0m ".encode()
     return f"[{rank}]{'!' if fd == STDERR else ''} ".encode()

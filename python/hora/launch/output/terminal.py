@@ -131,7 +131,7 @@ class Terminal:
         """The launcher's own message, on stderr."""
         self.line(STDERR, f"hora: {text}".encode(errors="replace"))
 
-    def keep_for_later(self) -> None:
+    def detach_output(self) -> None:
         """Lets go of stdout and stderr; what is said from now on stays in memory."""
         self._live = b""
         for fd in (STDOUT, STDERR):
@@ -139,7 +139,7 @@ class Terminal:
             self._replace(fd, memory, b"")
             os.close(memory)
 
-    def go_on_with(self, outputs: Sequence[int]) -> None:
+    def attach_output(self, outputs: Sequence[int]) -> None:
         """Takes copies of these as stdout and stderr; they first get what was kept for later."""
         for fd, output in zip((STDOUT, STDERR), outputs, strict=True):
             self._replace(fd, output, os.pread(fd, os.fstat(fd).st_size, 0))

@@ -21,7 +21,7 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.version import IMPORTED_FROM
 
 # hora may be importable here only because of where the launcher lies.
-_ENTER = (
+_ENTRY_CODE = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); import hora; del sys.path[0]; "
     "from hora.cli.main import main; sys.exit(main())"
 )
@@ -30,7 +30,7 @@ _SHORT_LIFE_S = 1.0
 _SHORT_LIVES = 5  # in a row, after which a server is given up
 
 
-class Keeper:
+class ServerMonitor:
     """Owns the process, which starts those servers anew that end, from their last snapshots.
 
     It ends them all after ``close``, or when the process that made this and its forks have ended.
@@ -73,7 +73,7 @@ class Server:
         self.address = address
         self._env = {**os.environ, **settings}
         self._command = [
-            sys.executable, "-c", _ENTER, IMPORTED_FROM, "server", "--listen", address,
+            sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, "server", "--listen", address,
             "--secret-file", settings[SECRET_FILE], "--snapshot", str(snapshot),
             "--save-every", str(_SAVE_EVERY_S),
         ]  # fmt: skip

@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from hora.errors import HoraError
-from hora.launch.options.job_spec import JobSpec, OneOfSeveralNodes, SeveralHosts
-from hora.launch.parameter_servers.monitor import Keeper
+from hora.launch.options.job_spec import JobSpec, NodeSpec, MultiHostSpec
+from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
@@ -29,22 +29,22 @@ _PORTS_OF_RANKS = 2  # from the master's port on: the store's, and MASTER_PORT
 
 
 @contextmanager
-def servers_beside(spec: JobSpec) -> Iterator[JobSpec]:
+def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
     """Runs a job's servers on this host; yields the job, whose ranks are told where they are.
 
     They end after the context, or when this process and its children have ended. Call it where
     there is one thread. Raises HoraError or OSError. With a launcher on each host, node 0 has the
-    servers. Where agents are to start them (``JobSpec.servers_of``), the job only gets their key.
+    servers. Where agents are to start them (``JobSpec.servers_on_host``), the job only gets their key.
     """
     if spec.servers == 0:
         yield spec
         return
-    if spec.servers_of(0):
+    if spec.servers_on_host(0):
         secret = keep_secret(new_job_key())
         yield replace(spec, settings={**spec.settings, SECRET_FILE: secret})
         return
     holders: list[socket.socket] = []
-    if isinstance(spec.where, OneOfSeveralNodes):
+    if isinstance(spec.where, NodeSpec):
         host, port = resolve(spec.where.master_address), spec.where.master_port + _PORTS_OF_RANKS
         addresses = [endpoint(host, port + index) for index in range(spec.servers)]
         secret = str(spec.where.secret_file)
@@ -54,10 +54,10 @@ def servers_beside(spec: JobSpec) -> Iterator[JobSpec]:
         secret = keep_secret(new_job_key())
     told = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
     job = replace(spec, settings={**spec.settings, **told})
-    if isinstance(spec.where, OneOfSeveralNodes) and spec.where.node != 0:
+    if isinstance(spec.where, NodeSpec) and spec.where.node != 0:
         yield job
         return
-    keeper = Keeper()
+    keeper = ServerMonitor()
     keeper.start(addresses, job.settings)
     try:
         yield job
@@ -69,11 +69,11 @@ def servers_beside(spec: JobSpec) -> Iterator[JobSpec]:
 
 def _address(spec: JobSpec) -> str:
     """Where ranks reach this host."""
-    if not isinstance(spec.where, SeveralHosts):
+    if not isinstance(spec.where, MultiHostSpec):
         return LOOPBACK
     towards = FAR_AWAY
     for host in spec.where.hosts:
-        if not host.is_here:
+        if not host.is_local:
             with suppress(HoraError):  # ssh may know it by another name
                 towards = resolve(host.address)
     return choose_address(interfaces_of({**os.environ, **spec.settings}), towards)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable
 
 
-class CommitMemory:
+class CheckpointMemory:
     """Owns the files' descriptors: who has them keeps what is in them, whoever wrote it."""
 
     def __init__(self, ranks: Iterable[int]) -> None:

@@ -69,7 +69,7 @@ def terminal_variables(size: int) -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class HostEnvironment:
     """What the ranks of one host share: their host's number and name, and the master's address."""
 
     placement: Placement
@@ -81,7 +81,7 @@ class Surroundings:
 
 
 def job_environment(
-    inherited: Mapping[str, str], settings: Mapping[str, str], around: Surroundings
+    inherited: Mapping[str, str], settings: Mapping[str, str], around: HostEnvironment
 ) -> dict[str, str]:
     """What all ranks of a host share; ``settings`` (from options) win over what is inherited."""
     local_size = around.placement.sizes[around.host]
@@ -127,7 +127,7 @@ def rank_environment(
     return env
 
 
-def as_task_of_slurm(job: Mapping[str, str], place: Place) -> dict[str, str]:
+def slurm_task_environment(job: Mapping[str, str], place: Place) -> dict[str, str]:
     """What srun would have told this rank; ``job`` has what it told the one agent of its node."""
     told = {
         "PROCID": place.rank, "LOCALID": place.local_rank, "NODEID": place.host,

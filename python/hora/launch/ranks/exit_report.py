@@ -8,7 +8,7 @@ from hora.membership import launcher_protocol as protocol
 
 
 @dataclass
-class LastWords:
+class ExitReport:
     """``exit_code``: it has failed, and ends with that once its threads have ended."""
 
     exit_code: int | None = None

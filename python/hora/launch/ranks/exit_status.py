@@ -26,8 +26,8 @@ def describe_failure(rank: Rank, oom_kills_seen: int) -> str:
     """One sentence on a rank that failed by itself."""
     assert rank.exit_code
     who = f"rank {rank.rank} ({rank.where})"
-    if rank.last_words.ended_because:
-        return f"{who} was ended: {rank.last_words.ended_because}"
+    if rank.exit_report.ended_because:
+        return f"{who} was ended: {rank.exit_report.ended_because}"
     if rank.exit_code > 0:
         return f"{who} exited with code {rank.exit_code}"
     sentence = f"{who} was ended by {signal_name(-rank.exit_code)}"
@@ -44,7 +44,7 @@ def describe_failure(rank: Rank, oom_kills_seen: int) -> str:
 
 def describe_late_end(rank: Rank, limit_s: float) -> str:
     """One sentence on a rank that has failed, and still runs."""
-    who, code = f"rank {rank.rank} ({rank.where})", rank.last_words.exit_code
+    who, code = f"rank {rank.rank} ({rank.where})", rank.exit_report.exit_code
     how = f"{who} fails with exit code {code} and" if code else f"the others failed by {who}, which"
     return f"{how} still runs: it has {limit_s:g} s to end (--grace-period)"
 
@@ -56,7 +56,7 @@ def summarise(ranks: Sequence[Rank], expected: Iterable[int]) -> str:
         groups.setdefault(_fate(rank), []).append(rank.rank)
     if missing := sorted(set(expected) - {rank.rank for rank in ranks}):
         groups["not started"] = missing
-    return "; ".join(f"{rank_list(members)}: {fate}" for fate, members in groups.items())
+    return "; ".join(f"{format_ranks(members)}: {fate}" for fate, members in groups.items())
 
 
 def count_oom_kills() -> int:
@@ -81,7 +81,7 @@ def _fate(rank: Rank) -> str:
     return f"{name} from the launcher" if rank.sent == -rank.exit_code else name
 
 
-def rank_list(ranks: Iterable[int]) -> str:
+def format_ranks(ranks: Iterable[int]) -> str:
     """Returns "rank 3" or "ranks 0,2-5"."""
     spans: list[list[int]] = []
     for rank in ranks:

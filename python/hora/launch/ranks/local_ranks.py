@@ -13,13 +13,13 @@ from functools import partial
 
 from hora.config.env_vars import seconds_of
 from hora.errors import HoraError
-from hora.launch.options.gpu_slices import gpus_of_ranks
-from hora.launch.ranks.checkpoint_memory import CommitMemory
-from hora.launch.ranks.environment import as_task_of_slurm
+from hora.launch.options.gpu_slices import gpu_environments
+from hora.launch.ranks.checkpoint_memory import CheckpointMemory
+from hora.launch.ranks.environment import slurm_task_environment
 from hora.launch.ranks.process_tree import descendants, reap_children, signal_processes
 from hora.launch.ranks.rank_process import RankProcess
 from hora.launch.ranks.spares import Spares
-from hora.launch.ranks.stopped_ranks import Standstill
+from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import (
@@ -46,7 +46,7 @@ class LocalRanks:
         self,
         selector: selectors.BaseSelector,
         hear: Callable[[int, protocol.Message], None],
-        memory: CommitMemory | None = None,
+        memory: CheckpointMemory | None = None,
         evicted: Callable[[int, str], None] = lambda *_: None,
     ) -> None:
         self._evicted = evicted
@@ -57,7 +57,7 @@ class LocalRanks:
         self._env: Mapping[str, str] = {}
         # Of elastic jobs:
         self._memory = memory
-        self._standstill: Standstill | None = None
+        self._standstill: StoppedRankDetector | None = None
         self._spares = Spares([], {})
         self._notice: PeerNotice | None = None
         self._children_left = True
@@ -82,9 +82,9 @@ class LocalRanks:
         def start(rank: int, point: RendezvousEndpoint) -> RankProcess:
             place = placement.place(rank)
             own_env = {**env, **gpus[place.local_rank]}
-            own_env |= as_task_of_slurm(env, place) if are_slurm_tasks else {}
+            own_env |= slurm_task_environment(env, place) if are_slurm_tasks else {}
             if ELASTIC_TIMEOUT in env and self._memory is None:
-                self._memory = CommitMemory(ranks)
+                self._memory = CheckpointMemory(ranks)
             memory = self._memory.of(rank) if self._memory else []
             process = self._spares.start_rank(
                 place, own_env, point, reads_input=rank == input_rank, memory=memory
@@ -96,12 +96,12 @@ class LocalRanks:
         self._start, self._started = start, started
         self._spares = Spares(command, env)
         if ELASTIC_TIMEOUT in env:
-            self._standstill = Standstill(seconds_of("HORA_HEARTBEAT_SECONDS", env))
+            self._standstill = StoppedRankDetector(seconds_of("HORA_HEARTBEAT_SECONDS", env))
         self._notice = PeerNotice(point, placement.size, env)
         _allow_open_files(64 + 7 * len(ranks))
         with point.closing():
             try:
-                gpus = gpus_of_ranks(env, len(ranks))
+                gpus = gpu_environments(env, len(ranks))
             except HoraError as error:
                 return str(error)
             for rank in ranks:
@@ -212,7 +212,7 @@ class LocalRanks:
         """Ends one of them, for whom others would wait in vain."""
         for rank in self.ranks:
             if rank.rank == process and rank.is_running:
-                rank.last_words.ended_because = why
+                rank.exit_report.ended_because = why
                 self._evicted(process, why)
                 rank.signal_group(signal.SIGKILL)
 
@@ -223,7 +223,7 @@ class LocalRanks:
     def tick(self) -> None:
         """Called once per turn of the loop."""
         if self._standstill:
-            for rank in self._standstill.take_due():
+            for rank in self._standstill.pop_due():
                 self.give_up_on(
                     rank.rank, f"it had been stopped for {self._standstill.limit_s:g} s"
                 )

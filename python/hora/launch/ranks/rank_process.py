@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from hora.launch.ranks.environment import rank_environment
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.ranks.exit_report import ExitReport
 from hora.launch.ranks.process_tree import die_with_parent
 from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, send_message
 from hora.membership.topology import Place
@@ -61,7 +61,7 @@ class RankProcess:
         self.is_member = is_member  # of a group; not yet, if it was started later
         self.channel = channel  # to the rank; whoever reads it closes it
         self.pid = process.pid
-        self.last_words = LastWords()
+        self.exit_report = ExitReport()
         self.exit_code: int | None = None
         self.sent: signal.Signals | None = None  # the last signal the launcher sent to end it
         self._process = process

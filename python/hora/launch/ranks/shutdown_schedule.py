@@ -16,7 +16,7 @@ class Step(Enum):
     ABANDON = "give up waiting"
 
 
-class Escalation:
+class ShutdownSchedule:
     """The steps still to come. One thread; never blocks; time is ``time.monotonic`` seconds."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Escalation:
         """Until the next step; None when there is none."""
         return max(0.0, self._steps[0][0] - time.monotonic()) if self._steps else None
 
-    def take_due(self) -> Step | None:
+    def pop_due(self) -> Step | None:
         """Removes and returns the step whose time has come, if any."""
         if self._steps and self._steps[0][0] <= time.monotonic():
             return self._steps.popleft()[1]

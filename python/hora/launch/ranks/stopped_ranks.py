@@ -9,7 +9,7 @@ from pathlib import Path
 from hora.launch.ranks.rank_process import RankProcess
 
 
-class Standstill:
+class StoppedRankDetector:
     """Knows who has been stopped, and since when. Main thread only; nothing blocks."""
 
     def __init__(self, limit_s: float) -> None:
@@ -29,7 +29,7 @@ class Standstill:
         left = [since + self.limit_s - time.monotonic() for since in self._since.values()]
         return max(0.0, min(left)) if left else None
 
-    def take_due(self) -> list[RankProcess]:
+    def pop_due(self) -> list[RankProcess]:
         """Removes and returns those that still stand there after the time."""
         due = time.monotonic() - self.limit_s
         found = [rank for rank, since in self._since.items() if since <= due]

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.ranks.exit_report import ExitReport
 
 
 class Rank(Protocol):
@@ -17,7 +17,7 @@ class Rank(Protocol):
     sent: signal.Signals | None  # the last signal the launcher sent to end it
     is_lost: bool  # how it ended will never be known
     is_member: bool  # of a group of ranks; one that was started later is not yet
-    last_words: LastWords
+    exit_report: ExitReport
     oom_kills: int | None  # of its host's kernel since the job began; None: not known
 
     @property

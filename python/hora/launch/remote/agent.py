@@ -19,27 +19,27 @@ from typing import Any
 from hora.launch.elastic.generations import Generation
 from hora.launch.output.pipes import BACKLOG_LIMIT_BYTES, OutputPipes
 from hora.launch.output.terminal import STDOUT, DescriptorWriter
-from hora.launch.parameter_servers.monitor import Keeper
+from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.launch.parameter_servers.start import SERVERS
-from hora.launch.ranks.environment import Surroundings, job_environment
+from hora.launch.ranks.environment import HostEnvironment, job_environment
 from hora.launch.ranks.event_loop import handle_ready
 from hora.launch.ranks.exit_status import count_oom_kills
 from hora.launch.ranks.local_ranks import LocalRanks
 from hora.launch.ranks.rank_process import RankProcess
-from hora.launch.ranks.shutdown_schedule import Escalation, Step
-from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON, SignalPipe
+from hora.launch.ranks.shutdown_schedule import ShutdownSchedule, Step
+from hora.launch.ranks.signals import JOB_CONTROL, FORWARDED_SIGNALS, SignalPipe
 from hora.launch.remote.agent_protocol import (
-    BY_SRUN,
-    KEEPS_SERVERS,
+    SRUN_FLAG,
+    SERVERS_FLAG,
     SILENCE_LIMIT_S,
     MessageReader,
     ProtocolError,
-    alive_every,
+    heartbeat_interval,
     encode,
 )
-from hora.launch.remote.function_transfer import CALL, CallFolder, take_part
-from hora.launch.remote.host_checks import Findings, check_host, host_identity
-from hora.launch.supervisor.supervisor import guarded
+from hora.launch.remote.function_transfer import CALL, FunctionTransfer, append_chunk
+from hora.launch.remote.host_checks import HostCheckResult, check_host, host_identity
+from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
@@ -64,8 +64,8 @@ def main() -> None:
         **_whereabouts(),
     )
     os.write(STDOUT, hello)
-    keeper = Keeper(has_news=True) if KEEPS_SERVERS in sys.argv else None
-    code = guarded(lambda lifeline: Agent(lifeline, keeper).run())
+    keeper = ServerMonitor(has_news=True) if SERVERS_FLAG in sys.argv else None
+    code = run_supervised(lambda lifeline: Agent(lifeline, keeper).run())
     if keeper:
         keeper.close()
     sys.exit(code)
@@ -73,7 +73,7 @@ def main() -> None:
 
 def _whereabouts() -> dict[str, str]:
     """What tells this host from others, and an address on the way from the launcher to it."""
-    if BY_SRUN in sys.argv:  # Slurm names each node once
+    if SRUN_FLAG in sys.argv:  # Slurm names each node once
         return {"identity": "", "address": os.environ.get("SLURM_LAUNCH_NODE_IPADDR", "")}
     reached = os.environ.get("SSH_CONNECTION", "").split()  # client, port, server, port
     return {"identity": host_identity(), "address": reached[2] if len(reached) == 4 else ""}
@@ -86,7 +86,7 @@ class Agent:
     deadline.
     """
 
-    def __init__(self, lifeline: int, keeper: Keeper | None) -> None:
+    def __init__(self, lifeline: int, keeper: ServerMonitor | None) -> None:
         self._keeper = keeper  # of parameter servers
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
@@ -99,13 +99,13 @@ class Agent:
         self._pipes = OutputPipes(self._selector, self._forward, self._shut)
         self._writer = DescriptorWriter(STDOUT, self._selector, self._cannot_write)
         self._reader = MessageReader("check")
-        self._escalation = Escalation()
+        self._escalation = ShutdownSchedule()
         self._check: dict[str, Any] = {}
-        self._found = Findings()
-        self._call_folder: CallFolder | None = None  # of hora.run
+        self._found = HostCheckResult()
+        self._call_folder: FunctionTransfer | None = None  # of hora.run
         self._grace_s = 0.0
         self._index = 0  # of this host
-        self._silence_limit_s = SILENCE_LIMIT_S  # until the launcher says another
+        self._heartbeat_timeout_s = SILENCE_LIMIT_S  # until the launcher says another
         self._oom_kills_before = count_oom_kills()
         self._has_started = self._launcher_gone = self._abandoned = False
         self._is_over = False  # no rank will be started here again
@@ -140,19 +140,19 @@ class Agent:
 
     def _turn(self) -> None:
         now = time.monotonic()
-        alive_every_s = alive_every(self._silence_limit_s)
-        waits = [self._said + alive_every_s - now, self._heard + self._silence_limit_s - now]
+        alive_every_s = heartbeat_interval(self._heartbeat_timeout_s)
+        waits = [self._said + alive_every_s - now, self._heard + self._heartbeat_timeout_s - now]
         others = (self._escalation.seconds_left(), self._ranks.seconds_left())
         waits += [left for left in others if left is not None]
         handle_ready(self._selector, max(0.0, min(waits)))
         now = time.monotonic()
         if now - self._said >= alive_every_s:
             self._say("alive")
-        if now - self._heard >= self._silence_limit_s:
+        if now - self._heard >= self._heartbeat_timeout_s:
             self._heard = now
             self._end_without_launcher()
         self._ranks.tick()
-        step = self._escalation.take_due()
+        step = self._escalation.pop_due()
         if step is Step.TERMINATE:
             self._ranks.terminate()
         elif step is Step.KILL:
@@ -208,7 +208,7 @@ class Agent:
         kind = message["kind"]
         if kind == "check":
             self._check = message
-            self._silence_limit_s = float(message["silence_s"])
+            self._heartbeat_timeout_s = float(message["silence_s"])
             self._found = check_host(message)
             self._say(
                 "checked",
@@ -218,8 +218,8 @@ class Agent:
                 servers=self._found.server_addresses,
             )
         elif kind == "call":
-            self._call_folder = self._call_folder or CallFolder()
-            take_part(self._call_folder.path / CALL, message)
+            self._call_folder = self._call_folder or FunctionTransfer()
+            append_chunk(self._call_folder.path / CALL, message)
         elif kind == "start":
             self._start(message)
         elif kind == "again":
@@ -250,7 +250,7 @@ class Agent:
         placement = Placement(tuple(told["sizes"]))
         address, port = told["master"]
         horovod = bool(told["horovod"])
-        around = Surroundings(placement, self._index, told["name"], address, port, horovod)
+        around = HostEnvironment(placement, self._index, told["name"], address, port, horovod)
         env = job_environment({**os.environ, **check["env"]}, check["settings"], around)
         if told["servers_key"]:
             env[SECRET_FILE] = keep_secret(told["servers_key"])
@@ -267,7 +267,7 @@ class Agent:
             command = [*command[:-1], str(self._call_folder.path)]
         problem = self._ranks.start_ranks(
             placement, around.host, command, env, point,
-            input_rank=None, started=self._started, are_slurm_tasks=BY_SRUN in sys.argv,
+            input_rank=None, started=self._started, are_slurm_tasks=SRUN_FLAG in sys.argv,
         )  # fmt: skip
         if problem:
             self._is_over = True
@@ -299,7 +299,7 @@ class Agent:
         for signum in self._signals.read():
             if signum == signal.SIGCHLD:
                 self._reap()
-            elif signum in PASSED_ON:
+            elif signum in FORWARDED_SIGNALS:
                 self._ranks.signal(signum)
             elif signum in JOB_CONTROL:
                 self._ranks.signal(JOB_CONTROL[signal.Signals(signum)])
@@ -325,7 +325,7 @@ class Agent:
             return
         ended = self._ranks.reap()
         for rank in ended:
-            self._pipes.catch_up(rank.rank)
+            self._pipes.drain(rank.rank)
             for part in self._call_folder.take_result(rank.rank) if self._call_folder else ():
                 self._say("result", rank=rank.rank, **part)
         if self._leaves_by:  # they are lost with the host: nobody is to take their place here

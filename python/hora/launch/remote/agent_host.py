@@ -9,7 +9,7 @@ from enum import IntEnum
 from typing import Any
 
 from hora.launch.options.hosts import Host
-from hora.launch.ranks.exit_report import LastWords
+from hora.launch.ranks.exit_report import ExitReport
 from hora.launch.remote.agent_link import AgentLink
 
 
@@ -36,7 +36,7 @@ class RemoteRank:
     oom_kills: int | None = 0
     is_lost: bool = False
     is_member: bool = True
-    last_words: LastWords = field(default_factory=LastWords)
+    exit_report: ExitReport = field(default_factory=ExitReport)
 
     @property
     def where(self) -> str:

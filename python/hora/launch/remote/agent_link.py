@@ -17,9 +17,9 @@ from hora.launch.ranks.process_tree import die_with_parent
 from hora.launch.remote.agent_protocol import (
     MessageReader,
     ProtocolError,
-    alive_every,
+    heartbeat_interval,
     encode,
-    shorter_limit,
+    short_heartbeat_timeout,
 )
 
 _READ_BYTES = 256 << 10
@@ -43,11 +43,11 @@ class AgentLink:
         words: Sequence[str],
         selector: selectors.BaseSelector,
         message: Callable[[dict[str, Any]], None],
-        silence_limit_s: float,
+        heartbeat_timeout_s: float,
     ) -> None:
         """Starts the process. Raises OSError."""
-        self._silence_limit_s = silence_limit_s
-        self._alive_every_s = alive_every(silence_limit_s)
+        self._heartbeat_timeout_s = heartbeat_timeout_s
+        self._heartbeat_interval_s = heartbeat_interval(heartbeat_timeout_s)
         self._process = subprocess.Popen(
             words,
             stdin=subprocess.PIPE,
@@ -101,15 +101,15 @@ class AgentLink:
         if not self.is_running:
             return
         now = time.monotonic()
-        if now - self._said >= self._alive_every_s:
+        if now - self._said >= self._heartbeat_interval_s:
             self.send("alive")
-        limit_s = shorter_limit(self._silence_limit_s) if is_awaited else self._silence_limit_s
+        limit_s = short_heartbeat_timeout(self._heartbeat_timeout_s) if is_awaited else self._heartbeat_timeout_s
         if self._listens and now - self._heard > limit_s:
             self.fail(f"no sign of life for {limit_s:g} s")
 
     def seconds_left(self) -> float:
         """Until ``tick`` has something to do."""
-        return max(0.0, self._said + self._alive_every_s - time.monotonic())
+        return max(0.0, self._said + self._heartbeat_interval_s - time.monotonic())
 
     def fail(self, problem: str) -> None:
         """Notes the first thing that went wrong, and ends the process."""

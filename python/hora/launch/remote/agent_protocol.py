@@ -23,8 +23,8 @@ from typing import Any
 
 from hora.config.env_vars import seconds_of
 
-KEEPS_SERVERS = "--servers"  # said to an agent that will have parameter servers
-BY_SRUN = "--by-srun"
+SERVERS_FLAG = "--servers"  # said to an agent that will have parameter servers
+SRUN_FLAG = "--by-srun"
 _LINE_LIMIT_BYTES = 4 << 20
 _NOISE_LIMIT_BYTES = 64 << 10
 # ssh and a busy launcher are slower than the ranks' own connections.
@@ -39,7 +39,7 @@ class ProtocolError(Exception):
     """What came is no message; the text says what it was."""
 
 
-def silence_limit(environ: Mapping[str, str]) -> float:
+def heartbeat_timeout(environ: Mapping[str, str]) -> float:
     """After so many seconds of silence launcher and agent take each other for lost.
 
     Ten times what ranks wait for another host; the default for a value that they will refuse.
@@ -47,14 +47,14 @@ def silence_limit(environ: Mapping[str, str]) -> float:
     return _HEARTBEATS * seconds_of("HORA_HEARTBEAT_SECONDS", environ)
 
 
-def shorter_limit(silence_limit_s: float) -> float:
+def short_heartbeat_timeout(heartbeat_timeout_s: float) -> float:
     """The same for a host whose ranks the others wait for, as they did not hear them either."""
-    return silence_limit_s / _SHORTER
+    return heartbeat_timeout_s / _SHORTER
 
 
-def alive_every(silence_limit_s: float) -> float:
+def heartbeat_interval(heartbeat_timeout_s: float) -> float:
     """How often each side says that it is there."""
-    return min(silence_limit_s / _SIGNS, _LONGEST_PAUSE_S)
+    return min(heartbeat_timeout_s / _SIGNS, _LONGEST_PAUSE_S)
 
 
 def encode(kind: str, **fields: Any) -> bytes:

@@ -15,12 +15,12 @@ _PART_BYTES = 1 << 20
 CALL = "call"
 
 
-def result_of(rank: int) -> str:
+def result_file_name(rank: int) -> str:
     """The name of the file in which a rank leaves what its function has returned."""
     return f"result.{rank}"
 
 
-def parts_of(file: Path) -> Iterator[dict[str, Any]]:
+def file_chunks(file: Path) -> Iterator[dict[str, Any]]:
     """What to say for the file to be there; the last part is empty."""
     with file.open("rb") as content:
         data = b"all"
@@ -29,7 +29,7 @@ def parts_of(file: Path) -> Iterator[dict[str, Any]]:
             yield {"data": base64.b64encode(data).decode()}
 
 
-def take_part(file: Path, part: Mapping[str, Any]) -> None:
+def append_chunk(file: Path, part: Mapping[str, Any]) -> None:
     """Adds to a file that has its name when it is whole. Raises ValueError for no such part."""
     unfinished = file.with_name(f"coming.{file.name}")
     data = base64.b64decode(part["data"])
@@ -39,7 +39,7 @@ def take_part(file: Path, part: Mapping[str, Any]) -> None:
         unfinished.rename(file)
 
 
-class CallFolder:
+class FunctionTransfer:
     """Owns a folder on the agent's host that only this user can read. Main thread only."""
 
     def __init__(self) -> None:
@@ -48,9 +48,9 @@ class CallFolder:
 
     def take_result(self, rank: int) -> Iterator[dict[str, Any]]:
         """The parts of what the rank has left, if it has; the file goes with the last one."""
-        file = self.path / result_of(rank)
+        file = self.path / result_file_name(rank)
         if file.exists():
-            yield from parts_of(file)
+            yield from file_chunks(file)
             file.unlink()
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ _REACH_LIMIT_S = 3.0
 
 
 @dataclass
-class Findings:
+class HostCheckResult:
     """``address``: what the job uses here; ``port`` is held for MASTER_PORT on rank 0's host.
 
     ``servers`` are held for parameter servers.
@@ -54,9 +54,9 @@ def host_identity() -> str:
     return "/".join(map(str, (boot, *spaces, os.geteuid())))
 
 
-def check_host(fields: Mapping[str, Any]) -> Findings:
+def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
     """Makes the job's folder the current one and checks all that can be; blocks for seconds."""
-    found = Findings()
+    found = HostCheckResult()
     _check_command(fields, found.problems)
     if fields["store"]:
         try:
@@ -92,7 +92,7 @@ def _check_command(fields: Mapping[str, Any], problems: list[str]) -> None:
     ]
 
 
-def _check_network(interfaces: list[str], store: str, found: Findings) -> None:
+def _check_network(interfaces: list[str], store: str, found: HostCheckResult) -> None:
     """Raises HoraError when there is no such interface."""
     address, port = split_endpoint(store)
     found.address = choose_address(interfaces, address)

@@ -17,19 +17,19 @@ from hora.launch.elastic.discovery import Discovery
 from hora.launch.elastic.generations import Generation, Generations, soonest
 from hora.launch.elastic.host_backoff import Absences
 from hora.launch.options.hosts import Host
-from hora.launch.options.job_spec import JobSpec, SeveralHosts
+from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
 from hora.launch.ranks.local_ranks import PeerNotice
 from hora.launch.ranks.process_tree import reap_children
-from hora.launch.ranks.signals import JOB_CONTROL, PASSED_ON
+from hora.launch.ranks.signals import JOB_CONTROL, FORWARDED_SIGNALS
 from hora.launch.ranks.worker_group import CrewEvents, Rank
 from hora.launch.remote.agent_host import AgentHost, RemoteRank, Stage
 from hora.launch.remote.agent_link import AgentLink
-from hora.launch.remote.agent_protocol import KEEPS_SERVERS, silence_limit
-from hora.launch.remote.function_transfer import CALL, parts_of, result_of, take_part
+from hora.launch.remote.agent_protocol import SERVERS_FLAG, heartbeat_timeout
+from hora.launch.remote.function_transfer import CALL, file_chunks, result_file_name, append_chunk
 from hora.launch.remote.preflight import Preflight
-from hora.launch.remote.ssh import starting_words
+from hora.launch.remote.ssh import agent_argv
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import ENDED_EARLY, RendezvousEndpoint
@@ -55,7 +55,7 @@ class HostsCrew:
         screen: Terminal,
         events: CrewEvents,
     ) -> None:
-        assert isinstance(spec.where, SeveralHosts)
+        assert isinstance(spec.where, MultiHostSpec)
         self._spec = spec
         self._ssh = spec.where.ssh
         self._selector = selector
@@ -66,8 +66,8 @@ class HostsCrew:
             AgentHost(host, index, spec.placement.ranks_of(index))
             for index, host in enumerate(spec.where.hosts)
         ]
-        self._silence_limit_s = silence_limit({**os.environ, **spec.settings})
-        self._preflight = Preflight(spec, self._agents, self._silence_limit_s)
+        self._heartbeat_timeout_s = heartbeat_timeout({**os.environ, **spec.settings})
+        self._preflight = Preflight(spec, self._agents, self._heartbeat_timeout_s)
         least = spec.elastic.least if spec.elastic else None
         self._generations = Generations(spec.placement, self, least, spec.start_timeout_s)
         self._discovery = self._discover(spec)
@@ -127,15 +127,15 @@ class HostsCrew:
         self._go_on()
 
     def _connect(self, agent: AgentHost) -> None:
-        options = [KEEPS_SERVERS] * (self._spec.servers_of(agent.index) > 0)
-        words = starting_words(agent.host, self._ssh, *options)
+        options = [SERVERS_FLAG] * (self._spec.servers_on_host(agent.index) > 0)
+        words = agent_argv(agent.host, self._ssh, *options)
         try:
             agent.link = AgentLink(
-                words, self._selector, partial(self._take, agent), self._silence_limit_s
+                words, self._selector, partial(self._take, agent), self._heartbeat_timeout_s
             )
         except OSError as error:
             agent.fail(f"{words[0]} cannot be started: {error.strerror}")
-        agent.wait(self._ssh.hello_limit_s)
+        agent.wait(self._ssh.hello_timeout_s)
 
     def _go_on(self) -> None:
         """Called whenever a host has come further."""
@@ -162,7 +162,7 @@ class HostsCrew:
     def _start_ranks(self, agent: AgentHost) -> None:
         agent.stage = Stage.RUNNING
         agent.wait(None)
-        for part in parts_of(self._spec.call_folder / CALL) if self._spec.call_folder else ():
+        for part in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():
             agent.send("call", **part)
         agent.send("start", **self._preflight.start_fields(agent))
 
@@ -256,10 +256,10 @@ class HostsCrew:
                 agent, agent.ranks[message["rank"]], protocol.decode(message["said"].encode())
             )
         elif kind == "evicted":
-            agent.ranks[message["rank"]].last_words.ended_because = str(message["why"])
-        elif kind == "result" and self._spec.call_folder:
+            agent.ranks[message["rank"]].exit_report.ended_because = str(message["why"])
+        elif kind == "result" and self._spec.function_dir:
             rank = agent.ranks[message["rank"]].rank
-            take_part(self._spec.call_folder / result_of(rank), message)
+            append_chunk(self._spec.function_dir / result_file_name(rank), message)
         elif kind == "failed":
             agent.has_failed = True
             self._events.cannot_start([f"{agent.name}: {message['reason']}"])
@@ -275,7 +275,7 @@ class HostsCrew:
     def _hear(self, agent: AgentHost, rank: RemoteRank, said: protocol.Message) -> None:
         if isinstance(said, protocol.PeerUnreachable):
             self._part(agent, self._generations.member(said.rank))
-        elif not rank.last_words.hear(said):
+        elif not rank.exit_report.hear(said):
             self._generations.hear(rank.rank, said)
 
     def _rank_started(self, agent: AgentHost, number: int, pid: int) -> None:
@@ -305,7 +305,7 @@ class HostsCrew:
     def _count_failures(self, agent: AgentHost, ended: Sequence[Rank]) -> None:
         """Gives up a host on which too many ranks have failed."""
         failed = [rank for rank in ended if rank.exit_code and not rank.sent]
-        agent.failures += sum(not rank.last_words.is_consequence for rank in failed)
+        agent.failures += sum(not rank.exit_report.is_consequence for rank in failed)
         if self._has_failed_too_often(agent):
             agent.set_aside(f"{agent.failures} ranks have failed there (--host-failures)")
 
@@ -409,7 +409,7 @@ class HostsCrew:
         if may_come and self.members == 0:
             self._absences.wait()
             self._screen.note(reason)
-            self._screen.note(_NOBODY_LEFT.format(self._absences.patience_s))
+            self._screen.note(_NOBODY_LEFT.format(self._absences.timeout_s))
         else:
             self._events.host_lost(reason)
 
@@ -427,8 +427,8 @@ class HostsCrew:
         """Keeps the connections alive, and ends the wait for hosts that do not answer."""
         self._generations.go_on()
         if self._absences.seconds_left() == 0:
-            patience_s = self._absences.patience_s
-            self._give_up(f"no host has come within {patience_s:g} s (--elastic-timeout)")
+            timeout_s = self._absences.timeout_s
+            self._give_up(f"no host has come within {timeout_s:g} s (--elastic-timeout)")
         if self._discovery and self._discovers:
             self._discovery.tick()
         for agent in self._agents:
@@ -448,12 +448,12 @@ class HostsCrew:
 
     def signal(self, signum: int) -> None:
         """Passes it on; before the ranks are there, an ending signal ends the start."""
-        if signum not in (*PASSED_ON, *JOB_CONTROL.values()):
+        if signum not in (*FORWARDED_SIGNALS, *JOB_CONTROL.values()):
             self._stop_discovery()
         if self._has_started:
             for agent in self._agents:
                 agent.send("signal", number=signum)
-        elif signum not in PASSED_ON:
+        elif signum not in FORWARDED_SIGNALS:
             self.kill()
 
     def terminate(self) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hora.errors import HoraError
-from hora.launch.options.job_spec import LOGIN_S, JobSpec, SeveralHosts
+from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.membership.launcher_protocol import new_job_id, new_job_key
@@ -41,15 +41,15 @@ class Preflight:
     done; until then a socket that nobody reads keeps its place, so that trying it disturbs nobody.
     """
 
-    def __init__(self, spec: JobSpec, agents: Sequence[AgentHost], silence_limit_s: float) -> None:
-        assert isinstance(spec.where, SeveralHosts)
+    def __init__(self, spec: JobSpec, agents: Sequence[AgentHost], heartbeat_timeout_s: float) -> None:
+        assert isinstance(spec.where, MultiHostSpec)
         self._spec = spec
         self._ssh = spec.where.ssh
         self._check_limit_s = max(_CHECK_LIMIT_S, spec.where.ssh.connect_timeout_s)
         self._agents = agents
         self._job_id = spec.job_id
         self._key = new_job_key()
-        self._silence_limit_s = silence_limit_s
+        self._heartbeat_timeout_s = heartbeat_timeout_s
         self._interfaces = interfaces_of({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self.meeting_point = ""  # the address of the store, where there is one
@@ -92,7 +92,7 @@ class Preflight:
         """Asks agents that have answered to check their host, once it is clear where to meet."""
         usable = [agent for agent in self._agents if not agent.problems]
         if self._needs_store and not self.meeting_point and not self._store_problem:
-            others = [agent for agent in usable if not agent.host.is_here]
+            others = [agent for agent in usable if not agent.host.is_local]
             greeted = next((agent for agent in others if agent.stage >= Stage.GREETED), None)
             if greeted is None and others:
                 return
@@ -113,8 +113,8 @@ class Preflight:
         if agent.stage is Stage.CONNECTING:
             ssh = self._ssh
             return (
-                f"no answer from hora there within {ssh.hello_limit_s:g} s (--connect-timeout "
-                f"{ssh.connect_timeout_s:g}, and {LOGIN_S:g} for the login, the shell and Python)"
+                f"no answer from hora there within {ssh.hello_timeout_s:g} s (--connect-timeout "
+                f"{ssh.connect_timeout_s:g}, and {LOGIN_TIMEOUT_S:g} for the login, the shell and Python)"
             )
         return f"its checks did not end within {self._check_limit_s:g} s"
 
@@ -213,7 +213,7 @@ class Preflight:
     def _check_fields(self, agent: AgentHost) -> dict[str, Any]:
         command = list(self._spec.command)
         is_python = command[0] == sys.executable
-        if is_python and self._ssh.python and not agent.host.is_here:
+        if is_python and self._ssh.python and not agent.host.is_local:
             command[0] = self._ssh.python
         is_script = is_python and len(command) > 1 and command[1].endswith(".py")
         return {
@@ -225,6 +225,6 @@ class Preflight:
             "store": self.meeting_point,
             "interfaces": self._interfaces,
             "is_first": agent.index == 0,
-            "servers": self._spec.servers_of(agent.index),
-            "silence_s": self._silence_limit_s,
+            "servers": self._spec.servers_on_host(agent.index),
+            "silence_s": self._heartbeat_timeout_s,
         }

@@ -7,30 +7,30 @@ import sys
 
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import SshOptions
-from hora.launch.remote.agent_protocol import BY_SRUN
+from hora.launch.remote.agent_protocol import SRUN_FLAG
 from hora.version import IMPORTED_FROM
 
 # Where this hora lies there, too (a shared folder), it is the one to use; else what is installed.
 # The folder is not left on the path, which it would reorder.
-_ENTER = (
+_ENTRY_CODE = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); import hora; del sys.path[0]; "
     "from hora.launch.remote.agent import main; main()"
 )
 
 
-def starting_words(host: Host, ssh: SshOptions, *options: str) -> list[str]:
+def agent_argv(host: Host, ssh: SshOptions, *options: str) -> list[str]:
     """The argument vector that starts the agent there, wherever that is."""
     if host.srun:
-        return [*host.srun, "--", *agent_words(ssh.python, BY_SRUN, *options)]
-    return agent_words("", *options) if host.is_here else ssh_words(host.name, ssh, *options)
+        return [*host.srun, "--", *local_agent_argv(ssh.python, SRUN_FLAG, *options)]
+    return local_agent_argv("", *options) if host.is_local else ssh_argv(host.name, ssh, *options)
 
 
-def agent_words(python: str = "", *options: str) -> list[str]:
+def local_agent_argv(python: str = "", *options: str) -> list[str]:
     """The agent's argument vector, for this host."""
-    return [python or sys.executable, "-c", _ENTER, IMPORTED_FROM, *options]
+    return [python or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, *options]
 
 
-def ssh_words(host: str, ssh: SshOptions, *options: str) -> list[str]:
+def ssh_argv(host: str, ssh: SshOptions, *options: str) -> list[str]:
     """The argument vector that starts the agent on ``host``; a checked host name.
 
     The user's options come before ours, so that they win; only asking for a password is never
@@ -50,5 +50,5 @@ def ssh_words(host: str, ssh: SshOptions, *options: str) -> list[str]:
         "ClearAllForwardings=yes", "ForwardX11=no",
     ):  # fmt: skip
         words += ["-o", option]
-    remote = [shlex.quote(word) for word in agent_words(ssh.python, *options)]
+    remote = [shlex.quote(word) for word in local_agent_argv(ssh.python, *options)]
     return [*words, "--", host.replace("[", "").replace("]", ""), *remote]

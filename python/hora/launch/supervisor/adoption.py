@@ -26,7 +26,7 @@ _ANSWER_LIMIT_S = 10.0
 _CREDENTIALS = struct.Struct("iII")  # process, user, group
 
 
-def open_door(command: Sequence[str]) -> socket.socket | None:
+def open_adoption_socket(command: Sequence[str]) -> socket.socket | None:
     """The door of a new job; None where such a job runs already."""
     door = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     try:
@@ -40,7 +40,7 @@ def open_door(command: Sequence[str]) -> socket.socket | None:
     return door
 
 
-def is_of_this_user(line: socket.socket) -> bool:
+def is_same_user(line: socket.socket) -> bool:
     """Whether the other end is: everybody can reach a door, or take its name."""
     peer = line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return bool(_CREDENTIALS.unpack(peer)[1] == os.geteuid())
@@ -75,7 +75,7 @@ def _knock(line: socket.socket, command: Sequence[str]) -> None:
     line.settimeout(_ANSWER_LIMIT_S)
     try:
         line.connect(_name(command))
-        if not is_of_this_user(line):
+        if not is_same_user(line):
             raise UsageError(f"{job}, as another user claims; start it from another folder")
         socket.send_fds(line, [b"adopt"], [STDOUT, STDERR])
         if line.recv(len(WELCOME)) != WELCOME:

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 
 from hora.launch.output.terminal import Terminal
-from hora.launch.supervisor.adoption import WELCOME, is_of_this_user
+from hora.launch.supervisor.adoption import WELCOME, is_same_user
 
 
-class Lifeline:
+class ParentWatch:
     """Owns a descriptor that ends with the launcher. Main thread only; nothing blocks.
 
     ``on_lost`` is called when the launcher is gone, and no other one may come.
@@ -32,15 +32,15 @@ class Lifeline:
         self._screen = screen
         self._on_lost = on_lost
         self._door: socket.socket | None = None
-        self._patience_s = 0.0
+        self._timeout_s = 0.0
         self._is_adopted = False
         self._fd: int | None = None
         self._deadline: float | None = None  # while there is no launcher
         self._tie(fd)
 
-    def allow_adoption(self, door: socket.socket, patience_s: float) -> None:
+    def allow_adoption(self, door: socket.socket, timeout_s: float) -> None:
         """Lets the job go on for so long without a launcher; the next one comes to this door."""
-        self._door, self._patience_s = door, patience_s
+        self._door, self._timeout_s = door, timeout_s
         self._selector.register(door, selectors.EVENT_READ, partial(self._let_in, door))
 
     @property
@@ -78,14 +78,14 @@ class Lifeline:
         self._selector.unregister(fd)
         os.close(fd)
         self._fd = None
-        self._deadline = time.monotonic() + self._patience_s
+        self._deadline = time.monotonic() + self._timeout_s
         if self._door:
-            self._screen.keep_for_later()
+            self._screen.detach_output()
 
     def _let_in(self, door: socket.socket) -> None:
         with contextlib.suppress(OSError):
             line, _ = door.accept()
-            if is_of_this_user(line):
+            if is_same_user(line):
                 self._selector.register(line, selectors.EVENT_READ, partial(self._greet, line))
             else:
                 line.close()
@@ -97,7 +97,7 @@ class Lifeline:
             outputs = socket.recv_fds(line, 16, 2)[1]
             if self.is_loose and len(outputs) == 2:
                 line.send(WELCOME)
-                self._screen.go_on_with(outputs)
+                self._screen.attach_output(outputs)
                 self._screen.note("this horarun has adopted the job")
                 self._is_adopted = True
                 self._tie(line.detach())

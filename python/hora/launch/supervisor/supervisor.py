@@ -23,11 +23,11 @@ from hora.launch.ranks.signals import launcher_signals
 
 _CLEANUP_DEADLINE_S = 10.0
 _EXIT_SOFTWARE = 70  # sysexits.h: an error in the launcher itself
-_MOST_EARLY_ENDS = 3
-_EARLY_S = 60.0  # after the start of an inner process
+_MAX_EARLY_EXITS = 3
+_EARLY_EXIT_S = 60.0  # after the start of an inner process
 
 
-def guarded(work: Callable[[int], int], *, goes_on: bool = False) -> int:
+def run_supervised(work: Callable[[int], int], *, goes_on: bool = False) -> int:
     """Runs ``work(lifeline_fd)`` in a child and returns its exit code, or 128 + n for a signal.
 
     ``goes_on``: after a signal it is run again, unless that happens again and again.
@@ -52,8 +52,8 @@ def guarded(work: Callable[[int], int], *, goes_on: bool = False) -> int:
         os.close(lifeline_read)
         code = _watch(inner, watched, spare)
         os.close(lifeline_write)
-        early_ends = early_ends + 1 if time.monotonic() - began < _EARLY_S else 1
-        if code >= 0 or not goes_on or early_ends == _MOST_EARLY_ENDS:
+        early_ends = early_ends + 1 if time.monotonic() - began < _EARLY_EXIT_S else 1
+        if code >= 0 or not goes_on or early_ends == _MAX_EARLY_EXITS:
             return 128 - code if code < 0 else code
         print("hora: the ranks start again, from their last commit", file=sys.stderr)
 
