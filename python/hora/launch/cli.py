@@ -79,7 +79,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
         )
     validate_adopt_option(args)
     validate_slurm_options(args)
-    if args.mpi or (args.slurm and not args.least):
+    if args.mpi or (args.slurm and not args.min_size):
         hand_over = srun_command if args.slurm else mpirun_command
         handover = hand_over(args, command, settings, os.environ)
         if not args.dry_run:
@@ -98,7 +98,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     settings.pop(ELASTIC_TIMEOUT, None)
     if elastic:  # it also tells the ranks that others may join
         settings[ELASTIC_TIMEOUT] = f"{seconds_of(ELASTIC_TIMEOUT, environ):g}"
-        if elastic.least == placement.size and "HORA_SPARES" not in environ:
+        if elastic.min_size == placement.size and "HORA_SPARES" not in environ:
             settings["HORA_SPARES"] = "1"  # all others wait while a new process imports torch
     spec = JobSpec(
         placement, command, settings, style, float(args.grace_period), args.verbose, notes,
@@ -134,7 +134,7 @@ def main(
         with start_parameter_servers(replace(spec, function_dir=function_dir)) as job:
             is_kept = job.elastic is not None and job.where is None
             memory = CheckpointMemory(range(job.size)) if is_kept else None
-            return run_supervised(lambda lifeline: Job(job, lifeline, memory, door).run(), goes_on=is_kept)
+            return run_supervised(lambda parent_fd: Job(job, parent_fd, memory, door).run(), goes_on=is_kept)
     except HoraError as error:
         print(f"{program}: no parameter server can run here: {error}", file=sys.stderr)
         return EXIT_CANNOT_START

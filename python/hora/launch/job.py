@@ -52,7 +52,7 @@ class Job:
     def __init__(
         self,
         spec: JobSpec,
-        lifeline: int,
+        parent_fd: int,
         memory: CheckpointMemory | None = None,
         door: socket.socket | None = None,
     ) -> None:
@@ -64,10 +64,10 @@ class Job:
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
         self._size = spec.size  # of today's group
-        self._screen = Terminal(self._selector, self._output_closed)
+        self._terminal = Terminal(self._selector, self._output_closed)
         style = replace(spec.style, appends=memory is not None and memory.is_used)
-        self._outputs = RankOutputs(spec.size, style, self._selector, self._screen)
-        parts = spec, self._selector, self._outputs, self._screen, self
+        self._outputs = RankOutputs(spec.size, style, self._selector, self._terminal)
+        parts = spec, self._selector, self._outputs, self._terminal, self
         several = isinstance(spec.where, MultiHostSpec)
         self._crew: Crew = HostsCrew(*parts) if several else OneHostCrew(*parts, memory=memory)
         self._recovery = RestartPolicy(spec.elastic) if spec.elastic else None
@@ -82,21 +82,21 @@ class Job:
         self._abandoned = False
         self._oom_kills_before = count_oom_kills()
         self._selector.register(self._signals, selectors.EVENT_READ, self._take_signals)
-        self._lifeline = ParentWatch(lifeline, self._selector, self._screen, self._lifeline_cut)
+        self._lifeline = ParentWatch(parent_fd, self._selector, self._terminal, self._lifeline_cut)
         if door:
             self._lifeline.allow_adoption(door, spec.adoption_timeout_s or 0)
 
     def run(self) -> int:
         """Runs the job to its end and returns the launcher's exit code."""
         for note in self._spec.notes:
-            self._screen.note(note)
+            self._terminal.note(note)
         if self._spec.verbose:
             command = shlex.join(self._spec.command)
-            self._screen.note(f"job {self._spec.job_id}: {self._spec.size} × {command}")
+            self._terminal.note(f"job {self._spec.job_id}: {self._spec.size} × {command}")
         try:
             self._crew.start()
             self._reap()
-            self._screen.flush()
+            self._terminal.flush()
             while not self._crew.is_gone and not self._abandoned:
                 self._turn()
         finally:
@@ -108,8 +108,8 @@ class Job:
         self._outputs.finish()
         self._report()
         self._escalation.plan(*[(self._spec.grace_s, Step.ABANDON)] * self._interrupted)
-        self._screen.flush()
-        while (self._screen.backlog_bytes or self._lifeline.is_loose) and not self._abandoned:
+        self._terminal.flush()
+        while (self._terminal.backlog_bytes or self._lifeline.is_loose) and not self._abandoned:
             self._turn()
         self._lifeline.close(self._exit_code or 0)
         return self._exit_code or 0
@@ -128,7 +128,7 @@ class Job:
             self._kill()
         elif step is Step.ABANDON:
             self._abandoned = True
-        self._screen.flush()
+        self._terminal.flush()
         self._outputs.throttle()
 
     # --- what the crew tells ---------------------------------------------------------------------
@@ -140,18 +140,18 @@ class Job:
             if not rank.is_member and self._exit_code is None:
                 self._recover(self._recovery, [])  # ends it if the others are done
         if self._spec.verbose:
-            self._screen.note(f"rank {rank.rank} is {rank.where}")
+            self._terminal.note(f"rank {rank.rank} is {rank.where}")
 
     def cannot_start(self, reasons: Sequence[str]) -> None:
         """The job cannot run; all that already does is ended."""
         for reason in reasons:
-            self._screen.note(reason)
+            self._terminal.note(reason)
         grace = self._spec.grace_s
         self._end(EXIT_CANNOT_START, (0, Step.TERMINATE), (grace, Step.KILL))
 
     def host_lost(self, reason: str) -> None:
         """A host and its ranks are out of reach."""
-        self._screen.note(reason)
+        self._terminal.note(reason)
         members = self._crew.members
         if self._recovery and members and self._recovery.is_enough(members + self._coming):
             return
@@ -185,10 +185,10 @@ class Job:
         if self._recovery is None:
             return
         if size != self._size:
-            self._screen.note(f"{size} ranks go on" if size > 1 else "1 rank goes on")
+            self._terminal.note(f"{size} ranks go on" if size > 1 else "1 rank goes on")
         self._size = size
         if not self._recovery.go_on():
-            self._screen.note("the ranks may form no more new groups (--reset-limit)")
+            self._terminal.note("the ranks may form no more new groups (--reset-limit)")
             self._end(1, (0, Step.TERMINATE), (self._spec.grace_s, Step.KILL))
 
     def _recover(self, recovery: RestartPolicy, failed: Sequence[Rank]) -> list[Rank]:
@@ -213,7 +213,7 @@ class Job:
         try:
             self._crew.start_again(rank.rank)
         except OSError as error:
-            self._screen.note(f"rank {rank.rank} could not be started again: {error}")
+            self._terminal.note(f"rank {rank.rank} could not be started again: {error}")
 
     @property
     def _coming(self) -> int:
@@ -241,7 +241,7 @@ class Job:
             return
         self._interrupted = True
         if not all(rank.is_lost for rank in self._crew.ranks):
-            self._screen.note(
+            self._terminal.note(
                 f"received {signal_name(signum)}: passed on to every rank; "
                 f"SIGKILL in {self._spec.grace_s:g} s, or now if you send it again"
             )
@@ -271,7 +271,7 @@ class Job:
         self._outputs.drain(rank.rank)  # its own last words come before ours
         grace = self._spec.grace_s
         if self._late:
-            self._screen.note(describe_late_end(rank, grace))
+            self._terminal.note(describe_late_end(rank, grace))
             exit_code = rank.exit_report.exit_code or exit_code
         else:
             exit_code = self._describe(rank)
@@ -285,7 +285,7 @@ class Job:
         oom_kills = rank.oom_kills
         if oom_kills is None:
             oom_kills = count_oom_kills() - self._oom_kills_before
-        self._screen.note(describe_failure(rank, oom_kills))
+        self._terminal.note(describe_failure(rank, oom_kills))
         return shell_code(rank.exit_code or 0)
 
     def _running_cause(self) -> Rank | None:
@@ -327,20 +327,20 @@ class Job:
 
     def _report(self) -> None:
         if left := self._crew.leftovers():
-            self._screen.note(left)
+            self._terminal.note(left)
         if self._exit_code != EXIT_OUTPUT_CLOSED:
             for ranks, exception in self._outputs.tracebacks.repeated():
-                self._screen.note(f"{format_ranks(ranks)} showed the same traceback: {exception}")
+                self._terminal.note(f"{format_ranks(ranks)} showed the same traceback: {exception}")
         if self._exit_code in (None, 0, EXIT_OUTPUT_CLOSED):
             return
         if self._first_failure is not None and self._spec.style.quiet:
             for line in self._outputs.tail(self._first_failure):
-                self._screen.line(STDERR, f"[{self._first_failure}]! ".encode() + line)
+                self._terminal.line(STDERR, f"[{self._first_failure}]! ".encode() + line)
         if self._crew.ranks:
-            self._screen.note(summarise(self._crew.ranks, self._crew.expected))
+            self._terminal.note(summarise(self._crew.ranks, self._crew.expected))
         exit_report = b"".join(self._outputs.tail(self._first_failure or 0))
         if b"No module named 'horovod" in exit_report and not self._spec.horovod:
-            self._screen.note("horarun --horovod runs scripts that import horovod")
+            self._terminal.note("horarun --horovod runs scripts that import horovod")
 
 
 def _was_killed(rank: Rank) -> bool:

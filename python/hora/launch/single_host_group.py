@@ -51,7 +51,7 @@ class OneHostCrew(LocalRanks):
         spec: JobSpec,
         selector: selectors.BaseSelector,
         outputs: RankOutputs,
-        screen: Terminal,
+        terminal: Terminal,
         events: CrewEvents,
         *,
         memory: CheckpointMemory | None = None,
@@ -59,12 +59,12 @@ class OneHostCrew(LocalRanks):
         super().__init__(selector, self._take, memory)
         self._spec = spec
         self._outputs = outputs
-        self._screen = screen
+        self._terminal = terminal
         self._events = events
         self._held: list[Any] = []  # closed at the end
         self._store: StoreHost | None = None
-        least = spec.elastic.least if spec.elastic else None
-        self._generations = Generations(spec.placement, self, least, spec.start_timeout_s)
+        min_size = spec.elastic.min_size if spec.elastic else None
+        self._generations = Generations(spec.placement, self, min_size, spec.start_timeout_s)
         self._node = spec.where if isinstance(spec.where, NodeSpec) else None
 
     @property
@@ -126,7 +126,7 @@ class OneHostCrew(LocalRanks):
             self._store = store = host_store(
                 node.master_address, node.master_port, secret.job_id, secret.key, spec.settings
             )
-            self._screen.note(f"the store listens on {store.address}")
+            self._terminal.note(f"the store listens on {store.address}")
             address = store.address
         else:
             address = endpoint(resolve(node.master_address), node.master_port)

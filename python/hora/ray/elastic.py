@@ -121,29 +121,29 @@ class _Worker:
 
 
 class ElasticWorkers:
-    """Owns the actors, up to ``most``; a function goes on with ``least`` of them. One thread.
+    """Owns the actors, up to ``max_size``; a function goes on with ``min_size`` of them. One thread.
 
     ``ranks`` are those that Ray has found room for.
     """
 
-    def __init__(self, options: Mapping[str, Any], most: int, least: int) -> None:
+    def __init__(self, options: Mapping[str, Any], max_size: int, min_size: int) -> None:
         self._options = options
-        self._most = most
-        self._least = least
+        self._most = max_size
+        self._least = min_size
         self.ranks: list[Any] = []  # of _Worker
         self._coming: dict[Any, _Worker] = {}  # by the node's address, once Ray knows it
         self._events: dict[Any, Callable[[Any], None]] = {}  # by what they wait for
-        self._recovery = RestartPolicy(ElasticSpec(least))
+        self._recovery = RestartPolicy(ElasticSpec(min_size))
 
     def start(self) -> None:
-        """Blocks until Ray has room for ``least``; the others have half a minute to come, too."""
+        """Blocks until Ray has room for ``min_size``; the others have half a minute to come, too."""
         known = {worker.rank for worker in [*self.ranks, *self._coming.values()]}
         for number in sorted(set(range(self._most)) - known):
             self._hire(number)
-        least = min(self._least, len(self._coming))
+        min_size = min(self._least, len(self._coming))
         options = self._options
         of_each = {"CPU": options["num_cpus"], "GPU": options["num_gpus"]}
-        wait_for_resources(list(self._coming), least, of_each, least, options["scheduling_strategy"])
+        wait_for_resources(list(self._coming), min_size, of_each, min_size, options["scheduling_strategy"])
         ray.wait(list(self._coming), num_returns=len(self._coming), timeout=_OTHERS_S)
 
     def run(self, call: ClusterTask) -> list[Any]:

@@ -73,7 +73,7 @@ def _fate_of(rank: Rank) -> str:
 class Generations:
     """Counts who has asked for the next group. Main thread only; nothing blocks.
 
-    ``least``: with how few ranks an elastic job goes on; None for one that a failure ends. There,
+    ``min_size``: with how few ranks an elastic job goes on; None for one that a failure ends. There,
     who has not asked ``timeout_s`` after the first one is ended, and replaced like any other. All
     who come later are let in together, or after so long.
     """
@@ -82,7 +82,7 @@ class Generations:
         self,
         placement: Placement,
         messenger: Messenger,
-        least: int | None = None,
+        min_size: int | None = None,
         timeout_s: float = 30.0,
     ) -> None:
         hosts = tuple(tuple(placement.ranks_of(host)) for host in range(len(placement.sizes)))
@@ -96,7 +96,7 @@ class Generations:
         self._is_over = False
         self._failure = ""
         self._messenger = messenger
-        self._least = least
+        self._least = min_size
         self._timeout_s = timeout_s
         self._waiting_since: float | None = None
         self._door_since: float | None = None  # who is there has yet to be let in

@@ -50,7 +50,7 @@ class RestartPolicy:
 
     def is_enough(self, ranks: int) -> bool:
         """Whether so many can go on, or may wait for others."""
-        return ranks >= self._elastic.least or self._elastic.script is not None
+        return ranks >= self._elastic.min_size or self._elastic.script is not None
 
     def go_on(self) -> bool:
         """The ranks form another group; whether they may."""

@@ -18,7 +18,7 @@ from typing import Any
 from hora._internal.text_decoding import UNKNOWN, read_text
 from hora.config.parsers import did_you_mean
 from hora.errors import UsageError
-from hora.launch.options.flags import switched
+from hora.launch.options.flags import switch_argv
 
 _PARAMS = (
     "fusion_threshold_mb", "cycle_time_ms", "cache_capacity", "hierarchical_allreduce",
@@ -92,8 +92,8 @@ def config_argv(
             except UsageError as error:
                 raise _ConfigError(key, str(error)) from None
             words += flag_words
-    except _ConfigError as mistake:
-        raise UsageError(f"{path}:{mistake.line}: {mistake}") from None
+    except _ConfigError as error:
+        raise UsageError(f"{path}:{error.line}: {error}") from None
     return words
 
 
@@ -176,7 +176,7 @@ def _with_value(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
         return [flag]
     if options[flag] == 0:
         try:
-            return switched(flag, _text(value), options)
+            return switch_argv(flag, _text(value), options)
         except ValueError as error:
             raise _ConfigError(value, f"{flag[2:]}: {error}") from None
     if type(value).__name__ == "SequenceNode":

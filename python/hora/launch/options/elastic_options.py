@@ -104,23 +104,23 @@ def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
 
     Raises UsageError.
     """
-    if args.most and int(args.most) < size:
-        raise UsageError(f"--max-np {args.most}, but the job starts with {size} ranks")
+    if args.max_size and int(args.max_size) < size:
+        raise UsageError(f"--max-np {args.max_size}, but the job starts with {size} ranks")
     script = discovery_script(args)
-    if args.least is None and script is None:
+    if args.min_size is None and script is None:
         return None
-    least = int(args.least or args.size or 1)
-    if least > size:
-        raise UsageError(f"--min-np {least}, but the job starts with {size} ranks")
+    min_size = int(args.min_size or args.size or 1)
+    if min_size > size:
+        raise UsageError(f"--min-np {min_size}, but the job starts with {size} ranks")
     if args.nnodes is not None and int(args.nnodes) > 1:
         raise UsageError(
             "--min-np with --nnodes: no horarun knows of the others' ranks; start all of them from "
             "one, with --hosts"
         )
     return ElasticSpec(
-        least,
+        min_size,
         None if args.reset_limit is None else int(args.reset_limit),
         script,
-        int(args.most) if args.most else None,
+        int(args.max_size) if args.max_size else None,
         int(args.host_failures) if args.host_failures else None,
     )

@@ -168,7 +168,7 @@ def typed(read: Reader) -> Any:
     return convert
 
 
-def switched(flag: str, word: str, options: Container[str]) -> list[str]:
+def switch_argv(flag: str, word: str, options: Container[str]) -> list[str]:
     """A flag that takes no value, with one: itself, the opposite of ``options``, or nothing.
 
     Raises ValueError for what is neither true nor false.

@@ -141,7 +141,7 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
         hosts = allocated_hosts(os.environ, split_option_value("--slurm-options", args.slurm_options))
     elif script:
         timeout_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
-        hosts = script.wait_for(int(args.least or args.size or 1), timeout_s)
+        hosts = script.wait_for(int(args.min_size or args.size or 1), timeout_s)
     else:
         hosts = read_hosts(args.hosts, args.hostfile)
     per_node = _count_per_node(args.per_node)
@@ -173,9 +173,9 @@ def _size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | Non
     """The number of ranks: -np, or else what the other options amount to."""
     slots = sum(host.slots for host in hosts) or None
     per_node = None if slots else per_node
-    size = args.size or slots or per_node or args.most or args.least
-    if slots and (args.most or args.script):
-        size = min(slots, int(args.most or size))
+    size = args.size or slots or per_node or args.max_size or args.min_size
+    if slots and (args.max_size or args.script):
+        size = min(slots, int(args.max_size or size))
     if size is None:
         raise UsageError("how many ranks? Give -np N")
     size = int(size)
@@ -250,9 +250,9 @@ def _count_per_node(word: str | None) -> int | None:
 
 
 def _nodes(word: str) -> str:
-    least, colon, most = word.partition(":")
-    if colon and least != most:
+    min_size, colon, max_size = word.partition(":")
+    if colon and min_size != max_size:
         raise argparse.ArgumentTypeError(
             f"{word!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
         )
-    return str(typed(whole(1, _MOST_NODES))(least))
+    return str(typed(whole(1, _MOST_NODES))(min_size))

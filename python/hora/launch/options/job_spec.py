@@ -62,16 +62,16 @@ class NodeSpec:
 class ElasticSpec:
     """How a job goes on when ranks fail: others take their place, up to the number at the start.
 
-    ``least``: with fewer ranks than that, the others wait. ``reset_limit``: how many new groups
+    ``min_size``: with fewer ranks than that, the others wait. ``reset_limit``: how many new groups
     they may form; None: any number. ``script`` says which hosts there are today; None: always the
-    same. ``most``: how many ranks they get together. ``host_failures``: with so many failed ranks,
+    same. ``max_size``: how many ranks they get together. ``host_failures``: with so many failed ranks,
     the job does without their host; None: never.
     """
 
-    least: int
+    min_size: int
     reset_limit: int | None = None
     script: HostScript | None = None
-    most: int | None = None
+    max_size: int | None = None
     host_failures: int | None = None
 
 

@@ -16,7 +16,7 @@ from hora.launch.options.flags import (
     TIMES,
     add_horovod_flags,
     add_settings,
-    switched,
+    switch_argv,
     typed,
 )
 from hora.launch.options.host_options import add_host_options
@@ -154,7 +154,7 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
             raise UsageError(f"unknown option {name}{did_you_mean(name, options)}")
         count = options[name]
         if equals and count == 0:
-            ours += _switched(name, value, options)
+            ours += _switch_argv(name, value, options)
             continue
         if equals:
             rest.insert(0, value)
@@ -170,9 +170,9 @@ def split_command(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list
     return ours, rest
 
 
-def _switched(name: str, value: str, options: Mapping[str, int]) -> list[str]:
+def _switch_argv(name: str, value: str, options: Mapping[str, int]) -> list[str]:
     try:
-        return switched(name, value, options) if value.strip() else []
+        return switch_argv(name, value, options) if value.strip() else []
     except ValueError as error:
         raise UsageError(f"argument {name}: {error}") from None
 

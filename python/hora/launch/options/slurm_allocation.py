@@ -24,7 +24,7 @@ def validate_slurm_options(args: argparse.Namespace) -> None:
     if args.slurm and (args.hosts or args.hostfile):
         raise UsageError("--slurm with --hosts or --hostfile: the allocation says which hosts")
     given = [flag for name, flag in _OF_OTHER_STARTS.items() if getattr(args, name)]
-    if args.slurm and args.least and given:
+    if args.slurm and args.min_size and given:
         raise UsageError(f"--slurm with {', '.join(given)}: srun reaches the allocation's nodes")
 
 

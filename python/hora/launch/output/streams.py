@@ -77,15 +77,15 @@ class RankStream:
     """What one rank writes to stdout or stderr: shown line by line, and recorded as it is."""
 
     def __init__(
-        self, rank: int, fd: int, style: OutputStyle, screen: Terminal, known: Tracebacks
+        self, rank: int, fd: int, style: OutputStyle, terminal: Terminal, known: Tracebacks
     ) -> None:
         self.is_open = True
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
         self._rank = rank
         self._fd = fd
         self._style = style
-        self._screen = screen
-        self._prefix = _prefix(rank, fd, screen.is_tty(fd)) if style.prefix else b""
+        self._terminal = terminal
+        self._prefix = _prefix(rank, fd, terminal.is_tty(fd)) if style.prefix else b""
         self._lines = LineSplitter()
         self._overwritten = b""
         self._tracebacks = TracebackFilter(rank, known) if fd == STDERR else None
@@ -103,20 +103,20 @@ class RankStream:
         if self._rank == 0 and not self._style.quiet:
             # What a bare "\r" ended stays visible until the text that overwrites it comes.
             live = self._lines.pending.removesuffix(b"\r") or self._overwritten
-            self._screen.live(self._fd, self._decorate(live) if live else b"")
+            self._terminal.live(self._fd, self._decorate(live) if live else b"")
 
     def close(self) -> None:
         """Shows the unfinished line and lets the file go."""
         for line in self._lines.flush() or [Line(b"")] * bool(self._overwritten):
             self._show(line)
         for text in self._tracebacks.flush() if self._tracebacks else ():
-            self._screen.line(self._fd, self._decorate(text))
+            self._terminal.line(self._fd, self._decorate(text))
         self.is_open = False
         if self._file:
             self._file.close()
 
     def _show(self, line: Line) -> None:
-        on_tty = self._screen.is_tty(self._fd)
+        on_tty = self._terminal.is_tty(self._fd)
         if on_tty and line.overwritten:
             self._overwritten = line.text or self._overwritten
             return
@@ -128,12 +128,12 @@ class RankStream:
         if self._style.quiet:
             return
         if self._rank == 0:
-            self._screen.live(self._fd, b"")
+            self._terminal.live(self._fd, b"")
         if line.overwritten:
-            self._screen.line(self._fd, self._decorate(text) if text else b"", b"\r")
+            self._terminal.line(self._fd, self._decorate(text) if text else b"", b"\r")
         else:
             for shown in self._tracebacks.feed(text) if self._tracebacks else [text]:
-                self._screen.line(self._fd, self._decorate(shown))
+                self._terminal.line(self._fd, self._decorate(shown))
 
     def _decorate(self, text: bytes) -> bytes:
         readable = text.decode(errors="replace").encode()
@@ -148,7 +148,7 @@ class RankStream:
                 data = data[self._file.write(data) or 0 :]
         except OSError as error:
             name = f"{self._file.name}: {error.strerror}"
-            self._screen.note(f"cannot write {name}; the job goes on without this file")
+            self._terminal.note(f"cannot write {name}; the job goes on without this file")
             self._file.close()
             self._file = None
 
@@ -160,11 +160,11 @@ class RankOutputs:
     """
 
     def __init__(
-        self, size: int, style: OutputStyle, selector: selectors.BaseSelector, screen: Terminal
+        self, size: int, style: OutputStyle, selector: selectors.BaseSelector, terminal: Terminal
     ) -> None:
         self._size = size
         self._style = style
-        self._screen = screen
+        self._terminal = terminal
         self._streams: dict[tuple[int, int], RankStream] = {}
         self.tracebacks = Tracebacks()
         self._pipes = OutputPipes(selector, self.feed, self.close)
@@ -180,7 +180,7 @@ class RankOutputs:
         for fd in _NAMES:
             self.close(rank, fd)
             self._streams[rank, fd] = RankStream(
-                rank, fd, self._style, self._screen, self.tracebacks
+                rank, fd, self._style, self._terminal, self.tracebacks
             )
         if pipes:
             self._pipes.add(rank, *pipes)
@@ -209,7 +209,7 @@ class RankOutputs:
 
     def throttle(self) -> None:
         """Called once per turn: full pipes hold the ranks back, as a slow terminal would."""
-        self._pipes.listen(self._screen.backlog_bytes < BACKLOG_LIMIT_BYTES)
+        self._pipes.listen(self._terminal.backlog_bytes < BACKLOG_LIMIT_BYTES)
 
     def drain(self, rank: int) -> None:
         """Shows what an ended rank has left in its pipes (one read takes all they can hold)."""
@@ -220,7 +220,7 @@ class RankOutputs:
         self._pipes.finish()
         for rank, fd in self._streams:
             self.close(rank, fd)
-        self._screen.close_live()
+        self._terminal.close_live()
 
     def tail(self, rank: int) -> list[bytes]:
         """The last lines of the rank's stderr."""
@@ -235,6 +235,6 @@ def rank_directory(directory: Path, rank: int, size: int) -> Path:
 
 def _prefix(rank: int, fd: int, is_tty: bool) -> bytes:
     if is_tty and "NO_COLOR" not in os.environ:
-        colour = 31 if fd == STDERR else _COLORS[rank % len(_COLORS)]
-        return f"\x1b[{colour}m[{rank}]\x1b[0m ".encode()
+        color = 31 if fd == STDERR else _COLORS[rank % len(_COLORS)]
+        return f"\x1b[{color}m[{rank}]\x1b[0m ".encode()
     return f"[{rank}]{'!' if fd == STDERR else ''} ".encode()

@@ -39,7 +39,7 @@ class ServerMonitor:
     """
 
     def __init__(self, *, has_news: bool = False) -> None:
-        lifeline, self._ours = os.pipe()
+        parent_fd, self._ours = os.pipe()
         self.news, words = os.pipe() if has_news else (-1, -1)
         self._process = os.fork()
         if self._process == 0:
@@ -48,8 +48,8 @@ class ServerMonitor:
                 null = os.open(os.devnull, os.O_RDWR)
                 for theirs, ours in ((null, 0), (null, 1), (words, 2)):
                     os.dup2(theirs, ours)
-            _run(lifeline)
-        os.close(lifeline)
+            _run(parent_fd)
+        os.close(parent_fd)
         if has_news:
             os.close(words)
 
@@ -111,35 +111,35 @@ class Server:
         self._process.wait()
 
 
-def _run(lifeline: int) -> NoReturn:
+def _run(parent_fd: int) -> NoReturn:
     try:
         os.setsid()  # a terminal's Ctrl-C is for the ranks, which may still need the servers
-        with open(lifeline, closefd=False) as file:
+        with open(parent_fd, closefd=False) as file:
             told = file.readline()
         if told:
             addresses, settings = json.loads(told)
-            _keep(addresses, settings, lifeline)
+            _keep(addresses, settings, parent_fd)
     finally:
         os._exit(0)
 
 
-def _keep(addresses: Sequence[str], settings: Mapping[str, str], lifeline: int) -> None:
+def _keep(addresses: Sequence[str], settings: Mapping[str, str], parent_fd: int) -> None:
     """Returns when nobody holds the other end of the lifeline any more."""
     folder = Path(tempfile.mkdtemp(prefix="hora-servers-"))
     servers = [
         Server(address, settings, folder / str(index)) for index, address in enumerate(addresses)
     ]
     try:
-        _watch(servers, lifeline)
+        _watch(servers, parent_fd)
     finally:
         for server in servers:
             server.kill()
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _watch(servers: Sequence[Server], lifeline: int) -> None:
+def _watch(servers: Sequence[Server], parent_fd: int) -> None:
     poller = select.poll()
-    poller.register(lifeline, select.POLLIN)
+    poller.register(parent_fd, select.POLLIN)
     running = {}
 
     def start(server: Server) -> None:
@@ -151,7 +151,7 @@ def _watch(servers: Sequence[Server], lifeline: int) -> None:
         start(server)
     while True:
         for descriptor, _ in poller.poll():
-            if descriptor == lifeline:
+            if descriptor == parent_fd:
                 return
             server, pipe = running.pop(descriptor)
             poller.unregister(pipe)

@@ -57,12 +57,12 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
     if isinstance(spec.where, NodeSpec) and spec.where.node != 0:
         yield job
         return
-    keeper = ServerMonitor()
-    keeper.start(addresses, job.settings)
+    monitor = ServerMonitor()
+    monitor.start(addresses, job.settings)
     try:
         yield job
     finally:
-        keeper.close()
+        monitor.close()
         for holder in holders:
             holder.close()
 

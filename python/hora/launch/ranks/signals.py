@@ -6,7 +6,7 @@ import os
 import signal
 from types import FrameType
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 # Ctrl-Z and fg, and what ranks get for them: in sessions of their own, SIGTSTP does nothing.
 JOB_CONTROL = {signal.SIGTSTP: signal.SIGSTOP, signal.SIGCONT: signal.SIGCONT}
@@ -14,7 +14,7 @@ JOB_CONTROL = {signal.SIGTSTP: signal.SIGSTOP, signal.SIGCONT: signal.SIGCONT}
 
 def launcher_signals() -> set[signal.Signals]:
     """What a launcher acts on; what nohup or a background shell ignored stays ignored."""
-    wanted = {*ENDING, *FORWARDED_SIGNALS, *JOB_CONTROL}
+    wanted = {*TERMINATION_SIGNALS, *FORWARDED_SIGNALS, *JOB_CONTROL}
     return {s for s in wanted if signal.getsignal(s) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
 

@@ -64,10 +64,10 @@ def main() -> None:
         **_whereabouts(),
     )
     os.write(STDOUT, hello)
-    keeper = ServerMonitor(has_news=True) if SERVERS_FLAG in sys.argv else None
-    code = run_supervised(lambda lifeline: Agent(lifeline, keeper).run())
-    if keeper:
-        keeper.close()
+    monitor = ServerMonitor(has_news=True) if SERVERS_FLAG in sys.argv else None
+    code = run_supervised(lambda parent_fd: Agent(parent_fd, monitor).run())
+    if monitor:
+        monitor.close()
     sys.exit(code)
 
 
@@ -86,8 +86,8 @@ class Agent:
     deadline.
     """
 
-    def __init__(self, lifeline: int, keeper: ServerMonitor | None) -> None:
-        self._keeper = keeper  # of parameter servers
+    def __init__(self, parent_fd: int, monitor: ServerMonitor | None) -> None:
+        self._keeper = monitor  # of parameter servers
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
         self._ranks = LocalRanks(
@@ -115,10 +115,10 @@ class Agent:
         os.set_blocking(_STDIN, False)
         self._selector.register(_STDIN, selectors.EVENT_READ, self._read)
         self._selector.register(self._signals, selectors.EVENT_READ, self._take_signals)
-        self._selector.register(lifeline, selectors.EVENT_READ, self._lifeline_cut)
-        self._lifeline = lifeline
-        if keeper:
-            self._selector.register(keeper.news, selectors.EVENT_READ, self._pass_news)
+        self._selector.register(parent_fd, selectors.EVENT_READ, self._lifeline_cut)
+        self._lifeline = parent_fd
+        if monitor:
+            self._selector.register(monitor.news, selectors.EVENT_READ, self._pass_news)
 
     def run(self) -> int:
         """Serves to the end; 0 when the launcher has heard how all ranks ended."""

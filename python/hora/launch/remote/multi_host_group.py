@@ -52,7 +52,7 @@ class HostsCrew:
         spec: JobSpec,
         selector: selectors.BaseSelector,
         outputs: RankOutputs,
-        screen: Terminal,
+        terminal: Terminal,
         events: CrewEvents,
     ) -> None:
         assert isinstance(spec.where, MultiHostSpec)
@@ -60,7 +60,7 @@ class HostsCrew:
         self._ssh = spec.where.ssh
         self._selector = selector
         self._outputs = outputs
-        self._screen = screen
+        self._terminal = terminal
         self._events = events
         self._agents = [
             AgentHost(host, index, spec.placement.ranks_of(index))
@@ -68,8 +68,8 @@ class HostsCrew:
         ]
         self._heartbeat_timeout_s = heartbeat_timeout({**os.environ, **spec.settings})
         self._preflight = Preflight(spec, self._agents, self._heartbeat_timeout_s)
-        least = spec.elastic.least if spec.elastic else None
-        self._generations = Generations(spec.placement, self, least, spec.start_timeout_s)
+        min_size = spec.elastic.min_size if spec.elastic else None
+        self._generations = Generations(spec.placement, self, min_size, spec.start_timeout_s)
         self._discovery = self._discover(spec)
         self._absences = Absences(seconds_of(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
         self._notice: PeerNotice | None = None  # for a group that has formed anew
@@ -150,7 +150,7 @@ class HostsCrew:
             return
         problems = self._preflight.problems()
         if not problems:
-            problems = [text for text in [self._preflight.open_store(self._screen.note)] if text]
+            problems = [text for text in [self._preflight.open_store(self._terminal.note)] if text]
         if problems:
             self._events.cannot_start(problems)
             self.kill()
@@ -172,7 +172,7 @@ class HostsCrew:
             if agent.stage is Stage.CHECKED and not agent.problems:
                 self._start_ranks(agent)
             elif agent.is_late and agent.problems and agent.is_running:
-                self._screen.note(f"{'; '.join(agent.problems)}; the job goes on without it")
+                self._terminal.note(f"{'; '.join(agent.problems)}; the job goes on without it")
                 agent.fail("not used")
 
     # --- hosts that come and go ------------------------------------------------------------------
@@ -180,7 +180,7 @@ class HostsCrew:
     def _discover(self, spec: JobSpec) -> Discovery | None:
         if spec.elastic is None or spec.elastic.script is None:
             return None
-        return Discovery(spec.elastic.script, self._selector, self._change_hosts, self._screen.note)
+        return Discovery(spec.elastic.script, self._selector, self._change_hosts, self._terminal.note)
 
     def _stop_discovery(self) -> None:
         """The job ends: it takes no more hosts, and waits for none."""
@@ -200,17 +200,17 @@ class HostsCrew:
         used = {agent.name: agent for agent in self._agents if agent.is_used}
         wanted = {host.name for host in hosts}
         for name in used.keys() - wanted:
-            self._screen.note(f"{name} is to be given back")
+            self._terminal.note(f"{name} is to be given back")
             used[name].is_released = True
             self._generations.release(used[name].expected)
-        most = self._spec.elastic.most if self._spec.elastic else None
+        max_size = self._spec.elastic.max_size if self._spec.elastic else None
         aside = {agent.name for agent in self._agents if agent.is_set_aside or agent.is_running}
         self._absences.hear_names(wanted)
         for host in hosts:
             if host.name in aside or not self._absences.may_try(host.name):
                 continue
             taken = sum(len(agent.expected) for agent in self._agents if agent.is_used)
-            slots = host.slots if most is None else min(host.slots, most - taken)
+            slots = host.slots if max_size is None else min(host.slots, max_size - taken)
             if slots > 0:
                 self._add_host(host, slots)
 
@@ -231,7 +231,7 @@ class HostsCrew:
         """On a terminal: which hosts have yet to answer."""
         waiting = [agent.name for agent in self._agents if not agent.is_settled]
         text = f"hora: waiting for {', '.join(waiting)} …" if waiting else ""
-        self._screen.live(STDERR, text.encode())
+        self._terminal.live(STDERR, text.encode())
 
     # --- what agents say -------------------------------------------------------------------------
 
@@ -268,7 +268,7 @@ class HostsCrew:
             agent.left = str(message["left"])
         elif kind == "news":
             for line in str(message["text"]).splitlines():
-                self._screen.note(line.removeprefix("hora: "))
+                self._terminal.note(line.removeprefix("hora: "))
         elif kind != "alive":
             raise ValueError(kind)
 
@@ -408,8 +408,8 @@ class HostsCrew:
         reason = f"{agent.name} is lost with ranks {', '.join(map(str, agent.expected))}: {problem}"
         if may_come and self.members == 0:
             self._absences.wait()
-            self._screen.note(reason)
-            self._screen.note(_NOBODY_LEFT.format(self._absences.timeout_s))
+            self._terminal.note(reason)
+            self._terminal.note(_NOBODY_LEFT.format(self._absences.timeout_s))
         else:
             self._events.host_lost(reason)
 
@@ -469,7 +469,7 @@ class HostsCrew:
         """Has the agents kill every descendant; those that do not obey are cut off."""
         self._is_killing = True
         self._stop_discovery()
-        self._screen.live(STDERR, b"")
+        self._terminal.live(STDERR, b"")
         for agent in self._agents:
             if agent.link is None:
                 continue

@@ -2,7 +2,7 @@
 
 The job listens at a *door*, a Unix socket whose name comes of the user, the folder and the ranks'
 command. The new launcher sends its stdout and stderr, and then each signal that it gets as a byte.
-The job answers ``WELCOME``, and at its end its exit code. ``lifeline.py`` is the job's side.
+The job answers ``WELCOME``, and at its end its exit code. ``parent_fd.py`` is the job's side.
 """
 
 from __future__ import annotations

@@ -25,11 +25,11 @@ class ParentWatch:
         self,
         fd: int,
         selector: selectors.BaseSelector,
-        screen: Terminal,
+        terminal: Terminal,
         on_lost: Callable[[], None],
     ) -> None:
         self._selector = selector
-        self._screen = screen
+        self._terminal = terminal
         self._on_lost = on_lost
         self._door: socket.socket | None = None
         self._timeout_s = 0.0
@@ -80,7 +80,7 @@ class ParentWatch:
         self._fd = None
         self._deadline = time.monotonic() + self._timeout_s
         if self._door:
-            self._screen.detach_output()
+            self._terminal.detach_output()
 
     def _let_in(self, door: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -97,8 +97,8 @@ class ParentWatch:
             outputs = socket.recv_fds(line, 16, 2)[1]
             if self.is_loose and len(outputs) == 2:
                 line.send(WELCOME)
-                self._screen.attach_output(outputs)
-                self._screen.note("this horarun has adopted the job")
+                self._terminal.attach_output(outputs)
+                self._terminal.note("this horarun has adopted the job")
                 self._is_adopted = True
                 self._tie(line.detach())
         for fd in outputs:

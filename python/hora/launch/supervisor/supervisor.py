@@ -58,12 +58,12 @@ def run_supervised(work: Callable[[int], int], *, goes_on: bool = False) -> int:
         print("hora: the ranks start again, from their last commit", file=sys.stderr)
 
 
-def _run_inner(work: Callable[[int], int], lifeline: int) -> None:
+def _run_inner(work: Callable[[int], int], parent_fd: int) -> None:
     code = _EXIT_SOFTWARE
     try:
         os.setsid()
         become_subreaper()
-        code = work(lifeline)
+        code = work(parent_fd)
     except BaseException:
         traceback.print_exc()
     finally:
