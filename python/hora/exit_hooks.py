@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError
 from hora.membership import detect as bootstrap
-from hora.worker_topology import own_place
+from hora.worker_topology import current_topology
 
 __all__ = ["describe", "leave", "tell_failure", "uncaught", "watch_exit", "when_main_thread_ends"]
 
@@ -50,7 +50,7 @@ _exit: tuple[_Failure, FrameType] | None = None
 def watch_exit() -> None:
     """Registers what happens at exit; once, however often the process joins and leaves."""
     global _rank, _watching  # noqa: PLW0603
-    _rank = own_place().rank
+    _rank = current_topology().rank
     if _watching:
         return
     _watching = True

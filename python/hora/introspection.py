@@ -11,7 +11,7 @@ from typing import Any, Literal, overload
 from hora import _core
 from hora.config.parsers import rank_path
 from hora.errors import UsageError
-from hora.worker_topology import own_place
+from hora.worker_topology import current_topology
 
 __all__ = [
     "DebugState",
@@ -145,7 +145,7 @@ def set_log_level(level: str) -> None:
 
 def is_homogeneous() -> bool:
     """Whether all hosts have the same number of ranks. Raises ``NotInitializedError``."""
-    place = own_place()
+    place = current_topology()
     return place.local_size * place.cross_size == place.size
 
 

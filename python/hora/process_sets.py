@@ -20,7 +20,7 @@ from typing import Any
 from hora import _core
 from hora.errors import MismatchError, NotInitializedError, UsageError
 from hora.ops import forget_names
-from hora.worker_topology import has_place, own_place
+from hora.worker_topology import has_topology, current_topology
 
 __all__ = [
     "ProcessSet",
@@ -67,14 +67,14 @@ class ProcessSet:
     def ranks(self) -> list[int]:
         """Global ranks of the members, ascending."""
         if self.process_set_id == _GLOBAL:
-            return list(range(own_place().size)) if has_place() else []
+            return list(range(current_topology().size)) if has_topology() else []
         return list(self._ranks)
 
     def size(self) -> int | None:
         """How many ranks the set has; None while it is not registered."""
-        if self.process_set_id is None or not has_place():
+        if self.process_set_id is None or not has_topology():
             return None
-        return own_place().size if self.process_set_id == _GLOBAL else len(self._ranks)
+        return current_topology().size if self.process_set_id == _GLOBAL else len(self._ranks)
 
     def rank(self) -> int | None:
         """This rank's place in the set, 0 … size()-1; None if outside or not registered.
@@ -82,16 +82,16 @@ class ProcessSet:
         It indexes what ``allgather`` returns and the splits of ``alltoall``. ``broadcast`` takes
         a global rank as its root.
         """
-        if self.process_set_id is None or not has_place():
+        if self.process_set_id is None or not has_topology():
             return None
-        rank = own_place().rank
+        rank = current_topology().rank
         if self.process_set_id == _GLOBAL:
             return rank
         return self._ranks.index(rank) if rank in self._ranks else None
 
     def included(self) -> bool:
         """Whether this rank is a member. Raises ``NotInitializedError`` before ``init()``."""
-        rank = own_place().rank
+        rank = current_topology().rank
         return self.process_set_id == _GLOBAL or rank in self._ranks
 
     def __eq__(self, other: object) -> bool:

@@ -37,7 +37,7 @@ from hora.process_sets import (
     unregister_all_process_sets,
     unregistered,
 )
-from hora.worker_topology import clear_topology, has_place, is_worker, own_place, publish_topology
+from hora.worker_topology import clear_topology, has_topology, is_worker, current_topology, publish_topology
 
 __all__ = [
     "cross_rank",
@@ -197,37 +197,37 @@ def is_initialized() -> bool:
     A process that ``multiprocessing`` has forked or started, such as a data loader's worker, knows
     the numbers of its rank; operations raise ``NotInitializedError`` there.
     """
-    return has_place()
+    return has_topology()
 
 
 def rank() -> int:
     """This process's number in the group, 0 … size-1. Raises ``NotInitializedError``."""
-    return own_place().rank
+    return current_topology().rank
 
 
 def size() -> int:
     """How many ranks the group has. Raises ``NotInitializedError``."""
-    return own_place().size
+    return current_topology().size
 
 
 def local_rank() -> int:
     """This process's number among the ranks of its host. Raises ``NotInitializedError``."""
-    return own_place().local_rank
+    return current_topology().local_rank
 
 
 def local_size() -> int:
     """How many ranks this host has. Raises ``NotInitializedError``."""
-    return own_place().local_size
+    return current_topology().local_size
 
 
 def cross_rank() -> int:
     """This host's number among those that have this local rank. Raises ``NotInitializedError``."""
-    return own_place().cross_rank
+    return current_topology().cross_rank
 
 
 def cross_size() -> int:
     """How many hosts have this local rank. Raises ``NotInitializedError``."""
-    return own_place().cross_size
+    return current_topology().cross_size
 
 
 # A graph of torch.compile belongs to the group in which it was made: these are constants in it.

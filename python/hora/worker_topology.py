@@ -23,7 +23,7 @@ from hora.errors import HoraError
 from hora.membership.launchers import horarun
 from hora.membership.rendezvous.local_error_store import ancestors
 
-__all__ = ["clear_topology", "has_place", "is_worker", "own_place", "publish_topology"]
+__all__ = ["clear_topology", "has_topology", "is_worker", "current_topology", "publish_topology"]
 
 _NAME = "hora-place"
 _CLOSE_ON_EXEC = 1
@@ -53,12 +53,12 @@ def clear_topology() -> None:
         _known = None
 
 
-def has_place() -> bool:
-    """Whether ``own_place`` would not raise."""
+def has_topology() -> bool:
+    """Whether ``current_topology`` would not raise."""
     return _core.is_initialized() or _of_parent() is not None
 
 
-def own_place() -> _core.Topology:
+def current_topology() -> _core.Topology:
     """That of this process, or of the rank whose worker it is. Raises ``NotInitializedError``."""
     return _of_parent() or _core.topology()
 

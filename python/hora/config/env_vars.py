@@ -31,11 +31,11 @@ from hora.membership.launcher_protocol import is_job_id
 from hora.membership.launchers.cluster_task import VARIABLE as CLUSTER_TASK
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
-    FAR_AWAY,
+    DEFAULT_ROUTE_TARGET,
     INTERFACES,
-    checked_interfaces,
+    parse_interfaces,
     choose_address,
-    interfaces_of,
+    configured_interfaces,
 )
 
 __all__ = [
@@ -282,7 +282,7 @@ def _check_folder(text: str) -> str:
 def _check_interfaces(text: str) -> str:
     """Checks that one of the interfaces is up on this host."""
     try:
-        choose_address(interfaces_of({INTERFACES: text}), FAR_AWAY)
+        choose_address(configured_interfaces({INTERFACES: text}), DEFAULT_ROUTE_TARGET)
     except UsageError:
         pass  # the installed core cannot list interfaces
     except HoraError as error:
@@ -327,7 +327,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Several hosts": (
         Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
                  "names or networks, as in `eth0,10.0.0.0/8`",
-                 "the job uses the first interface that is up", checked_interfaces, _check_interfaces),
+                 "the job uses the first interface that is up", parse_interfaces, _check_interfaces),
         _engine(_choice("HORA_BACKEND", "tcp",
                         ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"),
                         "the backend between hosts; with `flat-`, between all ranks")),

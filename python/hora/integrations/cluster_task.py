@@ -16,11 +16,11 @@ from hora.errors import HoraError, PeerFailedError, ShutDownError, WaitTimeoutEr
 from hora.exit_hooks import describe
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.launchers.cluster_task import VARIABLE as MEETING
-from hora.membership.launchers.cluster_task import words_for
+from hora.membership.launchers.cluster_task import encode_endpoint
 from hora.membership.rendezvous.rendezvous import open_store
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 
 __all__ = ["ClusterTask", "RendezvousHost", "first_cause", "assign_ranks_by_host", "is_consequence"]
 
@@ -87,7 +87,7 @@ class RendezvousHost:
         self._store = open_store(names[-1], secret.job_id, bytes.fromhex(key), os.environ)
         self.variables = {
             "MASTER_ADDR": names[0], "MASTER_PORT": str(self._port.getsockname()[1]),
-            MEETING: words_for(self._store.address, Placement(tuple(sizes.values()))),
+            MEETING: encode_endpoint(self._store.address, HostLayout(tuple(sizes.values()))),
         }  # fmt: skip
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from hora.launch.supervisor.adoption import adopt, open_adoption_socket
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.store import needs_store
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 from hora.version import __version__
 
 EXIT_USAGE = 2
@@ -194,7 +194,7 @@ def _variables(words: Sequence[str]) -> dict[str, str]:
 
 
 def _make_writable(
-    directory: Path, placement: Placement, where: MultiHostSpec | NodeSpec | None
+    directory: Path, placement: HostLayout, where: MultiHostSpec | NodeSpec | None
 ) -> None:
     """Makes the first rank's folder now, so that a bad path fails before anything starts."""
     node = where.node if isinstance(where, NodeSpec) else 0

@@ -34,8 +34,8 @@ from hora.membership.store import (
     LOOPBACK,
     StoreHost,
     endpoint,
-    host_store,
-    interfaces_of,
+    start_store,
+    configured_interfaces,
     needs_store,
     resolve,
 )
@@ -114,7 +114,7 @@ class OneHostCrew(LocalRanks):
         if self._store:
             self._store.close()
         key = new_job_key()
-        self._store = host_store(LOOPBACK, 0, job_id, key, settings)
+        self._store = start_store(LOOPBACK, 0, job_id, key, settings)
         return RendezvousEndpoint(job_id, key, store=self._store.address, generation=generation)
 
     def _join_nodes(self, node: NodeSpec) -> tuple[HostEnvironment, RendezvousEndpoint]:
@@ -123,7 +123,7 @@ class OneHostCrew(LocalRanks):
         secret = read_secret(node.secret_file)
         environ = {**os.environ, **spec.settings}
         if node.node == 0:
-            self._store = store = host_store(
+            self._store = store = start_store(
                 node.master_address, node.master_port, secret.job_id, secret.key, spec.settings
             )
             self._terminal.note(f"the store listens on {store.address}")
@@ -134,7 +134,7 @@ class OneHostCrew(LocalRanks):
             spec.placement, node.node, os.uname().nodename, node.master_address,
             node.master_port + 1, horovod=spec.horovod,
         )  # fmt: skip
-        interfaces = interfaces_of(environ)
+        interfaces = configured_interfaces(environ)
         point = RendezvousEndpoint(secret.job_id, secret.key, store=address, interfaces=interfaces)
         return around, point
 

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
 from hora.errors import ErrorReason
-from hora.membership.topology import MAX_SIZE, Bootstrap, Place, keep_key, open_listener
+from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, protect_key, open_listener
 
 PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
@@ -59,7 +59,7 @@ class RendezvousEndpoint:
         """Returns a context manager that closes the launcher's copy of the listening socket."""
         return self.listener or nullcontext()
 
-    def bootstrap_for(self, place: Place) -> Bootstrap:
+    def bootstrap_for(self, place: RankTopology) -> Bootstrap:
         """Returns the bootstrap information for one rank."""
         numbers = asdict(place)
         del numbers["host"]
@@ -262,7 +262,7 @@ def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
 
 def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap:
     version = values.pop("version")
-    key = keep_key(bytes.fromhex(values.pop("key")))
+    key = protect_key(bytes.fromhex(values.pop("key")))
     bootstrap = Bootstrap(**values, key=key, listen_fd=listen_fd, launcher="horarun")
     pairs = (
         (bootstrap.rank, bootstrap.size),

@@ -59,7 +59,7 @@ def read_secret(path: Path) -> Secret:
     return Secret.of(key)
 
 
-def keep_secret(key: str) -> str:
+def write_secret_to_memfd(key: str) -> str:
     """Puts a key where this user's processes can read it as long as this one lives.
 
     Returns the path, of a file that lies in memory.

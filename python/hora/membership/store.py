@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 INTERFACES = "HORA_NETWORK_INTERFACES"
 LOOPBACK = "127.0.0.1"
 # An address that nobody has (RFC 5737): the way there is that of the default route.
-FAR_AWAY = "198.51.100.1"
+DEFAULT_ROUTE_TARGET = "198.51.100.1"
 
 
 class StoreHost:
@@ -44,7 +44,7 @@ def needs_store(environ: Mapping[str, str]) -> bool:
     return environ.get("HORA_BACKEND", "").startswith("flat-")
 
 
-def host_store(
+def start_store(
     address: str, port: int, job_id: str, key: str, settings: Mapping[str, str]
 ) -> StoreHost:
     """Starts a store on a name or number of this host; port 0: any. Raises HoraError.
@@ -56,11 +56,11 @@ def host_store(
     return StoreHost(endpoint(resolve(address), port), job_id, key)
 
 
-def tell_ranks(point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, problem: str) -> None:
+def notify_waiting_ranks(point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, problem: str) -> None:
     """Says to all ranks that wait to meet why ``rank`` will not come; nothing once all have.
 
     Blocks for a second or two; tells nobody where nobody listens. The core reads this process's
-    environment, as in ``host_store``.
+    environment, as in ``start_store``.
     """
     os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
     key = bytes.fromhex(point.key)
@@ -113,12 +113,12 @@ def resolve(host: str) -> str:
     return f"{address[0]}%{socket.if_indextoname(zone)}" if zone else str(address[0])
 
 
-def interfaces_of(environ: Mapping[str, str]) -> tuple[str, ...]:
+def configured_interfaces(environ: Mapping[str, str]) -> tuple[str, ...]:
     """The interfaces and networks that a job may use; none: the kernel's choice."""
     return tuple(filter(None, (word.strip() for word in environ.get(INTERFACES, "").split(","))))
 
 
-def checked_interfaces(word: str) -> str:
+def parse_interfaces(word: str) -> str:
     """A reader for the option: names or networks with commas between them. Raises ValueError."""
     words = [part.strip() for part in word.split(",")]
     allowed = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/@%")

@@ -16,7 +16,7 @@ MAX_SIZE = 1 << 20
 
 
 @dataclass(frozen=True)
-class Place:
+class RankTopology:
     """One rank's numbers. ``cross_*`` count the hosts that have a rank of this ``local_rank``."""
 
     rank: int
@@ -29,13 +29,13 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Placement:
+class HostLayout:
     """How many ranks each host has; every host has at least one."""
 
     sizes: tuple[int, ...]
 
     @classmethod
-    def fill(cls, slots: Sequence[int], size: int) -> Placement:
+    def fill(cls, slots: Sequence[int], size: int) -> HostLayout:
         """Fills the hosts in their order; the last ones may stay empty and are left out."""
         sizes: list[int] = []
         for room in slots:
@@ -53,7 +53,7 @@ class Placement:
         first = sum(self.sizes[:host])
         return range(first, first + self.sizes[host])
 
-    def place(self, rank: int) -> Place:
+    def place(self, rank: int) -> RankTopology:
         """Where the rank is."""
         ends = list(accumulate(self.sizes))
         host = next(index for index, end in enumerate(ends) if rank < end)
@@ -61,7 +61,7 @@ class Placement:
         peers = [index for index, count in enumerate(self.sizes) if count > local_rank]
         local_size = self.sizes[host]
         cross = (peers.index(host), len(peers))
-        return Place(rank, self.size, local_rank, local_size, *cross, host)
+        return RankTopology(rank, self.size, local_rank, local_size, *cross, host)
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Bootstrap:
 
     ``rendezvous`` is the abstract AF_UNIX name (without the leading NUL) that rank 0 listens on,
     "" for a single process and for a job over several hosts. ``key`` is the 32-byte job secret, as
-    of ``keep_key``; ``repr`` leaves it out. ``listen_fd`` is rank 0's listening socket, None
+    of ``protect_key``; ``repr`` leaves it out. ``listen_fd`` is rank 0's listening socket, None
     elsewhere. ``launcher`` is "horarun", "torchrun", "openmpi", "mpich", "slurm", "caller" (Ray,
     Spark), "c10d" (a group of torch.distributed) or "none". ``store`` is the address ("ip:port")
     where the ranks of several hosts meet, "" on one host. ``interfaces`` are the names or networks
@@ -135,10 +135,10 @@ class Position:
 
 def alone(launcher: str) -> Bootstrap:
     """The only rank of its job."""
-    return Bootstrap(0, 1, 0, 1, 0, 1, "", keep_key(secrets.token_bytes(32)), None, launcher)
+    return Bootstrap(0, 1, 0, 1, 0, 1, "", protect_key(secrets.token_bytes(32)), None, launcher)
 
 
-def keep_key(key: bytes) -> memoryview:
+def protect_key(key: bytes) -> memoryview:
     """Copies a key into a page of its own that core dumps leave out; it lives as long as the view.
 
     The bytes given stay where they are until Python uses their memory again.

@@ -36,7 +36,7 @@ from hora.membership.launcher_protocol import (
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.store import StoreHost, endpoint
-from hora.membership.topology import Place, Placement
+from hora.membership.topology import RankTopology, HostLayout
 from hora.ray.resources import wait_for_resources
 
 __all__ = ["ElasticWorkers"]
@@ -57,7 +57,7 @@ class _Member:
         """Makes the socket of the next call; returns the node's address."""
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._fd = theirs.detach()  # whoever joins the group owns it
-        self.meet(RendezvousEndpoint.at_the_door(), Placement((1,)).place(0))
+        self.meet(RendezvousEndpoint.at_the_door(), HostLayout((1,)).place(0))
         return str(ray.util.get_node_ip_address())
 
     def call(self, call: ClusterTask, number: int) -> Any:
@@ -80,11 +80,11 @@ class _Member:
         """Answers the rank, or has news for it."""
         protocol.send_message(self._channel, words)
 
-    def meet(self, point: RendezvousEndpoint, place: Place) -> None:
+    def meet(self, point: RendezvousEndpoint, place: RankTopology) -> None:
         """Tells the rank where its next group meets."""
         self.tell(protocol.Assignment(point.bootstrap_for(place)))
 
-    def host_store(self, job_id: str, key: str) -> str:
+    def start_store(self, job_id: str, key: str) -> str:
         """Opens the place where a group meets; returns its address."""
         if self._store:
             self._store.close()
@@ -101,7 +101,7 @@ class _Worker:
     actor: Any
     node: str = "a node that Ray has yet to choose"
     called: Any = None  # what its function will have returned
-    place: Place | None = None  # in the group of today
+    place: RankTopology | None = None  # in the group of today
     is_member: bool = False
     has_met: bool = False
     exit_code: int | None = None
@@ -149,7 +149,7 @@ class ElasticWorkers:
     def run(self, call: ClusterTask) -> list[Any]:
         """The results of the last group, in rank order; raises what a rank raises."""
         self._call = call
-        self._generations = Generations(Placement(()), self, self._least)
+        self._generations = Generations(HostLayout(()), self, self._least)
         self._recovery = RestartPolicy(ElasticSpec(self._least))
         self._nodes: list[str] = []
         self._results: list[tuple[int, Any]] = []  # with the rank in the last group
@@ -291,7 +291,7 @@ class ElasticWorkers:
         job_id, key = new_job_id(), new_job_key()
         for worker in members:
             with contextlib.suppress(ray.exceptions.RayActorError):  # it has died meanwhile
-                store = ray.get(worker.speak("host_store", job_id, key))
+                store = ray.get(worker.speak("start_store", job_id, key))
                 break
         else:
             return

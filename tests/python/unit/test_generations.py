@@ -11,7 +11,7 @@ from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.exit_report import ExitReport
 from hora.membership import launcher_protocol as protocol
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 
 
 class Ranks:
@@ -31,7 +31,7 @@ class Ranks:
         self.losses: list[tuple[int, protocol.Message]] = []
         self.answers: list[tuple[int, protocol.Message]] = []
         self.begun: list[Generation] = []
-        self.generations = Generations(Placement(sizes), self)
+        self.generations = Generations(HostLayout(sizes), self)
 
     def answer(self, process: int, words: protocol.Message) -> None:
         (self.losses if isinstance(words, protocol.PeerExited) else self.answers).append(
@@ -125,7 +125,7 @@ class ElasticRanks(Ranks):
 
     def __init__(self, *sizes: int, least: int) -> None:
         super().__init__(*sizes)
-        self.generations = Generations(Placement(sizes), self, least)
+        self.generations = Generations(HostLayout(sizes), self, least)
         self.ended: list[int] = []
 
     def give_up_on(self, process: int, why: str) -> None:

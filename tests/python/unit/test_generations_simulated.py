@@ -10,7 +10,7 @@ import pytest
 from hora.launch.elastic.generations import Generation, Generations
 from hora.launch.ranks.exit_report import ExitReport
 from hora.membership import launcher_protocol as protocol
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 
 SEEDS = int(os.environ.get("SEEDS", "500"))  # for each case
 
@@ -22,8 +22,8 @@ class World:
         self.chance = random.Random(seed)
         self.least = least
         self.ranks = [self.process(number) for number in range(sum(sizes))]
-        self.generations = Generations(Placement(sizes), self, least)
-        self.hosts = [list(Placement(sizes).ranks_of(host)) for host in range(len(sizes))]
+        self.generations = Generations(HostLayout(sizes), self, least)
+        self.hosts = [list(HostLayout(sizes).ranks_of(host)) for host in range(len(sizes))]
         self.knows = dict.fromkeys(range(sum(sizes)), 1)  # the group of each one that lives
         self.asked: set[int] = set()
         self.awaited: set[int] = set()

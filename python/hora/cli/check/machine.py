@@ -16,7 +16,7 @@ from hora.cli.check.cgroup import core_limit, memory_limit
 from hora.cli.check.components import Finding
 from hora.cli.environment import cpu_flags
 from hora.errors import HoraError, UsageError
-from hora.membership.store import FAR_AWAY, choose_address, interfaces_of
+from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
 
 __all__ = ["machine_findings", "network_findings"]
 
@@ -53,10 +53,10 @@ def network_findings(environ: Mapping[str, str]) -> tuple[Finding, list[dict[str
         listed = core.network_interfaces()
     except (ImportError, RuntimeError) as error:
         return Finding(key, part, "absent", f"no interfaces can be listed: {error}"), []
-    asked = interfaces_of(environ)
+    asked = configured_interfaces(environ)
     chosen, problem = "", ""
     try:
-        chosen = choose_address(asked, FAR_AWAY)
+        chosen = choose_address(asked, DEFAULT_ROUTE_TARGET)
     except (HoraError, UsageError) as error:
         problem = str(error)
     interfaces = [

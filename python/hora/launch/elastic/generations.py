@@ -17,7 +17,7 @@ from hora.launch.ranks.exit_status import describe_failure, signal_name
 from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.launcher_protocol import ENDED_EARLY
-from hora.membership.topology import Place, Placement
+from hora.membership.topology import RankTopology, HostLayout
 
 
 @dataclass(frozen=True)
@@ -32,9 +32,9 @@ class Generation:
         """The number of ranks."""
         return sum(map(len, self.hosts))
 
-    def places(self, host: int) -> dict[int, Place]:
+    def places(self, host: int) -> dict[int, RankTopology]:
         """Where each process of the host is in the group. Hosts without a member do not count."""
-        placement = Placement(tuple(len(members) for members in self.hosts if members))
+        placement = HostLayout(tuple(len(members) for members in self.hosts if members))
         first = sum(map(len, self.hosts[:host]))
         return {
             process: placement.place(first + index)
@@ -80,7 +80,7 @@ class Generations:
 
     def __init__(
         self,
-        placement: Placement,
+        placement: HostLayout,
         messenger: Messenger,
         min_size: int | None = None,
         timeout_s: float = 30.0,

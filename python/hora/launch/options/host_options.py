@@ -21,7 +21,7 @@ from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.store import INTERFACES
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 
 _MASTER_PORT = 29500  # torchrun's
 _MOST_NODES = 1 << 16
@@ -100,7 +100,7 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
 
 def place_ranks(
     args: argparse.Namespace, environ: Mapping[str, str]
-) -> tuple[Placement, MultiHostSpec | NodeSpec | None]:
+) -> tuple[HostLayout, MultiHostSpec | NodeSpec | None]:
     """How many ranks each host gets, and who starts them. Raises UsageError.
 
     ``environ`` is what the ranks will see of the settings. May block in the resolver.
@@ -117,7 +117,7 @@ def place_ranks(
     if node > 0:
         raise UsageError(f"--node-rank {node} is not below --nnodes {args.nnodes}")
     hosts, size = hosts_and_size(args)
-    placement = Placement.fill([host.slots for host in hosts] or [size], size)
+    placement = HostLayout.fill([host.slots for host in hosts] or [size], size)
     used = hosts[: len(placement.sizes)]
     if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
         return placement, None
@@ -189,7 +189,7 @@ def _size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | Non
 
 def _one_of_several(
     args: argparse.Namespace, environ: Mapping[str, str]
-) -> tuple[Placement, NodeSpec]:
+) -> tuple[HostLayout, NodeSpec]:
     count = int(args.nnodes)
     if args.hosts or args.hostfile:
         raise UsageError(f"--nnodes {count} with --hosts or --hostfile: one of them starts ranks")
@@ -213,7 +213,7 @@ def _one_of_several(
         )
     port = int(args.master_port or _MASTER_PORT)
     where = NodeSpec(node, args.master_addr, port, Path(secret))
-    return Placement((per_node,) * count), where
+    return HostLayout((per_node,) * count), where
 
 
 def _refuse_hosts(args: argparse.Namespace) -> None:

@@ -11,7 +11,7 @@ from hora.config.env_vars import seconds_of
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
-from hora.membership.topology import Placement
+from hora.membership.topology import HostLayout
 
 LOGIN_TIMEOUT_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
 
@@ -83,7 +83,7 @@ class JobSpec:
     last word of ``command``, has the function of ``hora.run``, and gets what it returns.
     """
 
-    placement: Placement
+    placement: HostLayout
     command: Sequence[str]
     settings: Mapping[str, str] = field(default_factory=dict)
     style: OutputStyle = field(default_factory=OutputStyle)

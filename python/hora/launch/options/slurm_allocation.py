@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from hora.errors import UsageError
 from hora.launch.options.hosts import Host
-from hora.membership.launchers.slurm import counts_in
+from hora.membership.launchers.slurm import parse_slurm_counts
 
 _ANSWER_LIMIT_S = 20.0
 _OF_OTHER_STARTS = {
@@ -75,7 +75,7 @@ def _ask(environ: Mapping[str, str], program: str, *question: str) -> list[str]:
 
 def _by_node(name: str, environ: Mapping[str, str], nodes: int) -> list[int]:
     text = environ.get(name, "")
-    counts = counts_in(text, nodes)
+    counts = parse_slurm_counts(text, nodes)
     if len(counts) != nodes:
         raise UsageError(
             f"--slurm: {name}={text[:100]!r} is not a list of {nodes} numbers, as in 2(x3),1: run "

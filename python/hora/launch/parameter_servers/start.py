@@ -14,13 +14,13 @@ from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.secret_file import keep_secret
+from hora.membership.secret_file import write_secret_to_memfd
 from hora.membership.store import (
-    FAR_AWAY,
+    DEFAULT_ROUTE_TARGET,
     LOOPBACK,
     choose_address,
     endpoint,
-    interfaces_of,
+    configured_interfaces,
     resolve,
 )
 
@@ -40,7 +40,7 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
         yield spec
         return
     if spec.servers_on_host(0):
-        secret = keep_secret(new_job_key())
+        secret = write_secret_to_memfd(new_job_key())
         yield replace(spec, settings={**spec.settings, SECRET_FILE: secret})
         return
     holders: list[socket.socket] = []
@@ -51,7 +51,7 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
     else:
         holders = [reserve_port(_address(spec)) for _ in range(spec.servers)]
         addresses = [endpoint(*holder.getsockname()[:2]) for holder in holders]
-        secret = keep_secret(new_job_key())
+        secret = write_secret_to_memfd(new_job_key())
     told = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
     job = replace(spec, settings={**spec.settings, **told})
     if isinstance(spec.where, NodeSpec) and spec.where.node != 0:
@@ -71,9 +71,9 @@ def _address(spec: JobSpec) -> str:
     """Where ranks reach this host."""
     if not isinstance(spec.where, MultiHostSpec):
         return LOOPBACK
-    towards = FAR_AWAY
+    towards = DEFAULT_ROUTE_TARGET
     for host in spec.where.hosts:
         if not host.is_local:
             with suppress(HoraError):  # ssh may know it by another name
                 towards = resolve(host.address)
-    return choose_address(interfaces_of({**os.environ, **spec.settings}), towards)
+    return choose_address(configured_interfaces({**os.environ, **spec.settings}), towards)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launchers.cluster_task import VARIABLE as MEETING
-from hora.membership.topology import Place, Placement
+from hora.membership.topology import RankTopology, HostLayout
 
 # What ranks on another host are told of the environment here; the rest is that host's own, or given
 # with -x. No tokens and passwords, no paths that mean something only here.
@@ -72,7 +72,7 @@ def terminal_variables(size: int) -> dict[str, str]:
 class HostEnvironment:
     """What the ranks of one host share: their host's number and name, and the master's address."""
 
-    placement: Placement
+    placement: HostLayout
     host: int = 0
     host_name: str = "localhost"
     master_address: str = "127.0.0.1"
@@ -103,7 +103,7 @@ def job_environment(
 
 
 def rank_environment(
-    job: Mapping[str, str], place: Place, bootstrap_fd: int, memory: Sequence[int] = ()
+    job: Mapping[str, str], place: RankTopology, bootstrap_fd: int, memory: Sequence[int] = ()
 ) -> dict[str, str]:
     """The host's environment with what only this rank has."""
     env = {
@@ -127,7 +127,7 @@ def rank_environment(
     return env
 
 
-def slurm_task_environment(job: Mapping[str, str], place: Place) -> dict[str, str]:
+def slurm_task_environment(job: Mapping[str, str], place: RankTopology) -> dict[str, str]:
     """What srun would have told this rank; ``job`` has what it told the one agent of its node."""
     told = {
         "PROCID": place.rank, "LOCALID": place.local_rank, "NODEID": place.host,

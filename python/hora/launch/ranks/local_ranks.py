@@ -27,8 +27,8 @@ from hora.membership.launcher_protocol import (
     MESSAGE_LIMIT_BYTES,
     RendezvousEndpoint,
 )
-from hora.membership.store import tell_ranks
-from hora.membership.topology import Place, Placement
+from hora.membership.store import notify_waiting_ranks
+from hora.membership.topology import RankTopology, HostLayout
 
 _LIMIT_S = 3.0
 # For ranks that fail alike, such as those who gave up at the same time: each knows more of why.
@@ -65,7 +65,7 @@ class LocalRanks:
 
     def start_ranks(
         self,
-        placement: Placement,
+        placement: HostLayout,
         host: int,
         command: Sequence[str],
         env: Mapping[str, str],
@@ -129,7 +129,7 @@ class LocalRanks:
         self._children_left = True
         self._started(process)
 
-    def tell(self, places: Mapping[int, Place], point: RendezvousEndpoint) -> None:
+    def tell(self, places: Mapping[int, RankTopology], point: RendezvousEndpoint) -> None:
         """Says to ranks, by the number with which they started, where the next group meets."""
         with point.closing():
             for process in self.ranks:
@@ -312,7 +312,7 @@ class PeerNotice:
         if self._is_withdrawn:
             return
         with contextlib.suppress(HoraError, OSError, RuntimeError):
-            tell_ranks(self._point, self._environ, rank, problem)
+            notify_waiting_ranks(self._point, self._environ, rank, problem)
 
 
 def _allow_open_files(count: int) -> None:

@@ -13,7 +13,7 @@ from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.exit_report import ExitReport
 from hora.launch.ranks.process_tree import die_with_parent
 from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, send_message
-from hora.membership.topology import Place
+from hora.membership.topology import RankTopology
 
 
 def open_process(
@@ -50,7 +50,7 @@ class RankProcess:
 
     def __init__(
         self,
-        place: Place,
+        place: RankTopology,
         process: subprocess.Popen[bytes],
         channel: socket.socket,
         *,
@@ -69,7 +69,7 @@ class RankProcess:
     @classmethod
     def start(
         cls,
-        place: Place,
+        place: RankTopology,
         command: Sequence[str],
         job_env: Mapping[str, str],
         point: RendezvousEndpoint,

@@ -20,7 +20,7 @@ from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, open_process
 from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, PreloadModules, send_message
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
-from hora.membership.topology import Place
+from hora.membership.topology import RankTopology
 
 _WAITING = Path(__file__).parent / "spare_site"
 _PRELOAD = "HORA_PRELOAD"
@@ -49,7 +49,7 @@ class Spares:
 
     def start_rank(
         self,
-        place: Place,
+        place: RankTopology,
         env: Mapping[str, str],
         point: RendezvousEndpoint,
         *,
@@ -95,7 +95,7 @@ class Spare:
 
     def become(
         self,
-        place: Place,
+        place: RankTopology,
         env: Mapping[str, str],
         point: RendezvousEndpoint,
         *,

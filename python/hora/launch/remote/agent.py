@@ -44,8 +44,8 @@ from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
-from hora.membership.secret_file import keep_secret
-from hora.membership.topology import Placement
+from hora.membership.secret_file import write_secret_to_memfd
+from hora.membership.topology import HostLayout
 from hora.version import __version__
 
 _STDIN = 0
@@ -247,13 +247,13 @@ class Agent:
         self._has_started = True
         self._grace_s = float(told["grace_s"])
         self._index = int(told["index"])
-        placement = Placement(tuple(told["sizes"]))
+        placement = HostLayout(tuple(told["sizes"]))
         address, port = told["master"]
         horovod = bool(told["horovod"])
         around = HostEnvironment(placement, self._index, told["name"], address, port, horovod)
         env = job_environment({**os.environ, **check["env"]}, check["settings"], around)
         if told["servers_key"]:
-            env[SECRET_FILE] = keep_secret(told["servers_key"])
+            env[SECRET_FILE] = write_secret_to_memfd(told["servers_key"])
         if told["servers"]:
             env[SERVERS] = ",".join(told["servers"])
         if self._keeper:

@@ -18,13 +18,13 @@ from hora.membership.launcher_protocol import new_job_id, new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
-    FAR_AWAY,
+    DEFAULT_ROUTE_TARGET,
     LOOPBACK,
     StoreHost,
     choose_address,
     endpoint,
-    host_store,
-    interfaces_of,
+    start_store,
+    configured_interfaces,
     listen_on,
     resolve,
     split_endpoint,
@@ -50,7 +50,7 @@ class Preflight:
         self._job_id = spec.job_id
         self._key = new_job_key()
         self._heartbeat_timeout_s = heartbeat_timeout_s
-        self._interfaces = interfaces_of({**os.environ, **spec.settings})
+        self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
         self.meeting_point = ""  # the address of the store, where there is one
         self._probe: socket.socket | None = None
@@ -170,7 +170,7 @@ class Preflight:
 
     def _host_store(self) -> StoreHost:
         address, port = split_endpoint(self.meeting_point)
-        return host_store(address, port, self._job_id, self._key, self._spec.settings)
+        return start_store(address, port, self._job_id, self._key, self._spec.settings)
 
     def close(self) -> None:
         """Ends the store."""
@@ -204,7 +204,7 @@ class Preflight:
             towards = other.address or resolve(other.host.address)
             return choose_address(self._interfaces, towards)
         try:
-            return choose_address(self._interfaces, FAR_AWAY)
+            return choose_address(self._interfaces, DEFAULT_ROUTE_TARGET)
         except HoraError:
             if self._interfaces:
                 raise

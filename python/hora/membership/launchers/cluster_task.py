@@ -10,12 +10,12 @@ from hora.errors import UsageError
 from hora.membership.launcher_protocol import RendezvousEndpoint
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
-from hora.membership.store import interfaces_of
+from hora.membership.store import configured_interfaces
 from hora.membership.topology import (
     Bootstrap,
-    Placement,
+    HostLayout,
     alone,
-    keep_key,
+    protect_key,
     require_all,
     whole_number,
 )
@@ -24,7 +24,7 @@ VARIABLE = "HORA_MEETING"
 _LAUNCHER = "caller"
 
 
-def words_for(store: str, placement: Placement) -> str:
+def encode_endpoint(store: str, placement: HostLayout) -> str:
     """The variable's value: the store's address, and how many ranks each host has."""
     return " ".join([store, *map(str, placement.sizes)])
 
@@ -35,11 +35,11 @@ def from_caller(environ: Mapping[str, str]) -> Bootstrap:
     store, *sizes = environ[VARIABLE].split() or [""]
     if not sizes or not all(size.isdecimal() and int(size) for size in sizes):
         raise UsageError(f"{VARIABLE}={environ[VARIABLE]!r} is no address with numbers of ranks")
-    placement = Placement(tuple(map(int, sizes)))
+    placement = HostLayout(tuple(map(int, sizes)))
     place = placement.place(whole_number("RANK", environ["RANK"], 0, placement.size - 1))
     if placement.size == 1:
         return alone(_LAUNCHER)
     secret = read_secret(Path(environ[SECRET_FILE]))
-    interfaces = interfaces_of(environ)
+    interfaces = configured_interfaces(environ)
     found = RendezvousEndpoint(secret.job_id, "", store=store, interfaces=interfaces).bootstrap_for(place)
-    return replace(found, key=keep_key(bytes.fromhex(secret.key)), launcher=_LAUNCHER)
+    return replace(found, key=protect_key(bytes.fromhex(secret.key)), launcher=_LAUNCHER)

@@ -115,7 +115,7 @@ def by_second_names(environ: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def counts_in(text: str, most: int) -> list[int]:
+def parse_slurm_counts(text: str, most: int) -> list[int]:
     """Reads "2(x3),1" as [2, 2, 2, 1]; [] for garbage, and for more than ``most`` numbers."""
     counts: list[int] = []
     for part in text.split(",") if len(text) < 1 << 20 else ():
@@ -128,7 +128,7 @@ def counts_in(text: str, most: int) -> list[int]:
 
 def tasks_per_node(text: str, size: int) -> list[int]:
     """Counts that must be ``size`` together. Raises UsageError."""
-    if sum(sizes := counts_in(text, size)) == size:
+    if sum(sizes := parse_slurm_counts(text, size)) == size:
         return sizes
     raise UsageError(
         f"SLURM_STEP_TASKS_PER_NODE={text[:100]!r} is not a list of numbers, as in 2(x3),1, of "

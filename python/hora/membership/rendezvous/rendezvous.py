@@ -32,11 +32,11 @@ from hora.membership.store import (
     StoreHost,
     choose_address,
     endpoint,
-    interfaces_of,
+    configured_interfaces,
     needs_store,
     resolve,
 )
-from hora.membership.topology import Bootstrap, Placement, Position, keep_key, open_listener
+from hora.membership.topology import Bootstrap, HostLayout, Position, protect_key, open_listener
 
 _LINGER_S = 1.0
 _JOB_CHECK = b"hora job check"
@@ -215,7 +215,7 @@ def _numbering_problem(position: Position, hosts: list[HostEntry]) -> str:
 
 def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> Any:
     """The store, on the address from which this host speaks to ``peer``, or the one asked for."""
-    interfaces = interfaces_of(environ)
+    interfaces = configured_interfaces(environ)
     towards = "127.0.0.1" if interfaces else resolve(peer)
     address = choose_address(interfaces, towards)
     return StoreHost(endpoint(address, 0), job_id, key.hex())
@@ -257,7 +257,7 @@ def _bootstrap(
             f"{who} holds another key here than rank 0 has: set {SECRET_FILE} to the same file, or "
             "a copy of it, on all hosts"
         )
-    placement = Placement(tuple(words["sizes"]))
+    placement = HostLayout(tuple(words["sizes"]))
     if placement.size != position.size:
         raise UsageError(
             f"rank {position.rank} was started as one of {position.size} ranks, rank 0 as one of "
@@ -273,7 +273,7 @@ def _bootstrap(
     numbers = asdict(place)
     del numbers["host"]
     return Bootstrap(
-        **numbers, rendezvous=words["name"], key=keep_key(key), listen_fd=listen_fd,
+        **numbers, rendezvous=words["name"], key=protect_key(key), listen_fd=listen_fd,
         launcher=position.launcher, job_id=words["job_id"], store=words["store"],
-        interfaces=interfaces_of(environ) if words["store"] else (),
+        interfaces=configured_interfaces(environ) if words["store"] else (),
     )  # fmt: skip

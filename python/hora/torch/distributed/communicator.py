@@ -19,7 +19,7 @@ from hora.exit_hooks import describe, uncaught, when_main_thread_ends
 from hora.membership.launchers.torchrun import TorchNotices
 from hora.membership.rendezvous.local_error_store import LocalNotices
 from hora.membership.rendezvous.rendezvous import find_host, meet
-from hora.membership.topology import Bootstrap, Position, alone, keep_key
+from hora.membership.topology import Bootstrap, Position, alone, protect_key
 
 __all__ = ["Members", "Membership", "derived"]
 
@@ -54,7 +54,7 @@ class Membership:
 
 def derived(key: memoryview, words: str) -> memoryview:
     """Another key, which only those can make who have this one."""
-    return keep_key(hmac.digest(bytes(key), words.encode(), "sha256"))
+    return protect_key(hmac.digest(bytes(key), words.encode(), "sha256"))
 
 
 class Members:
