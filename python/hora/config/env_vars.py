@@ -14,7 +14,7 @@ from typing import NamedTuple
 from hora.config.horovod_env_vars import COUNTERPARTS, WITHOUT_COUNTERPART
 from hora.config.parsers import (
     NEVER_STALLED,
-    Reader,
+    ValueParser,
     did_you_mean,
     modules,
     one_of,
@@ -23,7 +23,7 @@ from hora.config.parsers import (
     seconds,
     seconds_or_never,
     switch,
-    whole,
+    int_in_range,
 )
 from hora.errors import HoraError, UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
@@ -90,8 +90,8 @@ class Variable(NamedTuple):
     default: str
     values: str
     meaning: str
-    read: Reader  # raises ValueError for an invalid value
-    look: Reader = _accept_any  # raises ValueError if this host lacks the file, folder or interface
+    read: ValueParser  # raises ValueError for an invalid value
+    look: ValueParser = _accept_any  # raises ValueError if this host lacks the file, folder or interface
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 
@@ -165,7 +165,7 @@ def instead_of(name: str) -> str:
     return did_you_mean(name, VARIABLES)
 
 
-def horovod_parser(key: str) -> Reader:
+def horovod_parser(key: str) -> ValueParser:
     """Returns the parser that converts a value of HOROVOD_<key> to one of its counterpart."""
     if key in ("TIMELINE", "AUTOTUNE_LOG"):
         return output_file
@@ -199,7 +199,7 @@ def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int
     low = step if step > 1 else 0
 
     def parse(text: str) -> str:
-        value = whole(low, high)(text)
+        value = int_in_range(low, high)(text)
         if int(value) % step:
             raise ValueError(f"{text!r} is not a multiple of {step}")
         return value
@@ -212,7 +212,7 @@ def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int
 def _count(name: str, default: int, low: int, high: int, meaning: str) -> Variable:
     spec = IntegerSpec(default, low, high)
     return Variable(
-        name, str(default), f"{low:,} to {high:,}", meaning, whole(low, high), spec=spec
+        name, str(default), f"{low:,} to {high:,}", meaning, int_in_range(low, high), spec=spec
     )
 
 
@@ -249,7 +249,7 @@ def _job_id(text: str) -> str:
 
 
 def _descriptors(text: str) -> str:
-    return ",".join(map(whole(3, (1 << 31) - 1), text.split(",")))
+    return ",".join(map(int_in_range(3, (1 << 31) - 1), text.split(",")))
 
 
 def _addresses(text: str) -> str:
@@ -364,7 +364,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         _engine(_choice("HORA_GPU_BACKEND", "auto", ("auto", "nccl", "staged"), "the backend for "
                         "GPU tensors: NCCL, or staging in host memory; auto: NCCL where possible")),
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
-                 "the number of GPUs that `horarun` assigns to each rank", whole(1, 64)),
+                 "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
                          "the NCCL library to load", own_path)),
         _engine(_switch("HORA_NCCL_ALONE", "call NCCL even with a single rank, to test it")),
@@ -409,7 +409,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     ),
     "Set by `horarun`, `hora.ray` and `hora.spark` for their ranks": (
         Variable("HORA_BOOTSTRAP_FD", "", "a descriptor", "the socket from which `init` reads the "
-                 "rank, size, rendezvous endpoint and job key", whole(3, (1 << 31) - 1)),
+                 "rank, size, rendezvous endpoint and job key", int_in_range(3, (1 << 31) - 1)),
         Variable(MEMORY, "", "descriptors",
                  "checkpoint memory of an elastic job, which survives the rank", _descriptors),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),

@@ -15,7 +15,7 @@ from hora.errors import UsageError
 __all__ = ["marks_cycles", "rank_path", "timeline_path"]
 
 # Converts user input to its canonical form. Raises ValueError with a message for the user.
-Reader = Callable[[str], str]
+ValueParser = Callable[[str], str]
 
 NEVER_STALLED = {"HORA_STALL_WARNING_SECONDS": "0", "HORA_STALL_ABORT_SECONDS": "0"}
 _INTEGER = re.compile(r"[+-]?0*[0-9]{1,18}")
@@ -24,7 +24,7 @@ _TRUE = ("true", "yes", "on")
 _FALSE = ("false", "no", "off")
 
 
-def whole(low: int, high: int, unit: int = 1) -> Reader:
+def int_in_range(low: int, high: int, unit: int = 1) -> ValueParser:
     """Returns a parser that accepts integers from ``low`` to ``high`` and scales by ``unit``."""
 
     def parse(text: str) -> str:
@@ -37,7 +37,7 @@ def whole(low: int, high: int, unit: int = 1) -> Reader:
     return parse
 
 
-def number(low: float, high: float, what: str = "a number") -> Reader:
+def number(low: float, high: float, what: str = "a number") -> ValueParser:
     """Returns a parser for decimal numbers from ``low`` to ``high``."""
 
     def parse(text: str) -> str:
@@ -50,12 +50,12 @@ def number(low: float, high: float, what: str = "a number") -> Reader:
     return parse
 
 
-def seconds(high: float, low: float = 0.01) -> Reader:
+def seconds(high: float, low: float = 0.01) -> ValueParser:
     """Returns a parser for a duration in seconds, which may have a fraction."""
     return number(low, high, "a number of seconds")
 
 
-def seconds_or_never(high: float, low: float = 0.01) -> Reader:
+def seconds_or_never(high: float, low: float = 0.01) -> ValueParser:
     """Returns a parser like ``seconds`` that also accepts 0, which means never."""
 
     def parse(text: str) -> str:
@@ -71,12 +71,12 @@ def switch(text: str) -> str:
     if lowered in _TRUE + _FALSE:
         return "1" if lowered in _TRUE else "0"
     try:
-        return whole(0, 1)(lowered)
+        return int_in_range(0, 1)(lowered)
     except ValueError:
         raise ValueError(f"{text!r} is neither 1 nor 0") from None
 
 
-def one_of(*choices: str) -> Reader:
+def one_of(*choices: str) -> ValueParser:
     """Returns a parser that accepts one of ``choices``, which must be lowercase."""
 
     def parse(text: str) -> str:

@@ -15,11 +15,11 @@ from typing import Any
 from hora.config.env_vars import VARIABLES, horovod_parser
 from hora.config.parsers import (
     NEVER_STALLED,
-    Reader,
+    ValueParser,
     number,
     output_file,
     switch,
-    whole,
+    int_in_range,
 )
 from hora.errors import UsageError
 
@@ -32,7 +32,7 @@ class Setting:
     variable: str
     help: str
     metavar: str = "N"
-    read: Reader | None = None  # overrides the variable's parser
+    read: ValueParser | None = None  # overrides the variable's parser
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class IgnoredFlag:
 
     flags: tuple[str, ...]
     because: str
-    values: Sequence[Reader] = field(default_factory=tuple)
+    values: Sequence[ValueParser] = field(default_factory=tuple)
 
 
 TIMES = (
@@ -91,7 +91,7 @@ DIAGNOSIS = (
 
 HOROVOD_SETTINGS = (
     Setting(("--fusion-threshold-mb",), "HORA_FUSION_THRESHOLD_BYTES",
-            "most MiB to reduce together; 0: each tensor alone", read=whole(0, 1 << 20, 1 << 20)),
+            "most MiB to reduce together; 0: each tensor alone", read=int_in_range(0, 1 << 20, 1 << 20)),
     Setting(("--cache-capacity",), "HORA_CACHE_CAPACITY",
             "tensors that are agreed on by one bit; 0: none"),
     Setting(("--autotune-log-file",), "HORA_AUTOTUNE_LOG",
@@ -123,7 +123,7 @@ def _any_word(word: str) -> str:
     return word
 
 
-_COUNT = whole(0, 1 << 31)
+_COUNT = int_in_range(0, 1 << 31)
 _OWN_CONTROL = "ranks agree through hora itself; --backend gloo moves their data between hosts"
 _OWN_CHOICE = "the engine chooses the algorithm for each tensor itself"
 _FREE = "a place is free again as soon as its rank has failed"
@@ -156,7 +156,7 @@ _SILENT = ("--log-without-timestamp", "--log-hide-timestamp")
 _OPPOSITES = {"--log-with-timestamp": "--log-without-timestamp"}
 
 
-def typed(read: Reader) -> Any:
+def typed(read: ValueParser) -> Any:
     """A reader as argparse wants it: its message is shown after the name of the flag."""
 
     def convert(word: str) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from hora.config.parsers import whole
+from hora.config.parsers import int_in_range
 from hora.errors import UsageError
 from hora.probes.gpus import listed_gpus
 
@@ -28,7 +28,7 @@ def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[s
     if not wanted:
         return [{} for _ in range(local_size)]
     try:
-        each = int(whole(1, MAX_GPUS)(wanted))
+        each = int(int_in_range(1, MAX_GPUS)(wanted))
     except ValueError as error:
         raise UsageError(f"--gpus-per-rank: {error}") from None
     visible = visible_gpus(environ)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hora.config.env_vars import horovod_parser
 from hora.config.horovod_env_vars import COUNTERPARTS
-from hora.config.parsers import NEVER_STALLED, Reader, switch
+from hora.config.parsers import NEVER_STALLED, ValueParser, switch
 from hora.errors import UsageError
 
 # Where Horovod's results differ from hora's on purpose, its scripts get Horovod's.
@@ -65,7 +65,7 @@ def translate(environ: Mapping[str, str]) -> Translation:
     return Translation({k: v for k, v in found.items() if not environ.get(k)}, unmatched)
 
 
-def _value(name: str, word: str, read: Reader) -> str:
+def _value(name: str, word: str, read: ValueParser) -> str:
     try:
         return read(word)
     except ValueError as error:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.config.env_vars import seconds_of
-from hora.config.parsers import own_path, seconds, whole
+from hora.config.parsers import own_path, seconds, int_in_range
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
 from hora.launch.options.flags import Setting, add_settings, settings_from_args, typed
@@ -53,7 +53,7 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
         "--hostfile", "-hostfile", type=own_path, metavar="F",
         help="the same from a file: lines of HOST slots=N or HOST:N, # comments",
     )  # fmt: skip
-    hosts.add_argument("--ssh-port", "-p", type=typed(whole(1, 65535)), metavar="P",
+    hosts.add_argument("--ssh-port", "-p", type=typed(int_in_range(1, 65535)), metavar="P",
                        help="ssh's port on the hosts")  # fmt: skip
     hosts.add_argument(
         "--ssh-identity-file", "-i", type=own_path, metavar="F", help="ssh's private key"
@@ -79,11 +79,11 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     nodes.add_argument("--standalone", action="store_true", help="one host: this one")
     nodes.add_argument("--nnodes", type=_nodes, metavar="N", help="number of hosts")
-    nodes.add_argument("--node-rank", type=typed(whole(0, _MOST_NODES)), metavar="R",
+    nodes.add_argument("--node-rank", type=typed(int_in_range(0, _MOST_NODES)), metavar="R",
                        help="this host's number, from 0")  # fmt: skip
     nodes.add_argument("--master-addr", metavar="A", help="an address of host 0")
     nodes.add_argument(
-        "--master-port", type=typed(whole(1, 65534)), metavar="P",
+        "--master-port", type=typed(int_in_range(1, 65534)), metavar="P",
         help=f"host 0 listens there (default {_MASTER_PORT}); the ranks' MASTER_PORT is the next",
     )  # fmt: skip
     add_settings(nodes, _SECRET)
@@ -229,7 +229,7 @@ def _per_node(word: str) -> str:
     if word.strip().lower() in _COUNTED:
         return word.strip().lower()
     try:
-        return whole(1, 1 << 20)(word)
+        return int_in_range(1, 1 << 20)(word)
     except ValueError as error:
         raise ValueError(f"{error}, gpu, cpu or auto") from None
 
@@ -255,4 +255,4 @@ def _nodes(word: str) -> str:
         raise argparse.ArgumentTypeError(
             f"{word!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
         )
-    return str(typed(whole(1, _MOST_NODES))(min_size))
+    return str(typed(int_in_range(1, _MOST_NODES))(min_size))

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hora.config.parsers import did_you_mean, own_path, seconds, whole
+from hora.config.parsers import did_you_mean, own_path, seconds, int_in_range
 from hora.errors import UsageError
 from hora.launch.options.elastic_options import add_elastic_options
 from hora.launch.options.flags import (
@@ -89,7 +89,7 @@ def build_parser(program: str) -> OptionParser:
         help="'import horovod.torch' means hora in the ranks, and HOROVOD_* variables are read",
     )  # fmt: skip
     job.add_argument(
-        "--servers", type=typed(whole(1, 1024)), metavar="M",
+        "--servers", type=typed(int_in_range(1, 1024)), metavar="M",
         help="start M parameter servers beside the ranks, for hvd.ParameterServer()",
     )  # fmt: skip
     job.add_argument("--config-file", type=own_path, metavar="F",
@@ -183,7 +183,7 @@ def _path(word: str) -> Path:
 
 def _ranks(word: str) -> int:
     try:
-        return int(whole(1, MAX_RANKS)(word))
+        return int(int_in_range(1, MAX_RANKS)(word))
     except ValueError:
         message = f"{word!r} is not a whole number of ranks from 1 to {MAX_RANKS:,}"
         raise argparse.ArgumentTypeError(message) from None
