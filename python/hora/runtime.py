@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Iterable
 from typing import Any, Literal
 
-from hora.config.env_vars import misspelt, senseless, settle
+from hora.config.env_vars import misspelt, senseless, normalize_env
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
     ErrorReason,
@@ -106,7 +106,7 @@ def _join_whoever_is_left(comm: Iterable[int] | Any) -> None:
 
 
 def _join(comm: Iterable[int] | Any) -> None:
-    settle(os.environ)
+    normalize_env(os.environ)
     if problem := senseless(os.environ):
         bootstrap.cannot_join(problem)
         raise UsageError(problem)

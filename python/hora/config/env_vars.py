@@ -96,7 +96,7 @@ class Variable(NamedTuple):
     in_engine: bool = False  # the C++ engine reads the variable
 
 
-def settled(environ: Mapping[str, str]) -> dict[str, str]:
+def normalized_env(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the canonical value of each variable that differs from it, or "" for an empty one.
 
     Invalid values are left out; ``senseless`` reports them.
@@ -113,9 +113,9 @@ def settled(environ: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def settle(environ: MutableMapping[str, str]) -> None:
+def normalize_env(environ: MutableMapping[str, str]) -> None:
     """Replaces values in ``environ`` with their canonical form, and removes empty variables."""
-    for name, value in settled(environ).items():
+    for name, value in normalized_env(environ).items():
         if value:
             environ[name] = value
         else:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hora.config.env_vars import misspelt, seconds_of, settle, settled
+from hora.config.env_vars import misspelt, seconds_of, normalize_env, normalized_env
 from hora.errors import HoraError, UsageError
 from hora.launch.external_launcher import (
     ExecCommand,
@@ -57,7 +57,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
 
     Raises UsageError.
     """
-    settle(os.environ)
+    normalize_env(os.environ)
     parser = build_parser(program)
     options, words = split_command(argv, parser.options())
     given = parser.parse_args(options)
@@ -164,7 +164,7 @@ def _settings(
 ) -> tuple[dict[str, str], list[str]]:
     """Variables for the ranks: flags win over the environment, and that over the file."""
     variables = _variables(args.variables)
-    variables.update(settled(variables))
+    variables.update(normalized_env(variables))
     environ = {**os.environ, **variables}
     settings = {name: value for name, value in filed.items() if name not in environ}
     notes = misspelt(environ)

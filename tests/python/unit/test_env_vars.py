@@ -9,7 +9,7 @@ import pytest
 from hora import _core
 from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
-from hora.config.env_vars import VARIABLES, misspelt, senseless, settle
+from hora.config.env_vars import VARIABLES, misspelt, senseless, normalize_env
 from hora.config.parsers import marks_cycles
 from hora.errors import UsageError
 from hora.launch.cli import parse
@@ -61,7 +61,7 @@ def test_engine_and_hora_check_accept_the_same_values(monkeypatch, value):
     for name in sorted(ENGINE_VARIABLES - PATH_VARIABLES - {"HORA_PLUGIN_DIRECTORY"}):
         monkeypatch.setenv(name, value)
         findings = setting_findings({name: value, "HORA_PLUGIN_DIRECTORY": ""})
-        settle(os.environ)
+        normalize_env(os.environ)
         error = _core.settings_problem()
         wrong = [
             finding.detail
@@ -76,7 +76,7 @@ def test_engine_and_hora_check_accept_the_same_values(monkeypatch, value):
 def test_mark_cycles_parses_like_other_switches(value):
     environ = {"HORA_TIMELINE_MARK_CYCLES": value}
     failed = [finding for finding in setting_findings(environ) if finding.state == "failed"]
-    settle(environ)
+    normalize_env(environ)
     try:
         marks_cycles(environ)
     except UsageError:
@@ -100,7 +100,7 @@ def test_flag_accepts_the_same_values_as_its_variable(value):
     for flag in sorted(flags.keys() - FLAGS_WITH_OWN_PARSER):
         name = flags[flag]
         environ = {name: value}
-        settle(environ)
+        normalize_env(environ)
         try:
             argv, _ = split_command([flag, value], parser.options())
             assert split_command([f"{flag}={value}"], parser.options()) == (argv, [])
@@ -134,7 +134,7 @@ def test_values_are_normalized():
         "HORA_BACKEND": "", "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ", "HORA_NCCL_ALONE": "0",
         "HORA_TIMELINE": "~/trace.json",
     }  # fmt: skip
-    settle(environ)
+    normalize_env(environ)
     assert environ == {
         "HORA_AUTOTUNE": "1", "HORA_LOG_LEVEL": "info", "HORA_TREE_FAN_OUT": "5",
         "HORA_CACHE_CAPACITY": "many", "OTHER": " yes ", "HORA_NCCL_ALONE": "0",
