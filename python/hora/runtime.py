@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Iterable
 from typing import Any, Literal
 
-from hora.config.env_vars import misspelt, senseless, normalize_env
+from hora.config.env_vars import unknown_variable_warnings, first_invalid_variable, normalize_env
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
     ErrorReason,
@@ -107,7 +107,7 @@ def _join_whoever_is_left(comm: Iterable[int] | Any) -> None:
 
 def _join(comm: Iterable[int] | Any) -> None:
     normalize_env(os.environ)
-    if problem := senseless(os.environ):
+    if problem := first_invalid_variable(os.environ):
         bootstrap.cannot_join(problem)
         raise UsageError(problem)
     place = bootstrap.detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
@@ -127,7 +127,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     publish_topology(numbers)
     bootstrap.have_met()
     if place.rank == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # which has said it
-        for remark in misspelt(os.environ):
+        for remark in unknown_variable_warnings(os.environ):
             warnings.warn(remark, stacklevel=4)
     forget_names()
     _forget_graphs_of_others(numbers)

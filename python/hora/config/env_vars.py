@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from hora.config.horovod_env_vars import COUNTERPARTS, WITHOUT_COUNTERPART
 from hora.config.parsers import (
-    NEVER_STALLED,
+    STALL_CHECKS_DISABLED,
     ValueParser,
     did_you_mean,
     modules,
     one_of,
     output_file,
-    own_path,
+    expanded_path,
     seconds,
     seconds_or_never,
     switch,
@@ -43,7 +43,7 @@ __all__ = [
     "VARIABLES",
     "Variable",
     "horovod_parser",
-    "instead_of",
+    "suggest_variable",
     "misspelt",
     "seconds_of",
     "senseless",
@@ -99,7 +99,7 @@ class Variable(NamedTuple):
 def normalized_env(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the canonical value of each variable that differs from it, or "" for an empty one.
 
-    Invalid values are left out; ``senseless`` reports them.
+    Invalid values are left out; ``first_invalid_variable`` reports them.
     """
     found = {}
     for name in VARIABLES.keys() & environ.keys():
@@ -122,7 +122,7 @@ def normalize_env(environ: MutableMapping[str, str]) -> None:
             del environ[name]
 
 
-def senseless(environ: Mapping[str, str]) -> str:
+def first_invalid_variable(environ: Mapping[str, str]) -> str:
     """Returns the error message for the first invalid variable, or "" if all are valid."""
     for name in sorted(VARIABLES.keys() & environ.keys()):
         try:
@@ -146,20 +146,20 @@ def value_of(name: str, environ: Mapping[str, str]) -> str:
         return variable.default
 
 
-def misspelt(environ: Mapping[str, str]) -> list[str]:
+def unknown_variable_warnings(environ: Mapping[str, str]) -> list[str]:
     """Returns a warning for each unknown HORA_* name that resembles a hora or Horovod variable."""
     unknown = sorted(name for name in environ if name[:5] == "HORA_" and name not in VARIABLES)
-    hints = ((name, instead_of(name)) for name in unknown)
+    hints = ((name, suggest_variable(name)) for name in unknown)
     return [f"{name}: hora has no such variable{hint}" for name, hint in hints if hint]
 
 
-def instead_of(name: str) -> str:
+def suggest_variable(name: str) -> str:
     """Returns a suggestion to append to the warning about an unknown variable, or ""."""
     key = name.removeprefix("HORA_")
     if key in COUNTERPARTS:
         return f": did you mean {COUNTERPARTS[key]}?"
     if key == "STALL_CHECK_DISABLE":
-        return f": did you mean {' and '.join(f'{name}=0' for name in NEVER_STALLED)}?"
+        return f": did you mean {' and '.join(f'{name}=0' for name in STALL_CHECKS_DISABLED)}?"
     if key in WITHOUT_COUNTERPART:
         return f", nor anything like HOROVOD_{key}"
     return did_you_mean(name, VARIABLES)
@@ -261,7 +261,7 @@ def _addresses(text: str) -> str:
 
 def _mpi(text: str) -> str:
     if "/" in text:
-        return own_path(text)
+        return expanded_path(text)
     if text.lower() not in ("openmpi", "mpich"):
         raise ValueError(f"{text!r} is not openmpi, mpich or the path of a library")
     return text.lower()
@@ -343,15 +343,15 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "openmpi, mpich, or the path of a library", "the MPI implementation to use", _mpi,
                  _check_mpi_library),
         _engine(Variable("HORA_PLUGIN_DIRECTORY", "the folder of hora's core", "a folder",
-                         "the location of the Gloo, MPI and CUDA plugins", own_path, _check_folder)),
+                         "the location of the Gloo, MPI and CUDA plugins", expanded_path, _check_folder)),
         _switch("HORA_PLUGIN_NO_DEEPBIND",
                 "load the Gloo plugin without RTLD_DEEPBIND; needed with a preloaded allocator"),
     ),
     "Rendezvous under torchrun, Slurm and mpirun": (
         Variable("HORA_SECRET_FILE", "a key generated for the job", "a file of mode 0600",
-                 "holds the job key, 64 hexadecimal digits", own_path, _check_secret_file),
+                 "holds the job key, 64 hexadecimal digits", expanded_path, _check_secret_file),
         Variable("HORA_RENDEZVOUS_DIR", "`~/.cache/hora/jobs`", "a folder that all hosts share",
-                 "the rendezvous folder for ranks started by srun or mpirun", own_path, _check_folder),
+                 "the rendezvous folder for ranks started by srun or mpirun", expanded_path, _check_folder),
         Variable("HORA_JOB_ID", "the launcher's job ID", "1 to 64 letters, digits, `-` and `_`",
                  "identifies the job; unique for each job, the same on all its ranks", _job_id),
     ),
@@ -366,7 +366,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable("HORA_GPUS_PER_RANK", "all ranks see the same GPUs", "1 to 64",
                  "the number of GPUs that `horarun` assigns to each rank", int_in_range(1, 64)),
         _engine(Variable("HORA_NCCL_LIBRARY", "PyTorch's, else the system's", "a file",
-                         "the NCCL library to load", own_path)),
+                         "the NCCL library to load", expanded_path)),
         _engine(_switch("HORA_NCCL_ALONE", "call NCCL even with a single rank, to test it")),
         _engine(_bytes("HORA_PINNED_MEMORY_BYTES", 256 << 20,
                        "pinned memory that a rank caches for copies between host and GPU")),
@@ -391,7 +391,7 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Autotuner": (
         _engine(_switch("HORA_AUTOTUNE", "search for the fastest settings while the job runs")),
         _engine(Variable("HORA_AUTOTUNE_LOG", "none", "a file",
-                         "rank 0 appends each sample to this file", own_path, output_file)),
+                         "rank 0 appends each sample to this file", expanded_path, output_file)),
         _engine(_count("HORA_AUTOTUNE_WARMUP_SAMPLES", 3, 0, _MILLION,
                        "samples to discard before the search begins")),
         _engine(_count("HORA_AUTOTUNE_STEPS_PER_SAMPLE", 10, 1, _MILLION, "agreements per sample")),

@@ -17,7 +17,7 @@ __all__ = ["marks_cycles", "rank_path", "timeline_path"]
 # Converts user input to its canonical form. Raises ValueError with a message for the user.
 ValueParser = Callable[[str], str]
 
-NEVER_STALLED = {"HORA_STALL_WARNING_SECONDS": "0", "HORA_STALL_ABORT_SECONDS": "0"}
+STALL_CHECKS_DISABLED = {"HORA_STALL_WARNING_SECONDS": "0", "HORA_STALL_ABORT_SECONDS": "0"}
 _INTEGER = re.compile(r"[+-]?0*[0-9]{1,18}")
 _DECIMAL = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _TRUE = ("true", "yes", "on")
@@ -96,7 +96,7 @@ def modules(text: str) -> str:
     return ",".join(names)
 
 
-def own_path(text: str) -> str:
+def expanded_path(text: str) -> str:
     """Expands ``~``, which a shell leaves unexpanded in ``--flag=~/path``."""
     return os.path.expanduser(text)
 
@@ -105,7 +105,7 @@ def output_file(text: str) -> str:
     """Parses the path of a writable file in an existing folder."""
     if not text:
         raise ValueError("'' is not the name of a file")
-    text = own_path(text)
+    text = expanded_path(text)
     path = Path(text)
     if not path.parent.is_dir():
         raise ValueError(f"{text!r}: there is no folder {str(path.parent)!r}")

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hora.config.env_vars import misspelt, seconds_of, normalize_env, normalized_env
+from hora.config.env_vars import unknown_variable_warnings, seconds_of, normalize_env, normalized_env
 from hora.errors import HoraError, UsageError
 from hora.launch.external_launcher import (
     ExecCommand,
@@ -167,7 +167,7 @@ def _settings(
     variables.update(normalized_env(variables))
     environ = {**os.environ, **variables}
     settings = {name: value for name, value in filed.items() if name not in environ}
-    notes = misspelt(environ)
+    notes = unknown_variable_warnings(environ)
     if args.horovod:
         from hora.launch.options.horovod_variables import ALIAS_FOLDER, translate
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hora.config.parsers import NEVER_STALLED
+from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
 
@@ -55,7 +55,7 @@ def job(tmp_path):
 def test_every_key_of_horovods_sections(job):
     spec = job(HOROVOD_SETTINGS, "-np", "2")
     assert spec.verbose
-    assert spec.settings == NEVER_STALLED | {
+    assert spec.settings == STALL_CHECKS_DISABLED | {
         "HORA_FUSION_THRESHOLD_BYTES": str(32 << 20),
         "HORA_CACHE_CAPACITY": "2048",
         "HORA_AUTOTUNE": "1",

@@ -6,7 +6,7 @@ import os
 import socket
 
 import pytest
-from hora.config.parsers import NEVER_STALLED
+from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
 from hora.launch.cli import parse
 from hora.launch.options.parser import build_parser
@@ -69,7 +69,7 @@ def test_flags_with_a_value(flag):
         (["--stall-check-warning-time-seconds", "30"], {"HORA_STALL_WARNING_SECONDS": "30"}),
         (["--stall-check-shutdown-time-seconds", "90"], {"HORA_STALL_ABORT_SECONDS": "90"}),
         (["--stall-check-shutdown-time-seconds", "0"], {"HORA_STALL_ABORT_SECONDS": "0"}),
-        (["--no-stall-check", "--stall-warning", "5"], NEVER_STALLED),
+        (["--no-stall-check", "--stall-warning", "5"], STALL_CHECKS_DISABLED),
         (["--no-stall-check", "--stall-check"], {}),
         (["--log-level", "FATAL"], {"HORA_LOG_LEVEL": "off"}),
         (["--log-level", "WARNING"], {"HORA_LOG_LEVEL": "warning"}),

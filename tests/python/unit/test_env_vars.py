@@ -9,7 +9,7 @@ import pytest
 from hora import _core
 from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
-from hora.config.env_vars import VARIABLES, misspelt, senseless, normalize_env
+from hora.config.env_vars import VARIABLES, unknown_variable_warnings, first_invalid_variable, normalize_env
 from hora.config.parsers import marks_cycles
 from hora.errors import UsageError
 from hora.launch.cli import parse
@@ -106,9 +106,9 @@ def test_flag_accepts_the_same_values_as_its_variable(value):
             assert split_command([f"{flag}={value}"], parser.options()) == (argv, [])
             given = getattr(parser.parse_args(argv), name)
         except UsageError:
-            assert senseless(environ), (flag, value)
+            assert first_invalid_variable(environ), (flag, value)
         else:
-            assert not senseless(environ), (flag, value)
+            assert not first_invalid_variable(environ), (flag, value)
             assert given == environ.get(name), (flag, value)
 
 
@@ -150,7 +150,7 @@ def test_launcher_warns_about_a_misspelled_variable(monkeypatch):
         in spec.notes[0]
     )
     assert "did you mean HORA_LOG_LEVEL?" in spec.notes[1]
-    assert not misspelt({"HORA_CUDA": "1", "HORA_SETUP_ALL": "1", "HORA_TREE_FAN_OUT": "5"})
+    assert not unknown_variable_warnings({"HORA_CUDA": "1", "HORA_SETUP_ALL": "1", "HORA_TREE_FAN_OUT": "5"})
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_launcher_warns_about_a_misspelled_variable(monkeypatch):
     ],
 )
 def test_horovod_name_with_hora_prefix_gets_a_suggestion(name, hint):
-    assert hint in misspelt({name: "1"})[0]
+    assert hint in unknown_variable_warnings({name: "1"})[0]
     assert hint in setting_findings({name: "1"})[0].detail
 
 
@@ -172,9 +172,9 @@ def test_unwritable_timeline_is_an_error(monkeypatch, tmp_path):
     for path in (tmp_path, tmp_path / "none" / "t.json"):
         environ = {"HORA_TIMELINE": str(path)}
         assert setting_findings(environ)[0].state == "failed"
-        assert "folder" in senseless(environ)
+        assert "folder" in first_invalid_variable(environ)
     monkeypatch.setattr(os, "access", lambda path, mode: False)
-    assert "may not be written" in senseless({"HORA_TIMELINE": str(tmp_path / "t.json")})
+    assert "may not be written" in first_invalid_variable({"HORA_TIMELINE": str(tmp_path / "t.json")})
 
 
 def test_unwritable_autotune_log_is_only_a_warning():

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from hora.config.env_vars import VARIABLES
-from hora.config.parsers import NEVER_STALLED, marks_cycles, timeline_path
+from hora.config.parsers import STALL_CHECKS_DISABLED, marks_cycles, timeline_path
 from hora.errors import UsageError
 from hora.launch.options.horovod_variables import (
     HOROVOD_DEFAULTS,
@@ -32,7 +32,7 @@ READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
         ("STALL_CHECK_TIME_SECONDS", "0", {"HORA_STALL_WARNING_SECONDS": "0.01"}),
         ("STALL_SHUTDOWN_TIME_SECONDS", "0", {"HORA_STALL_ABORT_SECONDS": "0"}),
         ("STALL_SHUTDOWN_TIME_SECONDS", "7", {"HORA_STALL_ABORT_SECONDS": "7"}),
-        ("STALL_CHECK_DISABLE", "1", NEVER_STALLED),
+        ("STALL_CHECK_DISABLE", "1", STALL_CHECKS_DISABLED),
         ("STALL_CHECK_DISABLE", "0", {}),
         ("LOG_LEVEL", "Fatal", {"HORA_LOG_LEVEL": "off"}),
         ("LOG_LEVEL", "TRACE", {"HORA_LOG_LEVEL": "trace"}),
@@ -57,7 +57,7 @@ def test_counterparts(variable, value, settings):
 
 def test_turning_the_stall_check_off_wins_over_its_times():
     environ = {"HOROVOD_STALL_CHECK_DISABLE": "1", "HOROVOD_STALL_CHECK_TIME_SECONDS": "5"}
-    assert translate(environ).settings == HOROVOD_DEFAULTS | NEVER_STALLED
+    assert translate(environ).settings == HOROVOD_DEFAULTS | STALL_CHECKS_DISABLED
 
 
 def test_a_variable_of_ours_wins():

@@ -52,10 +52,10 @@ def test_a_senseless_timeout_is_named(hvd, monkeypatch, text):
 
 
 def test_a_variable_without_sense_is_named_whatever_reads_it(hvd, monkeypatch):
-    from hora.config.env_vars import VARIABLES, senseless
+    from hora.config.env_vars import VARIABLES, first_invalid_variable
 
     hvd.shutdown()
-    strict = [name for name in VARIABLES if senseless({name: "?"})]
+    strict = [name for name in VARIABLES if first_invalid_variable({name: "?"})]
     assert {"HORA_PLUGIN_NO_DEEPBIND", "HORA_MPI", "HORA_JOB_ID", "HORA_GPUS_PER_RANK"} < {*strict}
     for name in strict:
         with monkeypatch.context() as changed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hora.cli.check.components import Finding
-from hora.config.env_vars import VARIABLES, instead_of
+from hora.config.env_vars import VARIABLES, suggest_variable
 from hora.probes.plugins import is_usable
 
 __all__ = ["setting_findings"]
@@ -24,7 +24,7 @@ def setting_findings(environ: Mapping[str, str]) -> list[Finding]:
 
 def _finding(name: str, value: str) -> Finding:
     if name not in VARIABLES:
-        what = f"{value!r}: hora has no such variable{instead_of(name)}"
+        what = f"{value!r}: hora has no such variable{suggest_variable(name)}"
         return Finding(name, name, "warning", what, f"unset {name}")
     advice = f"correct it, or unset {name}"
     try:

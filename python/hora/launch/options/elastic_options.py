@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from hora.config.env_vars import VARIABLES
-from hora.config.parsers import own_path, int_in_range
+from hora.config.parsers import expanded_path, int_in_range
 from hora.errors import UsageError
 from hora.launch.options.flags import Setting, add_settings, typed
 from hora.launch.options.hosts import HostScript
@@ -50,7 +50,7 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
         help="do without a host on which N ranks have failed, also if others run there",
     )  # fmt: skip
     group.add_argument(
-        "--host-discovery-script", dest="script", type=own_path, metavar="F",
+        "--host-discovery-script", dest="script", type=expanded_path, metavar="F",
         help="a program that prints the hosts there are, as a hostfile has them; it is asked every "
         "second, and ranks come and go with the hosts",
     )  # fmt: skip

@@ -14,7 +14,7 @@ from typing import Any
 
 from hora.config.env_vars import VARIABLES, horovod_parser
 from hora.config.parsers import (
-    NEVER_STALLED,
+    STALL_CHECKS_DISABLED,
     ValueParser,
     number,
     output_file,
@@ -226,7 +226,7 @@ def settings_from_args(given: argparse.Namespace) -> dict[str, str]:
         for name, value in vars(given).items()
         if name.startswith("HORA_") and value is not None
     }
-    return settings if given.stall_check else settings | NEVER_STALLED
+    return settings if given.stall_check else settings | STALL_CHECKS_DISABLED
 
 
 def ignored_flag_warnings(given: argparse.Namespace) -> list[str]:

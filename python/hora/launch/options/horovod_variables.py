@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hora.config.env_vars import horovod_parser
 from hora.config.horovod_env_vars import COUNTERPARTS
-from hora.config.parsers import NEVER_STALLED, ValueParser, switch
+from hora.config.parsers import STALL_CHECKS_DISABLED, ValueParser, switch
 from hora.errors import UsageError
 
 # Where Horovod's results differ from hora's on purpose, its scripts get Horovod's.
@@ -61,7 +61,7 @@ def translate(environ: Mapping[str, str]) -> Translation:
             unmatched.append(name)
     off = f"{_PREFIX}STALL_CHECK_DISABLE"
     if environ.get(off, "").strip() and _value(off, environ[off], switch) == "1":
-        found.update(NEVER_STALLED)
+        found.update(STALL_CHECKS_DISABLED)
     return Translation({k: v for k, v in found.items() if not environ.get(k)}, unmatched)
 
 

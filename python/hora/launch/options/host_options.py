@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.config.env_vars import seconds_of
-from hora.config.parsers import own_path, seconds, int_in_range
+from hora.config.parsers import expanded_path, seconds, int_in_range
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
 from hora.launch.options.flags import Setting, add_settings, settings_from_args, typed
@@ -50,13 +50,13 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
         "--hosts", "-H", metavar="H:N,…", help="hosts and how many ranks each has room for"
     )
     hosts.add_argument(
-        "--hostfile", "-hostfile", type=own_path, metavar="F",
+        "--hostfile", "-hostfile", type=expanded_path, metavar="F",
         help="the same from a file: lines of HOST slots=N or HOST:N, # comments",
     )  # fmt: skip
     hosts.add_argument("--ssh-port", "-p", type=typed(int_in_range(1, 65535)), metavar="P",
                        help="ssh's port on the hosts")  # fmt: skip
     hosts.add_argument(
-        "--ssh-identity-file", "-i", type=own_path, metavar="F", help="ssh's private key"
+        "--ssh-identity-file", "-i", type=expanded_path, metavar="F", help="ssh's private key"
     )
     hosts.add_argument(
         "--ssh-option", dest="ssh_options", action="append", default=[], metavar="O",

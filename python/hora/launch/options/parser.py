@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hora.config.parsers import did_you_mean, own_path, seconds, int_in_range
+from hora.config.parsers import did_you_mean, expanded_path, seconds, int_in_range
 from hora.errors import UsageError
 from hora.launch.options.elastic_options import add_elastic_options
 from hora.launch.options.flags import (
@@ -92,7 +92,7 @@ def build_parser(program: str) -> OptionParser:
         "--servers", type=typed(int_in_range(1, 1024)), metavar="M",
         help="start M parameter servers beside the ranks, for hvd.ParameterServer()",
     )  # fmt: skip
-    job.add_argument("--config-file", type=own_path, metavar="F",
+    job.add_argument("--config-file", type=expanded_path, metavar="F",
                      help="read options from a YAML file")  # fmt: skip
     job.add_argument(
         "--dry-run", action="store_true",
@@ -178,7 +178,7 @@ def _switch_argv(name: str, value: str, options: Mapping[str, int]) -> list[str]
 
 
 def _path(word: str) -> Path:
-    return Path(own_path(word))
+    return Path(expanded_path(word))
 
 
 def _ranks(word: str) -> int:
