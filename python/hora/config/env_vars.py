@@ -91,7 +91,7 @@ class Variable(NamedTuple):
     values: str
     meaning: str
     read: ValueParser  # raises ValueError for an invalid value
-    look: ValueParser = _accept_any  # raises ValueError if this host lacks the file, folder or interface
+    check_on_host: ValueParser = _accept_any  # raises ValueError if this host lacks the file, folder or interface
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 

@@ -32,7 +32,7 @@ def _finding(name: str, value: str) -> Finding:
     except ValueError as error:
         return Finding(name, name, "failed", str(error), advice)
     try:
-        value = VARIABLES[name].look(value)
+        value = VARIABLES[name].check_on_host(value)
     except ValueError as error:
         state = "warning" if name in _DISPENSABLE else "failed"
         return Finding(name, name, state, str(error), advice)
