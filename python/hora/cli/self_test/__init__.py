@@ -36,7 +36,7 @@ from hora.cli.self_test.report import (
 from hora.config.parsers import seconds
 from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
-from hora.launch.options.flags import typed
+from hora.launch.options.flags import argparse_type
 
 __all__ = ["main"]
 
@@ -111,7 +111,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("-H", "--hosts", metavar="H:N,…", help="hosts and their ranks")
     parser.add_argument("-hostfile", "--hostfile", metavar="F", help="the same from a file")
     parser.add_argument(
-        "--seconds", type=typed(seconds(3600, low=1)), default=_SECONDS, metavar="S",
+        "--seconds", type=argparse_type(seconds(3600, low=1)), default=_SECONDS, metavar="S",
         help=f"about how long to try (default {_SECONDS})",
     )  # fmt: skip
     parser.add_argument("--json", action="store_true", help="print one JSON object")

@@ -7,7 +7,7 @@ import argparse
 from hora.config.env_vars import VARIABLES
 from hora.config.parsers import expanded_path, int_in_range
 from hora.errors import UsageError
-from hora.launch.options.flags import Setting, add_settings, typed
+from hora.launch.options.flags import Setting, add_settings, argparse_type
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -33,20 +33,20 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
     """Adds them as a group of their own."""
     group = parser.add_argument_group("a job that goes on when ranks fail (see hvd.elastic)")
     group.add_argument(
-        "--min-np", "--min-num-proc", dest="least", type=typed(int_in_range(1, _MOST)), metavar="N",
+        "--min-np", "--min-num-proc", dest="least", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
         help="a rank that fails does not end the job: others take its place, and with N ranks or "
         "more the training goes on meanwhile",
     )  # fmt: skip
     group.add_argument(
-        "--max-np", "--max-num-proc", dest="most", type=typed(int_in_range(1, _MOST)), metavar="N",
+        "--max-np", "--max-num-proc", dest="most", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
         help="never more ranks than that, whatever room the hosts have",
     )  # fmt: skip
     group.add_argument(
-        "--reset-limit", type=typed(int_in_range(0, _MOST)), metavar="N",
+        "--reset-limit", type=argparse_type(int_in_range(0, _MOST)), metavar="N",
         help="end the job when ranks have failed, or come, more than N times",
     )  # fmt: skip
     group.add_argument(
-        "--host-failures", type=typed(int_in_range(1, _MOST)), metavar="N",
+        "--host-failures", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
         help="do without a host on which N ranks have failed, also if others run there",
     )  # fmt: skip
     group.add_argument(
@@ -56,7 +56,7 @@ def add_elastic_options(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     group.add_argument(
         "--slots-per-host",
-        type=typed(int_in_range(1, _MOST)),
+        type=argparse_type(int_in_range(1, _MOST)),
         default="1",
         metavar="N",
         help="how many ranks a host has room for where the script gives no number (default 1)",

@@ -156,7 +156,7 @@ _SILENT = ("--log-without-timestamp", "--log-hide-timestamp")
 _OPPOSITES = {"--log-with-timestamp": "--log-without-timestamp"}
 
 
-def typed(read: ValueParser) -> Any:
+def argparse_type(read: ValueParser) -> Any:
     """A reader as argparse wants it: its message is shown after the name of the flag."""
 
     def convert(word: str) -> str:
@@ -186,7 +186,7 @@ def add_settings(group: argparse._ArgumentGroup, settings: Sequence[Setting]) ->
     for setting in settings:
         group.add_argument(
             *setting.flags, dest=setting.variable,
-            type=typed(setting.read or VARIABLES[setting.variable].read),
+            type=argparse_type(setting.read or VARIABLES[setting.variable].read),
             metavar=setting.metavar, help=f"{setting.help} (sets {setting.variable})",
         )  # fmt: skip
 

@@ -13,7 +13,7 @@ from hora.config.env_vars import seconds_of
 from hora.config.parsers import expanded_path, seconds, int_in_range
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
-from hora.launch.options.flags import Setting, add_settings, settings_from_args, typed
+from hora.launch.options.flags import Setting, add_settings, settings_from_args, argparse_type
 from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.options.hosts import Host, read_hosts
 from hora.launch.options.job_spec import NodeSpec, MultiHostSpec, SshOptions
@@ -53,7 +53,7 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
         "--hostfile", "-hostfile", type=expanded_path, metavar="F",
         help="the same from a file: lines of HOST slots=N or HOST:N, # comments",
     )  # fmt: skip
-    hosts.add_argument("--ssh-port", "-p", type=typed(int_in_range(1, 65535)), metavar="P",
+    hosts.add_argument("--ssh-port", "-p", type=argparse_type(int_in_range(1, 65535)), metavar="P",
                        help="ssh's port on the hosts")  # fmt: skip
     hosts.add_argument(
         "--ssh-identity-file", "-i", type=expanded_path, metavar="F", help="ssh's private key"
@@ -67,23 +67,23 @@ def add_host_options(parser: argparse.ArgumentParser) -> None:
         help="the other hosts' Python (default: the same path as here)",
     )  # fmt: skip
     hosts.add_argument(
-        "--connect-timeout", type=typed(seconds(3600, low=0.1)), default="4", metavar="S",
+        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), default="4", metavar="S",
         help="give up on a host whose sshd does not answer (default 4); the login may take 6 more",
     )  # fmt: skip
     add_settings(hosts, _NETWORK)
     nodes = parser.add_argument_group("several hosts, horarun started once on each (as torchrun)")
     nodes.add_argument(
-        "--nproc-per-node", dest="per_node", type=typed(_per_node), metavar="N",
+        "--nproc-per-node", dest="per_node", type=argparse_type(_per_node), metavar="N",
         help="ranks on each host; gpu, cpu: as many as this host has of them; auto: gpu, or cpu "
         "where there is none",
     )  # fmt: skip
     nodes.add_argument("--standalone", action="store_true", help="one host: this one")
     nodes.add_argument("--nnodes", type=_nodes, metavar="N", help="number of hosts")
-    nodes.add_argument("--node-rank", type=typed(int_in_range(0, _MOST_NODES)), metavar="R",
+    nodes.add_argument("--node-rank", type=argparse_type(int_in_range(0, _MOST_NODES)), metavar="R",
                        help="this host's number, from 0")  # fmt: skip
     nodes.add_argument("--master-addr", metavar="A", help="an address of host 0")
     nodes.add_argument(
-        "--master-port", type=typed(int_in_range(1, 65534)), metavar="P",
+        "--master-port", type=argparse_type(int_in_range(1, 65534)), metavar="P",
         help=f"host 0 listens there (default {_MASTER_PORT}); the ranks' MASTER_PORT is the next",
     )  # fmt: skip
     add_settings(nodes, _SECRET)
@@ -255,4 +255,4 @@ def _nodes(word: str) -> str:
         raise argparse.ArgumentTypeError(
             f"{word!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
         )
-    return str(typed(int_in_range(1, _MOST_NODES))(min_size))
+    return str(argparse_type(int_in_range(1, _MOST_NODES))(min_size))

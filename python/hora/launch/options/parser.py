@@ -17,7 +17,7 @@ from hora.launch.options.flags import (
     add_horovod_flags,
     add_settings,
     switch_argv,
-    typed,
+    argparse_type,
 )
 from hora.launch.options.host_options import add_host_options
 
@@ -89,7 +89,7 @@ def build_parser(program: str) -> OptionParser:
         help="'import horovod.torch' means hora in the ranks, and HOROVOD_* variables are read",
     )  # fmt: skip
     job.add_argument(
-        "--servers", type=typed(int_in_range(1, 1024)), metavar="M",
+        "--servers", type=argparse_type(int_in_range(1, 1024)), metavar="M",
         help="start M parameter servers beside the ranks, for hvd.ParameterServer()",
     )  # fmt: skip
     job.add_argument("--config-file", type=expanded_path, metavar="F",
@@ -119,7 +119,7 @@ def build_parser(program: str) -> OptionParser:
     output.add_argument("--verbose", action="store_true", help="say what is started, with its pids")
     limits = parser.add_argument_group("time limits (seconds)")
     limits.add_argument(
-        "--grace-period", type=typed(seconds(1e9, low=0)), default="5", metavar="S",
+        "--grace-period", type=argparse_type(seconds(1e9, low=0)), default="5", metavar="S",
         help="between a failure and SIGTERM, and between SIGTERM and SIGKILL (default 5)",
     )  # fmt: skip
     add_settings(limits, TIMES)
