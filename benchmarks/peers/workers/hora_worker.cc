@@ -1,5 +1,7 @@
-// Worker over hora's data plane alone: one backend per lane, no negotiation, no Python.
-// Modes: the lanes default (bulk), urgent and ordered; zero, an allreduce in symmetric memory.
+// Benchmark worker for hora's C++ core, without Python.
+// Modes that call a backend directly, without negotiation: default (bulk lane), urgent, and zero
+// (allreduce in symmetric memory). Mode submit runs an allreduce through ProcessSet::Submit and
+// Wait, as the bindings do.
 // usage: hora_worker FOLDER RANKS
 #include <sys/wait.h>
 
@@ -8,6 +10,8 @@
 #include "hora/base/wait.h"
 #include "hora/collectives/in_place_plan.h"
 #include "hora/collectives/shm/shm_backend.h"
+#include "hora/engine/job_config.h"
+#include "hora/engine/process_set.h"
 #include "hora/shm/symmetric_memory.h"
 #include "hora/tensor/byte_stream.h"
 #include "worker.h"
@@ -18,7 +22,6 @@ namespace {
 const std::map<std::string, hora::Lane> kModes = {
     {"default", hora::Lane::kBulk},
     {"urgent", hora::Lane::kUrgent},
-    {"ordered", hora::Lane::kOrdered},
     {"zero", hora::Lane::kBulk},
 };
 
@@ -28,9 +31,16 @@ void Require(const hora::Status& status) {
 
 class Hora final : public Library {
  public:
-  Hora(int rank, const std::shared_ptr<hora::Board>& board) : rank_(rank), size_(board->size()) {
+  Hora(int rank, const std::shared_ptr<hora::Board>& board, std::shared_ptr<hora::Board> set_board)
+      : rank_(rank), size_(board->size()) {
+    set_ = hora::ProcessSet::Make({.rank = rank,
+                                   .layout = hora::HostLayout({size_}),
+                                   .board = std::move(set_board),
+                                   .ranks_on_host = size_,
+                                   .tunables = hora::TunablesOf({}),
+                                   .observer = &observer_});
     const auto wait = hora::WaitPolicy::For(size_, hora::UsableCores());
-    for (const hora::Lane lane : {hora::Lane::kUrgent, hora::Lane::kBulk, hora::Lane::kOrdered}) {
+    for (const hora::Lane lane : {hora::Lane::kUrgent, hora::Lane::kBulk}) {
       const hora::ShmLaneOptions options{.lane = lane, .rank = rank, .wait = wait};
       backends_.emplace(lane, std::make_unique<hora::ShmBackend>(board, options));
     }
@@ -43,15 +53,15 @@ class Hora final : public Library {
   int rank() const override { return rank_; }
   int size() const override { return size_; }
   void Barrier() override { Require(backends_.at(hora::Lane::kUrgent)->Execute(barrier_)); }
-  void Run() override { Require(backend_->Execute(call_)); }
+  void Run() override { Require(backend_ != nullptr ? backend_->Execute(call_) : SubmitAndWait()); }
 
   void Prepare(Case& what) override {
     const auto mode = kModes.find(what.mode);
-    const bool zero = what.mode == "zero";
-    if (mode == kModes.end() || (zero && what.op != Op::kAllreduce)) {
+    const bool zero = what.mode == "zero", submit = what.mode == "submit";
+    if ((mode == kModes.end() && !submit) || ((zero || submit) && what.op != Op::kAllreduce)) {
       throw Unsupported("mode " + what.mode);
     }
-    backend_ = backends_.at(mode->second).get();
+    backend_ = submit ? nullptr : backends_.at(mode->second).get();
     if (zero) MakeSymmetric(what);
     const hora::OpKind kinds[] = {hora::OpKind::kAllreduce, hora::OpKind::kAllgather,
                                   hora::OpKind::kBroadcast, hora::OpKind::kReducescatter,
@@ -75,10 +85,28 @@ class Hora final : public Library {
     call_.outputs = out_parts ? Parts(what.output, part)
                               : std::vector{Stream(what.output, whole ? what.bytes() : part)};
     if (zero) call_.in_place = &plan_;
+    if (submit) PrepareEntry(what);
   }
 
  private:
-  // Puts the operand into memory that all ranks see, at the same place.
+  void PrepareEntry(const Case& what) {
+    const hora::DType dtype = call_.params.dtype;
+    const hora::Shape shape{static_cast<std::int64_t>(what.bytes() / hora::SizeOf(dtype))};
+    entry_.request = {.name = "allreduce", .params = call_.params};
+    entry_.request.params.shape = shape;
+    entry_.input = {.data = what.input, .dtype = dtype, .shape = shape};
+    entry_.output = {.data = what.output, .dtype = dtype, .shape = shape};
+  }
+
+  hora::Status SubmitAndWait() {
+    hora::TensorEntry entry = entry_;
+    const auto handle = entry.handle = std::make_shared<hora::Handle>(entry.request.name);
+    Require(set_->Submit(std::move(entry), /*will_wait=*/true));
+    while (!handle->done()) set_->Wait(*handle, hora::TimePoint::max());
+    return handle->status();
+  }
+
+  // Places the operand at the same offset of symmetric memory on every rank.
   void MakeSymmetric(Case& what) {
     if (region_ == nullptr || region_->slice().size() < what.bytes()) {
       region_ = heap_->Map(what.bytes()).value();
@@ -116,9 +144,12 @@ class Hora final : public Library {
   int size_;
   std::map<hora::Lane, std::unique_ptr<hora::ShmBackend>> backends_;
   std::shared_ptr<hora::SymmetricHeap> heap_;
-  std::shared_ptr<hora::SymmetricMemory> region_;  // for the mode zero; only grows
+  std::shared_ptr<hora::SymmetricMemory> region_;  // for mode zero; only grows
   hora::InPlacePlan plan_;
-  hora::ShmBackend* backend_ = nullptr;
+  hora::Observer observer_;
+  std::shared_ptr<hora::ProcessSet> set_;  // for mode submit; has its own board
+  hora::TensorEntry entry_;
+  hora::ShmBackend* backend_ = nullptr;  // null in mode submit
   hora::CollectiveCall call_;
   hora::CollectiveCall barrier_;
   float token_ = 0;
@@ -126,13 +157,14 @@ class Hora final : public Library {
 
 int RunRanks(const std::string& folder, int ranks) {
   auto board = hora::Board::Create({.size = ranks});
-  if (!board) {
-    std::fprintf(stderr, "%s\n", board.error().ToString().c_str());
+  auto set_board = hora::Board::Create({.size = ranks});
+  if (!board || !set_board) {
+    std::fprintf(stderr, "%s\n", (board ? set_board : board).error().ToString().c_str());
     return 1;
   }
   for (int rank = 0; rank < ranks; ++rank) {
     if (fork() == 0) {
-      Hora library(rank, *board);  // chooses how to wait by the cores of the whole job
+      Hora library(rank, *board, *set_board);  // before pinning: the wait policy counts all cores
       PinTo(rank);
       std::_Exit(Serve(library, folder));
     }

@@ -59,18 +59,13 @@ std::vector<std::unique_ptr<CollectiveBackend>> ListOf(std::unique_ptr<Collectiv
 
 std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
                                        const WaitPolicy& wait, const PreemptionHooks& preemption,
-                                       TensorQueue& queue, std::shared_ptr<ErrorFeedbackStore> errors) {
+                                       TensorQueue& queue,
+                                       std::shared_ptr<ErrorFeedbackStore> errors) {
   std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
   std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
   return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(errors)),
                                     ListOf(std::move(host)), std::move(device), queue,
                                     *options.observer);
-}
-
-OrderedLane MakeOrderedLane(const ProcessSetOptions& options, const WaitPolicy& wait) {
-  std::unique_ptr<CollectiveBackend> host = MakeBackend(options, Lane::kOrdered, wait);
-  std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, Lane::kOrdered, *host);
-  return OrderedLane(std::move(host), std::move(device), options.resources.device);
 }
 
 std::uint64_t BytesOf(const TensorEntry& entry) {
@@ -98,7 +93,6 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
                           .yield = [this] { return YieldToUrgent(); }},
                          queue_, errors_),
             /*timed=*/options_.autotune != nullptr),
-      ordered_(MakeOrderedLane(options_, wait_policy_)),
       p2p_(options_),
       tuning_(options_.tunables.tuning),
       next_tick_(TimePoint::max().time_since_epoch().count()),
@@ -263,7 +257,8 @@ void ProcessSet::Progress() {
   negotiator_.Take(actions_);
   next_tick_.store(negotiator_.NextDeadline().time_since_epoch().count());
   const bool peer_shut_down = PeerShutDown();
-  if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon()) return Fail(board_->abort_status());
+  if (peer_shut_down && shut_down_peer() < 0 && AbortArrivesSoon())
+    return Fail(board_->abort_status());
   // PlanFusion, Execute, Complete
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   LogStalls(options_.id, global_rank(), options_.names, options_.config.stall_abort,
@@ -400,7 +395,7 @@ void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint en
 }
 
 Status ProcessSet::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
-                                          Duration timeout) {
+                                         Duration timeout) {
   symmetric_ = std::move(heap);
   symmetric_is_new_.store(true);
   const std::string name(kSymmetricMemoryName);
@@ -438,7 +433,9 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
       unarmed_.store(false);
     }
     const bool looks_again = backed_up_.load() || unarmed_.load();
-    const Duration longest = looks_again ? kNextLook : watching_ ? kDevicePollInterval : kLongestSleep;
+    const Duration longest = looks_again ? kNextLook
+                             : watching_ ? kDevicePollInterval
+                                         : kLongestSleep;
     bell().SleepUnless(must_wake, depth, std::min(tick, Now() + longest));
   }
 }

@@ -16,7 +16,6 @@
 #include "hora/engine/lanes/bulk_lane.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/engine/lanes/p2p_lane.h"
-#include "hora/engine/ordered_lane.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/negotiation/negotiator.h"
 #include "hora/queue/tensor_queue.h"
@@ -31,10 +30,9 @@ namespace hora {
 // sets may run their collectives in different orders on different ranks. Public members: any
 // thread, unless said otherwise. Ranks are places in the set, except in texts.
 //
-// Whoever waits, works: a thread in Wait takes the progress lock, negotiates and runs what is
-// urgent itself; who waits for a large operation runs the bulk lane besides. The background thread
-// does so only for asynchronous work that nobody waits for; with nothing pending it sleeps, and
-// costs nothing, but for a look at NCCL every 100 ms once it has had operations in program order.
+// The thread that waits does the work: Wait takes the progress lock, negotiates, and runs urgent
+// operations. A thread that waits for a bulk operation also runs the bulk lane. The background
+// thread only handles asynchronous work that has no waiter, and sleeps while nothing is pending.
 class ProcessSet {
  public:
   static constexpr Duration kShutdownTimeout = std::chrono::seconds(2);
@@ -65,15 +63,6 @@ class ProcessSet {
 
   // Works until the handle is done (kWoken), the deadline, or a signal (kInterrupted: call again).
   WakeReason Wait(const Handle& handle, TimePoint deadline);
-
-  // A collective in program order, without negotiation: every rank makes the same calls in the same
-  // order, whatever it submits by name besides. Blocks until done; memory of a GPU: until it is on
-  // call.stream: what NCCL reports later ends the set, a kernel that hangs is not noticed. A call
-  // that other threads make meanwhile waits its turn. Not OK: the set is lost, except for
-  // kInvalidArgument and kResource of a GPU that is not there. Over NCCL call.stream may be
-  // captured into a graph, once the same calls have run outside: what this rank lacks for it is
-  // kInvalidArgument, and the capture stays valid.
-  Status RunOrdered(CollectiveCall& call);
 
   // A message to one other rank, and from one or any (Mailbox::kAnyRank): the n-th of a tag meets
   // the n-th. Neither waits for it, and memory of the host is used until the handle is done. Not
@@ -117,7 +106,6 @@ class ProcessSet {
   bool HasWork() const;  // for the progress context
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
-  bool DeviceIsAtWork() const;
   bool NeedsDeviceWatch() const;
   void Work(const Handle& awaited);
   bool TryProgress();  // false when another thread has the progress lock
@@ -133,19 +121,17 @@ class ProcessSet {
   void AnnounceSymmetricMemory(std::span<const Agreed> agreed);
   Status FlushResponsesToChildren();
   void Adopt(const Tuning& tuning);
-  void AbortDevices(const Status& cause);
-  void CloseDevices();
   void WatchDevice();  // background thread
   void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended);
-  void Fail(const Status& cause);    // any thread
-  void CloseIfFailed();              // no lock held
+  void Fail(const Status& cause);            // any thread
+  void CloseIfFailed();                      // no lock held
   void FailAllHandles(const Status& cause);  // all handles; progress and bulk lock held
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
   void CollectSubmissions(const std::stop_token& stop);
   Status LeaveGroup(Duration timeout);
-  void FinishWork(TimePoint deadline, const std::function<bool()>& take_ordered);
+  void FinishWork(TimePoint deadline);
   Status ReportStuckThread(const Status& gone);
   void SendShutdown();
   int global_rank() const { return options_.names.Of(options_.rank); }
@@ -159,7 +145,8 @@ class ProcessSet {
   const bool has_spare_cores_;  // that no rank computes on
   const WaitPolicy wait_policy_;
   TensorQueue queue_;
-  const std::shared_ptr<ErrorFeedbackStore> errors_ = std::make_shared<ErrorFeedbackStore>();  // of compression
+  const std::shared_ptr<ErrorFeedbackStore> errors_ =
+      std::make_shared<ErrorFeedbackStore>();  // of compression
 
   std::mutex progress_mutex_;  // guards the stages below
   ControlPlane control_;       // NeedsAttention: any thread
@@ -169,8 +156,6 @@ class ProcessSet {
   NegotiatorActions actions_;
 
   BulkLane bulk_;
-
-  OrderedLane ordered_;
 
   P2pLane p2p_;
 
@@ -191,7 +176,7 @@ class ProcessSet {
   std::atomic<int> shut_down_peer_{-1};
   std::atomic<bool> backed_up_{false};    // the control plane has something that it could not send
   std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
-  TimePoint next_device_poll_{};                 // at the device; of the background thread
+  TimePoint next_device_poll_{};          // at the device; of the background thread
   std::jthread background_;               // last: uses all of the above
 };
 

@@ -68,7 +68,7 @@ NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
 }
 
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorFeedbackStore> residuals) {
+                                    std::shared_ptr<ErrorFeedbackStore> residuals) {
   return {.process_set = options.id,
           .rank = options.rank,
           .size = options.layout.size(),
@@ -113,8 +113,7 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
           .rank = options.rank,
           .names = options.names,
           .layout = options.layout,
-          .name = fmt::format("process set {}{}", options.id,
-                              lane == Lane::kOrdered ? " in program order" : ""),
+          .name = fmt::format("process set {}", options.id),
           .key = fmt::format("{}.{}.{}", generation, options.id, static_cast<int>(lane)),
           .config = options.config.device,
           .timeout = options.config.stall_abort,

@@ -17,6 +17,10 @@
 namespace hora {
 namespace {
 
+// The lane number in the channel id of point-to-point connections. Part of the wire format.
+constexpr auto kP2pLane = static_cast<Lane>(3);
+static_assert(static_cast<int>(kP2pLane) >= kLaneCount);
+
 // A backend that somebody else can reach, too, to end what it does. A library knows only that
 // a connection broke; `abort_reason` names the rank.
 class SharedBackend final : public CollectiveBackend {
@@ -59,9 +63,8 @@ ChannelId DataOf(int set, Lane lane) {
 
 }  // namespace
 
-Result<std::unique_ptr<ProcessSetNetwork>> ProcessSetNetwork::Connect(const JobGroup& job,
-                                                        const ProcessSetNetworkOptions& options,
-                                                        TimePoint deadline) {
+Result<std::unique_ptr<ProcessSetNetwork>> ProcessSetNetwork::Connect(
+    const JobGroup& job, const ProcessSetNetworkOptions& options, TimePoint deadline) {
   std::unique_ptr<ProcessSetNetwork> network(new ProcessSetNetwork(job, options));
   Status status = network->ConnectControl(deadline);
   for (int lane = 0; status.ok() && lane < kLaneCount; ++lane) {
@@ -148,7 +151,7 @@ std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbour, std::function<v
 
 Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
-  const ChannelId purpose = DataOf(options_.id, static_cast<Lane>(kLaneCount));  // after the others
+  const ChannelId purpose = DataOf(options_.id, kP2pLane);
   Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);
   if (!channel) return Fail(channel.error());
   return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));

@@ -1,6 +1,5 @@
 // How a process set ends: lost, or left.
 #include <algorithm>
-#include <functional>
 #include <mutex>
 #include <string>
 
@@ -29,7 +28,7 @@ void ProcessSet::Fail(const Status& cause) {
   if (!state_.compare_exchange_strong(expected, State::kFailing)) return;
   next_tick_.store(TimePoint::max().time_since_epoch().count());
   if (options_.network != nullptr) options_.network->Abort();
-  AbortDevices(cause);
+  bulk_.device().Abort(cause);  // its stream would wait for the failed rank
 }
 
 // Handles may only be given up when no lane touches their memory any more; the abort sees to that
@@ -60,7 +59,7 @@ void ProcessSet::FailAllHandles(const Status& cause) {
 void ProcessSet::Abort(const Status& cause) {
   board_->Abort(global_rank(), cause);
   if (options_.network != nullptr) options_.network->Abort();
-  AbortDevices(cause);
+  bulk_.device().Abort(cause);
   bell().Wake();
 }
 
@@ -74,15 +73,11 @@ Status ProcessSet::Leave(Duration timeout) {
 }
 
 Status ProcessSet::LeaveGroup(Duration timeout) {
-  std::unique_lock<std::mutex> ordered;
-  const auto take_ordered = [&] {
-    return ordered.owns_lock() || (ordered = ordered_.TryLock()).owns_lock();
-  };
-  FinishWork(Now() + timeout, take_ordered);
+  FinishWork(Now() + timeout);
   const Status gone = InProcessSet(
       options_.id, Error(StatusCode::kShutDown, "rank {} has {}; its pending operations: {}",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));
-  if (IsBusy() || !take_ordered()) Abort(gone);
+  if (IsBusy()) Abort(gone);
   // An abort frees whoever holds these, unless the device or NCCL does.
   const TimePoint freed_by = Now() + kLastWait;
   const auto comes = [&](const auto& try_lock) {
@@ -95,29 +90,26 @@ Status ProcessSet::LeaveGroup(Duration timeout) {
   std::unique_lock progress(progress_mutex_, std::defer_lock);
   std::unique_lock<std::mutex> bulk;
   const bool is_free = comes([&] { return progress.try_lock(); }) &&
-                       comes([&] { return (bulk = bulk_.TryLock()).owns_lock(); }) &&
-                       comes(take_ordered);
+                       comes([&] { return (bulk = bulk_.TryLock()).owns_lock(); });
   if (!is_free) return ReportStuckThread(gone);
   if (is_running() && !board_->aborted()) SendShutdown();
   FailAllHandles(gone);
   state_.store(State::kLeaving);
-  CloseDevices();
+  bulk_.CloseDevice();
   return Status::Ok();
 }
 
 bool ProcessSet::IsBusy() const {
-  return queue_.pending() != 0 || p2p_.is_sending() || !bulk_.idle() ||
-         bulk_.device().is_busy();
+  return queue_.pending() != 0 || p2p_.is_sending() || !bulk_.idle() || bulk_.device().is_busy();
 }
 
 // Peers may already be in the middle of what this rank has submitted, so that is finished first.
-void ProcessSet::FinishWork(TimePoint deadline, const std::function<bool()>& take_ordered) {
-  const auto busy = [&] { return IsBusy() || !take_ordered(); };
+void ProcessSet::FinishWork(TimePoint deadline) {
   const auto can_go_on = [&] {
-    return !busy() || !has_open_handles() || (HasWork() && !progressing_.load()) ||
+    return !IsBusy() || !has_open_handles() || (HasWork() && !progressing_.load()) ||
            NeedsBulkRunner();
   };
-  while (busy() && has_open_handles() && Now() < deadline) {
+  while (IsBusy() && has_open_handles() && Now() < deadline) {
     if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
     if (SpinUntil(wait_policy_, can_go_on)) {
       if (!HasWork() || !TryProgress()) YieldCore();

@@ -221,36 +221,6 @@ TEST_F(Lanes, AnAbortEndsBothLanesAndEveryHandle) {
   EXPECT_EQ(Wait(0, *quick).message(), "rank 1 was told to stop");
 }
 
-TEST_F(Lanes, OrderedCollectivesNeedNoNamesAndMixWithNamedOnes) {
-  Gate none;
-  Make({&none, &none, &none});
-  std::vector<std::jthread> ranks;
-  for (int rank = 0; rank < 3; ++rank) {
-    ranks.emplace_back([&, rank] {
-      std::mt19937 random(static_cast<unsigned>(rank));
-      for (int round = 0; round < 200; ++round) {
-        const std::size_t count = round % 7 == 0 ? kLarge / 4 : 1 + static_cast<std::size_t>(round);
-        std::vector<float> values(count, static_cast<float>(rank + round));
-        std::vector<float> named(kSmall, 1.0f);
-        // Each rank at a moment of its own.
-        const bool before = random() % 2 == 0;
-        std::shared_ptr<Handle> handle;
-        if (before) handle = Allreduce(rank, "named", named);
-        CollectiveCall call{.params = {.dtype = DType::kFloat32},
-                            .size = 3,
-                            .bytes_per_rank = {count * sizeof(float)},
-                            .inputs = {ByteStream({std::as_writable_bytes(std::span(values))})},
-                            .outputs = {ByteStream({std::as_writable_bytes(std::span(values))})}};
-        ASSERT_TRUE(set(rank).RunOrdered(call).ok());
-        ASSERT_EQ(values.back(), static_cast<float>(3 + 3 * round));
-        if (!before) handle = Allreduce(rank, "named", named);
-        ASSERT_TRUE(Wait(rank, *handle).ok());
-        ASSERT_EQ(named[3], 3.0f);
-      }
-    });
-  }
-}
-
 // Sizes on both sides of the line, priorities, orders and ways of waiting at random.
 TEST(LanesOfEngines, RandomMixturesAreExact) {
   RankGroupOptions options{.size = 3, .config = {}};

@@ -20,25 +20,6 @@ using testing::ProgramStream;
 using testing::RankContext;
 using testing::RunUntilFailure;
 
-// An allreduce in program order on the rank's own stream.
-Status SumInOrder(RankContext& self, std::vector<float>& values, DeviceStream stream) {
-  const std::span<std::byte> bytes = std::as_writable_bytes(std::span(values));
-  OpParams params{.kind = OpKind::kAllreduce,
-                  .device = {DeviceType::kCuda, 0},
-                  .shape = Shape{static_cast<std::int64_t>(values.size())}};
-  params.device.index = static_cast<std::int16_t>(self.engine().device().Chosen().value());
-  CollectiveCall call{.params = params,
-                      .size = self.size(),
-                      .bytes_per_rank = {bytes.size()},
-                      .inputs = {},
-                      .outputs = {},
-                      .divisor = self.size(),
-                      .stream = stream};
-  call.inputs.push_back(ByteStream({bytes}));
-  call.outputs.push_back(ByteStream({bytes}));
-  return self.set().RunOrdered(call);
-}
-
 class DeviceFailures : public ::testing::Test {
  protected:
   ~DeviceFailures() override {
@@ -86,52 +67,6 @@ TEST_F(DeviceFailures, SoDoesWhatTheEndOfTheSetOvertakes) {
   });
 }
 
-// --- What nobody waits for ---
-
-TEST_F(DeviceFailures, WhatFailsInProgramOrderEndsTheSetForAll) {
-  FakeNccl().faults.rank = 1;
-  FakeNccl().faults.fail_async_at = 1;
-  DeviceJob job(3, 3, "nccl");
-  std::latch all_are_there(3);
-  job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
-    stream.Hold();
-    std::vector<float> values(10, 1.0f);
-    const Status status = SumInOrder(self, values, stream.get());
-    EXPECT_TRUE(status.ok()) << status.ToString();
-    all_are_there.arrive_and_wait();
-    stream.Release();
-    ExpectError(
-        RunUntilFailure(self), StatusCode::kPeerFailed,
-        {"NCCL, rank 1 (cuda:1) of 'process set 0 in program order', ranks 0-2", "system error"});
-    const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok()) << "the stream was released";
-  });
-}
-
-TEST_F(DeviceFailures, SoDoesWhatFailsWhenAGraphIsReplayed) {
-  FakeNccl().faults.rank = 1;
-  FakeNccl().faults.fail_async_at = 2;
-  DeviceJob job(2, 2, "nccl");
-  std::latch both_have_captured(2);
-  job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
-    std::vector<float> values(10, 1.0f);
-    ASSERT_TRUE(SumInOrder(self, values, stream.get()).ok());
-    job.device().BeginCapture(stream.get());
-    const Status captured = SumInOrder(self, values, stream.get());
-    EXPECT_TRUE(captured.ok()) << captured.ToString();
-    Result<SimulatedGraph> graph = job.device().EndCapture(stream.get());
-    ASSERT_TRUE(graph) << graph.error().ToString();
-    both_have_captured.arrive_and_wait();
-    job.device().Replay(*graph, stream.get());
-    ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
-    const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok());
-    graph->reset();
-  });
-}
-
 // --- What NCCL does not come back from ---
 
 TEST_F(DeviceFailures, AnAbortThatHangsKeepsNobodyFromKnowing) {
@@ -168,10 +103,6 @@ TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
     RankContext gpu = member.OnDevice();
     std::vector<std::vector<float>> group(2, std::vector<float>(1000, 1.0f));
     EXPECT_TRUE(gpu.Wait(gpu.GroupedAllreduce("packed", group)).ok());
-    ProgramStream stream(job.device(), self);
-    ASSERT_TRUE(SumInOrder(member, group[0], stream.get()).ok());
-    const EventPool::Lease end = stream.Mark(self);
-    EXPECT_TRUE(job.device().Await(*end, In(kLongTimeout)).ok());
     EXPECT_GT(FakeNccl().communicators, 0);
     EXPECT_GT(FakeNccl().allocations, 0);
     self.RemoveSet(id);
@@ -179,7 +110,6 @@ TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
     EXPECT_EQ(FakeNccl().communicators, 0);
     EXPECT_EQ(FakeNccl().allocations, 0);
     EXPECT_EQ(job.device().allocated_device(), 0u);
-    ExpectError(SumInOrder(member, group[0], stream.get()), StatusCode::kShutDown, {"has left"});
     EXPECT_EQ(gpu.Wait(gpu.GroupedAllreduce("again", group)).code(), StatusCode::kShutDown);
   });
 }
@@ -199,7 +129,7 @@ TEST_F(DeviceFailures, WhoIsStuckInAnOperationIsNotWaitedForInVain) {
     const auto handle = gpu.Allgather("stuck", rows);
     asked.wait();
     ExpectError(self.set().Leave(std::chrono::milliseconds(10)), StatusCode::kStalled,
-               {"rank 0 cannot leave", "not freed"});
+                {"rank 0 cannot leave", "not freed"});
     EXPECT_FALSE(handle->done()) << "its memory is in use";
     EXPECT_EQ(self.Allreduce("late", rows)->status().code(), StatusCode::kShutDown);
     answered.count_down();

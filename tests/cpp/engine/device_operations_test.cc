@@ -238,41 +238,6 @@ TEST_P(DeviceOperations, OnAPartOfTheRanks) {
   });
 }
 
-TEST_P(DeviceOperations, InProgramOrderOnTheCallersStream) {
-  const bool by_nccl = std::string(GetParam().name).starts_with("Nccl");
-  DeviceJob job(GetParam().ranks, GetParam().devices, GetParam().backend);
-  job.options().hosts = GetParam().hosts;
-  job.Run([&](RankContext& self) {
-    std::vector<float> values(3000, 0.0f);
-    const float mine = static_cast<float>(self.rank() + 1);
-    testing::ProgramStream stream(job.device(), self);
-    if (by_nccl) stream.Hold();
-    ASSERT_TRUE(job.device()
-                    .Fill(BytesOf(values).data(), std::as_bytes(std::span(&mine, 1)), values.size(),
-                          stream.get())
-                    .ok());
-    CollectiveCall call{
-        .params = {.kind = OpKind::kAllreduce,
-                   .dtype = DType::kFloat32,
-                   .reduce_op = ReduceOp::kSum,
-                   .device = {DeviceType::kCuda,
-                              static_cast<std::int16_t>(*self.engine().device().index())}},
-        .size = self.size(),
-        .bytes_per_rank = {values.size() * sizeof(float)},
-        .inputs = {ByteStream({BytesOf(values)})},
-        .outputs = {ByteStream({BytesOf(values)})},
-        .stream = stream.get()};
-    const Status status = self.set().RunOrdered(call);
-    ASSERT_TRUE(status.ok()) << status.ToString();
-    stream.Release();
-    const EventPool::Lease mark = stream.Mark(self);
-    ASSERT_TRUE(
-        job.device().Await(*mark, SteadyClock::Instance().Now() + std::chrono::seconds(60)).ok());
-    const int n = self.size();
-    EXPECT_EQ(values, std::vector<float>(3000, static_cast<float>(n * (n + 1) / 2)));
-  });
-}
-
 // NCCL has none of it, so it is staged beside.
 TEST_P(DeviceOperations, Adasum) {
   Run([](RankContext& cpu, RankContext& gpu) {

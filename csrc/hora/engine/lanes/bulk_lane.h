@@ -68,8 +68,7 @@ class BulkLane {
   std::vector<Timing> TakeTimings();  // of works since the last call; none of what is on a device
 
   DeviceLane& device() const { return *executor_->device(); }
-  // With the lock held.
-  void CloseDevice(TimePoint deadline) { executor_->CloseDevice(deadline); }
+  void CloseDevice() { executor_->CloseDevice(); }  // requires the lock
 
  private:
   std::optional<Work> Next();

@@ -41,7 +41,8 @@ struct DeviceLane::Opened {
     TimePoint since;  // when nothing was before it any more
   };
 
-  Opened(std::shared_ptr<DeviceRuntime> of, int device, OwnedStream own, const ReclaimMemory& reclaim_memory)
+  Opened(std::shared_ptr<DeviceRuntime> of, int device, OwnedStream own,
+         const ReclaimMemory& reclaim_memory)
       : runtime(std::move(of)),
         index(device),
         stream(std::move(own)),
@@ -70,46 +71,35 @@ DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> d
                        DeviceLaneOptions options)
     : host_(host), device_(std::move(device)), options_(std::move(options)) {}
 
-DeviceLane::~DeviceLane() {
-  const TimePoint now = Now();
-  BeginShutdown();
-  AwaitShutdown(now + shutdown_timeout() / 2);
-  Close(now + shutdown_timeout());
+DeviceLane::~DeviceLane() { Close(); }
+
+Duration DeviceLane::shutdown_timeout() const {
+  return std::min(kLongestEnd, options_.timeout / 2);
 }
 
-Duration DeviceLane::shutdown_timeout() const { return std::min(kLongestEnd, options_.timeout / 2); }
-
-void DeviceLane::BeginShutdown() {
+bool DeviceLane::Close() {
   is_closed_ = true;
-  const std::shared_ptr<Opened> opened = this->opened();
-  if (opened != nullptr && opened->nccl != nullptr) opened->nccl->BeginShutdown();
-}
-
-void DeviceLane::AwaitShutdown(TimePoint until) {
-  const std::shared_ptr<Opened> opened = this->opened();
-  if (opened == nullptr || opened->nccl == nullptr) return;  // nothing can be aborted
-  if (!IsPast(*opened, until)) opened->nccl->Abort(Closed());
-  // Streams of the callers may have operations of NCCL's besides.
-  opened->nccl->AwaitShutdown(until);
-}
-
-bool DeviceLane::Close(TimePoint deadline) {
-  is_closed_ = true;
-  std::shared_ptr<Opened> opened;
+  std::shared_ptr<Opened> opened = this->opened();
+  if (opened == nullptr) return true;
+  const TimePoint deadline = Now() + shutdown_timeout();
+  if (opened->nccl != nullptr) {
+    const TimePoint abort_at = deadline - shutdown_timeout() / 2;
+    opened->nccl->BeginShutdown();
+    if (!IsPast(*opened, abort_at)) opened->nccl->Abort(Closed());
+    opened->nccl->AwaitShutdown(abort_at);
+  }
   {
     const std::lock_guard lock(mutex_);
-    opened = std::move(opened_);
+    opened_.reset();
   }
-  if (opened == nullptr) return true;
   const bool is_past = IsPast(*opened, deadline);
   const bool has_ended = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
   marked_.store(0);
-  unmarked_.store(false);
   if (is_past && has_ended) return true;
-  // The device may go on writing for ever, and nobody else may get that memory.
+  // The device may still write to this memory, so it must never be reused.
   Log(LogLevel::kWarning, options_.names.Of(options_.rank),
-      fmt::format("cuda:{} does not come to an end with what {} has put on it; its memory is left "
-                  "to it",
+      fmt::format("timed out waiting for cuda:{} to finish the operations of {}; their memory is "
+                  "not freed",
                   opened->index, options_.name));
   LeakUntilExit(std::move(opened));
   return false;
@@ -149,7 +139,8 @@ Status DeviceLane::Open() {
   }
   opening.choice = std::move(*choice);
   if (opening.choice.route != GpuBackend::kStaged) {
-    if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok()) return status;
+    if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok())
+      return status;
   }
   is_open_ = true;
   if (!refusal_.ok()) return Status::Ok();
@@ -169,8 +160,9 @@ void DeviceLane::MakeBackends(Opening& opening) {
   Opened& opened = *opening.opened;
   std::unique_ptr<NcclBackend> nccl;
   if (opening.communicator != nullptr) {
-    NcclBackendOptions options{.call_for_single_rank = options_.config.nccl_alone,
-                               .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); }};
+    NcclBackendOptions options{
+        .call_for_single_rank = options_.config.nccl_alone,
+        .reclaim_memory = [device = device_] { device->EmptyAllocatorCache(); }};
     nccl = std::make_unique<NcclBackend>(opened.runtime, opened.index,
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
@@ -266,7 +258,8 @@ Status DeviceLane::CreateNccl(Opening& opening) {
     return std::move(said->front());
   };
   if (options_.store != nullptr) {
-    share = ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.abort_reason);
+    share =
+        ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.abort_reason);
   }
   const DeviceGuard current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
@@ -316,7 +309,8 @@ void DeviceLane::LogChoice(const Opening& opening) const {
 
 Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view mine) {
   static_assert(GpuCapabilities::kBytes >= kMaxUniqueIdMessageBytes);
-  return AllgatherStringsOnLane(host_, options_.rank, options_.layout.size(), mine, GpuCapabilities::kBytes);
+  return AllgatherStringsOnLane(host_, options_.rank, options_.layout.size(), mine,
+                                GpuCapabilities::kBytes);
 }
 
 Device DeviceLane::device() const {
@@ -353,10 +347,6 @@ Result<EventPool::Lease> DeviceLane::Mark() {
   opened.marks.push_back({*mark, Now()});
   marked_.store(opened.marks.size());
   return mark;
-}
-
-void DeviceLane::LeaveUnmarked() {
-  if (opened_ != nullptr && opened_->nccl != nullptr) unmarked_.store(true);
 }
 
 // A device that cannot even mark it is lost, and does nothing any more.
@@ -403,7 +393,7 @@ Status DeviceLane::Check() {
   {
     const std::lock_guard lock(opened->mutex);
     status = DropDone(*opened);
-    if (status.ok() && !needs_watch()) return status;
+    if (status.ok() && !is_busy()) return status;
     if (status.ok() && !opened->marks.empty()) since = opened->marks.front().since;
   }
   if (status.ok() && opened->nccl != nullptr) status = opened->nccl->Check();

@@ -57,21 +57,20 @@ struct DeviceLaneOptions {
 // the one that stages through the host for what NCCL cannot do, or for everything. Opened by the
 // first operation that all ranks have agreed on, so that who has no GPU tensors pays nothing.
 //
-// Check, Abort, is_busy and needs_watch: any thread. The rest: whoever runs the lane, one thread at
-// a time, which does not wait for the device unless the operation is staged, or in Close.
+// Check, Abort and is_busy are thread-safe. All other methods are called by the thread that runs
+// the lane, and wait for the device only in staged operations and in Close.
 class DeviceLane {
  public:
   // `host` does the same lane's operations on host memory; it and options.across outlive this.
   DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
              DeviceLaneOptions options);
-  ~DeviceLane();  // Close, within `shutdown_timeout`
+  ~DeviceLane();  // calls Close
   DeviceLane(const DeviceLane&) = delete;
   DeviceLane& operator=(const DeviceLane&) = delete;
 
   // Collective at the first call: the ranks show each other their cards and choose. Not OK: the
   // group is lost.
   Status Open();
-  bool is_open() const { return is_open_; }
   // After Open: why no rank of the set can work on GPU tensors, the same on all; OK: all can.
   const Status& refusal() const { return refusal_; }
 
@@ -88,30 +87,21 @@ class DeviceLane {
 
   // What operations may have put on the stream that failed on the way; null: nothing is left of it.
   EventPool::Lease MarkPending();
-  // Something was put on a stream of the caller's, and nobody knows when the device is past it: a
-  // graph may come back to it. From now on Check asks NCCL as long as the lane is open.
-  void LeaveUnmarked();
 
   // Whether the device is still at work on something that was marked, as far as Mark and Check
   // have seen.
   bool is_busy() const { return marked_.load() != 0; }
-  // Somebody should call Check now and then.
-  bool needs_watch() const { return is_busy() || unmarked_.load(); }
   // Looks at what the device is at. Not OK: it will never come to an end (NCCL said so, the set has
   // ended, or it takes longer than the patience): the streams were released where that is possible,
   // the group is lost.
   Status Check();
   void Abort(const Status& cause);
 
-  // The end, in steps, so that several lanes come to theirs at the same time. Open, and what
-  // follows it, fail with kShutDown from BeginShutdown on, which does not wait. AwaitShutdown aborts what the
-  // device has not come to the end of by `until`. Close gives back stream, buffers and
-  // communicator, once the device is past all of it. False: it is not by the deadline, and may be
-  // at it for ever; all of it stays, and a warning says so.
-  void BeginShutdown();
-  void AwaitShutdown(TimePoint until);
-  bool Close(TimePoint deadline);
-  Duration shutdown_timeout() const;  // what all of that should get, the first half before the abort
+  // Waits for the device for at most shutdown_timeout(), aborting NCCL after half of that, and
+  // frees
+  // the stream, buffers and communicator. Returns false, logs a warning and leaks them if the
+  // device is still running. Afterwards Open and the methods that need it fail with kShutDown.
+  bool Close();
 
  private:
   struct Opened;   // what there is once it is open
@@ -129,6 +119,7 @@ class DeviceLane {
   Status DropDone(Opened& opened);  // marks that the device is past
   bool IsPast(Opened& opened, TimePoint until) const;
   Status Closed() const;
+  Duration shutdown_timeout() const;
 
   CollectiveBackend& host_;
   const std::shared_ptr<DeviceContext> device_;
@@ -137,7 +128,6 @@ class DeviceLane {
   Status refusal_;
   bool is_closed_ = false;
   std::atomic<std::size_t> marked_{0};
-  std::atomic<bool> unmarked_{false};
   mutable std::mutex mutex_;        // against Check and Abort
   std::shared_ptr<Opened> opened_;  // mutex_; null before Open and after Close
 };

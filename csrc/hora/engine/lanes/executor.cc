@@ -86,8 +86,8 @@ Status Executor::Execute(std::span<Agreed> agreed) {
   return Status::Ok();
 }
 
-void Executor::CloseDevice(TimePoint deadline) {
-  if (device_ == nullptr || device_->Close(deadline)) return;
+void Executor::CloseDevice() {
+  if (device_ == nullptr || device_->Close()) return;
   // Results, too, that were never handed out.
   LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
 }
@@ -219,9 +219,10 @@ Status Executor::FindBuffers(const Batch& batch) {
 }
 
 // Makes `buffers.output` the place for so many rows of each rank.
-Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& params, std::size_t tensor,
-                                                     std::vector<std::int64_t> rows,
-                                                     MemberBuffers& buffers) {
+Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& params,
+                                                           std::size_t tensor,
+                                                           std::vector<std::int64_t> rows,
+                                                           MemberBuffers& buffers) {
   const MemberBuffers given = buffers;
   TensorView& view = buffers.output = ViewOf(params, tensor);
   view.shape = view.shape.WithFirstDim(std::reduce(rows.begin(), rows.begin() + options_.rank));
@@ -287,7 +288,8 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
 
   MemberBuffers buffers{input, entry.output};
   std::vector<std::int64_t> received = table->ReceivedBy(options_.rank);
-  Result<std::shared_ptr<Gathered>> gathered = AllocateOutput(response.params, 0, received, buffers);
+  Result<std::shared_ptr<Gathered>> gathered =
+      AllocateOutput(response.params, 0, received, buffers);
   if (!gathered) return gathered.error();
   in_flight.gathered.push_back(std::move(*gathered));
   CollectiveCall call{.params = batch.params,

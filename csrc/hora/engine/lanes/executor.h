@@ -31,10 +31,10 @@ struct ExecutorOptions {
   RankMap names;
   Tuning tuning;
   bool join_divides_by_size = false;
-  bool bulk = false;                            // which lane this is, for the observer
-  std::shared_ptr<OutputPool> result_memory;  // may be null
-  std::shared_ptr<ErrorFeedbackStore> residuals;          // of compression; null: it gets none
-  bool over_network = false;                    // where everything that asks for it is compressed
+  bool bulk = false;                              // which lane this is, for the observer
+  std::shared_ptr<OutputPool> result_memory;      // may be null
+  std::shared_ptr<ErrorFeedbackStore> residuals;  // of compression; null: it gets none
+  bool over_network = false;                      // where everything that asks for it is compressed
 };
 
 // Owns the backends; uses the queue and the observer. Progress context only. Blocks while data
@@ -61,8 +61,8 @@ class Executor {
   std::uint64_t moved_bytes() const { return moved_bytes_; }  // contributed here, by all so far
   DeviceLane* device() const { return device_.get(); }        // any thread
 
-  // Gives back what there is on the device, which stays where that does not come to an end in time.
-  void CloseDevice(TimePoint deadline);
+  // Frees the lane's GPU resources, or leaks them if the device does not finish in time.
+  void CloseDevice();
 
  private:
   // An operation of the present Execute.
@@ -84,8 +84,8 @@ class Executor {
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
   // Memory for `rows` together, whose number only became known with the agreement.
   Result<std::shared_ptr<Gathered>> AllocateOutput(const OpParams& params, std::size_t tensor,
-                                             std::vector<std::int64_t> rows,
-                                             MemberBuffers& buffers);
+                                                   std::vector<std::int64_t> rows,
+                                                   MemberBuffers& buffers);
   void BatchDone(const Batch& batch);
   bool ShouldPlanInPlace(const CollectiveCall& call) const;
   ByteStream ResidualsOf(const Batch& batch) const;
