@@ -15,7 +15,6 @@
 #include "hora/engine/bounded_shutdown.h"
 #include "hora/engine/control_collectives.h"
 #include "hora/engine/process_set_factory.h"
-#include "hora/engine/process_set_text.h"
 #include "hora/engine/stall_log.h"
 #include "hora/engine/validate_submission.h"
 #include "hora/negotiation/error_format.h"
@@ -135,6 +134,30 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
       (collecting_.load() && queue_.fresh_bytes() < GatheringOn(has_spare_cores_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
+}
+
+Status ProcessSet::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
+                        std::shared_ptr<Handle> handle) {
+  return ScheduleP2pProgress(p2p_.Send(to, tag, bytes, std::move(handle)));
+}
+
+Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into,
+                           std::shared_ptr<Handle> handle) {
+  return ScheduleP2pProgress(p2p_.Receive(from, tag, into, std::move(handle)));
+}
+
+// What was not done at once is left to whoever waits next, or else to the background thread, which
+// the other rank can wake once it knows that there is something to look after.
+Status ProcessSet::ScheduleP2pProgress(Status submitted) {
+  if (!submitted.ok()) return InProcessSet(options_.id, std::move(submitted));
+  WakeWaiters();  // it may have done the work of other threads
+  if (p2p_.is_pending() && bell().sleepers(Sleep::kIdle) != 0) bell().Wake();
+  return Status::Ok();
+}
+
+void ProcessSet::Arm() {
+  control_.Arm();
+  p2p_.Arm();
 }
 
 void ProcessSet::Flush() {
@@ -451,6 +474,18 @@ void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
   bell().SleepUnless(enough, Sleep::kIdle, Now() + GatheringOn(has_spare_cores_).time);
   collecting_.store(false);
   flushed_.store(false);
+}
+
+bool ProcessSet::NeedsDeviceWatch() const {
+  return bulk_.device().is_busy() && !watching_.load() && is_running();
+}
+
+// Handles complete before the device finishes, so only this poll detects asynchronous GPU errors.
+void ProcessSet::WatchDevice() {
+  watching_.store(bulk_.device().is_busy() && is_running());
+  if (!watching_.load() || SteadyClock::Instance().Now() < next_device_poll_) return;
+  next_device_poll_ = SteadyClock::Instance().Now() + kDevicePollInterval;
+  if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
 }
 
 }  // namespace hora

@@ -7,7 +7,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/engine/process_set.h"
-#include "hora/engine/process_set_text.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {

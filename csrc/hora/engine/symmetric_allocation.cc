@@ -6,7 +6,7 @@
 
 #include "hora/base/format.h"
 #include "hora/engine/control_collectives.h"
-#include "hora/engine/process_set_text.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 
@@ -45,7 +45,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricAllocator::Allocate(std::size_
 
 // Ranks that want different things would otherwise reduce what does not belong together.
 Status SymmetricAllocator::CheckSameRequest(const std::string& name, std::size_t bytes,
-                                       std::string_view what) {
+                                            std::string_view what) {
   const std::string wish = fmt::format("{} ({} bytes)", what, bytes);
   const Result<std::vector<std::string>> wishes = AllgatherStrings(*set_, name, wish, patience_);
   if (!wishes) return wishes.error();

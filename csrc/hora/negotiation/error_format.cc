@@ -47,4 +47,9 @@ int RankName(int place, const RankMap& names) {
   return place >= 0 && static_cast<std::size_t>(place) < count ? names.Of(place) : place;
 }
 
+Status InProcessSet(int process_set, Status status) {
+  if (process_set == 0 || status.ok()) return status;
+  return Error(status, "process set {}: {}", process_set, status.message());
+}
+
 }  // namespace hora

@@ -5,6 +5,7 @@
 #include <string_view>
 
 #include "hora/base/rank_set.h"
+#include "hora/base/status.h"
 #include "hora/tensor/op_kind.h"
 #include "hora/tensor/rank_map.h"
 
@@ -18,5 +19,8 @@ std::string RanksText(const RankSet& ranks);                          // rank 1;
 // Of places in a process set; those that it does not have, as a broken peer may send, stay numbers.
 std::string RanksText(const RankSet& places, const RankMap& names);
 int RankName(int place, const RankMap& names);
+
+// Prefixes an error with "process set N: ", unless N is the global set (0).
+Status InProcessSet(int process_set, Status status);
 
 }  // namespace hora

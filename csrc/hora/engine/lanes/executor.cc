@@ -7,7 +7,7 @@
 #include "hora/base/check.h"
 #include "hora/collectives/adasum.h"
 #include "hora/engine/lanes/alltoall_splits.h"
-#include "hora/engine/process_set_text.h"
+#include "hora/negotiation/error_format.h"
 
 namespace hora {
 namespace {
