@@ -4,25 +4,29 @@
 
 namespace hora {
 
-void SpreadAcrossCores(const Board& board, int self) {
-  // Of the thread, not of the board: two process sets would else move it by turns.
-  thread_local int own = -1;
-  const auto is_taken = [&](int core) {
-    for (int rank = 0; rank < board.size(); ++rank) {
-      if (rank != self && board.flags(rank).claimed_core.load() == core + 1) return true;
-    }
-    return false;
-  };
-  if (const int here = CurrentCore(); here != own) {
-    std::optional<int> free;
-    if (is_taken(here)) {
-      free = MoveToCore([&](int core) { return core != own || is_taken(core); });
-      if (!free) free = MoveToCore(is_taken);
-    }
-    own = free.value_or(here);
+bool CoreTable::IsTaken(int core, int first, int last) const {
+  for (int rank = first; rank < last; ++rank) {
+    if (rank != self_ && Entry(rank).load(std::memory_order_relaxed) == core + 1) return true;
   }
-  std::atomic<std::int32_t>& claimed = board.flags(self).claimed_core;
-  if (claimed.load() != own + 1) claimed.store(own + 1);
+  return false;
+}
+
+std::optional<int> CoreTable::MoveToFreeCore(std::optional<int> preferred) const {
+  std::optional<int> free;
+  if (preferred) free = MoveToCore([&](int core) { return core != *preferred || IsTaken(core); });
+  if (!free) free = MoveToCore([&](int core) { return IsTaken(core); });
+  if (free) Record(*free);
+  return free;
+}
+
+void SpreadAcrossCores(const Board& board, int self) {
+  // Stored per thread, not per board: two process sets would otherwise move the thread in turn.
+  thread_local int own_core = -1;
+  const CoreTable cores(board, self);
+  if (const int current = CurrentCore(); current != own_core) {
+    own_core = cores.IsTaken(current) ? cores.MoveToFreeCore(own_core).value_or(current) : current;
+  }
+  cores.Record(own_core);
 }
 
 }  // namespace hora

@@ -55,10 +55,10 @@ bool StagingWindows::Peer::HasReleased(std::uint64_t count) {
 StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions options)
     : board_(std::move(board)),
       options_(std::move(options)),
+      cores_(*board_, options_.rank, options_.lane),
       interruptible_(static_cast<bool>(options_.preemption.requested)),
       window_bytes_(board_->window_bytes(options_.lane) / 64 * 64),
       peers_(static_cast<std::size_t>(board_->size())) {
-  Check(self() >= 0 && self() < board_->size(), "the rank has a place on the board");
   Check(window_bytes_ > 0, "a window holds at least one cache line");
   for (int rank = 0; rank < size(); ++rank) {
     peers_[static_cast<std::size_t>(rank)].flags = &board_->flags(rank).lane(options_.lane);
@@ -109,7 +109,7 @@ void StagingWindows::OwnLines(std::uint64_t step, std::size_t bytes) const {
 void StagingWindows::PublishCopied(std::uint64_t step) {
   Peer& me = peers_[static_cast<std::size_t>(self())];
   me.copied = step + 1;
-  NoteCore();
+  cores_.Record(CurrentCore());
   me.flags->copied.store(step + 1);
   board_->RingAll(self(), false);
 }
@@ -152,34 +152,9 @@ Status StagingWindows::ExchangeLines(std::string_view what) {
   return status;
 }
 
-void StagingWindows::NoteCore() const {
-  LaneFlags& flags = *peers_[static_cast<std::size_t>(self())].flags;
-  flags.core.store(CurrentCore() + 1, std::memory_order_relaxed);
-}
-
-// A rank that waits on the core that one of the others needs keeps it from what is waited for. The
-// system puts them together again and again: it wakes a thread near the one that wakes it.
-void StagingWindows::StepAside(int first, int last) const {
-  const int here = CurrentCore();
-  const auto is_on = [&](int rank, int core) {
-    const std::atomic<std::int32_t>& noted = peers_[static_cast<std::size_t>(rank)].flags->core;
-    return rank != self() && noted.load(std::memory_order_relaxed) == core + 1;
-  };
-  bool meets = false;
-  for (int rank = first; rank < last; ++rank) meets = meets || is_on(rank, here);
-  if (!meets) return;
-  const auto is_taken = [&](int core) {
-    for (int rank = 0; rank < size(); ++rank) {
-      if (is_on(rank, core)) return true;
-    }
-    return false;
-  };
-  if (MoveToCore(is_taken)) NoteCore();
-}
-
 template <class Ready>
 Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last,
-                               Ready ready) {
+                                  Ready ready) {
   int next = first;  // ranks before it are ready, and stay so
   const auto all_ready = [&] {
     while (next < last && ready(next)) ++next;
@@ -191,7 +166,8 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
     CpuRelax();
     if (all_ready()) return Status::Ok();
   }
-  if (options_.wait.spins > 0) StepAside(next, last);  // there is a core for each rank
+  // Spinning implies a core for each rank. Do not wait on the core that a lagging rank needs.
+  if (options_.wait.spins > 0 && cores_.IsTaken(CurrentCore(), next, last)) cores_.MoveToFreeCore();
   const TimePoint deadline = SteadyClock::Instance().Now() + Duration(options_.timeout);
   Status status;
   while (status.ok()) {
@@ -209,7 +185,7 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
 }
 
 Status StagingWindows::Stalled(std::string_view phase, std::uint64_t step,
-                            const std::vector<int>& lagging) const {
+                               const std::vector<int>& lagging) const {
   std::string who;
   for (const int rank : lagging) {
     const LaneFlags& flags = *peers_[static_cast<std::size_t>(rank)].flags;

@@ -12,6 +12,7 @@
 #include "hora/base/wait.h"
 #include "hora/collectives/preemption.h"
 #include "hora/shm/board.h"
+#include "hora/shm/core_spreading.h"
 #include "hora/tensor/rank_map.h"
 
 namespace hora {
@@ -30,8 +31,8 @@ struct ShmLaneOptions {
   int rank = 0;
   WaitPolicy wait;
   SharedTimeout timeout = std::chrono::seconds(300);  // for a peer in the middle of a collective
-  RankMap names;                                // of the board's ranks, for errors
-  PreemptionHooks preemption;                      // may be empty
+  RankMap names;                                      // of the board's ranks, for errors
+  PreemptionHooks preemption;                         // may be empty
   // From here on ranks read each other's memory, where they may.
   std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
 };
@@ -121,13 +122,12 @@ class StagingWindows {
   }
   template <class Ready>
   Status AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last, Ready ready);
-  void NoteCore() const;
-  void StepAside(int first, int last) const;
   bool MustGiveWay() const { return interruptible_ && options_.preemption.requested(); }
   Status Stalled(std::string_view phase, std::uint64_t step, const std::vector<int>& lagging) const;
 
   std::shared_ptr<Board> board_;
   const ShmLaneOptions options_;
+  const CoreTable cores_;
   const bool interruptible_;
   const std::size_t window_bytes_;
   std::size_t chunk_bytes_;
