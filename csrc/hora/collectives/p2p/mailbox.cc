@@ -301,7 +301,7 @@ void Mailbox::BeginShutdown() {
   }
 }
 
-void Mailbox::Leave(int rank) {
+void Mailbox::MarkPeerLeft(int rank) {
   const std::lock_guard lock(mutex_);
   Peer& peer = At(rank);
   peer.has_left = true;

@@ -50,7 +50,7 @@ class Mailbox {
   // Somebody has left: from now on, so has every rank whose stream ends.
   void BeginShutdown();
   // Nothing more comes from that rank but what its stream holds, if there is one.
-  void Leave(int peer);
+  void MarkPeerLeft(int peer);
   // Ends what is open, and all that comes later, with `cause`; tells the others.
   void Close(const Status& cause);
 
