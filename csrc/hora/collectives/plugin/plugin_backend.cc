@@ -128,7 +128,7 @@ Status PluginBackend::Execute(CollectiveCall& call) {
     failure_ = Error(status, "rank {} in group '{}': {}", options_.names.Of(options_.rank),
                      options_.group, status.message());
   }
-  if (links() != nullptr) failure_ = links_.Shutdown(failure_);
+  if (links() != nullptr) failure_ = links_.EndOperation(failure_);
   return failure_;
 }
 

@@ -28,7 +28,7 @@ void PluginLinks::Begin(std::string_view what) {
   exchange_->Begin(what);
 }
 
-Status PluginLinks::Shutdown(const Status& of_library) {
+Status PluginLinks::EndOperation(const Status& of_library) {
   if (!failure_.ok()) return failure_;
   return of_library.ok() ? exchange_->Finish() : of_library;
 }

@@ -18,7 +18,7 @@ class PluginLinks {
   // Around an operation. End sends what is left; or it says why a link has failed, of which the
   // library knows only that it has.
   void Begin(std::string_view what);
-  Status Shutdown(const Status& of_library);
+  Status EndOperation(const Status& of_library);
 
  private:
   std::uint64_t Start(hora_plugin_way way, int peer, std::span<std::byte> bytes) noexcept;

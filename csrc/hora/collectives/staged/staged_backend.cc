@@ -125,7 +125,7 @@ class StagedBackend::State {
     const bool in_pieces =
         kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !IsAdasum(call.params));
     if (Status status = in_pieces ? InPieces(call) : AsAWhole(call); !status.ok()) return status;
-    return transfers_.Shutdown(call.stream);
+    return transfers_.EndOperation(call.stream);
   }
 
   // Whether this rank has an operand.

@@ -83,7 +83,7 @@ Status Transfers::Begin(const CollectiveCall& call) {
   return OfDevice(status);
 }
 
-Status Transfers::Shutdown(DeviceStream stream) {
+Status Transfers::EndOperation(DeviceStream stream) {
   if (last_up_) {  // what went down has been waited for
     if (Status status = runtime_->Wait(stream, *last_up_); !status.ok()) return OfDevice(status);
   }

@@ -38,7 +38,7 @@ class Transfers {
   // An operation: what is put on the streams from here on comes after what is on call.stream.
   Status Begin(const CollectiveCall& call);
   // What follows on the stream comes after all copies up.
-  Status Shutdown(DeviceStream stream);
+  Status EndOperation(DeviceStream stream);
   // After a failure: what follows on the stream comes after whatever is still going on, if the
   // device can do that.
   void Abandon(DeviceStream stream) noexcept;
