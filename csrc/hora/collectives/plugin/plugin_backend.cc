@@ -121,7 +121,7 @@ Status PluginBackend::Execute(CollectiveCall& call) {
     return Status::Ok();
   }
   const std::size_t piece_bytes = std::max<std::size_t>(options_.piece_bytes / 64 * 64, 64);
-  if (links() != nullptr) links_.Begin(ToString(call.params.kind));
+  if (links() != nullptr) links_.BeginOperation(ToString(call.params.kind));
   const Status status = Run(PluginCommunicator(plugin_, group_, options_.rank, options_.size),
                             {input_, output_, piece_bytes}, call);
   if (!status.ok()) {

@@ -23,9 +23,9 @@ void PluginLinks::Connect(std::vector<std::optional<Channel>> channels, TcpBacke
   exchange_.emplace(std::move(channels), std::move(options));
 }
 
-void PluginLinks::Begin(std::string_view what) {
+void PluginLinks::BeginOperation(std::string_view what) {
   Check(exchange_.has_value(), "the links are connected");
-  exchange_->Begin(what);
+  exchange_->BeginOperation(what);
 }
 
 Status PluginLinks::EndOperation(const Status& of_library) {

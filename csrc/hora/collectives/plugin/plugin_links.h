@@ -17,7 +17,7 @@ class PluginLinks {
 
   // Around an operation. End sends what is left; or it says why a link has failed, of which the
   // library knows only that it has.
-  void Begin(std::string_view what);
+  void BeginOperation(std::string_view what);
   Status EndOperation(const Status& of_library);
 
  private:

@@ -121,7 +121,7 @@ class StagedBackend::State {
       return inner_.Execute(host);
     }
     if (!IsAdasum(call.params)) CheckCall(call, options_.rank, call.size);
-    if (Status status = transfers_.Begin(call); !status.ok()) return status;
+    if (Status status = transfers_.BeginOperation(call); !status.ok()) return status;
     const bool in_pieces =
         kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !IsAdasum(call.params));
     if (Status status = in_pieces ? InPieces(call) : AsAWhole(call); !status.ok()) return status;

@@ -60,7 +60,7 @@ Status Transfers::Open() {
   return Status::Ok();
 }
 
-Status Transfers::Begin(const CollectiveCall& call) {
+Status Transfers::BeginOperation(const CollectiveCall& call) {
   operation_ = ToString(call.params.kind);
   bytes_ = 0;
   for (const ByteStream& stream : call.outputs) bytes_ += stream.size();

@@ -36,7 +36,7 @@ class Transfers {
   ~Transfers();
 
   // An operation: what is put on the streams from here on comes after what is on call.stream.
-  Status Begin(const CollectiveCall& call);
+  Status BeginOperation(const CollectiveCall& call);
   // What follows on the stream comes after all copies up.
   Status EndOperation(DeviceStream stream);
   // After a failure: what follows on the stream comes after whatever is still going on, if the
