@@ -74,7 +74,7 @@ class RankOfHost final : public CollectiveBackend {
   static StagingOptions OptionsOf(int rank) {
     StagingOptions options;
     options.rank = rank;
-    options.piece_bytes = 16 << 10;
+    options.chunk_bytes = 16 << 10;
     options.timeout = std::chrono::seconds(60);
     return options;
   }

@@ -69,7 +69,7 @@ class MpiRank final : public BackendGroup {
                                         .names = {},
                                         .group = name,
                                         .timeout = timeout,
-                                        .piece_bytes = kMpiPiece})
+                                        .chunk_bytes = kMpiPiece})
                      .value()) {}
 
   int size() const override { return Size(); }
@@ -136,7 +136,7 @@ TEST_F(MpiRanks, DISABLED_RefuseAnMpiThatTheProgramCallsFromOneThreadAtATime) {
                                               .names = {},
                                               .group = "refused",
                                               .timeout = std::chrono::seconds(30),
-                                              .piece_bytes = kMpiPiece});
+                                              .chunk_bytes = kMpiPiece});
   ASSERT_FALSE(refused);
   EXPECT_NE(refused.error().message().find("MPI_THREAD_MULTIPLE"), std::string::npos)
       << refused.error().ToString();

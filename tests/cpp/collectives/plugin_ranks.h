@@ -15,7 +15,7 @@ namespace hora {
 
 class PluginRanks final : public BackendGroup {
  public:
-  PluginRanks(const Plugin& plugin, int size, std::size_t piece_bytes,
+  PluginRanks(const Plugin& plugin, int size, std::size_t chunk_bytes,
               Duration timeout = std::chrono::seconds(60))
       : statuses_(static_cast<std::size_t>(size)), backends_(static_cast<std::size_t>(size)) {
     static int groups = 0;
@@ -29,7 +29,7 @@ class PluginRanks final : public BackendGroup {
                                            .names = {},
                                            .group = name,
                                            .timeout = timeout,
-                                           .piece_bytes = piece_bytes});
+                                           .chunk_bytes = chunk_bytes});
         const auto place = static_cast<std::size_t>(rank);
         if (made) backends_[place] = std::move(*made);
         if (!made) statuses_[place] = made.error();

@@ -62,11 +62,11 @@ class StagedPieces : public testing::Test {
  protected:
   // The sizes of the inner calls for `bytes` bytes, which lie in so many segments.
   std::vector<std::uint64_t> CutsOf(OpKind kind, std::size_t bytes, int segments,
-                                    std::size_t piece_bytes = kStagedPiece, bool in_place = false) {
+                                    std::size_t chunk_bytes = kStagedPiece, bool in_place = false) {
     std::vector<std::uint64_t> cuts;
     Backends inner;
     inner.push_back(std::make_unique<Negation>(cuts));
-    StagedRanks group(std::move(inner), piece_bytes);
+    StagedRanks group(std::move(inner), chunk_bytes);
     const Bytes contents = RandomBytes(bytes, bytes + 1);
     Pieces in(contents, segments, 1, 5), out(Bytes(bytes), segments, 1, 6);
     CollectiveCall call = AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 1, in.Stream(),

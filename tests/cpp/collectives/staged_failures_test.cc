@@ -15,7 +15,7 @@ class OneRank {
  public:
   explicit OneRank(StagingOptions options = Patient(), Backends inner = ShmBackends(1))
       : inner_(std::move(inner[0])), options_(std::move(options)) {
-    options_.piece_bytes = kStagedPiece;
+    options_.chunk_bytes = kStagedPiece;
     staged_ = std::make_unique<StagedBackend>(device_, 0, pinned_, *inner_, options_);
   }
 

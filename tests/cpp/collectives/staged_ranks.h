@@ -139,12 +139,12 @@ class DeviceRank final : public CollectiveBackend {
 
 class StagedRanks final : public BackendGroup {
  public:
-  StagedRanks(Backends inner, std::size_t piece_bytes)
+  StagedRanks(Backends inner, std::size_t chunk_bytes)
       : pinned_(std::make_shared<PinnedPool>(device_, std::size_t{64} << 20)) {
     for (std::size_t rank = 0; rank < inner.size(); ++rank) {
       StagingOptions options;
       options.rank = static_cast<int>(rank);
-      options.piece_bytes = piece_bytes;
+      options.chunk_bytes = chunk_bytes;
       options.timeout = std::chrono::seconds(60);
       ranks_.push_back(
           std::make_unique<DeviceRank>(device_, pinned_, std::move(inner[rank]), options));

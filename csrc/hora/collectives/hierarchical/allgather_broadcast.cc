@@ -47,7 +47,7 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
   const int root_host = layout_.host_of(call.params.root_rank);
   ByteStream& output = call.outputs[0];
   const std::uint64_t steps =
-      CeilDivide(total, column_piece_bytes_ * static_cast<std::uint64_t>(columns_));
+      CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns_));
   const EvenSplit share(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const ByteRange window = StepRange(share, step);

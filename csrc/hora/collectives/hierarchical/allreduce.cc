@@ -26,10 +26,10 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   if (total <= std::max(small_bytes_, kFewBytes)) return SmallAllreduce(call);
   ByteStream& input = call.inputs[0];
   ByteStream& output = call.outputs[0];
-  const std::uint64_t piece_bytes = MayBeCutAnywhere(call, layout_.hosts())
-                                        ? std::min(column_piece_bytes_, kCachedPieceBytes)
-                                        : column_piece_bytes_;
-  const std::uint64_t steps = CeilDivide(total, piece_bytes * static_cast<std::uint64_t>(columns_));
+  const std::uint64_t chunk_bytes = MayBeCutAnywhere(call, layout_.hosts())
+                                        ? std::min(column_chunk_bytes_, kCachedPieceBytes)
+                                        : column_chunk_bytes_;
+  const std::uint64_t steps = CeilDivide(total, chunk_bytes * static_cast<std::uint64_t>(columns_));
   const EvenSplit share(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
     const ByteRange window = StepRange(share, step);
@@ -80,7 +80,7 @@ Status HierarchicalBackend::SmallAllreduce(CollectiveCall& call) {
 Status HierarchicalBackend::ExactAllreduce(CollectiveCall& call) {
   const int size = layout_.size();
   const std::uint64_t total = call.bytes_per_rank[0];
-  const std::uint64_t steps = CeilDivide(total, column_piece_bytes_);
+  const std::uint64_t steps = CeilDivide(total, column_chunk_bytes_);
   const EvenSplit share(total, steps);
   const bool brings = !call.absent.Contains(rank_);
   const ReduceSpec spec = SpecOf(call);

@@ -30,7 +30,7 @@ class AlltoallPlan {
     }
     const std::uint64_t most =
         std::max(*std::ranges::max_element(sent), *std::ranges::max_element(received));
-    steps_ = CeilDivide(most, HierarchicalBackend::kColumnPieceBytes *
+    steps_ = CeilDivide(most, HierarchicalBackend::kColumnChunkBytes *
                                   static_cast<std::uint64_t>(layout.columns()));
   }
 

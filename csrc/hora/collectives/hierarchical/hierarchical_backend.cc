@@ -42,13 +42,13 @@ bool NeedsExactReduction(const CollectiveCall& call) {
 HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
                                          std::unique_ptr<CollectiveBackend> inside,
                                          std::unique_ptr<CollectiveBackend> across,
-                                         std::uint64_t column_piece_bytes)
+                                         std::uint64_t column_chunk_bytes)
     : layout_(std::move(layout)),
       rank_(rank),
       host_(layout_.host_of(rank)),
       local_(layout_.local_of(rank)),
       columns_(layout_.columns()),
-      column_piece_bytes_(column_piece_bytes),
+      column_chunk_bytes_(column_chunk_bytes),
       inside_(std::move(inside)),
       across_(std::move(across)),
       small_bytes_(kDefaultSmallBytes) {

@@ -32,14 +32,14 @@ namespace hora {
 class HierarchicalBackend final : public CollectiveBackend {
  public:
   // What a column has under way at once.
-  static constexpr std::uint64_t kColumnPieceBytes = 4u << 20;
+  static constexpr std::uint64_t kColumnChunkBytes = 4u << 20;
 
   // `inside` has the ranks of this host, by local rank, and is one that reduces its own slice where
   // it lies (ShmBackend). `across` has the hosts as its ranks, and is null on a rank without a
   // column.
   HierarchicalBackend(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
                       std::unique_ptr<CollectiveBackend> across,
-                      std::uint64_t column_piece_bytes = kColumnPieceBytes);
+                      std::uint64_t column_chunk_bytes = kColumnChunkBytes);
 
   std::string_view name() const override { return "hierarchical"; }
   bool Supports(const OpParams& params) const override;
@@ -66,7 +66,7 @@ class HierarchicalBackend final : public CollectiveBackend {
   const int host_;
   const int local_;
   const int columns_;
-  const std::uint64_t column_piece_bytes_;
+  const std::uint64_t column_chunk_bytes_;
   std::unique_ptr<CollectiveBackend> inside_;
   std::unique_ptr<CollectiveBackend> across_;
   std::uint64_t small_bytes_ = 0;

@@ -38,9 +38,9 @@ class PiecewiseAllreduce {
   Status Run() {
     const std::uint64_t total = call_.bytes_per_rank[0];
     const bool by_library = LibraryReduces();
-    for (std::uint64_t at = 0; at < total; at += staging_.piece_bytes) {
+    for (std::uint64_t at = 0; at < total; at += staging_.chunk_bytes) {
       const auto count =
-          static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging_.piece_bytes));
+          static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging_.chunk_bytes));
       Status status;
       if (by_library) {
         status = ByLibrary(at, count);

@@ -41,7 +41,7 @@ Status PluginAllgather(PluginCommunicator& group, PluginStaging staging, Collect
   const auto self = static_cast<std::size_t>(group.rank());
   std::uint64_t total = 0;
   for (const std::uint64_t bytes : call.bytes_per_rank) total += bytes;
-  const std::uint64_t steps = CeilDivide(total, staging.piece_bytes);
+  const std::uint64_t steps = CeilDivide(total, staging.chunk_bytes);
   std::vector<EvenSplit> shares;
   for (const std::uint64_t bytes : call.bytes_per_rank) shares.emplace_back(bytes, steps);
   std::vector<std::uint64_t> bytes(shares.size());
@@ -81,7 +81,7 @@ Status PluginAlltoall(PluginCommunicator& group, PluginStaging staging, Collecti
     }
     most = std::max({most, sent, received});
   }
-  const std::uint64_t steps = CeilDivide(most, staging.piece_bytes);
+  const std::uint64_t steps = CeilDivide(most, staging.chunk_bytes);
   std::vector<EvenSplit> sends, receives;
   for (std::size_t other = 0; other < size; ++other) {
     sends.emplace_back(from_to(self, other), steps);
@@ -108,9 +108,9 @@ Status PluginBroadcast(PluginCommunicator& group, PluginStaging staging, Collect
   const bool is_root = group.rank() == call.params.root_rank;
   ByteStream& output = call.outputs[0];
   const std::uint64_t total = call.bytes_per_rank[0];
-  for (std::uint64_t at = 0; at < total; at += staging.piece_bytes) {
+  for (std::uint64_t at = 0; at < total; at += staging.chunk_bytes) {
     const auto count =
-        static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging.piece_bytes));
+        static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging.chunk_bytes));
     std::byte* const direct = ContiguousDataOrNull(output, at, count);
     const std::span<std::byte> buffer =
         direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging.first, count);

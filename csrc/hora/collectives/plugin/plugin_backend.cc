@@ -120,10 +120,10 @@ Status PluginBackend::Execute(CollectiveCall& call) {
     RunSingleRank(call);
     return Status::Ok();
   }
-  const std::size_t piece_bytes = std::max<std::size_t>(options_.piece_bytes / 64 * 64, 64);
+  const std::size_t chunk_bytes = std::max<std::size_t>(options_.chunk_bytes / 64 * 64, 64);
   if (links() != nullptr) links_.BeginOperation(ToString(call.params.kind));
   const Status status = Run(PluginCommunicator(plugin_, group_, options_.rank, options_.size),
-                            {input_, output_, piece_bytes}, call);
+                            {input_, output_, chunk_bytes}, call);
   if (!status.ok()) {
     failure_ = Error(status, "rank {} in group '{}': {}", options_.names.Of(options_.rank),
                      options_.group, status.message());

@@ -32,7 +32,7 @@ struct PluginBackendOptions {
   RankMap names;
   std::string group;  // unique in the job
   Duration timeout = std::chrono::seconds(300);
-  std::size_t piece_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks
+  std::size_t chunk_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks
 };
 
 // Owns a group of the library. Streams that are one piece of memory are handed over as they are,

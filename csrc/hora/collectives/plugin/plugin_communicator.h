@@ -49,7 +49,7 @@ class PluginCommunicator {
 struct PluginStaging {
   std::vector<std::byte>& first;
   std::vector<std::byte>& second;
-  std::size_t piece_bytes = 0;  // of a step, over all ranks
+  std::size_t chunk_bytes = 0;  // of a step, over all ranks
 };
 
 // The operations; `call` has been checked and has several ranks.

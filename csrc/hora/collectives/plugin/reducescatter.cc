@@ -18,7 +18,7 @@ Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, Col
     longest = std::max(longest, bytes);
   }
   const std::uint64_t received = longest * size;  // by the rank that gets most
-  const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.piece_bytes);
+  const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.chunk_bytes);
   const ReduceSpec spec = SpecOf(call);
   std::vector<EvenSplit> shares(size);
   for (std::size_t rank = 0; rank < size; ++rank) {

@@ -98,7 +98,7 @@ class StagedBackend::State {
   State(std::shared_ptr<DeviceRuntime> runtime, int device, std::shared_ptr<PinnedPool> pinned,
         CollectiveBackend& inner, StagingOptions options)
       : options_(std::move(options)),
-        piece_bytes_(std::max(kAlignment, options_.piece_bytes / kAlignment * kAlignment)),
+        piece_bytes_(std::max(kAlignment, options_.chunk_bytes / kAlignment * kAlignment)),
         inner_(inner),
         transfers_(std::move(runtime), device, std::move(pinned), options_) {}
 

@@ -16,7 +16,7 @@ namespace hora {
 struct StagingOptions {
   int rank = 0;                                   // among those of the inner backend
   RankMap names;                                // for errors
-  std::size_t piece_bytes = 4u << 20;             // at most; equal on all ranks
+  std::size_t chunk_bytes = 4u << 20;             // at most; equal on all ranks
   Duration timeout = std::chrono::seconds(300);  // for one piece to be copied
   std::function<Status()> abort_reason;                   // not OK: why the group has ended; may be empty
   PreemptionHooks preemption;                      // may be empty
