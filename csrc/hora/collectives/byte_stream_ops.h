@@ -51,7 +51,7 @@ void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, st
 }
 
 // Copies between this rank's own streams; nothing to do where they are the same memory.
-inline void CopyPieces(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
+inline void CopySegments(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
   ForEachSegmentPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
     if (source != target) std::memcpy(target, source, bytes);
   });

@@ -30,7 +30,7 @@ void RunSingleRank(CollectiveCall& call) {
     case OpKind::kAllgather:
     case OpKind::kAlltoall:
     case OpKind::kBroadcast:
-      return CopyPieces(call.inputs[0], call.outputs[0], 0, call.outputs[0].size());
+      return CopySegments(call.inputs[0], call.outputs[0], 0, call.outputs[0].size());
     case OpKind::kBarrier:
     case OpKind::kJoin:
       return;

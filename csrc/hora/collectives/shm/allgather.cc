@@ -49,7 +49,7 @@ class Allgather {
     }
     windows_.PublishCopied(first_ + k);
     ByteStream& own_output = call_.outputs[static_cast<std::size_t>(self)];
-    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopyPieces;
+    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopySegments;
     copy(call_.inputs[0], own_output, longest_.Offset(k), bytes);
     return Status::Ok();
   }

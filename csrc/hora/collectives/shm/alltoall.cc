@@ -131,7 +131,7 @@ class Alltoall {
 
   void CopyOwn() {
     const auto self = static_cast<std::size_t>(windows_.self());
-    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopyPieces;
+    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopySegments;
     copy(call_.inputs[self], call_.outputs[self], 0, call_.inputs[self].size());
   }
 

@@ -16,7 +16,7 @@ Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
     const std::size_t bytes = chunks.BytesAt(k);
     call.inputs[0].Gather(offset, {windows.Window(windows.self(), first + k), bytes});
     windows.PublishCopied(first + k);
-    CopyPieces(call.inputs[0], call.outputs[0], offset, bytes);
+    CopySegments(call.inputs[0], call.outputs[0], offset, bytes);
   }
   return Status::Ok();
 }

@@ -106,7 +106,7 @@ Status DirectCopy::CopyOwn(StagingWindows& windows, CollectiveCall& call) {
   ByteStream& from = call.inputs[call.params.kind == OpKind::kAllgather ? 0 : self];
   for (std::size_t at = 0; at < from.size(); at += kPieceBytes) {
     if (Status status = windows.GiveWay(); !status.ok()) return status;
-    CopyPieces(from, call.outputs[self], at, std::min(kPieceBytes, from.size() - at));
+    CopySegments(from, call.outputs[self], at, std::min(kPieceBytes, from.size() - at));
   }
   return Status::Ok();
 }

@@ -32,7 +32,7 @@ LineOrder FasterLineOrder();
 // nothing that is needed sooner makes room for them.
 void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
 void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count);
-// ByteStream::Scatter, and CopyPieces, that do.
+// ByteStream::Scatter, and CopySegments, that do.
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from);
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);
 

@@ -81,7 +81,7 @@ Status BroadcastByTree(TcpExchange& exchange, CollectiveCall& call) {
 Status TcpAllgather(TcpExchange& exchange, CollectiveCall& call) {
   const auto rank = static_cast<std::size_t>(exchange.rank());
   ByteStream& own = call.inputs[0];
-  CopyPieces(own, call.outputs[rank], 0, own.size());
+  CopySegments(own, call.outputs[rank], 0, own.size());
   const std::uint64_t total =
       std::accumulate(call.bytes_per_rank.begin(), call.bytes_per_rank.end(), std::uint64_t{0});
   if (exchange.size() == 2 || total <= kTcpSmallBytes) {
@@ -102,7 +102,7 @@ Status TcpAllgather(TcpExchange& exchange, CollectiveCall& call) {
 
 Status TcpAlltoall(TcpExchange& exchange, CollectiveCall& call) {
   const auto rank = static_cast<std::size_t>(exchange.rank());
-  CopyPieces(call.inputs[rank], call.outputs[rank], 0, call.inputs[rank].size());
+  CopySegments(call.inputs[rank], call.outputs[rank], 0, call.inputs[rank].size());
   return ExchangePairs(exchange, [&](int to, int from) {
     ByteStream& input = call.inputs[static_cast<std::size_t>(to)];
     exchange.Send(to, input, 0, input.size());
@@ -115,7 +115,7 @@ Status TcpBroadcast(TcpExchange& exchange, CollectiveCall& call) {
   const int root = call.params.root_rank;
   const bool is_root = exchange.rank() == root;
   ByteStream& output = call.outputs[0];
-  if (is_root) CopyPieces(call.inputs[0], output, 0, output.size());
+  if (is_root) CopySegments(call.inputs[0], output, 0, output.size());
   if (exchange.size() == 2 || call.bytes_per_rank[0] <= kTcpSmallBytes) {
     return BroadcastByTree(exchange, call);
   }
