@@ -154,7 +154,7 @@ class StagedBackend::State {
       if (!brings || piece >= pieces) return Status::Ok();
       copies_.clear();
       AddDown(call.inputs[0], share.OffsetAt(piece), memory_of(piece), copies_);
-      return transfers_.Down(copies_, *areas[piece % kAreas]);
+      return transfers_.CopyToHost(copies_, *areas[piece % kAreas]);
     };
     if (Status status = bring_down(0); !status.ok()) return status;
     for (std::uint64_t piece = 0; piece < pieces; ++piece) {
@@ -167,7 +167,7 @@ class StagedBackend::State {
       if (keeps) continue;
       copies_.clear();
       AddUp(memory_of(piece), call.outputs[0], share.OffsetAt(piece), copies_);
-      if (Status status = transfers_.Up(copies_, area); !status.ok()) return status;
+      if (Status status = transfers_.CopyToDevice(copies_, area); !status.ok()) return status;
     }
     return Status::Ok();
   }
@@ -204,7 +204,7 @@ class StagedBackend::State {
       host.inputs.push_back(ByteStream({staged}));
       next += Aligned(input.size());
     }
-    if (Status status = transfers_.Down(copies_, **area); !status.ok()) return status;
+    if (Status status = transfers_.CopyToHost(copies_, **area); !status.ok()) return status;
     copies_.clear();
     for (ByteStream& output : call.outputs) {
       const std::span<std::byte> staged(next, output.size());
@@ -216,7 +216,7 @@ class StagedBackend::State {
     Status status = IsAdasum(call.params) ? RunAdasum(inner_, options_.rank, host)  //
                                           : inner_.Execute(host);
     if (!status.ok()) return status;
-    return transfers_.Up(copies_, **area);
+    return transfers_.CopyToDevice(copies_, **area);
   }
 
   const StagingOptions options_;

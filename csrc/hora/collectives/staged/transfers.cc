@@ -28,35 +28,35 @@ Transfers::Transfers(std::shared_ptr<DeviceRuntime> runtime, int device,
       events_(std::make_shared<EventPool>(runtime_, device_)) {}
 
 Transfers::~Transfers() {
-  if (!down_) return;
+  if (!to_host_) return;
   const TimePoint deadline = Now() + (failed_ ? std::min(kLastWait, options_.timeout)  //
                                               : options_.timeout);
-  const bool down_ends = ComesToAnEnd(down_->get(), deadline);
-  const bool up_ends = ComesToAnEnd(up_->get(), deadline);
+  const bool down_ends = Drain(to_host_->get(), deadline);
+  const bool up_ends = Drain(to_device_->get(), deadline);
   if (down_ends && up_ends) return;
   // Whoever got this memory next would see it change.
-  for (std::deque<StagingArea>* const areas : {&present_, &earlier_}) {
+  for (std::deque<StagingArea>* const areas : {&current_, &previous_}) {
     for (StagingArea& area : *areas) static_cast<void>(area.memory.release());
   }
-  static_cast<void>(new OwnedStream(std::move(*down_)));
-  static_cast<void>(new OwnedStream(std::move(*up_)));
+  static_cast<void>(new OwnedStream(std::move(*to_host_)));
+  static_cast<void>(new OwnedStream(std::move(*to_device_)));
 }
 
 // A lost device does nothing any more; of any other error it is not known.
-bool Transfers::ComesToAnEnd(DeviceStream stream, TimePoint deadline) noexcept {
+bool Transfers::Drain(DeviceStream stream, TimePoint deadline) noexcept {
   const Result<EventPool::Lease> end = events_->Take();
   Status status = end ? runtime_->Record(**end, stream) : end.error();
   if (status.ok()) status = runtime_->Await(**end, deadline);
   return status.ok() || status.code() == StatusCode::kInternal;
 }
 
-Status Transfers::Open() {
+Status Transfers::CreateStreams() {
   Result<OwnedStream> down = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
   if (!down) return down.error();
   Result<OwnedStream> up = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
   if (!up) return up.error();
-  down_ = std::move(*down);
-  up_ = std::move(*up);
+  to_host_ = std::move(*down);
+  to_device_ = std::move(*up);
   return Status::Ok();
 }
 
@@ -64,41 +64,41 @@ Status Transfers::BeginOperation(const CollectiveCall& call) {
   operation_ = ToString(call.params.kind);
   bytes_ = 0;
   for (const ByteStream& stream : call.outputs) bytes_ += stream.size();
-  last_up_.reset();
-  if (!down_) {
-    if (Status status = Open(); !status.ok()) return OfDevice(status);
+  last_to_device_.reset();
+  if (!to_host_) {
+    if (Status status = CreateStreams(); !status.ok()) return WithContext(status);
   }
-  while (!earlier_.empty()) {
-    const EventPool::Lease& used = earlier_.front().used;
+  while (!previous_.empty()) {
+    const EventPool::Lease& used = previous_.front().used;
     const Result<bool> done = used ? runtime_->IsDone(*used) : true;
-    if (!done) return OfDevice(done.error());
+    if (!done) return WithContext(done.error());
     if (!*done) break;
-    earlier_.pop_front();
+    previous_.pop_front();
   }
   const Result<EventPool::Lease> ready = events_->Take();
-  if (!ready) return OfDevice(ready.error());
+  if (!ready) return WithContext(ready.error());
   Status status = runtime_->Record(**ready, call.stream);
-  if (status.ok()) status = runtime_->Wait(down_->get(), **ready);
-  if (status.ok()) status = runtime_->Wait(up_->get(), **ready);
-  return OfDevice(status);
+  if (status.ok()) status = runtime_->Wait(to_host_->get(), **ready);
+  if (status.ok()) status = runtime_->Wait(to_device_->get(), **ready);
+  return WithContext(status);
 }
 
 Status Transfers::EndOperation(DeviceStream stream) {
-  if (last_up_) {  // what went down has been waited for
-    if (Status status = runtime_->Wait(stream, *last_up_); !status.ok()) return OfDevice(status);
+  if (last_to_device_) {  // what went down has been waited for
+    if (Status status = runtime_->Wait(stream, *last_to_device_); !status.ok()) return WithContext(status);
   }
-  for (const StagingArea& area : earlier_) {
+  for (const StagingArea& area : previous_) {
     if (Status status = Await(area); !status.ok()) return status;
   }
-  earlier_.clear();
-  earlier_.swap(present_);
+  previous_.clear();
+  previous_.swap(current_);
   return Status::Ok();
 }
 
 void Transfers::Abandon(DeviceStream stream) noexcept {
   failed_ = true;
-  if (!down_) return;
-  for (const DeviceStream own : {down_->get(), up_->get()}) {
+  if (!to_host_) return;
+  for (const DeviceStream own : {to_host_->get(), to_device_->get()}) {
     const Result<EventPool::Lease> end = events_->Take();
     if (!end || !runtime_->Record(**end, own).ok()) return;  // the first error is told
     if (!runtime_->Wait(stream, **end).ok()) return;
@@ -109,26 +109,26 @@ Result<StagingArea*> Transfers::Take(std::size_t bytes) {
   StagingArea area;
   if (bytes != 0) {
     Result<PinnedPool::Buffer> memory = pinned_->Take(bytes);
-    if (!memory) return Fail(OfDevice(memory.error()));
+    if (!memory) return Fail(WithContext(memory.error()));
     area.memory = std::move(*memory);
   }
-  return &present_.emplace_back(std::move(area));
+  return &current_.emplace_back(std::move(area));
 }
 
-Status Transfers::Down(std::span<const SegmentCopy> copies, StagingArea& area) {
+Status Transfers::CopyToHost(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
   if (area.used) {
-    if (Status status = runtime_->Wait(down_->get(), *area.used); !status.ok()) {
-      return OfDevice(status);
+    if (Status status = runtime_->Wait(to_host_->get(), *area.used); !status.ok()) {
+      return WithContext(status);
     }
   }
-  return Copy(copies, area, down_->get());
+  return Copy(copies, area, to_host_->get());
 }
 
-Status Transfers::Up(std::span<const SegmentCopy> copies, StagingArea& area) {
+Status Transfers::CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area) {
   if (copies.empty()) return Status::Ok();
-  Status status = Copy(copies, area, up_->get());
-  if (status.ok()) last_up_ = area.used;
+  Status status = Copy(copies, area, to_device_->get());
+  if (status.ok()) last_to_device_ = area.used;
   return status;
 }
 
@@ -141,18 +141,18 @@ Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area, D
       continue;
     }
     if (Status status = runtime_->Copy(copy.to, copy.from, copy.elements, stream); !status.ok()) {
-      return OfDevice(status);
+      return WithContext(status);
     }
   }
   if (!small_.empty()) {
     const ElementCopy bytes{.from = DType::kUInt8, .to = DType::kUInt8};
     if (Status status = runtime_->CopyMany(small_, bytes, stream); !status.ok()) {
-      return OfDevice(status);
+      return WithContext(status);
     }
   }
   Result<EventPool::Lease> used = events_->Take();
-  if (!used) return OfDevice(used.error());
-  if (Status status = runtime_->Record(**used, stream); !status.ok()) return OfDevice(status);
+  if (!used) return WithContext(used.error());
+  if (Status status = runtime_->Record(**used, stream); !status.ok()) return WithContext(status);
   area.used = std::move(*used);
   return Status::Ok();
 }
@@ -164,7 +164,7 @@ Status Transfers::Await(const StagingArea& area) {
     const TimePoint now = Now();
     Status status = runtime_->Await(*area.used, std::min(deadline, now + kCopyGlance));
     if (status.ok()) return status;
-    if (status.code() != StatusCode::kTimeout) return OfDevice(status);
+    if (status.code() != StatusCode::kTimeout) return WithContext(status);
     if (options_.abort_reason) {
       if (Status ended = options_.abort_reason(); !ended.ok()) return ended;
     }
@@ -172,14 +172,14 @@ Status Transfers::Await(const StagingArea& area) {
       if (Status ended = options_.preemption.yield(); !ended.ok()) return ended;
     }
     if (now < deadline) continue;
-    return OfDevice(Error(StatusCode::kStalled,
+    return WithContext(Error(StatusCode::kStalled,
                           "nothing was copied for {:.3g} s, so what is on the stream before may "
                           "never end; a kernel that hangs or waits for another rank does that",
                           std::chrono::duration<double>(options_.timeout).count()));
   }
 }
 
-Status Transfers::OfDevice(Status status) const {
+Status Transfers::WithContext(Status status) const {
   if (status.ok()) return status;
   const bool abort_reason = status.code() == StatusCode::kInternal;
   return Error(status, "rank {}: {} of {} bytes through the host's memory, device {}: {}{}",

@@ -46,16 +46,16 @@ class Transfers {
   // Belongs to the operation; the reference holds until it ends.
   Result<StagingArea*> Take(std::size_t bytes);
   // After what the area was used for before. Without copies there is nothing to do.
-  Status Down(std::span<const SegmentCopy> copies, StagingArea& area);
-  Status Up(std::span<const SegmentCopy> copies, StagingArea& area);  // awaited
+  Status CopyToHost(std::span<const SegmentCopy> copies, StagingArea& area);
+  Status CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area);  // awaited
   // Until the host may read and write the area.
   Status Await(const StagingArea& area);
 
  private:
-  Status Open();
+  Status CreateStreams();
   Status Copy(std::span<const SegmentCopy> copies, StagingArea& area, DeviceStream stream);
-  bool ComesToAnEnd(DeviceStream stream, TimePoint deadline) noexcept;
-  Status OfDevice(Status status) const;  // the same, with where and in what it happened
+  bool Drain(DeviceStream stream, TimePoint deadline) noexcept;
+  Status WithContext(Status status) const;  // the same, with where and in what it happened
 
   const std::shared_ptr<DeviceRuntime> runtime_;
   const int device_;
@@ -65,12 +65,12 @@ class Transfers {
 
   std::string_view operation_;  // the present one
   std::uint64_t bytes_ = 0;
-  std::deque<StagingArea> present_, earlier_;
-  EventPool::Lease last_up_;  // of the present operation
+  std::deque<StagingArea> current_, previous_;
+  EventPool::Lease last_to_device_;  // of the present operation
   bool failed_ = false;
 
   // After the areas: streams go first, so that nothing is put back that something of them uses.
-  std::optional<OwnedStream> down_, up_;
+  std::optional<OwnedStream> to_host_, to_device_;
   std::vector<SegmentCopy> small_;  // of Copy, kept for its memory
 };
 
