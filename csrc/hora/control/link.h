@@ -1,4 +1,4 @@
-// One edge of the control tree: frames to and from one neighbour.
+// One edge of the control tree, which carries frames to and from one neighbor.
 #pragma once
 
 #include <cstddef>
@@ -9,30 +9,32 @@
 
 namespace hora {
 
-// In order, exactly once, non-blocking. Used by the progress context only, one thread at a time.
+// Delivers frames in order, exactly once. No call blocks. Only the thread that holds the progress
+// context may use a link, except for NeedsAttention.
 class Link {
  public:
   virtual ~Link() = default;
 
-  // Takes a copy. What does not fit into the transport now is kept and moved by later calls of
-  // Flush. `urgent` wakes the neighbour even when it waits for nothing.
+  // Copies `frame`. Bytes that the transport cannot take are buffered and sent by later calls to
+  // Flush. If `urgent`, wakes the neighbor even when it is idle.
   virtual Status Send(std::span<const std::byte> frame, bool urgent) = 0;
 
-  // Moves kept bytes; true when nothing is left.
+  // Sends buffered bytes. Returns true when none remain.
   virtual bool Flush() = 0;
 
-  // The next complete frame, or false. Replaces the contents of `frame`.
+  // Replaces `frame` with the next complete frame. Returns false if there is none.
   virtual bool Receive(std::vector<std::byte>& frame) = 0;
 
-  // True when Receive may give something or Flush may move something. Cheap: polled by waiters, on
-  // any thread, also while another one uses the link.
+  // Returns true if Receive or Flush may make progress. Cheap and thread-safe: waiting threads poll
+  // it while another thread uses the link.
   virtual bool NeedsAttention() const = 0;
 
-  // Whoever is about to sleep wants to be woken, once, when the neighbour sends something. Links
-  // whose neighbour rings the doorbell by itself have nothing to do.
+  // Requests one wake-up when the neighbor next sends. Call before sleeping. A no-op for links
+  // whose
+  // neighbor rings the doorbell itself.
   virtual void Arm() {}
 
-  // Not OK: the neighbour broke the framing; nothing more will be received.
+  // Returns an error once the neighbor has violated the framing. Nothing is received after that.
   virtual const Status& status() const = 0;
 };
 

@@ -9,20 +9,20 @@
 namespace hora {
 
 std::unique_ptr<ShmLink> ShmLink::ToParent(std::shared_ptr<Board> board, int self, int parent,
-                                           const RankMap& names) {
-  Check(self != parent && parent >= 0 && parent < board->size(), "a parent on this board");
+                                           const RankMap& ranks) {
+  Check(self != parent && parent >= 0 && parent < board->size(), "invalid parent rank");
   ByteRing up = board->UpRing(self);
   ByteRing down = board->DownRing(self);
   return std::unique_ptr<ShmLink>(
-      new ShmLink(std::move(board), parent, names.Of(parent), up, down));
+      new ShmLink(std::move(board), parent, ranks.Of(parent), up, down));
 }
 
 std::unique_ptr<ShmLink> ShmLink::ToChild(std::shared_ptr<Board> board, int self, int child,
-                                          const RankMap& names) {
-  Check(self != child && self >= 0 && self < board->size(), "a child on this board");
+                                          const RankMap& ranks) {
+  Check(self != child && self >= 0 && self < board->size(), "invalid child rank");
   ByteRing up = board->UpRing(child);
   ByteRing down = board->DownRing(child);
-  return std::unique_ptr<ShmLink>(new ShmLink(std::move(board), child, names.Of(child), down, up));
+  return std::unique_ptr<ShmLink>(new ShmLink(std::move(board), child, ranks.Of(child), down, up));
 }
 
 ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbor, int neighbor_rank, ByteRing outgoing,
@@ -47,7 +47,7 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
     unsent_urgent_ = unsent_urgent_ || urgent;
     has_unsent_.store(true);
   }
-  // Also when nothing fitted: the neighbour has to make room.
+  // Ring even if nothing was written: the neighbor must drain the ring.
   board_->flags(neighbor_).doorbell.Ring(urgent);
   return Status::Ok();
 }
@@ -67,18 +67,18 @@ bool ShmLink::Flush() {
 
 bool ShmLink::Receive(std::vector<std::byte>& frame) {
   if (!status_.ok()) return false;
-  return reader_.Receive([this](std::span<std::byte> to) { return Take(to); }, frame, status_);
+  return reader_.Receive([this](std::span<std::byte> to) { return ReadSome(to); }, frame, status_);
 }
 
-std::size_t ShmLink::Take(std::span<std::byte> to) {
-  const std::size_t given = incoming_.Read(to);
+std::size_t ShmLink::ReadSome(std::span<std::byte> to) {
+  const std::size_t count = incoming_.Read(to);
   if (incoming_.writer_may_wait()) board_->flags(neighbor_).doorbell.Ring(/*urgent=*/true);
   if (incoming_.broken() && status_.ok()) {
     status_ = Error(StatusCode::kInternal,
                     "the control ring from rank {} is broken: its positions are out of range",
                     neighbor_rank_);
   }
-  return given;
+  return count;
 }
 
 void ShmLink::CheckOutgoing() {

@@ -13,16 +13,15 @@
 
 namespace hora {
 
-// Holds the board alive. Nothing blocks; buffers are kept, so that the steady state does not
-// allocate. Only NeedsAttention may be called by threads that do not hold the progress context.
+// Keeps the board alive. Buffers are reused, so the steady state does not allocate.
 class ShmLink final : public Link {
  public:
-  // The up ring of a rank is written by it and read by its parent, the down ring vice versa.
-  // `names` says what errors call the ranks of the board.
+  // A rank writes its up ring, and its parent reads it; the down ring goes the other way. `ranks`
+  // maps the board's ranks to global ranks for error messages.
   static std::unique_ptr<ShmLink> ToParent(std::shared_ptr<Board> board, int self, int parent,
-                                           const RankMap& names = {});
+                                           const RankMap& ranks = {});
   static std::unique_ptr<ShmLink> ToChild(std::shared_ptr<Board> board, int self, int child,
-                                          const RankMap& names = {});
+                                          const RankMap& ranks = {});
 
   Status Send(std::span<const std::byte> frame, bool urgent) override;
   bool Flush() override;
@@ -34,16 +33,16 @@ class ShmLink final : public Link {
   ShmLink(std::shared_ptr<Board> board, int neighbor, int neighbor_rank, ByteRing outgoing,
           ByteRing incoming);
 
-  std::size_t Take(std::span<std::byte> to);
+  std::size_t ReadSome(std::span<std::byte> to);
   void CheckOutgoing();
 
   std::shared_ptr<Board> board_;
-  int neighbor_;
-  int neighbor_rank_;  // its global rank
+  int neighbor_;       // local rank
+  int neighbor_rank_;  // global rank
   ByteRing outgoing_;
   ByteRing incoming_;
   UnsentBytes unsent_;
-  bool unsent_urgent_ = false;  // its last piece has to wake an idle neighbour, too
+  bool unsent_urgent_ = false;  // flushing unsent_ must wake an idle neighbor too
   std::atomic<bool> has_unsent_ = false;
   FrameReader reader_;
   Status status_;

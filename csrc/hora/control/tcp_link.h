@@ -14,11 +14,11 @@
 
 namespace hora {
 
-// Owns the channel. Nothing blocks. That the other end is gone is no error here: it may have left
-// in order, and whether it died is the business of Heartbeats.
+// Owns the channel. A closed connection is not an error here: the neighbor may have shut down
+// cleanly, and Heartbeats detects whether it died.
 class TcpLink final : public Link {
  public:
-  // `neighbor` is its global rank, for errors. `wake` is called on the network's thread after Arm.
+  // `neighbor` is a global rank, for error messages. After Arm, `wake` runs on the network thread.
   TcpLink(Channel channel, int neighbor, std::shared_ptr<PeerNetwork> network,
           std::function<void()> wake);
   ~TcpLink() override;
@@ -31,16 +31,16 @@ class TcpLink final : public Link {
   const Status& status() const override { return status_; }
 
  private:
-  std::size_t Take(std::span<std::byte> to);
-  void Lose(const Status& cause);
+  std::size_t ReadSome(std::span<std::byte> to);
+  void Disconnect(const Status& cause);
 
   Channel channel_;
   const int neighbor_;
   const std::shared_ptr<PeerNetwork> network_;
   UnsentBytes unsent_;
   std::atomic<bool> has_unsent_{false};
-  std::atomic<bool> has_unread_{false};  // the channel has bytes that the socket no longer has
-  std::atomic<bool> gone_{false};        // nothing more comes or goes
+  std::atomic<bool> has_unread_{false};  // the channel has buffered received bytes
+  std::atomic<bool> closed_{false};      // nothing more is sent or received
   FrameReader reader_;
   Status status_;
 };

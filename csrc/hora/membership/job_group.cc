@@ -31,7 +31,7 @@ std::string HostName() {
   return gethostname(name.data(), name.size() - 1) == 0 ? name.data() : "?";
 }
 
-// The abstract Unix socket on which a host's first rank waits for its others.
+// The abstract Unix socket on which a host's first rank accepts the other local ranks.
 struct LocalEndpoint {
   std::string name;
   UniqueFd fd;
@@ -39,39 +39,40 @@ struct LocalEndpoint {
   static Result<LocalEndpoint> Open(int ranks) {
     std::array<std::uint64_t, 2> random{};
     if (getrandom(random.data(), sizeof(random), 0) != sizeof(random)) {
-      return Fail(Status(StatusCode::kResource, "the system has no random bytes"));
+      return Fail(Status(StatusCode::kResource, "cannot get random bytes from the system"));
     }
-    LocalEndpoint point;
-    point.name = fmt::format("hora-{:016x}{:016x}", random[0], random[1]);
-    point.fd = UniqueFd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
+    LocalEndpoint endpoint;
+    endpoint.name = fmt::format("hora-{:016x}{:016x}", random[0], random[1]);
+    endpoint.fd = UniqueFd(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
     sockaddr_un address{};
     address.sun_family = AF_UNIX;
-    std::memcpy(address.sun_path + 1, point.name.data(), point.name.size());
-    const auto bytes = offsetof(sockaddr_un, sun_path) + 1 + point.name.size();
-    if (!point.fd.valid() ||
-        bind(point.fd.get(), reinterpret_cast<const sockaddr*>(&address),
+    std::memcpy(address.sun_path + 1, endpoint.name.data(), endpoint.name.size());
+    const auto bytes = offsetof(sockaddr_un, sun_path) + 1 + endpoint.name.size();
+    if (!endpoint.fd.valid() ||
+        bind(endpoint.fd.get(), reinterpret_cast<const sockaddr*>(&address),
              static_cast<socklen_t>(bytes)) != 0 ||
-        listen(point.fd.get(), ranks + 16) != 0) {
+        listen(endpoint.fd.get(), ranks + 16) != 0) {
       return Fail(
           Error(StatusCode::kResource, "cannot listen on a Unix socket: {}", std::strerror(errno)));
     }
-    return point;
+    return endpoint;
   }
 };
 
-constexpr std::string_view kUnset = "(unset)";  // nobody asked
+constexpr std::string_view kUnset = "(unset)";  // no security mode was requested
 
-// Whether hora itself moves the data across hosts. MPI neither authenticates nor encrypts.
-bool MovesDataItself(std::string_view backend) { return !backend.ends_with("mpi"); }
+// Returns true if hora's own transport carries the data. MPI neither authenticates nor encrypts.
+bool UsesOwnTransport(std::string_view backend) { return !backend.ends_with("mpi"); }
 
-// A protection that was asked for holds, or the job does not start.
+// Fails if the backend cannot provide a requested security mode.
 Status CheckDataPlane(const RankInfo& info, std::size_t rank) {
-  if (info.data_plane == kUnset || MovesDataItself(info.backend)) return Status::Ok();
-  return Error(StatusCode::kInvalidArgument,
-               "HORA_DATA_PLANE={} (--data-plane; of rank {} on {}) cannot be kept by mpi, which "
-               "neither encrypts nor authenticates: unset one of HORA_DATA_PLANE (--data-plane), "
-               "HORA_BACKEND (--backend)",
-               info.data_plane, rank, info.host);
+  if (info.data_plane == kUnset || UsesOwnTransport(info.backend)) return Status::Ok();
+  return Error(
+      StatusCode::kInvalidArgument,
+      "HORA_DATA_PLANE={} (--data-plane; set for rank {} on {}) is not supported by mpi, which "
+      "neither encrypts nor authenticates: unset one of HORA_DATA_PLANE (--data-plane), "
+      "HORA_BACKEND (--backend)",
+      info.data_plane, rank, info.host);
 }
 
 Status CheckRankInfos(const std::vector<RankInfo>& infos) {
@@ -117,12 +118,13 @@ Status CheckRankInfos(const std::vector<RankInfo>& infos) {
 
 Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
   std::vector<RankInfo> infos;
-  for (std::size_t rank = 0; rank < result.told.size(); ++rank) {
-    Result<RankInfo> info = DecodeRankInfo(result.told[rank]);
+  for (std::size_t rank = 0; rank < result.payloads.size(); ++rank) {
+    Result<RankInfo> info = DecodeRankInfo(result.payloads[rank]);
     if (!info) {
-      return Fail(Error(StatusCode::kMismatch,
-                        "what rank {} says of itself cannot be read: is it of another version?",
-                        rank));
+      return Fail(Error(
+          StatusCode::kMismatch,
+          "cannot decode the rank info of rank {}; check that all hosts run the same hora version",
+          rank));
     }
     infos.push_back(std::move(*info));
   }
@@ -143,10 +145,10 @@ class GroupBuilder {
     if (!connected) return Fail(std::move(connected.error()));
     group_.store = std::move(*connected);
     if (Status status = Listen(*store); !status.ok()) {
-      // The others would wait in vain.
-      [[maybe_unused]] const Status told = group_.store->Set(
+      // Fail the other ranks now instead of at their timeout.
+      [[maybe_unused]] const Status published = group_.store->Set(
           std::string(kErrorKey), fmt::format("rank {} on {} cannot join: {}", options_.rank,
-                                                HostName(), status.message()));
+                                              HostName(), status.message()));
       return Fail(std::move(status));
     }
     if (Status status = Rendezvous(); !status.ok()) return Fail(std::move(status));
@@ -158,7 +160,8 @@ class GroupBuilder {
   Status Listen(const SocketAddress& store) {
     const Result<SocketAddress> own = ChooseAddress(options_.interfaces, store);
     if (!own) return own.error();
-    data_ = options_.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls);
+    data_ =
+        options_.data.value_or(store.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls);
     auto network = PeerNetwork::Open({.rank = options_.rank,
                                       .bind = *own,
                                       .credentials = options_.credentials,
@@ -167,9 +170,9 @@ class GroupBuilder {
     if (!network) return network.error();
     group_.network = std::move(*network);
     if (options_.local_rank == 0) {
-      Result<LocalEndpoint> point = LocalEndpoint::Open(options_.local_size);
-      if (!point) return point.error();
-      point_ = std::move(*point);
+      Result<LocalEndpoint> endpoint = LocalEndpoint::Open(options_.local_size);
+      if (!endpoint) return endpoint.error();
+      endpoint_ = std::move(*endpoint);
       Log(LogLevel::kInfo, options_.rank,
           fmt::format("host {} listens on {} only", HostName(), own->HostToString()));
     }
@@ -177,18 +180,18 @@ class GroupBuilder {
   }
 
   Status Rendezvous() {
-    const bool says_protection = options_.data || MovesDataItself(options_.backend);
-    const RankInfo mine{.version = HORA_VERSION,
-                        .local_rank = options_.local_rank,
-                        .local_size = options_.local_size,
-                        .host = HostName(),
-                        .address = WithoutZone(group_.network->address()),
-                        .rendezvous = point_.name,
-                        .backend = options_.backend,
-                        .data_plane = std::string(says_protection ? ToString(data_) : kUnset),
-                        .tunables = options_.tunables};
+    const bool has_security_mode = options_.data || UsesOwnTransport(options_.backend);
+    const RankInfo own_info{.version = HORA_VERSION,
+                            .local_rank = options_.local_rank,
+                            .local_size = options_.local_size,
+                            .host = HostName(),
+                            .address = WithoutZone(group_.network->address()),
+                            .rendezvous = endpoint_.name,
+                            .backend = options_.backend,
+                            .data_plane = std::string(has_security_mode ? ToString(data_) : kUnset),
+                            .tunables = options_.tunables};
     const Result<RendezvousResult> result =
-        group_.store->Rendezvous(options_.rank, options_.size, Encode(mine), deadline_);
+        group_.store->Rendezvous(options_.rank, options_.size, Encode(own_info), deadline_);
     if (!result) return result.error();
     Result<std::vector<RankInfo>> infos = DecodeRankInfos(*result);
     if (!infos) return infos.error();
@@ -216,7 +219,7 @@ class GroupBuilder {
                           .size = options_.local_size,
                           .rendezvous = infos_[static_cast<std::size_t>(first)].rendezvous,
                           .key = options_.credentials.key,
-                          .listen_fd = point_.fd.get(),
+                          .listen_fd = endpoint_.fd.get(),
                           .tunables = infos_[0].tunables,
                           .timeout = deadline_ - SteadyClock::Instance().Now()};
     Result<HostGroup> formed = FormHostGroup(host);
@@ -233,7 +236,7 @@ class GroupBuilder {
   const JobGroupOptions& options_;
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
-  LocalEndpoint point_;
+  LocalEndpoint endpoint_;
   std::vector<RankInfo> infos_;
   JobGroup group_;
 };
@@ -247,6 +250,8 @@ JobGroup JobGroup::OnOneHost(HostGroup group) {
   return job;
 }
 
-Result<JobGroup> FormJobGroup(const JobGroupOptions& options) { return GroupBuilder(options).Run(); }
+Result<JobGroup> FormJobGroup(const JobGroupOptions& options) {
+  return GroupBuilder(options).Run();
+}
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// How the ranks of several hosts become a group.
+// Forms the group of all ranks of a multi-host job.
 #pragma once
 
 #include <cstdint>
@@ -24,33 +24,33 @@ struct JobGroupOptions {
   int local_rank = 0;
   int local_size = 1;
   std::string store;                    // "ip:port"
-  JobCredentials credentials;           // the id names the job's round, see job_round.h
+  JobCredentials credentials;           // the job id includes the attempt; see JobAttempt
   std::vector<std::string> interfaces;  // see ChooseAddress
   SecurityMode control = SecurityMode::kTls;
-  // nullopt, nobody asked: kTls, and kChecksum where all of it stays on the loopback interface.
+  // nullopt selects kTls, or kChecksum if the job uses only the loopback interface.
   std::optional<SecurityMode> data;
-  std::string backend;  // what moves data across hosts, as HORA_BACKEND has it; equal on all ranks
-  Tunables tunables;    // rank 0's are used by all
+  std::string backend;  // the HORA_BACKEND value; must match on all ranks
+  Tunables tunables;    // all ranks use rank 0's values
   Duration timeout = std::chrono::seconds(30);
 };
 
 struct JobGroup {
-  // Without a network.
+  // Returns a single-host group, which has no store and no network.
   static JobGroup OnOneHost(HostGroup group);
 
-  HostGroup host;  // of this host's ranks; its peers have their global numbers
+  HostGroup host;  // the ranks of this host; its peers have global ranks
   HostLayout layout;
-  std::vector<std::string> host_names;  // by host
+  std::vector<std::string> host_names;  // indexed by host
   std::shared_ptr<Store> store;
   std::shared_ptr<PeerNetwork> network;
   std::uint64_t generation = 0;
 };
 
-// Meets all other ranks at the store, forms the group of this host and opens the network to the
-// others. Blocks until everybody is there, or the timeout. Errors name who is missing or differs:
-// kTimeout, kMismatch (versions, back ends, protections, ranks that are not numbered host by host),
-// kInvalidArgument (somebody asks for a protection of the data that the back end does not have),
-// and those of FormHostGroup. May be retried after a failure.
+// Performs the rendezvous at the store, forms this host's group and opens the peer network. Blocks
+// until all ranks have arrived or the timeout expires. May be retried after a failure. Errors name
+// the ranks involved: kTimeout; kMismatch for different versions, backends or security modes, or
+// ranks not numbered host by host; kInvalidArgument if the backend lacks the requested security
+// mode; and the errors of FormHostGroup.
 Result<JobGroup> FormJobGroup(const JobGroupOptions& options);
 
 }  // namespace hora

@@ -28,7 +28,7 @@ std::string Encode(const RankInfo& info) {
 }
 
 Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
-  // FlatBuffers reads in place, which needs the alignment that the encoder assumed.
+  // FlatBuffers reads in place and requires aligned data.
   if (reinterpret_cast<std::uintptr_t>(bytes.data()) % alignof(std::uint64_t) != 0) {
     const std::vector<char> aligned(bytes.begin(), bytes.end());
     return DecodeRankInfo({aligned.data(), aligned.size()});
@@ -36,11 +36,11 @@ Result<RankInfo> DecodeRankInfo(std::string_view bytes) {
   const auto* const data = reinterpret_cast<const std::uint8_t*>(bytes.data());
   flatbuffers::Verifier verifier(data, bytes.size());
   if (bytes.empty() || !membership::info::VerifyRankInfoBuffer(verifier)) {
-    return Fail(Status(StatusCode::kInternal, "a rank's card cannot be read"));
+    return Fail(Status(StatusCode::kInternal, "malformed rank info"));
   }
   const membership::info::RankInfo& info = *membership::info::GetRankInfo(data);
   if (info.local_rank() < 0 || info.local_rank() >= info.local_size()) {
-    return Fail(Error(StatusCode::kInternal, "a rank's card says local rank {} of {}",
+    return Fail(Error(StatusCode::kInternal, "malformed rank info: local rank {} of {}",
                       info.local_rank(), info.local_size()));
   }
   const membership::info::Tunables& from = *info.tunables();

@@ -1,4 +1,4 @@
-// How a rank introduces itself to the ranks of other hosts.
+// The information that each rank publishes at the rendezvous.
 #pragma once
 
 #include <string>
@@ -10,21 +10,21 @@
 namespace hora {
 
 struct RankInfo {
-  std::string version;  // of hora; all the same
-  int local_rank = 0;   // on its host
+  std::string version;  // hora's version; must match on all ranks
+  int local_rank = 0;
   int local_size = 1;
-  std::string host;        // its name, for people
+  std::string host;        // the host name, for messages
   std::string address;     // "ip:port" of its listener
-  std::string rendezvous;  // of its host's ranks, from the first of them (an abstract Unix socket)
-  std::string backend;     // what moves data across hosts; all the same
-  std::string data_plane;  // how it is protected on its way, or asked to be; all the same
-  Tunables tunables;       // rank 0's count
+  std::string rendezvous;  // first rank of a host only: the Unix socket of the local rendezvous
+  std::string backend;     // the cross-host backend; must match on all ranks
+  std::string data_plane;  // the security mode for data; must match on all ranks
+  Tunables tunables;       // all ranks use rank 0's values
 
   friend bool operator==(const RankInfo&, const RankInfo&) = default;
 };
 
 std::string Encode(const RankInfo& info);
-// Any bytes give a card, whose rank is one of its host, or kInternal.
+// Accepts untrusted input. Returns kInternal if it is malformed or local_rank is out of range.
 Result<RankInfo> DecodeRankInfo(std::string_view bytes);
 
 }  // namespace hora

@@ -4,9 +4,9 @@
 
 namespace hora {
 
-bool AcceptedChannels::HasRoom() {
+bool AcceptedChannels::HasCapacity() {
   const std::lock_guard lock(mutex_);
-  return channels_.size() < kMost;
+  return channels_.size() < kCapacity;
 }
 
 void AcceptedChannels::Put(int peer, const ChannelId& channel_id, Channel channel) {
@@ -23,18 +23,19 @@ void AcceptedChannels::Put(int peer, const ChannelId& channel_id, Channel channe
   arrived_.notify_all();
 }
 
-std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& channel_id, TimePoint deadline) {
+std::optional<Channel> AcceptedChannels::Take(int peer, const ChannelId& channel_id,
+                                              TimePoint deadline) {
   const Key key{peer, channel_id};
   std::optional<Channel> channel;
   std::unique_lock lock(mutex_);
   arrived_.wait_until(lock, deadline, [&] {
-    channel = Find(key);
+    channel = Extract(key);
     return channel.has_value() || closed_;
   });
   return channel;
 }
 
-std::optional<Channel> AcceptedChannels::Find(const Key& key) {
+std::optional<Channel> AcceptedChannels::Extract(const Key& key) {
   const auto found = channels_.find(key);
   if (found == channels_.end()) return std::nullopt;
   close_on_fork_.Remove(found->second.fd());

@@ -1,4 +1,4 @@
-// Channels that peers have opened and nobody has asked for yet.
+// Holds the channels that peers have opened until the local rank asks for them.
 #pragma once
 
 #include <condition_variable>
@@ -8,37 +8,38 @@
 #include <utility>
 
 #include "hora/base/clock.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/net/secure/channel.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/close_on_fork.h"
 
 namespace hora {
 
-// One of each kind from each peer, and a bounded number of all. Any thread.
+// Holds at most one channel per peer and channel id. Thread-safe.
 class AcceptedChannels {
  public:
-  static constexpr std::size_t kMost = 4096;
+  static constexpr std::size_t kCapacity = 4096;
 
-  bool HasRoom();
-  // Takes the place of an earlier one: its dialler has given up and tries again.
+  bool HasCapacity();
+  // Replaces an earlier channel with the same key, which the peer has abandoned to retry.
   void Put(int peer, const ChannelId& channel_id, Channel channel);
-  // Waits for it; nullopt at the deadline or after Close. One whose other end has gone meanwhile
-  // does not count.
+  // Waits for the channel. Returns nullopt at the deadline or after Close. Discards a channel that
+  // the peer has already closed.
   std::optional<Channel> Take(int peer, const ChannelId& channel_id, TimePoint deadline);
-  void Close();  // nobody waits any more
+  void Close();  // wakes all waiting threads
 
   void CloseInForkedChild() const noexcept { close_on_fork_.CloseAll(); }
 
  private:
   using Key = std::pair<int, ChannelId>;
 
-  std::optional<Channel> Find(const Key& key);
+  std::optional<Channel> Extract(const Key& key);  // requires mutex_
 
   std::mutex mutex_;
   std::condition_variable arrived_;
-  bool closed_ = false;
-  std::map<Key, Channel> channels_;
-  CloseOnForkSet close_on_fork_{kMost};
+  bool closed_ HORA_GUARDED_BY(mutex_) = false;
+  std::map<Key, Channel> channels_ HORA_GUARDED_BY(mutex_);
+  CloseOnForkSet close_on_fork_{kCapacity};
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Where connections arrive: strangers until they have proved the job's key.
+// Accepts TCP connections and authenticates them with the job key.
 #pragma once
 
 #include <cstddef>
@@ -19,19 +19,19 @@
 
 namespace hora {
 
-// A member of the job that has connected.
+// A connection that has completed the handshake.
 struct AcceptedConnection {
   Channel channel;
-  PeerInfo said;         // by the other end
-  std::uint64_t generation;  // that it was told
+  PeerInfo peer;
+  std::uint64_t generation;  // the generation that this end sent in the handshake
   std::string address;
 };
 
-// Owns the listener and the strangers. Each has kHandshakeTimeout. Their number is bounded: when
-// more come, those that have been silent for a moment, or slow for longer, make room, and else the
-// others wait in the kernel's queue; so nobody keeps members out, nor members each other. One
-// thread, nothing blocks, nothing throws but lack of memory; CloseInForkedChild is
-// async-signal-safe.
+// Owns the listener and the pending (not yet authenticated) connections, each of which times out
+// after kHandshakeTimeout. Their number is bounded. At the bound, a new connection evicts one that
+// is silent or slow, or else waits in the kernel's backlog, so that neither outsiders nor other
+// members can lock a member out. Not thread-safe. No call blocks, and only std::bad_alloc is
+// thrown. CloseInForkedChild is async-signal-safe.
 class Acceptor {
  public:
   struct Options {
@@ -46,62 +46,64 @@ class Acceptor {
 
   const SocketAddress& address() const { return listener_.address(); }
 
-  // Readable (an epoll descriptor) when Receive has something to do; it has at the deadline, too.
+  // Call Poll when fd() (an epoll descriptor) is readable and when deadline() has passed.
   int fd() const { return epoll_.get(); }
   TimePoint deadline() const;
-  std::vector<AcceptedConnection> Receive();
+  std::vector<AcceptedConnection> Poll();
 
-  // Told to those who come from now on.
+  // Sets the generation that is sent to connections accepted from now on.
   void set_generation(std::uint64_t generation) { generation_ = generation; }
-  // The job has so many; until it is known, many may come at once.
-  void Expect(int members);
-  // For the error of somebody who waited in vain: who came instead, "" when nobody did.
+  // Sizes the bound on pending connections. Until this is called, the bound is generous.
+  void SetJobSize(int members);
+  // Returns a suffix for timeout errors that describes the rejected connections, or "" if none.
   std::string RejectionSummary() const;
-  // Why a process of this job was turned away since the last call: its hello has the job's tag, but
-  // another version or protection, which waiting would not heal. It may be a recorded one.
-  std::optional<Status> TakeIncompatiblePeerError() { return std::exchange(misfit_, std::nullopt); }
+  // Returns the error, if since the last call a hello had a valid tag but another version or
+  // security mode. Retrying cannot fix that. The hello may have been replayed.
+  std::optional<Status> TakeIncompatiblePeerError() {
+    return std::exchange(incompatible_peer_, std::nullopt);
+  }
 
   void CloseInForkedChild() const noexcept;
 
  private:
-  struct Stranger {
-    UniqueFd socket;  // before its protection is known
+  struct PendingConnection {
+    UniqueFd socket;  // moved into `handshake` once the security mode is known
     std::unique_ptr<Handshake> handshake;
     std::uint64_t generation = 0;
     TimePoint since;
     std::string address;
     int fd = -1;
-    bool writes = false;  // what epoll waits for
-    bool spoke = false;
+    bool wants_write = false;  // epoll waits for EPOLLOUT instead of EPOLLIN
+    bool has_sent = false;
 
     TimePoint deadline() const { return since + kHandshakeTimeout; }
   };
-  using Strangers = std::map<std::uint64_t, Stranger>;  // by age
+  using PendingMap = std::map<std::uint64_t, PendingConnection>;  // oldest first
 
   Acceptor(TcpListener listener, UniqueFd epoll, Options options);
 
   void AcceptAll();
-  void AcceptWithoutDescriptors(const Status& cause);
-  bool MakeRoom();
+  void HandleAcceptError(const Status& cause);
+  bool EvictPending();
   void PauseListening(Duration duration);
-  void Admit(UniqueFd socket);
-  bool BeginHandshake(Stranger& stranger);  // false when the first bytes are not there yet
+  void AddPending(UniqueFd socket);
+  bool BeginHandshake(PendingConnection& connection);  // false if the hello is incomplete
   void Advance(std::uint64_t id, std::vector<AcceptedConnection>& completed);
-  void TurnAway(Strangers::iterator stranger, const Status& why, bool is_logged = true);
-  void Drop(Strangers::iterator stranger);
+  void Reject(PendingMap::iterator connection, const Status& cause, bool is_logged = true);
+  void Drop(PendingMap::iterator connection);
 
   TcpListener listener_;
   const UniqueFd epoll_;
   const Options options_;
   CloseOnForkSet close_on_fork_;
-  std::size_t most_strangers_;
-  Strangers strangers_;
+  std::size_t max_pending_;
+  PendingMap pending_;
   std::uint64_t next_id_ = 1;
   std::uint64_t generation_ = 0;
-  TimePoint paused_until_{};  // the listener is not watched
-  std::uint64_t turned_away_ = 0;
+  TimePoint paused_until_{};  // the listener is not polled until then
+  std::uint64_t rejected_ = 0;
   std::string last_reason_;
-  std::optional<Status> misfit_;
+  std::optional<Status> incompatible_peer_;
   TimePoint next_log_{};
 };
 

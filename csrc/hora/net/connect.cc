@@ -11,34 +11,36 @@
 namespace hora {
 namespace {
 
-constexpr Duration kBetweenAttempts = std::chrono::milliseconds(50);
-constexpr Duration kLongestPause = std::chrono::seconds(4);
+constexpr Duration kHandshakeRetryInterval = std::chrono::milliseconds(50);
+constexpr Duration kMaxHandshakeBackoff = std::chrono::seconds(4);
 
-// Many that came again at the same moment would all be too slow again.
-Duration RandomPause(TimePoint deadline) {
-  const Duration most = std::min(kLongestPause, (deadline - Now()) / 2);
-  return most / 1000 * static_cast<int>(SecureRandom() % 1000);
+// Randomized, because ranks that all retry at once would overload the peer again.
+Duration RandomBackoff(TimePoint deadline) {
+  const Duration limit = std::min(kMaxHandshakeBackoff, (deadline - Now()) / 2);
+  return limit / 1000 * static_cast<int>(SecureRandom() % 1000);
 }
 
 }  // namespace
 
 Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
-                           const Handshake::Options& options, TimePoint deadline,
-                           Duration timeout) {
+                                     const Handshake::Options& options, TimePoint deadline,
+                                     Duration retry_for) {
   TimePoint last_attempt = deadline;
   for (;;) {
     Result<UniqueFd> socket = dial();
     if (!socket) return Fail(std::move(socket.error()));
     const TimePoint began = Now();
-    last_attempt = std::min(last_attempt, began + timeout);
+    last_attempt = std::min(last_attempt, began + retry_for);
     Result<Channel> channel =
         Handshake::Run(std::move(*socket), options, std::min(deadline, began + kHandshakeTimeout));
     if (channel || channel.error().code() == StatusCode::kInvalidArgument) return channel;
     const bool is_busy = channel.error().code() == StatusCode::kTimeout;
     if (is_busy) last_attempt = deadline;
-    if (Now() + kBetweenAttempts >= last_attempt) return channel;
-    const TimePoint again = Now() + (is_busy ? RandomPause(deadline) : kBetweenAttempts);
-    while (CheckCancelled().ok() && Now() < again) poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(again)));
+    if (Now() + kHandshakeRetryInterval >= last_attempt) return channel;
+    const TimePoint retry_at =
+        Now() + (is_busy ? RandomBackoff(deadline) : kHandshakeRetryInterval);
+    while (CheckCancelled().ok() && Now() < retry_at)
+      poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(retry_at)));
     if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
   }
 }

@@ -1,4 +1,4 @@
-// From an address to a channel, by more than one attempt.
+// Opens an authenticated channel, with retries.
 #pragma once
 
 #include <functional>
@@ -11,12 +11,12 @@
 
 namespace hora {
 
-// Connects by `dial`, whose errors are final, and proves the key. Who hangs up meanwhile may have
-// been short of room, or is being started anew, and is dialled again for `timeout`; one with
-// another key does the same each time. Who does not answer may be busy with many ranks, and is
-// dialled until the deadline. Blocks.
+// Connects with `dial`, whose errors are not retried, and runs the handshake. Blocks. If the peer
+// closes the connection during the handshake, retries for `retry_for`: the peer may be at capacity
+// or restarting, but one with another key closes every time. If the handshake times out, retries
+// until the deadline, because the peer may be busy with many ranks.
 Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
-                           const Handshake::Options& options, TimePoint deadline,
-                           Duration timeout = std::chrono::seconds(2));
+                                     const Handshake::Options& options, TimePoint deadline,
+                                     Duration retry_for = std::chrono::seconds(2));
 
 }  // namespace hora

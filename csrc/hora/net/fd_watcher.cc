@@ -15,8 +15,8 @@ namespace hora {
 Result<std::unique_ptr<FdWatcher>> FdWatcher::Open() {
   UniqueFd epoll(epoll_create1(EPOLL_CLOEXEC));
   if (!epoll.valid()) {
-    return Fail(
-        Error(StatusCode::kResource, "cannot make an epoll descriptor: {}", std::strerror(errno)));
+    return Fail(Error(StatusCode::kResource, "cannot create an epoll descriptor: {}",
+                      std::strerror(errno)));
   }
   return std::unique_ptr<FdWatcher>(new FdWatcher(std::move(epoll)));
 }
@@ -30,9 +30,9 @@ void FdWatcher::Watch(int fd, std::function<void()> ready) {
   const std::lock_guard lock(mutex_);
   const std::uint64_t id = next_id_++;
   Watched& watched = by_fd_[fd];
-  fd_of_.erase(watched.id);
+  fd_by_id_.erase(watched.id);
   watched = {id, std::make_shared<const std::function<void()>>(std::move(ready))};
-  fd_of_[id] = fd;
+  fd_by_id_[id] = fd;
   if (Control(EPOLL_CTL_ADD, fd, id)) return;
   if (errno == EEXIST && Control(EPOLL_CTL_MOD, fd, id)) return;
   Log(LogLevel::kError, -1,
@@ -51,11 +51,11 @@ void FdWatcher::Unwatch(int fd) {
   const auto found = by_fd_.find(fd);
   if (found == by_fd_.end()) return;
   const std::uint64_t id = found->second.id;
-  Control(EPOLL_CTL_DEL, fd, id);  // fails when its owner has closed it, which is as good
-  fd_of_.erase(id);
+  Control(EPOLL_CTL_DEL, fd, id);  // fails harmlessly if `fd` is already closed
+  fd_by_id_.erase(id);
   by_fd_.erase(found);
-  // `ready` does not block, so neither does this for long.
-  call_ends_.wait(lock, [&] { return called_ != id; });
+  // `ready` does not block, so this wait is short.
+  callback_done_.wait(lock, [&] { return running_id_ != id; });
 }
 
 void FdWatcher::Dispatch() {
@@ -66,17 +66,17 @@ void FdWatcher::Dispatch() {
     std::shared_ptr<const std::function<void()>> ready;
     {
       const std::lock_guard lock(mutex_);
-      const auto fd = fd_of_.find(id);
-      if (fd == fd_of_.end()) continue;  // not watched any more
+      const auto fd = fd_by_id_.find(id);
+      if (fd == fd_by_id_.end()) continue;  // no longer watched
       ready = by_fd_[fd->second].ready;
-      called_ = id;
+      running_id_ = id;
     }
     (*ready)();
     {
       const std::lock_guard lock(mutex_);
-      called_ = 0;
+      running_id_ = 0;
     }
-    call_ends_.notify_all();
+    callback_done_.notify_all();
   }
 }
 

@@ -22,11 +22,11 @@ namespace hora {
 Status NetworkThread::Start(const char* name, std::function<void()> body) {
   wake_ = UniqueFd(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
   if (!wake_.valid()) {
-    return Error(StatusCode::kResource, "cannot make the descriptor that wakes {}: {}", name,
+    return Error(StatusCode::kResource, "cannot create the eventfd of the thread {}: {}", name,
                  std::strerror(errno));
   }
   Status status;
-  // Signals belong to the threads of the program, which may be waiting to be interrupted by one.
+  // Leave signals to the application's threads, which may rely on being interrupted.
   sigset_t all;
   sigset_t before;
   sigfillset(&all);
@@ -38,8 +38,7 @@ Status NetworkThread::Start(const char* name, std::function<void()> body) {
         run();
       } catch (const std::exception& failure) {
         Log(LogLevel::kError, -1,
-            fmt::format("the thread {} has failed, which ends this process: {}", name,
-                        failure.what()));
+            fmt::format("the thread {} failed; aborting the process: {}", name, failure.what()));
         std::abort();
       }
     });
@@ -62,7 +61,7 @@ void NetworkThread::Wake() const {
   [[maybe_unused]] const ssize_t written = write(wake_.get(), &one, sizeof(one));
 }
 
-void NetworkThread::TakeWake() const {
+void NetworkThread::ClearWake() const {
   std::uint64_t count = 0;
   [[maybe_unused]] const ssize_t got = read(wake_.get(), &count, sizeof(count));
 }

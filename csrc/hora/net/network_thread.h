@@ -1,4 +1,4 @@
-// A thread that serves descriptors: it has a name, takes no signals and can be woken.
+// A named thread for poll loops that blocks all signals and can be woken.
 #pragma once
 
 #include <atomic>
@@ -12,9 +12,8 @@
 
 namespace hora {
 
-// Owns the thread and an eventfd. Wake and stopping may be called by any thread, the rest by the
-// owner. The thread looks at `stopping` whenever wake_fd is readable. Exceptions end it with a log
-// line, never the process.
+// Owns the thread and an eventfd. Wake and stopping are thread-safe; only the owner may call Start
+// and Stop. The thread's body must check stopping() whenever wake_fd() is readable.
 class NetworkThread {
  public:
   NetworkThread() = default;
@@ -22,15 +21,16 @@ class NetworkThread {
   NetworkThread(const NetworkThread&) = delete;
   NetworkThread& operator=(const NetworkThread&) = delete;
 
-  // kResource when the process may have no more threads or descriptors. An exception in `body` ends
-  // the process: others notice that at once, but wait long for one that does not answer.
+  // Returns kResource if the process is out of threads or descriptors. An exception in `body`
+  // aborts
+  // the process: peers detect a dead process at once, but an unresponsive one only after a timeout.
   Status Start(const char* name, std::function<void()> body);
-  void Stop();  // tells it to end and waits until it has
+  void Stop();  // asks the thread to stop and joins it
 
   bool stopping() const { return stopping_.load(); }
   int wake_fd() const { return wake_.get(); }
   void Wake() const;
-  void TakeWake() const;  // wake_fd is not readable any more
+  void ClearWake() const;  // resets wake_fd() to not readable
 
   void CloseInForkedChild() noexcept;
 

@@ -17,12 +17,12 @@
 namespace hora {
 namespace {
 
-constexpr Duration kFirstRedial = std::chrono::milliseconds(2);  // between attempts to dial
-constexpr Duration kLongestRedial = std::chrono::milliseconds(100);
-constexpr Duration kAskEvery = std::chrono::seconds(1);
-constexpr Duration kDialPatience = std::chrono::seconds(3);  // a lost packet is sent again by then
+constexpr Duration kMinRedialBackoff = std::chrono::milliseconds(2);  // between connection attempts
+constexpr Duration kMaxRedialBackoff = std::chrono::milliseconds(100);
+constexpr Duration kAbortCheckInterval = std::chrono::seconds(1);
+constexpr Duration kDialTimeout = std::chrono::seconds(3);  // long enough to retransmit a lost SYN
 
-std::string NameOf(const ChannelId& channel_id) {
+std::string DescribeChannel(const ChannelId& channel_id) {
   std::string name;
   switch (channel_id.kind) {
     case ChannelId::Kind::kStore:
@@ -45,20 +45,22 @@ std::string NameOf(const ChannelId& channel_id) {
   return name;
 }
 
-bool IsForPeers(const ChannelId& channel_id) {
-  return channel_id.kind == ChannelId::Kind::kControl || channel_id.kind == ChannelId::Kind::kHeartbeat ||
+bool IsRankToRank(const ChannelId& channel_id) {
+  return channel_id.kind == ChannelId::Kind::kControl ||
+         channel_id.kind == ChannelId::Kind::kHeartbeat ||
          channel_id.kind == ChannelId::Kind::kData;
 }
 
-// The listener's first byte; nullopt when it does not come.
+// Reads the listener's first byte on a new channel.
 Result<AcceptReply> AwaitAcceptReply(Channel& channel, TimePoint deadline) {
-  std::array<std::byte, 1> said{};
+  std::array<std::byte, 1> bytes{};
   for (;;) {
-    const Result<std::size_t> got = channel.Read(said);
+    const Result<std::size_t> got = channel.Read(bytes);
     if (!got) return Fail(got.error());
-    if (*got == said.size()) return static_cast<AcceptReply>(said.front());
+    if (*got == bytes.size()) return static_cast<AcceptReply>(bytes.front());
     if (!AwaitSocket(channel.fd(), POLLIN, deadline)) {
-      return Fail(Status(StatusCode::kTimeout, "it did not welcome the connection in time"));
+      return Fail(
+          Status(StatusCode::kTimeout, "timed out waiting for the peer to accept the channel"));
     }
   }
 }
@@ -67,9 +69,7 @@ Result<AcceptReply> AwaitAcceptReply(Channel& channel, TimePoint deadline) {
 
 PeerNetwork::Loop::Loop(PeerNetworkOptions options, std::unique_ptr<Acceptor> acceptor,
                         std::unique_ptr<FdWatcher> watcher)
-    : options_(std::move(options)),
-      acceptor_(std::move(acceptor)),
-      watcher_(std::move(watcher)) {}
+    : options_(std::move(options)), acceptor_(std::move(acceptor)), watcher_(std::move(watcher)) {}
 
 PeerNetwork::Loop::~Loop() {
   accepted_.Close();
@@ -89,7 +89,8 @@ void PeerNetwork::Loop::CloseInForkedChild() noexcept {
 
 void PeerNetwork::Loop::Begin(std::uint64_t generation, std::vector<SocketAddress> addresses) {
   const std::lock_guard lock(mutex_);
-  Check(generation != 0 && group_->generation == 0, "a peer network begins one generation");
+  Check(generation != 0 && group_->generation == 0,
+        "Begin must be called once, with a nonzero generation");
   group_ = std::make_shared<const Group>(Group{generation, std::move(addresses)});
 }
 
@@ -102,7 +103,7 @@ void PeerNetwork::Loop::Tick(Duration period, std::function<void()> tick) {
   {
     const std::lock_guard between_ticks(tick_mutex_);
     const std::lock_guard lock(mutex_);
-    Check(tick_ == nullptr || tick == nullptr, "a peer network has one tick");
+    Check(tick_ == nullptr || tick == nullptr, "a tick callback is already set");
     tick_period_ = period;
     tick_ = std::move(tick);
     next_tick_ = tick_ == nullptr ? TimePoint::max() : Now() + period;
@@ -118,9 +119,9 @@ void PeerNetwork::Loop::Run() {
                                    {acceptor_->fd(), POLLIN, 0}}};
     const TimePoint deadline = std::min(next_tick, acceptor_->deadline());
     poll(watched.data(), watched.size(), PollTimeoutMs(deadline));
-    if (watched[0].revents != 0) thread_.TakeWake();
+    if (watched[0].revents != 0) thread_.ClearWake();
     if (watched[1].revents != 0) watcher_->Dispatch();
-    if (watched[2].revents != 0 || acceptor_->deadline() <= Now()) ReceiveNewcomers();
+    if (watched[2].revents != 0 || acceptor_->deadline() <= Now()) PollAcceptor();
   }
 }
 
@@ -139,57 +140,58 @@ TimePoint PeerNetwork::Loop::TickIfDue() {
   return next_tick_;
 }
 
-void PeerNetwork::Loop::ReceiveNewcomers() {
+void PeerNetwork::Loop::PollAcceptor() {
   const std::shared_ptr<const Group> group = this->group();
   acceptor_->set_generation(group->generation);
-  if (group->generation != 0) acceptor_->Expect(static_cast<int>(group->addresses.size()));
-  for (AcceptedConnection& accepted : acceptor_->Receive()) Welcome(std::move(accepted));
-  std::string turned_away = acceptor_->RejectionSummary();
+  if (group->generation != 0) acceptor_->SetJobSize(static_cast<int>(group->addresses.size()));
+  for (AcceptedConnection& accepted : acceptor_->Poll()) Register(std::move(accepted));
+  std::string summary = acceptor_->RejectionSummary();
   const std::lock_guard lock(mutex_);
-  turned_away_ = std::move(turned_away);
+  rejection_summary_ = std::move(summary);
 }
 
-void PeerNetwork::Loop::Welcome(AcceptedConnection accepted) {
-  const AcceptReply reply = Judge(accepted, *group());
-  const std::array<std::byte, 1> says{static_cast<std::byte>(reply)};
-  // The first byte of a connection does not fill its socket; where it does, the dialler tries
-  // again.
-  const Result<std::size_t> taken = accepted.channel.Write(says);
-  if (!taken || *taken != says.size()) return;
+void PeerNetwork::Loop::Register(AcceptedConnection accepted) {
+  const AcceptReply reply = CheckAdmission(accepted, *group());
+  const std::array<std::byte, 1> bytes{static_cast<std::byte>(reply)};
+  // One byte fits into a new socket's buffer. If the write fails anyway, the dialer retries.
+  const Result<std::size_t> taken = accepted.channel.Write(bytes);
+  if (!taken || *taken != bytes.size()) return;
   const Result<bool> flushed = accepted.channel.Flush();
-  if (!flushed || !*flushed || reply != AcceptReply::kWelcome) return;
-  accepted_.Put(accepted.said.rank, accepted.said.channel_id, std::move(accepted.channel));
+  if (!flushed || !*flushed || reply != AcceptReply::kAccepted) return;
+  accepted_.Put(accepted.peer.rank, accepted.peer.channel_id, std::move(accepted.channel));
 }
 
-AcceptReply PeerNetwork::Loop::Judge(const AcceptedConnection& accepted, const Group& group) {
-  // Both ends look at the same two numbers, so they agree.
-  const std::uint64_t theirs = accepted.said.generation;
-  if (theirs != accepted.generation || theirs != group.generation || theirs == 0) {
+AcceptReply PeerNetwork::Loop::CheckAdmission(const AcceptedConnection& accepted,
+                                              const Group& group) {
+  // Both ends compare the generations exchanged in the handshake, so they reach the same result.
+  const std::uint64_t generation = accepted.peer.generation;
+  if (generation != accepted.generation || generation != group.generation || generation == 0) {
     return AcceptReply::kOtherGeneration;
   }
-  const ChannelId& channel_id = accepted.said.channel_id;
+  const ChannelId& channel_id = accepted.peer.channel_id;
   const int size = static_cast<int>(group.addresses.size());
-  const bool may_dial = accepted.said.rank > rank() && accepted.said.rank < size;
-  if (!may_dial || !IsForPeers(channel_id) ||
+  const bool may_dial = accepted.peer.rank > rank() && accepted.peer.rank < size;
+  if (!may_dial || !IsRankToRank(channel_id) ||
       accepted.channel.security_mode() != SecurityModeFor(channel_id)) {
-    return AcceptReply::kUnknownPurpose;
+    return AcceptReply::kInvalidChannel;
   }
-  return accepted_.HasRoom() ? AcceptReply::kWelcome : AcceptReply::kNoRoom;
+  return accepted_.HasCapacity() ? AcceptReply::kAccepted : AcceptReply::kAtCapacity;
 }
 
 SecurityMode PeerNetwork::Loop::SecurityModeFor(const ChannelId& channel_id) const {
   return channel_id.kind == ChannelId::Kind::kData ? options_.data : options_.control;
 }
 
-Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& channel_id, TimePoint deadline) {
+Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& channel_id,
+                                           TimePoint deadline) {
   const std::shared_ptr<const Group> group = this->group();
   const bool is_peer =
       peer >= 0 && peer != rank() && static_cast<std::size_t>(peer) < group->addresses.size();
-  if (!is_peer || !IsForPeers(channel_id)) {
+  if (!is_peer || !IsRankToRank(channel_id)) {
     return Fail(Error(StatusCode::kInternal, "rank {} has no peer {} among {} ranks for {}", rank(),
-                      peer, group->addresses.size(), NameOf(channel_id)));
+                      peer, group->addresses.size(), DescribeChannel(channel_id)));
   }
-  Result<Channel> channel = peer > rank() ? AwaitArrival(peer, channel_id, deadline)
+  Result<Channel> channel = peer > rank() ? AwaitAccepted(peer, channel_id, deadline)
                                           : DialPeer(peer, channel_id, *group, deadline);
   if (!channel) return Fail(About(peer, channel_id, *group, channel.error()));
   return channel;
@@ -199,60 +201,62 @@ Status PeerNetwork::Loop::About(int peer, const ChannelId& channel_id, const Gro
                                 const Status& cause) const {
   const std::string address = group.addresses[static_cast<std::size_t>(peer)].ToString();
   const bool named = cause.message().starts_with(address);
-  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(), NameOf(channel_id), peer,
-               named ? "" : " at " + address, cause.message())
+  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(),
+               DescribeChannel(channel_id), peer, named ? "" : " at " + address, cause.message())
       .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
 }
 
-Result<Channel> PeerNetwork::Loop::AwaitArrival(int peer, const ChannelId& channel_id,
-                                                TimePoint deadline) {
+Result<Channel> PeerNetwork::Loop::AwaitAccepted(int peer, const ChannelId& channel_id,
+                                                 TimePoint deadline) {
   for (bool is_last = false; !is_last;) {
-    const TimePoint until = std::min(deadline, Now() + kAskEvery);
+    const TimePoint until = std::min(deadline, Now() + kAbortCheckInterval);
     is_last = until == deadline;
     std::optional<Channel> channel = accepted_.Take(peer, channel_id, until);
     if (channel) return std::move(*channel);
     if (thread_.stopping()) {
-      return Fail(Status(StatusCode::kShutDown, "this process closes its network"));
+      return Fail(Status(StatusCode::kShutDown, "this process is shutting down its network"));
     }
-    if (Status lost = Lost(); !lost.ok()) return Fail(std::move(lost));
+    if (Status aborted = CheckAborted(); !aborted.ok()) return Fail(std::move(aborted));
   }
   const std::lock_guard lock(mutex_);
   return Fail(Error(StatusCode::kTimeout,
-                    "it has not connected to {} in time; is it running, and can it reach that "
-                    "address?{}",
-                    address().ToString(), turned_away_));
+                    "timed out waiting for the peer to connect to {}; check that it is running and "
+                    "can reach that "
+                    "address{}",
+                    address().ToString(), rejection_summary_));
 }
 
-Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& channel_id, const Group& group,
-                                            TimePoint deadline) {
-  std::string why_not;
-  TimePoint ask = Now() + kAskEvery;
-  for (Duration pause = kFirstRedial;; pause = std::min(2 * pause, kLongestRedial)) {
-    Result<std::optional<Channel>> channel = TryToDial(peer, channel_id, group, deadline, why_not);
+Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& channel_id,
+                                            const Group& group, TimePoint deadline) {
+  std::string last_error;
+  TimePoint next_check = Now() + kAbortCheckInterval;
+  for (Duration backoff = kMinRedialBackoff;; backoff = std::min(2 * backoff, kMaxRedialBackoff)) {
+    Result<std::optional<Channel>> channel =
+        TryToDial(peer, channel_id, group, deadline, last_error);
     if (!channel) return Fail(std::move(channel.error()));
     if (channel->has_value()) return std::move(**channel);
-    const TimePoint again = Now() + pause;
-    if (again >= deadline) return Fail(Status(StatusCode::kTimeout, why_not));
-    if (again >= ask) {
-      if (Status lost = Lost(); !lost.ok()) return Fail(std::move(lost));
-      ask = again + kAskEvery;
+    const TimePoint retry_at = Now() + backoff;
+    if (retry_at >= deadline) return Fail(Status(StatusCode::kTimeout, last_error));
+    if (retry_at >= next_check) {
+      if (Status aborted = CheckAborted(); !aborted.ok()) return Fail(std::move(aborted));
+      next_check = retry_at + kAbortCheckInterval;
     }
-    poll(nullptr, 0, PollTimeoutMs(again));
+    poll(nullptr, 0, PollTimeoutMs(retry_at));
   }
 }
 
 Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const ChannelId& channel_id,
                                                             const Group& group, TimePoint deadline,
-                                                            std::string& why_not) {
-  const auto not_now = [&why_not](std::string reason) {
-    why_not = std::move(reason);
+                                                            std::string& last_error) {
+  const auto retry = [&last_error](std::string reason) {
+    last_error = std::move(reason);
     return Result<std::optional<Channel>>(std::nullopt);
   };
   const SocketAddress& address = group.addresses[static_cast<std::size_t>(peer)];
-  const TimePoint dial_ends = std::min(deadline, Now() + kDialPatience);
-  Result<UniqueFd> socket = Dial(address, dial_ends, /*patient=*/false);
-  if (!socket && socket.error().code() == StatusCode::kTimeout && dial_ends < deadline) {
-    return not_now(socket.error().message());
+  const TimePoint dial_deadline = std::min(deadline, Now() + kDialTimeout);
+  Result<UniqueFd> socket = Dial(address, dial_deadline, /*retry_refused=*/false);
+  if (!socket && socket.error().code() == StatusCode::kTimeout && dial_deadline < deadline) {
+    return retry(socket.error().message());
   }
   if (!socket) return Fail(std::move(socket.error()));
   const Handshake::Options options{
@@ -260,53 +264,53 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
       .security_mode = SecurityModeFor(channel_id),
       .credentials = options_.credentials,
       .self = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
-  const TimePoint attempt_ends = std::min(deadline, Now() + kHandshakeTimeout);
-  PeerInfo said;
-  Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_ends, &said);
+  const TimePoint attempt_deadline = std::min(deadline, Now() + kHandshakeTimeout);
+  PeerInfo remote;
+  Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_deadline, &remote);
   if (!channel && channel.error().code() == StatusCode::kInvalidArgument) {
     return Fail(std::move(channel.error()));
   }
-  if (!channel) return not_now(channel.error().message());
-  if (said.rank != peer) {
-    return Fail(Error(StatusCode::kPeerFailed, "rank {} listens there instead", said.rank));
+  if (!channel) return retry(channel.error().message());
+  if (remote.rank != peer) {
+    return Fail(Error(StatusCode::kPeerFailed, "rank {} listens there instead", remote.rank));
   }
-  if (said.generation > group.generation) {
-    return Fail(Error(StatusCode::kPeerFailed,
-                      "it is in generation {}, this process still in {}: the others have met again "
-                      "without it",
-                      said.generation, group.generation));
+  if (remote.generation > group.generation) {
+    return Fail(
+        Error(StatusCode::kPeerFailed,
+              "the peer is in generation {}, this process still in {}: the other ranks have "
+              "re-rendezvoused without this process",
+              remote.generation, group.generation));
   }
-  const Result<AcceptReply> reply = AwaitAcceptReply(*channel, attempt_ends);
-  if (!reply) return not_now(reply.error().message());
+  const Result<AcceptReply> reply = AwaitAcceptReply(*channel, attempt_deadline);
+  if (!reply) return retry(reply.error().message());
   switch (*reply) {
-    case AcceptReply::kWelcome:
+    case AcceptReply::kAccepted:
       return std::optional<Channel>(std::move(*channel));
     case AcceptReply::kOtherGeneration:
-      return not_now(
-          fmt::format("it is in generation {}, this process in {}: it has not heard of "
-                      "the last meeting",
-                      said.generation, group.generation));
-    case AcceptReply::kNoRoom:
-      return not_now("it has no room for more connections that it has not asked for");
-    case AcceptReply::kUnknownPurpose:
+      return retry(fmt::format(
+          "the peer is in generation {}, this process in {}: the peer has not completed "
+          "the last rendezvous",
+          remote.generation, group.generation));
+    case AcceptReply::kAtCapacity:
+      return retry("the peer has too many unclaimed connections");
+    case AcceptReply::kInvalidChannel:
       break;
   }
   return Fail(Error(StatusCode::kInternal,
-                    "it refuses such a channel (answer {}); are all ranks "
-                    "started with the same settings?",
+                    "the peer rejected this channel (reply {}); check that all ranks were "
+                    "started with the same settings",
                     static_cast<int>(*reply)));
 }
 
 Result<std::unique_ptr<PeerNetwork>> PeerNetwork::Open(PeerNetworkOptions options) {
   auto acceptor = Acceptor::Open(options.bind, {.credentials = options.credentials,
-                                                  .rank = options.rank,
-                                                  .control = options.control,
-                                                  .data = options.data});
+                                                .rank = options.rank,
+                                                .control = options.control,
+                                                .data = options.data});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   auto watcher = FdWatcher::Open();
   if (!watcher) return Fail(std::move(watcher.error()));
-  auto loop =
-      std::make_unique<Loop>(std::move(options), std::move(*acceptor), std::move(*watcher));
+  auto loop = std::make_unique<Loop>(std::move(options), std::move(*acceptor), std::move(*watcher));
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
   return std::unique_ptr<PeerNetwork>(new PeerNetwork(std::move(loop)));
 }
@@ -331,8 +335,8 @@ void PeerNetwork::Watch(int fd, std::function<void()> ready) {
 void PeerNetwork::Rearm(int fd) { loop_->watcher().Rearm(fd); }
 void PeerNetwork::Unwatch(int fd) { loop_->watcher().Unwatch(fd); }
 
-void PeerNetwork::SetAbortCheck(std::function<Status()> lost) {
-  loop_->SetAbortCheck(std::move(lost));
+void PeerNetwork::SetAbortCheck(std::function<Status()> check) {
+  loop_->SetAbortCheck(std::move(check));
 }
 void PeerNetwork::Tick(Duration period, std::function<void()> tick) {
   loop_->Tick(period, std::move(tick));

@@ -1,4 +1,4 @@
-// This process among those of other hosts: one listener, and channels to whom it is asked for.
+// Opens authenticated channels between this rank and the ranks of other hosts.
 #pragma once
 
 #include <cstdint>
@@ -23,37 +23,39 @@ struct PeerNetworkOptions {
   SecurityMode data = SecurityMode::kTls;     // or kChecksum
 };
 
-// Owns the listener and one thread, which accepts, shakes hands and watches descriptors, and never
-// takes a lock that is held across a wait. Any thread may call.
+// Owns the listener and the network thread, which accepts connections, runs handshakes and watches
+// descriptors. That thread never takes a lock that is held across a wait. Thread-safe.
 class PeerNetwork {
  public:
   static Result<std::unique_ptr<PeerNetwork>> Open(PeerNetworkOptions options);
   ~PeerNetwork();
 
   int rank() const;
-  const SocketAddress& address() const;  // others reach this process here
+  const SocketAddress& address() const;  // the listener's address
 
-  // Who is where, by rank; connections of another generation are refused from now on. Once.
+  // Sets the ranks' addresses. Connections from other generations are rejected. Call once.
   void Begin(std::uint64_t generation, std::vector<SocketAddress> addresses);
 
-  // A channel to `peer`, which makes the same call: the higher rank dials. The error names the
-  // peer, its address and the reason.
+  // Returns a channel to `peer`, which must make the matching call; the higher rank dials. Errors
+  // name the peer, its address and the reason.
   Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
 
-  // Connect asks this about every second while it waits, and ends with the error that it gets; a
-  // null function: no more. In the caller's thread; not while another one calls Connect.
-  void SetAbortCheck(std::function<Status()> lost);
+  // While Connect waits, it calls `check` about once a second on the caller's thread and returns
+  // its
+  // first error. Null removes the check. Must not be called concurrently with Connect.
+  void SetAbortCheck(std::function<Status()> check);
 
-  // Calls `ready`, on the thread, whenever `fd` is readable, until Unwatch returns; after a call it
-  // is silent until Rearm. `ready` must not block nor call Unwatch.
+  // Calls `ready` on the network thread when `fd` is readable, until Unwatch returns. After each
+  // call the watch is disabled until Rearm. `ready` must not block or call Unwatch.
   void Watch(int fd, std::function<void()> ready);
   void Rearm(int fd);
   void Unwatch(int fd);
-  // Calls `tick` on the thread, about every `period`, until another call with no `tick` returns or
-  // the network is gone. `tick` must not block, nor call this.
+  // Calls `tick` on the network thread about every `period`, until a call with a null `tick`
+  // returns
+  // or the network is destroyed. `tick` must not block or call Tick.
   void Tick(Duration period, std::function<void()> tick);
 
-  // In the child of a fork: closes what this process shares with its parent. Async-signal-safe.
+  // Closes the descriptors that a forked child shares with its parent. Async-signal-safe.
   void CloseInForkedChild() noexcept;
 
  private:

@@ -1,4 +1,4 @@
-// The thread of a peer network, and what it shares with those who call.
+// The network thread of a PeerNetwork, and the state that it shares with callers.
 #pragma once
 
 #include <cstdint>
@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/thread_annotations.h"
 #include "hora/net/accepted_channels.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/fd_watcher.h"
@@ -18,12 +19,12 @@
 
 namespace hora {
 
-// What a listener says first on a new channel.
+// The first byte that the listener sends on a new channel.
 enum class AcceptReply : std::uint8_t {
-  kWelcome = 'W',
-  kOtherGeneration = 'G',  // mostly: it has not heard of this one yet
-  kNoRoom = 'F',
-  kUnknownPurpose = 'P',
+  kAccepted = 'W',
+  kOtherGeneration = 'G',  // usually the listener has not called Begin yet
+  kAtCapacity = 'F',
+  kInvalidChannel = 'P',
 };
 
 class PeerNetwork::Loop {
@@ -39,50 +40,53 @@ class PeerNetwork::Loop {
 
   void Begin(std::uint64_t generation, std::vector<SocketAddress> addresses);
   Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
-  void SetAbortCheck(std::function<Status()> lost) { lost_ = std::move(lost); }
+  void SetAbortCheck(std::function<Status()> check) { abort_check_ = std::move(check); }
   void Tick(Duration period, std::function<void()> tick);
   void CloseInForkedChild() noexcept;
 
  private:
   struct Group {
-    std::uint64_t generation = 0;  // 0: not begun
+    std::uint64_t generation = 0;  // 0 until Begin
     std::vector<SocketAddress> addresses;
   };
 
-  // On the thread.
+  // Run on the network thread.
   void Run();
   TimePoint TickIfDue();
-  void Welcome(AcceptedConnection accepted);
-  void ReceiveNewcomers();
-  AcceptReply Judge(const AcceptedConnection& accepted, const Group& group);
+  void Register(AcceptedConnection accepted);
+  void PollAcceptor();
+  AcceptReply CheckAdmission(const AcceptedConnection& accepted, const Group& group);
 
-  // In the caller's.
-  Result<Channel> AwaitArrival(int peer, const ChannelId& channel_id, TimePoint deadline);
+  // Run on the caller's thread.
+  Result<Channel> AwaitAccepted(int peer, const ChannelId& channel_id, TimePoint deadline);
   Result<Channel> DialPeer(int peer, const ChannelId& channel_id, const Group& group,
                            TimePoint deadline);
-  // nullopt: not now, for a reason that may pass.
-  Result<std::optional<Channel>> TryToDial(int peer, const ChannelId& channel_id, const Group& group,
-                                           TimePoint deadline, std::string& why_not);
-  Status Lost() const { return lost_ == nullptr ? Status::Ok() : lost_(); }
+  // Returns nullopt and sets `last_error` if the attempt should be retried.
+  Result<std::optional<Channel>> TryToDial(int peer, const ChannelId& channel_id,
+                                           const Group& group, TimePoint deadline,
+                                           std::string& last_error);
+  Status CheckAborted() const { return abort_check_ == nullptr ? Status::Ok() : abort_check_(); }
   SecurityMode SecurityModeFor(const ChannelId& channel_id) const;
-  Status About(int peer, const ChannelId& channel_id, const Group& group, const Status& cause) const;
+  Status About(int peer, const ChannelId& channel_id, const Group& group,
+               const Status& cause) const;
   std::shared_ptr<const Group> group();
 
   const PeerNetworkOptions options_;
-  std::unique_ptr<Acceptor> acceptor_;  // the thread's
+  std::unique_ptr<Acceptor> acceptor_;  // network thread only
   std::unique_ptr<FdWatcher> watcher_;
   AcceptedChannels accepted_;
-  std::function<Status()> lost_;  // the caller's
+  std::function<Status()> abort_check_;  // caller's thread only
 
-  std::mutex mutex_;  // of what follows
-  std::shared_ptr<const Group> group_ = std::make_shared<const Group>();
-  Duration tick_period_{};
-  std::mutex tick_mutex_;       // held during a tick; taken before mutex_
-  std::function<void()> tick_;  // changed with both, called with tick_mutex_
-  TimePoint next_tick_ = TimePoint::max();
-  std::string turned_away_;
+  std::mutex tick_mutex_;  // held during a tick; acquired before mutex_
+  std::function<void()> tick_ HORA_GUARDED_BY(tick_mutex_);
 
-  NetworkThread thread_;  // last: it uses all of the others
+  std::mutex mutex_;
+  std::shared_ptr<const Group> group_ HORA_GUARDED_BY(mutex_) = std::make_shared<const Group>();
+  Duration tick_period_ HORA_GUARDED_BY(mutex_) = Duration::zero();
+  TimePoint next_tick_ HORA_GUARDED_BY(mutex_) = TimePoint::max();
+  std::string rejection_summary_ HORA_GUARDED_BY(mutex_);
+
+  NetworkThread thread_;  // declared last because it uses all other members
 };
 
 }  // namespace hora

@@ -22,13 +22,13 @@
 namespace hora {
 namespace {
 
-constexpr Duration kAskEvery = std::chrono::seconds(1);
-// Servers say who is late when the patience ends; what they say is on its way for so long.
-constexpr Duration kAnswerDelay = std::chrono::seconds(5);
-// For one that hangs up during the first handshake: with another key it always does.
-constexpr Duration kFirstHandshake = std::chrono::seconds(2);
-constexpr Duration kBetweenAttempts = std::chrono::milliseconds(50);
-constexpr Duration kRestPatience = std::chrono::seconds(1);
+constexpr Duration kInterruptCheckInterval = std::chrono::seconds(1);
+// At the timeout, a server sends an error that names the late workers. Allow this long for it.
+constexpr Duration kReplyGracePeriod = std::chrono::seconds(5);
+// Retry a first handshake only briefly: a server with another key closes it every time.
+constexpr Duration kFirstHandshakeRetry = std::chrono::seconds(2);
+constexpr Duration kReconnectDelay = std::chrono::milliseconds(50);
+constexpr Duration kPauseTimeout = std::chrono::seconds(1);
 
 std::vector<std::string> NamesOf(const std::vector<SocketAddress>& addresses) {
   std::vector<std::string> names;
@@ -38,60 +38,59 @@ std::vector<std::string> NamesOf(const std::vector<SocketAddress>& addresses) {
 
 }  // namespace
 
-class ParameterClient::Conversation {
+class ParameterClient::Impl {
  public:
-  explicit Conversation(Options options)
-      : options_(std::move(options)), ring_(NamesOf(options_.servers)) {
+  explicit Impl(Options options)
+      : options_(std::move(options)), sharding_(NamesOf(options_.servers)) {
     for (const SocketAddress& address : options_.servers) links_.push_back({.address = address});
   }
 
-  Status Hold(const PushMessage* push, std::span<SharedTensor> tensors);
+  Status Run(const PushMessage* push, std::span<SharedTensor> tensors);
   void Pause();
   std::uint64_t staleness() const { return staleness_; }
 
  private:
-  struct Piece {
+  struct ShardRequest {
     SharedTensor* tensor;
     std::size_t begin;
     std::size_t length;
-    std::string encoded{};  // what is pushed, if a codec is to be used
+    std::string encoded{};  // the compressed push; empty if uncompressed
     bool is_answered = false;
   };
   struct Link {
     SocketAddress address;
     std::optional<FrameStream> stream{};
-    std::unordered_map<std::uint64_t, Piece> shards{};
+    std::unordered_map<std::uint64_t, ShardRequest> shards{};
     std::deque<std::uint64_t> unsent{};
-    std::deque<std::uint64_t> offers{};
+    std::deque<std::uint64_t> unseeded{};
     std::size_t unanswered = 0;
-    TimePoint heard{};                   // an answer, or the beginning
-    std::optional<TimePoint> lost_at{};  // until the next answer
+    TimePoint last_reply{};              // time of the last reply, or the start of the call
+    std::optional<TimePoint> lost_at{};  // set from a disconnect until the next reply
   };
 
-  void Spread(std::span<SharedTensor> tensors);
-  void EncodePush(std::uint64_t key, Piece& shard);
+  void AssignShards(std::span<SharedTensor> tensors);
+  void EncodePush(std::uint64_t key, ShardRequest& shard);
   Status Connect(Link& link);
-  static void Lose(Link& link);
+  static void Disconnect(Link& link);
   Status Advance(Link& link);
   Status Send(Link& link);
   Status Receive(Link& link);
-  Status Take(Link& link, const ShardMessage& message);
-  Frame Request(const Link& link, std::uint64_t key) const;
-  Frame Offer(const Link& link, std::uint64_t key) const;
+  Status HandleReply(Link& link, const ShardMessage& message);
+  Frame EncodeRequest(const Link& link, std::uint64_t key) const;
+  Frame EncodeSeed(const Link& link, std::uint64_t key) const;
   Status Wait();
 
   const Options options_;
-  const KeySharding ring_;
+  const KeySharding sharding_;
   std::vector<Link> links_;
-  const PushMessage* push_ = nullptr;  // what pushes have in common; null: reads
+  const PushMessage* push_ = nullptr;  // the fields that all pushes share; null for a read
   std::uint64_t staleness_ = 0;
-  std::unordered_map<std::uint64_t, std::vector<float>> lost_;  // by codecs, of each piece
+  std::unordered_map<std::uint64_t, std::vector<float>> residuals_;  // error feedback, by shard key
 };
 
-Status ParameterClient::Conversation::Hold(const PushMessage* push,
-                                           std::span<SharedTensor> tensors) {
+Status ParameterClient::Impl::Run(const PushMessage* push, std::span<SharedTensor> tensors) {
   push_ = push;
-  Spread(tensors);
+  AssignShards(tensors);
   Status status;
   while (status.ok()) {
     bool is_complete = true;
@@ -101,7 +100,7 @@ Status ParameterClient::Conversation::Hold(const PushMessage* push,
       if (!link.stream) status = Connect(link);
       if (status.ok()) status = Advance(link);
       if (status.code() == StatusCode::kPeerFailed && link.stream) {
-        Lose(link);
+        Disconnect(link);
         has_lost = true;
         status = Status::Ok();
       }
@@ -112,63 +111,66 @@ Status ParameterClient::Conversation::Hold(const PushMessage* push,
     if (is_complete) return Status::Ok();
     if (!has_lost) status = Wait();
   }
-  for (Link& link : links_) link.stream.reset();  // they are out of step
+  for (Link& link : links_) link.stream.reset();  // their pending replies would be stale
   return status;
 }
 
-void ParameterClient::Conversation::Lose(Link& link) {
+void ParameterClient::Impl::Disconnect(Link& link) {
   link.stream.reset();
-  if (link.lost_at) poll(nullptr, 0, PollTimeoutMs(Now() + kBetweenAttempts));  // again
+  // a repeated disconnect
+  if (link.lost_at) poll(nullptr, 0, PollTimeoutMs(Now() + kReconnectDelay));
   if (!link.lost_at) link.lost_at = Now();
 }
 
-void ParameterClient::Conversation::Spread(std::span<SharedTensor> tensors) {
+void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
   for (Link& link : links_) {
     link.shards.clear();
     link.unsent.clear();
-    link.offers.clear();
-    link.heard = Now();
+    link.unseeded.clear();
+    link.last_reply = Now();
     link.lost_at.reset();
   }
   for (SharedTensor& tensor : tensors) {
     for (std::size_t begin = 0; begin < tensor.values.size(); begin += kMaxShardElements) {
       const std::uint64_t key = CombineHashes(tensor.name, begin);
       const std::size_t length = std::min(kMaxShardElements, tensor.values.size() - begin);
-      Link& link = links_[ring_.ServerOf(key)];
-      Piece& shard = link.shards.emplace(key, Piece{&tensor, begin, length}).first->second;
-      // On one host, encoding takes longer than what it saves.
-      const Compression& how = tensor.compression;
-      const bool is_worth_it = how.inside_hosts || !link.address.IsLoopback();
-      if (push_ != nullptr && how.is_on() && is_worth_it) EncodePush(key, shard);
+      Link& link = links_[sharding_.ServerOf(key)];
+      ShardRequest& shard =
+          link.shards.emplace(key, ShardRequest{&tensor, begin, length}).first->second;
+      // On the loopback interface, encoding costs more time than it saves.
+      const Compression& compression = tensor.compression;
+      const bool should_encode = compression.inside_hosts || !link.address.IsLoopback();
+      if (push_ != nullptr && compression.is_on() && should_encode) EncodePush(key, shard);
       link.unsent.push_back(key);
     }
   }
   for (Link& link : links_) link.unanswered = link.shards.size();
 }
 
-// Once for each step, also if the piece is sent again. What does not count may be an infinity,
-// which would stay in what is lost.
-void ParameterClient::Conversation::EncodePush(std::uint64_t key, Piece& shard) {
+// Runs once per step, even if the shard is resent. A push of weight 0 is skipped because it may
+// hold
+// infinities, which would stay in the residual.
+void ParameterClient::Impl::EncodePush(std::uint64_t key, ShardRequest& shard) {
   if (shard.tensor->push.empty() || push_->weight == 0) return;
-  const Compression& how = shard.tensor->compression;
-  std::span<float> lost;
-  if (how.feedback) {
-    std::vector<float>& memory = lost_[key];
+  const Compression& compression = shard.tensor->compression;
+  std::span<float> residual;
+  if (compression.feedback) {
+    std::vector<float>& memory = residuals_[key];
     memory.resize(shard.length);
-    lost = memory;
+    residual = memory;
   }
-  shard.encoded.resize(EncodedTensorBytes(how, shard.length));
-  EncodeTensor(how, shard.tensor->push.subspan(shard.begin, shard.length), lost,
+  shard.encoded.resize(EncodedTensorBytes(compression, shard.length));
+  EncodeTensor(compression, shard.tensor->push.subspan(shard.begin, shard.length), residual,
                std::as_writable_bytes(std::span(shard.encoded)).data());
 }
 
-// Blocks while there is no server; the others answer meanwhile into their sockets.
-Status ParameterClient::Conversation::Connect(Link& link) {
+// Blocks until the server is reachable. Meanwhile, replies of other servers queue in their sockets.
+Status ParameterClient::Impl::Connect(Link& link) {
   const TimePoint deadline = link.lost_at.value_or(Now()) + options_.reconnect_timeout;
   const auto dial = [&]() -> Result<UniqueFd> {
     for (;;) {
       if (Status status = options_.interrupted(); !status.ok()) return Fail(std::move(status));
-      const TimePoint until = std::min(deadline, Now() + kAskEvery);
+      const TimePoint until = std::min(deadline, Now() + kInterruptCheckInterval);
       Result<UniqueFd> socket = Dial(link.address, until);
       if (socket || Now() < until || until == deadline) return socket;
     }
@@ -177,84 +179,86 @@ Status ParameterClient::Conversation::Connect(Link& link) {
       .role = Handshake::Role::kDialer,
       .security_mode = options_.security_mode.value_or(DefaultSecurityMode(link.address)),
       .credentials = options_.credentials,
-      .self = {
-          .rank = options_.rank, .generation = 0, .channel_id = {.kind = ChannelId::Kind::kParameters}}};
-  const Duration timeout = link.lost_at ? options_.reconnect_timeout : kFirstHandshake;
+      .self = {.rank = options_.rank,
+               .generation = 0,
+               .channel_id = {.kind = ChannelId::Kind::kParameters}}};
+  const Duration timeout = link.lost_at ? options_.reconnect_timeout : kFirstHandshakeRetry;
   Result<Channel> channel = ConnectAuthenticated(dial, handshake, deadline, timeout);
   if (!channel) {
     return Error(channel.error(), "the parameter server at {} cannot be reached: {}",
                  link.address.ToString(), channel.error().message());
   }
   link.stream.emplace(std::move(*channel), kMaxServerMessageBytes);
-  link.offers.clear();
+  link.unseeded.clear();
   link.unsent.clear();
   for (const auto& [key, shard] : link.shards) {
     if (!shard.is_answered) link.unsent.push_back(key);
   }
-  // Whether that works, the next message shows.
+  // A failure shows up at the next send or receive.
   [[maybe_unused]] const Status sent = link.stream->Send(EncodeServerMessage(options_.group));
   return Status::Ok();
 }
 
-Status ParameterClient::Conversation::Advance(Link& link) {
+Status ParameterClient::Impl::Advance(Link& link) {
   const Status sent = Send(link);
-  // What a server that hangs up has said before is worth reading.
+  // Even if sending failed, the server may have sent an error before it closed the connection.
   if (Status received = Receive(link); !received.ok()) return received;
   if (!sent.ok()) return sent;
-  const Duration timeout = std::chrono::milliseconds(options_.group.timeout_ms) + kAnswerDelay;
-  if (link.unanswered == 0 || Now() < link.heard + timeout) return Status::Ok();
-  return Error(StatusCode::kTimeout, "the parameter server at {} does not answer",
+  const Duration timeout = std::chrono::milliseconds(options_.group.timeout_ms) + kReplyGracePeriod;
+  if (link.unanswered == 0 || Now() < link.last_reply + timeout) return Status::Ok();
+  return Error(StatusCode::kTimeout, "timed out: the parameter server at {} does not answer",
                link.address.ToString());
 }
 
-Status ParameterClient::Conversation::Send(Link& link) {
+Status ParameterClient::Impl::Send(Link& link) {
   for (;;) {
     const Result<bool> flushed = link.stream->Flush();
     if (!flushed) return flushed.error();
     if (!*flushed) return Status::Ok();
-    std::deque<std::uint64_t>& next = link.offers.empty() ? link.unsent : link.offers;
+    std::deque<std::uint64_t>& next = link.unseeded.empty() ? link.unsent : link.unseeded;
     if (next.empty()) return Status::Ok();
     const std::uint64_t key = next.front();
     next.pop_front();
-    Frame frame = &next == &link.offers ? Offer(link, key) : Request(link, key);
+    Frame frame = &next == &link.unseeded ? EncodeSeed(link, key) : EncodeRequest(link, key);
     if (Status status = link.stream->Send(std::move(frame)); !status.ok()) return status;
   }
 }
 
-Status ParameterClient::Conversation::Receive(Link& link) {
+Status ParameterClient::Impl::Receive(Link& link) {
   while (link.unanswered != 0) {
     const auto frame = link.stream->Receive();
     if (!frame) return frame.error();
     if (!frame->has_value()) return Status::Ok();
-    const Result<ServerMessage> said = DecodeServerMessage(**frame);
-    if (!said) return said.error();
-    link.heard = Now();
-    if (const auto* refused = std::get_if<ErrorMessage>(&*said)) {
-      return Error(static_cast<StatusCode>(refused->code), "the parameter server at {}: {}",
-                   link.address.ToString(), refused->text);
+    const Result<ServerMessage> message = DecodeServerMessage(**frame);
+    if (!message) return message.error();
+    link.last_reply = Now();
+    if (const auto* error = std::get_if<ErrorMessage>(&*message)) {
+      return Error(static_cast<StatusCode>(error->code), "the parameter server at {}: {}",
+                   link.address.ToString(), error->text);
     }
-    if (const auto* missing = std::get_if<MissingMessage>(&*said);
+    if (const auto* missing = std::get_if<MissingMessage>(&*message);
         missing != nullptr && link.shards.contains(missing->key)) {
-      link.offers.push_back(missing->key);
+      link.unseeded.push_back(missing->key);
       link.unsent.push_back(missing->key);
       if (Status status = Send(link); !status.ok()) return status;
-    } else if (const auto* shard = std::get_if<ShardMessage>(&*said)) {
+    } else if (const auto* shard = std::get_if<ShardMessage>(&*message)) {
       link.lost_at.reset();
-      if (Status status = Take(link, *shard); !status.ok()) return status;
+      if (Status status = HandleReply(link, *shard); !status.ok()) return status;
     }
   }
   return Status::Ok();
 }
 
-Status ParameterClient::Conversation::Take(Link& link, const ShardMessage& message) {
+Status ParameterClient::Impl::HandleReply(Link& link, const ShardMessage& message) {
   const auto found = link.shards.find(message.key);
   if (found == link.shards.end() || found->second.is_answered) return Status::Ok();
-  Piece& shard = found->second;
+  ShardRequest& shard = found->second;
   SharedTensor& tensor = *shard.tensor;
   if (message.data.size() != shard.length * (message.moments + 1)) {
     return Error(StatusCode::kMismatch,
-                 "the parameter server at {} has {} numbers where this worker has {}: do all "
-                 "ranks have the same parameters?",
+                 "size mismatch: the parameter server at {} has {} elements where this worker has "
+                 "{}. Check that all "
+                 "ranks have the same parameters",
                  link.address.ToString(), message.data.size() / (message.moments + 1),
                  shard.length);
   }
@@ -274,9 +278,9 @@ Status ParameterClient::Conversation::Take(Link& link, const ShardMessage& messa
   return Status::Ok();
 }
 
-Frame ParameterClient::Conversation::Request(const Link& link, std::uint64_t key) const {
+Frame ParameterClient::Impl::EncodeRequest(const Link& link, std::uint64_t key) const {
   if (push_ == nullptr) return EncodeServerMessage(ReadMessage{key});
-  const Piece& shard = link.shards.at(key);
+  const ShardRequest& shard = link.shards.at(key);
   PushMessage push = *push_;
   push.key = key;
   push.rule = shard.tensor->rule;
@@ -290,8 +294,8 @@ Frame ParameterClient::Conversation::Request(const Link& link, std::uint64_t key
   return EncodeServerMessage(push);
 }
 
-Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) const {
-  const Piece& shard = link.shards.at(key);
+Frame ParameterClient::Impl::EncodeSeed(const Link& link, std::uint64_t key) const {
+  const ShardRequest& shard = link.shards.at(key);
   const SharedTensor& tensor = *shard.tensor;
   std::vector<float> data;
   const auto add = [&](std::span<const float> all) {
@@ -299,7 +303,7 @@ Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) 
     data.insert(data.end(), part.begin(), part.end());
   };
   add(tensor.values);
-  const bool has_moments = push_ != nullptr;  // who reads has none yet
+  const bool has_moments = push_ != nullptr;  // a worker that only reads has no moments yet
   for (const std::span<float> moment : tensor.moments) {
     if (has_moments) add(moment);
   }
@@ -310,19 +314,20 @@ Frame ParameterClient::Conversation::Offer(const Link& link, std::uint64_t key) 
                    .data = data});
 }
 
-Status ParameterClient::Conversation::Wait() {
+Status ParameterClient::Impl::Wait() {
   std::vector<pollfd> watched;
   for (const Link& link : links_) {
     if (link.unanswered == 0) continue;
     const int events = POLLIN | (link.stream->is_sending() ? POLLOUT : 0);
     watched.push_back({link.stream->fd(), static_cast<short>(events), 0});
   }
-  const int count = poll(watched.data(), watched.size(), PollTimeoutMs(Now() + kAskEvery));
+  const int count =
+      poll(watched.data(), watched.size(), PollTimeoutMs(Now() + kInterruptCheckInterval));
   return count > 0 ? Status::Ok() : options_.interrupted();
 }
 
-void ParameterClient::Conversation::Pause() {
-  const TimePoint deadline = Now() + kRestPatience;
+void ParameterClient::Impl::Pause() {
+  const TimePoint deadline = Now() + kPauseTimeout;
   for (Link& link : links_) {
     if (!link.stream) continue;
     Status status = link.stream->Send(EncodeServerMessage(PauseMessage{}));
@@ -331,13 +336,13 @@ void ParameterClient::Conversation::Pause() {
       const Result<bool> flushed = link.stream->Flush();
       if (!flushed) status = flushed.error();
     }
-    // Nobody waits for long for a worker without a connection.
+    // Disconnect instead: the server waits only briefly for a disconnected worker.
     if (!status.ok() || link.stream->is_sending()) link.stream.reset();
   }
 }
 
 ParameterClient::ParameterClient(Options options)
-    : conversation_(std::make_unique<Conversation>(std::move(options))) {}
+    : impl_(std::make_unique<Impl>(std::move(options))) {}
 
 ParameterClient::~ParameterClient() = default;
 
@@ -346,15 +351,15 @@ Status ParameterClient::Exchange(std::uint64_t step, double weight,
   PushMessage push;
   push.step = step;
   push.weight = weight;
-  return conversation_->Hold(&push, tensors);
+  return impl_->Run(&push, tensors);
 }
 
 Status ParameterClient::Read(std::span<SharedTensor> tensors) {
-  return conversation_->Hold(nullptr, tensors);
+  return impl_->Run(nullptr, tensors);
 }
 
-void ParameterClient::Pause() { conversation_->Pause(); }
+void ParameterClient::Pause() { impl_->Pause(); }
 
-std::uint64_t ParameterClient::staleness() const { return conversation_->staleness(); }
+std::uint64_t ParameterClient::staleness() const { return impl_->staleness(); }
 
 }  // namespace hora

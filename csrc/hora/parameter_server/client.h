@@ -1,4 +1,4 @@
-// A worker's way to the parameter servers.
+// The client through which a worker pushes to and pulls from the parameter servers.
 #pragma once
 
 #include <cstdint>
@@ -17,50 +17,50 @@
 
 namespace hora {
 
-// A parameter as this worker has it; the memory is the caller's.
+// A worker's view of one parameter. The caller owns the memory.
 struct SharedTensor {
-  std::uint64_t name = 0;                   // HashOf: the same on all workers
-  std::span<float> values{};                // what servers get that have none; then theirs
-  std::span<const float> push{};            // what was learnt; none: zeros
-  UpdateRule rule{};                        // how the push counts
-  Compression compression{};                // how the push travels
-  std::vector<std::span<float>> moments{};  // each as long as the values, or none
-  std::uint64_t updates = 0;                // in values and moments
+  std::uint64_t name = 0;         // HashOf the parameter's name; equal on all workers
+  std::span<float> values{};      // seeds a server that lacks the shard; receives the result
+  std::span<const float> push{};  // the gradient or delta; empty means zeros
+  UpdateRule rule{};              // how the server applies the push
+  Compression compression{};      // how the push is encoded
+  std::vector<std::span<float>> moments{};  // each as long as `values`; may be empty
+  std::uint64_t updates = 0;                // number of updates in `values` and `moments`
 };
 
-// Owns a connection to each server, and renews one that ends: the server may have been started
-// anew. Then it repeats what has not been answered, which counts once all the same. Owns also what
-// codecs have lost of pushes, for the next ones. Calls block; one thread at a time. Errors name the
-// server, or the workers that keep the others waiting.
+// Owns one connection per server and reconnects if it closes, since the server may have restarted.
+// Unanswered requests are then resent; the server applies each push only once. Also owns the
+// error-feedback residuals of the codecs. Calls block. Not thread-safe. Errors name the server, or
+// the workers that stall the others.
 class ParameterClient {
  public:
   struct Options {
     std::vector<SocketAddress> servers;
     JobCredentials credentials;
-    std::optional<SecurityMode> security_mode;  // nullopt: as DefaultSecurityMode says
+    std::optional<SecurityMode> security_mode;  // nullopt selects DefaultSecurityMode
     int rank = -1;
     JoinMessage group;
-    Duration reconnect_timeout = std::chrono::seconds(30);  // for a server that has gone
-    // Asked about every second while it waits, and after signals: the wait ends with its error.
+    Duration reconnect_timeout = std::chrono::seconds(30);
+    // Called about once a second during a wait, and after a signal. An error ends the wait.
     std::function<Status()> interrupted = [] { return Status::Ok(); };
   };
 
   explicit ParameterClient(Options options);
   ~ParameterClient();
 
-  // Pushes what was learnt in a step, and waits for the values to go on with.
+  // Pushes the tensors for `step` and waits for their updated values.
   Status Exchange(std::uint64_t step, double weight, std::span<SharedTensor> tensors);
-  // Gets values, moments and their updates as they are now.
+  // Fetches the current values, moments and update counts.
   Status Read(std::span<SharedTensor> tensors);
-  // Until the next Exchange no worker waits for this one.
+  // Lets the other workers proceed without this one until its next Exchange.
   void Pause();
 
-  // The most steps that it has been ahead of what the values have of the slowest worker.
+  // Returns the largest number of steps by which this worker has been ahead of the slowest worker.
   std::uint64_t staleness() const;
 
  private:
-  class Conversation;
-  std::unique_ptr<Conversation> conversation_;
+  class Impl;
+  std::unique_ptr<Impl> impl_;
 };
 
 }  // namespace hora

@@ -4,14 +4,14 @@
 
 namespace hora {
 
-// FNV-1a, whose high bits are poor for short texts: Mixed spreads them.
+// FNV-1a. Its high bits are weak for short strings, so CombineHashes mixes them.
 std::uint64_t HashOf(std::string_view text) {
   std::uint64_t hash = 0xcbf29ce484222325;
   for (const char c : text) hash = (hash ^ static_cast<unsigned char>(c)) * 0x100000001b3;
   return CombineHashes(hash, text.size());
 }
 
-// The finaliser of SplitMix64 (Steele, Lea and Flood 2014).
+// The finalizer of SplitMix64 (Steele, Lea and Flood 2014).
 std::uint64_t CombineHashes(std::uint64_t a, std::uint64_t b) {
   std::uint64_t hash = a ^ (b * 0x9e3779b97f4a7c15);
   hash = (hash ^ (hash >> 30)) * 0xbf58476d1ce4e5b9;
@@ -24,9 +24,10 @@ KeySharding::KeySharding(std::span<const std::string> names) {
 }
 
 std::size_t KeySharding::ServerOf(std::uint64_t key) const {
-  const auto highest = std::max_element(
-      servers_.begin(), servers_.end(),
-      [key](std::uint64_t a, std::uint64_t b) { return CombineHashes(a, key) < CombineHashes(b, key); });
+  const auto highest =
+      std::max_element(servers_.begin(), servers_.end(), [key](std::uint64_t a, std::uint64_t b) {
+        return CombineHashes(a, key) < CombineHashes(b, key);
+      });
   return static_cast<std::size_t>(highest - servers_.begin());
 }
 

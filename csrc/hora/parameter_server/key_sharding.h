@@ -1,4 +1,4 @@
-// Which server keeps what.
+// Assigns keys to parameter servers.
 #pragma once
 
 #include <cstddef>
@@ -10,20 +10,18 @@
 
 namespace hora {
 
-// Of a text, the same in every process and version.
+// Returns a hash that is stable across processes and versions.
 std::uint64_t HashOf(std::string_view text);
-// Of two hashes, as evenly spread as they are.
 std::uint64_t CombineHashes(std::uint64_t a, std::uint64_t b);
 
-// Consistent hashing: each server draws a number for a key, and the highest has it (rendezvous
-// hashing, Thaler and Ravishankar 1998). So a server more takes its share of the keys from the
-// others, one less leaves its own to them, and no other key moves. A value type.
+// Rendezvous hashing (Thaler and Ravishankar 1998): a key belongs to the server with the highest
+// hash of server name and key. Adding or removing a server moves only that server's keys.
 class KeySharding {
  public:
-  // At least one; the order does not matter, only how they are called.
+  // `names` must not be empty. The assignment depends on the names, not on their order.
   explicit KeySharding(std::span<const std::string> names);
 
-  std::size_t ServerOf(std::uint64_t key) const;  // its place among the names
+  std::size_t ServerOf(std::uint64_t key) const;  // an index into `names`
 
  private:
   std::vector<std::uint64_t> servers_;

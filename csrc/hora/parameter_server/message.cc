@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-// Every field begins at a multiple of 4 bytes, so that floats can be read where they lie.
+// Every field starts at a multiple of 4 bytes, so that floats can be read in place.
 class Writer {
  public:
   explicit Writer(std::uint32_t kind) : bytes_(kFrameLengthBytes) { Put(kind); }
@@ -41,7 +41,7 @@ class Reader {
   explicit Reader(std::span<const std::byte> rest) : rest_(rest) {}
 
   void operator()(auto&... fields) { (Take(fields), ...); }
-  bool is_complete() const { return is_whole_ && rest_.empty(); }
+  bool is_complete() const { return in_bounds_ && rest_.empty(); }
 
   template <class Field>
   void Take(Field& field) {
@@ -63,21 +63,21 @@ class Reader {
     list.resize(bytes.size() / sizeof(std::uint64_t));
     if (!bytes.empty()) std::memcpy(list.data(), bytes.data(), bytes.size());
   }
-  std::span<const std::byte> TakeList(std::size_t each) {
+  std::span<const std::byte> TakeList(std::size_t element_bytes) {
     std::uint32_t count = 0;
     Take(count);
-    return TakeBytes(count * each);
+    return TakeBytes(count * element_bytes);
   }
   std::span<const std::byte> TakeBytes(std::size_t count) {
-    is_whole_ = is_whole_ && count <= rest_.size();
-    if (!is_whole_) return {};
+    in_bounds_ = in_bounds_ && count <= rest_.size();
+    if (!in_bounds_) return {};
     const std::span<const std::byte> taken = rest_.first(count);
     rest_ = rest_.subspan(count);
     return taken;
   }
 
   std::span<const std::byte> rest_;
-  bool is_whole_ = true;
+  bool in_bounds_ = true;
 };
 
 template <std::size_t... kinds>
@@ -90,27 +90,27 @@ bool Read(Reader& reader, std::uint32_t kind, ServerMessage& message,
   return ((kind == kinds && read(message.emplace<kinds>())) || ...);
 }
 
-bool IsSensible(const ShardMessage& shard) {
+bool HasValidFields(const ShardMessage& shard) {
   return shard.moments <= 2 && shard.data.size() % (shard.moments + 1) == 0 &&
          shard.data.size() / (shard.moments + 1) <= kMaxShardElements;
 }
 
-bool IsSensible(const JoinMessage& join) {
+bool HasValidFields(const JoinMessage& join) {
   return join.workers <= kMaxWorkers && join.worker < join.workers;
 }
 
-bool IsSensible(const SavedMessage& saved) {
-  return IsSensible(saved.group) && IsSensible(saved.shard) &&
+bool HasValidFields(const SavedMessage& saved) {
+  return HasValidFields(saved.group) && HasValidFields(saved.shard) &&
          saved.clocks.size() == saved.group.workers;
 }
 
-bool IsSensible(const PushMessage& push) {
+bool HasValidFields(const PushMessage& push) {
   const bool is_codec = push.codec < kCodecCount && IsValid(push.compression());
   return push.data.size() <= kMaxShardElements && push.rule.IsKnown() && push.weight >= 0 &&
          push.weight <= 1e30 && is_codec && (push.codec != 0 || push.encoded.empty());
 }
 
-bool IsSensible(const auto&) { return true; }
+bool HasValidFields(const auto&) { return true; }
 
 }  // namespace
 
@@ -123,7 +123,8 @@ Frame EncodeServerMessage(const ServerMessage& message) {
 }
 
 Result<ServerMessage> DecodeServerMessage(std::span<const std::byte> frame) {
-  Check(reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(float) == 0, "aligned frames");
+  Check(reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(float) == 0,
+        "the frame must be aligned for floats");
   Reader reader(frame);
   std::uint32_t kind = 0;
   reader.Take(kind);
@@ -131,12 +132,12 @@ Result<ServerMessage> DecodeServerMessage(std::span<const std::byte> frame) {
   const bool is_known =
       Read(reader, kind, message, std::make_index_sequence<std::variant_size_v<ServerMessage>>());
   if (!is_known || !reader.is_complete()) {
-    return Fail(Error(StatusCode::kInternal, "malformed message: {} bytes are none of kind {}",
+    return Fail(Error(StatusCode::kInternal, "malformed message: {} bytes do not match kind {}",
                       frame.size(), kind));
   }
-  if (!std::visit([](const auto& body) { return IsSensible(body); }, message)) {
-    return Fail(
-        Error(StatusCode::kInternal, "malformed message: one of kind {} makes no sense", kind));
+  if (!std::visit([](const auto& body) { return HasValidFields(body); }, message)) {
+    return Fail(Error(StatusCode::kInternal,
+                      "malformed message: invalid field in a message of kind {}", kind));
   }
   return message;
 }

@@ -1,5 +1,5 @@
-// What a worker and a parameter server tell each other: numbers of fixed sizes, little-endian, in
-// the order of `ForEachField`, after one that tells the message.
+// The messages between a worker and a parameter server. A message is its index in ServerMessage,
+// followed by its little-endian fields in the order of ForEachField.
 #pragma once
 
 #include <cstddef>
@@ -16,52 +16,54 @@
 
 namespace hora {
 
-// Parameters travel, and are spread over servers, in pieces of at most so many numbers.
+// Parameters are sent, and distributed over the servers, in shards of at most this many elements.
 inline constexpr std::size_t kMaxShardElements = 64u << 10;
 inline constexpr std::size_t kMaxWorkers = 64u << 10;
 inline constexpr std::size_t kMaxServerMessageBytes =
     (3 * kMaxShardElements * sizeof(float)) + (kMaxWorkers * sizeof(std::uint64_t)) + 256;
 
-// A worker's first message: who it is, and what all workers of its group agree on.
+// A worker's first message: its index, and the settings that all workers of the group must share.
 struct JoinMessage {
   std::uint64_t group = 0;
   std::uint32_t worker = 0;
   std::uint32_t workers = 0;
   std::uint32_t staleness = 0;
   std::uint32_t damps = 1;
-  std::uint32_t timeout_ms = 0;  // for the others' pushes
+  std::uint32_t timeout_ms = 0;  // how long to wait for the other workers' pushes
 
   static void ForEachField(auto& self, auto&& visit) {
     visit(self.group, self.worker, self.workers, self.staleness, self.damps, self.timeout_ms);
   }
 };
 
-// What it has learnt of a piece. Answered by the piece, later, or at once by MissingMessage.
+// A gradient or delta for one shard. The reply is a ShardMessage, once the staleness bound allows,
+// or an immediate MissingMessage.
 struct PushMessage {
   std::uint64_t key = 0;
   std::uint64_t step = 0;
   double weight = 1;
   UpdateRule rule;
-  std::span<const float> data;  // none: zeros, or what is coded
-  std::uint32_t codec = 0;         // a Codec
-  float share = 0;                 // of kTopK
-  std::string_view encoded;          // see coded_vector.h
+  std::span<const float> data;  // empty for zeros, or if `encoded` is set
+  std::uint32_t codec = 0;      // a Codec
+  float share = 0;              // for kTopK
+  std::string_view encoded;     // see encoded_tensor.h
 
   Compression compression() const { return {.codec = static_cast<Codec>(codec), .share = share}; }
 
   static void ForEachField(auto& self, auto&& visit) {
     visit(self.key, self.step, self.weight, self.rule.kind, self.rule.lr, self.rule.weight_decay,
-          self.rule.beta1, self.rule.beta2, self.rule.epsilon, self.data, self.codec,
-          self.share, self.encoded);
+          self.rule.beta1, self.rule.beta2, self.rule.epsilon, self.data, self.codec, self.share,
+          self.encoded);
   }
 };
 
-// A piece as it is now: asked for, or as the answer to a push, without its moments; or offered to
-// the server, which takes the first.
+// The current state of a shard: the reply to a read, or (without moments) to a push. A worker also
+// sends it to seed a missing shard; the server keeps the first one.
 struct ShardMessage {
   std::uint64_t key = 0;
   std::uint64_t updates = 0;
-  std::uint64_t slowest = 0;  // of the server: what is in it of every worker, in steps
+  // from the server: the number of steps of the slowest worker in the values
+  std::uint64_t slowest = 0;
   std::uint32_t moments = 0;
   std::span<const float> data;  // the values, then each of the moments
 
@@ -70,26 +72,26 @@ struct ShardMessage {
   }
 };
 
-// Answered by the piece with its moments, or by MissingMessage.
+// The reply is a ShardMessage with moments, or a MissingMessage.
 struct ReadMessage {
   std::uint64_t key = 0;
 
   static void ForEachField(auto& self, auto&& visit) { visit(self.key); }
 };
 
-// Nobody needs to wait for this worker until it pushes again. Not answered.
+// The other workers need not wait for the sender until it pushes again. Has no reply.
 struct PauseMessage {
   static void ForEachField(auto&, auto&&) {}
 };
 
-// The server does not have the piece: it takes an offer.
+// The server does not have the shard, so the worker must seed it.
 struct MissingMessage {
   std::uint64_t key = 0;
 
   static void ForEachField(auto& self, auto&& visit) { visit(self.key); }
 };
 
-// Instead of an answer; the server then hangs up.
+// Sent instead of a reply. The server then closes the connection.
 struct ErrorMessage {
   std::uint32_t code = 0;
   std::string_view text;
@@ -97,9 +99,9 @@ struct ErrorMessage {
   static void ForEachField(auto& self, auto&& visit) { visit(self.code, self.text); }
 };
 
-// A piece in a snapshot; no worker and no server sends one.
+// A shard in a snapshot file. Never sent over the network.
 struct SavedMessage {
-  JoinMessage group;  // of no worker
+  JoinMessage group;  // `worker` is unused
   std::uint64_t updated = 0;
   std::vector<std::uint64_t> clocks;
   ShardMessage shard;
@@ -112,11 +114,12 @@ struct SavedMessage {
 };
 
 // The order is part of the wire format: append, never reorder.
-using ServerMessage = std::variant<JoinMessage, PushMessage, ShardMessage, ReadMessage, PauseMessage,
-                                   MissingMessage, ErrorMessage, SavedMessage>;
+using ServerMessage = std::variant<JoinMessage, PushMessage, ShardMessage, ReadMessage,
+                                   PauseMessage, MissingMessage, ErrorMessage, SavedMessage>;
 
 Frame EncodeServerMessage(const ServerMessage& message);
-// Spans and texts point into `frame`, which is aligned for floats. kInternal says what is wrong.
+// Spans and strings in the result point into `frame`, which must be aligned for floats. Returns
+// kInternal if the message is malformed.
 Result<ServerMessage> DecodeServerMessage(std::span<const std::byte> frame);
 
 }  // namespace hora

@@ -44,13 +44,13 @@ void ParameterServer::Loop::Run() {
   while (!thread_.stopping()) {
     WaitForEvents(ready);
     for (const MemberId id : ready) Serve(id);
-    for (AcceptedConnection& accepted : acceptor_->Receive()) {
-      if (accepted.said.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
+    for (AcceptedConnection& accepted : acceptor_->Poll()) {
+      if (accepted.peer.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
       const MemberId id = next_id_++;
       members_.emplace(
           id, Member{.stream = FrameStream(std::move(accepted.channel), kMaxServerMessageBytes),
                      .address = std::move(accepted.address),
-                     .rank = accepted.said.rank});
+                     .rank = accepted.peer.rank});
       Serve(id);  // what came with the end of its handshake
     }
     const TimePoint now = Now();
@@ -82,7 +82,7 @@ void ParameterServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
     watched.push_back({member.stream.fd(), static_cast<short>(events), 0});
   }
   poll(watched.data(), watched.size(), PollTimeoutMs(Deadline()));
-  if (watched[0].revents != 0) thread_.TakeWake();
+  if (watched[0].revents != 0) thread_.ClearWake();
   ready.clear();
   std::size_t place = first_member;
   for (const auto& entry : members_) {
@@ -130,10 +130,10 @@ Status ParameterServer::Loop::SendNext(Member& member) {
     Frame frame;
     switch (next.what) {
       case Outgoing::What::kValues:
-        frame = shards.Tell(next.answer);
+        frame = shards.EncodeReply(next.answer);
         break;
       case Outgoing::What::kWhole:
-        frame = shards.Read(next.answer.key);
+        frame = shards.EncodeState(next.answer.key);
         break;
       case Outgoing::What::kMissing:
         frame = EncodeServerMessage(MissingMessage{next.answer.key});
@@ -146,7 +146,7 @@ Status ParameterServer::Loop::SendNext(Member& member) {
 Status ParameterServer::Loop::Handle(MemberId id, Member& member, const JoinMessage& join) {
   if (member.joined.workers != 0) return Status(StatusCode::kInternal, "it joins twice");
   Group& group = GroupOf(join);
-  if (const auto misfit = group.shards.Misfit(join)) {
+  if (const auto misfit = group.shards.DescribeMismatch(join)) {
     return Error(StatusCode::kMismatch, "ranks disagree about ParameterServer: {}", *misfit);
   }
   member.joined = join;
@@ -156,7 +156,7 @@ Status ParameterServer::Loop::Handle(MemberId id, Member& member, const JoinMess
     members_.erase(place->second);
     place->second = id;
   }
-  group.shards.Forget(join.worker);
+  group.shards.CancelWaits(join.worker);
   group.absent.erase(join.worker);
   return Status::Ok();
 }
@@ -170,14 +170,14 @@ Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const Push
   member.unanswered += 1;
   member.latest = {push.key, {member.joined.worker, push.step}};
   member.quiet_since = Now();
-  const auto answers = group.shards.Take(member.joined.worker, push);
+  const auto answers = group.shards.AddPush(member.joined.worker, push);
   if (!answers) return answers.error();
   Deliver(group, *answers);
   return Status::Ok();
 }
 
 Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ShardMessage& shard) {
-  groups_.at(member.joined.group).shards.Offer(shard);
+  groups_.at(member.joined.group).shards.Seed(shard);
   return Status::Ok();
 }
 
@@ -188,15 +188,16 @@ Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const Read
   return SendNext(member);
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PauseMessage& /*rest*/) {
+Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member,
+                                     const PauseMessage& /*rest*/) {
   Group& group = groups_.at(member.joined.group);
   Deliver(group, group.shards.Release(member.joined.worker));
   return Status::Ok();
 }
 
 void ParameterServer::Loop::Deliver(const Group& group,
-                                    const std::vector<WorkerGroup::Answer>& answers) {
-  for (const WorkerGroup::Answer& answer : answers) {
+                                    const std::vector<WorkerGroup::Reply>& answers) {
+  for (const WorkerGroup::Reply& answer : answers) {
     const auto place = group.here.find(answer.to.worker);
     if (place == group.here.end()) continue;  // it will ask again
     Member& member = members_.at(place->second);
@@ -216,14 +217,14 @@ void ParameterServer::Loop::Drop(MemberId id, const Status& why) {
         fmt::format("the parameter server hangs up on rank {} ({}): {}", member.rank,
                     member.address, why.message()));
     if (!member.stream.is_sending()) {
-      [[maybe_unused]] const Status sent = member.stream.Send(EncodeServerMessage(
-          ErrorMessage{static_cast<std::uint32_t>(why.code()), why.message()}));
+      [[maybe_unused]] const Status sent = member.stream.Send(
+          EncodeServerMessage(ErrorMessage{static_cast<std::uint32_t>(why.code()), why.message()}));
     }
   }
   if (member.joined.workers != 0) {
     Group& group = groups_.at(member.joined.group);
     group.here.erase(member.joined.worker);
-    group.shards.Forget(member.joined.worker);
+    group.shards.CancelWaits(member.joined.worker);
     group.absent[member.joined.worker] = Now() + kWaitForReturn;
     group.ends = Now() + kKeepForNobody;
   }
@@ -320,8 +321,8 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
 
 Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& options) {
   auto acceptor = Acceptor::Open(options.address, {.credentials = options.credentials,
-                                                     .control = options.security_mode,
-                                                     .data = options.security_mode});
+                                                   .control = options.security_mode,
+                                                   .data = options.security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
   auto loop = std::make_unique<Loop>(std::move(*acceptor), options);
   if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));

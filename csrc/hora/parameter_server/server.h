@@ -1,4 +1,4 @@
-// A server of parameters: workers push what they learn to it, and pull what all have learnt.
+// The parameter server, to which workers push gradients and from which they pull parameters.
 #pragma once
 
 #include <memory>
@@ -12,27 +12,27 @@
 
 namespace hora {
 
-// Of the connections between workers and a server at this address, unless somebody asks for
-// another: what stays on the host is authenticated, and then plain with checksums.
+// Returns the default for a server at `address`: checksums on the loopback interface, TLS
+// otherwise.
 inline SecurityMode DefaultSecurityMode(const SocketAddress& address) {
   return address.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls;
 }
 
-// Owns a listener and one thread. A worker whose connection has ended is waited for a few seconds
-// more; then the others go on without it, until it comes back.
+// Owns a listener and one thread. If a worker disconnects, the others wait a few seconds for it and
+// then continue without it until it reconnects.
 class ParameterServer {
  public:
   struct Options {
     SocketAddress address;  // port 0: any
     JobCredentials credentials;
     SecurityMode security_mode = SecurityMode::kTls;
-    std::string snapshot;  // a file to go on from, and to save to; empty: none
+    std::string snapshot;  // the file to restore from and save to; empty disables snapshots
     Duration save_every = std::chrono::seconds(10);
   };
 
-  // kResource as TcpListener::Open.
+  // Fails as TcpListener::Open does.
   static Result<std::unique_ptr<ParameterServer>> Start(const Options& options);
-  ~ParameterServer();  // saves a last time
+  ~ParameterServer();  // saves a final snapshot
 
   const SocketAddress& address() const;
 

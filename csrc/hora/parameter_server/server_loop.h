@@ -35,7 +35,7 @@ class ParameterServer::Loop {
   struct Outgoing {
     enum class What : std::uint8_t { kValues, kWhole, kMissing };
     What what;
-    WorkerGroup::Answer answer;
+    WorkerGroup::Reply answer;
   };
   struct Member {
     FrameStream stream;
@@ -43,9 +43,9 @@ class ParameterServer::Loop {
     int rank;
     JoinMessage joined{};  // of 0 workers before it has
     std::deque<Outgoing> outbox{};
-    std::size_t unanswered = 0;    // pushes
-    WorkerGroup::Answer latest{};  // of them
-    TimePoint quiet_since{};       // no push nor answer since
+    std::size_t unanswered = 0;   // pushes
+    WorkerGroup::Reply latest{};  // of them
+    TimePoint quiet_since{};      // no push nor answer since
   };
   struct Group {
     WorkerGroup shards;
@@ -61,7 +61,7 @@ class ParameterServer::Loop {
   Status Listen(MemberId id, Member& member);  // to all that it has said
   Status SendNext(Member& member);
   void Drop(MemberId id, const Status& why);
-  void Deliver(const Group& group, const std::vector<WorkerGroup::Answer>& answers);
+  void Deliver(const Group& group, const std::vector<WorkerGroup::Reply>& answers);
   void LoseAbsent(TimePoint now);
   void LosePatience(TimePoint now);
   Status WhyLate(const Member& member) const;

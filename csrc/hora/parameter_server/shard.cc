@@ -36,7 +36,7 @@ std::vector<std::uint32_t> Shard::Behind(const WorkerSet& workers, std::uint64_t
   return behind;
 }
 
-void Shard::Take(const Push& push, WorkerSet& workers) {
+void Shard::AddPush(const Push& push, WorkerSet& workers) {
   waiting_.push_back({push.worker, push.step});
   std::uint64_t& next = clocks_.next[push.worker];
   if (push.step < next) return;
@@ -44,15 +44,15 @@ void Shard::Take(const Push& push, WorkerSet& workers) {
   workers.weights[push.worker] = push.weight;
   if (push.weight == 0) return;
   if (workers.staleness == 0) {
-    Gather(push);
+    Accumulate(push);
   } else if (!push.data.empty()) {
-    Update(push.rule, ShareOf(push, workers), push.data, state_);
+    Update(push.rule, ScaleOf(push, workers), push.data, state_);
   } else if (push.rule.kind != UpdateRule::Kind::kAdd) {
-    Update(push.rule, ShareOf(push, workers), std::vector<float>(state_.values.size()), state_);
+    Update(push.rule, ScaleOf(push, workers), std::vector<float>(state_.values.size()), state_);
   }
 }
 
-void Shard::Gather(const Push& push) {
+void Shard::Accumulate(const Push& push) {
   sum_.resize(state_.values.size());
   const auto weight = static_cast<float>(push.weight);
   for (std::size_t i = 0; i < push.data.size(); ++i) sum_[i] += weight * push.data[i];
@@ -60,7 +60,7 @@ void Shard::Gather(const Push& push) {
   sum_rule_ = push.rule;
 }
 
-double Shard::ShareOf(const Push& push, const WorkerSet& workers) const {
+double Shard::ScaleOf(const Push& push, const WorkerSet& workers) const {
   double weights = 0;
   double count = 0;
   for (std::size_t worker = 0; worker < workers.weights.size(); ++worker) {
@@ -69,32 +69,32 @@ double Shard::ShareOf(const Push& push, const WorkerSet& workers) const {
     weights += weight < 0 ? push.weight : weight;
     count += 1;
   }
-  const double share = push.weight / std::max(weights, push.weight);
-  const auto overtaken = static_cast<double>(state_.updates - seen_[push.worker]);
-  return workers.damps ? share * std::min(1.0, count / (1 + overtaken)) : share;
+  const double scale = push.weight / std::max(weights, push.weight);
+  const auto missed_updates = static_cast<double>(state_.updates - seen_[push.worker]);
+  return workers.damps ? scale * std::min(1.0, count / (1 + missed_updates)) : scale;
 }
 
 std::vector<Shard::Waiting> Shard::TakeReady(const WorkerSet& workers) {
   const std::uint64_t slowest = Slowest(workers);
   if (sum_weight_ != 0 && slowest > clocks_.updated) {
     const auto weights = static_cast<float>(sum_weight_);
-    for (float& number : sum_) number /= weights;
+    for (float& value : sum_) value /= weights;
     Update(sum_rule_, 1, sum_, state_);
     std::fill(sum_.begin(), sum_.end(), 0.0f);
     sum_weight_ = 0;
   }
   clocks_.updated = std::max(clocks_.updated, slowest);
   const auto first_ready =
-      std::partition(waiting_.begin(), waiting_.end(), [&](const Waiting& one) {
-        return workers.staleness != kUnbounded && slowest + workers.staleness <= one.step;
+      std::partition(waiting_.begin(), waiting_.end(), [&](const Waiting& waiter) {
+        return workers.staleness != kUnbounded && slowest + workers.staleness <= waiter.step;
       });
   std::vector<Waiting> ready(first_ready, waiting_.end());
   waiting_.erase(first_ready, waiting_.end());
   return ready;
 }
 
-void Shard::Forget(std::uint32_t worker) {
-  std::erase_if(waiting_, [worker](const Waiting& one) { return one.worker == worker; });
+void Shard::CancelWait(std::uint32_t worker) {
+  std::erase_if(waiting_, [worker](const Waiting& waiter) { return waiter.worker == worker; });
 }
 
 }  // namespace hora

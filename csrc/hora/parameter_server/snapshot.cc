@@ -15,7 +15,7 @@
 namespace hora {
 namespace {
 
-// Fewer at the end of the file or where it cannot be read.
+// Returns fewer bytes than requested at the end of the file or on a read error.
 std::size_t ReadSome(int file, std::span<std::byte> into) {
   std::size_t have = 0;
   while (have < into.size()) {
@@ -30,18 +30,18 @@ std::size_t ReadSome(int file, std::span<std::byte> into) {
 }  // namespace
 
 SnapshotWriter::SnapshotWriter(std::string path)
-    : path_(std::move(path)), unfinished_(path_ + ".new") {}
+    : path_(std::move(path)), temp_path_(path_ + ".new") {}
 
 SnapshotWriter::~SnapshotWriter() {
-  if (file_.valid()) unlink(unfinished_.c_str());
+  if (file_.valid()) unlink(temp_path_.c_str());
 }
 
-// [length, message] as it would travel, and the checksum of both.
+// Each record is a frame in its wire format, followed by the frame's CRC-32C.
 Status SnapshotWriter::Add(const Frame& saved) {
   if (!file_.valid()) {
-    file_ = UniqueFd(open(unfinished_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600));
+    file_ = UniqueFd(open(temp_path_.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600));
   }
-  if (!file_.valid()) return Failed("make");
+  if (!file_.valid()) return IoError("create");
   std::array<std::byte, 4> checksum;
   StoreLittle(checksum, Crc32c(*saved));
   if (Status status = Write(*saved); !status.ok()) return status;
@@ -49,8 +49,8 @@ Status SnapshotWriter::Add(const Frame& saved) {
 }
 
 Status SnapshotWriter::Finish() {
-  if (!file_.valid()) return Status::Ok();  // of nothing
-  if (rename(unfinished_.c_str(), path_.c_str()) != 0) return Failed("replace");
+  if (!file_.valid()) return Status::Ok();  // no shard was added
+  if (rename(temp_path_.c_str(), path_.c_str()) != 0) return IoError("replace");
   file_ = UniqueFd();
   return Status::Ok();
 }
@@ -59,37 +59,38 @@ Status SnapshotWriter::Write(std::span<const std::byte> bytes) {
   while (!bytes.empty()) {
     const ssize_t written = write(file_.get(), bytes.data(), bytes.size());
     if (written < 0 && errno == EINTR) continue;
-    if (written < 0) return Failed("write");
+    if (written < 0) return IoError("write");
     bytes = bytes.subspan(static_cast<std::size_t>(written));
   }
   return Status::Ok();
 }
 
-Status SnapshotWriter::Failed(const char* what) const {
+Status SnapshotWriter::IoError(const char* what) const {
   return Error(StatusCode::kResource, "cannot {} the snapshot {}: {}", what, path_,
                std::strerror(errno));
 }
 
-Status ReadSnapshot(const std::string& path, const std::function<void(const SavedMessage&)>& take) {
+Status ReadSnapshot(const std::string& path,
+                    const std::function<void(const SavedMessage&)>& visit) {
   const UniqueFd file(open(path.c_str(), O_RDONLY | O_CLOEXEC));
   if (!file.valid() && errno == ENOENT) return Status::Ok();
-  const Status damaged(StatusCode::kInternal, "the snapshot " + path + " is damaged");
+  const Status corrupted(StatusCode::kInternal, "the snapshot " + path + " is corrupted");
   std::vector<std::byte> frame;
   for (;;) {
     frame.resize(kFrameLengthBytes);
     const std::size_t got = ReadSome(file.get(), frame);
     if (got == 0 && file.valid()) return Status::Ok();
     const std::size_t length = LoadLittle<std::uint32_t>(frame);
-    if (got < frame.size() || length > kMaxServerMessageBytes) return damaged;
+    if (got < frame.size() || length > kMaxServerMessageBytes) return corrupted;
     frame.resize(kFrameLengthBytes + length + 4);
     const std::span<std::byte> rest = std::span(frame).subspan(kFrameLengthBytes);
-    if (ReadSome(file.get(), rest) < rest.size()) return damaged;
+    if (ReadSome(file.get(), rest) < rest.size()) return corrupted;
     const std::span<const std::byte> summed = std::span(frame).first(kFrameLengthBytes + length);
-    if (LoadLittle<std::uint32_t>(rest.last(4)) != Crc32c(summed)) return damaged;
+    if (LoadLittle<std::uint32_t>(rest.last(4)) != Crc32c(summed)) return corrupted;
     const Result<ServerMessage> message = DecodeServerMessage(rest.first(length));
     const auto* saved = message ? std::get_if<SavedMessage>(&*message) : nullptr;
-    if (saved == nullptr) return damaged;
-    take(*saved);
+    if (saved == nullptr) return corrupted;
+    visit(*saved);
   }
 }
 

@@ -1,4 +1,4 @@
-// A server's pieces in a file.
+// Saves and loads the shards of a parameter server.
 #pragma once
 
 #include <functional>
@@ -10,28 +10,27 @@
 
 namespace hora {
 
-// Writes beside the file, and replaces it when all is there: whoever reads finds a whole snapshot,
-// the old one or the new one. One thread; blocks for as long as the disk does. kResource names the
-// file.
+// Writes a temporary file and renames it when complete, so a reader always finds a whole snapshot.
+// Not thread-safe. Blocks on disk I/O. Errors are kResource and name the file.
 class SnapshotWriter {
  public:
   explicit SnapshotWriter(std::string path);
-  ~SnapshotWriter();  // removes what is not finished
+  ~SnapshotWriter();  // removes an unfinished file
 
   Status Add(const Frame& saved);
   Status Finish();
 
  private:
   Status Write(std::span<const std::byte> bytes);
-  Status Failed(const char* what) const;
+  Status IoError(const char* what) const;
 
   std::string path_;
-  std::string unfinished_;  // its name until then
+  std::string temp_path_;
   UniqueFd file_;
 };
 
-// Calls `take` for each piece, whose numbers live as long as the call. No file is an empty
-// snapshot. kInternal for a damaged one, after the pieces before the damage.
-Status ReadSnapshot(const std::string& path, const std::function<void(const SavedMessage&)>& take);
+// Calls `visit` for each shard; its data is valid only during the call. A missing file is an empty
+// snapshot. For a corrupted file, visits the shards before the corruption and returns kInternal.
+Status ReadSnapshot(const std::string& path, const std::function<void(const SavedMessage&)>& visit);
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// How a push changes parameters.
+// The optimizers that a parameter server applies to pushes.
 #pragma once
 
 #include <cstdint>
@@ -7,37 +7,37 @@
 
 namespace hora {
 
-// One step of an optimizer with the numbers of that step, as torch.optim computes it.
+// An optimizer and its hyperparameters for one step. The results match torch.optim.
 struct UpdateRule {
   // The numeric values are part of the wire format: append, never renumber.
   enum class Kind : std::uint32_t {
-    kAdd = 0,       // the push is a change of the parameters
-    kSgd = 1,       // the others: a gradient
-    kNesterov = 2,  // SGD, too
+    kAdd = 0,       // the push is a parameter delta
+    kSgd = 1,       // for this and the following kinds, the push is a gradient
+    kNesterov = 2,  // SGD with Nesterov momentum
     kAdam = 3,
-    kAdamW = 4,  // the decay is not part of the gradient
+    kAdamW = 4,  // Adam with decoupled weight decay
   };
 
   Kind kind = Kind::kAdd;
   double lr = 1;
   double weight_decay = 0;
-  double beta1 = 0;   // momentum, or β₁
-  double beta2 = 0;  // dampening, or β₂
+  double beta1 = 0;  // for SGD: momentum
+  double beta2 = 0;  // for SGD: dampening
   double epsilon = 0;
 
   bool IsKnown() const { return kind <= Kind::kAdamW; }
-  // How many moments (momentum; mean and variance of the gradients) it keeps of each number.
+  // Returns the number of state vectors: 0, 1 (momentum) or 2 (Adam's mean and variance).
   std::size_t moments() const;
 };
 
-// What a rule changes, number by number. All vectors have the same length.
+// The parameters and optimizer state that a rule updates. All vectors have the same length.
 struct RuleState {
   std::vector<float> values;
-  std::vector<std::vector<float>> moments;  // as many as a rule has kept so far
+  std::vector<std::vector<float>> moments;  // grows to the largest count that a rule has needed
   std::uint64_t updates = 0;
 };
 
-// Takes a step that counts `share` of a whole one, by its learning rate.
-void Update(const UpdateRule& rule, double share, std::span<const float> push, RuleState& state);
+// Applies one optimizer step with the learning rate multiplied by `scale`.
+void Update(const UpdateRule& rule, double scale, std::span<const float> push, RuleState& state);
 
 }  // namespace hora

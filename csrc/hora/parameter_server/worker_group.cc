@@ -19,16 +19,17 @@ RuleState StateOf(const ShardMessage& shard) {
   return state;
 }
 
-// `room` holds the numbers for as long as the message is used.
-ShardMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<float>& room) {
-  room = state.values;
+// Returns a message with the values and moments. The message points into `buffer`.
+ShardMessage FullStateMessage(WorkerGroup::Key key, const RuleState& state,
+                              std::vector<float>& buffer) {
+  buffer = state.values;
   for (const std::vector<float>& moment : state.moments) {
-    room.insert(room.end(), moment.begin(), moment.end());
+    buffer.insert(buffer.end(), moment.begin(), moment.end());
   }
   return {.key = key,
           .updates = state.updates,
           .moments = static_cast<std::uint32_t>(state.moments.size()),
-          .data = room};
+          .data = buffer};
 }
 
 }  // namespace
@@ -36,7 +37,7 @@ ShardMessage Whole(WorkerGroup::Key key, const RuleState& state, std::vector<flo
 WorkerGroup::WorkerGroup(const JoinMessage& config)
     : config_(config), workers_(config.workers, config.staleness, config.damps != 0) {}
 
-std::optional<std::string> WorkerGroup::Misfit(const JoinMessage& joining) const {
+std::optional<std::string> WorkerGroup::DescribeMismatch(const JoinMessage& joining) const {
   if (joining.workers == config_.workers && joining.staleness == config_.staleness &&
       joining.damps == config_.damps) {
     return std::nullopt;
@@ -46,71 +47,73 @@ std::optional<std::string> WorkerGroup::Misfit(const JoinMessage& joining) const
                        config.staleness == kUnbounded ? "inf" : std::to_string(config.staleness),
                        config.damps != 0);
   };
-  return fmt::format("worker {} wants {}, others {}", joining.worker, text(joining), text(config_));
+  return fmt::format("worker {} has {}, the others {}", joining.worker, text(joining),
+                     text(config_));
 }
 
-Result<std::vector<WorkerGroup::Answer>> WorkerGroup::Take(std::uint32_t worker,
-                                                           const PushMessage& push) {
+Result<std::vector<WorkerGroup::Reply>> WorkerGroup::AddPush(std::uint32_t worker,
+                                                             const PushMessage& push) {
   Shard& shard = shards_.at(push.key);
   const std::size_t length = shard.state().values.size();
   std::vector<float> decoded(push.encoded.empty() ? 0 : length);
   const std::span<const std::byte> encoded = std::as_bytes(std::span(push.encoded));
   const bool fits = encoded.empty() ? push.data.empty() || push.data.size() == length
-                                  : DecodeTensor(push.compression(), encoded, decoded);
+                                    : DecodeTensor(push.compression(), encoded, decoded);
   if (!fits) {
     return Fail(Error(StatusCode::kMismatch,
-                      "worker {} has {} {} where the others have {} numbers: do all ranks have the "
-                      "same parameters?",
+                      "size mismatch: worker {} has {} {} where the others have {} elements. Check "
+                      "that all ranks have the "
+                      "same parameters",
                       worker, encoded.empty() ? push.data.size() : encoded.size(),
-                      encoded.empty() ? "numbers" : "bytes of a codec", length));
+                      encoded.empty() ? "elements" : "encoded bytes", length));
   }
   workers_.is_awaited[worker] = true;
-  shard.Take({.worker = worker,
-              .step = push.step,
-              .weight = push.weight,
-              .rule = push.rule,
-              .data = encoded.empty() ? push.data : decoded},
-             workers_);
-  std::vector<Answer> answers;
-  Settle(push.key, shard, answers);
-  return answers;
+  shard.AddPush({.worker = worker,
+                 .step = push.step,
+                 .weight = push.weight,
+                 .rule = push.rule,
+                 .data = encoded.empty() ? push.data : decoded},
+                workers_);
+  std::vector<Reply> replies;
+  CollectReplies(push.key, shard, replies);
+  return replies;
 }
 
-std::vector<WorkerGroup::Answer> WorkerGroup::Release(std::uint32_t worker) {
-  std::vector<Answer> answers;
+std::vector<WorkerGroup::Reply> WorkerGroup::Release(std::uint32_t worker) {
+  std::vector<Reply> replies;
   workers_.is_awaited[worker] = false;
-  for (auto& [key, shard] : shards_) Settle(key, shard, answers);
-  return answers;
+  for (auto& [key, shard] : shards_) CollectReplies(key, shard, replies);
+  return replies;
 }
 
-void WorkerGroup::Forget(std::uint32_t worker) {
-  for (auto& [key, shard] : shards_) shard.Forget(worker);
+void WorkerGroup::CancelWaits(std::uint32_t worker) {
+  for (auto& [key, shard] : shards_) shard.CancelWait(worker);
 }
 
-void WorkerGroup::Settle(Key key, Shard& shard, std::vector<Answer>& answers) {
+void WorkerGroup::CollectReplies(Key key, Shard& shard, std::vector<Reply>& replies) {
   for (const Shard::Waiting& ready : shard.TakeReady(workers_)) {
-    answers.push_back({key, ready});
+    replies.push_back({key, ready});
   }
 }
 
-void WorkerGroup::Offer(const ShardMessage& shard) {
+void WorkerGroup::Seed(const ShardMessage& shard) {
   if (Has(shard.key)) return;
   const Shard::Clocks clocks{.next = std::vector<std::uint64_t>(config_.workers)};
   shards_.emplace(shard.key, Shard(StateOf(shard), clocks));
 }
 
-Frame WorkerGroup::Tell(const Answer& answer) {
-  Shard& shard = shards_.at(answer.key);
-  shard.Answered(answer.to.worker);
-  return EncodeServerMessage(ShardMessage{.key = answer.key,
+Frame WorkerGroup::EncodeReply(const Reply& reply) {
+  Shard& shard = shards_.at(reply.key);
+  shard.MarkReceived(reply.to.worker);
+  return EncodeServerMessage(ShardMessage{.key = reply.key,
                                           .updates = shard.state().updates,
                                           .slowest = shard.Slowest(workers_),
                                           .data = shard.state().values});
 }
 
-Frame WorkerGroup::Read(Key key) const {
-  std::vector<float> room;
-  return EncodeServerMessage(Whole(key, shards_.at(key).state(), room));
+Frame WorkerGroup::EncodeState(Key key) const {
+  std::vector<float> buffer;
+  return EncodeServerMessage(FullStateMessage(key, shards_.at(key).state(), buffer));
 }
 
 std::vector<WorkerGroup::Key> WorkerGroup::keys() const {
@@ -123,16 +126,15 @@ std::vector<WorkerGroup::Key> WorkerGroup::keys() const {
 Frame WorkerGroup::Save(Key key) const {
   const Shard& shard = shards_.at(key);
   Shard::Clocks clocks = shard.clocks();
-  std::vector<float> room;
+  std::vector<float> buffer;
   return EncodeServerMessage(SavedMessage{.group = config_,
                                           .updated = clocks.updated,
                                           .clocks = std::move(clocks.next),
-                                          .shard = Whole(key, shard.state(), room)});
+                                          .shard = FullStateMessage(key, shard.state(), buffer)});
 }
 
 void WorkerGroup::Restore(const SavedMessage& saved) {
-  shards_.emplace(saved.shard.key,
-                  Shard(StateOf(saved.shard), {saved.clocks, saved.updated}));
+  shards_.emplace(saved.shard.key, Shard(StateOf(saved.shard), {saved.clocks, saved.updated}));
 }
 
 }  // namespace hora

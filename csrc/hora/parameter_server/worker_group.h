@@ -1,4 +1,4 @@
-// The pieces that some workers share, and who of them takes part.
+// The shards and the state of one group of workers on a parameter server.
 #pragma once
 
 #include <cstdint>
@@ -12,45 +12,48 @@
 
 namespace hora {
 
-// Pure: no clock, no sockets. One thread.
+// Has no clock and does no I/O. Not thread-safe.
 class WorkerGroup {
  public:
   using Key = std::uint64_t;
-  struct Answer {
+  struct Reply {
     Key key = 0;
     Shard::Waiting to;
   };
 
-  // What they agree on; `config.worker` means nothing.
+  // `config.worker` is ignored.
   explicit WorkerGroup(const JoinMessage& config);
 
-  // Why this worker does not belong here; nullopt: it does.
-  std::optional<std::string> Misfit(const JoinMessage& joining) const;
+  // Describes how the settings of `joining` differ from the group's, or returns nullopt if they
+  // match.
+  std::optional<std::string> DescribeMismatch(const JoinMessage& joining) const;
 
-  // Each of these says who gets a piece now. A push is of a known piece; kMismatch: of another
-  // length.
-  Result<std::vector<Answer>> Take(std::uint32_t worker, const PushMessage& push);
-  std::vector<Answer> Release(std::uint32_t worker);  // nobody waits for it until it pushes again
-  // It has left, or come anew: what it waited for it will ask again.
-  void Forget(std::uint32_t worker);
+  // AddPush and Release return the replies that are now due. AddPush requires a known shard and
+  // returns kMismatch if the length differs.
+  Result<std::vector<Reply>> AddPush(std::uint32_t worker, const PushMessage& push);
+  // Stops waiting for `worker` until it pushes again.
+  std::vector<Reply> Release(std::uint32_t worker);
+  // Drops the pending replies of a worker that disconnected or reconnected; it will resend.
+  void CancelWaits(std::uint32_t worker);
 
   bool Has(Key key) const { return shards_.contains(key); }
-  void Offer(const ShardMessage& shard);  // the first one counts
-  // Of a known piece, for a worker that then has it, or with its moments for somebody who reads.
-  Frame Tell(const Answer& answer);
-  Frame Read(Key key) const;
+  void Seed(const ShardMessage& shard);  // ignored if the shard exists
+  // Encode a known shard. EncodeReply sends the values and records that the worker has them;
+  // EncodeState includes the moments.
+  Frame EncodeReply(const Reply& reply);
+  Frame EncodeState(Key key) const;
 
   std::vector<Key> keys() const;
   Frame Save(Key key) const;
   void Restore(const SavedMessage& saved);
 
-  // Whom somebody who has pushed this step of a known piece waits for.
+  // Returns the workers that a worker who pushed `step` of a known shard waits for.
   std::vector<std::uint32_t> Behind(Key key, std::uint64_t step) const {
     return shards_.at(key).Behind(workers_, step);
   }
 
  private:
-  void Settle(Key key, Shard& shard, std::vector<Answer>& answers);
+  void CollectReplies(Key key, Shard& shard, std::vector<Reply>& replies);
 
   JoinMessage config_;
   WorkerSet workers_;

@@ -11,7 +11,7 @@ namespace {
 constexpr std::array kNumbers{1.5f, -2.0f, 3.0f};
 
 std::vector<ServerMessage> Samples() {
-  const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .lr = 0.1, .first = 0.9, .second = 0.99};
+  const UpdateRule rule{.kind = UpdateRule::Kind::kAdam, .lr = 0.1, .beta1 = 0.9, .beta2 = 0.99};
   const JoinMessage join{.group = 9, .worker = 1, .workers = 2, .staleness = 3, .timeout_ms = 4};
   return {
       join,
@@ -41,7 +41,7 @@ TEST(ServerMessage, ComesBackAsItWas) {
   const Frame frame = EncodeServerMessage(samples[1]);
   const auto push = std::get<PushMessage>(*DecodeServerMessage(BodyOf(frame)));
   EXPECT_EQ(push.step, 8u);
-  EXPECT_EQ(push.rule.second, 0.99);
+  EXPECT_EQ(push.rule.beta2, 0.99);
   EXPECT_TRUE(std::ranges::equal(push.data, kNumbers));
 }
 

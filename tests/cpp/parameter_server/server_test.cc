@@ -178,7 +178,7 @@ TEST(ParameterServer, EveryPushCountsOnceWhicheverServerIsStartedAnew) {
 }
 
 TEST(ParameterServer, MomentsCanBeReadAndOffered) {
-  const UpdateRule rule{.kind = UpdateRule::Kind::kSgd, .lr = 1, .first = 0.5};
+  const UpdateRule rule{.kind = UpdateRule::Kind::kSgd, .lr = 1, .beta1 = 0.5};
   std::vector<float> momentum(1);
   Model model;
   const auto tensors = [&] {

@@ -15,12 +15,13 @@ Status HeartbeatMessage::Check() const {
       return Status::Ok();
     case Kind::kAbort:
       if (!error.IsValid()) {
-        return Error(StatusCode::kInternal, "sent an abort with the code {} and {} bytes of text",
+        return Error(StatusCode::kInternal,
+                     "sent an invalid abort with code {} and {} bytes of text",
                      static_cast<int>(error.code), error.text_bytes);
       }
       return Status::Ok();
   }
-  return Error(StatusCode::kInternal, "sent {} where only a beat, an abort or a goodbye is allowed",
+  return Error(StatusCode::kInternal, "sent a heartbeat message of invalid kind {}",
                static_cast<int>(kind));
 }
 

@@ -1,4 +1,4 @@
-// What hosts tell each other of their lives, as it travels.
+// Wire format of a heartbeat message.
 #pragma once
 
 #include <array>
@@ -9,8 +9,7 @@
 
 namespace hora {
 
-// Of one size: nothing to parse but four numbers. Any bytes are a word; Check says whether it means
-// something.
+// A fixed-size struct that is sent as raw bytes. Call Check on a received message before using it.
 struct HeartbeatMessage {
   enum class Kind : std::uint8_t { kHeartbeat = 1, kShutdown = 2, kAbort = 3 };
 
@@ -19,11 +18,11 @@ struct HeartbeatMessage {
   std::int32_t origin = -1;  // kAbort only, like `error`
   StatusRecord error;
 
-  // The text is cut at what a word, and a board, has room for.
+  // Truncates the text of `cause` to StatusRecord::kMaxTextBytes.
   static HeartbeatMessage Abort(int origin, const Status& cause);
 
-  Status Check() const;  // kInternal: "sent …", what no neighbour says
-  Status cause() const;  // of an abort that has been checked
+  Status Check() const;  // kInternal, with a message "sent ...", if the fields are invalid
+  Status cause() const;  // requires a kAbort message that passed Check
 };
 static_assert(sizeof(HeartbeatMessage) == 784);
 

@@ -1,4 +1,4 @@
-// Who of the other hosts is alive, and what ends the job there.
+// Detects failed hosts with heartbeats, and propagates aborts between hosts.
 #pragma once
 
 #include <cstddef>
@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/membership/health/heartbeat_message.h"
 #include "hora/net/peer_network.h"
 #include "hora/net/secure/channel.h"
@@ -16,48 +17,48 @@
 
 namespace hora {
 
-// The first rank of a host, towards the first ranks of its neighbours in the tree of hosts. Says
-// that it is alive a few times per `silence`; a neighbour that is silent for longer, or whose
-// connection ends without a goodbye, aborts the board with kPeerFailed naming it. What aborts one
-// host's board travels to all hosts, with its first cause.
+// Runs on the first rank of each host and connects it to its neighbors in the tree of hosts. Sends
+// several heartbeats per `timeout`. If a neighbor is silent for longer, or disconnects without a
+// shutdown message, aborts the board with a kPeerFailed error that names it. An abort of one board
+// is forwarded to all hosts with its original cause.
 //
-// Works on the network's thread, which never takes the Python lock. Tell and SendShutdown: any
-// thread; nothing blocks.
+// Runs on the network thread, which never takes the GIL. BroadcastAbort and SendShutdown are
+// thread-safe and do not block.
 class Heartbeats {
  public:
   struct Neighbor {
     int rank = -1;     // global
-    std::string host;  // for people
+    std::string host;  // for error messages
     Channel channel;
   };
 
-  // `first_rank` is this rank. The network outlives it.
-  Heartbeats(int first_rank, Duration silence, std::vector<Neighbor> neighbors,
+  // `first_rank` is the local rank's global number. `network` must outlive this object.
+  Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
              std::shared_ptr<Board> board, PeerNetwork& network);
   ~Heartbeats();
 
-  // The board is aborted: the other hosts shall know. Does nothing after the first time.
+  // Sends the board's abort status to the neighbors. Only the first call has an effect.
   void BroadcastAbort();
-  // The end of the connections that comes next is intended.
+  // Notifies the neighbors that the coming disconnect is intentional.
   void SendShutdown();
 
  private:
   struct Connection;
 
-  void Beat();
-  void Listen(Connection& connection);
-  bool Hear(Connection& connection, const HeartbeatMessage& word);
-  void Lose(Connection& connection, const std::string& how);
-  void Say(Connection& connection, const HeartbeatMessage& word);
+  void OnTick();
+  void Receive(Connection& connection);
+  bool Handle(Connection& connection, const HeartbeatMessage& message);
+  void FailNeighbor(Connection& connection, const std::string& symptom);
+  void Send(Connection& connection, const HeartbeatMessage& message);  // requires mutex_
 
   const int rank_;
-  const Duration silence_;
+  const Duration timeout_;
   const std::shared_ptr<Board> board_;
   PeerNetwork& network_;
   std::vector<std::unique_ptr<Connection>> connections_;
-  std::mutex mutex_;      // held while something is said
-  bool told_ = false;     // mutex_
-  bool goodbye_ = false;  // mutex_
+  std::mutex mutex_;  // held while sending
+  bool abort_sent_ HORA_GUARDED_BY(mutex_) = false;
+  bool shutdown_sent_ HORA_GUARDED_BY(mutex_) = false;
 };
 
 }  // namespace hora

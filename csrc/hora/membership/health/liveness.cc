@@ -20,8 +20,8 @@ namespace hora {
 namespace {
 
 constexpr char kShutdown = 'B';
-constexpr int kLongestSleepMs = 1000;
-constexpr Duration kUntilThereIsMemory = std::chrono::milliseconds(10);
+constexpr int kMaxSleepMs = 1000;
+constexpr Duration kOutOfMemoryBackoff = std::chrono::milliseconds(10);
 
 }  // namespace
 
@@ -31,9 +31,9 @@ Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Boar
 }
 
 void Liveness::Start() {
-  // Without it (no descriptor left) stopping takes as long as the longest sleep, no more.
+  // If eventfd fails, stopping the thread takes up to kMaxSleepMs.
   stop_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-  // Signals belong to the threads of the program, which may be waiting to be interrupted by one.
+  // Leave signals to the application's threads, which may rely on being interrupted.
   sigset_t all;
   sigset_t before;
   sigfillset(&all);
@@ -43,7 +43,7 @@ void Liveness::Start() {
     pthread_setname_np(thread_.native_handle(), "hora-liveness");
   } catch (const std::exception&) {
     pthread_sigmask(SIG_SETMASK, &before, nullptr);
-    CloseInForkedChild();  // which tells the peers
+    CloseInForkedChild();  // so that the peers see the failure
     throw;
   }
   pthread_sigmask(SIG_SETMASK, &before, nullptr);
@@ -54,7 +54,7 @@ Liveness::~Liveness() {
   const std::uint64_t one = 1;
   [[maybe_unused]] const ssize_t written = write(stop_fd_, &one, sizeof(one));
   if (thread_.joinable()) thread_.join();
-  CloseInForkedChild();  // the same descriptors
+  CloseInForkedChild();  // closes the same descriptors
 }
 
 void Liveness::SendShutdown() {
@@ -73,15 +73,15 @@ void Liveness::Watch(const std::stop_token& stop) try {
   for (const PeerSocket& peer : peers_) watched.push_back({peer.fd, POLLIN | POLLRDHUP, 0});
   watched.push_back({stop_fd_, POLLIN, 0});
   while (!stop.stop_requested()) {
-    const int events = poll(watched.data(), watched.size(), kLongestSleepMs);
-    if (events < 0 && errno == ENOMEM) std::this_thread::sleep_for(kUntilThereIsMemory);
+    const int events = poll(watched.data(), watched.size(), kMaxSleepMs);
+    if (events < 0 && errno == ENOMEM) std::this_thread::sleep_for(kOutOfMemoryBackoff);
     if (events < 0 && errno != EINTR && errno != ENOMEM) {
       throw std::system_error(errno, std::generic_category(), "poll");
     }
     if (events <= 0) continue;
     for (std::size_t i = 0; i < peers_.size(); ++i) {
       // poll ignores negative descriptors.
-      if (watched[i].revents != 0 && !StillThere(peers_[i])) watched[i].fd = -1;
+      if (watched[i].revents != 0 && !IsAlive(peers_[i])) watched[i].fd = -1;
     }
   }
 } catch (const std::exception& failure) {
@@ -89,25 +89,27 @@ void Liveness::Watch(const std::stop_token& stop) try {
                              failure.what()));
 }
 
-// Reads what the peer says; false when there is nothing more to watch. After an abort this end may
-// only be a consequence, which the board knows: the first cause stays.
-bool Liveness::StillThere(const PeerSocket& peer) {
-  char said = 0;
-  const ssize_t got = recv(peer.fd, &said, sizeof(said), MSG_DONTWAIT);
+// Reads from the peer's socket. Returns false if the peer has shut down or failed. After an abort
+// a failure may be secondary; the board keeps the first cause.
+bool Liveness::IsAlive(const PeerSocket& peer) {
+  char byte = 0;
+  const ssize_t got = recv(peer.fd, &byte, sizeof(byte), MSG_DONTWAIT);
   if (got < 0 && (errno == EAGAIN || errno == EINTR)) return true;
-  if (got == 1 && said == kShutdown) return false;
+  if (got == 1 && byte == kShutdown) return false;
   if (got == 1) {
-    board_->Abort(peer.rank,
-                  Error(StatusCode::kInternal,
-                        "rank {} (pid {}) sent byte {:#04x} where only a goodbye is allowed",
-                        peer.rank, peer.pid, static_cast<unsigned char>(said)));
+    board_->Abort(
+        peer.rank,
+        Error(StatusCode::kInternal,
+              "rank {} (pid {}) sent byte {:#04x} where only a shutdown message is allowed",
+              peer.rank, peer.pid, static_cast<unsigned char>(byte)));
     return false;
   }
-  board_->Abort(peer.rank,
-                Error(StatusCode::kPeerFailed,
-                      "rank {} (pid {}) died: its connection ended without a goodbye; see "
-                      "its output for the reason",
-                      peer.rank, peer.pid));
+  board_->Abort(
+      peer.rank,
+      Error(StatusCode::kPeerFailed,
+            "rank {} (pid {}) died: its connection closed without a shutdown message; see "
+            "its output for the reason",
+            peer.rank, peer.pid));
   return false;
 }
 

@@ -1,4 +1,4 @@
-// Watches the peers' sockets on a thread of its own that never takes the Python lock.
+// Detects the death of ranks on the same host by watching their sockets.
 #pragma once
 
 #include <memory>
@@ -11,33 +11,34 @@
 
 namespace hora {
 
-// Owns the peer sockets and one thread. When a peer's socket ends without a goodbye, aborts the
-// board with kPeerFailed naming the rank and its pid, within milliseconds of the death. When
-// it cannot watch any more, that aborts the board as well: a group without a watch would hang.
+// Owns the peer sockets and one thread, which never takes the GIL. If a peer's socket closes
+// without
+// a shutdown message, aborts the board within milliseconds with a kPeerFailed error that names the
+// rank and its pid. A failure of the thread also aborts the board, since the group could hang.
 class Liveness {
  public:
-  // std::system_error where there can be no thread; to the peers this rank has died then.
+  // Throws std::system_error if the thread cannot start; the peers then see this rank as dead.
   Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board);
-  ~Liveness();  // without SendShutdown, the peers take it for a death
+  ~Liveness();  // without SendShutdown, the peers see this rank as dead
   Liveness(const Liveness&) = delete;
   Liveness& operator=(const Liveness&) = delete;
 
-  // Tells the peers that the coming end-of-file is intended. Any thread; does not block.
+  // Notifies the peers that the coming disconnect is intentional. Thread-safe; does not block.
   void SendShutdown();
 
-  // In the child of a fork: closes the sockets, so that the parent's death stays visible to its
-  // peers. Async-signal-safe; the object must not be used afterwards, not even destroyed.
+  // Closes the sockets in a forked child, so that peers still detect the parent's death.
+  // Async-signal-safe. The object must not be used or destroyed afterwards.
   void CloseInForkedChild() noexcept;
 
  private:
   void Start();
   void Watch(const std::stop_token& stop);
-  bool StillThere(const PeerSocket& peer);
+  bool IsAlive(const PeerSocket& peer);
 
   const int rank_;
   const std::vector<PeerSocket> peers_;
   const std::shared_ptr<Board> board_;
-  int stop_fd_ = -1;  // readable: look at the stop token
+  int stop_fd_ = -1;  // an eventfd that wakes the thread to check the stop token
   std::jthread thread_;
 };
 

@@ -18,10 +18,10 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kLongestName = sizeof(sockaddr_un::sun_path) - 1;
-constexpr Duration kLongestTimeout = std::chrono::hours(24 * 365);  // no overflow of a deadline
+constexpr std::size_t kMaxNameLength = sizeof(sockaddr_un::sun_path) - 1;
+constexpr Duration kMaxTimeout = std::chrono::hours(24 * 365);  // avoids deadline overflow
 
-// Of the groups that this process forms as rank 0.
+// Numbers the groups that this process forms as rank 0.
 std::uint64_t NextGeneration() {
   static std::atomic<std::uint64_t> last{0};
   return last.fetch_add(1) + 1;
@@ -33,14 +33,14 @@ bool IsListening(int fd) {
   return getsockopt(fd, SOL_SOCKET, SO_ACCEPTCONN, &listening, &length) == 0 && listening != 0;
 }
 
-bool IsName(const std::string& rendezvous) {
-  return !rendezvous.empty() && rendezvous.size() <= kLongestName;
+bool IsValidName(const std::string& rendezvous) {
+  return !rendezvous.empty() && rendezvous.size() <= kMaxNameLength;
 }
 
 Status CheckOptions(const HostGroupOptions& options) {
   if (options.size < 1 || options.rank < 0 || options.rank >= options.size) {
-    return Error(StatusCode::kInvalidArgument, "rank {} of {} ranks on this host", options.rank,
-                 options.size);
+    return Error(StatusCode::kInvalidArgument, "invalid local rank {} of {} ranks on this host",
+                 options.rank, options.size);
   }
   if (options.size == 1) return Status::Ok();
   if (options.rank == 0 && !IsListening(options.listen_fd)) {
@@ -48,47 +48,48 @@ Status CheckOptions(const HostGroupOptions& options) {
                  "rank 0: descriptor {} is not the listening socket of the rendezvous",
                  options.listen_fd);
   }
-  if (options.rank != 0 && !IsName(options.rendezvous)) {
+  if (options.rank != 0 && !IsValidName(options.rendezvous)) {
     return Error(StatusCode::kInvalidArgument,
                  "rank {}: the rendezvous name has {} bytes; allowed are 1 to {}", options.rank,
-                 options.rendezvous.size(), kLongestName);
+                 options.rendezvous.size(), kMaxNameLength);
   }
   return Status::Ok();
 }
 
-Result<HostGroup> FormAlone(const HostGroupOptions& options) {
+Result<HostGroup> FormSingleRank(const HostGroupOptions& options) {
   Result<std::shared_ptr<Board>> board = Board::Create(
       {.size = 1, .window_bytes = options.tunables.window_bytes, .generation = NextGeneration()});
   if (!board) return Fail(std::move(board.error()));
   return HostGroup{.board = std::move(*board), .tunables = options.tunables, .peers = {}};
 }
 
-// Ranks read each other's memory where the kernel lets them. Yama (mode 1) lets a process do so
-// that descends from one that was named here: the launcher, as a rule. Elsewhere this does nothing.
-void LetSiblingsRead() { prctl(PR_SET_PTRACER, getppid(), 0, 0, 0); }
+// Lets ranks read each other's memory under Yama ptrace mode 1, by allowing descendants of the
+// parent process (usually the launcher) to trace this one. Has no effect without Yama.
+void AllowSiblingPtrace() { prctl(PR_SET_PTRACER, getppid(), 0, 0, 0); }
 
 }  // namespace
 
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
-  if (options.size == 1) return FormAlone(options);
-  LetSiblingsRead();
-  const TimePoint deadline = SteadyClock::Instance().Now() +
-                             std::clamp(options.timeout, Duration::zero(), kLongestTimeout);
+  if (options.size == 1) return FormSingleRank(options);
+  AllowSiblingPtrace();
+  const TimePoint deadline =
+      SteadyClock::Instance().Now() + std::clamp(options.timeout, Duration::zero(), kMaxTimeout);
   if (options.rank != 0) return JoinRendezvous(options, deadline);
-  // A connection that is gone again between poll and accept must not block.
+  // accept must not block if a connection is closed between poll and accept.
   fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);
   return RendezvousServer(options, NextGeneration()).Form(deadline);
 }
 
-Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
-                     TimePoint deadline) {
-  if (!IsName(rendezvous)) {
-    return Error(StatusCode::kInvalidArgument, "a rendezvous name has 1 to {} bytes, not {}",
-                 kLongestName, rendezvous.size());
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
+                               const Status& error, TimePoint deadline) {
+  if (!IsValidName(rendezvous)) {
+    return Error(StatusCode::kInvalidArgument,
+                 "invalid rendezvous name: expected 1 to {} bytes, got {}", kMaxNameLength,
+                 rendezvous.size());
   }
-  return FailRendezvous({.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key}, problem,
-                          deadline);
+  return FailRendezvous({.rank = Hello::kNoRank, .rendezvous = rendezvous, .key = key}, error,
+                        deadline);
 }
 
 }  // namespace hora

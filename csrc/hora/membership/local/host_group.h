@@ -1,5 +1,5 @@
-// How the ranks of one host find each other: rank 0 hands the board to everyone over a Unix socket,
-// and those sockets then tell who is alive.
+// Rendezvous of the ranks of one host. Rank 0 passes the board to the other ranks over Unix
+// sockets, which then stay open for liveness detection.
 #pragma once
 
 #include <cstddef>
@@ -21,16 +21,16 @@ struct HostGroupOptions {
   int size = 1;
   std::string rendezvous;  // abstract Unix-socket name, without the leading NUL; size > 1 only
   JobKey key;              // proves membership of this job; never logged
-  int listen_fd = -1;      // rank 0: the listening socket behind `rendezvous`; stays the caller's
-  Tunables tunables;       // rank 0's are used by all
+  int listen_fd = -1;      // rank 0 only: the socket bound to `rendezvous`; not owned
+  Tunables tunables;       // all ranks use rank 0's values
   Duration timeout = std::chrono::seconds(30);
 };
 
-// An open connection to another rank: end-of-file without a goodbye means that it died.
+// A connection to another local rank. End of file without a shutdown message means that it died.
 struct PeerSocket {
   int rank = -1;
   int pid = 0;
-  int fd = -1;  // owned by whoever holds the group
+  int fd = -1;  // owned by the holder of the HostGroup
 };
 
 struct HostGroup {
@@ -39,17 +39,16 @@ struct HostGroup {
   std::vector<PeerSocket> peers;  // rank 0: every other rank; others: rank 0
 };
 
-// Blocks until all ranks have the board, or the timeout. Errors say which ranks are there and which
-// are missing ("have 0, 1, 3; missing 2"), who claims the same rank, who is of another version or
-// job. May be retried after a failure: stale connections of an earlier attempt are recognised by
-// their hang-up and dropped. Nothing is parsed before the fixed-size hello has proved the key;
-// peers must run as the same user. The generation that rank 0 hands out grows with every group that
-// it forms.
+// Blocks until all ranks have attached the board or the timeout expires. Errors name missing ranks
+// ("have 0, 1, 3; missing 2"), duplicate ranks, and version or job mismatches. May be retried after
+// a failure; closed connections from an earlier attempt are dropped. Nothing is parsed before the
+// fixed-size hello has proved the key, and all ranks must run as the same user. The board's
+// generation increases with every group that rank 0 forms.
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options);
 
-// For somebody who will not join: rank 0, which may still wait, and with it all others fail with
-// this. Waits until the deadline for rank 0 to be there.
-Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key, const Status& problem,
-                     TimePoint deadline);
+// Makes a pending rendezvous fail with `error` on all ranks. For a process that cannot join. Waits
+// for rank 0 until the deadline at most.
+Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
+                               const Status& error, TimePoint deadline);
 
 }  // namespace hora

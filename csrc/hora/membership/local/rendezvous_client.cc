@@ -19,10 +19,10 @@
 namespace hora {
 namespace {
 
-constexpr int kFirstBackoffMs = 1;
-constexpr int kLastBackoffMs = 20;
-// Whoever starts ranks listens before it tells them where: where nobody does, rank 0 has ended.
-constexpr Duration kNobodyPatience = std::chrono::seconds(1);
+constexpr int kMinBackoffMs = 1;
+constexpr int kMaxBackoffMs = 20;
+// The launcher listens before it starts the ranks, so a lasting refusal means that rank 0 exited.
+constexpr Duration kRefusedTimeout = std::chrono::seconds(1);
 
 class RendezvousClient {
  public:
@@ -30,41 +30,44 @@ class RendezvousClient {
       : options_(options), deadline_(deadline) {}
 
   Result<HostGroup> Join();
-  Status Refuse(const Status& problem);
+  Status SendError(const Status& error);
 
  private:
   Status Connect();
-  void Introduce();
-  Status Receive(LocalRendezvousMessage& message);  // refusals and hang-ups are errors
+  void SendHello();
+  Status Receive(LocalRendezvousMessage& message);  // fails on an error message or a disconnect
   Result<std::shared_ptr<Board>> AttachBoard(const LocalRendezvousMessage& welcome);
-  Status NoAnswer() const;
+  Status TimeoutError() const;
 
   const HostGroupOptions& options_;
   const TimePoint deadline_;
   UniqueFd fd_;
   MessageReader reader_;
-  int server_pid_ = 0;  // 0: not welcomed yet
+  int server_pid_ = 0;  // 0 until the welcome message arrives
 };
 
 Result<HostGroup> RendezvousClient::Join() {
   if (Status status = Connect(); !status.ok()) return Fail(std::move(status));
-  Introduce();
+  SendHello();
   LocalRendezvousMessage welcome;
   if (Status status = Receive(welcome); !status.ok()) return Fail(std::move(status));
   server_pid_ = welcome.pid;
   Result<std::shared_ptr<Board>> board = AttachBoard(welcome);
   if (!board) {
-    // Rank 0 tells the others, so that nobody waits for this rank.
-    [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage::FromError(board.error()));
+    // Rank 0 forwards the error, so that the other ranks do not wait for this one.
+    [[maybe_unused]] const Status sent =
+        SendMessage(fd_.get(), LocalRendezvousMessage::FromError(board.error()));
     return Fail(std::move(board.error()));
   }
   LocalRendezvousMessage go;
-  // When this cannot be sent, rank 0 has hung up, and may have said why.
-  [[maybe_unused]] const Status told = SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
+  // If sending fails, rank 0 has disconnected, and Receive may still return its reason.
+  [[maybe_unused]] const Status sent =
+      SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
   Status status = Receive(go);
   if (status.ok() && go.kind != LocalMessageKind::kGo) {
-    status = Error(StatusCode::kInternal, "rank 0 (pid {}) broke the rendezvous: message {}",
-                   server_pid_, static_cast<unsigned>(go.kind));
+    status = Error(StatusCode::kInternal,
+                   "rank 0 (pid {}) sent an unexpected rendezvous message of kind {}", server_pid_,
+                   static_cast<unsigned>(go.kind));
   }
   if (!status.ok()) return Fail(std::move(status));
   return HostGroup{.board = std::move(*board),
@@ -72,16 +75,16 @@ Result<HostGroup> RendezvousClient::Join() {
                    .peers = {{.rank = 0, .pid = server_pid_, .fd = fd_.Release()}}};
 }
 
-Status RendezvousClient::Refuse(const Status& problem) {
+Status RendezvousClient::SendError(const Status& error) {
   if (Status status = Connect(); !status.ok()) return status;
-  Introduce();
-  return SendMessage(fd_.get(), LocalRendezvousMessage::FromError(problem));
+  SendHello();
+  return SendMessage(fd_.get(), LocalRendezvousMessage::FromError(error));
 }
 
 Status RendezvousClient::Connect() {
   sockaddr_un address{};
   address.sun_family = AF_UNIX;
-  // An abstract name begins with a zero byte and is as long as its length says.
+  // An abstract name starts with a zero byte and is not zero-terminated.
   std::copy(options_.rendezvous.begin(), options_.rendezvous.end(), address.sun_path + 1);
   const auto length =
       static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + options_.rendezvous.size());
@@ -90,26 +93,26 @@ Status RendezvousClient::Connect() {
     return Error(StatusCode::kResource, "rank {}: cannot open a socket: {} (see ulimit -n)",
                  options_.rank, std::strerror(errno));
   }
-  const TimePoint nobody_comes = SteadyClock::Instance().Now() + kNobodyPatience;
-  for (int backoff_ms = kFirstBackoffMs;;) {
+  const TimePoint refused_deadline = SteadyClock::Instance().Now() + kRefusedTimeout;
+  for (int backoff_ms = kMinBackoffMs;;) {
     if (connect(fd_.get(), reinterpret_cast<const sockaddr*>(&address), length) == 0) break;
-    // Nobody is bound to the name, or its queue is full for a moment.
-    const bool is_nobody = errno == ECONNREFUSED;
-    const bool may_come = is_nobody || errno == EAGAIN || errno == EINTR;
-    if (!may_come) {
+    // ECONNREFUSED: nothing is bound to the name. EAGAIN: the backlog is full.
+    const bool refused = errno == ECONNREFUSED;
+    const bool retryable = refused || errno == EAGAIN || errno == EINTR;
+    if (!retryable) {
       return Error(StatusCode::kPeerFailed, "rank {}: cannot connect to rank 0 at '{}': {}",
                    options_.rank, options_.rendezvous, std::strerror(errno));
     }
-    if (Now() >= deadline_ || !CheckCancelled().ok()) return NoAnswer();
-    if (is_nobody && SteadyClock::Instance().Now() >= nobody_comes) {
+    if (Now() >= deadline_ || !CheckCancelled().ok()) return TimeoutError();
+    if (refused && SteadyClock::Instance().Now() >= refused_deadline) {
       return Error(
           StatusCode::kPeerFailed,
-          "rank {}: nobody listens at '{}' any more: rank 0 has ended (see its output), or this "
-          "rank is in another network namespace, where it cannot meet the others of its host",
+          "rank {}: no process listens at '{}': rank 0 has exited (see its output), or this "
+          "rank is in a different network namespace than the other ranks of its host",
           options_.rank, options_.rendezvous);
     }
     poll(nullptr, 0, std::min(backoff_ms, PollTimeoutMs(deadline_)));
-    backoff_ms = std::min(2 * backoff_ms, kLastBackoffMs);
+    backoff_ms = std::min(2 * backoff_ms, kMaxBackoffMs);
   }
   if (!IdentityOf(fd_.get()).same_user) {
     return Error(
@@ -121,15 +124,15 @@ Status RendezvousClient::Connect() {
   return Status::Ok();
 }
 
-void RendezvousClient::Introduce() {
+void RendezvousClient::SendHello() {
   Hello hello;
   const auto key = options_.key.bytes();
   std::copy(key.begin(), key.end(), hello.key.begin());
   hello.rank = options_.rank;
   hello.size = options_.size;
   hello.pid = getpid();
-  // A failure means that the other side has hung up, which Receive reports.
-  [[maybe_unused]] const Status told = SendMessage(fd_.get(), hello);
+  // If sending fails, rank 0 has disconnected, which Receive reports.
+  [[maybe_unused]] const Status sent = SendMessage(fd_.get(), hello);
   explicit_bzero(&hello, sizeof(hello));
 }
 
@@ -139,30 +142,32 @@ Status RendezvousClient::Receive(LocalRendezvousMessage& message) {
     const Progress progress = reader_.Read(fd_.get(), into);
     if (progress == Progress::kComplete) break;
     if (progress == Progress::kClosed && server_pid_ == 0) {
-      return Error(
-          StatusCode::kPeerFailed,
-          "rank 0 at '{}' hung up on rank {} without an answer: it has ended, or the two have "
-          "the keys of different jobs",
-          options_.rendezvous, options_.rank);
+      return Error(StatusCode::kPeerFailed,
+                   "rank 0 at '{}' closed the connection to rank {} without a reply: it has "
+                   "exited, or the two have "
+                   "the keys of different jobs",
+                   options_.rendezvous, options_.rank);
     }
     if (progress == Progress::kClosed) {
-      return Error(
-          StatusCode::kPeerFailed,
-          "rank 0 (pid {}) hung up before all ranks were there: see its output for the reason",
-          server_pid_);
+      return Error(StatusCode::kPeerFailed,
+                   "rank 0 (pid {}) closed the connection before all ranks joined: see its output "
+                   "for the reason",
+                   server_pid_);
     }
-    if (!AwaitSocket(fd_.get(), POLLIN, deadline_)) return NoAnswer();
+    if (!AwaitSocket(fd_.get(), POLLIN, deadline_)) return TimeoutError();
   }
   reader_.Reset();
   return message.kind == LocalMessageKind::kError ? message.cause() : Status::Ok();
 }
 
-Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(const LocalRendezvousMessage& welcome) {
+Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(
+    const LocalRendezvousMessage& welcome) {
   UniqueFd passed = reader_.TakePassedFd();
   if (welcome.kind != LocalMessageKind::kWelcome || welcome.size != options_.size) {
-    return Fail(Error(StatusCode::kInternal,
-                      "rank 0 (pid {}) broke the rendezvous: message {} for {} ranks", welcome.pid,
-                      static_cast<unsigned>(welcome.kind), welcome.size));
+    return Fail(
+        Error(StatusCode::kInternal,
+              "rank 0 (pid {}) sent an unexpected rendezvous message of kind {} for {} ranks",
+              welcome.pid, static_cast<unsigned>(welcome.kind), welcome.size));
   }
   if (!passed.valid()) {
     return Fail(Error(StatusCode::kResource,
@@ -175,19 +180,20 @@ Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(const LocalRendezvo
                                           .generation = welcome.generation});
 }
 
-Status RendezvousClient::NoAnswer() const {
+Status RendezvousClient::TimeoutError() const {
   if (Status status = CheckCancelled(); !status.ok()) return status;
   const double seconds = std::chrono::duration<double>(options_.timeout).count();
   if (server_pid_ != 0) {
-    return Error(
-        StatusCode::kTimeout,
-        "rank {}: rank 0 (pid {}) still waits for other ranks after {:g} s: see its output",
-        options_.rank, server_pid_, seconds);
+    return Error(StatusCode::kTimeout,
+                 "rank {}: timed out while rank 0 (pid {}) still waits for other ranks after {:g} "
+                 "s: see its output",
+                 options_.rank, server_pid_, seconds);
   }
-  return Error(StatusCode::kTimeout,
-               "rank {}: rank 0 did not answer at '{}' within {:g} s. If it is only late, raise "
-               "HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
-               options_.rank, options_.rendezvous, seconds);
+  return Error(
+      StatusCode::kTimeout,
+      "rank {}: timed out: rank 0 did not answer at '{}' within {:g} s. If it is only late, raise "
+      "HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
+      options_.rank, options_.rendezvous, seconds);
 }
 
 }  // namespace
@@ -196,9 +202,8 @@ Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint dead
   return RendezvousClient(options, deadline).Join();
 }
 
-Status FailRendezvous(const HostGroupOptions& options, const Status& problem,
-                        TimePoint deadline) {
-  return RendezvousClient(options, deadline).Refuse(problem);
+Status FailRendezvous(const HostGroupOptions& options, const Status& error, TimePoint deadline) {
+  return RendezvousClient(options, deadline).SendError(error);
 }
 
 }  // namespace hora

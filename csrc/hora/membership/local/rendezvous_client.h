@@ -1,4 +1,4 @@
-// The side of every rank but 0 of forming a host group.
+// The client side of the local rendezvous, used by all ranks except rank 0.
 #pragma once
 
 #include "hora/base/clock.h"
@@ -7,11 +7,11 @@
 
 namespace hora {
 
-// Blocks until rank 0 says that everybody is there, refuses, hangs up, or the deadline. The key is
-// shown only to a process of the same user.
+// Blocks until rank 0 completes the group, reports an error or disconnects, or until the deadline.
+// Sends the key only to a process of the same user.
 Result<HostGroup> JoinRendezvous(const HostGroupOptions& options, TimePoint deadline);
 
-// As PublishErrorToHostGroup.
-Status FailRendezvous(const HostGroupOptions& options, const Status& problem, TimePoint deadline);
+// Implements PublishErrorToHostGroup.
+Status FailRendezvous(const HostGroupOptions& options, const Status& error, TimePoint deadline);
 
 }  // namespace hora

@@ -31,36 +31,36 @@ bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b)
 }
 
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
-  iovec piece{const_cast<std::byte*>(message.data()), message.size()};
+  iovec buffer{const_cast<std::byte*>(message.data()), message.size()};
   msghdr header{};
-  header.msg_iov = &piece;
+  header.msg_iov = &buffer;
   header.msg_iovlen = 1;
   alignas(cmsghdr) std::array<char, CMSG_SPACE(sizeof(int))> control{};
   if (passed_fd >= 0) {
     header.msg_control = control.data();
     header.msg_controllen = control.size();
-    cmsghdr* const passing = CMSG_FIRSTHDR(&header);
-    passing->cmsg_level = SOL_SOCKET;
-    passing->cmsg_type = SCM_RIGHTS;
-    passing->cmsg_len = CMSG_LEN(sizeof(int));
-    std::memcpy(CMSG_DATA(passing), &passed_fd, sizeof(int));
+    cmsghdr* const rights = CMSG_FIRSTHDR(&header);
+    rights->cmsg_level = SOL_SOCKET;
+    rights->cmsg_type = SCM_RIGHTS;
+    rights->cmsg_len = CMSG_LEN(sizeof(int));
+    std::memcpy(CMSG_DATA(rights), &passed_fd, sizeof(int));
   }
   ssize_t sent = -1;
   do {
     sent = sendmsg(fd, &header, MSG_NOSIGNAL | MSG_DONTWAIT);
   } while (sent < 0 && errno == EINTR);
   if (sent == static_cast<ssize_t>(message.size())) return Status::Ok();
-  const char* const why = sent < 0 ? std::strerror(errno) : "cut short";
-  shutdown(fd, SHUT_WR);  // or the other side would wait for it
-  return Error(StatusCode::kPeerFailed, "send: {}", why);
+  const char* const reason = sent < 0 ? std::strerror(errno) : "short write";
+  shutdown(fd, SHUT_WR);  // otherwise the peer would wait for the rest
+  return Error(StatusCode::kPeerFailed, "send: {}", reason);
 }
 
 Progress MessageReader::Read(int fd, std::span<std::byte> message) {
   while (received_ < message.size()) {
-    iovec piece{message.data() + received_, message.size() - received_};
+    iovec buffer{message.data() + received_, message.size() - received_};
     alignas(cmsghdr) std::array<char, CMSG_SPACE(sizeof(int))> control{};
     msghdr header{};
-    header.msg_iov = &piece;
+    header.msg_iov = &buffer;
     header.msg_iovlen = 1;
     header.msg_control = control.data();
     header.msg_controllen = control.size();
@@ -68,13 +68,13 @@ Progress MessageReader::Read(int fd, std::span<std::byte> message) {
     if (got < 0 && errno == EINTR) continue;
     if (got < 0 && errno == EAGAIN) return Progress::kIncomplete;
     if (got <= 0) return Progress::kClosed;
-    // There is room for one descriptor; the kernel closes what goes beyond it.
+    // The control buffer holds one descriptor; the kernel closes any others.
     if ((header.msg_flags & MSG_CTRUNC) != 0) descriptor_lost_ = true;
-    const cmsghdr* const passing = CMSG_FIRSTHDR(&header);
-    if (passing != nullptr && passing->cmsg_level == SOL_SOCKET &&
-        passing->cmsg_type == SCM_RIGHTS && passing->cmsg_len == CMSG_LEN(sizeof(int))) {
+    const cmsghdr* const rights = CMSG_FIRSTHDR(&header);
+    if (rights != nullptr && rights->cmsg_level == SOL_SOCKET && rights->cmsg_type == SCM_RIGHTS &&
+        rights->cmsg_len == CMSG_LEN(sizeof(int))) {
       int passed = -1;
-      std::memcpy(&passed, CMSG_DATA(passing), sizeof(int));
+      std::memcpy(&passed, CMSG_DATA(rights), sizeof(int));
       passed_fd_ = UniqueFd(passed);
     }
     received_ += static_cast<std::size_t>(got);

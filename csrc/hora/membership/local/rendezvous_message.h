@@ -1,5 +1,6 @@
-// What is said on the Unix sockets while a host group forms: fixed-size structs, the same binary on
-// both sides or a version number that says otherwise.
+// Messages of the local rendezvous. They are fixed-size structs sent as raw bytes over Unix
+// sockets;
+// a version number detects incompatible builds.
 #pragma once
 
 #include <array>
@@ -18,11 +19,11 @@ namespace hora {
 
 inline constexpr std::uint32_t kRendezvousVersion = 5;
 
-// The first and only thing that a rank says unasked. `magic`, `version` and `key` keep their place
-// in every version, so that a member of the job is told about a version that differs.
+// A rank's first message. `magic`, `version` and `key` have the same offsets in every version, so
+// that a member of the job can be notified of a version mismatch.
 struct Hello {
   static constexpr std::uint64_t kMagic = 0x6f6c'6c65'6861'726f;  // "orahello" in memory
-  static constexpr std::int32_t kNoRank = -1;  // a refusal follows: why the group cannot be
+  static constexpr std::int32_t kNoRank = -1;  // the sender does not join; a kError message follows
 
   std::uint64_t magic = kMagic;
   std::uint32_t version = kRendezvousVersion;
@@ -36,13 +37,13 @@ struct Hello {
 static_assert(sizeof(Hello) == 64);
 
 enum class LocalMessageKind : std::uint32_t {
-  kWelcome = 1,  // from rank 0, with the board's descriptor: attach it
-  kReady = 2,    // to rank 0: attached
-  kGo = 3,       // from rank 0: everybody is ready
-  kError = 4,  // both ways: `error` says why there will be no group
+  kWelcome = 1,  // from rank 0, with the descriptor of the board to attach
+  kReady = 2,    // to rank 0: the board is attached
+  kGo = 3,       // from rank 0: all ranks are ready
+  kError = 4,    // either direction: the rendezvous failed with `error`
 };
 
-// Everything after the hello.
+// Every message after the hello.
 struct LocalRendezvousMessage {
   LocalMessageKind kind = LocalMessageKind::kError;
   std::uint32_t reserved = 0;
@@ -53,14 +54,15 @@ struct LocalRendezvousMessage {
   StatusRecord error;
 
   static LocalRendezvousMessage FromError(const Status& cause);
-  Status cause() const;  // of a refusal
+  Status cause() const;  // for kError
 };
 
-// Constant time, whatever the keys.
+// Compares in constant time.
 bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b);
 
-// Sends all of it at once, with the descriptor `passed_fd` unless that is negative. Messages are
-// far smaller than an empty socket buffer, so this fails rather than waits.
+// Sends `message`, with the descriptor `passed_fd` unless it is negative. Fails instead of
+// blocking,
+// because messages are much smaller than a socket buffer.
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd = -1);
 
 template <class Message>
@@ -68,15 +70,16 @@ Status SendMessage(int fd, const Message& message, int passed_fd = -1) {
   return SendMessage(fd, std::as_bytes(std::span(&message, 1)), passed_fd);
 }
 
-// Collects one message from a non-blocking socket.
 enum class Progress : std::uint8_t { kIncomplete, kComplete, kClosed };
+
+// Assembles one message from a non-blocking socket.
 class MessageReader {
  public:
-  // Reads what is there into `message`; `kClosed` also for an error of the connection.
+  // Reads the available bytes into `message`. A connection error is also kClosed.
   Progress Read(int fd, std::span<std::byte> message);
   void Reset() { received_ = 0; }
   UniqueFd TakePassedFd() { return std::move(passed_fd_); }
-  bool descriptor_lost() const { return descriptor_lost_; }  // this process may open no more
+  bool descriptor_lost() const { return descriptor_lost_; }  // this process is out of descriptors
 
  private:
   std::size_t received_ = 0;
@@ -84,9 +87,9 @@ class MessageReader {
   bool descriptor_lost_ = false;
 };
 
-// The other end of an AF_UNIX connection, as the kernel knows it.
+// The credentials of the peer of a Unix socket (SO_PEERCRED).
 struct PeerIdentity {
-  int pid = 0;  // 0 when it is in a process namespace that this process does not see
+  int pid = 0;  // 0 if the peer is in a PID namespace that this process cannot see
   bool same_user = false;
 };
 PeerIdentity IdentityOf(int fd);

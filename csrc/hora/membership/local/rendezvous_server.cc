@@ -16,8 +16,8 @@
 namespace hora {
 namespace {
 
-constexpr auto kHelloPatience = std::chrono::seconds(2);
-constexpr std::size_t kStrangers = 16;  // connections beyond one for each rank
+constexpr auto kHelloTimeout = std::chrono::seconds(2);
+constexpr std::size_t kExtraConnections = 16;  // in addition to one per rank
 
 double Seconds(Duration duration) { return std::chrono::duration<double>(duration).count(); }
 
@@ -34,36 +34,37 @@ Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
   if (!board) return Fail(std::move(board.error()));
   board_ = std::move(*board);
   if (Status status = Serve(deadline); !status.ok()) {
-    // Who still waits to be accepted stays there, ready for another attempt.
-    RefuseAll(status);
+    // Connections in the listener's backlog stay there for the next attempt.
+    FailAll(status);
     return Fail(std::move(status));
   }
   return Complete();
 }
 
 Status RendezvousServer::Serve(TimePoint deadline) {
-  while (!EverybodyReady()) {
+  while (!AllReady()) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    if (SteadyClock::Instance().Now() >= deadline) return TimedOut();
-    const bool knocked = Wait(deadline);
+    if (SteadyClock::Instance().Now() >= deadline) return TimeoutError();
+    const bool listener_ready = Wait(deadline);
     for (const auto& connection : connections_) {
       if (Status status = Advance(*connection); !status.ok()) return status;
     }
-    DropTheGone();
-    if (!knocked) continue;
+    DropClosed();
+    if (!listener_ready) continue;
     if (Status status = Accept(); !status.ok()) return status;
   }
   return Status::Ok();
 }
 
-// Sleeps until some connection has something to say, a new one comes or a patience ends.
+// Sleeps until a connection is readable, a new one arrives or a timeout expires.
 bool RendezvousServer::Wait(TimePoint deadline) {
-  const bool room = connections_.size() < static_cast<std::size_t>(options_.size) + kStrangers;
+  const bool has_capacity =
+      connections_.size() < static_cast<std::size_t>(options_.size) + kExtraConnections;
   std::vector<pollfd> watched;
-  watched.push_back({room ? options_.listen_fd : -1, POLLIN, 0});
+  watched.push_back({has_capacity ? options_.listen_fd : -1, POLLIN, 0});
   for (const auto& connection : connections_) {
     watched.push_back({connection->fd.get(), POLLIN | POLLRDHUP, 0});
-    if (connection->stage == Stage::kStranger) {
+    if (connection->stage == Stage::kUnauthenticated) {
       deadline = std::min(deadline, connection->hello_deadline);
     }
   }
@@ -83,33 +84,33 @@ Status RendezvousServer::Accept() {
   }
   const PeerIdentity identity = IdentityOf(fd.get());
   if (!identity.same_user) {
-    ++turned_away_;
+    ++rejected_;
     return Status::Ok();
   }
   auto connection = std::make_unique<Connection>();
   connection->fd = std::move(fd);
   connection->identity = identity;
-  connection->hello_deadline = SteadyClock::Instance().Now() + kHelloPatience;
+  connection->hello_deadline = SteadyClock::Instance().Now() + kHelloTimeout;
   connections_.push_back(std::move(connection));
   return Status::Ok();
 }
 
 Status RendezvousServer::Advance(Connection& connection) {
-  if (connection.stage == Stage::kGone) return Status::Ok();
-  const bool stranger = connection.stage == Stage::kStranger;
-  const std::span<std::byte> into = stranger
+  if (connection.stage == Stage::kClosed) return Status::Ok();
+  const bool awaits_hello = connection.stage == Stage::kUnauthenticated;
+  const std::span<std::byte> into = awaits_hello
                                         ? std::as_writable_bytes(std::span(&connection.hello, 1))
                                         : std::as_writable_bytes(std::span(&connection.message, 1));
   const Progress progress = connection.reader.Read(connection.fd.get(), into);
   if (progress == Progress::kIncomplete) {
     const bool late = SteadyClock::Instance().Now() >= connection.hello_deadline;
-    if (stranger && late) connection.stage = Stage::kGone;
+    if (awaits_hello && late) connection.stage = Stage::kClosed;
     return Status::Ok();
   }
   const bool complete = progress == Progress::kComplete;
   connection.reader.Reset();
-  if (complete && stranger) return MeetStranger(connection);
-  if (complete && connection.stage == Stage::kMessenger) return connection.message.cause();
+  if (complete && awaits_hello) return HandleHello(connection);
+  if (complete && connection.stage == Stage::kErrorReporter) return connection.message.cause();
   if (complete && connection.stage == Stage::kWelcomed) {
     if (connection.message.kind == LocalMessageKind::kReady) {
       connection.stage = Stage::kReady;
@@ -120,47 +121,48 @@ Status RendezvousServer::Advance(Connection& connection) {
                  connection.identity.pid, cause.message())
         .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(connection.rank));
   }
-  // It hung up, or talks when it should wait. A retry of that rank may still come.
+  // The peer disconnected or sent an unexpected message. Its rank may still retry.
   if (connection.is_member()) {
-    last_loss_ =
-        fmt::format("rank {} (pid {}) came and left again", connection.rank, connection.pid());
+    last_disconnect_ =
+        fmt::format("rank {} (pid {}) joined and disconnected", connection.rank, connection.pid());
   }
-  connection.stage = Stage::kGone;
+  connection.stage = Stage::kClosed;
   return Status::Ok();
 }
 
-Status RendezvousServer::MeetStranger(Connection& connection) {
+Status RendezvousServer::HandleHello(Connection& connection) {
   const Hello& hello = connection.hello;
-  const bool proved = hello.magic == Hello::kMagic && SameKey(hello.key, options_.key.bytes());
+  const bool has_key = hello.magic == Hello::kMagic && SameKey(hello.key, options_.key.bytes());
   explicit_bzero(&connection.hello.key, sizeof(KeyBytes));
-  if (!proved) ++turned_away_;
-  const bool is_messenger = hello.version == kRendezvousVersion && hello.rank == Hello::kNoRank;
-  if (proved && is_messenger) {  // it does not stay for an answer
-    connection.stage = Stage::kMessenger;
+  if (!has_key) ++rejected_;
+  const bool is_error_reporter =
+      hello.version == kRendezvousVersion && hello.rank == Hello::kNoRank;
+  if (has_key && is_error_reporter) {  // it does not wait for a reply
+    connection.stage = Stage::kErrorReporter;
     return Status::Ok();
   }
-  // A hello can outlive its sender: an attempt that was given up before this one began.
-  if (!proved || HasClosed(connection.fd.get())) {
-    connection.stage = Stage::kGone;
+  // A valid hello on a closed connection is left over from an abandoned attempt.
+  if (!has_key || HasClosed(connection.fd.get())) {
+    connection.stage = Stage::kClosed;
     return Status::Ok();
   }
-  connection.stage = Stage::kWelcomed;  // from here on it is told what goes wrong
+  connection.stage = Stage::kWelcomed;  // so that FailAll sends it the error
   connection.rank = hello.rank;
   if (connection.identity.pid == 0) connection.identity.pid = hello.pid;
-  if (Status status = Judge(connection); !status.ok()) return status;
+  if (Status status = CheckAdmission(connection); !status.ok()) return status;
   if (Status status = CheckUnclaimed(connection); !status.ok()) return status;
-  Welcome(connection);
+  SendWelcome(connection);
   return Status::Ok();
 }
 
-Status RendezvousServer::Judge(const Connection& connection) const {
+Status RendezvousServer::CheckAdmission(const Connection& connection) const {
   const int pid = connection.pid();
   if (connection.hello.version != kRendezvousVersion) {
-    return Error(
-        StatusCode::kInvalidArgument,
-        "pid {} speaks version {} of the rendezvous, rank 0 (pid {}) version {}: install the "
-        "same hora for all ranks",
-        pid, connection.hello.version, getpid(), kRendezvousVersion);
+    return Error(StatusCode::kInvalidArgument,
+                 "version mismatch: pid {} uses version {} of the rendezvous, rank 0 (pid {}) "
+                 "version {}: install the "
+                 "same hora for all ranks",
+                 pid, connection.hello.version, getpid(), kRendezvousVersion);
   }
   if (connection.hello.size != options_.size) {
     return Error(StatusCode::kInvalidArgument,
@@ -178,7 +180,7 @@ Status RendezvousServer::Judge(const Connection& connection) const {
   return Status::Ok();
 }
 
-// Makes room for a member that tries again; two that live is a mistake in how they were started.
+// A rank that retries replaces its closed connection. Two live claims indicate a launch error.
 Status RendezvousServer::CheckUnclaimed(const Connection& connection) {
   for (const auto& other : connections_) {
     const bool same_claim = other->is_member() && other->rank == connection.rank;
@@ -188,44 +190,44 @@ Status RendezvousServer::CheckUnclaimed(const Connection& connection) {
                    "rank {} is claimed by two processes: pid {} and pid {}", connection.rank,
                    other->pid(), connection.pid());
     }
-    other->stage = Stage::kGone;
+    other->stage = Stage::kClosed;
   }
   return Status::Ok();
 }
 
-void RendezvousServer::Welcome(Connection& connection) {
+void RendezvousServer::SendWelcome(Connection& connection) {
   const LocalRendezvousMessage message{.kind = LocalMessageKind::kWelcome,
-                      .pid = getpid(),
-                      .size = options_.size,
-                      .generation = generation_,
-                      .tunables = options_.tunables};
+                                       .pid = getpid(),
+                                       .size = options_.size,
+                                       .generation = generation_,
+                                       .tunables = options_.tunables};
   const bool sent = SendMessage(connection.fd.get(), message, board_->fd()).ok();
-  connection.stage = sent ? Stage::kWelcomed : Stage::kGone;
+  connection.stage = sent ? Stage::kWelcomed : Stage::kClosed;
 }
 
-void RendezvousServer::DropTheGone() {
+void RendezvousServer::DropClosed() {
   std::erase_if(connections_,
-                [](const auto& connection) { return connection->stage == Stage::kGone; });
+                [](const auto& connection) { return connection->stage == Stage::kClosed; });
 }
 
-void RendezvousServer::RefuseAll(const Status& cause) {
-  const LocalRendezvousMessage refusal = LocalRendezvousMessage::FromError(cause);
+void RendezvousServer::FailAll(const Status& cause) {
+  const LocalRendezvousMessage error = LocalRendezvousMessage::FromError(cause);
   for (const auto& connection : connections_) {
     if (!connection->is_member()) continue;
-    // Who cannot be told sees the hang-up.
-    [[maybe_unused]] const Status told = SendMessage(connection->fd.get(), refusal);
+    // If sending fails, the rank still sees the connection close.
+    [[maybe_unused]] const Status sent = SendMessage(connection->fd.get(), error);
   }
   connections_.clear();
 }
 
-bool RendezvousServer::EverybodyReady() const {
+bool RendezvousServer::AllReady() const {
   const auto is_ready = [](const auto& c) { return c->stage == Stage::kReady; };
   const auto has_left = [&](const auto& c) { return is_ready(c) && HasClosed(c->fd.get()); };
   return std::count_if(connections_.begin(), connections_.end(), is_ready) == options_.size - 1 &&
          std::none_of(connections_.begin(), connections_.end(), has_left);
 }
 
-Status RendezvousServer::TimedOut() const {
+Status RendezvousServer::TimeoutError() const {
   RankSet have = RankSet::Of(0);
   RankSet unready;
   for (const auto& connection : connections_) {
@@ -234,13 +236,14 @@ Status RendezvousServer::TimedOut() const {
   }
   RankSet missing = RankSet::AllOf(options_.size);
   missing.Remove(have);
-  std::string text =
-      fmt::format("the {} ranks of this host did not all join within {:g} s: have {}; missing {}",
-                  options_.size, Seconds(options_.timeout), have.ToString(), missing.ToString());
+  std::string text = fmt::format(
+      "rendezvous timed out: the {} ranks of this host did not all join within {:g} s: have {}; "
+      "missing {}",
+      options_.size, Seconds(options_.timeout), have.ToString(), missing.ToString());
   if (!unready.empty()) text += fmt::format("; joined but not ready {}", unready.ToString());
-  if (!last_loss_.empty()) text += "; " + last_loss_;
-  if (turned_away_ > 0) {
-    text += fmt::format("; turned away {} connections without the job's key", turned_away_);
+  if (!last_disconnect_.empty()) text += "; " + last_disconnect_;
+  if (rejected_ > 0) {
+    text += fmt::format("; rejected {} connections without the job key", rejected_);
   }
   return Error(StatusCode::kTimeout,
                "{}; is every rank running, and does it call init? If ranks may be this late, raise "
@@ -248,13 +251,13 @@ Status RendezvousServer::TimedOut() const {
                text);
 }
 
-// From here on a death is the business of Liveness, also one that this loop runs into.
+// Ignores send errors: from here on, Liveness detects dead ranks.
 HostGroup RendezvousServer::Complete() {
   HostGroup group{.board = board_, .tunables = options_.tunables, .peers = {}};
   const LocalRendezvousMessage go{.kind = LocalMessageKind::kGo};
   for (const auto& connection : connections_) {
     if (connection->stage != Stage::kReady) continue;
-    [[maybe_unused]] const Status told = SendMessage(connection->fd.get(), go);
+    [[maybe_unused]] const Status sent = SendMessage(connection->fd.get(), go);
     group.peers.push_back({connection->rank, connection->pid(), connection->fd.Release()});
   }
   std::sort(group.peers.begin(), group.peers.end(),

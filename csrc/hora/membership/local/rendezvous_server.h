@@ -1,4 +1,4 @@
-// Rank 0's side of forming a host group.
+// The server side of the local rendezvous, run by rank 0.
 #pragma once
 
 #include <cstdint>
@@ -15,11 +15,11 @@
 
 namespace hora {
 
-// Owns the accepted connections and the board until the group is complete. One thread, one call of
-// Form. A connection is a stranger until its hello has proved the key; strangers have little time,
-// are few, and can neither fail nor delay the group. A member of the job that contradicts the group
-// (other size or version, a rank twice) fails it at once for everybody, since waiting would not
-// heal it; so does a messenger, which has the key and no rank, for the reason that it brings.
+// Owns the accepted connections and the board until the group is complete. Call Form once, on one
+// thread. Connections whose hello has not proved the key are limited in number and time, and can
+// neither fail nor delay the group. An authenticated peer with another size or version, or with a
+// duplicate rank, fails the group at once on all ranks, since waiting cannot fix that. So does an
+// error reporter: a peer that has the key but no rank, and sends an error.
 class RendezvousServer {
  public:
   RendezvousServer(const HostGroupOptions& options, std::uint64_t generation);
@@ -27,12 +27,12 @@ class RendezvousServer {
   Result<HostGroup> Form(TimePoint deadline);
 
  private:
-  enum class Stage : std::uint8_t { kStranger, kMessenger, kWelcomed, kReady, kGone };
+  enum class Stage : std::uint8_t { kUnauthenticated, kErrorReporter, kWelcomed, kReady, kClosed };
   struct Connection {
     UniqueFd fd;
     PeerIdentity identity;
     TimePoint hello_deadline;
-    Stage stage = Stage::kStranger;
+    Stage stage = Stage::kUnauthenticated;
     int rank = -1;
     MessageReader reader;
     Hello hello;
@@ -42,26 +42,26 @@ class RendezvousServer {
     bool is_member() const { return stage == Stage::kWelcomed || stage == Stage::kReady; }
   };
 
-  Status Serve(TimePoint deadline);  // until everybody is ready
-  bool Wait(TimePoint deadline);     // true when somebody connects
+  Status Serve(TimePoint deadline);  // until all ranks are ready
+  bool Wait(TimePoint deadline);     // returns true if the listener is readable
   Status Accept();
   Status Advance(Connection& connection);
-  Status MeetStranger(Connection& connection);
-  Status Judge(const Connection& connection) const;
+  Status HandleHello(Connection& connection);
+  Status CheckAdmission(const Connection& connection) const;
   Status CheckUnclaimed(const Connection& connection);
-  void Welcome(Connection& connection);
-  void DropTheGone();
-  void RefuseAll(const Status& cause);
-  bool EverybodyReady() const;
-  Status TimedOut() const;
+  void SendWelcome(Connection& connection);
+  void DropClosed();
+  void FailAll(const Status& cause);
+  bool AllReady() const;
+  Status TimeoutError() const;
   HostGroup Complete();
 
   const HostGroupOptions& options_;
   const std::uint64_t generation_;
   std::shared_ptr<Board> board_;
   std::vector<std::unique_ptr<Connection>> connections_;
-  int turned_away_ = 0;    // strangers without the key
-  std::string last_loss_;  // who left again before the group was complete
+  int rejected_ = 0;             // connections without the key
+  std::string last_disconnect_;  // describes the last rank that left before the group was complete
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// A host group inside one process: its ranks are threads.
+// A host group whose ranks are threads of one process.
 #pragma once
 
 #include <vector>
@@ -7,8 +7,8 @@
 
 namespace hora {
 
-// `size` groups, by rank, that share one board object (one mapping) and have no peer sockets:
-// threads of one process die together. A board that cannot be made is an InvariantError.
+// Returns one group per rank. The groups share one Board object and have no peer sockets, because
+// threads cannot die separately. Throws InvariantError if the board cannot be created.
 std::vector<HostGroup> MakeThreadGroup(int size, const Tunables& tunables);
 
 }  // namespace hora

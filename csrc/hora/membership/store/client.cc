@@ -15,6 +15,7 @@
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
 #include "hora/base/random.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store_stream.h"
 #include "hora/net/connect.h"
@@ -26,13 +27,14 @@
 namespace hora {
 namespace {
 
-constexpr Duration kSetPatience = std::chrono::seconds(30);
-// The store waits until the deadline; what it then says (who is missing) is on its way for so long.
-constexpr Duration kAnswerDelay = std::chrono::seconds(1);
-// Launchers are started by hand, one after the other. Who waits for the first longer says so.
-constexpr Duration kSilentWait = std::chrono::seconds(2);
+constexpr Duration kSetTimeout = std::chrono::seconds(30);
+// The store replies at the deadline, naming the missing ranks. The client allows this much longer.
+constexpr Duration kReplyGracePeriod = std::chrono::seconds(1);
+// Launchers may be started by hand, one by one. A rank warns if it waits longer for the store.
+constexpr Duration kWarnAfter = std::chrono::seconds(2);
 
-std::uint32_t WholeMillisecondsLeft(TimePoint deadline) {
+// Returns the timeout field of a request, rounded down so that it never exceeds the deadline.
+std::uint32_t RequestTimeoutMs(TimePoint deadline) {
   const auto left = std::chrono::floor<std::chrono::milliseconds>(deadline - Now()).count();
   return static_cast<std::uint32_t>(
       std::clamp<std::int64_t>(left, 0, std::numeric_limits<std::uint32_t>::max()));
@@ -43,42 +45,45 @@ class StoreClient final : public Store {
   StoreClient(const SocketAddress& address, int rank, const JobCredentials& credentials,
               SecurityMode security_mode)
       : address_(address),
-        handshake_{
-            .role = Handshake::Role::kDialer,
-            .security_mode = security_mode,
-            .credentials = {.job_id = JobAttempt::Of(credentials.job_id).job, .key = credentials.key},
-            .self = {.rank = rank,
-                     .generation = JobAttempt::Of(credentials.job_id).number,
-                     .channel_id = {}}} {}
+        handshake_{.role = Handshake::Role::kDialer,
+                   .security_mode = security_mode,
+                   .credentials = {.job_id = JobAttempt::Of(credentials.job_id).job,
+                                   .key = credentials.key},
+                   .self = {.rank = rank,
+                            .generation = JobAttempt::Of(credentials.job_id).number,
+                            .channel_id = {}}} {}
 
-  Status Connect(TimePoint deadline, bool patient);
+  Status Connect(TimePoint deadline, bool wait_for_server);
 
-  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload, TimePoint deadline) override;
+  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
+                                      TimePoint deadline) override;
   Status Set(const std::string& key, const std::string& value) override;
   Result<std::string> Get(const std::string& key, TimePoint deadline) override;
 
  private:
-  // Sends what `request` makes of the time that is left, and waits for an answer of its kind.
-  template <class Answer, class MakeRequest>
-  Result<Answer> Ask(const std::string& what, TimePoint deadline, MakeRequest request);
-  Result<StoreMessage> Converse(const StoreMessage& request, TimePoint deadline);
-  Result<StoreMessage> AwaitAnswer(TimePoint deadline);
-  Result<UniqueFd> DialPatiently(TimePoint deadline);
+  // Sends `request(timeout_ms)` and waits for a reply of type Reply. `what` prefixes errors.
+  template <class Reply, class MakeRequest>
+  Result<Reply> Call(const std::string& what, TimePoint deadline, MakeRequest request);
+  Result<StoreMessage> RoundTrip(const StoreMessage& request, TimePoint deadline);
+  Result<StoreMessage> AwaitReply(TimePoint deadline);
+  Result<UniqueFd> DialWithWarning(TimePoint deadline);
   Status About(const Status& cause) const;
 
   const SocketAddress address_;
   const Handshake::Options handshake_;
   const std::uint64_t client_ = SecureRandom();
   std::mutex mutex_;
-  std::condition_variable turn_ends_;
-  bool busy_ = false;
-  bool has_warned_ = false;            // that it still waits; of whoever has the turn
-  std::optional<StoreStream> stream_;  // of whoever has the turn
+  std::condition_variable idle_;
+  bool busy_ HORA_GUARDED_BY(mutex_) = false;
+  // Used only by the thread that set busy_.
+  bool has_warned_ = false;
+  std::optional<StoreStream> stream_;
 };
 
-Status StoreClient::Connect(TimePoint deadline, bool patient) {
+Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
   const auto dial = [&] {
-    return patient ? DialPatiently(deadline) : Dial(address_, deadline, /*patient=*/false);
+    return wait_for_server ? DialWithWarning(deadline)
+                           : Dial(address_, deadline, /*retry_refused=*/false);
   };
   Result<Channel> channel = ConnectAuthenticated(dial, handshake_, deadline);
   if (!channel) return About(channel.error());
@@ -86,122 +91,124 @@ Status StoreClient::Connect(TimePoint deadline, bool patient) {
   return Status::Ok();
 }
 
-Result<UniqueFd> StoreClient::DialPatiently(TimePoint deadline) {
-  const TimePoint silent_until = has_warned_ ? deadline : std::min(deadline, Now() + kSilentWait);
-  Result<UniqueFd> socket = Dial(address_, silent_until);
-  const bool still_waits = !socket && silent_until < deadline && Now() >= silent_until;
+Result<UniqueFd> StoreClient::DialWithWarning(TimePoint deadline) {
+  const TimePoint warn_at = has_warned_ ? deadline : std::min(deadline, Now() + kWarnAfter);
+  Result<UniqueFd> socket = Dial(address_, warn_at);
+  const bool still_waits = !socket && warn_at < deadline && Now() >= warn_at;
   if (!still_waits) return socket;
   has_warned_ = true;
   const int rank = handshake_.self.rank;
   Log(LogLevel::kWarning, rank,
-      fmt::format("rank {} still waits for the job's store: {}; gives up in {:.0f} s. Check that "
-                  "the launcher of the first host runs, and listens at this address "
-                  "(--master-addr, --master-port)",
-                  rank, socket.error().message(),
-                  std::chrono::duration<double>(deadline - Now()).count()));
+      fmt::format(
+          "rank {} is still waiting for the job's store: {}; times out in {:.0f} s. Check that "
+          "the launcher of the first host is running and listens at this address "
+          "(--master-addr, --master-port)",
+          rank, socket.error().message(), std::chrono::duration<double>(deadline - Now()).count()));
   return Dial(address_, deadline);
 }
 
 Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::string& payload,
-                                  TimePoint deadline) {
+                                                 TimePoint deadline) {
   if (rank < 0 || rank >= size || payload.size() > kMaxStoreValueBytes) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "rank {} of {} cannot meet the others with {} bytes to tell; allowed are "
-                      "ranks 0 to {} and {} bytes",
-                      rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
+    return Fail(
+        Error(StatusCode::kInvalidArgument,
+              "invalid rendezvous request: rank {} of {} with a payload of {} bytes; allowed are "
+              "ranks 0 to {} and at most {} bytes",
+              rank, size, payload.size(), size - 1, kMaxStoreValueBytes));
   }
-  Result<RendezvousReply> answer = Ask<RendezvousReply>(
-      fmt::format("rank {} waits for the others", rank), deadline, [&](std::uint32_t timeout_ms) {
+  Result<RendezvousReply> reply = Call<RendezvousReply>(
+      fmt::format("rendezvous of rank {}", rank), deadline, [&](std::uint32_t timeout_ms) {
         return RendezvousRequest{rank, size, client_, timeout_ms, payload};
       });
-  if (!answer) return Fail(std::move(answer.error()));
-  if (answer->payloads.size() != static_cast<std::size_t>(size)) {
-    return Fail(About(
-        Error(StatusCode::kInternal, "it tells of {} ranks, not {}", answer->payloads.size(), size)));
+  if (!reply) return Fail(std::move(reply.error()));
+  if (reply->payloads.size() != static_cast<std::size_t>(size)) {
+    return Fail(About(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
+                            reply->payloads.size(), size)));
   }
-  return RendezvousResult{answer->generation, std::move(answer->payloads)};
+  return RendezvousResult{reply->generation, std::move(reply->payloads)};
 }
 
 Status StoreClient::Set(const std::string& key, const std::string& value) {
   if (key.size() > kMaxStoreKeyBytes || value.size() > kMaxStoreValueBytes) {
-    return Error(StatusCode::kInvalidArgument,
-                 "a key of {} bytes, at most {}, with a value of {} bytes, at most {}", key.size(),
-                 kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
+    return Error(
+        StatusCode::kInvalidArgument,
+        "store entry too large: the key has {} bytes (at most {}), the value {} bytes (at most {})",
+        key.size(), kMaxStoreKeyBytes, value.size(), kMaxStoreValueBytes);
   }
-  const Result<SetReply> answer =
-      Ask<SetReply>(fmt::format("setting '{}'", key), Now() + kSetPatience, [&](std::uint32_t) {
+  const Result<SetReply> reply =
+      Call<SetReply>(fmt::format("setting '{}'", key), Now() + kSetTimeout, [&](std::uint32_t) {
         return SetRequest{key, value};
       });
-  return answer ? Status::Ok() : answer.error();
+  return reply ? Status::Ok() : reply.error();
 }
 
 Result<std::string> StoreClient::Get(const std::string& key, TimePoint deadline) {
   if (key.size() > kMaxStoreKeyBytes) {
-    return Fail(Error(StatusCode::kInvalidArgument, "a key of {} bytes, at most {}", key.size(),
-                      kMaxStoreKeyBytes));
+    return Fail(Error(StatusCode::kInvalidArgument, "store key too long: {} bytes (at most {})",
+                      key.size(), kMaxStoreKeyBytes));
   }
-  Result<GetReply> answer = Ask<GetReply>(fmt::format("waiting for '{}'", key), deadline,
-                                            [&](std::uint32_t timeout_ms) {
-                                              return GetRequest{key, timeout_ms};
-                                            });
-  if (!answer) return Fail(std::move(answer.error()));
-  return std::move(answer->value);
+  Result<GetReply> reply =
+      Call<GetReply>(fmt::format("waiting for '{}'", key), deadline, [&](std::uint32_t timeout_ms) {
+        return GetRequest{key, timeout_ms};
+      });
+  if (!reply) return Fail(std::move(reply.error()));
+  return std::move(reply->value);
 }
 
-template <class Answer, class MakeRequest>
-Result<Answer> StoreClient::Ask(const std::string& what, TimePoint deadline, MakeRequest request) {
+template <class Reply, class MakeRequest>
+Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, MakeRequest request) {
   {
     std::unique_lock lock(mutex_);
-    if (!turn_ends_.wait_until(lock, deadline, [&] { return !busy_; })) {
-      return Fail(About(Error(StatusCode::kTimeout,
-                              "{}: another thread has waited for an answer all the time", what)));
+    if (!idle_.wait_until(lock, deadline, [&] { return !busy_; })) {
+      return Fail(About(
+          Error(StatusCode::kTimeout, "{}: timed out behind the request of another thread", what)));
     }
     busy_ = true;
   }
   Status status;
-  // An idle connection may have ended meanwhile, with a store that was started anew.
+  // The idle connection may have closed because the store was restarted.
   if (stream_ && HasClosed(stream_->fd())) stream_.reset();
-  if (!stream_) status = Connect(deadline, /*patient=*/false);
-  Result<StoreMessage> answer =
-      status.ok() ? Converse(request(WholeMillisecondsLeft(deadline)), deadline + kAnswerDelay)
+  if (!stream_) status = Connect(deadline, /*wait_for_server=*/false);
+  Result<StoreMessage> reply =
+      status.ok() ? RoundTrip(request(RequestTimeoutMs(deadline)), deadline + kReplyGracePeriod)
                   : Fail(std::move(status));
-  // Without its answer the connection is out of step; to close it is to leave the meeting.
-  if (!answer) stream_.reset();
+  // A late reply would be taken for that of the next request. Closing also leaves the rendezvous.
+  if (!reply) stream_.reset();
   {
     const std::lock_guard lock(mutex_);
     busy_ = false;
   }
-  turn_ends_.notify_one();
-  if (!answer) {
-    return Fail(answer.error().WithMessage(what + ": " + answer.error().message()));
+  idle_.notify_one();
+  if (!reply) {
+    return Fail(reply.error().WithMessage(what + ": " + reply.error().message()));
   }
-  if (ErrorReply* refusal = std::get_if<ErrorReply>(&*answer)) return Fail(std::move(refusal->status));
-  if (Answer* right = std::get_if<Answer>(&*answer)) return std::move(*right);
-  return Fail(
-      About(Error(StatusCode::kInternal, "{}: it gave the answer to another request", what)));
+  if (ErrorReply* error = std::get_if<ErrorReply>(&*reply)) return Fail(std::move(error->status));
+  if (Reply* expected = std::get_if<Reply>(&*reply)) return std::move(*expected);
+  return Fail(About(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));
 }
 
-Result<StoreMessage> StoreClient::Converse(const StoreMessage& request, TimePoint deadline) {
+Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoint deadline) {
   Result<Frame> frame = MakeStoreFrame(request);
   if (!frame) return Fail(std::move(frame.error()));
-  // What a store that ends has said before is worth reading.
+  // Even if sending fails, the store may have sent an error before it closed the connection.
   const Status sent = stream_->Send(std::move(*frame));
-  Result<StoreMessage> answer = AwaitAnswer(deadline);
-  if (!answer && !sent.ok()) return Fail(About(sent));
-  return answer;
+  Result<StoreMessage> reply = AwaitReply(deadline);
+  if (!reply && !sent.ok()) return Fail(About(sent));
+  return reply;
 }
 
-Result<StoreMessage> StoreClient::AwaitAnswer(TimePoint deadline) {
+Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
   for (;;) {
-    Result<std::optional<StoreMessage>> answer = stream_->Receive();
-    if (!answer) return Fail(About(answer.error()));
-    if (answer->has_value()) return std::move(**answer);
+    Result<std::optional<StoreMessage>> reply = stream_->Receive();
+    if (!reply) return Fail(About(reply.error()));
+    if (reply->has_value()) return std::move(**reply);
     const Result<bool> flushed = stream_->Flush();
-    const bool sends = flushed && !*flushed;
-    if (!AwaitSocket(stream_->fd(), sends ? POLLIN | POLLOUT : POLLIN, deadline)) {
+    const bool is_sending = flushed && !*flushed;
+    if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, deadline)) {
       if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
-      return Fail(About(
-          Error(StatusCode::kTimeout, "no answer in time: is its host overloaded or cut off?")));
+      return Fail(
+          About(Error(StatusCode::kTimeout,
+                      "timed out waiting for a reply; its host may be overloaded or unreachable")));
     }
   }
 }
@@ -219,14 +226,15 @@ Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int 
                                               const JobCredentials& credentials,
                                               SecurityMode security_mode, TimePoint deadline) {
   auto client = std::make_unique<StoreClient>(address, rank, credentials, security_mode);
-  if (Status status = client->Connect(deadline, /*patient=*/true); !status.ok()) {
+  if (Status status = client->Connect(deadline, /*wait_for_server=*/true); !status.ok()) {
     return Fail(std::move(status));
   }
   return std::unique_ptr<Store>(std::move(client));
 }
 
-Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 SecurityMode security_mode, const Status& error, TimePoint deadline) {
+Status PublishErrorToStore(const SocketAddress& address, int rank,
+                           const JobCredentials& credentials, SecurityMode security_mode,
+                           const Status& error, TimePoint deadline) {
   const auto store = ConnectToStore(address, rank, credentials, security_mode, deadline);
   if (!store) return store.error();
   const bool exited = error.reason() == ErrorReason::kPeerExited;

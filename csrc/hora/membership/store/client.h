@@ -1,4 +1,4 @@
-// A store that is somewhere else.
+// The client of a StoreServer.
 #pragma once
 
 #include <memory>
@@ -10,15 +10,16 @@
 
 namespace hora {
 
-// Blocks until connected; the error names the address and why. Waiting for the server to appear
-// counts towards the deadline. Calls of several threads take turns.
+// Blocks until connected, waiting until the deadline at most for the server to start. Errors name
+// the address and the reason. The returned store serializes calls from several threads.
 Result<std::unique_ptr<Store>> ConnectToStore(const SocketAddress& address, int rank,
                                               const JobCredentials& credentials,
                                               SecurityMode security_mode, TimePoint deadline);
 
-// Sets kErrorKey for a rank that will not meet the others, or -1 for somebody else who knows.
-// Waits no longer than the deadline for the store to be there, and a moment for its answer.
-Status PublishErrorToStore(const SocketAddress& address, int rank, const JobCredentials& credentials,
-                 SecurityMode security_mode, const Status& error, TimePoint deadline);
+// Sets kErrorKey on behalf of a rank that cannot join; `rank` is -1 if the caller is not a rank.
+// Waits for the server until the deadline at most, and then for its reply.
+Status PublishErrorToStore(const SocketAddress& address, int rank,
+                           const JobCredentials& credentials, SecurityMode security_mode,
+                           const Status& error, TimePoint deadline);
 
 }  // namespace hora

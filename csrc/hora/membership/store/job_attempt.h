@@ -1,4 +1,4 @@
-// Which start of a job a process belongs to.
+// Identifies the restart of a job that a process belongs to.
 #pragma once
 
 #include <cstdint>
@@ -6,9 +6,9 @@
 
 namespace hora {
 
-// A launcher may start the ranks of a job again, in another number, while its store goes on. Each
-// start is a round, and the job id names it: "a1b2#3" is round 3 of the job "a1b2", and "a1b2" is
-// its round 0. The store belongs to the job, everything else to one round.
+// A launcher may restart the ranks of a job, possibly with another size, while the store keeps
+// running. The job id names the attempt: "a1b2#3" is attempt 3 of job "a1b2", and "a1b2" is attempt
+// 0. The store belongs to the job; everything else belongs to one attempt.
 struct JobAttempt {
   std::string job;
   std::uint64_t number = 0;

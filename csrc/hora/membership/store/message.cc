@@ -14,9 +14,9 @@ namespace {
 using flatbuffers::FlatBufferBuilder;
 
 constexpr std::size_t kInitialBytes = 1024;
-constexpr std::int32_t kMostRanks = static_cast<std::int32_t>(kMaxSetWords * 64);
+constexpr std::int32_t kMaxStoreRanks = static_cast<std::int32_t>(kMaxSetWords * 64);
 
-// Each call writes one body.
+// Visitor that serializes the body of a message.
 struct BodyWriter {
   FlatBufferBuilder& to;
   using Written = std::pair<membership::store::Body, flatbuffers::Offset<void>>;
@@ -25,7 +25,7 @@ struct BodyWriter {
     const auto payload = to.CreateString(from.payload);
     return {membership::store::Body::RendezvousRequest,
             membership::store::CreateRendezvousRequest(to, from.rank, from.size, from.client,
-                                                 from.timeout_ms, payload)
+                                                       from.timeout_ms, payload)
                 .Union()};
   }
   Written operator()(const SetRequest& from) const {
@@ -42,10 +42,10 @@ struct BodyWriter {
   Written operator()(const RendezvousReply& from) const {
     std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
     payloads.reserve(from.payloads.size());
-    for (const std::string& words : from.payloads) {
-      // It is refused below, and the builder cannot grow further.
+    for (const std::string& payload : from.payloads) {
+      // EncodeStoreMessage rejects the message anyway; stop before the builder overflows.
       if (to.GetSize() > kMaxStoreReplyBytes) break;
-      payloads.push_back(to.CreateString(words));
+      payloads.push_back(to.CreateString(payload));
     }
     const auto all = to.CreateVector(payloads);
     return {membership::store::Body::RendezvousReply,
@@ -63,16 +63,16 @@ struct BodyWriter {
     const std::string_view text =
         std::string_view(from.status.message()).substr(0, kMaxMessageBytes);
     const auto message = to.CreateString(text.data(), text.size());
-    return {
-        membership::store::Body::ErrorReply,
-        membership::store::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
-                                         static_cast<std::uint8_t>(from.status.reason()))
-            .Union()};
+    return {membership::store::Body::ErrorReply,
+            membership::store::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()),
+                                                message,
+                                                static_cast<std::uint8_t>(from.status.reason()))
+                .Union()};
   }
 };
 
-// Copies verified tables and checks what the verifier cannot. Texts may share bytes, so that a
-// small frame would unfold into a large message; the budget, as large as the frame, prevents it.
+// Copies verified tables and checks what the verifier cannot. Strings may share bytes, so a small
+// frame could expand into a huge message; a budget equal to the frame size prevents that.
 class Reader {
  public:
   explicit Reader(std::size_t frame_bytes) : budget_(frame_bytes) {}
@@ -80,13 +80,13 @@ class Reader {
   const Status& status() const { return status_; }
 
   StoreMessage Read(const membership::store::RendezvousRequest& from) {
-    if (from.size() < 1 || from.size() > kMostRanks)
+    if (from.size() < 1 || from.size() > kMaxStoreRanks)
       Fail("size", fmt::format("is {}", from.size()));
-    if (from.rank() < 0 || from.rank() >= kMostRanks) {
+    if (from.rank() < 0 || from.rank() >= kMaxStoreRanks) {
       Fail("rank", fmt::format("is {}", from.rank()));
     }
     return RendezvousRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
-                       Text(*from.payload())};
+                             Text(*from.payload())};
   }
   StoreMessage Read(const membership::store::SetRequest& from) {
     return SetRequest{Text(*from.key()), Text(*from.value())};
@@ -97,9 +97,9 @@ class Reader {
   StoreMessage Read(const membership::store::RendezvousReply& from) {
     RendezvousReply to{.generation = from.generation(), .payloads = {}};
     to.payloads.reserve(from.payloads()->size());
-    for (const flatbuffers::String* words : *from.payloads()) {
+    for (const flatbuffers::String* payload : *from.payloads()) {
       if (!status_.ok()) break;
-      to.payloads.push_back(Text(*words));
+      to.payloads.push_back(Text(*payload));
     }
     return to;
   }
@@ -116,7 +116,7 @@ class Reader {
       return ErrorReply{};
     }
     return ErrorReply{Status(static_cast<StatusCode>(from.code()), Text(*from.message()),
-                          static_cast<ErrorReason>(from.reason()))};
+                             static_cast<ErrorReason>(from.reason()))};
   }
 
  private:
@@ -129,9 +129,9 @@ class Reader {
     return from.str();
   }
 
-  void Fail(std::string_view field, std::string_view problem) {
+  void Fail(std::string_view field, std::string_view fault) {
     if (!status_.ok()) return;
-    status_ = Error(StatusCode::kInternal, "malformed store message: {} {}", field, problem);
+    status_ = Error(StatusCode::kInternal, "malformed store message: {} {}", field, fault);
   }
 
   std::size_t budget_;
@@ -162,7 +162,7 @@ Result<StoreMessage> ReadBody(Reader& reader, const membership::store::Message& 
                     static_cast<int>(message.body_type())));
 }
 
-std::size_t BoundOf(const StoreMessage& message) {
+std::size_t SizeLimit(const StoreMessage& message) {
   const bool is_request = std::holds_alternative<RendezvousRequest>(message) ||
                           std::holds_alternative<SetRequest>(message) ||
                           std::holds_alternative<GetRequest>(message);
@@ -176,9 +176,9 @@ Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& f
   const auto [type, body] = std::visit(BodyWriter{builder}, message);
   membership::store::FinishMessageBuffer(builder,
                                          membership::store::CreateMessage(builder, type, body));
-  if (builder.GetSize() > BoundOf(message)) {
+  if (builder.GetSize() > SizeLimit(message)) {
     return Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
-                 builder.GetSize(), BoundOf(message));
+                 builder.GetSize(), SizeLimit(message));
   }
   const auto* bytes = reinterpret_cast<const std::byte*>(builder.GetBufferPointer());
   frame.assign(bytes, bytes + builder.GetSize());
@@ -190,7 +190,7 @@ Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
     return Fail(Error(StatusCode::kInternal, "malformed store message: {} bytes, at most {}",
                       frame.size(), kMaxStoreReplyBytes));
   }
-  // FlatBuffers reads in place, which needs the alignment that the encoder assumed.
+  // FlatBuffers reads in place and requires aligned data.
   if (reinterpret_cast<std::uintptr_t>(frame.data()) % alignof(std::uint64_t) != 0) {
     const std::vector<std::byte> aligned(frame.begin(), frame.end());
     return DecodeStoreMessage(aligned);
@@ -202,7 +202,7 @@ Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
   flatbuffers::Verifier verifier(bytes, frame.size(), options);
   if (!membership::store::VerifyMessageBuffer(verifier)) {
     return Fail(Error(StatusCode::kInternal,
-                      "malformed store message: {} bytes are not one of version HST1",
+                      "malformed store message: {} bytes are not a valid HST1 buffer",
                       frame.size()));
   }
   Reader reader(frame.size());

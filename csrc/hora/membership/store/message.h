@@ -1,5 +1,5 @@
-// What a rank and the store tell each other (FlatBuffers, schema in store.fbs, verified before
-// reading).
+// The messages between a rank and the store. They are FlatBuffers (see store.fbs) and are verified
+// before they are read.
 #pragma once
 
 #include <cstddef>
@@ -14,15 +14,15 @@
 
 namespace hora {
 
-// A request is small; an answer may hold what every rank of a large job has told.
+// A request is small, but a reply may hold the payloads of all ranks of a large job.
 inline constexpr std::size_t kMaxStoreRequestBytes = 80u << 10;
 inline constexpr std::size_t kMaxStoreReplyBytes = 64u << 20;
 
-// From a rank to the store, one at a time.
+// Requests. A client has at most one outstanding.
 struct RendezvousRequest {
   std::int32_t rank = 0;
   std::int32_t size = 1;
-  std::uint64_t client = 0;  // tells a rank that tries again from another one of the same number
+  std::uint64_t client = 0;  // distinguishes a retry from another process that claims the same rank
   std::uint32_t timeout_ms = 0;
   std::string payload;
 
@@ -43,10 +43,10 @@ struct GetRequest {
   friend bool operator==(const GetRequest&, const GetRequest&) = default;
 };
 
-// From the store to a rank: the answer of the same name, or a refusal.
+// Replies. Each request gets the reply of the same name, or an ErrorReply.
 struct RendezvousReply {
   std::uint64_t generation = 0;
-  std::vector<std::string> payloads;  // by rank
+  std::vector<std::string> payloads;  // indexed by rank
 
   friend bool operator==(const RendezvousReply&, const RendezvousReply&) = default;
 };
@@ -62,19 +62,20 @@ struct GetReply {
 };
 
 struct ErrorReply {
-  Status status;  // never OK; a long message is cut
+  Status status;  // never OK; a long message is truncated
 
   friend bool operator==(const ErrorReply&, const ErrorReply&) = default;
 };
 
-using StoreMessage =
-    std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply, SetReply, GetReply, ErrorReply>;
+using StoreMessage = std::variant<RendezvousRequest, SetRequest, GetRequest, RendezvousReply,
+                                  SetReply, GetReply, ErrorReply>;
 
-// Replaces the contents of `frame`. kResource: larger than the bound of its kind. Any thread.
+// Replaces the contents of `frame`. Returns kResource if the message exceeds its size limit.
 Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame);
 
-// Bounded: allocates no more than a small multiple of frame.size(); any input gives a message or
-// kInternal naming the field that is wrong. Any thread.
+// Accepts untrusted input and allocates at most a small multiple of frame.size(). Returns
+// kInternal,
+// naming the invalid field, if the message is malformed.
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame);
 
 }  // namespace hora

@@ -7,19 +7,20 @@
 namespace hora {
 namespace {
 
-constexpr Duration kFailureMemory = std::chrono::seconds(5);
-// Ranks that start slowly are told, too, why another one will never come.
-constexpr Duration kReportMemory = std::chrono::seconds(60);
-constexpr std::size_t kMostFates = 4;  // in one message
+constexpr Duration kFailureRetention = std::chrono::seconds(5);
+// Longer, so that ranks that start slowly also learn why another rank will never arrive.
+constexpr Duration kReportRetention = std::chrono::seconds(60);
+constexpr std::size_t kMaxDescribedRanks = 4;  // per error message
 
 }  // namespace
 
-std::optional<RendezvousState::Outcome> RendezvousState::Come(MemberId member, RendezvousRequest request,
-                                                            const std::string& address,
-                                                            TimePoint now) {
+std::optional<RendezvousState::Outcome> RendezvousState::Arrive(MemberId member,
+                                                                RendezvousRequest request,
+                                                                const std::string& address,
+                                                                TimePoint now) {
   const int rank = request.rank;
-  if (failure_ && now < failure_->until && !failure_->told.Contains(rank)) {
-    failure_->told.Add(rank);
+  if (failure_ && now < failure_->until && !failure_->notified.Contains(rank)) {
+    failure_->notified.Add(rank);
     return Outcome{{member}, ErrorReply{failure_->status}};
   }
   failure_.reset();
@@ -58,52 +59,53 @@ std::optional<RendezvousState::Outcome> RendezvousState::Come(MemberId member, R
 
 RendezvousState::Outcome RendezvousState::Complete() {
   Outcome outcome;
-  RendezvousReply answer{.generation = ++generation_, .told = {}};
+  RendezvousReply reply{.generation = ++generation_, .payloads = {}};
   for (auto& [rank, member] : present_) {
     outcome.members.push_back(member.id);
-    answer.told.push_back(std::move(member.payload));
+    reply.payloads.push_back(std::move(member.payload));
   }
-  outcome.answer = std::move(answer);
+  outcome.reply = std::move(reply);
   present_.clear();
   left_.clear();
-  has_met_ = true;
+  has_completed_ = true;
   return outcome;
 }
 
 RendezvousState::Outcome RendezvousState::FailAll(MemberId member, int rank, Status status,
-                                                TimePoint now) {
-  Outcome outcome = FailPresent(std::move(status), RankSet::Of(rank), now + kFailureMemory);
+                                                  TimePoint now) {
+  Outcome outcome = FailPresent(std::move(status), RankSet::Of(rank), now + kFailureRetention);
   outcome.members.insert(outcome.members.begin(), member);
   return outcome;
 }
 
-// Each rank of a host that differs is a reason: who was told of one may begin again.
-RankSet RendezvousState::ToldOfFailure(TimePoint now) const {
-  return failure_ && now < failure_->until ? failure_->told : RankSet();
+// Every rank of an incompatible host causes a new failure; ranks already notified stay notified.
+RankSet RendezvousState::NotifiedRanks(TimePoint now) const {
+  return failure_ && now < failure_->until ? failure_->notified : RankSet();
 }
 
-RendezvousState::Outcome RendezvousState::Refuse(Status status, TimePoint now) {
-  if (has_met_) return {};
-  return FailPresent(std::move(status), ToldOfFailure(now), now + kFailureMemory);
+RendezvousState::Outcome RendezvousState::FailBeforeStart(Status status, TimePoint now) {
+  if (has_completed_) return {};
+  return FailPresent(std::move(status), NotifiedRanks(now), now + kFailureRetention);
 }
 
-RendezvousState::Outcome RendezvousState::Report(int rank, Status status, TimePoint now) {
-  if (has_met_) {
+RendezvousState::Outcome RendezvousState::ReportError(int rank, Status status, TimePoint now) {
+  if (has_completed_) {
     Outcome outcome = FailPresent(std::move(status), {}, now);
     failure_.reset();
     return outcome;
   }
-  RankSet told = ToldOfFailure(now);
-  if (rank >= 0) told.Add(rank);
-  return FailPresent(std::move(status), std::move(told), now + kReportMemory);
+  RankSet notified = NotifiedRanks(now);
+  if (rank >= 0) notified.Add(rank);
+  return FailPresent(std::move(status), std::move(notified), now + kReportRetention);
 }
 
-RendezvousState::Outcome RendezvousState::FailPresent(Status status, RankSet told, TimePoint until) {
+RendezvousState::Outcome RendezvousState::FailPresent(Status status, RankSet notified,
+                                                      TimePoint until) {
   Outcome outcome{{}, ErrorReply{status}};
-  failure_ = Failure{std::move(status), std::move(told), until};
+  failure_ = Failure{std::move(status), std::move(notified), until};
   for (const auto& [present_rank, present] : present_) {
     outcome.members.push_back(present.id);
-    failure_->told.Add(present_rank);
+    failure_->notified.Add(present_rank);
   }
   present_.clear();
   left_.clear();
@@ -111,54 +113,55 @@ RendezvousState::Outcome RendezvousState::FailPresent(Status status, RankSet tol
 }
 
 void RendezvousState::Leave(MemberId member) {
-  const auto place = std::find_if(present_.begin(), present_.end(),
-                                  [&](const auto& entry) { return entry.second.id == member; });
-  if (place == present_.end()) return;
-  left_[place->first] = fmt::format("came from {} and left again", place->second.address);
-  present_.erase(place);
+  const auto entry_it = std::find_if(present_.begin(), present_.end(),
+                                     [&](const auto& entry) { return entry.second.id == member; });
+  if (entry_it == present_.end()) return;
+  left_[entry_it->first] = fmt::format("joined from {} and disconnected", entry_it->second.address);
+  present_.erase(entry_it);
 }
 
-Status RendezvousState::GiveUp(MemberId member, TimePoint now) {
-  const auto place = std::find_if(present_.begin(), present_.end(),
-                                  [&](const auto& entry) { return entry.second.id == member; });
-  if (place == present_.end()) return Status(StatusCode::kTimeout, "the meeting took too long");
+Status RendezvousState::Expire(MemberId member, TimePoint now) {
+  const auto entry_it = std::find_if(present_.begin(), present_.end(),
+                                     [&](const auto& entry) { return entry.second.id == member; });
+  if (entry_it == present_.end()) return Status(StatusCode::kTimeout, "rendezvous timed out");
   RankSet have;
   for (const auto& entry : present_) have.Add(entry.first);
-  // Who gave up a moment ago had come: it is not what the others lack.
-  RankSet tired;
-  for (const auto& [rank, fate] : left_) {
-    if (fate.empty()) tired.Add(rank);
+  // A rank that has just timed out did arrive, so it is not reported as missing.
+  RankSet timed_out;
+  for (const auto& [rank, how_left] : left_) {
+    if (how_left.empty()) timed_out.Add(rank);
   }
   RankSet missing = RankSet::AllOf(size_);
   missing.Remove(have);
-  missing.Remove(tired);
+  missing.Remove(timed_out);
   std::string text = fmt::format("have {}; missing {}", have.ToString(), missing.ToString());
-  if (!tired.empty()) text += fmt::format("; waited and gave up {}", tired.ToString());
-  const double waited = std::chrono::duration<double>(now - place->second.since).count();
+  if (!timed_out.empty()) text += fmt::format("; already timed out {}", timed_out.ToString());
+  const double waited = std::chrono::duration<double>(now - entry_it->second.since).count();
   Status status = Error(StatusCode::kTimeout,
-                        "the {} ranks did not all meet within {:.3g} s: {}{}. If ranks may be this "
+                        "rendezvous timed out: the {} ranks did not all join within {:.3g} s: "
+                        "{}{}. If ranks may be this "
                         "late, raise HORA_START_TIMEOUT_SECONDS (horarun --start-timeout)",
-                        size_, waited, text, Fate(missing));
-  left_[place->first] = "";
-  present_.erase(place);
+                        size_, waited, text, DescribeMissing(missing));
+  left_[entry_it->first] = "";
+  present_.erase(entry_it);
   return status;
 }
 
-// " (2 came from 10.0.0.3:999 and left again)"
-std::string RendezvousState::Fate(const RankSet& missing) const {
+// Returns, for example, " (2 joined from 10.0.0.3:999 and disconnected)".
+std::string RendezvousState::DescribeMissing(const RankSet& missing) const {
   std::string text;
-  std::size_t told = 0;
-  for (const auto& [rank, fate] : left_) {
-    if (!missing.Contains(rank) || told++ >= kMostFates) continue;
-    text += fmt::format("{}{} {}", text.empty() ? " (" : ", ", rank, fate);
+  std::size_t count = 0;
+  for (const auto& [rank, how_left] : left_) {
+    if (!missing.Contains(rank) || count++ >= kMaxDescribedRanks) continue;
+    text += fmt::format("{}{} {}", text.empty() ? " (" : ", ", rank, how_left);
   }
   return text.empty() ? " (never seen)" : text + ")";
 }
 
 std::optional<RendezvousState::MemberId> RendezvousState::WaitingAs(int rank) const {
-  const auto place = present_.find(rank);
-  if (place == present_.end()) return std::nullopt;
-  return place->second.id;
+  const auto entry_it = present_.find(rank);
+  if (entry_it == present_.end()) return std::nullopt;
+  return entry_it->second.id;
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Who has come to the meeting of a job: what the store decides, without sockets.
+// The store's rendezvous logic, without any I/O.
 #pragma once
 
 #include <cstdint>
@@ -15,38 +15,41 @@
 
 namespace hora {
 
-// One meeting after the other. A rank leaves when it gives up or its connection ends. One thread;
-// nothing blocks.
+// Tracks one rendezvous at a time. A rank leaves when it times out or disconnects. Not thread-safe.
 class RendezvousState {
  public:
-  using MemberId = std::uint64_t;  // of a connection
+  using MemberId = std::uint64_t;  // identifies a connection
 
-  // Answers for members that have waited. All of them get the same.
+  // A reply to send to each of `members`.
   struct Outcome {
     std::vector<MemberId> members;
-    StoreMessage answer;
+    StoreMessage reply;
   };
 
-  // Generations begin above `base`.
+  // The first generation is `base` + 1.
   explicit RendezvousState(std::uint64_t base) : generation_(base) {}
-  std::uint64_t generation() const { return generation_; }  // of the last meeting
+  std::uint64_t generation() const { return generation_; }  // of the last completed rendezvous
 
-  // A rank has come. Members that it takes the place of (the same client, which tries again) get
-  // no answer. nullopt: it waits, and so do the others.
-  std::optional<Outcome> Come(MemberId member, RendezvousRequest request, const std::string& address,
-                              TimePoint now);
-  void Leave(MemberId member);  // its connection has ended
-  // The job cannot meet for this reason; who waits and who comes in the next seconds gets it. Only
-  // until a first meeting has ended, as the reason may be a recorded hello that a stranger repeats:
-  // so he can keep a job from starting, which he could by dropping packets too, but end none.
-  Outcome Refuse(Status status, TimePoint now);
-  // The same said by a member; -1: by no rank. A rank may mend what is wrong, and begin again.
-  // After a first meeting it ends the wait of those who meet once more, and is forgotten.
-  Outcome Report(int rank, Status status, TimePoint now);
-  // Its patience has ended: it leaves, with this.
-  Status GiveUp(MemberId member, TimePoint now);
+  // Adds a rank. Returns nullopt if the rendezvous is still incomplete. A retry by the same client
+  // replaces the earlier member, which gets no reply.
+  std::optional<Outcome> Arrive(MemberId member, RendezvousRequest request,
+                                const std::string& address, TimePoint now);
+  void Leave(MemberId member);  // its connection has closed
+  // Fails the waiting ranks, and those that arrive within a few seconds, because of an incompatible
+  // peer. Has no effect after the first completed rendezvous: the cause may be a replayed hello,
+  // which
+  // may thus keep a job from starting (as dropping packets could) but cannot end a running one.
+  Outcome FailBeforeStart(Status status, TimePoint now);
+  // Fails the rendezvous with an error from an authenticated peer; `rank` is -1 if it is not a
+  // rank.
+  // The reporting rank may fix the cause and arrive again. After the first completed rendezvous,
+  // only
+  // the ranks that are currently waiting fail.
+  Outcome ReportError(int rank, Status status, TimePoint now);
+  // Removes a member that has timed out, and returns the error to send to it.
+  Status Expire(MemberId member, TimePoint now);
 
-  // A connection claims this rank, and waits.
+  // Returns the waiting member that claims `rank`, if any.
   std::optional<MemberId> WaitingAs(int rank) const;
 
  private:
@@ -57,26 +60,26 @@ class RendezvousState {
     std::string address;
     TimePoint since;
   };
-  // Members that come late are told, too; who has been told may begin again.
+  // A recent failure. Ranks that arrive before `until` get it once; a notified rank may start over.
   struct Failure {
     Status status;
-    RankSet told;
+    RankSet notified;
     TimePoint until;
   };
 
   Outcome Complete();
-  RankSet ToldOfFailure(TimePoint now) const;
+  RankSet NotifiedRanks(TimePoint now) const;
   Outcome FailAll(MemberId member, int rank, Status status, TimePoint now);
-  Outcome FailPresent(Status status, RankSet told, TimePoint until);
-  std::string Fate(const RankSet& missing) const;
+  Outcome FailPresent(Status status, RankSet notified, TimePoint until);
+  std::string DescribeMissing(const RankSet& missing) const;
 
   std::uint64_t generation_;
-  int size_ = 0;                     // as the first who is present says
-  std::string size_from_;            // its address
+  int size_ = 0;                     // as requested by the first rank to arrive
+  std::string size_from_;            // that rank and its address
   std::map<int, Member> present_;    // by rank
-  std::map<int, std::string> left_;  // since the last meeting: how
+  std::map<int, std::string> left_;  // by rank: how it left, or "" if it timed out
   std::optional<Failure> failure_;
-  bool has_met_ = false;  // once
+  bool has_completed_ = false;
 };
 
 }  // namespace hora

@@ -62,7 +62,7 @@ void StoreServer::Loop::Run() {
   while (!thread_.stopping()) {
     const TimePoint now = WaitForEvents(ready);
     for (const MemberId id : ready) Serve(id);
-    for (AcceptedConnection& accepted : acceptor_->Receive()) Welcome(std::move(accepted));
+    for (AcceptedConnection& accepted : acceptor_->Poll()) Welcome(std::move(accepted));
     TellOfMisfit();
     ExpirePatience(now);
   }
@@ -72,9 +72,10 @@ void StoreServer::Loop::Run() {
 void StoreServer::Loop::TellOfMisfit() {
   const std::optional<Status> misfit = acceptor_->TakeIncompatiblePeerError();
   if (!misfit) return;
-  Deliver(rendezvous_.Refuse(Error(*misfit, "the store at {} turned away a process of this job: {}",
-                                  address().ToString(), misfit->message()),
-                            Now()));
+  Deliver(rendezvous_.FailBeforeStart(
+      Error(*misfit, "the store at {} turned away a process of this job: {}", address().ToString(),
+            misfit->message()),
+      Now()));
 }
 
 // Sleeps until somebody has something to say, comes, or a patience ends.
@@ -88,7 +89,7 @@ TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
     if (member.waits != Waits::kNot) deadline = std::min(deadline, member.answer_by);
   }
   poll(watched.data(), watched.size(), PollTimeoutMs(deadline));
-  if (watched[0].revents != 0) thread_.TakeWake();
+  if (watched[0].revents != 0) thread_.ClearWake();
   ready.clear();
   std::size_t place = first_member;
   for (const auto& entry : members_) {
@@ -98,14 +99,15 @@ TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
 }
 
 void StoreServer::Loop::Welcome(AcceptedConnection accepted) {
-  if (accepted.said.channel_id.kind != ChannelId::Kind::kStore) return;  // it has dialled a wrong port
+  if (accepted.peer.channel_id.kind != ChannelId::Kind::kStore)
+    return;  // it has dialled a wrong port
   const MemberId id = next_id_++;
   close_on_fork_.Add(accepted.channel.fd());
   members_.emplace(id,
                    Member{.stream = StoreStream(std::move(accepted.channel), kMaxStoreRequestBytes),
                           .address = std::move(accepted.address),
-                          .rank = accepted.said.rank,
-                          .round = accepted.said.generation,
+                          .rank = accepted.peer.rank,
+                          .round = accepted.peer.generation,
                           .asked = {},
                           .answer_by = {},
                           .key = {}});
@@ -166,8 +168,8 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, RendezvousRequest 
   }
   member.waits = Waits::kForMeeting;
   member.answer_by = AnswerBy(request.timeout_ms);
-  acceptor_->Expect(request.size);
-  const auto outcome = rendezvous_.Come(id, std::move(request), member.address, Now());
+  acceptor_->SetJobSize(request.size);
+  const auto outcome = rendezvous_.Arrive(id, std::move(request), member.address, Now());
   if (outcome) Deliver(*outcome);
   return Status::Ok();
 }
@@ -181,7 +183,7 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, SetRequest request
   if (request.key == kErrorKey || request.key == kPeerExitKey) {
     const ErrorReason reason =
         request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
-    Deliver(rendezvous_.Report(
+    Deliver(rendezvous_.ReportError(
         member.rank, Status(StatusCode::kInvalidArgument, std::move(request.value), reason),
         Now()));
     Answer(id, SetReply{});
@@ -218,11 +220,11 @@ Status StoreServer::Loop::Handle(MemberId id, Member& member, GetRequest request
   return Status::Ok();
 }
 
-void StoreServer::Loop::Answer(MemberId id, const StoreMessage& answer) { Deliver({{id}, answer}); }
+void StoreServer::Loop::Answer(MemberId id, const StoreMessage& reply) { Deliver({{id}, reply}); }
 
 void StoreServer::Loop::Deliver(const RendezvousState::Outcome& outcome) {
   if (outcome.members.empty()) return;
-  Result<Frame> frame = MakeStoreFrame(outcome.answer);
+  Result<Frame> frame = MakeStoreFrame(outcome.reply);
   if (!frame) frame = MakeStoreFrame(ErrorReply{frame.error()});
   for (const MemberId id : outcome.members) Send(id, *frame);
 }
@@ -245,7 +247,7 @@ void StoreServer::Loop::ExpirePatience(TimePoint now) {
     if (found == members_.end()) continue;
     Status status;
     if (found->second.waits == Waits::kForMeeting) {
-      status = rendezvous_.GiveUp(id, now);
+      status = rendezvous_.Expire(id, now);
       status = status.WithMessage(status.message() + acceptor_->RejectionSummary());
     } else {
       const double waited = std::chrono::duration<double>(now - found->second.asked).count();

@@ -1,4 +1,4 @@
-// The store's memory, in the launcher or in rank 0.
+// The store server, which runs in the launcher or in rank 0.
 #pragma once
 
 #include <memory>
@@ -10,20 +10,21 @@
 
 namespace hora {
 
-// Owns a listener and one thread. Strangers (no key proved yet) have kHandshakeTimeout, are few,
-// and neither delay nor end anybody's wait. Keys and values are bounded in size and number.
+// Owns a listener and one thread. Unauthenticated connections can neither delay nor fail a client
+// (see Acceptor). Keys and values are limited in size and number.
 class StoreServer {
  public:
-  // Listens on `address` (port 0: any). kResource as TcpListener::Open.
-  static Result<std::unique_ptr<StoreServer>> Start(const SocketAddress& address,
-                                                    const JobCredentials& credentials,
-                                                    SecurityMode security_mode = SecurityMode::kTls);
-  ~StoreServer();  // whoever waits is told that the store is gone
+  // Listens on `address`; port 0 selects a free port. Fails as TcpListener::Open does.
+  static Result<std::unique_ptr<StoreServer>> Start(
+      const SocketAddress& address, const JobCredentials& credentials,
+      SecurityMode security_mode = SecurityMode::kTls);
+  ~StoreServer();  // sends an error to all waiting clients
 
   const SocketAddress& address() const;
 
-  // In the child of a fork: closes what this process shares with its parent. Async-signal-safe; the
-  // object must not be used afterwards, not even destroyed.
+  // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The
+  // object
+  // must not be used or destroyed afterwards.
   void CloseInForkedChild() noexcept;
 
  private:

@@ -46,7 +46,7 @@ class StoreServer::Loop {
   void Welcome(AcceptedConnection accepted);
   void Serve(MemberId id);
   Status Listen(MemberId id, Member& member);  // to all that it has said
-  void Answer(MemberId id, const StoreMessage& answer);
+  void Answer(MemberId id, const StoreMessage& reply);
   void Deliver(const RendezvousState::Outcome& outcome);
   void Send(MemberId id, const Frame& frame);
   void TellOfMisfit();
@@ -61,7 +61,7 @@ class StoreServer::Loop {
 
   std::unique_ptr<Acceptor> acceptor_;
   CloseOnForkSet close_on_fork_;
-  std::uint64_t round_ = 0;   // of the job: the latest that anybody came from
+  std::uint64_t round_ = 0;     // of the job: the latest that anybody came from
   RendezvousState rendezvous_;  // in this round
   std::map<MemberId, Member> members_;
   MemberId next_id_ = 1;

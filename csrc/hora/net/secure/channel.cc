@@ -21,24 +21,24 @@ Channel& Channel::operator=(Channel&&) noexcept = default;
 Channel::~Channel() = default;
 
 template <class T>
-Result<T> Channel::Answer(Result<T> result) const {
+Result<T> Channel::CheckResult(Result<T> result) const {
   if (records_->aborted_.load(std::memory_order_relaxed)) {
-    return Fail(Error(StatusCode::kPeerFailed, "{}: this process has given the connection up",
-                      records_->peer_));
+    return Fail(
+        Error(StatusCode::kPeerFailed, "{}: connection aborted by this process", records_->peer_));
   }
   if (!result) return Fail(WithPeerName(records_->peer_, result.error()));
   return result;
 }
 
 Result<std::size_t> Channel::Write(std::span<const std::byte> bytes) {
-  return Answer(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes));
+  return CheckResult(bytes.empty() ? 0 : records_->Write(socket_.get(), bytes));
 }
 
 Result<std::size_t> Channel::Read(std::span<std::byte> into) {
-  return Answer(into.empty() ? 0 : records_->Read(socket_.get(), into));
+  return CheckResult(into.empty() ? 0 : records_->Read(socket_.get(), into));
 }
 
-Result<bool> Channel::Flush() { return Answer(records_->Flush(socket_.get())); }
+Result<bool> Channel::Flush() { return CheckResult(records_->Flush(socket_.get())); }
 
 bool Channel::HasUnread() const { return records_->HasUnread(); }
 

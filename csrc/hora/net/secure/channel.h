@@ -1,4 +1,4 @@
-// An authenticated stream of bytes to another process of the job.
+// An authenticated byte stream to another process of the job.
 #pragma once
 
 #include <cstddef>
@@ -11,20 +11,18 @@
 
 namespace hora {
 
-// How the bytes after the handshake travel. All handshakes prove the job's key both ways.
+// How data is protected after the handshake. In every mode both ends prove the job key.
 enum class SecurityMode : std::uint8_t {
-  kTls = 1,       // TLS 1.3 with the job's pre-shared key: secret and authentic
-  kMac = 2,       // records with HMAC-SHA-256 and a number: authentic, readable
-  kChecksum = 3,  // records with CRC-32C: authenticated at the start, then against accidents only
+  kTls = 1,       // TLS 1.3 with a pre-shared key: encrypted and authenticated
+  kMac = 2,       // numbered records with HMAC-SHA-256: authenticated, not encrypted
+  kChecksum = 3,  // records with CRC-32C: detects accidental corruption only
 };
 
-// Owns the socket. One thread may write while another one reads. Nothing blocks; a process that is
-// gone, a record that was changed and a protocol error are kPeerFailed, and final.
-//
-// Made by Handshake.
+// Created by Handshake. Owns the socket. One thread may write while another reads. No call blocks.
+// A closed connection, a modified record and a protocol error are kPeerFailed, and permanent.
 class Channel {
  public:
-  class Records;  // the protection: what lies between these calls and the socket
+  class Records;  // the record layer of one SecurityMode
 
   Channel(UniqueFd socket, SecurityMode security_mode, std::unique_ptr<Records> records);
   Channel(Channel&&) noexcept;
@@ -34,24 +32,24 @@ class Channel {
   SecurityMode security_mode() const { return protection_; }
   int fd() const { return socket_.get(); }
 
-  // How many of the first bytes were taken; 0: not now. Bytes once offered must be offered again,
-  // first, until they are taken (a record may be under way that promises them).
+  // Returns the number of leading bytes accepted, or 0 if the call would block. The next call must
+  // start with the remaining bytes, because a record header that covers them may have been sent.
   Result<std::size_t> Write(std::span<const std::byte> bytes);
-  // How many bytes were delivered; 0: not now. None is delivered before its record is proved,
-  // except under kChecksum, where a wrong record is reported by a later call.
+  // Returns the number of bytes read, or 0 if the call would block. Data is returned only after its
+  // record is verified, except with kChecksum, where a later call reports a corrupted record.
   Result<std::size_t> Read(std::span<std::byte> into);
 
-  // Bytes that were taken and wait for the socket to be writable: true when none are left.
+  // Sends accepted bytes that are still buffered. Returns true when none remain.
   Result<bool> Flush();
-  // Bytes that Read would deliver although the socket has nothing.
+  // Returns true if Read would return buffered data even though the socket is not readable.
   bool HasUnread() const;
 
-  // Every later call fails, here and at the other end; wakes whoever polls. Any thread.
+  // Makes all later calls fail at both ends and wakes threads that poll the socket. Thread-safe.
   void Abort() const noexcept;
 
  private:
   template <class T>
-  Result<T> Answer(Result<T> result) const;
+  Result<T> CheckResult(Result<T> result) const;
 
   UniqueFd socket_;
   SecurityMode protection_;

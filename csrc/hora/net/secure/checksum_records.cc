@@ -1,5 +1,5 @@
-// kChecksum: [length, checksum of the payload, number, checksum of the three] [payload].
-// The payload goes straight between the caller's memory and the socket.
+// Records of SecurityMode::kChecksum: [length, payload CRC, sequence number, header CRC] [payload].
+// The payload moves directly between the caller's memory and the socket, without a copy.
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -15,17 +15,17 @@
 namespace hora {
 namespace {
 
-// Half of a usual L2 cache: the kernel's copy and the checksum see the same lines.
+// Half of a typical L2 cache, so that the kernel's copy and the checksum share cache lines.
 constexpr std::size_t kChecksumPayload = 256u << 10;
 using Header = std::array<std::byte, 16>;
 
-struct Announced {
+struct RecordHeader {
   std::uint32_t length = 0;
   std::uint32_t checksum = 0;
   std::uint32_t number = 0;
 };
 
-Header EncodeHeader(const Announced& record) {
+Header EncodeHeader(const RecordHeader& record) {
   Header header;
   const std::span<std::byte> bytes(header);
   StoreLittle(bytes, record.length);
@@ -42,19 +42,20 @@ class ChecksumWriter {
     while (!bytes.empty()) {
       if (payload_left_ == 0) Begin(bytes.first(std::min(bytes.size(), kChecksumPayload)));
       const auto payload = bytes.first(std::min(bytes.size(), payload_left_));
-      const std::array<iovec, 2> pieces{
+      const std::array<iovec, 2> buffers{
           iovec{header_.data() + header_.size() - header_left_, header_left_},
           iovec{const_cast<std::byte*>(payload.data()), payload.size()}};
-      Result<std::size_t> sent = SendSome(fd, std::span(pieces).subspan(header_left_ == 0 ? 1 : 0));
-      // What was taken before has its own answer; the error stays with the socket.
+      Result<std::size_t> sent =
+          SendSome(fd, std::span(buffers).subspan(header_left_ == 0 ? 1 : 0));
+      // Report the accepted bytes first; the next call gets the same error from the socket.
       if (!sent && taken == 0) return sent;
       if (!sent || *sent == 0) break;
-      const std::size_t of_header = std::min(*sent, header_left_);
-      header_left_ -= of_header;
-      const std::size_t of_payload = *sent - of_header;
-      payload_left_ -= of_payload;
-      bytes = bytes.subspan(of_payload);
-      taken += of_payload;
+      const std::size_t header_bytes = std::min(*sent, header_left_);
+      header_left_ -= header_bytes;
+      const std::size_t payload_bytes = *sent - header_bytes;
+      payload_left_ -= payload_bytes;
+      bytes = bytes.subspan(payload_bytes);
+      taken += payload_bytes;
     }
     return taken;
   }
@@ -70,7 +71,7 @@ class ChecksumWriter {
 
   Header header_{};
   std::size_t header_left_ = 0;
-  std::size_t payload_left_ = 0;  // of the record that the header has promised
+  std::size_t payload_left_ = 0;  // unsent bytes of the current record
   std::uint32_t number_ = 0;
 };
 
@@ -80,71 +81,70 @@ class ChecksumReader {
     std::size_t delivered = 0;
     while (!into.empty() && failure_.ok()) {
       const auto payload = into.first(std::min(into.size(), payload_left_));
-      // The next header comes along with the end of a payload.
-      const bool header_too = payload.size() == payload_left_;
-      const std::array<iovec, 2> pieces{
+      // Read the next header in the same system call as the end of the payload.
+      const bool reads_header = payload.size() == payload_left_;
+      const std::array<iovec, 2> buffers{
           iovec{payload.data(), payload.size()},
-          iovec{header_.data() + header_held_, header_.size() - header_held_}};
+          iovec{header_.data() + header_received_, header_.size() - header_received_}};
       Result<std::size_t> got = ReceiveSome(
-          fd, std::span(pieces).subspan(payload.empty() ? 1 : 0,
-                                        (payload.empty() ? 0 : 1) + (header_too ? 1 : 0)));
+          fd, std::span(buffers).subspan(payload.empty() ? 1 : 0,
+                                         (payload.empty() ? 0 : 1) + (reads_header ? 1 : 0)));
       if (!got && delivered == 0) return got;
       if (!got || *got == 0) break;
-      const std::size_t of_payload = std::min(*got, payload.size());
-      if (Accept(payload.first(of_payload), *got - of_payload)) {
-        delivered += of_payload;
-        into = into.subspan(of_payload);
+      const std::size_t payload_bytes = std::min(*got, payload.size());
+      if (Accept(payload.first(payload_bytes), *got - payload_bytes)) {
+        delivered += payload_bytes;
+        into = into.subspan(payload_bytes);
       }
       if (!failure_.ok()) shutdown(fd, SHUT_RDWR);
     }
-    // What came before the damage is good.
+    // Return the data that precedes a corrupted record before reporting the error.
     if (delivered == 0 && !failure_.ok()) return Fail(failure_);
     return delivered;
   }
 
  private:
-  // Whether the payload may be delivered; the header after it can be wrong all the same.
-  bool Accept(std::span<const std::byte> payload, std::size_t of_header) {
+  // Returns true if `payload` may be delivered. The header that follows may still set failure_.
+  bool Accept(std::span<const std::byte> payload, std::size_t header_bytes) {
     if (!payload.empty()) {
-      running_ = Crc32c(payload, running_);
+      crc_ = Crc32c(payload, crc_);
       payload_left_ -= payload.size();
-      if (payload_left_ == 0 && running_ != announced_.checksum) {
+      if (payload_left_ == 0 && crc_ != record_.checksum) {
         failure_ = Error(StatusCode::kPeerFailed,
-                         "record {} was damaged on its way: its checksum is {:08x}, not {:08x}",
-                         announced_.number, running_, announced_.checksum);
+                         "record {} was corrupted in transit: its checksum is {:08x}, not {:08x}",
+                         record_.number, crc_, record_.checksum);
         return false;
       }
     }
-    header_held_ += of_header;
-    if (header_held_ == header_.size()) BeginRecord();
+    header_received_ += header_bytes;
+    if (header_received_ == header_.size()) BeginRecord();
     return true;
   }
 
   void BeginRecord() {
     const std::span<const std::byte> bytes(header_);
-    announced_ = {.length = LoadLittle<std::uint32_t>(bytes),
-                  .checksum = LoadLittle<std::uint32_t>(bytes.subspan(4)),
-                  .number = LoadLittle<std::uint32_t>(bytes.subspan(8))};
+    record_ = {.length = LoadLittle<std::uint32_t>(bytes),
+               .checksum = LoadLittle<std::uint32_t>(bytes.subspan(4)),
+               .number = LoadLittle<std::uint32_t>(bytes.subspan(8))};
     if (Crc32c(bytes.first(12)) != LoadLittle<std::uint32_t>(bytes.subspan(12)) ||
-        announced_.number != number_ || announced_.length == 0 ||
-        announced_.length > kChecksumPayload) {
+        record_.number != number_ || record_.length == 0 || record_.length > kChecksumPayload) {
       failure_ = Error(StatusCode::kPeerFailed,
-                       "the header of record {} was damaged on its way: number {}, {} bytes",
-                       number_, announced_.number, announced_.length);
+                       "the header of record {} was corrupted in transit: number {}, {} bytes",
+                       number_, record_.number, record_.length);
       return;
     }
     ++number_;
-    header_held_ = 0;
-    payload_left_ = announced_.length;
-    running_ = 0;
+    header_received_ = 0;
+    payload_left_ = record_.length;
+    crc_ = 0;
   }
 
   Header header_{};
-  std::size_t header_held_ = 0;
-  Announced announced_;
+  std::size_t header_received_ = 0;
+  RecordHeader record_;
   std::size_t payload_left_ = 0;
-  std::uint32_t running_ = 0;
-  std::uint32_t number_ = 0;  // of the next record
+  std::uint32_t crc_ = 0;
+  std::uint32_t number_ = 0;  // sequence number of the next record
   Status failure_;
 };
 
@@ -156,7 +156,7 @@ class ChecksumRecords final : public Channel::Records {
   Result<std::size_t> Read(int fd, std::span<std::byte> into) override {
     return reader_.Read(fd, into);
   }
-  // What was taken has been sent.
+  // Write buffers nothing.
   Result<bool> Flush(int /*fd*/) override { return true; }
   bool HasUnread() const override { return false; }
 

@@ -47,28 +47,28 @@ SecretKey::~SecretKey() { OPENSSL_cleanse(bytes_.data(), bytes_.size()); }
 Result<Authenticator> Authenticator::Open(const SecretKey& key) {
   EVP_MAC* const method = EVP_MAC_fetch(nullptr, "HMAC", nullptr);
   if (method == nullptr) return Fail(CryptoFailed("HMAC"));
-  Authenticator made(EVP_MAC_CTX_new(method));
+  Authenticator result(EVP_MAC_CTX_new(method));
   EVP_MAC_free(method);
   const OSSL_PARAM parameters[] = {TextParameter(OSSL_MAC_PARAM_DIGEST, "SHA256"),
                                    OSSL_PARAM_construct_end()};
-  if (made.context_ == nullptr || EVP_MAC_init(made.context_.get(), Raw(key.bytes().data()),
-                                               key.bytes().size(), parameters) != 1) {
+  if (result.context_ == nullptr || EVP_MAC_init(result.context_.get(), Raw(key.bytes().data()),
+                                                 key.bytes().size(), parameters) != 1) {
     return Fail(CryptoFailed("HMAC-SHA-256"));
   }
-  return made;
+  return result;
 }
 
 Result<Digest> Authenticator::Sign(std::span<const std::span<const std::byte>> parts) {
   Digest digest;
   std::size_t written = 0;
-  // Without a key: begins anew with the one that it has.
-  bool good = EVP_MAC_init(context_.get(), nullptr, 0, nullptr) == 1;
+  // A null key restarts the computation with the current key.
+  bool ok = EVP_MAC_init(context_.get(), nullptr, 0, nullptr) == 1;
   for (const auto part : parts) {
-    good = good && EVP_MAC_update(context_.get(), Raw(part.data()), part.size()) == 1;
+    ok = ok && EVP_MAC_update(context_.get(), Raw(part.data()), part.size()) == 1;
   }
-  good = good && EVP_MAC_final(context_.get(), Raw(digest.data()), &written, digest.size()) == 1 &&
-         written == digest.size();
-  if (!good) return Fail(CryptoFailed("HMAC-SHA-256"));
+  ok = ok && EVP_MAC_final(context_.get(), Raw(digest.data()), &written, digest.size()) == 1 &&
+       written == digest.size();
+  if (!ok) return Fail(CryptoFailed("HMAC-SHA-256"));
   return digest;
 }
 
@@ -84,10 +84,10 @@ Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const s
       BytesParameter(OSSL_KDF_PARAM_INFO, std::as_bytes(std::span(label))),
       OSSL_PARAM_construct_end()};
   SecretKey derived;
-  const bool good = context != nullptr && EVP_KDF_derive(context, Raw(derived.bytes().data()),
-                                                         derived.bytes().size(), parameters) == 1;
+  const bool ok = context != nullptr && EVP_KDF_derive(context, Raw(derived.bytes().data()),
+                                                       derived.bytes().size(), parameters) == 1;
   EVP_KDF_CTX_free(context);
-  if (!good) return Fail(CryptoFailed("HKDF with SHA-256"));
+  if (!ok) return Fail(CryptoFailed("HKDF with SHA-256"));
   return derived;
 }
 

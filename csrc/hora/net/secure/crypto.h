@@ -1,4 +1,4 @@
-// The four primitives of the handshake, as OpenSSL has them.
+// Wrappers for the OpenSSL primitives that the handshake uses.
 #pragma once
 
 #include <openssl/evp.h>
@@ -16,7 +16,7 @@ namespace hora {
 using Digest = std::array<std::byte, 32>;
 using Nonce = std::array<std::byte, 32>;
 
-// A key that is overwritten when its owner ends. Moves, never copies.
+// A move-only key that is zeroed on destruction.
 class SecretKey {
  public:
   SecretKey() = default;
@@ -31,11 +31,11 @@ class SecretKey {
   std::array<std::byte, 32> bytes_{};
 };
 
-// HMAC-SHA-256 with one key over many messages. One thread. kInternal when OpenSSL cannot.
+// Computes HMAC-SHA-256 with a fixed key. Not thread-safe. OpenSSL failures are kInternal.
 class Authenticator {
  public:
   static Result<Authenticator> Open(const SecretKey& key);
-  // Over the parts in a row, as one message.
+  // Returns the HMAC of the concatenation of `parts`.
   Result<Digest> Sign(std::span<const std::span<const std::byte>> parts);
 
  private:
@@ -47,14 +47,14 @@ class Authenticator {
   std::unique_ptr<EVP_MAC_CTX, Free> context_;
 };
 
-// HKDF with SHA-256 (RFC 5869), extract and expand; the salt is not empty. Any thread.
+// HKDF-SHA-256 (RFC 5869), extract and expand. `salt` must not be empty. Thread-safe.
 Result<SecretKey> DeriveKey(std::span<const std::byte> secret, std::span<const std::byte> salt,
                             std::string_view label);
 Result<Nonce> RandomNonce();
-// In a time that depends on the length alone.
+// Compares in constant time for a given length.
 bool SameBytes(std::span<const std::byte> a, std::span<const std::byte> b);
 
-// `what`, with the reasons that OpenSSL has queued on this thread, which it forgets.
+// Returns an error with `what` and this thread's OpenSSL error queue, and clears the queue.
 Status CryptoFailed(std::string_view what);
 
 }  // namespace hora

@@ -22,14 +22,16 @@ using Progress = Handshake::Progress;
 
 constexpr std::size_t kProofBytes = kPeerInfoBytes + sizeof(Digest);
 
-std::string_view NameOf(Role role) { return role == Role::kDialer ? "dialler" : "listener"; }
+// These strings are HMAC input and thus part of the wire format.
+std::string_view RoleLabel(Role role) { return role == Role::kDialer ? "dialler" : "listener"; }
 
 Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role::kDialer; }
 
 }  // namespace
 
-// Dialler: hello →, ← hello, proof →, ← proof. A proof is an introduction and an HMAC over all that
-// was said before and the introduction; under TLS, which brings its own, it is the introduction.
+// The dialer sends its hello, the listener its hello, the dialer its proof, the listener its proof.
+// A proof is a PeerInfo followed by an HMAC of the transcript and that PeerInfo. With TLS, which
+// authenticates by itself, the proof is the PeerInfo alone.
 class Handshake::State {
  public:
   State(UniqueFd socket, const Options& options)
@@ -45,23 +47,23 @@ class Handshake::State {
   Channel Take();
 
  private:
-  enum class Step : std::uint8_t { kStart, kHello, kTls, kProof, kLastWords, kDone, kFailed };
+  enum class Step : std::uint8_t { kStart, kHello, kTls, kProof, kFinalFlush, kDone, kFailed };
 
-  bool dials() const { return options_.role == Role::kDialer; }
+  bool is_dialer() const { return options_.role == Role::kDialer; }
   bool is_tls() const { return options_.security_mode == SecurityMode::kTls; }
 
   Result<Progress> Continue();
   Status Start();
   Result<bool> Send();
   Result<bool> Receive(std::size_t bytes);
-  Status HearHello();
-  Status AfterHellos();
-  Status SayProof();
-  Status HearProof();
-  Result<Digest> ProofOf(Role role, const PeerInfoBytes& peer_info);
+  Status HandleHello();
+  Status StartAuthentication();
+  Status QueueProof();
+  Status HandleProof();
+  Result<Digest> ComputeProof(Role role, const PeerInfoBytes& peer_info);
   Status MakeRecords();
   Result<SecretKey> Derive(std::string_view channel_id) const {
-    return DeriveKey(options_.credentials.key.bytes(), said_, channel_id);
+    return DeriveKey(options_.credentials.key.bytes(), transcript_, channel_id);
   }
 
   UniqueFd socket_;
@@ -71,14 +73,14 @@ class Handshake::State {
   FixedBuffer outbox_{kHelloBytes + kProofBytes};
   FixedBuffer inbox_{kHelloBytes};
 
-  NetworkHello hello_;           // this end's
-  std::vector<std::byte> said_;  // by both, the dialler's words first
+  NetworkHello hello_;                 // the local hello
+  std::vector<std::byte> transcript_;  // the messages of both ends, the dialer's first
   std::unique_ptr<TlsSession> tls_;
   std::unique_ptr<Channel::Records> records_;
 
   PeerInfo peer_;
   bool is_authenticated_ = false;
-  Status parting_;  // what to fail with when the last words have been said
+  Status rejection_;  // reported once the outbox is flushed
   Status failure_;
 };
 
@@ -98,11 +100,11 @@ Result<Progress> Handshake::State::Continue() {
   }
   for (;;) {
     Result<bool> sent = Send();
-    // Why somebody is refused matters more than whether it has been told.
-    if (step_ == Step::kLastWords && !parting_.ok() && (!sent || *sent)) return Fail(parting_);
+    // The reason for rejecting the peer takes precedence over a failure to send the last message.
+    if (step_ == Step::kFinalFlush && !rejection_.ok() && (!sent || *sent)) return Fail(rejection_);
     if (!sent) return Fail(std::move(sent.error()));
     if (!*sent) return Progress::kWantsWrite;
-    if (step_ == Step::kLastWords) {
+    if (step_ == Step::kFinalFlush) {
       step_ = Step::kDone;
       return Progress::kDone;
     }
@@ -114,7 +116,7 @@ Result<Progress> Handshake::State::Continue() {
       is_authenticated_ = true;
       records_ = std::move(tls_);
       step_ = Step::kProof;
-      if (dials()) status = SayProof();
+      if (is_dialer()) status = QueueProof();
     } else {
       const std::size_t wanted = step_ == Step::kHello ? kHelloBytes
                                  : is_tls()            ? kPeerInfoBytes
@@ -122,7 +124,7 @@ Result<Progress> Handshake::State::Continue() {
       Result<bool> complete = Receive(wanted);
       if (!complete) return Fail(std::move(complete.error()));
       if (!*complete) return Progress::kWantsRead;
-      status = step_ == Step::kHello ? HearHello() : HearProof();
+      status = step_ == Step::kHello ? HandleHello() : HandleProof();
       inbox_.Drop(wanted);
     }
     if (!status.ok()) return Fail(std::move(status));
@@ -139,8 +141,8 @@ Status Handshake::State::Start() {
             .nonce = *nonce};
   Result<HelloBytes> bytes = EncodeHello(hello_, options_.credentials.key);
   if (!bytes) return std::move(bytes.error());
-  said_.assign(bytes->begin(), bytes->end());
-  if (dials()) outbox_.Append(*bytes);
+  transcript_.assign(bytes->begin(), bytes->end());
+  if (is_dialer()) outbox_.Append(*bytes);
   step_ = Step::kHello;
   return Status::Ok();
 }
@@ -163,43 +165,43 @@ Result<bool> Handshake::State::Receive(std::size_t bytes) {
                                                               : ReceiveSome(fd(), missing);
     if (!got) {
       return Fail(Error(got.error(),
-                        "{} during the handshake: it is not a member of job "
-                        "'{}', or refused this process, and says why",
+                        "{} during the handshake: the peer is not a member of job "
+                        "'{}', or it rejected this process (see its log)",
                         got.error().message(), hello_.job_id));
     }
     if (*got == 0) return false;
     inbox_.Add(*got);
-    // Who speaks another protocol need not wait for an answer until it has said as much.
+    // Reject another protocol at its first bytes: its client may never send a hello's worth.
     if (step_ == Step::kHello && !MayBeHello(inbox_.held())) {
-      return Fail(Status(StatusCode::kPeerFailed, "speaks another protocol than hora's"));
+      return Fail(Status(StatusCode::kPeerFailed, "the peer does not use hora's protocol"));
     }
   }
   return true;
 }
 
-Status Handshake::State::HearHello() {
-  HelloBytes theirs;
-  std::copy_n(inbox_.held().begin(), theirs.size(), theirs.begin());
-  Result<NetworkHello> hello = CheckHello(theirs, hello_, options_.credentials.key);
-  if (!dials()) {
-    // Also to those who will be refused: it tells them what is wrong.
-    outbox_.Append(said_);
+Status Handshake::State::HandleHello() {
+  HelloBytes received;
+  std::copy_n(inbox_.held().begin(), received.size(), received.begin());
+  Result<NetworkHello> hello = CheckHello(received, hello_, options_.credentials.key);
+  if (!is_dialer()) {
+    // Reply even to a peer that will be rejected, so that it can report the mismatch too.
+    outbox_.Append(transcript_);
     if (!hello) {
-      parting_ = std::move(hello.error());
-      step_ = Step::kLastWords;
+      rejection_ = std::move(hello.error());
+      step_ = Step::kFinalFlush;
       return Status::Ok();
     }
-    said_.insert(said_.begin(), theirs.begin(), theirs.end());
+    transcript_.insert(transcript_.begin(), received.begin(), received.end());
   } else {
     if (!hello) return std::move(hello.error());
-    said_.insert(said_.end(), theirs.begin(), theirs.end());
+    transcript_.insert(transcript_.end(), received.begin(), received.end());
   }
-  return AfterHellos();
+  return StartAuthentication();
 }
 
-Status Handshake::State::AfterHellos() {
+Status Handshake::State::StartAuthentication() {
   step_ = Step::kProof;
-  if (!is_tls()) return dials() ? SayProof() : Status::Ok();
+  if (!is_tls()) return is_dialer() ? QueueProof() : Status::Ok();
   Result<SecretKey> key = Derive("hora tls 1.3 key");
   if (!key) return std::move(key.error());
   Result<std::unique_ptr<TlsSession>> session = TlsSession::Open(options_.role, std::move(*key));
@@ -209,51 +211,51 @@ Status Handshake::State::AfterHellos() {
   return Status::Ok();
 }
 
-Result<Digest> Handshake::State::ProofOf(Role role, const PeerInfoBytes& peer_info) {
+Result<Digest> Handshake::State::ComputeProof(Role role, const PeerInfoBytes& peer_info) {
   const Result<SecretKey> key = Derive("hora proof");
   if (!key) return Fail(key.error());
   Result<Authenticator> authenticator = Authenticator::Open(*key);
   if (!authenticator) return Fail(authenticator.error());
-  const std::array<std::span<const std::byte>, 2> parts{std::as_bytes(std::span(NameOf(role))),
+  const std::array<std::span<const std::byte>, 2> parts{std::as_bytes(std::span(RoleLabel(role))),
                                                         peer_info};
   return authenticator->Sign(parts);
 }
 
-Status Handshake::State::SayProof() {
-  if (!dials()) options_.self.channel_id = peer_.channel_id;
+Status Handshake::State::QueueProof() {
+  if (!is_dialer()) options_.self.channel_id = peer_.channel_id;
   const PeerInfoBytes peer_info = EncodePeerInfo(options_.self);
   outbox_.Append(peer_info);
   if (is_tls()) return Status::Ok();
-  const Result<Digest> digest = ProofOf(options_.role, peer_info);
+  const Result<Digest> digest = ComputeProof(options_.role, peer_info);
   if (!digest) return digest.error();
   outbox_.Append(*digest);
-  said_.insert(said_.end(), peer_info.begin(), peer_info.end());
+  transcript_.insert(transcript_.end(), peer_info.begin(), peer_info.end());
   return Status::Ok();
 }
 
-Status Handshake::State::HearProof() {
+Status Handshake::State::HandleProof() {
   PeerInfoBytes peer_info;
   std::copy_n(inbox_.held().begin(), peer_info.size(), peer_info.begin());
   if (!is_tls()) {
-    const Result<Digest> expected = ProofOf(Opposite(options_.role), peer_info);
+    const Result<Digest> expected = ComputeProof(Opposite(options_.role), peer_info);
     if (!expected) return expected.error();
     if (!SameBytes(*expected, inbox_.held().subspan(kPeerInfoBytes, sizeof(Digest)))) {
-      return Error(StatusCode::kPeerFailed, "does not prove that it has the key of job '{}'",
-                   hello_.job_id);
+      return Error(StatusCode::kPeerFailed,
+                   "the peer failed to prove that it has the key of job '{}'", hello_.job_id);
     }
     is_authenticated_ = true;
-    said_.insert(said_.end(), peer_info.begin(), peer_info.end());
+    transcript_.insert(transcript_.end(), peer_info.begin(), peer_info.end());
   }
   Result<PeerInfo> peer = DecodePeerInfo(peer_info);
   if (!peer) return std::move(peer.error());
   peer_ = *peer;
-  if (dials() && peer_.channel_id != options_.self.channel_id) {
-    return Error(StatusCode::kPeerFailed, "answers for another purpose than it was asked for");
+  if (is_dialer() && peer_.channel_id != options_.self.channel_id) {
+    return Error(StatusCode::kPeerFailed, "the peer replied with a different channel id");
   }
-  if (!dials()) {
-    if (Status status = SayProof(); !status.ok()) return status;
+  if (!is_dialer()) {
+    if (Status status = QueueProof(); !status.ok()) return status;
   }
-  step_ = Step::kLastWords;
+  step_ = Step::kFinalFlush;
   return is_tls() ? Status::Ok() : MakeRecords();
 }
 
@@ -264,10 +266,10 @@ Status Handshake::State::MakeRecords() {
   }
   Result<SecretKey> to_listener = Derive("hora records to the listener");
   if (!to_listener) return std::move(to_listener.error());
-  Result<SecretKey> to_dialler = Derive("hora records to the dialler");
-  if (!to_dialler) return std::move(to_dialler.error());
-  RecordKeys keys{.sends = std::move(dials() ? *to_listener : *to_dialler),
-                  .receives = std::move(dials() ? *to_dialler : *to_listener)};
+  Result<SecretKey> to_dialer = Derive("hora records to the dialler");  // the label is wire format
+  if (!to_dialer) return std::move(to_dialer.error());
+  RecordKeys keys{.send = std::move(is_dialer() ? *to_listener : *to_dialer),
+                  .receive = std::move(is_dialer() ? *to_dialer : *to_listener)};
   Result<std::unique_ptr<Channel::Records>> records = MakeMacRecords(keys);
   if (!records) return std::move(records.error());
   records_ = std::move(*records);
@@ -276,7 +278,7 @@ Status Handshake::State::MakeRecords() {
 
 Channel Handshake::State::Take() {
   Check(step_ == Step::kDone && records_ != nullptr,
-        "a handshake gives its channel once, when done");
+        "Handshake::Take must be called once, after kDone");
   return Channel(std::move(socket_), options_.security_mode, std::move(records_));
 }
 
@@ -303,8 +305,8 @@ Result<Channel> Handshake::Run(UniqueFd socket, const Options& options, TimePoin
     const bool late = SteadyClock::Instance().Now() >= deadline;
     if (late || !AwaitSocket(handshake.fd(), events, deadline)) {
       return Fail(Error(StatusCode::kTimeout,
-                        "{}: the handshake did not end in time; what listens there is no member of "
-                        "job '{}', or is too busy",
+                        "{}: the handshake timed out; the peer is not a member of "
+                        "job '{}', or is overloaded",
                         handshake.state_->peer_name(), options.credentials.job_id));
     }
   }

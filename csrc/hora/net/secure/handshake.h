@@ -1,4 +1,4 @@
-// From a new connection to a channel.
+// The handshake that authenticates a connection and turns it into a Channel.
 #pragma once
 
 #include <cstdint>
@@ -15,7 +15,7 @@ namespace hora {
 inline constexpr std::uint32_t kNetworkVersion = 4;
 inline constexpr Duration kHandshakeTimeout = std::chrono::seconds(2);
 
-// What a connection is for. Between two ranks there is at most one of a kind.
+// Identifies the use of a channel. Two ranks have at most one channel per id.
 struct ChannelId {
   enum class Kind : std::uint8_t {
     kStore = 1,
@@ -27,27 +27,26 @@ struct ChannelId {
 
   Kind kind = Kind::kStore;
   std::uint8_t lane = 0;         // kData: a Lane
-  std::uint16_t stripe = 0;      // kData: several sockets side by side
+  std::uint16_t stripe = 0;      // kData: index among parallel sockets
   std::int32_t process_set = 0;  // kControl, kData
 
   friend auto operator<=>(const ChannelId&, const ChannelId&) = default;
 };
 
-// What both ends tell each other, protected by the key.
+// The authenticated identity that each end sends in the handshake.
 struct PeerInfo {
   std::int32_t rank = -1;        // -1: not a rank (a launcher)
-  std::uint64_t generation = 0;  // kStore: the round of the job
+  std::uint64_t generation = 0;  // kStore: the JobAttempt number
   ChannelId channel_id;
 };
 
-// Owns the socket until it is a channel. The first bytes each way are a hello of a fixed size
-// (magic, version, job id, protection, nonce); nothing else is read before it, and no length that
-// the other end names is believed before it has proved the key. kTls: TLS 1.3 with an external
-// pre-shared key derived from the job's; else mutual HMAC-SHA-256 over both hellos, roles and
-// introductions, with a key for each direction derived from all of it (HKDF, RFC 5869). Both ends
-// must ask for the same protection.
+// Each end first sends a fixed-size hello (see hello.h). Nothing is read before the hello, and no
+// length from the peer is trusted before the peer has proved the key. With kTls, the ends then run
+// TLS 1.3 with an external pre-shared key derived from the job key. Otherwise each end sends an
+// HMAC-SHA-256 of both hellos, its role and the PeerInfo, and the key for each direction is derived
+// from the transcript (HKDF, RFC 5869). Both ends must request the same security mode.
 //
-// Nothing blocks. One thread.
+// Owns the socket until Take. Not thread-safe. Only Run blocks.
 class Handshake {
  public:
   enum class Role : std::uint8_t { kDialer, kListener };
@@ -57,7 +56,7 @@ class Handshake {
     Role role = Role::kDialer;
     SecurityMode security_mode = SecurityMode::kTls;
     JobCredentials credentials;
-    PeerInfo self;  // a listener's purpose is that of the dialler
+    PeerInfo self;  // a listener adopts the dialer's channel id
   };
 
   Handshake(UniqueFd socket, const Options& options);
@@ -66,14 +65,14 @@ class Handshake {
 
   Progress Advance();
   int fd() const;
-  // After kFailed. kInvalidArgument: a member of the job with another version or protection, which
-  // waiting would not heal. Else the other end is none (kPeerFailed), or has gone.
+  // Valid after kFailed. kInvalidArgument: the peer belongs to this job but has another version or
+  // security mode, so retrying is useless. kPeerFailed: it is not a member, or has disconnected.
   const Status& failure() const;
-  bool is_authenticated() const;            // the other end has proved the key
-  const PeerInfo& peer() const;  // after kDone
-  Channel Take();                    // after kDone, once
+  bool is_authenticated() const;  // the peer has proved the key
+  const PeerInfo& peer() const;   // after kDone
+  Channel Take();                 // after kDone, once
 
-  // All of it for a dialler that may block.
+  // Runs the whole handshake, blocking until the deadline at most.
   static Result<Channel> Run(UniqueFd socket, const Options& options, TimePoint deadline,
                              PeerInfo* peer = nullptr);
 

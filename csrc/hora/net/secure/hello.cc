@@ -35,7 +35,7 @@ Result<std::array<std::byte, kTagBytes>> TagOf(const HelloBytes& hello, const Jo
   return tag;
 }
 
-// Strangers choose these bytes: what ends up in a message is harmless to a terminal.
+// The job id is untrusted and appears in messages, so unprintable characters become '?'.
 std::string JobIdOf(const HelloBytes& hello) {
   const auto length = std::min(std::to_integer<std::size_t>(hello[kIdLengthAt]), kMaxJobIdBytes);
   std::string id(length, '\0');
@@ -48,15 +48,16 @@ std::string JobIdOf(const HelloBytes& hello) {
   return id;
 }
 
-Status Stranger(const std::string& theirs, const std::string& ours) {
+Status WrongJobError(const std::string& peer_job, const std::string& local_job) {
   constexpr std::string_view kHint =
       "if a secret file was given, it must be the same on all hosts (--secret-file)";
-  if (theirs == ours) {
-    return Error(StatusCode::kPeerFailed, "names job '{}', but does not have its key; {}", ours,
-                 kHint);
+  if (peer_job == local_job) {
+    return Error(StatusCode::kPeerFailed, "the peer claims job '{}' but does not have its key; {}",
+                 local_job, kHint);
   }
-  return Error(StatusCode::kPeerFailed, "belongs to job '{}', this process to job '{}'; {}", theirs,
-               ours, kHint);
+  return Error(StatusCode::kPeerFailed,
+               "the peer belongs to job '{}', this process to job '{}'; {}", peer_job, local_job,
+               kHint);
 }
 
 }  // namespace
@@ -75,8 +76,9 @@ std::string_view ToString(SecurityMode security_mode) {
 
 Result<HelloBytes> EncodeHello(const NetworkHello& hello, const JobKey& key) {
   if (hello.job_id.empty() || hello.job_id.size() > kMaxJobIdBytes) {
-    return Fail(Error(StatusCode::kInvalidArgument, "a job id has 1 to {} bytes, not {}",
-                      kMaxJobIdBytes, hello.job_id.size()));
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "invalid job id: expected 1 to {} bytes, got {}", kMaxJobIdBytes,
+                      hello.job_id.size()));
   }
   HelloBytes bytes{};
   std::memcpy(bytes.data(), kMagic.data(), kMagic.size());
@@ -97,41 +99,44 @@ bool MayBeHello(std::span<const std::byte> first_bytes) {
   return std::memcmp(first_bytes.data(), kMagic.data(), count) == 0;
 }
 
-Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ours,
+Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& local,
                                 const JobKey& key) {
-  if (!MayBeHello(theirs)) {
-    return Fail(Status(StatusCode::kPeerFailed, "speaks another protocol than hora's"));
+  if (!MayBeHello(received)) {
+    return Fail(Status(StatusCode::kPeerFailed, "the peer does not use hora's protocol"));
   }
-  const auto tag = TagOf(theirs, key);
+  const auto tag = TagOf(received, key);
   if (!tag) return Fail(tag.error());
-  NetworkHello hello{.version = LoadLittle<std::uint32_t>(std::span(theirs).subspan(kVersionAt)),
-                     .security_mode = static_cast<SecurityMode>(theirs[kProtectionAt]),
-                     .role = static_cast<Handshake::Role>(theirs[kRoleAt]),
-                     .job_id = JobIdOf(theirs),
+  NetworkHello hello{.version = LoadLittle<std::uint32_t>(std::span(received).subspan(kVersionAt)),
+                     .security_mode = static_cast<SecurityMode>(received[kProtectionAt]),
+                     .role = static_cast<Handshake::Role>(received[kRoleAt]),
+                     .job_id = JobIdOf(received),
                      .nonce = {}};
-  std::copy_n(theirs.begin() + kNonceAt, hello.nonce.size(), hello.nonce.begin());
-  if (!SameBytes(*tag, std::span(theirs).subspan(kTagAt))) {
-    return Fail(Stranger(hello.job_id, ours.job_id));
+  std::copy_n(received.begin() + kNonceAt, hello.nonce.size(), hello.nonce.begin());
+  if (!SameBytes(*tag, std::span(received).subspan(kTagAt))) {
+    return Fail(WrongJobError(hello.job_id, local.job_id));
   }
-  if (hello.version != ours.version) {
+  if (hello.version != local.version) {
+    return Fail(Error(
+        StatusCode::kInvalidArgument,
+        "network protocol mismatch: the peer uses version {}, this process version {}; install "
+        "the same version of hora on every host",
+        hello.version, local.version));
+  }
+  if (hello.job_id != local.job_id) return Fail(WrongJobError(hello.job_id, local.job_id));
+  if (hello.role == local.role || hello.nonce == local.nonce) {
+    return Fail(
+        Status(StatusCode::kPeerFailed, "the peer sent a reflected hello (same role or nonce)"));
+  }
+  if (hello.security_mode != local.security_mode) {
+    // Only the data plane uses kChecksum, and only the control plane uses kMac.
+    const bool is_data_plane = hello.security_mode == SecurityMode::kChecksum ||
+                               local.security_mode == SecurityMode::kChecksum;
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "speaks version {} of the network protocol, this process version {}; install "
-                      "the same version of hora on every host",
-                      hello.version, ours.version));
-  }
-  if (hello.job_id != ours.job_id) return Fail(Stranger(hello.job_id, ours.job_id));
-  if (hello.role == ours.role || hello.nonce == ours.nonce) {
-    return Fail(Status(StatusCode::kPeerFailed, "repeats what this process, or one like it, says"));
-  }
-  if (hello.security_mode != ours.security_mode) {
-    // Checksums are of the data plane alone, MACs of the control plane alone.
-    const bool is_of_data =
-        hello.security_mode == SecurityMode::kChecksum || ours.security_mode == SecurityMode::kChecksum;
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "wants the protection '{}', this process '{}'; set {} to the same value on "
+                      "security mode mismatch: the peer uses '{}', this process '{}'; set {} to "
+                      "the same value on "
                       "every host",
-                      ToString(hello.security_mode), ToString(ours.security_mode),
-                      is_of_data ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE"));
+                      ToString(hello.security_mode), ToString(local.security_mode),
+                      is_data_plane ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE"));
   }
   return hello;
 }
@@ -155,14 +160,13 @@ Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& encoded) {
       .rank = LoadLittle<std::int32_t>(bytes.subspan(8)),
       .generation = LoadLittle<std::uint64_t>(bytes),
       .channel_id = {.kind = static_cast<ChannelId::Kind>(kind),
-                  .lane = std::to_integer<std::uint8_t>(bytes[19]),
-                  .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
-                  .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
+                     .lane = std::to_integer<std::uint8_t>(bytes[19]),
+                     .stripe = LoadLittle<std::uint16_t>(bytes.subspan(16)),
+                     .process_set = LoadLittle<std::int32_t>(bytes.subspan(12))}};
   const bool known = kind >= static_cast<std::uint8_t>(ChannelId::Kind::kStore) &&
                      kind <= static_cast<std::uint8_t>(ChannelId::Kind::kParameters);
   if (!known || peer_info.rank < -1 || LoadLittle<std::uint32_t>(bytes.subspan(20)) != 0) {
-    return Fail(Error(StatusCode::kPeerFailed,
-                      "introduces itself as rank {} for a purpose of kind {}, which is none",
+    return Fail(Error(StatusCode::kPeerFailed, "invalid peer info: rank {}, channel kind {}",
                       peer_info.rank, kind));
   }
   return peer_info;

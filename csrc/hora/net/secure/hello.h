@@ -1,4 +1,4 @@
-// What is said in a handshake: messages of fixed sizes, as bytes.
+// Wire format of the fixed-size handshake messages.
 #pragma once
 
 #include <array>
@@ -14,10 +14,10 @@
 
 namespace hora {
 
-// [magic 8] [version 4] [protection 1] [role 1] [job id's length 1] [0] [job id 64] [nonce 32]
-// [tag 16]. Magic, version and tag keep their place in every version, so that members of one job
-// can tell each other that their versions differ. The tag is an HMAC over the rest: strangers get
-// no further than this. It may have been recorded, so it proves nothing yet.
+// [magic 8] [version 4] [security mode 1] [role 1] [job id length 1] [0] [job id 64] [nonce 32]
+// [tag 16]. Magic, version and tag have the same offsets in every version, so that members of a job
+// can report a version mismatch. The tag is an HMAC of the rest and rejects peers without the key
+// early. It does not authenticate the peer, because a hello can be replayed.
 inline constexpr std::size_t kHelloBytes = 128;
 inline constexpr std::size_t kMaxJobIdBytes = 64;
 using HelloBytes = std::array<std::byte, kHelloBytes>;
@@ -30,15 +30,15 @@ struct NetworkHello {
   Nonce nonce{};
 };
 
-// kInvalidArgument when the job id is empty or too long.
+// Returns kInvalidArgument if the job id is empty or too long.
 Result<HelloBytes> EncodeHello(const NetworkHello& hello, const JobKey& key);
 
-// True while these first bytes may become a hello.
+// Returns true if `first_bytes` can be the start of a hello.
 bool MayBeHello(std::span<const std::byte> first_bytes);
 
-// What `theirs` says, if it comes from the opposite role in this job with our version and
-// protection; the errors are those of Handshake::failure, without the other end's name.
-Result<NetworkHello> CheckHello(const HelloBytes& theirs, const NetworkHello& ours,
+// Decodes `received` and checks that it has the opposite role and the same job, version and
+// security mode as `local`. Errors are those of Handshake::failure, without the peer's address.
+Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& local,
                                 const JobKey& key);
 
 // [generation 8] [rank 4] [process set 4] [stripe 2] [kind 1] [lane 1] [0 0 0 0]
@@ -48,6 +48,6 @@ using PeerInfoBytes = std::array<std::byte, kPeerInfoBytes>;
 PeerInfoBytes EncodePeerInfo(const PeerInfo& peer_info);
 Result<PeerInfo> DecodePeerInfo(const PeerInfoBytes& bytes);
 
-std::string_view ToString(SecurityMode security_mode);  // as HORA_DATA_PLANE has it; else "mac"
+std::string_view ToString(SecurityMode security_mode);  // a HORA_DATA_PLANE value, or "mac"
 
 }  // namespace hora

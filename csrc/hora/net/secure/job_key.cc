@@ -11,7 +11,7 @@ namespace {
 
 constexpr KeyBytes kNoSecret{};
 
-// What the kernel gives is a whole page, of which nothing else is a part.
+// mmap returns a whole page, so no other data shares the page with the key.
 KeyBytes* OpenPage() {
   void* const page =
       mmap(nullptr, sizeof(KeyBytes), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);

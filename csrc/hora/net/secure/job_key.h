@@ -1,4 +1,4 @@
-// What makes a process a member of a job.
+// The credentials that identify a process as a member of a job.
 #pragma once
 
 #include <array>
@@ -11,13 +11,12 @@ namespace hora {
 
 using KeyBytes = std::array<std::byte, 32>;
 
-// The secret, for as long as a job has it: in a page of its own that core dumps leave out, and that
-// is zeroed with the last of the copies, which share it. Any thread; nothing blocks. Whoever takes
-// the bytes elsewhere overwrites them there.
+// The job's secret. Copies share one page, which is excluded from core dumps and zeroed when the
+// last copy is destroyed. Thread-safe. Code that copies the bytes out must zero its copy.
 class JobKey {
  public:
-  JobKey() = default;  // zeros, which are nobody's secret
-  // `secret` stays the caller's, to be overwritten. Throws std::bad_alloc without memory.
+  JobKey() = default;  // all zeros
+  // Copies `secret`, which the caller should then zero. Throws std::bad_alloc if out of memory.
   explicit JobKey(std::span<const std::byte, 32> secret);
 
   std::span<const std::byte, 32> bytes() const;
@@ -26,8 +25,8 @@ class JobKey {
   std::shared_ptr<const KeyBytes> page_;
 };
 
-// The id is public: it tells jobs apart. The key is secret: it proves membership, and is never
-// logged, never in an argument vector, never in the environment.
+// The job id is public and distinguishes jobs. The key is secret and proves membership; it must
+// never appear in logs, command lines or the environment.
 struct JobCredentials {
   std::string job_id;  // at most 64 bytes
   JobKey key;

@@ -1,4 +1,5 @@
-// kMac: [length] [payload] [HMAC-SHA-256 over number, length and payload].
+// Records of SecurityMode::kMac: [length] [payload] [HMAC-SHA-256 of sequence number, length and
+// payload].
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -20,7 +21,7 @@ constexpr std::size_t kOverhead = kLengthBytes + sizeof(Digest);
 constexpr std::size_t kBufferedRecords = 4;
 constexpr std::size_t kMacBufferBytes = kBufferedRecords * (kMacPayload + kOverhead);
 
-// Signs records of one direction in their order: one that is repeated, left out or moved is wrong.
+// Signs the records of one direction in sequence, which detects replay, loss and reordering.
 class RecordSigner {
  public:
   explicit RecordSigner(Authenticator authenticator) : authenticator_(std::move(authenticator)) {}
@@ -41,8 +42,8 @@ class RecordSigner {
 
 class MacRecords final : public Channel::Records {
  public:
-  MacRecords(Authenticator sends, Authenticator receives)
-      : out_signer_(std::move(sends)), in_signer_(std::move(receives)) {}
+  MacRecords(Authenticator outgoing, Authenticator incoming)
+      : out_signer_(std::move(outgoing)), in_signer_(std::move(incoming)) {}
 
   Result<std::size_t> Write(int fd, std::span<const std::byte> bytes) override {
     std::size_t taken = 0;
@@ -63,25 +64,25 @@ class MacRecords final : public Channel::Records {
   Result<std::size_t> Read(int fd, std::span<std::byte> into) override {
     std::size_t delivered = 0;
     while (!into.empty()) {
-      if (proved_left_ > 0) {
+      if (verified_left_ > 0) {
         const std::size_t count = Deliver(into);
         delivered += count;
         into = into.subspan(count);
         continue;
       }
-      Status status = HoldsRecord() ? Prove() : Receive(fd);
+      Status status = HoldsRecord() ? Verify() : Receive(fd);
       if (!status.ok()) {
         if (delivered > 0) break;  // the next call fails in the same way
         shutdown(fd, SHUT_RDWR);
         return Fail(std::move(status));
       }
-      if (proved_left_ == 0 && !HoldsRecord() && drained_) break;
+      if (verified_left_ == 0 && !HoldsRecord() && drained_) break;
     }
     return delivered;
   }
 
   Result<bool> Flush(int fd) override { return out_.SendTo(fd); }
-  bool HasUnread() const override { return proved_left_ > 0 || HoldsRecord(); }
+  bool HasUnread() const override { return verified_left_ > 0 || HoldsRecord(); }
 
  private:
   Status Append(std::span<const std::byte> payload) {
@@ -97,7 +98,7 @@ class MacRecords final : public Channel::Records {
     return Status::Ok();
   }
 
-  // Also one whose length is wrong, which Prove reports.
+  // Returns true if a complete record is buffered, or an invalid length that Verify will report.
   bool HoldsRecord() const {
     const auto held = in_.held();
     if (held.size() < kLengthBytes) return false;
@@ -105,31 +106,32 @@ class MacRecords final : public Channel::Records {
     return length == 0 || length > kMacPayload || held.size() >= length + kOverhead;
   }
 
-  Status Prove() {
+  Status Verify() {
     const auto held = in_.held();
     const std::size_t length = LoadLittle<std::uint32_t>(held);
     if (length == 0 || length > kMacPayload) {
-      return Error(StatusCode::kPeerFailed, "record {} says that it has {} bytes; 1 to {} may be",
+      return Error(StatusCode::kPeerFailed,
+                   "record {} has an invalid length of {} bytes; expected 1 to {}",
                    in_signer_.number(), length, kMacPayload);
     }
     const Result<Digest> digest = in_signer_.Sign(held.first(kLengthBytes + length));
     if (!digest) return digest.error();
     if (!SameBytes(*digest, held.subspan(kLengthBytes + length, sizeof(Digest)))) {
       return Error(StatusCode::kPeerFailed,
-                   "record {} is not what a member of the job sent: its signature is wrong",
+                   "record {} failed authentication: its signature is invalid",
                    in_signer_.number());
     }
     in_signer_.Next();
     in_.Drop(kLengthBytes);
-    proved_left_ = length;
+    verified_left_ = length;
     return Status::Ok();
   }
 
   std::size_t Deliver(std::span<std::byte> into) {
-    const std::size_t count = std::min(into.size(), proved_left_);
+    const std::size_t count = std::min(into.size(), verified_left_);
     std::memcpy(into.data(), in_.held().data(), count);
-    proved_left_ -= count;
-    in_.Drop(count + (proved_left_ == 0 ? sizeof(Digest) : 0));
+    verified_left_ -= count;
+    in_.Drop(count + (verified_left_ == 0 ? sizeof(Digest) : 0));
     return count;
   }
 
@@ -146,18 +148,18 @@ class MacRecords final : public Channel::Records {
 
   RecordSigner in_signer_;
   FixedBuffer in_{kMacBufferBytes};
-  std::size_t proved_left_ = 0;  // of the payload at the front of in_
-  bool drained_ = false;         // the socket had nothing
+  std::size_t verified_left_ = 0;  // unread bytes of the verified payload at the front of in_
+  bool drained_ = false;           // the last receive returned no data
 };
 
 }  // namespace
 
 Result<std::unique_ptr<Channel::Records>> MakeMacRecords(const RecordKeys& keys) {
-  Result<Authenticator> sends = Authenticator::Open(keys.sends);
-  if (!sends) return Fail(std::move(sends.error()));
-  Result<Authenticator> receives = Authenticator::Open(keys.receives);
-  if (!receives) return Fail(std::move(receives.error()));
-  return std::make_unique<MacRecords>(std::move(*sends), std::move(*receives));
+  Result<Authenticator> outgoing = Authenticator::Open(keys.send);
+  if (!outgoing) return Fail(std::move(outgoing.error()));
+  Result<Authenticator> incoming = Authenticator::Open(keys.receive);
+  if (!incoming) return Fail(std::move(incoming.error()));
+  return std::make_unique<MacRecords>(std::move(*outgoing), std::move(*incoming));
 }
 
 }  // namespace hora

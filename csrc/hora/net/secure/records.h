@@ -1,4 +1,4 @@
-// What lies between a channel's calls and its socket, one kind for each protection.
+// The record layer between a Channel and its socket, with one implementation per SecurityMode.
 #pragma once
 
 #include <atomic>
@@ -11,9 +11,9 @@
 
 namespace hora {
 
-// Writing and reading share nothing that a caller sees, so that each may have a thread; see Channel
-// for what the calls promise. The buffers are of a fixed size: no length that is read asks for
-// memory. Errors do not name the other end.
+// The methods have the contracts of the Channel methods, but their errors do not name the peer.
+// One thread may write while another reads. Buffers have a fixed size, so a received length never
+// causes an allocation.
 class Channel::Records {
  public:
   virtual ~Records() = default;
@@ -24,14 +24,14 @@ class Channel::Records {
 
  private:
   friend class Channel;
-  std::string peer_;  // for messages, also when the socket knows it no more
+  std::string peer_;  // the peer's address, kept because a closed socket no longer has it
   std::atomic<bool> aborted_{false};
 };
 
-// A key for each direction, as this end sees them.
+// One key per direction, named from the local end's point of view.
 struct RecordKeys {
-  SecretKey sends;
-  SecretKey receives;
+  SecretKey send;
+  SecretKey receive;
 };
 
 Result<std::unique_ptr<Channel::Records>> MakeMacRecords(const RecordKeys& keys);

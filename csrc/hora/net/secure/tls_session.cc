@@ -14,11 +14,11 @@ namespace {
 
 constexpr std::string_view kIdentity = "hora";  // the key itself depends on the job and both nonces
 constexpr std::size_t kTlsPayload = 16u << 10;
-constexpr std::size_t kRecordRoom = kTlsPayload + 512;  // what a record and a key update take
-constexpr std::size_t kTlsBufferBytes = 8 * kRecordRoom;
-// After each record, OpenSSL moves all that it has read ahead to the front of its buffer.
-constexpr std::size_t kReadAhead = 2 * kRecordRoom;
-// AES-GCM is good for 2^24.5 full records under one key (RFC 8446, 5.5).
+constexpr std::size_t kMaxRecordBytes = kTlsPayload + 512;  // a record plus a key update
+constexpr std::size_t kTlsBufferBytes = 8 * kMaxRecordBytes;
+// Kept small: after each record, OpenSSL moves all read-ahead data to the front of its buffer.
+constexpr std::size_t kReadAhead = 2 * kMaxRecordBytes;
+// AES-GCM is safe for 2^24.5 full records under one key (RFC 8446, 5.5).
 constexpr std::uint64_t kRecordsPerKey = 1u << 22;
 
 struct FreeContext {
@@ -48,7 +48,7 @@ struct TlsSession::Callbacks {
     return nullptr;
   }
 
-  // Of a dialler: which key it offers.
+  // Client side: offers the pre-shared key.
   static int UseSession(SSL* ssl, const EVP_MD* digest, const unsigned char** identity,
                         std::size_t* identity_bytes, SSL_SESSION** session) {
     *session = nullptr;
@@ -59,7 +59,7 @@ struct TlsSession::Callbacks {
     return *session != nullptr ? 1 : 0;
   }
 
-  // Of a listener: the key that was offered, none for an identity that it does not know.
+  // Server side: returns the session for the offered identity, or none if it is unknown.
   static int FindSession(SSL* ssl, const unsigned char* identity, std::size_t identity_bytes,
                          SSL_SESSION** session) {
     const std::string_view offered(reinterpret_cast<const char*>(identity), identity_bytes);
@@ -67,7 +67,7 @@ struct TlsSession::Callbacks {
     return offered == kIdentity && *session == nullptr ? 0 : 1;
   }
 
-  // OpenSSL's own socket would raise SIGPIPE, and send one record at a time.
+  // Replaces OpenSSL's socket BIO, which would raise SIGPIPE and send one record at a time.
   static int Send(BIO* bio, const char* bytes, std::size_t count, std::size_t* taken) {
     BIO_clear_retry_flags(bio);
     TlsSession& session = *static_cast<TlsSession*>(BIO_get_data(bio));
@@ -126,7 +126,7 @@ struct TlsSession::Callbacks {
     return context.release();
   }
 
-  // Settings that all sessions share; they live as long as the process, as threads may.
+  // Shared by all sessions and never freed, because threads may use them until the process exits.
   static SSL_CTX* Context() {
     static SSL_CTX* const context = MakeContext();
     return context;
@@ -157,7 +157,7 @@ Result<std::unique_ptr<TlsSession>> TlsSession::Open(Handshake::Role role, Secre
   SSL_set_bio(ssl, bio, bio);
   SSL_set_app_data(ssl, session.get());
   if (role == Handshake::Role::kDialer) {
-    // Nobody is trusted for a certificate, so that a listener cannot do without the key.
+    // Verify with no trusted certificates, so that the listener must use the pre-shared key.
     SSL_set_verify(ssl, SSL_VERIFY_PEER, nullptr);
     SSL_set_connect_state(ssl);
   } else {
@@ -172,16 +172,16 @@ Result<Handshake::Progress> TlsSession::Advance(int fd) {
   ERR_clear_error();
   const int rc = SSL_do_handshake(ssl_.get());
   const int reason = SSL_get_error(ssl_.get(), rc);
-  // An alert, too, tells the other end why.
+  // Send before checking for failure, so that a TLS alert reaches the peer.
   Result<bool> sent = out_.SendTo(fd);
   if (rc != 1 && reason != SSL_ERROR_WANT_READ && reason != SSL_ERROR_WANT_WRITE) {
-    return Fail(Broken("the TLS handshake failed"));
+    return Fail(SessionError("the TLS handshake failed"));
   }
   if (!sent) return Fail(std::move(sent.error()));
   if (!*sent) return Handshake::Progress::kWantsWrite;
   if (rc != 1) return Handshake::Progress::kWantsRead;
   if (SSL_session_reused(ssl_.get()) != 1) {
-    return Fail(Status(StatusCode::kPeerFailed, "the TLS handshake did without the job's key"));
+    return Fail(Status(StatusCode::kPeerFailed, "the TLS handshake did not use the job key"));
   }
   key_ = SecretKey();
   return Handshake::Progress::kDone;
@@ -191,15 +191,15 @@ Status TlsSession::Encrypt(std::span<const std::byte> bytes) {
   if (++records_ >= kRecordsPerKey) {
     records_ = 0;
     if (SSL_key_update(ssl_.get(), SSL_KEY_UPDATE_NOT_REQUESTED) != 1) {
-      return Broken("the TLS key cannot be renewed");
+      return SessionError("the TLS key cannot be renewed");
     }
   }
   ERR_clear_error();
   std::size_t written = 0;
-  // There is room for all of it, so that no record stays half written.
+  // The caller has checked that a whole record fits in out_, so the write is never partial.
   if (SSL_write_ex(ssl_.get(), bytes.data(), bytes.size(), &written) != 1 ||
       written != bytes.size()) {
-    return Broken("a TLS record cannot be written");
+    return SessionError("a TLS record cannot be written");
   }
   return Status::Ok();
 }
@@ -209,7 +209,7 @@ Result<std::size_t> TlsSession::Write(int fd, std::span<const std::byte> bytes) 
   fd_ = fd;
   std::size_t taken = 0;
   while (!bytes.empty()) {
-    while (!bytes.empty() && out_.room() >= kRecordRoom) {
+    while (!bytes.empty() && out_.room() >= kMaxRecordBytes) {
       const auto payload = bytes.first(std::min(bytes.size(), kTlsPayload));
       if (Status status = Encrypt(payload); !status.ok()) return Fail(std::move(status));
       bytes = bytes.subspan(payload.size());
@@ -234,7 +234,7 @@ Result<std::size_t> TlsSession::Read(int fd, std::span<std::byte> into) {
     if (rc != 1) {
       drained_ = true;
       if (SSL_get_error(ssl_.get(), rc) == SSL_ERROR_WANT_READ || delivered > 0) break;
-      Status status = Broken("a TLS record cannot be read");
+      Status status = SessionError("a TLS record cannot be read");
       shutdown(fd, SHUT_RDWR);
       return Fail(std::move(status));
     }
@@ -254,9 +254,9 @@ bool TlsSession::HasUnread() const {
   return !drained_ && SSL_has_pending(ssl_.get()) == 1;
 }
 
-Status TlsSession::Broken(std::string_view doing) {
+Status TlsSession::SessionError(std::string_view what) {
   if (!read_error_.ok()) return read_error_;
-  const Status reason = CryptoFailed(doing);
+  const Status reason = CryptoFailed(what);
   return Status(StatusCode::kPeerFailed, reason.message());
 }
 

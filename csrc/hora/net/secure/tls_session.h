@@ -6,16 +6,16 @@
 #include <memory>
 #include <mutex>
 
+#include "hora/base/thread_annotations.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/secure/records.h"
 #include "hora/net/socket/fixed_buffer.h"
 
 namespace hora {
 
-// First a handshake, on one thread, then the records of a channel. A lock makes the one state of
-// OpenSSL fit for a writing and a reading thread; it is held while bytes are ciphered, never while
-// anybody waits. Both ends have proved the key when the handshake is done: without certificates,
-// TLS has no other way to succeed.
+// Runs the TLS handshake on one thread, then serves as the record layer of a Channel. A mutex lets
+// a writing and a reading thread share the OpenSSL state; it is never held during a wait. A
+// completed handshake proves the key at both ends, because no certificates are configured.
 class TlsSession final : public Channel::Records {
  public:
   static Result<std::unique_ptr<TlsSession>> Open(Handshake::Role role, SecretKey key);
@@ -29,23 +29,24 @@ class TlsSession final : public Channel::Records {
   bool HasUnread() const override;
 
  private:
-  struct Callbacks;  // OpenSSL's way in
+  struct Callbacks;  // called by OpenSSL, with mutex_ held
   struct Free {
     void operator()(SSL* ssl) const { SSL_free(ssl); }
   };
 
   explicit TlsSession(SecretKey key);
   Status Encrypt(std::span<const std::byte> bytes);
-  Status Broken(std::string_view doing);
+  Status SessionError(std::string_view what);
 
-  mutable std::mutex mutex_;  // over all that follows
-  std::unique_ptr<SSL, Free> ssl_;
-  SecretKey key_;              // of the handshake
-  FixedBuffer out_;            // records on their way
-  int fd_ = -1;                // of the call that is under way
-  Status read_error_;          // of the socket
-  bool drained_ = true;        // the socket had nothing, and what is buffered is no whole record
-  std::uint64_t records_ = 0;  // written with the current key
+  mutable std::mutex mutex_;
+  std::unique_ptr<SSL, Free> ssl_ HORA_GUARDED_BY(mutex_);
+  SecretKey key_ HORA_GUARDED_BY(mutex_);      // zeroed after the handshake
+  FixedBuffer out_ HORA_GUARDED_BY(mutex_);    // encrypted records not yet sent
+  int fd_ HORA_GUARDED_BY(mutex_) = -1;        // the socket of the current call
+  Status read_error_ HORA_GUARDED_BY(mutex_);  // from the socket
+  // The socket had no data, and OpenSSL has not buffered a complete record.
+  bool drained_ HORA_GUARDED_BY(mutex_) = true;
+  std::uint64_t records_ HORA_GUARDED_BY(mutex_) = 0;  // written with the current key
 };
 
 }  // namespace hora

@@ -15,7 +15,7 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kLongestText = 128;  // an address with a zone and a port has far fewer bytes
+constexpr std::size_t kMaxAddressLength = 128;  // far more than any valid address needs
 
 const sockaddr_in& AsIpv4(const sockaddr_storage& storage) {
   return reinterpret_cast<const sockaddr_in&>(storage);
@@ -67,7 +67,7 @@ Result<SocketAddress> FromParsed(const std::optional<Address>& parsed, std::stri
     return SocketAddress::From(reinterpret_cast<const sockaddr*>(&*parsed), sizeof(*parsed));
   }
   return Fail(
-      Error(StatusCode::kInvalidArgument, "'{}' holds no numeric IPv4 or IPv6 address", text));
+      Error(StatusCode::kInvalidArgument, "invalid address '{}': not numeric IPv4 or IPv6", text));
 }
 
 }  // namespace
@@ -81,24 +81,24 @@ Result<SocketAddress> SocketAddress::From(const sockaddr* address, socklen_t byt
                       "a socket address of family {} in {} bytes is neither IPv4 nor IPv6", family,
                       bytes));
   }
-  SocketAddress made;
-  std::memcpy(&made.storage_, address, is_ipv4 ? sizeof(sockaddr_in) : sizeof(sockaddr_in6));
-  return made;
+  SocketAddress result;
+  std::memcpy(&result.storage_, address, is_ipv4 ? sizeof(sockaddr_in) : sizeof(sockaddr_in6));
+  return result;
 }
 
 Result<SocketAddress> SocketAddress::Parse(std::string_view text) {
   const bool is_ipv6 = !text.empty() && text.front() == '[';
   const std::size_t colon = text.rfind(':');
-  const bool has_host = text.size() <= kLongestText && colon != std::string_view::npos &&
+  const bool has_host = text.size() <= kMaxAddressLength && colon != std::string_view::npos &&
                         text.find('\0') == std::string_view::npos &&
                         (!is_ipv6 || (colon >= 2 && text[colon - 1] == ']'));
   const auto port = has_host ? ParseNumber<std::uint16_t>(text.substr(colon + 1))
                              : std::optional<std::uint16_t>();
   if (!port) {
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "'{}' is no address; wanted is HOST:PORT with numbers, such as "
+                      "invalid address '{}': expected a numeric HOST:PORT, such as "
                       "10.0.0.1:4000 or [fe80::1%eth0]:4000",
-                      text.substr(0, kLongestText)));
+                      text.substr(0, kMaxAddressLength)));
   }
   if (is_ipv6) return FromParsed(ParseIpv6(text.substr(1, colon - 2), *port), text);
   return FromParsed(ParseIpv4(text.substr(0, colon), *port), text);
@@ -128,7 +128,7 @@ Result<std::vector<SocketAddress>> SocketAddress::Resolve(const std::string& hos
 }
 
 std::uint16_t SocketAddress::port() const {
-  // The port lies at the same place in both families.
+  // The port has the same offset in both families.
   static_assert(offsetof(sockaddr_in, sin_port) == offsetof(sockaddr_in6, sin6_port));
   return ntohs(AsIpv4(storage_).sin_port);
 }

@@ -1,4 +1,4 @@
-// Where a TCP socket is: an IPv4 or IPv6 address and a port.
+// An IPv4 or IPv6 address and a TCP port.
 #pragma once
 
 #include <netinet/in.h>
@@ -14,13 +14,12 @@
 
 namespace hora {
 
-// A value type.
 class SocketAddress {
  public:
-  SocketAddress() = default;  // of no family: IsSet() is false
-  // From accept(2) and its kin; kInvalidArgument for another family than IPv4 and IPv6.
+  SocketAddress() = default;  // unset: IsSet() is false
+  // Copies an address from the kernel. Returns kInvalidArgument unless it is IPv4 or IPv6.
   static Result<SocketAddress> From(const sockaddr* address, socklen_t bytes);
-  // Numbers only: "10.0.0.1:4000", "[fe80::1%eth0]:4000"; the port may be 0.
+  // Parses a numeric address: "10.0.0.1:4000" or "[fe80::1%eth0]:4000". The port may be 0.
   static Result<SocketAddress> Parse(std::string_view text);
   // Of a host by name or number, in the resolver's order. Blocks for as long as the resolver takes;
   // kInvalidArgument names the host and the resolver's reason.
@@ -35,7 +34,7 @@ class SocketAddress {
 
   const sockaddr* data() const { return reinterpret_cast<const sockaddr*>(&storage_); }
   socklen_t bytes() const;
-  std::string ToString() const;      // as Parse reads it
+  std::string ToString() const;      // in the format that Parse accepts
   std::string HostToString() const;  // without the port
 
   friend bool operator==(const SocketAddress& a, const SocketAddress& b) {

@@ -1,4 +1,4 @@
-// Numbers in messages: little-endian, wherever they lie.
+// Unaligned loads and stores of little-endian integers.
 #pragma once
 
 #include <bit>

@@ -1,4 +1,4 @@
-// The descriptors that a forked child must close, known without a lock.
+// A lock-free set of file descriptors that a forked child must close.
 #pragma once
 
 #include <unistd.h>
@@ -9,35 +9,35 @@
 
 namespace hora {
 
-// Room for a fixed number; those beyond it are not remembered, so that a forked child keeps them
-// open until it ends. Any thread; CloseAll is async-signal-safe.
+// The capacity is fixed. Descriptors beyond it are not recorded, so a forked child keeps them open
+// until it exits. Thread-safe; CloseAll is async-signal-safe.
 class CloseOnForkSet {
  public:
-  explicit CloseOnForkSet(std::size_t room) : fds_(room) {}
+  explicit CloseOnForkSet(std::size_t capacity) : fds_(capacity) {}
 
   void Add(int fd) {
-    for (std::atomic<int>& place : fds_) {
+    for (std::atomic<int>& slot : fds_) {
       int empty = 0;
-      if (place.compare_exchange_strong(empty, fd + 1)) return;
+      if (slot.compare_exchange_strong(empty, fd + 1)) return;
     }
   }
 
-  // Before the descriptor is closed: its number may be another's at once.
+  // Call before closing `fd`: its number may be reused immediately.
   void Remove(int fd) {
-    for (std::atomic<int>& place : fds_) {
-      int held = fd + 1;
-      if (place.compare_exchange_strong(held, 0)) return;
+    for (std::atomic<int>& slot : fds_) {
+      int stored = fd + 1;
+      if (slot.compare_exchange_strong(stored, 0)) return;
     }
   }
 
   void CloseAll() const noexcept {
-    for (const std::atomic<int>& place : fds_) {
-      if (const int held = place.load(); held > 0) close(held - 1);
+    for (const std::atomic<int>& slot : fds_) {
+      if (const int stored = slot.load(); stored > 0) close(stored - 1);
     }
   }
 
  private:
-  std::vector<std::atomic<int>> fds_;  // plus one; 0: empty
+  std::vector<std::atomic<int>> fds_;  // fd + 1, or 0 for an empty slot
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Bytes on their way to or from a socket, in memory of a fixed size.
+// A fixed-capacity byte queue for socket I/O.
 #pragma once
 
 #include <cstddef>
@@ -11,7 +11,7 @@
 
 namespace hora {
 
-// A queue of bytes. One thread.
+// Not thread-safe.
 class FixedBuffer {
  public:
   explicit FixedBuffer(std::size_t capacity)
@@ -21,7 +21,7 @@ class FixedBuffer {
   bool empty() const { return begin_ == end_; }
   std::size_t room() const { return capacity_ - (end_ - begin_); }
 
-  // All of the room, to be filled from its beginning, then Add.
+  // Compacts the buffer and returns its free space. Fill a prefix of that space, then call Add.
   std::span<std::byte> Room() {
     if (begin_ != 0) {
       std::memmove(bytes_.get(), bytes_.get() + begin_, end_ - begin_);
@@ -41,7 +41,7 @@ class FixedBuffer {
     if (empty()) begin_ = end_ = 0;
   }
 
-  // True when all has been sent; false: not now.
+  // Sends the buffered bytes. Returns true if all were sent, false if the socket is full.
   Result<bool> SendTo(int fd) {
     while (!empty()) {
       Result<std::size_t> sent = SendSome(fd, held());

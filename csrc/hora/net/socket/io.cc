@@ -14,23 +14,23 @@
 namespace hora {
 namespace {
 
-// A kernel that is short of memory has lost no byte, and the peer is not to blame.
-bool IsForNow(int error) { return error == EAGAIN || error == ENOMEM || error == ENOBUFS; }
+// ENOMEM and ENOBUFS are transient too: no data is lost, and the peer has not failed.
+bool IsTransient(int error) { return error == EAGAIN || error == ENOMEM || error == ENOBUFS; }
 
 template <class Call>
-Result<std::size_t> Transfer(Call call, std::span<const iovec> pieces) {
+Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
   msghdr message{};
-  message.msg_iov = const_cast<iovec*>(pieces.data());
-  message.msg_iovlen = pieces.size();
+  message.msg_iov = const_cast<iovec*>(buffers.data());
+  message.msg_iovlen = buffers.size();
   ssize_t done = -1;
   do {
     done = call(message);
   } while (done < 0 && errno == EINTR);
   if (done > 0) return static_cast<std::size_t>(done);
   if (done == 0) {
-    return Fail(Status(StatusCode::kPeerFailed, "the other end has closed the connection"));
+    return Fail(Status(StatusCode::kPeerFailed, "connection closed by peer"));
   }
-  if (IsForNow(errno)) return 0;
+  if (IsTransient(errno)) return 0;
   return Fail(Error(StatusCode::kPeerFailed, "the connection is broken: {}", std::strerror(errno)));
 }
 
@@ -43,24 +43,24 @@ int MillisecondsLeft(TimePoint deadline) {
 
 }  // namespace
 
-Result<std::size_t> SendSome(int fd, std::span<const iovec> pieces) {
+Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers) {
   return Transfer(
       [fd](const msghdr& message) { return sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT); },
-      pieces);
+      buffers);
 }
 
-Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> pieces) {
-  return Transfer([fd](msghdr& message) { return recvmsg(fd, &message, MSG_DONTWAIT); }, pieces);
+Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers) {
+  return Transfer([fd](msghdr& message) { return recvmsg(fd, &message, MSG_DONTWAIT); }, buffers);
 }
 
 Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes) {
-  const iovec piece{const_cast<std::byte*>(bytes.data()), bytes.size()};
-  return SendSome(fd, std::span(&piece, 1));
+  const iovec buffer{const_cast<std::byte*>(bytes.data()), bytes.size()};
+  return SendSome(fd, std::span(&buffer, 1));
 }
 
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into) {
-  const iovec piece{into.data(), into.size()};
-  return ReceiveSome(fd, std::span(&piece, 1));
+  const iovec buffer{into.data(), into.size()};
+  return ReceiveSome(fd, std::span(&buffer, 1));
 }
 
 bool AwaitSocket(int fd, short events, TimePoint deadline) {
@@ -72,8 +72,8 @@ bool AwaitSocket(int fd, short events, TimePoint deadline) {
 }
 
 bool IsReady(int fd, short events) {
-  pollfd one{fd, events, 0};
-  return poll(&one, 1, 0) > 0;
+  pollfd entry{fd, events, 0};
+  return poll(&entry, 1, 0) > 0;
 }
 
 Status WithPeerName(const std::string& peer, const Status& cause) {

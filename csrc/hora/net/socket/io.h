@@ -6,26 +6,26 @@
 #include <cstddef>
 #include <span>
 #include <string>
-#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 
 namespace hora {
 
-// How many bytes the socket took or gave; 0: not now. kPeerFailed, without the peer's name, for an
-// end of the stream and for every error. Never raises SIGPIPE. The pieces hold at least one byte.
-Result<std::size_t> SendSome(int fd, std::span<const iovec> pieces);
-Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> pieces);
+// Return the number of bytes transferred, or 0 if the call would block. End of stream and all
+// errors are kPeerFailed and do not name the peer. Never raise SIGPIPE. The buffers must hold at
+// least one byte.
+Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers);
+Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers);
 Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes);
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into);
 
-// Waits for poll(2)'s `events`, an error or a hang-up; false at the deadline, or when
-// CheckCancelled is not ok.
+// Waits for the poll(2) `events`, an error or a hang-up. Returns false at the deadline or if the
+// wait is cancelled (see CheckCancelled).
 bool AwaitSocket(int fd, short events, TimePoint deadline);
-bool IsReady(int fd, short events);  // the same, without waiting
+bool IsReady(int fd, short events);  // the same check, without waiting
 
-// "10.0.0.1:4000: the connection was reset": `cause` with the name of the other end before it.
+// Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
 Status WithPeerName(const std::string& peer, const Status& cause);
 
 }  // namespace hora

@@ -21,7 +21,7 @@
 namespace hora {
 namespace {
 
-constexpr std::uint16_t kAnyPort = 9;  // routes do not depend on it, but some refuse port 0
+constexpr std::uint16_t kAnyPort = 9;  // routing ignores the port, but some systems reject 0
 
 std::span<const std::byte> HostBytes(const sockaddr* address) {
   if (address->sa_family == AF_INET) {
@@ -33,7 +33,7 @@ std::span<const std::byte> HostBytes(const sockaddr* address) {
 int PrefixLength(const sockaddr* mask, int family) {
   if (mask == nullptr) return family == AF_INET ? 32 : 128;
   int bits = 0;
-  // The mask of some interfaces has no family of its own.
+  // Some interfaces report a netmask without an address family.
   sockaddr_storage typed{};
   std::memcpy(&typed, mask, family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6));
   typed.ss_family = static_cast<sa_family_t>(family);
@@ -48,7 +48,7 @@ struct Network {
   int prefix_length = 0;
 };
 
-// "10.0.0.0/24", "fd00::/8", or an address alone, which is a network of one.
+// Parses "10.0.0.0/24" or "fd00::/8". An address without a prefix length matches only itself.
 std::optional<Network> ParseNetwork(std::string_view text) {
   const std::size_t slash = text.find('/');
   const std::string_view host = text.substr(0, slash);
@@ -88,20 +88,20 @@ bool IsLinkLocal(const SocketAddress& address) {
   return IN6_IS_ADDR_LINKLOCAL(&AsIpv6(address).sin6_addr);
 }
 
-// Of several addresses that were asked for: one that reaches other hosts, of the family in use.
+// Prefers an address of `family`, then one that is not loopback, then one that is not link-local.
 const NetworkInterface* BestOf(const std::vector<const NetworkInterface*>& candidates, int family) {
-  const auto flaws = [family](const NetworkInterface* candidate) {
+  const auto penalty = [family](const NetworkInterface* candidate) {
     const SocketAddress& address = candidate->address;
     return std::tuple(family != AF_UNSPEC && address.family() != family, address.IsLoopback(),
                       IsLinkLocal(address));
   };
-  const auto best =
-      std::min_element(candidates.begin(), candidates.end(),
-                       [&flaws](const auto* a, const auto* b) { return flaws(a) < flaws(b); });
+  const auto best = std::min_element(
+      candidates.begin(), candidates.end(),
+      [&penalty](const auto* a, const auto* b) { return penalty(a) < penalty(b); });
   return best == candidates.end() ? nullptr : *best;
 }
 
-std::string Listed(const std::vector<NetworkInterface>& interfaces) {
+std::string FormatInterfaces(const std::vector<NetworkInterface>& interfaces) {
   std::string text;
   for (const NetworkInterface& interface : interfaces) {
     fmt::format_to(std::back_inserter(text), "{}{} {}/{}{}", text.empty() ? "" : ", ",
@@ -111,20 +111,20 @@ std::string Listed(const std::vector<NetworkInterface>& interfaces) {
   return text.empty() ? "none" : text;
 }
 
-Result<SocketAddress> AddressTowards(const SocketAddress& towards) {
-  const auto failed = [&towards] {
+Result<SocketAddress> SourceAddressFor(const SocketAddress& destination) {
+  const auto failed = [&destination] {
     return Fail(Error(StatusCode::kInvalidArgument,
                       "this host has no route to {}: {}; name an interface that has one with "
                       "HORA_NETWORK_INTERFACES",
-                      towards.HostToString(), std::strerror(errno)));
+                      destination.HostToString(), std::strerror(errno)));
   };
-  // Connecting a datagram socket sends nothing: it asks the kernel for the route.
-  const UniqueFd probe(socket(towards.family(), SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  // Connecting a datagram socket sends nothing; it only selects a route.
+  const UniqueFd probe(socket(destination.family(), SOCK_DGRAM | SOCK_CLOEXEC, 0));
   if (!probe.valid()) {
-    return Fail(Error(StatusCode::kResource, "cannot make a socket towards {}: {}",
-                      towards.HostToString(), std::strerror(errno)));
+    return Fail(Error(StatusCode::kResource, "cannot open a socket to find a route to {}: {}",
+                      destination.HostToString(), std::strerror(errno)));
   }
-  const SocketAddress target = towards.WithPort(kAnyPort);
+  const SocketAddress target = destination.WithPort(kAnyPort);
   if (connect(probe.get(), target.data(), target.bytes()) != 0) return failed();
   sockaddr_storage own{};
   socklen_t bytes = sizeof(own);
@@ -147,9 +147,9 @@ std::string WithoutZone(const SocketAddress& address) {
   return (IsLinkLocal(address) ? WithZone(address, 0) : address).ToString();
 }
 
-SocketAddress WithLocalZone(const SocketAddress& here, const SocketAddress& theirs) {
-  const bool needs_zone = IsLinkLocal(here) && IsLinkLocal(theirs);
-  return needs_zone ? WithZone(theirs, AsIpv6(here).sin6_scope_id) : theirs;
+SocketAddress WithLocalZone(const SocketAddress& local, const SocketAddress& remote) {
+  const bool needs_zone = IsLinkLocal(local) && IsLinkLocal(remote);
+  return needs_zone ? WithZone(remote, AsIpv6(local).sin6_scope_id) : remote;
 }
 
 Result<std::vector<NetworkInterface>> NetworkInterfaces() {
@@ -160,7 +160,7 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces() {
   }
   const std::unique_ptr<ifaddrs, decltype(&freeifaddrs)> owner(first, &freeifaddrs);
   std::vector<NetworkInterface> interfaces;
-  std::vector<std::string> order;  // of the kernel
+  std::vector<std::string> order;  // interface names in the kernel's order
   for (const ifaddrs* entry = first; entry != nullptr; entry = entry->ifa_next) {
     if (std::find(order.begin(), order.end(), entry->ifa_name) == order.end()) {
       order.emplace_back(entry->ifa_name);
@@ -175,21 +175,21 @@ Result<std::vector<NetworkInterface>> NetworkInterfaces() {
                           .prefix_length = PrefixLength(entry->ifa_netmask, family),
                           .is_up = (entry->ifa_flags & IFF_UP) != 0});
   }
-  const auto place = [&order](const NetworkInterface& interface) {
+  const auto sort_key = [&order](const NetworkInterface& interface) {
     return std::tuple(std::find(order.begin(), order.end(), interface.name) - order.begin(),
                       interface.address.family() == AF_INET6);
   };
   std::stable_sort(interfaces.begin(), interfaces.end(),
-                   [&place](const auto& a, const auto& b) { return place(a) < place(b); });
+                   [&sort_key](const auto& a, const auto& b) { return sort_key(a) < sort_key(b); });
   return interfaces;
 }
 
 Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
-                                    const SocketAddress& towards) {
+                                    const SocketAddress& destination) {
   if (wanted.empty()) {
-    if (towards.IsSet()) return AddressTowards(towards);
+    if (destination.IsSet()) return SourceAddressFor(destination);
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "no network interface was named, and no address to speak to is known"));
+                      "cannot choose a network interface: no interface or destination was given"));
   }
   const Result<std::vector<NetworkInterface>> interfaces = NetworkInterfaces();
   if (!interfaces) return Fail(interfaces.error());
@@ -201,12 +201,12 @@ Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
           interface.name == name || (network && Contains(*network, interface.address));
       if (matches && interface.is_up) candidates.push_back(&interface);
     }
-    const NetworkInterface* const best = BestOf(candidates, towards.family());
+    const NetworkInterface* const best = BestOf(candidates, destination.family());
     if (best != nullptr) return best->address;
   }
   return Fail(Error(StatusCode::kInvalidArgument,
-                    "none of the network interfaces '{}' is there and up; this host has: {}",
-                    StrJoin(wanted, ","), Listed(*interfaces)));
+                    "no network interface matches '{}' and is up; this host has: {}",
+                    StrJoin(wanted, ","), FormatInterfaces(*interfaces)));
 }
 
 }  // namespace hora

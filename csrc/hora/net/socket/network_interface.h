@@ -1,4 +1,4 @@
-// The interfaces of this host, and which of them a job uses.
+// Lists the network interfaces of this host and selects the one that a job uses.
 #pragma once
 
 #include <string>
@@ -16,19 +16,19 @@ struct NetworkInterface {
   bool is_up = false;
 };
 
-// Every address of every interface, IPv4 before IPv6 of the same interface.
+// Returns every address of every interface. Within an interface, IPv4 comes before IPv6.
 Result<std::vector<NetworkInterface>> NetworkInterfaces();
 
-// The address of this host that a job binds, port 0. `wanted` are interface names ("eth0") or
-// networks ("10.0.0.0/24"), the first that exists and is up wins; without any, it is the address
-// from which the kernel would speak to `towards`. kInvalidArgument says what was wanted and which
-// interfaces there are. Never a wildcard address.
+// Returns the local address to bind, with port 0; never a wildcard address. `wanted` lists
+// interface names ("eth0") or networks ("10.0.0.0/24"); the first that exists and is up is used.
+// If `wanted` is empty, returns the source address of the route to `destination`. If nothing
+// matches, returns kInvalidArgument with the available interfaces.
 Result<SocketAddress> ChooseAddress(const std::vector<std::string>& wanted,
-                                    const SocketAddress& towards);
+                                    const SocketAddress& destination);
 
-// A link-local address (fe80::…) means nothing without an interface, which each host names in its
-// own way: what one says to others leaves the zone out, and they put their own in, that of `here`.
+// A link-local address (fe80::...) needs a zone, which names an interface and differs between
+// hosts. A rank publishes its address without the zone, and each peer adds the zone of `local`.
 std::string WithoutZone(const SocketAddress& address);
-SocketAddress WithLocalZone(const SocketAddress& here, const SocketAddress& theirs);
+SocketAddress WithLocalZone(const SocketAddress& local, const SocketAddress& remote);
 
 }  // namespace hora

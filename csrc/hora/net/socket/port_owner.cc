@@ -13,11 +13,11 @@ namespace {
 
 constexpr int kListening = 0x0a;  // TCP_LISTEN in /proc/net/tcp
 
-// The inode of a listening socket with this port, whatever its address.
+// Returns the inode of a socket that listens on `port`, on any address.
 std::optional<unsigned long> ListeningInode(const char* table, std::uint16_t port) {
   std::ifstream lines(table);
   std::string line;
-  std::getline(lines, line);  // the heading
+  std::getline(lines, line);  // skip the header
   while (std::getline(lines, line)) {
     unsigned local_port = 0;
     unsigned state = 0;
@@ -33,7 +33,7 @@ std::optional<unsigned long> ListeningInode(const char* table, std::uint16_t por
 
 namespace fs = std::filesystem;
 
-// A process that ends while it is looked at, or is another user's, holds nothing.
+// Also returns false if the process exits during the scan or belongs to another user.
 bool HoldsSocket(const fs::path& process, const std::string& socket) {
   std::error_code error;
   for (fs::directory_iterator entry(process / "fd", error), end; !error && entry != end;
@@ -44,7 +44,7 @@ bool HoldsSocket(const fs::path& process, const std::string& socket) {
   return false;
 }
 
-std::string ProcessHolding(unsigned long inode) {
+std::string DescribeSocketOwner(unsigned long inode) {
   const std::string socket = fmt::format("socket:[{}]", inode);
   std::error_code error;
   for (fs::directory_iterator entry("/proc", error), end; !error && entry != end;
@@ -66,10 +66,10 @@ std::string DescribePortOwner(const SocketAddress& address) {
   for (const char* const table : {"/proc/net/tcp", "/proc/net/tcp6"}) {
     const std::optional<unsigned long> inode = ListeningInode(table, address.port());
     if (!inode) continue;
-    std::string holder = ProcessHolding(*inode);
-    if (!holder.empty()) return holder;
+    std::string description = DescribeSocketOwner(*inode);
+    if (!description.empty()) return description;
   }
-  return fmt::format("`ss -ltnp 'sport = :{}'` as root says who holds the port", address.port());
+  return fmt::format("run `ss -ltnp 'sport = :{}'` as root to find the process", address.port());
 }
 
 }  // namespace hora

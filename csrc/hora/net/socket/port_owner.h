@@ -1,4 +1,4 @@
-// Who listens on a port of this host, for messages.
+// Finds the process that listens on a local port, for error messages.
 #pragma once
 
 #include <string>
@@ -7,8 +7,8 @@
 
 namespace hora {
 
-// "process 4711 (python3) listens there", as far as this user may see it; else how to find out.
-// Reads /proc: for the path of errors.
+// Returns "process 4711 (python3) listens there", or a command that finds the process if this user
+// cannot see it. Scans /proc, so use it on error paths only.
 std::string DescribePortOwner(const SocketAddress& address);
 
 }  // namespace hora

@@ -17,9 +17,9 @@
 namespace hora {
 namespace {
 
-constexpr int kBacklog = 1024;  // the kernel cuts it to its own limit
-constexpr Duration kFirstPause = std::chrono::milliseconds(10);  // between attempts to dial
-constexpr Duration kLongestPause = std::chrono::milliseconds(200);
+constexpr int kBacklog = 1024;  // the kernel caps it at its own limit
+constexpr Duration kMinDialBackoff = std::chrono::milliseconds(10);  // between connection attempts
+constexpr Duration kMaxDialBackoff = std::chrono::milliseconds(200);
 
 void SetOption(int fd, int level, int option) {
   const int on = 1;
@@ -30,25 +30,25 @@ UniqueFd OpenSocket(int family) {
   return UniqueFd(socket(family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, IPPROTO_TCP));
 }
 
-template <class NameOf>
-Result<SocketAddress> EndOf(NameOf name_of, int fd) {
+template <class Query>
+Result<SocketAddress> QueryAddress(Query query, int fd) {
   sockaddr_storage address{};
   socklen_t bytes = sizeof(address);
-  if (name_of(fd, reinterpret_cast<sockaddr*>(&address), &bytes) != 0) {
+  if (query(fd, reinterpret_cast<sockaddr*>(&address), &bytes) != 0) {
     return Fail(Error(StatusCode::kPeerFailed, "not connected: {}", std::strerror(errno)));
   }
   return SocketAddress::From(reinterpret_cast<const sockaddr*>(&address), bytes);
 }
 
-// The kernel connects a socket to itself when it happens to choose the dialled port, on which
-// nobody listens, as the local one.
+// Detects a TCP self-connection, which occurs when nothing listens on the target port and the
+// kernel picks that port as the source port.
 bool IsConnectedToItself(int fd) {
-  const Result<SocketAddress> own = EndOf(getsockname, fd);
-  const Result<SocketAddress> other = EndOf(getpeername, fd);
+  const Result<SocketAddress> own = QueryAddress(getsockname, fd);
+  const Result<SocketAddress> other = QueryAddress(getpeername, fd);
   return own && other && *own == *other;
 }
 
-// One attempt; errno says why there is no connection, ETIMEDOUT also for the deadline.
+// Makes one attempt. On failure sets errno, to ETIMEDOUT if the deadline has passed.
 UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
   UniqueFd fd = OpenSocket(to.family());
   if (!fd.valid()) return {};
@@ -67,8 +67,8 @@ UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
   return error == 0 ? std::move(fd) : UniqueFd();
 }
 
-// Over once an interface, a route or the other host is back.
-bool MayPass(int error) {
+// Returns true for errors that go away when an interface, a route or the peer host comes back.
+bool IsRetryable(int error) {
   switch (error) {
     case ENETDOWN:
     case ENETUNREACH:
@@ -83,30 +83,31 @@ bool MayPass(int error) {
   }
 }
 
-Status DialFailed(const SocketAddress& to, int error) {
+Status DialError(const SocketAddress& to, int error) {
   switch (error) {
     case ECONNREFUSED:
       return Error(StatusCode::kPeerFailed,
-                   "{} refuses connections: no process listens there, or a firewall rejects them",
+                   "{}: connection refused; no process listens there, or a firewall rejects it",
                    to.ToString());
     case ETIMEDOUT:
-      return Error(StatusCode::kTimeout,
-                   "{} does not answer: the host is down, unreachable, or a firewall drops packets",
-                   to.ToString());
+      return Error(
+          StatusCode::kTimeout,
+          "{}: connection timed out; the host is down or unreachable, or a firewall drops packets",
+          to.ToString());
     case EMFILE:
     case ENFILE:
     case ENOBUFS:
     case ENOMEM:
-      return Error(StatusCode::kResource, "no socket for a connection to {}: {} (see `ulimit -n`)",
+      return Error(StatusCode::kResource, "{}: cannot open a socket: {} (see `ulimit -n`)",
                    to.ToString(), std::strerror(error));
     default:
-      return Error(MayPass(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
-                   "{} cannot be reached: {}", to.ToString(), std::strerror(error));
+      return Error(IsRetryable(error) ? StatusCode::kTimeout : StatusCode::kPeerFailed,
+                   "{}: cannot connect: {}", to.ToString(), std::strerror(error));
   }
 }
 
-// Between two attempts; nothing would wake this process when the other one begins to listen.
-void Pause(Duration duration) {
+// No event signals that the peer has started to listen, so Dial sleeps between attempts.
+void SleepUninterrupted(Duration duration) {
   timespec left{.tv_sec = duration.count() / 1'000'000'000,
                 .tv_nsec = duration.count() % 1'000'000'000};
   while (clock_nanosleep(CLOCK_MONOTONIC, 0, &left, &left) == EINTR) {
@@ -117,24 +118,26 @@ void Pause(Duration duration) {
 
 Result<TcpListener> TcpListener::Open(const SocketAddress& address) {
   if (!address.IsSet() || address.IsWildcard()) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "{} is not the address of one interface; hora listens on no other",
-                      address.ToString()));
+    return Fail(
+        Error(StatusCode::kInvalidArgument,
+              "cannot listen on {}: hora requires the address of one interface, not a wildcard",
+              address.ToString()));
   }
   const auto failed = [&address](std::string_view what) {
     const int error = errno;
-    const std::string holder = error == EADDRINUSE ? "; " + DescribePortOwner(address) : std::string();
+    const std::string holder =
+        error == EADDRINUSE ? "; " + DescribePortOwner(address) : std::string();
     return Fail(Error(StatusCode::kResource, "cannot {} {}: {}{}", what, address.ToString(),
                       std::strerror(error), holder));
   };
   UniqueFd fd = OpenSocket(address.family());
   if (!fd.valid()) return failed("open a socket for");
-  // A fixed port can be had again while connections of its last owner fade.
+  // Allows binding a fixed port while connections of its previous owner are in TIME_WAIT.
   SetOption(fd.get(), SOL_SOCKET, SO_REUSEADDR);
   SetOption(fd.get(), IPPROTO_TCP, TCP_NODELAY);
   if (bind(fd.get(), address.data(), address.bytes()) != 0) return failed("bind");
   if (listen(fd.get(), kBacklog) != 0) return failed("listen on");
-  Result<SocketAddress> bound = EndOf(getsockname, fd.get());
+  Result<SocketAddress> bound = QueryAddress(getsockname, fd.get());
   if (!bound) return Fail(std::move(bound.error()));
   return TcpListener(std::move(fd), *bound);
 }
@@ -158,34 +161,35 @@ Result<UniqueFd> TcpListener::Accept() {
       case ENOTSOCK:
         return Fail(Error(StatusCode::kResource, "cannot accept a connection on {}: {}",
                           address_.ToString(), std::strerror(errno)));
-      default:  // that connection is gone already: the next one
+      default:  // the connection failed before it was accepted; try the next one
         continue;
     }
   }
 }
 
-Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool patient) {
+Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused) {
   if (!to.IsSet() || to.port() == 0) {
-    return Fail(Error(StatusCode::kInvalidArgument, "{} is nowhere to connect to", to.ToString()));
+    return Fail(
+        Error(StatusCode::kInvalidArgument, "{}: invalid address to connect to", to.ToString()));
   }
-  Duration pause = kFirstPause;
+  Duration backoff = kMinDialBackoff;
   for (;;) {
     UniqueFd fd = TryToConnect(to, deadline);
     if (fd.valid()) return fd;
     const int error = errno;
     const Duration left = deadline - SteadyClock::Instance().Now();
-    const bool may_pass = MayPass(error) || (error == ECONNREFUSED && patient);
-    if (!may_pass || left <= Duration::zero()) {
-      return Fail(DialFailed(to, error));
+    const bool retryable = IsRetryable(error) || (error == ECONNREFUSED && retry_refused);
+    if (!retryable || left <= Duration::zero()) {
+      return Fail(DialError(to, error));
     }
     if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
-    Pause(std::min(pause, left));
-    pause = std::min(2 * pause, kLongestPause);
+    SleepUninterrupted(std::min(backoff, left));
+    backoff = std::min(2 * backoff, kMaxDialBackoff);
   }
 }
 
 std::string PeerName(int fd) {
-  const Result<SocketAddress> peer = EndOf(getpeername, fd);
+  const Result<SocketAddress> peer = QueryAddress(getpeername, fd);
   return peer ? peer->ToString() : "?";
 }
 

@@ -1,4 +1,4 @@
-// Opening TCP connections. All sockets are non-blocking, close-on-exec and without Nagle's delay.
+// TCP listeners and connections. All sockets are non-blocking, close-on-exec and TCP_NODELAY.
 #pragma once
 
 #include <optional>
@@ -12,14 +12,14 @@ namespace hora {
 
 class TcpListener {
  public:
-  // Binds exactly this address; port 0 is any free port. kInvalidArgument for a wildcard address,
-  // kResource names the address and, for a port that is taken, who may hold it.
+  // Binds `address`; port 0 selects a free port. Returns kInvalidArgument for a wildcard address,
+  // and kResource otherwise. If the port is in use, the error names the process that owns it.
   static Result<TcpListener> Open(const SocketAddress& address);
 
-  const SocketAddress& address() const { return address_; }  // with the port that it got
+  const SocketAddress& address() const { return address_; }  // with the bound port
   int fd() const { return fd_.get(); }
-  // The next connection, an invalid descriptor when nobody waits; kResource when this process may
-  // open no more.
+  // Returns the next connection, or an invalid descriptor if none is pending. Returns kResource if
+  // this process is out of descriptors.
   Result<UniqueFd> Accept();
 
  private:
@@ -29,12 +29,12 @@ class TcpListener {
   SocketAddress address_;
 };
 
-// Blocks until connected or the deadline; tries again while there is no way to the host, and while
-// the port refuses, as its owner may not listen yet, unless `patient` is false. The error names the
-// address and the last reason.
-Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool patient = true);
+// Connects to `to`, blocking until the deadline at most. Retries while the host is unreachable
+// and, if `retry_refused`, while the connection is refused because the peer may not listen yet.
+// Errors give the reason of the last attempt.
+Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
 
-// The address of the other end, for messages; "?" when it is gone.
+// Returns the peer's address for messages, or "?" if the socket is not connected.
 std::string PeerName(int fd);
 
 }  // namespace hora
