@@ -14,23 +14,23 @@ import json
 import operator
 import threading
 from collections.abc import Iterable
-from itertools import chain
-from typing import Any
+from itertools import groupby
+from typing import Any, NamedTuple
 
 from hora import _core
 from hora.errors import MismatchError, NotInitializedError, UsageError
 from hora.ops import forget_names
-from hora.worker_topology import has_topology, current_topology
+from hora.worker_topology import current_topology, has_topology
 
 __all__ = [
     "ProcessSet",
     "add_process_set",
     "add_process_sets",
-    "unregister_all_process_sets",
     "global_process_set",
     "id_of",
     "rank_in_set",
     "remove_process_set",
+    "unregister_all_process_sets",
     "unregistered",
 ]
 
@@ -120,12 +120,16 @@ class ProcessSet:
         return f"<ProcessSet {number}: ranks {list(self._ranks)}>"
 
 
+class _Registration(NamedTuple):
+    batch: object  # identical for the sets that one add_process_sets call registered
+    objects: list[ProcessSet]  # every object that refers to the set; the first was registered
+
+
 global_process_set = ProcessSet._of_all()
 
-_lock = threading.RLock()  # a signal handler may call shutdown()
-# By number, all objects that stand for the set: it stays when the script has lost its own.
-_registered: dict[int, list[ProcessSet]] = {}
-_calls: list[list[ProcessSet]] = []  # what each one has added
+_lock = threading.RLock()  # reentrant because a signal handler may call shutdown()
+# By ID, in order of registration. A set stays registered when the script drops its own object.
+_registered: dict[int, _Registration] = {}
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
@@ -154,18 +158,20 @@ def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
     for one in wanted:
         _check_new(one, taken)
         taken[one._ranks] = -1
+    batch = object()
     for one in wanted:
         number = _core.add_process_set(list(one._ranks))
         with _lock:
             one.process_set_id = number
-            _registered[number] = [one]
-    _calls.append(wanted)
+            _registered[number] = _Registration(batch, [one])
     return wanted
 
 
 def registration_batches() -> list[list[ProcessSet]]:
-    """The sets that are registered, by the call that has added them."""
-    return list(_calls)
+    """Returns the registered sets, in order, grouped by the call that registered them."""
+    with _lock:
+        batches = groupby(_registered.values(), lambda entry: entry.batch)
+        return [[entry.objects[0] for entry in batch] for _, batch in batches]
 
 
 def unregistered(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
@@ -193,10 +199,9 @@ def remove_process_set(process_set: ProcessSet) -> bool:
     _agree([["remove", list(process_set._ranks)]])
     _core.remove_process_set(number)
     with _lock:
-        for one in _registered.pop(number, [process_set]):
+        entry = _registered.pop(number, None)
+        for one in entry.objects if entry else [process_set]:
             one.process_set_id = None
-        left = ([one for one in call if one.process_set_id is not None] for call in _calls)
-        _calls[:] = filter(None, left)
     forget_names(number)
     return True
 
@@ -204,10 +209,10 @@ def remove_process_set(process_set: ProcessSet) -> bool:
 def unregister_all_process_sets() -> None:
     """Marks every set but the global one as not registered: this process has left the group."""
     with _lock:
-        for one in chain.from_iterable(_registered.values()):
-            one.process_set_id = None
+        for entry in _registered.values():
+            for one in entry.objects:
+                one.process_set_id = None
         _registered.clear()
-        _calls.clear()
 
 
 def _recognise(process_set: ProcessSet) -> None:
@@ -215,10 +220,10 @@ def _recognise(process_set: ProcessSet) -> None:
     if process_set.process_set_id is not None:
         return
     with _lock:
-        for number, known in _registered.items():
-            if known[0]._ranks == process_set._ranks:
+        for number, (_, objects) in _registered.items():
+            if objects[0]._ranks == process_set._ranks:
                 process_set.process_set_id = number
-                known.append(process_set)
+                objects.append(process_set)
 
 
 def id_of(process_set: ProcessSet) -> int:
@@ -256,7 +261,7 @@ def _restored(ranks: tuple[int, ...] | None) -> ProcessSet:
     if ranks is None:
         return global_process_set
     with _lock:
-        known = [each[0] for each in _registered.values() if each[0]._ranks == ranks]
+        known = [objects[0] for _, objects in _registered.values() if objects[0]._ranks == ranks]
     return known[0] if known else ProcessSet(ranks)
 
 

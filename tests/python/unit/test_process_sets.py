@@ -196,3 +196,16 @@ def test_equality_copies_and_pickles(four):
         assert copy.deepcopy(original) is copy.copy(original) is original
         assert pickle.loads(pickle.dumps(original)) is original
     assert pickle.loads(pickle.dumps(four.ProcessSet([2, 3]))) == four.ProcessSet([2, 3])
+
+
+def test_registration_batches_follow_adds_and_removes(four):
+    from hora.process_sets import add_process_sets, added_together
+
+    first, second = add_process_sets([four.ProcessSet([0, 1]), four.ProcessSet([2, 3])])
+    third = four.add_process_set([0, 3])
+    assert added_together() == [[first, second], [third]]
+    four.remove_process_set(four.ProcessSet([0, 1]))
+    four.add_process_set(first)
+    assert added_together() == [[second], [third], [first]]
+    four.shutdown()
+    assert added_together() == []
