@@ -1,4 +1,4 @@
-// A connection breaks before anybody has said which rank is gone, and why.
+// Waits for the abort reason of a group, which may arrive after a connection has already failed.
 #pragma once
 
 #include <poll.h>
@@ -10,13 +10,15 @@
 
 namespace hora {
 
-// What `abort_reason` says within a second; OK where it says nothing, or is empty.
+// Polls `abort_reason` for up to one second and returns its first non-OK status. Returns OK if
+// there is none by then, or if `abort_reason` is empty.
 inline Status WaitForAbortReason(const std::function<Status()>& abort_reason) {
   const SteadyClock& clock = SteadyClock::Instance();
-  const TimePoint end = clock.Now() + std::chrono::seconds(1);
-  Status why;
-  while (abort_reason && (why = abort_reason()).ok() && clock.Now() < end) poll(nullptr, 0, 1);
-  return why;
+  const TimePoint deadline = clock.Now() + std::chrono::seconds(1);
+  Status status;
+  while (abort_reason && (status = abort_reason()).ok() && clock.Now() < deadline)
+    poll(nullptr, 0, 1);
+  return status;
 }
 
 }  // namespace hora

@@ -16,13 +16,13 @@ namespace {
 
 using adasum::Dots;
 
-// A tensor's elements [begin, end) of a slice.
+// The elements [begin, end) of a slice that belong to one tensor.
 struct Extent {
   std::size_t begin = 0;
   std::size_t end = 0;
 };
 
-// One batch on one rank. `Element` is how the tensors are stored.
+// Runs one batch on one rank. `Element` describes the storage type of the tensors.
 template <class Element>
 class Adasum {
   using Value = typename Element::Value;
@@ -39,16 +39,16 @@ class Adasum {
   }
 
   Status Run() {
-    if (Status status = BringSlices(); !status.ok()) return status;
+    if (Status status = ExchangeSlices(); !status.ok()) return status;
     while (vectors_.size() > 1) {
       if (Status status = CombinePairs(); !status.ok()) return status;
     }
-    return HandOutResults();
+    return GatherResults();
   }
 
  private:
   struct Slice {
-    std::uint64_t begin = 0;  // of the batch, in elements
+    std::uint64_t begin = 0;  // element index in the batch
     std::uint64_t end = 0;
 
     std::size_t elements() const { return static_cast<std::size_t>(end - begin); }
@@ -58,29 +58,30 @@ class Adasum {
   Slice SliceOf(int rank) const {
     const std::uint64_t elements = call_.bytes_per_rank[0] / Element::kBytes;
     const auto size = static_cast<std::uint64_t>(call_.size);
-    const auto cut = [&](std::uint64_t r) {  // elements · r / size, without overflow
+    const auto boundary = [&](std::uint64_t r) {  // elements · r / size, without overflow
       return elements / size * r + elements % size * r / size;
     };
-    return {cut(static_cast<std::uint64_t>(rank)), cut(static_cast<std::uint64_t>(rank) + 1)};
+    return {boundary(static_cast<std::uint64_t>(rank)),
+            boundary(static_cast<std::uint64_t>(rank) + 1)};
   }
 
-  // Which part of each tensor lies in this rank's slice.
+  // Computes the part of each tensor that falls into this rank's slice.
   void FindTensors() {
     std::uint64_t begin = 0;
     for (const std::uint64_t bytes : call_.tensor_bytes) {
-      Check(bytes % Element::kBytes == 0, "a tensor has whole elements");
+      Check(bytes % Element::kBytes == 0, "tensor size is a multiple of the element size");
       const std::uint64_t end = begin + bytes / Element::kBytes;
-      const auto inside = [&](std::uint64_t element) {
+      const auto index_in_slice = [&](std::uint64_t element) {
         return static_cast<std::size_t>(std::clamp(element, slice_.begin, slice_.end) -
                                         slice_.begin);
       };
-      tensors_.push_back({inside(begin), inside(end)});
+      tensors_.push_back({index_in_slice(begin), index_in_slice(end)});
       begin = end;
     }
-    Check(begin * Element::kBytes == call_.bytes_per_rank[0], "the tensors make up the batch");
+    Check(begin * Element::kBytes == call_.bytes_per_rank[0], "tensor sizes sum to the batch size");
   }
 
-  CollectiveCall Part(OpKind kind) const {
+  CollectiveCall MakeCall(OpKind kind) const {
     CollectiveCall call;
     call.params.kind = kind;
     call.params.dtype = call_.params.dtype;
@@ -89,14 +90,13 @@ class Adasum {
     return call;
   }
 
-  // Leaves in vectors_ this rank's slice of every present rank's batch, prescaled. An absent rank
-  // sends nothing.
-  Status BringSlices() {
-    CollectiveCall call = Part(OpKind::kAlltoall);
-    const bool bring = !call_.absent.Contains(rank_);
+  // Fills vectors_ with this rank's slice of every present rank's batch, prescaled.
+  Status ExchangeSlices() {
+    CollectiveCall call = MakeCall(OpKind::kAlltoall);
+    const bool contributes = !call_.absent.Contains(rank_);
     for (int r = 0; r < call_.size; ++r) {
-      call.inputs.push_back(bring ? PartOf(call_.inputs[0], SliceOf(r)) : ByteStream());
-      ExpectFrom(r, call);
+      call.inputs.push_back(contributes ? PartOf(call_.inputs[0], SliceOf(r)) : ByteStream());
+      AddReceiveFrom(r, call);
     }
     if (Status status = backend_.Execute(call); !status.ok()) return status;
     for (const std::span<Value> vector : vectors_) {
@@ -105,7 +105,7 @@ class Adasum {
     return Status::Ok();
   }
 
-  void ExpectFrom(int rank, CollectiveCall& call) {
+  void AddReceiveFrom(int rank, CollectiveCall& call) {
     if (call_.absent.Contains(rank)) {
       call.bytes_per_rank.insert(call.bytes_per_rank.end(), static_cast<std::size_t>(call.size), 0);
       call.outputs.emplace_back();
@@ -117,16 +117,16 @@ class Adasum {
     call.outputs.push_back(ByteStream({adasum::StoredAtEnd<Element>(vectors_.back())}));
   }
 
-  // One level of the tree: 2i and 2i + 1 become i; the last of an odd number passes through.
+  // Computes one tree level: vectors 2i and 2i + 1 become vector i. An unpaired last one is kept.
   Status CombinePairs() {
     const std::size_t pairs = vectors_.size() / 2;
     std::vector<Dots> dots(pairs * tensors_.size());
-    ForEachPairOfTensors(dots, [&](std::span<Value> a, std::span<Value> b, Dots& of_both) {
-      of_both = adasum::DotsOf<Value>(a, b);
+    ForEachPairOfTensors(dots, [&](std::span<Value> a, std::span<Value> b, Dots& pair_dots) {
+      pair_dots = adasum::DotsOf<Value>(a, b);
     });
     if (Status status = SumOverRanks(dots); !status.ok()) return status;
-    ForEachPairOfTensors(dots, [&](std::span<Value> a, std::span<Value> b, const Dots& of_both) {
-      adasum::CombineInto<Value>(a, b, of_both);
+    ForEachPairOfTensors(dots, [&](std::span<Value> a, std::span<Value> b, const Dots& pair_dots) {
+      adasum::CombineInto<Value>(a, b, pair_dots);
     });
     for (std::size_t i = 1; 2 * i < vectors_.size(); ++i) vectors_[i] = vectors_[2 * i];
     vectors_.resize(vectors_.size() - pairs);
@@ -147,23 +147,23 @@ class Adasum {
 
   Status SumOverRanks(std::vector<Dots>& dots) {
     const auto size = static_cast<std::size_t>(call_.size);
-    std::vector<Dots> of_all(dots.size() * size);
-    CollectiveCall call = Part(OpKind::kAllgather);
+    std::vector<Dots> all_dots(dots.size() * size);
+    CollectiveCall call = MakeCall(OpKind::kAllgather);
     call.params.dtype = DType::kFloat64;
     call.bytes_per_rank.assign(size, dots.size() * sizeof(Dots));
     call.inputs.push_back(ByteStream({std::as_writable_bytes(std::span(dots))}));
     for (std::size_t r = 0; r < size; ++r) {
-      const auto part = std::span(of_all).subspan(r * dots.size(), dots.size());
+      const auto part = std::span(all_dots).subspan(r * dots.size(), dots.size());
       call.outputs.push_back(ByteStream({std::as_writable_bytes(part)}));
     }
     if (Status status = backend_.Execute(call); !status.ok()) return status;
     std::ranges::fill(dots, Dots{});
-    for (std::size_t i = 0; i < of_all.size(); ++i) dots[i % dots.size()] += of_all[i];
+    for (std::size_t i = 0; i < all_dots.size(); ++i) dots[i % dots.size()] += all_dots[i];
     return Status::Ok();
   }
 
-  Status HandOutResults() {
-    CollectiveCall call = Part(OpKind::kAllgather);
+  Status GatherResults() {
+    CollectiveCall call = MakeCall(OpKind::kAllgather);
     const auto postscale = static_cast<Value>(call_.params.postscale);
     call.inputs.push_back(ByteStream({adasum::Narrow<Element>(vectors_[0], postscale)}));
     for (int r = 0; r < call_.size; ++r) {
@@ -174,33 +174,33 @@ class Adasum {
   }
 
   static ByteStream PartOf(ByteStream& batch, const Slice& slice) {
-    std::vector<std::span<std::byte>> pieces;
+    std::vector<std::span<std::byte>> segments;
     batch.ForEachSegment(slice.begin * Element::kBytes, slice.bytes(),
-                       [&](std::span<std::byte> piece) { pieces.push_back(piece); });
-    return ByteStream(std::move(pieces));
+                         [&](std::span<std::byte> segment) { segments.push_back(segment); });
+    return ByteStream(std::move(segments));
   }
 
   CollectiveBackend& backend_;
   CollectiveCall& call_;
   const int rank_;
   const Slice slice_;
-  std::vector<Extent> tensors_;            // in the slice; empty ones too
-  const std::unique_ptr<Value[]> memory_;  // the slice of every rank that brings one
-  std::vector<std::span<Value>> vectors_;  // in it: what is left of the tree
+  std::vector<Extent> tensors_;            // within the slice, including empty ones
+  const std::unique_ptr<Value[]> memory_;  // one slice per present rank
+  std::vector<std::span<Value>> vectors_;  // the current tree level, in memory_
 };
 
 }  // namespace
 
 Status RunAdasum(CollectiveBackend& backend, int rank, CollectiveCall& call) {
   Check(call.params.kind == OpKind::kAllreduce && call.params.reduce_op == ReduceOp::kAdasum,
-        "an adasum is an allreduce");
+        "RunAdasum is called for an Adasum allreduce");
   Check(call.bytes_per_rank.size() == 1 && call.outputs.size() == 1 &&
             call.outputs[0].size() == call.bytes_per_rank[0],
         "the output has the agreed size");
   Check(call.absent.Contains(rank) ||
             (call.inputs.size() == 1 && call.inputs[0].size() == call.bytes_per_rank[0]),
         "the input has the agreed size");
-  Check(call.absent.count() < call.size, "a reduction has an operand");
+  Check(call.absent.count() < call.size, "at least one rank contributes an operand");
   switch (call.params.dtype) {
     case DType::kFloat16:
       return Adasum<adasum::Half>(backend, rank, call).Run();

@@ -1,6 +1,5 @@
-// Adasum: gradients added as far as they point in different directions, averaged as far as they
-// agree. Saeed Maleki et al., "Scaling Distributed Training with Adaptive Summation",
-// arXiv:2006.02924.
+// Adasum allreduce, which adds orthogonal gradients and averages parallel ones. See Saeed Maleki et
+// al., "Scaling Distributed Training with Adaptive Summation", arXiv:2006.02924.
 #pragma once
 
 #include "hora/base/status.h"
@@ -8,22 +7,20 @@
 
 namespace hora {
 
+// Runs an allreduce with ReduceOp::kAdasum on top of the other collectives of `backend`. `call` is
+// as for Execute, and `rank` is this rank's group rank. Blocks and fails like Execute.
+//
 // Two gradients a and b of one tensor combine to (1 - a·b / 2|a|²) a + (1 - a·b / 2|b|²) b; a term
-// whose norm is zero counts in full. More than two combine in a binary tree: neighbours in the
-// order of the ranks, level by level, an odd one out passes through. Any number of ranks.
+// with zero norm has weight 1. Any number of ranks combine pairwise in a binary tree in rank order;
+// an unpaired gradient moves up unchanged. Absent ranks are not part of the tree, and a zero
+// gradient does not change the result. The divisor is ignored.
 //
-// Runs an allreduce whose op is kAdasum by other collectives of `backend`: an alltoall brings slice
-// r of everybody's batch to rank r, each of the ceil(log2 size) levels exchanges dot products by an
-// allgather of 24 bytes per pair and tensor, and an allgather hands out the results.
+// An alltoall sends slice r of every batch to rank r. Each of the ceil(log2 size) tree levels
+// allgathers the dot products (24 bytes per pair and tensor). A last allgather returns the results.
 //
-// `call` is what Execute would take, and all ranks call alike; `rank` is this rank's place among
-// them. Arithmetic is fp32 (fp64 for fp64), dot products are fp64. Partial dot products are added
-// in the order of the ranks, and each element is computed once: all ranks get equal bits, the same
-// in every run. Absent ranks stand outside of the tree; a rank that brings zeros changes nothing
-// either. The divisor is ignored.
-//
-// Blocks as Execute does, and fails as it does. Allocates the batch once, in the type of the
-// arithmetic. Only fp16, bf16, fp32 and fp64 (InvariantError for others).
+// Supports fp16, bf16, fp32 and fp64, and throws InvariantError for other dtypes. Computes in fp32
+// (fp64 for fp64) in one temporary copy of the batch. Dot products are fp64 and are added in rank
+// order, and each element is computed once, so results are bitwise equal across ranks and runs.
 Status RunAdasum(CollectiveBackend& backend, int rank, CollectiveCall& call);
 
 }  // namespace hora

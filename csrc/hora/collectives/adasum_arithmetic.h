@@ -12,7 +12,7 @@
 
 namespace hora::adasum {
 
-// How tensors are stored, and the type that they are combined in.
+// Element traits: how an element is stored, and the type (Value) that is used for arithmetic.
 template <class T>
 struct Plain {
   using Value = T;
@@ -37,13 +37,13 @@ struct SixteenBits {
 using Half = SixteenBits<HalfToFloat, FloatToHalf>;
 using BFloat16 = SixteenBits<BFloat16ToFloat, FloatToBFloat16>;
 
-// Where as many elements as there are values go before Widen.
+// Returns the tail of `values` where the stored elements must be placed before Widen.
 template <class Element>
 std::span<std::byte> StoredAtEnd(std::span<typename Element::Value> values) {
   return std::as_writable_bytes(values).last(values.size() * Element::kBytes);
 }
 
-// Elements that lie packed at the end of the memory of `values` become values, in place: nothing is
+// Converts the stored elements at the tail of `values` to scaled Values, in place. No element is
 // overwritten before it is read.
 template <class Element>
 void Widen(std::span<typename Element::Value> values, typename Element::Value scale) {
@@ -56,7 +56,7 @@ void Widen(std::span<typename Element::Value> values, typename Element::Value sc
   }
 }
 
-// The way back, but to the beginning of the memory.
+// Converts `values` to scaled stored elements at the start of the same memory, and returns them.
 template <class Element>
 std::span<std::byte> Narrow(std::span<typename Element::Value> values,
                             typename Element::Value scale) {
@@ -71,7 +71,7 @@ std::span<std::byte> Narrow(std::span<typename Element::Value> values,
   return memory.first(values.size() * Element::kBytes);
 }
 
-// Travels between ranks: three doubles.
+// The dot products of two vectors a and b. Sent between ranks as three doubles.
 struct Dots {
   double ab = 0;
   double aa = 0;
@@ -85,8 +85,7 @@ struct Dots {
   }
 };
 
-// Element i is added in lane i % kLanes: an order that is fixed, and that the compiler may keep in
-// vector registers.
+// Accumulates element i in lane i % kLanes. The order is deterministic and can be vectorized.
 template <class Value>
 Dots DotsOf(std::span<const Value> a, std::span<const Value> b) {
   constexpr std::size_t kLanes = 8;
@@ -107,14 +106,14 @@ Dots DotsOf(std::span<const Value> a, std::span<const Value> b) {
   return sum;
 }
 
-// a = (1 - ab / 2aa) a + (1 - ab / 2bb) b, a term without length in full.
+// Computes a = (1 - ab / 2aa) a + (1 - ab / 2bb) b. A vector with zero norm has weight 1.
 template <class Value>
 void CombineInto(std::span<Value> a, std::span<const Value> b, const Dots& dots) {
   const auto weight = [&](double squared) {
     return static_cast<Value>(squared == 0 ? 1.0 : 1.0 - dots.ab / (2 * squared));
   };
-  const Value of_a = weight(dots.aa), of_b = weight(dots.bb);
-  for (std::size_t i = 0; i < a.size(); ++i) a[i] = of_a * a[i] + of_b * b[i];
+  const Value weight_a = weight(dots.aa), weight_b = weight(dots.bb);
+  for (std::size_t i = 0; i < a.size(); ++i) a[i] = weight_a * a[i] + weight_b * b[i];
 }
 
 }  // namespace hora::adasum

@@ -1,4 +1,4 @@
-// Streams of bytes that lie in one piece of memory, and need no copy.
+// Contiguity checks, pairwise iteration and copies for ByteStreams.
 #pragma once
 
 #include <cstddef>
@@ -11,35 +11,36 @@
 
 namespace hora {
 
-// The bytes of [offset, offset + count) where they lie, when that is one piece of memory aligned
-// to `alignment`; else null.
+// Returns the address of [offset, offset + count) if that range is non-empty, contiguous and
+// aligned to `alignment`; otherwise null.
 inline std::byte* ContiguousDataOrNull(ByteStream& stream, std::size_t offset, std::size_t count,
-                             std::size_t alignment = 1) {
+                                       std::size_t alignment = 1) {
   if (count == 0) return nullptr;
-  const std::span<std::byte> piece = stream.FirstSegment(offset, count);
-  const bool aligned = reinterpret_cast<std::uintptr_t>(piece.data()) % alignment == 0;
-  return piece.size() == count && aligned ? piece.data() : nullptr;
+  const std::span<std::byte> segment = stream.FirstSegment(offset, count);
+  const bool aligned = reinterpret_cast<std::uintptr_t>(segment.data()) % alignment == 0;
+  return segment.size() == count && aligned ? segment.data() : nullptr;
 }
 
-// The beginning of all streams when they lie one after the other in one piece of memory; else null.
+// Returns the address of the first stream if all streams are adjacent in memory; otherwise null.
 inline std::byte* AdjacentDataOrNull(std::vector<ByteStream>& streams) {
   std::byte* begin = nullptr;
   std::size_t end = 0;
   for (ByteStream& stream : streams) {
     if (stream.empty()) continue;
-    std::byte* const piece = ContiguousDataOrNull(stream, 0, stream.size());
-    if (piece == nullptr || (begin != nullptr && piece != begin + end)) return nullptr;
-    if (begin == nullptr) begin = piece;
+    std::byte* const segment = ContiguousDataOrNull(stream, 0, stream.size());
+    if (segment == nullptr || (begin != nullptr && segment != begin + end)) return nullptr;
+    if (begin == nullptr) begin = segment;
     end += stream.size();
   }
   return begin;
 }
 
-// Calls visit(from, to, bytes) for each part of [offset, offset + count) that is whole in both.
+// Calls visit(from, to, bytes) for each part of [offset, offset + count) contiguous in both
+// streams.
 template <class Visit>
 void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count,
-                 Visit&& visit) {
-  if (count == 0) return;  // the offset may then be the end of the streams
+                        Visit&& visit) {
+  if (count == 0) return;  // `offset` may then be the end of the streams
   to.ForEachSegment(offset, count, [&](std::span<std::byte> target) {
     std::byte* into = target.data();
     from.ForEachSegment(offset, target.size(), [&](std::span<std::byte> source) {
@@ -50,11 +51,12 @@ void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, st
   });
 }
 
-// Copies between this rank's own streams; nothing to do where they are the same memory.
+// Copies [offset, offset + count) between two local streams, skipping the parts that alias.
 inline void CopySegments(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count) {
-  ForEachSegmentPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
-    if (source != target) std::memcpy(target, source, bytes);
-  });
+  ForEachSegmentPair(from, to, offset, count,
+                     [](std::byte* source, std::byte* target, std::size_t bytes) {
+                       if (source != target) std::memcpy(target, source, bytes);
+                     });
 }
 
 }  // namespace hora

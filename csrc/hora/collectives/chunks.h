@@ -1,4 +1,4 @@
-// How bulk is cut.
+// Splitting of large transfers into steps, and scratch buffers for those steps.
 #pragma once
 
 #include <algorithm>
@@ -11,11 +11,11 @@
 
 namespace hora {
 
-// How `total` bytes are cut into steps: as few as possible, as even as possible. Chunks are
-// multiples of 64 bytes, hence of every element size.
+// Splits `total` bytes into as few chunks as possible, of nearly equal size. The chunk size is a
+// multiple of 64 bytes, and therefore of every element size.
 struct Chunks {
-  std::uint64_t count = 0;  // steps
-  std::size_t bytes = 0;    // of every chunk but the last
+  std::uint64_t count = 0;
+  std::size_t bytes = 0;  // size of every chunk except the last
   std::uint64_t total = 0;
 
   static Chunks Of(std::uint64_t total, std::size_t max_bytes);
@@ -28,14 +28,14 @@ struct Chunks {
   }
 };
 
-// Memory that steps pass through; grows to what a step needs, and is kept.
+// Returns the first `bytes` bytes of a scratch buffer, growing the buffer if necessary.
 inline std::span<std::byte> EnsureCapacity(std::vector<std::byte>& memory, std::size_t bytes) {
   if (memory.size() < bytes) memory.resize(bytes);
   return std::span(memory).first(bytes);
 }
 
-// What one rank moves to another (or to all) in as many steps as everybody takes: even shares, of
-// whole elements and cache lines.
+// Splits `total` bytes evenly over a given number of steps, at multiples of 64 bytes. The last
+// steps may be short or empty.
 class EvenSplit {
  public:
   EvenSplit() = default;
@@ -47,7 +47,7 @@ class EvenSplit {
 
  private:
   std::uint64_t total_ = 0;
-  std::uint64_t bytes_ = 0;  // of every step but the last ones
+  std::uint64_t bytes_ = 0;  // size of a full step
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// The data plane's seam: who moves and reduces the bytes of an agreed batch.
+// The data-plane interface: a backend transfers and reduces the bytes of an agreed batch.
 #pragma once
 
 #include <cstdint>
@@ -19,36 +19,36 @@ namespace hora {
 // streams are this rank's own memory. Sizes are 64-bit everywhere.
 struct CollectiveCall {
   OpParams params;
-  int size = 1;  // ranks that take part
-  // allgather: what each rank contributes. reducescatter: what each rank receives. alltoall: what
-  // rank s sends to rank d, at s · size + d. Otherwise one entry.
+  int size = 1;  // number of participating ranks
+  // allgather: bytes that each rank contributes. reducescatter: bytes that each rank receives.
+  // alltoall: bytes that rank s sends to rank d, at index s · size + d. Otherwise one entry.
   std::vector<std::uint64_t> bytes_per_rank;
-  // What this rank contributes, used at the root only for a broadcast. reducescatter and alltoall:
-  // one stream per destination rank. Otherwise one.
+  // reducescatter and alltoall: one stream per destination rank. Otherwise one stream, which a
+  // broadcast reads only on the root.
   std::vector<ByteStream> inputs;
-  // allgather and alltoall: one stream per source rank. Otherwise one. For allreduce and broadcast
-  // an output may be the very memory of the input (in place); nothing else may overlap.
+  // allgather and alltoall: one stream per source rank. Otherwise one stream. For allreduce and
+  // broadcast, the output may alias the input (in place); no other overlap is allowed.
   std::vector<ByteStream> outputs;
-  // allreduce: ranks that take part in the work and get the result, but bring no operand. Their
-  // inputs mean nothing and may be left out.
+  // allreduce: ranks that take part and receive the result, but contribute no operand. Their inputs
+  // are ignored and may be omitted.
   RankSet absent;
-  int divisor = 1;  // of an average; allreduce, reducescatter
-  // There are several tensors, which may lie together on some ranks. Equal on all ranks.
+  int divisor = 1;  // for ReduceOp::kAverage
+  // Whether the batch has several tensors, which may be adjacent on some ranks. Equal on all ranks.
   bool fused = false;
-  // allreduce that is compressed with feedback: a float for each element, which the backend that
-  // compresses reads and writes; else empty.
+  // Compressed allreduce with error feedback: one float per element, which the compressing backend
+  // reads and updates. Otherwise empty.
   ByteStream residuals;
-  // adasum: bytes of each tensor in the batch, in order; dot products never cross a tensor.
+  // Adasum: size of each tensor in the batch, in order. Dot products are computed per tensor.
   std::vector<std::uint64_t> tensor_bytes;
-  // allreduce, without absent ranks: what of this rank's memory could be reduced in place, in which
-  // input and output are the same. All ranks have a plan or none has. A backend may leave it be.
+  // allreduce without absent ranks: the memory that could be reduced in place, where input and
+  // output alias. Set on all ranks or on none. A backend may ignore the plan.
   InPlacePlan* in_place = nullptr;
-  // Memory of a device: everything happens after what is on this stream, and what follows on it
-  // comes after everything.
+  // Device memory only: the collective runs after the work already on this stream, and before any
+  // work enqueued later.
   DeviceStream stream;
 };
 
-// Up to here it costs less that every rank reduces everything than that all meet a second time.
+// Up to this size, reducing the whole batch on every rank is cheaper than a second synchronization.
 inline constexpr std::size_t kDefaultSmallBytes = 4u << 10;
 
 class CollectiveBackend {
@@ -57,13 +57,13 @@ class CollectiveBackend {
   virtual std::string_view name() const = 0;
   virtual bool Supports(const OpParams& params) const = 0;
 
-  // In force from the next call on; equal on all ranks.
+  // Applies `tuning` from the next call on. Must be equal on all ranks.
   virtual void Retune(const Tuning& tuning) = 0;
 
-  // Every rank calls it with the same batches in the same order. Blocks until this rank's part is
-  // done and its memory may be reused; memory of a device: in the order of call.stream. Not OK: the
-  // group is lost (the data plane is out of step); the message names the ranks that were waited
-  // for. One thread at a time.
+  // Runs one batch. All ranks must execute the same batches in the same order, from one thread at a
+  // time. Blocks until this rank's part is done and its memory may be reused (for device memory: in
+  // the order of call.stream). A non-OK status is fatal for the group, because the ranks are out of
+  // sync; its message names the ranks that this rank waited for.
   virtual Status Execute(CollectiveCall& call) = 0;
 
   // Whether Execute may be called while call.stream is captured into a graph, which then does on

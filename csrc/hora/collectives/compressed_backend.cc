@@ -14,21 +14,22 @@
 namespace hora {
 namespace {
 
-// What one exchange works on, so that its memory does not grow with the batch.
-constexpr std::uint64_t kExchangedElements = 4u << 20;
+// Elements per step. Bounds the scratch memory for any batch size.
+constexpr std::uint64_t kStepElements = 4u << 20;
 
-// Each rank has largest numbers of its own. Were there no more of them in the sum, most would wait
-// for many steps; for more ranks than so many, most of the largest are the same.
-constexpr int kLargestOfRanks = 4;
+// Top-k selects different elements on each rank. The sum keeps proportionally more, or most would
+// wait many steps in the residuals. Beyond this number of ranks, the selections mostly overlap.
+constexpr int kMaxTopKFactor = 4;
 
-Compression OfSum(Compression how, int ranks) {
-  how.share = std::min(1.0f, how.share * static_cast<float>(std::min(ranks, kLargestOfRanks)));
-  return how;
+Compression CompressionForSum(Compression compression, int ranks) {
+  compression.share =
+      std::min(1.0f, compression.share * static_cast<float>(std::min(ranks, kMaxTopKFactor)));
+  return compression;
 }
 
 }  // namespace
 
-// One call: step by step, slice by slice, and in chunks that lie in one tensor.
+// Runs one call: in steps, with one slice per rank, in chunks that do not cross a tensor boundary.
 class CompressedBackend::Exchange {
  public:
   Exchange(CollectiveBackend& backend, int rank, Memory& memory, CollectiveCall& call)
@@ -36,8 +37,8 @@ class CompressedBackend::Exchange {
         rank_(rank),
         memory_(memory),
         call_(call),
-        how_(call.params.compression),
-        how_sum_(OfSum(how_, call.size)),
+        operand_compression_(call.params.compression),
+        sum_compression_(CompressionForSum(operand_compression_, call.size)),
         dtype_(call.params.dtype),
         element_bytes_(SizeOf(dtype_)),
         factor_(
@@ -47,153 +48,158 @@ class CompressedBackend::Exchange {
 
   Status Run() {
     const std::uint64_t elements = call_.bytes_per_rank[0] / element_bytes_;
-    const std::uint64_t steps = CeilDivide(elements, kExchangedElements);
+    const std::uint64_t steps = CeilDivide(elements, kStepElements);
     const EvenSplit share(elements, steps);
     for (std::uint64_t step = 0; step < steps; ++step) {
-      Cut(share.OffsetAt(step), share.BytesAt(step));
-      if (Status status = BringTogether(); !status.ok()) return status;
-      SumUp();
-      if (Status status = HandOut(); !status.ok()) return status;
-      Finish();
+      Partition(share.OffsetAt(step), share.BytesAt(step));
+      if (Status status = ExchangeOperands(); !status.ok()) return status;
+      SumOwnSlice();
+      if (Status status = GatherSums(); !status.ok()) return status;
+      DecodeResults();
     }
     return Status::Ok();
   }
 
  private:
-  // Where a chunk or slice begins: in elements, and in the bytes of what is brought, and of sums.
-  struct Place {
+  // An offset or size, in elements, in bytes of encoded operands, and in bytes of encoded sums.
+  struct Extent {
     std::size_t elements = 0;
-    std::size_t brought = 0;
+    std::size_t operands = 0;
     std::size_t sums = 0;
   };
   struct Chunk {
     const std::byte* input;
     std::byte* output;
-    float* error;  // null: it is lost
+    float* residual;  // null without error feedback
     std::size_t elements;
-    Place begin = {};  // among those of all slices
+    Extent begin = {};  // offset within the step
 
-    std::span<float> residuals() const { return {error, error == nullptr ? 0 : elements}; }
+    std::span<float> residuals() const { return {residual, residual == nullptr ? 0 : elements}; }
   };
   struct Slice {
     std::vector<Chunk> chunks;
-    Place begin;  // among those of all slices
-    Place size;
+    Extent begin;  // offset within the step
+    Extent size;
   };
 
   Slice& own() { return slices_[static_cast<std::size_t>(rank_)]; }
   bool is_own(const Slice& slice) const { return &slice == &slices_[static_cast<size_t>(rank_)]; }
 
-  // Elements [begin, begin + count) of the batch, an even slice for each rank.
-  void Cut(std::uint64_t begin, std::uint64_t count) {
+  // Splits elements [begin, begin + count) of the batch evenly into one slice per rank.
+  void Partition(std::uint64_t begin, std::uint64_t count) {
     const EvenSplit share(count, slices_.size());
-    Place at;
+    Extent at;
     for (std::size_t rank = 0; rank < slices_.size(); ++rank) {
       Slice& slice = slices_[rank];
       slice.chunks.clear();
       slice.begin = at;
-      for (std::uint64_t left = share.BytesAt(rank); left > 0;) {
-        Chunk chunk = ChunkAt(begin + at.elements, std::min(left, kChunkElements));
+      for (std::uint64_t remaining = share.BytesAt(rank); remaining > 0;) {
+        Chunk chunk = ChunkAt(begin + at.elements, std::min(remaining, kChunkElements));
         chunk.begin = at;
         slice.chunks.push_back(chunk);
-        left -= chunk.elements;
+        remaining -= chunk.elements;
         at.elements += chunk.elements;
-        at.brought += EncodedBytes(how_, chunk.elements);
-        at.sums += EncodedBytes(how_sum_, chunk.elements);
+        at.operands += EncodedBytes(operand_compression_, chunk.elements);
+        at.sums += EncodedBytes(sum_compression_, chunk.elements);
       }
-      slice.size = {at.elements - slice.begin.elements, at.brought - slice.begin.brought,
+      slice.size = {at.elements - slice.begin.elements, at.operands - slice.begin.operands,
                     at.sums - slice.begin.sums};
     }
-    EnsureCapacity(memory_.sent, at.brought);
+    EnsureCapacity(memory_.sent, at.operands);
     EnsureCapacity(memory_.results, at.sums);
   }
 
-  // As far as it lies in one piece everywhere: in one tensor, on every rank alike.
+  // Returns the contiguous prefix of the range. It ends at a tensor boundary, as on all ranks.
   Chunk ChunkAt(std::uint64_t at, std::uint64_t count) {
     const std::size_t begin = at * element_bytes_;
     const std::span input = call_.inputs[0].FirstSegment(begin, count * element_bytes_);
     const std::span output = call_.outputs[0].FirstSegment(begin, input.size());
     Chunk chunk{input.data(), output.data(), nullptr, output.size() / element_bytes_};
     if (!call_.residuals.empty()) {
-      const std::span error =
+      const std::span residual =
           call_.residuals.FirstSegment(at * sizeof(float), chunk.elements * sizeof(float));
-      chunk.error = reinterpret_cast<float*>(error.data());
-      chunk.elements = error.size() / sizeof(float);
+      chunk.residual = reinterpret_cast<float*>(residual.data());
+      chunk.elements = residual.size() / sizeof(float);
     }
     return chunk;
   }
 
-  // What this rank brings for a chunk.
-  std::span<float> Wanted(const Chunk& chunk) {
-    const auto values = std::span(wanted_).first(chunk.elements);
+  // Returns this rank's scaled operand for `chunk`, plus its residual.
+  std::span<float> LoadOperand(const Chunk& chunk) {
+    const auto values = std::span(operand_).first(chunk.elements);
     LoadFloats(dtype_, chunk.input, factor_, values);
-    if (chunk.error != nullptr) Add(chunk.residuals(), values);
+    if (chunk.residual != nullptr) Add(chunk.residuals(), values);
     return values;
   }
 
-  std::span<float> Decoded(const Compression& how, const std::byte* coded, std::size_t elements) {
+  std::span<float> Decoded(const Compression& compression, const std::byte* encoded,
+                           std::size_t elements) {
     const auto values = std::span(decoded_).first(elements);
-    Check(Decode(how, coded, values), "ranks send what the codec makes");
+    Check(Decode(compression, encoded, values), "peers send valid encoded data");
     return values;
   }
 
-  CollectiveCall Move(OpKind kind) const {
-    CollectiveCall move;
-    move.params.kind = kind;
-    move.params.dtype = DType::kUInt8;
-    move.size = call_.size;
-    return move;
+  CollectiveCall MakeByteCall(OpKind kind) const {
+    CollectiveCall call;
+    call.params.kind = kind;
+    call.params.dtype = DType::kUInt8;
+    call.size = call_.size;
+    return call;
   }
 
   static ByteStream StreamOf(std::byte* memory, std::size_t bytes) {
     return bytes == 0 ? ByteStream() : ByteStream({std::span(memory, bytes)});
   }
 
-  Status BringTogether() {
-    CollectiveCall bring = Move(OpKind::kAlltoall);
+  Status ExchangeOperands() {
+    CollectiveCall alltoall = MakeByteCall(OpKind::kAlltoall);
     std::byte* next =
-        EnsureCapacity(memory_.received, own().size.brought * (slices_.size() - 1)).data();
+        EnsureCapacity(memory_.received, own().size.operands * (slices_.size() - 1)).data();
     for (const Slice& from : slices_) {
       for (const Slice& to : slices_) {
-        bring.bytes_per_rank.push_back(&from == &to ? 0 : to.size.brought);
+        alltoall.bytes_per_rank.push_back(&from == &to ? 0 : to.size.operands);
       }
       if (is_own(from)) {
-        bring.inputs.emplace_back();
-        bring.outputs.emplace_back();
+        alltoall.inputs.emplace_back();
+        alltoall.outputs.emplace_back();
         continue;
       }
       for (const Chunk& chunk : from.chunks) {
-        Encode(how_, Wanted(chunk), memory_.sent.data() + chunk.begin.brought);
+        Encode(operand_compression_, LoadOperand(chunk),
+               memory_.sent.data() + chunk.begin.operands);
       }
-      bring.inputs.push_back(StreamOf(memory_.sent.data() + from.begin.brought, from.size.brought));
-      bring.outputs.push_back(StreamOf(next, own().size.brought));
-      next += own().size.brought;
+      alltoall.inputs.push_back(
+          StreamOf(memory_.sent.data() + from.begin.operands, from.size.operands));
+      alltoall.outputs.push_back(StreamOf(next, own().size.operands));
+      next += own().size.operands;
     }
-    return backend_.Execute(bring);
+    return backend_.Execute(alltoall);
   }
 
-  void SumUp() {
-    const Slice& mine = own();
-    if (memory_.sum.size() < mine.size.elements) memory_.sum.resize(mine.size.elements);
-    for (const Chunk& chunk : mine.chunks) {
+  void SumOwnSlice() {
+    const Slice& own_slice = own();
+    if (memory_.sum.size() < own_slice.size.elements) memory_.sum.resize(own_slice.size.elements);
+    for (const Chunk& chunk : own_slice.chunks) {
       const std::span sum = SumOf(chunk);
-      std::ranges::copy(Wanted(chunk), sum.begin());
-      const std::byte* from = memory_.received.data() + (chunk.begin.brought - mine.begin.brought);
-      for (std::size_t other = 1; other < slices_.size(); ++other, from += mine.size.brought) {
-        Add(Decoded(how_, from, chunk.elements), sum);
+      std::ranges::copy(LoadOperand(chunk), sum.begin());
+      const std::byte* from =
+          memory_.received.data() + (chunk.begin.operands - own_slice.begin.operands);
+      for (std::size_t other = 1; other < slices_.size();
+           ++other, from += own_slice.size.operands) {
+        Add(Decoded(operand_compression_, from, chunk.elements), sum);
       }
-      Encode(how_sum_, sum, memory_.results.data() + chunk.begin.sums);
+      Encode(sum_compression_, sum, memory_.results.data() + chunk.begin.sums);
     }
   }
 
-  // Of a chunk of this rank's slice.
+  // Returns the buffer for the sum of `chunk`, which must belong to this rank's slice.
   std::span<float> SumOf(const Chunk& chunk) {
-    const std::size_t place = chunk.begin.elements - own().begin.elements;
-    return std::span(memory_.sum).subspan(place, chunk.elements);
+    const std::size_t offset = chunk.begin.elements - own().begin.elements;
+    return std::span(memory_.sum).subspan(offset, chunk.elements);
   }
 
-  Status HandOut() {
-    CollectiveCall gather = Move(OpKind::kAllgather);
+  Status GatherSums() {
+    CollectiveCall gather = MakeByteCall(OpKind::kAllgather);
     for (const Slice& slice : slices_) {
       gather.bytes_per_rank.push_back(slice.size.sums);
       gather.outputs.push_back(
@@ -203,18 +209,19 @@ class CompressedBackend::Exchange {
     return backend_.Execute(gather);
   }
 
-  void Finish() {
-    const bool keeps = !call_.residuals.empty() && ResultIsFinite();
+  void DecodeResults() {
+    const bool has_feedback = !call_.residuals.empty() && ResultIsFinite();
     for (const Slice& slice : slices_) {
       for (const Chunk& chunk : slice.chunks) {
-        if (keeps && !is_own(slice)) {
-          const std::span wanted = Wanted(chunk);
-          const std::byte* const sent = memory_.sent.data() + chunk.begin.brought;
-          StoreResidual(wanted, Decoded(how_, sent, chunk.elements), chunk.residuals());
+        if (has_feedback && !is_own(slice)) {
+          const std::span operand = LoadOperand(chunk);
+          const std::byte* const sent = memory_.sent.data() + chunk.begin.operands;
+          StoreResidual(operand, Decoded(operand_compression_, sent, chunk.elements),
+                        chunk.residuals());
         }
-        const std::byte* const coded = memory_.results.data() + chunk.begin.sums;
-        const std::span result = Decoded(how_sum_, coded, chunk.elements);
-        if (keeps && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.residuals());
+        const std::byte* const encoded = memory_.results.data() + chunk.begin.sums;
+        const std::span result = Decoded(sum_compression_, encoded, chunk.elements);
+        if (has_feedback && is_own(slice)) StoreResidual(SumOf(chunk), result, chunk.residuals());
         StoreFloats(dtype_, result, chunk.output);
       }
     }
@@ -223,7 +230,8 @@ class CompressedBackend::Exchange {
   bool ResultIsFinite() const {
     return std::ranges::all_of(slices_, [&](const Slice& slice) {
       return std::ranges::all_of(slice.chunks, [&](const Chunk& chunk) {
-        return IsFinite(how_sum_, memory_.results.data() + chunk.begin.sums, chunk.elements);
+        return IsFinite(sum_compression_, memory_.results.data() + chunk.begin.sums,
+                        chunk.elements);
       });
     });
   }
@@ -232,13 +240,13 @@ class CompressedBackend::Exchange {
   const int rank_;
   Memory& memory_;
   CollectiveCall& call_;
-  const Compression how_;      // of what ranks bring
-  const Compression how_sum_;  // … and of what comes of it
+  const Compression operand_compression_;  // for operands
+  const Compression sum_compression_;      // for sums
   const DType dtype_;
   const std::size_t element_bytes_;
   const float factor_;
-  std::vector<Slice> slices_;  // by owner
-  std::array<float, kChunkElements> wanted_;
+  std::vector<Slice> slices_;  // indexed by owning rank
+  std::array<float, kChunkElements> operand_;
   std::array<float, kChunkElements> decoded_;
 };
 
@@ -247,9 +255,10 @@ CompressedBackend::CompressedBackend(std::unique_ptr<CollectiveBackend> backend,
     : backend_(std::move(backend)), rank_(rank), inside_host_(inside_host) {}
 
 bool CompressedBackend::Compresses(const CollectiveCall& call) const {
-  const Compression& how = call.params.compression;
-  return how.is_on() && call.params.kind == OpKind::kAllreduce && call.size > 1 &&
-         (!inside_host_ || how.inside_hosts) && call.absent.empty() && call.bytes_per_rank[0] > 0;
+  const Compression& compression = call.params.compression;
+  return compression.is_on() && call.params.kind == OpKind::kAllreduce && call.size > 1 &&
+         (!inside_host_ || compression.inside_hosts) && call.absent.empty() &&
+         call.bytes_per_rank[0] > 0;
 }
 
 Status CompressedBackend::Execute(CollectiveCall& call) {

@@ -1,4 +1,4 @@
-// Sums whose numbers travel compressed, over any backend that moves bytes.
+// Compressed allreduce on top of any collective backend.
 #pragma once
 
 #include <cstddef>
@@ -9,21 +9,21 @@
 
 namespace hora {
 
-// Does an allreduce that asks for compression in two stages: each rank sends everybody their slice
-// of its numbers, encoded; adds up what it gets for its own slice, in floats and with its own
-// numbers as they are; and hands out the sum, encoded once. So the error does not grow with the
-// number of ranks, and all ranks, the owner too, work with the same decoded bits.
+// Runs a compressed allreduce in two stages. Each rank encodes slice r of its operand and sends it
+// to rank r. Rank r sums the decoded slices and its own unencoded slice in float, encodes the sum
+// once and allgathers it. The error therefore does not grow with the number of ranks, and all ranks
+// decode the same bits, including the owner of the slice.
 //
-// With call.errors, what encoding loses is kept there and added the next time, in units of the
-// result: over time nothing is lost, whoever owns a slice, and the errors of all ranks together are
-// what is still to come. A result with an infinity or a NaN, which an optimizer skips, leaves them
-// as they were.
+// With error feedback, the encoding error is stored in call.residuals, in units of the result, and
+// added to the next call. Whichever rank owns a slice, the residuals of all ranks sum to the amount
+// not yet delivered. A result with an Inf or NaN, which optimizers skip, leaves them unchanged.
 //
-// Everything else is the other backend's, which it owns: threads, blocking and failure, too. Ranks
-// are absent in none of these sums; those go uncompressed.
+// Owns the wrapped backend and forwards all other calls to it, including allreduces with absent
+// ranks. Threading, blocking and failure behavior are those of the wrapped backend.
 class CompressedBackend final : public CollectiveBackend {
  public:
-  // `inside_host`: the ranks share memory, and only what asks for it is compressed.
+  // `inside_host` means that the ranks share memory; calls are then compressed only if they set
+  // Compression::inside_hosts.
   CompressedBackend(std::unique_ptr<CollectiveBackend> backend, int rank, bool inside_host);
 
   std::string_view name() const override { return backend_->name(); }
@@ -33,7 +33,7 @@ class CompressedBackend final : public CollectiveBackend {
   bool CanBeCaptured() const override { return backend_->CanBeCaptured(); }
 
  private:
-  // Memory that one call works in; kept for the next.
+  // Scratch buffers, reused across calls.
   struct Memory {
     std::vector<std::byte> sent, received, results;
     std::vector<float> sum;

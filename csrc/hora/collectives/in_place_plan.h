@@ -1,4 +1,4 @@
-// What of an allreduce can be reduced where it lies: in memory that all ranks see.
+// Describes the parts of an allreduce that can be reduced in place in symmetric memory.
 #pragma once
 
 #include <cstddef>
@@ -9,25 +9,24 @@
 
 namespace hora {
 
-// A piece of memory that every rank has at the same place of its slice: rank r's begins r · stride
-// after the first one's.
+// A range at the same offset in every rank's slice. Rank r's copy starts at first + r · stride.
 struct SymmetricRange {
   std::byte* first = nullptr;
   std::size_t stride = 0;
-  std::size_t bytes = 0;  // of each rank
+  std::size_t bytes = 0;  // per rank
 
   std::byte* of(int rank) const { return first + static_cast<std::size_t>(rank) * stride; }
 };
 
-// Ranks may differ in it: then nobody reduces in place.
+// If the plans of the ranks differ, no rank reduces in place.
 struct InPlacePlan {
-  std::uint64_t digest = 0;  // of what this rank could reduce in place; 0: nothing
+  std::uint64_t digest = 0;  // hash of this rank's in-place ranges; 0 if there are none
   std::vector<SymmetricRange> ranges;
-  std::uint64_t bytes = 0;  // of all ranges
-  // The members that lie elsewhere; empty when there are none.
+  std::uint64_t bytes = 0;  // total size of `ranges`
+  // The tensors of the batch that are outside symmetric memory; may be empty.
   ByteStream other_inputs;
   ByteStream other_outputs;
-  bool done = false;  // an answer: the ranges were reduced in place
+  bool done = false;  // set by the backend if it reduced `ranges` in place
 };
 
 }  // namespace hora

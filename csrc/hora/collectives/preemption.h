@@ -1,4 +1,4 @@
-// What a long collective gives way to.
+// Callbacks that let urgent work preempt a long collective.
 #pragma once
 
 #include <functional>
@@ -7,11 +7,11 @@
 
 namespace hora {
 
-// Asked between the steps of a collective, and while it waits for its peers. Both are called by the
-// thread that runs the collective; neither may start a collective on the same lane.
+// Called by the thread that runs the collective, between steps and while it waits for peers.
+// Neither callback may start a collective on the same lane.
 struct PreemptionHooks {
-  std::function<bool()> requested;      // cheap: a few loads
-  std::function<Status()> yield;  // not OK ends the collective
+  std::function<bool()> requested;  // whether urgent work is waiting; must cost only a few loads
+  std::function<Status()> yield;    // runs that work; a non-OK status fails the collective
 };
 
 }  // namespace hora

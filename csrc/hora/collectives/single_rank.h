@@ -1,4 +1,4 @@
-// What a call does to this rank's own bytes.
+// Collectives in a group of one rank, which reduce to local scaling and copying.
 #pragma once
 
 #include "hora/collectives/collective_backend.h"
@@ -6,11 +6,11 @@
 
 namespace hora {
 
-// What a reduction that `call` asks for does to each element.
+// Returns the element-wise reduction that `call` specifies.
 ReduceSpec SpecOf(const CollectiveCall& call);
-// The reduction of one rank's operand: scales, or a copy.
+// Reduces a single operand, that is, scales or copies it.
 void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
-// The whole call in a group of one.
+// Executes `call` in a group of one rank.
 void RunSingleRank(CollectiveCall& call);
 
 }  // namespace hora

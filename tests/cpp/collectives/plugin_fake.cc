@@ -49,7 +49,7 @@ void Measure(std::uint64_t bytes) {
 class FakeGroup {
  public:
   static plugin::Description Describe() {
-    return {.text = "threads of one process", .refusal = ""};
+    return {.text = "threads of one process", .unavailable_reason = ""};
   }
 
   static bool Reduces(hora_plugin_element element) noexcept {

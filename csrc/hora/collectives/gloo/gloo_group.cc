@@ -14,7 +14,7 @@
 namespace hora::gloo_plugin {
 namespace {
 
-// Up to here a ring takes longer than the exchange with halves of the group.
+// Up to this size, the BCUBE (halving-doubling) algorithm is faster than the ring.
 constexpr std::uint64_t kSmallBytes = 64u << 10;
 
 }  // namespace
@@ -23,7 +23,7 @@ plugin::Description GlooGroup::Describe() {
   constexpr int kVersion[] = {GLOO_VERSION_MAJOR, GLOO_VERSION_MINOR, GLOO_VERSION_PATCH};
   return {.text = "Gloo " + std::to_string(kVersion[0]) + "." + std::to_string(kVersion[1]) + "." +
                   std::to_string(kVersion[2]) + " over hora's connections",
-          .refusal = ""};
+          .unavailable_reason = ""};
 }
 
 bool GlooGroup::Reduces(hora_plugin_element element) noexcept {
@@ -35,7 +35,7 @@ GlooGroup::GlooGroup(const hora_plugin_group& group) : context_(ContextOverLinks
 void GlooGroup::Allreduce(void* buffer, std::uint64_t count, hora_plugin_element element) {
   const std::size_t bytes = BytesOf(element);
   gloo::AllreduceOptions options(context_);
-  // Gloo needs to know the size of an element, to cut between them.
+  // Gloo needs the element size to split the buffer at element boundaries.
   const auto set_output = [&]<class T>(T* elements) { options.setOutput(elements, count); };
   if (bytes == 1) set_output(static_cast<std::uint8_t*>(buffer));
   if (bytes == 4) set_output(static_cast<std::uint32_t*>(buffer));
@@ -56,7 +56,7 @@ void GlooGroup::Broadcast(void* buffer, std::uint64_t bytes, int root) {
 void GlooGroup::Allgather(const void* input, void* output, const std::uint64_t* bytes_by_rank) {
   gloo::AllgathervOptions options(context_);
   const auto own = bytes_by_rank[context_->rank];
-  // Gloo takes inputs as not const, but only reads them.
+  // Gloo takes a non-const input pointer but only reads from it.
   options.setInput(static_cast<std::uint8_t*>(const_cast<void*>(input)), own);
   options.setOutput(static_cast<std::uint8_t*>(output),
                     std::vector<std::size_t>(bytes_by_rank, bytes_by_rank + size()));

@@ -1,4 +1,4 @@
-// A group of processes that run Gloo's collectives.
+// A process group that runs Gloo's collectives.
 #pragma once
 
 #include <gloo/context.h>
@@ -13,17 +13,16 @@
 
 namespace hora::gloo_plugin {
 
-// All functions throw what Gloo throws, and when a link fails; then the group is lost. One thread
-// at a time.
+// Methods throw if Gloo throws or a link fails; the group is then unusable. Not thread-safe.
 class GlooGroup {
  public:
   static plugin::Description Describe();
-  // What Gloo itself reduces; see ReductionFor.
+  // Returns whether Gloo reduces this dtype and op natively. See ReductionFor.
   static bool Reduces(hora_plugin_element element) noexcept;
 
   explicit GlooGroup(const hora_plugin_group& group);
 
-  void Abort() noexcept {}  // it waits for links only
+  void Abort() noexcept {}  // Gloo blocks only on links, which fail when the group is aborted
 
   void Allreduce(void* buffer, std::uint64_t count, hora_plugin_element element);
   void Broadcast(void* buffer, std::uint64_t bytes, int root);

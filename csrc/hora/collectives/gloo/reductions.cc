@@ -42,7 +42,7 @@ void Apply(void* to, const void* a, const void* b, std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) out[i] = Op::template Of<T>(x[i], y[i]);
 }
 
-// Sums and products of integers wrap around, so they are those of numbers without a sign.
+// Integer sums and products wrap around, so they are computed in the unsigned type.
 template <class T>
 struct WrappingOf {
   using Type = std::make_unsigned_t<T>;

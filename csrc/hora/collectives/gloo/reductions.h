@@ -1,4 +1,4 @@
-// Element-wise reductions, in the form in which Gloo calls them.
+// Element-wise reduction functions with the signature that Gloo expects.
 #pragma once
 
 #include <cstddef>
@@ -7,12 +7,12 @@
 
 namespace hora::gloo_plugin {
 
-// to[i] = a[i] op b[i]; `to` may be a or b.
+// Computes to[i] = a[i] op b[i]. `to` may alias `a` or `b`.
 using Reduction = void (*)(void* to, const void* a, const void* b, std::size_t count);
 
-// Null when hora must reduce such elements: 16-bit floats (Gloo would round at every step), minima
-// and maxima of floats (a NaN would get lost on some ranks), and all that is not a plain number.
+// Returns null if hora's kernels must do the reduction: for 16-bit floats (Gloo would round at each
+// step), min and max of floats (some ranks would lose a NaN), and types that are not plain numbers.
 Reduction ReductionFor(hora_plugin_element element);
-std::size_t BytesOf(hora_plugin_element element);  // of those that have a Reduction
+std::size_t BytesOf(hora_plugin_element element);  // requires a non-null ReductionFor(element)
 
 }  // namespace hora::gloo_plugin

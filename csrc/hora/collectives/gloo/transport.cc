@@ -15,7 +15,9 @@ namespace {
 namespace transport = gloo::transport;
 using std::size_t, std::uint64_t;
 
-[[noreturn]] void Unused() { throw std::logic_error("hora's transport does not offer this"); }
+[[noreturn]] void Unsupported() {
+  throw std::logic_error("not supported by hora's Gloo transport");
+}
 
 class Buffer final : public transport::UnboundBuffer {
  public:
@@ -28,7 +30,7 @@ class Buffer final : public transport::UnboundBuffer {
   void recv(int peer, uint64_t, size_t offset, size_t bytes) override {
     Start(HORA_PLUGIN_RECEIVE, peer, offset, bytes);
   }
-  // The links have a patience of their own.
+  // Gloo's timeout is ignored, because the links have their own.
   bool waitSend(int* peer, std::chrono::milliseconds) override {
     return AwaitOldest(HORA_PLUGIN_SEND, peer);
   }
@@ -36,47 +38,51 @@ class Buffer final : public transport::UnboundBuffer {
     return AwaitOldest(HORA_PLUGIN_RECEIVE, peer);
   }
 
-  void recv(std::vector<int>, uint64_t, size_t, size_t) override { Unused(); }
-  void abortWaitSend() override { Unused(); }
-  void abortWaitRecv() override { Unused(); }
+  void recv(std::vector<int>, uint64_t, size_t, size_t) override { Unsupported(); }
+  void abortWaitSend() override { Unsupported(); }
+  void abortWaitRecv() override { Unsupported(); }
 
  private:
-  struct Move {
+  struct Transfer {
     int peer;
     uint64_t ticket;
   };
 
-  void Start(hora_plugin_way way, int peer, size_t offset, size_t bytes) {
+  void Start(hora_plugin_way direction, int peer, size_t offset, size_t bytes) {
     if (bytes == kUnspecifiedByteCount) bytes = size - offset;
     void* const memory = static_cast<std::byte*>(ptr) + offset;
-    moves_[way].push({peer, links_.start(links_.self, way, peer, memory, bytes)});
+    transfers_[direction].push({peer, links_.start(links_.self, direction, peer, memory, bytes)});
   }
 
-  bool AwaitOldest(hora_plugin_way way, int* peer) {
-    const Move move = moves_[way].front();
-    moves_[way].pop();
-    if (links_.await(links_.self, way, move.peer, move.ticket) != 0) {
-      throw std::runtime_error("a link has failed");
+  bool AwaitOldest(hora_plugin_way direction, int* peer) {
+    const Transfer transfer = transfers_[direction].front();
+    transfers_[direction].pop();
+    if (links_.await(links_.self, direction, transfer.peer, transfer.ticket) != 0) {
+      throw std::runtime_error("connection to a peer failed");
     }
-    if (peer != nullptr) *peer = move.peer;
+    if (peer != nullptr) *peer = transfer.peer;
     return true;
   }
 
   const hora_plugin_links links_;
-  std::queue<Move> moves_[2];  // by way
+  std::queue<Transfer> transfers_[2];  // indexed by direction
 };
 
-// Gloo's collectives only ask whether there is one.
+// A placeholder: Gloo's collectives only check that a pair exists.
 class Pair final : public transport::Pair {
  public:
-  const transport::Address& address() const override { Unused(); }
-  void connect(const std::vector<char>&) override { Unused(); }
+  const transport::Address& address() const override { Unsupported(); }
+  void connect(const std::vector<char>&) override { Unsupported(); }
   void close() override {}
-  void setSync(bool, bool) override { Unused(); }
-  std::unique_ptr<transport::Buffer> createSendBuffer(int, void*, size_t) override { Unused(); }
-  std::unique_ptr<transport::Buffer> createRecvBuffer(int, void*, size_t) override { Unused(); }
-  void send(transport::UnboundBuffer*, uint64_t, size_t, size_t) override { Unused(); }
-  void recv(transport::UnboundBuffer*, uint64_t, size_t, size_t) override { Unused(); }
+  void setSync(bool, bool) override { Unsupported(); }
+  std::unique_ptr<transport::Buffer> createSendBuffer(int, void*, size_t) override {
+    Unsupported();
+  }
+  std::unique_ptr<transport::Buffer> createRecvBuffer(int, void*, size_t) override {
+    Unsupported();
+  }
+  void send(transport::UnboundBuffer*, uint64_t, size_t, size_t) override { Unsupported(); }
+  void recv(transport::UnboundBuffer*, uint64_t, size_t, size_t) override { Unsupported(); }
 };
 
 class Transport final : public transport::Context {
@@ -96,9 +102,9 @@ class Transport final : public transport::Context {
   const hora_plugin_links links_;
 };
 
-class Connected final : public gloo::Context {
+class LinkContext final : public gloo::Context {
  public:
-  explicit Connected(const hora_plugin_group& group) : Context(group.rank, group.size) {
+  explicit LinkContext(const hora_plugin_group& group) : Context(group.rank, group.size) {
     transportContext_ = std::make_shared<Transport>(group);
   }
 };
@@ -106,7 +112,7 @@ class Connected final : public gloo::Context {
 }  // namespace
 
 std::shared_ptr<gloo::Context> ContextOverLinks(const hora_plugin_group& group) {
-  return std::make_shared<Connected>(group);
+  return std::make_shared<LinkContext>(group);
 }
 
 }  // namespace hora::gloo_plugin

@@ -1,4 +1,4 @@
-// A transport for Gloo over hora's connections. Gloo's own TCP believes whoever calls its port.
+// A Gloo transport over hora's authenticated connections. Gloo's own TCP accepts any peer.
 #pragma once
 
 #include <gloo/context.h>
@@ -9,8 +9,8 @@
 
 namespace hora::gloo_plugin {
 
-// For one collective at a time, of those with unbound buffers; they throw when a link fails. Two
-// ranks send and receive in the same order there, so a stream of bytes needs no tags.
+// Returns a context that runs one collective at a time, with unbound buffers only. Collectives
+// throw if a link fails. Both ends send and receive in the same order, so messages need no tags.
 std::shared_ptr<gloo::Context> ContextOverLinks(const hora_plugin_group& group);
 
 }  // namespace hora::gloo_plugin

@@ -4,8 +4,8 @@
 
 namespace hora {
 
-// Inside, every rank gets the blocks of its host; column l brings part l of them to the other
-// hosts, and hands out what it gets from there. All of it lies in the outputs from the beginning.
+// Allgathers the host's blocks locally. Column l then exchanges part l of them with the other
+// hosts, and a second local allgather distributes the remote parts. All stages work in the outputs.
 Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   CollectiveCall own = MakeSubCall(call, OpKind::kAllgather, local_size());
   own.inputs = call.inputs;
@@ -17,12 +17,12 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   if (Status status = inside_->Execute(own); !status.ok()) return status;
 
   CollectiveCall across = MakeSubCall(call, OpKind::kAllgather, layout_.hosts());
-  std::vector<ByteStreamBuilder> foreign(static_cast<std::size_t>(local_size()));
+  std::vector<ByteStreamBuilder> remote(static_cast<std::size_t>(local_size()));
   for (int host = 0; host < layout_.hosts(); ++host) {
     const HostBlocks blocks(layout_, host, call.bytes_per_rank);
     for (int i = 0; i < local_size(); ++i) {
       const ByteRange part = ColumnRange({0, blocks.bytes()}, i, columns_);
-      if (host != host_) blocks.Add(call.outputs, part, foreign[static_cast<std::size_t>(i)]);
+      if (host != host_) blocks.Add(call.outputs, part, remote[static_cast<std::size_t>(i)]);
       if (i != local_) continue;
       across.bytes_per_rank.push_back(part.bytes());
       across.outputs.push_back(blocks.StreamOf(call.outputs, part));
@@ -33,7 +33,7 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
     if (Status status = across_->Execute(across); !status.ok()) return status;
   }
   CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
-  for (ByteStreamBuilder& parts : foreign) {
+  for (ByteStreamBuilder& parts : remote) {
     gather.outputs.push_back(parts.Take());
     gather.bytes_per_rank.push_back(gather.outputs.back().size());
   }
@@ -41,26 +41,27 @@ Status HierarchicalBackend::Allgather(CollectiveCall& call) {
   return local_size() == 1 ? Status::Ok() : inside_->Execute(gather);
 }
 
-// To the root's host; across by the columns, each its part; inside the other hosts.
+// Broadcasts on the root's host, then across hosts with one part per column, and finally allgathers
+// the parts on the other hosts.
 Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   const int root_host = layout_.host_of(call.params.root_rank);
   ByteStream& output = call.outputs[0];
   const std::uint64_t steps =
       CeilDivide(total, column_chunk_bytes_ * static_cast<std::uint64_t>(columns_));
-  const EvenSplit share(total, steps);
+  const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = StepRange(share, step);
+    const ByteRange range = StepRange(split, step);
     Status status;
     if (host_ == root_host) {
       CollectiveCall first = MakeSubCall(call, OpKind::kBroadcast, local_size());
       first.params.root_rank = layout_.local_of(call.params.root_rank);
-      first.bytes_per_rank = {window.bytes()};
-      if (rank_ == call.params.root_rank) first.inputs = {PartOf(call.inputs[0], window)};
-      first.outputs = {PartOf(output, window)};
+      first.bytes_per_rank = {range.bytes()};
+      if (rank_ == call.params.root_rank) first.inputs = {PartOf(call.inputs[0], range)};
+      first.outputs = {PartOf(output, range)};
       status = inside_->Execute(first);
     }
-    const ByteRange own = ColumnRange(window, local_, columns_);
+    const ByteRange own = ColumnRange(range, local_, columns_);
     if (status.ok() && has_column()) {
       CollectiveCall across = MakeSubCall(call, OpKind::kBroadcast, layout_.hosts());
       across.params.root_rank = root_host;
@@ -72,7 +73,7 @@ Status HierarchicalBackend::Broadcast(CollectiveCall& call) {
     if (status.ok() && host_ != root_host && local_size() > 1) {
       CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
       for (int i = 0; i < local_size(); ++i) {
-        const ByteRange part = ColumnRange(window, i, columns_);
+        const ByteRange part = ColumnRange(range, i, columns_);
         gather.bytes_per_rank.push_back(part.bytes());
         gather.outputs.push_back(PartOf(output, part));
       }

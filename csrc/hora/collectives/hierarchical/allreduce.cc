@@ -5,14 +5,14 @@
 namespace hora {
 namespace {
 
-// One line for each rank of a host: always worth fewer steps.
-constexpr std::uint64_t kFewBytes = 56;
+// Fits one inline cache line per rank, so the algorithm with fewer steps is always faster.
+constexpr std::uint64_t kInlineBytes = 56;
 
-// Of a column's piece, so that it stays in the cache from the sum inside until it is handed out.
-constexpr std::uint64_t kCachedPieceBytes = 512u << 10;
+// Chunk size per column that stays in the cache from the local reduction to the local allgather.
+constexpr std::uint64_t kCachedChunkBytes = 512u << 10;
 
-// Among more hosts, and for codecs, the cuts decide the order of sums and so their bits.
-bool MayBeCutAnywhere(const CollectiveCall& call, int hosts) {
+// With more than two hosts or with a codec, chunk boundaries affect the bits of the result.
+bool IsIndependentOfChunking(const CollectiveCall& call, int hosts) {
   return hosts == 2 && !call.params.compression.is_on() &&
          call.params.device.type == DeviceType::kCpu;
 }
@@ -23,23 +23,23 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
   const std::uint64_t total = call.bytes_per_rank[0];
   if (total == 0) return Status::Ok();
   if (NeedsExactReduction(call)) return ExactAllreduce(call);
-  if (total <= std::max(small_bytes_, kFewBytes)) return SmallAllreduce(call);
+  if (total <= std::max(small_bytes_, kInlineBytes)) return SmallAllreduce(call);
   ByteStream& input = call.inputs[0];
   ByteStream& output = call.outputs[0];
-  const std::uint64_t chunk_bytes = MayBeCutAnywhere(call, layout_.hosts())
-                                        ? std::min(column_chunk_bytes_, kCachedPieceBytes)
+  const std::uint64_t chunk_bytes = IsIndependentOfChunking(call, layout_.hosts())
+                                        ? std::min(column_chunk_bytes_, kCachedChunkBytes)
                                         : column_chunk_bytes_;
   const std::uint64_t steps = CeilDivide(total, chunk_bytes * static_cast<std::uint64_t>(columns_));
-  const EvenSplit share(total, steps);
+  const EvenSplit split(total, steps);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = StepRange(share, step);
-    const ByteRange own = ColumnRange(window, local_, columns_);
+    const ByteRange range = StepRange(split, step);
+    const ByteRange own = ColumnRange(range, local_, columns_);
     CollectiveCall scatter = MakeSubCall(call, OpKind::kReducescatter, local_size());
     CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, layout_.hosts());
     CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, local_size());
     DistributeScaling(call, scatter, across);
     for (int l = 0; l < local_size(); ++l) {
-      const ByteRange part = ColumnRange(window, l, columns_);
+      const ByteRange part = ColumnRange(range, l, columns_);
       scatter.bytes_per_rank.push_back(part.bytes());
       scatter.inputs.push_back(PartOf(input, part));
       gather.outputs.push_back(PartOf(output, part));
@@ -49,7 +49,8 @@ Status HierarchicalBackend::Allreduce(CollectiveCall& call) {
     gather.inputs = across.inputs = across.outputs = scatter.outputs;
     across.bytes_per_rank = {own.bytes()};
     across.params.compression = call.params.compression;
-    if (!call.residuals.empty()) across.residuals = PartOf(call.residuals, ResidualRangeOf(own, call.params.dtype));
+    if (!call.residuals.empty())
+      across.residuals = PartOf(call.residuals, ResidualRangeOf(own, call.params.dtype));
     Status status = inside_->Execute(scatter);
     if (status.ok() && has_column()) status = across_->Execute(across);
     if (status.ok()) status = inside_->Execute(gather);
@@ -76,37 +77,38 @@ Status HierarchicalBackend::SmallAllreduce(CollectiveCall& call) {
   return inside_->Execute(result);
 }
 
-// Rank r gets slice r of each window from all who bring one, reduces it, and hands it out.
+// In each step, rank r receives slice r from all present ranks, reduces it and allgathers it.
 Status HierarchicalBackend::ExactAllreduce(CollectiveCall& call) {
   const int size = layout_.size();
   const std::uint64_t total = call.bytes_per_rank[0];
   const std::uint64_t steps = CeilDivide(total, column_chunk_bytes_);
-  const EvenSplit share(total, steps);
-  const bool brings = !call.absent.Contains(rank_);
+  const EvenSplit split(total, steps);
+  const bool contributes = !call.absent.Contains(rank_);
   const ReduceSpec spec = SpecOf(call);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const ByteRange window = StepRange(share, step);
-    const std::uint64_t own = ColumnRange(window, rank_, size).bytes();
+    const ByteRange range = StepRange(split, step);
+    const std::uint64_t own = ColumnRange(range, rank_, size).bytes();
     std::byte* const operands =
-        EnsureCapacity(operands_, static_cast<std::size_t>(own) * static_cast<std::size_t>(size)).data();
-    CollectiveCall bring = MakeSubCall(call, OpKind::kAlltoall, size);
+        EnsureCapacity(operands_, static_cast<std::size_t>(own) * static_cast<std::size_t>(size))
+            .data();
+    CollectiveCall alltoall = MakeSubCall(call, OpKind::kAlltoall, size);
     CollectiveCall gather = MakeSubCall(call, OpKind::kAllgather, size);
     std::vector<const std::byte*> sources;
     for (int r = 0; r < size; ++r) {
-      const ByteRange part = ColumnRange(window, r, size);
-      const bool has = !call.absent.Contains(r);
+      const ByteRange part = ColumnRange(range, r, size);
+      const bool is_present = !call.absent.Contains(r);
       for (int d = 0; d < size; ++d) {
-        bring.bytes_per_rank.push_back(has ? ColumnRange(window, d, size).bytes() : 0);
+        alltoall.bytes_per_rank.push_back(is_present ? ColumnRange(range, d, size).bytes() : 0);
       }
-      bring.inputs.push_back(brings ? PartOf(call.inputs[0], part) : ByteStream());
+      alltoall.inputs.push_back(contributes ? PartOf(call.inputs[0], part) : ByteStream());
       const std::span operand(operands + static_cast<std::size_t>(r) * own,
-                              has ? static_cast<std::size_t>(own) : 0);
-      bring.outputs.push_back(ByteStreamBuilder().Add(operand).Take());
-      if (has) sources.push_back(operand.data());
+                              is_present ? static_cast<std::size_t>(own) : 0);
+      alltoall.outputs.push_back(ByteStreamBuilder().Add(operand).Take());
+      if (is_present) sources.push_back(operand.data());
       gather.bytes_per_rank.push_back(part.bytes());
       gather.outputs.push_back(PartOf(call.outputs[0], part));
     }
-    if (Status status = Alltoall(bring); !status.ok()) return status;
+    if (Status status = Alltoall(alltoall); !status.ok()) return status;
     if (own > 0) {
       std::byte* const sum = operands + own * static_cast<std::size_t>(rank_);
       Reduce(spec, sources, {&sum, 1}, own / SizeOf(spec.dtype));

@@ -6,9 +6,9 @@
 namespace hora {
 namespace {
 
-// What the ranks of one host send to those of another, put together by sender, then by receiver,
-// is cut into steps, and each step among the columns of the sending host. Its column collects its
-// part inside, sends it across, and the same column there hands it out.
+// Partitions the traffic between each pair of hosts. The blocks are concatenated by sender and then
+// by receiver, split into steps, and each step is split among the columns. A column collects its
+// part locally and sends it to the same column of the other host, which distributes it.
 class AlltoallPlan {
  public:
   AlltoallPlan(const HostLayout& layout, const CollectiveCall& call)
@@ -28,25 +28,25 @@ class AlltoallPlan {
         received[to] += BytesOf(s, d);
       }
     }
-    const std::uint64_t most =
+    const std::uint64_t max_bytes =
         std::max(*std::ranges::max_element(sent), *std::ranges::max_element(received));
-    steps_ = CeilDivide(most, HierarchicalBackend::kColumnChunkBytes *
-                                  static_cast<std::uint64_t>(layout.columns()));
+    steps_ = CeilDivide(max_bytes, HierarchicalBackend::kColumnChunkBytes *
+                                       static_cast<std::uint64_t>(layout.columns()));
   }
 
   std::uint64_t steps() const { return steps_; }
 
-  // Of what `from` sends to `to`, which may be the same host (then nothing).
+  // Returns a column's part of the traffic from host `from` to host `to`; empty if they are equal.
   ByteRange PartOfHost(int from, int to, std::uint64_t step, int column) const {
     const std::uint64_t total =
         between_[static_cast<std::size_t>(from) * hosts_ + static_cast<std::size_t>(to)];
     return ColumnRange(StepRange(EvenSplit(total, steps_), step), column, layout_.columns());
   }
 
-  // Calls visit(sender, receiver, range of their block, its place in the part) for each block that
-  // has bytes in the part, in the order of the part.
+  // Calls visit(sender, receiver, range within their block, offset within the part), in order, for
+  // each block that overlaps the column's part.
   template <class Visit>
-  void ForBlocks(int from, int to, std::uint64_t step, int column, Visit visit) const {
+  void ForEachBlock(int from, int to, std::uint64_t step, int column, Visit visit) const {
     const ByteRange part = PartOfHost(from, to, step, column);
     ByteRange block;
     for (int s = layout_.first_of(from); s < layout_.first_of(from) + layout_.size_of(from); ++s) {
@@ -69,27 +69,27 @@ class AlltoallPlan {
   const HostLayout& layout_;
   const std::vector<std::uint64_t>& bytes_;
   const std::size_t hosts_;
-  std::vector<std::uint64_t> between_;  // by sending, then by receiving host; none within a host
+  std::vector<std::uint64_t> between_;  // bytes at [from * hosts_ + to]; 0 within a host
   std::uint64_t steps_ = 0;
 };
 
-// The three alltoalls of a step, as they are put together.
+// The three alltoall calls of one step.
 struct AlltoallStep {
   CollectiveCall collect;
   CollectiveCall across;
-  CollectiveCall hand_out;
+  CollectiveCall distribute;
 };
 
-std::vector<ByteStream> Taken(std::vector<ByteStreamBuilder>& parts) {
+std::vector<ByteStream> BuildStreams(std::vector<ByteStreamBuilder>& parts) {
   std::vector<ByteStream> streams;
   for (ByteStreamBuilder& part : parts) streams.push_back(part.Take());
   return streams;
 }
 
-// One rank's view of a step.
-class StepOfRank {
+// Builds the calls of one step for one rank.
+class StepBuilder {
  public:
-  StepOfRank(const HostLayout& layout, int rank, const AlltoallPlan& plan, std::uint64_t step)
+  StepBuilder(const HostLayout& layout, int rank, const AlltoallPlan& plan, std::uint64_t step)
       : layout_(layout),
         plan_(plan),
         step_(step),
@@ -102,27 +102,27 @@ class StepOfRank {
     AlltoallStep calls{MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_)),
                        MakeSubCall(call, OpKind::kAlltoall, hosts),
                        MakeSubCall(call, OpKind::kAlltoall, static_cast<int>(ranks_))};
-    std::size_t room = 0;
-    for (int h = 0; h < hosts; ++h) room += PartBytes(host_, h) + PartBytes(h, host_);
-    std::span<std::byte> memory = EnsureCapacity(scratch, room);
+    std::size_t scratch_bytes = 0;
+    for (int h = 0; h < hosts; ++h) scratch_bytes += PartBytes(host_, h) + PartBytes(h, host_);
+    std::span<std::byte> memory = EnsureCapacity(scratch, scratch_bytes);
     const auto take = [&](std::size_t bytes) {
       const std::span<std::byte> taken = memory.first(bytes);
       memory = memory.subspan(bytes);
       return taken;
     };
-    std::vector<std::span<std::byte>> leaving;
-    std::vector<std::span<std::byte>> arriving;
+    std::vector<std::span<std::byte>> outgoing;
+    std::vector<std::span<std::byte>> incoming;
     for (int h = 0; h < hosts; ++h) {
-      leaving.push_back(take(PartBytes(host_, h)));
-      arriving.push_back(take(PartBytes(h, host_)));
-      calls.across.inputs.push_back(ByteStreamBuilder().Add(leaving.back()).Take());
-      calls.across.outputs.push_back(ByteStreamBuilder().Add(arriving.back()).Take());
+      outgoing.push_back(take(PartBytes(host_, h)));
+      incoming.push_back(take(PartBytes(h, host_)));
+      calls.across.inputs.push_back(ByteStreamBuilder().Add(outgoing.back()).Take());
+      calls.across.outputs.push_back(ByteStreamBuilder().Add(incoming.back()).Take());
       for (int to = 0; to < hosts; ++to) {
         calls.across.bytes_per_rank.push_back(PartBytes(h, to));
       }
     }
-    Collect(call, leaving, calls.collect);
-    HandOut(call, arriving, calls.hand_out);
+    Collect(call, outgoing, calls.collect);
+    Distribute(call, incoming, calls.distribute);
     return calls;
   }
 
@@ -136,7 +136,7 @@ class StepOfRank {
     return static_cast<std::size_t>(rank - layout_.first_of(host_));
   }
 
-  void Collect(CollectiveCall& call, const Memory& leaving, CollectiveCall& collect) const {
+  void Collect(CollectiveCall& call, const Memory& outgoing, CollectiveCall& collect) const {
     std::vector<ByteStreamBuilder> inputs(ranks_);
     std::vector<ByteStreamBuilder> outputs(ranks_);
     collect.bytes_per_rank.resize(ranks_ * ranks_);
@@ -149,38 +149,38 @@ class StepOfRank {
             inputs[column].Add(call.inputs[static_cast<std::size_t>(d)], range);
           }
           if (column == static_cast<std::size_t>(local_)) {
-            outputs[sender].Add(leaving[static_cast<std::size_t>(to)].subspan(at, range.bytes()));
+            outputs[sender].Add(outgoing[static_cast<std::size_t>(to)].subspan(at, range.bytes()));
           }
         };
-        plan_.ForBlocks(host_, to, step_, static_cast<int>(column), visit);
+        plan_.ForEachBlock(host_, to, step_, static_cast<int>(column), visit);
       }
     }
-    collect.inputs = Taken(inputs);
-    collect.outputs = Taken(outputs);
+    collect.inputs = BuildStreams(inputs);
+    collect.outputs = BuildStreams(outputs);
   }
 
-  void HandOut(CollectiveCall& call, const Memory& arriving, CollectiveCall& hand_out) const {
+  void Distribute(CollectiveCall& call, const Memory& incoming, CollectiveCall& distribute) const {
     std::vector<ByteStreamBuilder> inputs(ranks_);
     std::vector<ByteStreamBuilder> outputs(ranks_);
-    hand_out.bytes_per_rank.resize(ranks_ * ranks_);
+    distribute.bytes_per_rank.resize(ranks_ * ranks_);
     for (int from = 0; from < layout_.hosts(); ++from) {
       for (std::size_t column = 0; column < ranks_; ++column) {
         const auto visit = [&](int s, int d, ByteRange range, std::size_t at) {
           const std::size_t receiver = LocalOf(d);
-          hand_out.bytes_per_rank[column * ranks_ + receiver] += range.bytes();
+          distribute.bytes_per_rank[column * ranks_ + receiver] += range.bytes();
           if (receiver == static_cast<std::size_t>(local_)) {
             outputs[column].Add(call.outputs[static_cast<std::size_t>(s)], range);
           }
           if (column == static_cast<std::size_t>(local_)) {
             inputs[receiver].Add(
-                arriving[static_cast<std::size_t>(from)].subspan(at, range.bytes()));
+                incoming[static_cast<std::size_t>(from)].subspan(at, range.bytes()));
           }
         };
-        plan_.ForBlocks(from, host_, step_, static_cast<int>(column), visit);
+        plan_.ForEachBlock(from, host_, step_, static_cast<int>(column), visit);
       }
     }
-    hand_out.inputs = Taken(inputs);
-    hand_out.outputs = Taken(outputs);
+    distribute.inputs = BuildStreams(inputs);
+    distribute.outputs = BuildStreams(outputs);
   }
 
   const HostLayout& layout_;
@@ -188,7 +188,7 @@ class StepOfRank {
   const std::uint64_t step_;
   const int host_;
   const int local_;
-  const std::size_t ranks_;  // of this host
+  const std::size_t ranks_;  // number of ranks on this host
 };
 
 }  // namespace
@@ -197,16 +197,16 @@ Status HierarchicalBackend::Alltoall(CollectiveCall& call) {
   if (Status status = AlltoallInside(call); !status.ok()) return status;
   const AlltoallPlan plan(layout_, call);
   for (std::uint64_t step = 0; step < plan.steps(); ++step) {
-    AlltoallStep calls = StepOfRank(layout_, rank_, plan, step).Make(call, scratch_);
+    AlltoallStep calls = StepBuilder(layout_, rank_, plan, step).Make(call, scratch_);
     Status status = inside_->Execute(calls.collect);
     if (status.ok() && has_column()) status = across_->Execute(calls.across);
-    if (status.ok()) status = inside_->Execute(calls.hand_out);
+    if (status.ok()) status = inside_->Execute(calls.distribute);
     if (!status.ok()) return status;
   }
   return Status::Ok();
 }
 
-// What stays on this host.
+// Exchanges the blocks between ranks of this host.
 Status HierarchicalBackend::AlltoallInside(CollectiveCall& call) {
   CollectiveCall inside = MakeSubCall(call, OpKind::kAlltoall, local_size());
   const int first = layout_.first_of(host_);

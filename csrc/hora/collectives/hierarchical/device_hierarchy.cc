@@ -7,8 +7,8 @@
 namespace hora {
 namespace {
 
-// What crosses is cut where it is staged; to cut it here, too, would only add launches.
-constexpr std::uint64_t kDevicePieceBytes = 1u << 30;
+// The staged backend already splits inter-host traffic. Splitting here would only add launches.
+constexpr std::uint64_t kDeviceChunkBytes = 1u << 30;
 
 }  // namespace
 
@@ -16,12 +16,13 @@ DeviceHierarchy::DeviceHierarchy(HostLayout layout, int rank,
                                  std::unique_ptr<CollectiveBackend> inside,
                                  std::unique_ptr<CollectiveBackend> across,
                                  CollectiveBackend& whole)
-    : has_layers_(layout.hosts() > 1),
+    : is_multi_host_(layout.hosts() > 1),
       inside_(*inside),
-      layers_(std::move(layout), rank, std::move(inside), std::move(across), kDevicePieceBytes),
+      hierarchical_(std::move(layout), rank, std::move(inside), std::move(across),
+                    kDeviceChunkBytes),
       whole_(whole) {}
 
-bool DeviceHierarchy::GoesInLayers(const CollectiveCall& call) const {
+bool DeviceHierarchy::RunsHierarchically(const CollectiveCall& call) const {
   switch (call.params.kind) {
     case OpKind::kAllgather:
     case OpKind::kBroadcast:
@@ -31,8 +32,8 @@ bool DeviceHierarchy::GoesInLayers(const CollectiveCall& call) const {
       CollectiveCall inside = MakeSubCall(call, OpKind::kAllreduce, 1);
       CollectiveCall across = MakeSubCall(call, OpKind::kAllreduce, 1);
       DistributeScaling(call, inside, across);
-      // Inside the only host it is done in one step, with all scales.
-      return inside_.Supports(has_layers_ ? inside.params : call.params);
+      // A single host reduces in one stage, which applies all scale factors.
+      return inside_.Supports(is_multi_host_ ? inside.params : call.params);
     }
     default:
       return false;
@@ -40,7 +41,7 @@ bool DeviceHierarchy::GoesInLayers(const CollectiveCall& call) const {
 }
 
 Status DeviceHierarchy::Execute(CollectiveCall& call) {
-  return GoesInLayers(call) ? layers_.Execute(call) : whole_.Execute(call);
+  return RunsHierarchically(call) ? hierarchical_.Execute(call) : whole_.Execute(call);
 }
 
 }  // namespace hora

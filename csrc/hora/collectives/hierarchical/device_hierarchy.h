@@ -1,4 +1,4 @@
-// GPU tensors over several hosts: by links between GPUs inside each, by another engine across.
+// Multi-host collectives of GPU tensors: GPU links within a host, another backend between hosts.
 #pragma once
 
 #include <memory>
@@ -10,31 +10,31 @@
 
 namespace hora {
 
-// Allreduces, allgathers and broadcasts go in layers, as HierarchicalBackend does them on the host:
-// what crosses between hosts crosses once, and is staged by each column for its own part only. What
-// the layers cannot do (exact reductions, absent ranks, reducescatter, alltoall, Adasum) goes
-// through `whole`. Which way is taken follows from what the ranks have agreed on.
+// Runs allreduce, allgather and broadcast hierarchically, like HierarchicalBackend: each byte
+// crosses between hosts once, and each column stages only its own part. Exact reductions, absent
+// ranks, reducescatter, alltoall and Adasum use `whole`. The choice depends only on agreed values.
 //
-// Owns the layers' backends, borrows `whole`. Threads, blocking and failure are theirs.
+// Owns `inside` and `across` and borrows `whole`, and inherits their threading, blocking and
+// failure behavior.
 class DeviceHierarchy final : public CollectiveBackend {
  public:
-  // All of them take memory of the device. `inside` has the ranks of this host, by local rank (one
-  // that leaves what it gets on call.stream: NCCL); `across` the hosts, null on a rank without a
-  // column; `whole` all ranks.
+  // All three backends take device memory. `inside` (NCCL) spans this host by local rank and only
+  // enqueues work on call.stream. `across` has one rank per host and is null on a rank without a
+  // column. `whole` spans all ranks.
   DeviceHierarchy(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
                   std::unique_ptr<CollectiveBackend> across, CollectiveBackend& whole);
 
   std::string_view name() const override { return "hierarchical-device"; }
   bool Supports(const OpParams& params) const override { return whole_.Supports(params); }
-  void Retune(const Tuning& tuning) override { layers_.Retune(tuning); }
+  void Retune(const Tuning& tuning) override { hierarchical_.Retune(tuning); }
   Status Execute(CollectiveCall& call) override;
 
  private:
-  bool GoesInLayers(const CollectiveCall& call) const;
+  bool RunsHierarchically(const CollectiveCall& call) const;
 
-  const bool has_layers_;
+  const bool is_multi_host_;
   CollectiveBackend& inside_;  // owned by layers_
-  HierarchicalBackend layers_;
+  HierarchicalBackend hierarchical_;
   CollectiveBackend& whole_;
 };
 

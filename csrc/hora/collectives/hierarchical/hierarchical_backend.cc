@@ -13,8 +13,8 @@ bool NeedsExactReduction(const CollectiveCall& call) {
   const ReduceOp op = call.params.reduce_op;
   const bool scales = call.params.prescale != 1.0 || call.params.postscale != 1.0;
   switch (call.params.dtype) {
-    // A sum of a host is rounded by a half of its last bit; what is scaled or multiplied on the way
-    // may leave the range, or lose more.
+    // Rounding a per-host sum costs half an ulp, which is acceptable. A scaled or multiplied
+    // intermediate value may overflow or lose more.
     case DType::kFloat16:
     case DType::kBFloat16:
       if (op == ReduceOp::kMin || op == ReduceOp::kMax) return scales;
@@ -52,9 +52,9 @@ HierarchicalBackend::HierarchicalBackend(HostLayout layout, int rank,
       inside_(std::move(inside)),
       across_(std::move(across)),
       small_bytes_(kDefaultSmallBytes) {
-  Check(inside_ != nullptr, "a host has a backend of its own");
+  Check(inside_ != nullptr, "the intra-host backend is set");
   Check(layout_.hosts() == 1 || (across_ != nullptr) == has_column(),
-        "exactly the ranks with a column reach the other hosts");
+        "the inter-host backend is set exactly on the ranks with a column");
 }
 
 bool HierarchicalBackend::Supports(const OpParams& params) const {
@@ -69,7 +69,7 @@ void HierarchicalBackend::Retune(const Tuning& tuning) {
 
 Status HierarchicalBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;
-  // Where one of the two does it all, it also checks.
+  // A backend that runs the whole call also validates it.
   if (layout_.hosts() == 1) return failure_ = inside_->Execute(call);
   if (layout_.size() == layout_.hosts()) return failure_ = across_->Execute(call);
   CheckCall(call, rank_, layout_.size());
@@ -90,7 +90,7 @@ Status HierarchicalBackend::Run(CollectiveCall& call) {
       return Broadcast(call);
     case OpKind::kBarrier:
     case OpKind::kJoin:
-      return Status::Ok();  // to have agreed on it is all there is
+      return Status::Ok();  // negotiation has already synchronized the ranks
   }
   return Status::Ok();
 }

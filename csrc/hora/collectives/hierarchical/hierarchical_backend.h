@@ -1,4 +1,4 @@
-// Collectives of several hosts: inside each by one backend, between them by another.
+// Multi-host collectives, composed of an intra-host backend and an inter-host backend.
 #pragma once
 
 #include <cstddef>
@@ -11,32 +11,30 @@
 
 namespace hora {
 
-// A large allreduce is a reduce-scatter inside each host, an allreduce of its slice by each column
-// across the hosts, and an allgather inside: each host's link carries 2(H−1)/H of the bytes, once.
-// Column k are the ranks with local rank k, on all hosts (HostLayout::columns of them, so that
-// every host takes part in each); ranks beyond help inside only. Small ones are reduced inside,
-// exchanged by column 0 and broadcast inside. The other operations follow the same three steps: no
-// byte crosses between two hosts twice. Long ones are cut into pieces: no scratch memory grows with
-// the message.
+// Column k is the set of ranks with local rank k. There are HostLayout::columns() columns, so each
+// column spans all hosts; ranks with a higher local rank take part only in the intra-host stages.
 //
-// Sums of floats are formed of the hosts' sums, each rounded to the type. Where more than that
-// would show (averages and scaled sums of integers, 8-bit floats, scaled ends and products of
-// 16-bit ones) and where ranks are absent, the operands themselves meet, slice by slice, in the
-// order of the ranks.
+// A large allreduce is a local reducescatter, an allreduce within each column and a local
+// allgather, so each of the H hosts sends 2(H−1)/H of the bytes. A small allreduce is reduced
+// locally, exchanged by column 0 and broadcast locally. The other operations also have three stages
+// and send no byte between two hosts twice. Large messages are chunked to bound scratch memory.
 //
-// Memory of a device, where both backends take that: allreduces that need not be exact, allgathers
-// and broadcasts; the others look at the bytes themselves.
+// Floating-point results are sums of per-host sums, each rounded to the dtype. Where that loses too
+// much (averaged or scaled integers, 8-bit floats, products and scaled min/max of 16-bit floats)
+// and with absent ranks, an exact reduction exchanges the operands and reduces them in rank order.
 //
-// Owns both backends; threads, blocking and failure are theirs. After a failure every later call
-// returns the same status.
+// If both backends accept device memory, so do allgather, broadcast and inexact allreduce. The
+// other operations access the bytes on the CPU.
+//
+// Owns both backends and inherits their threading, blocking and failure behavior. After a failure,
+// every later call returns the same status.
 class HierarchicalBackend final : public CollectiveBackend {
  public:
-  // What a column has under way at once.
+  // Bytes that one column has in flight.
   static constexpr std::uint64_t kColumnChunkBytes = 4u << 20;
 
-  // `inside` has the ranks of this host, by local rank, and is one that reduces its own slice where
-  // it lies (ShmBackend). `across` has the hosts as its ranks, and is null on a rank without a
-  // column.
+  // `inside` spans this host by local rank and must be able to reduce its own slice in place (as
+  // ShmBackend does). `across` has one rank per host and is null on a rank without a column.
   HierarchicalBackend(HostLayout layout, int rank, std::unique_ptr<CollectiveBackend> inside,
                       std::unique_ptr<CollectiveBackend> across,
                       std::uint64_t column_chunk_bytes = kColumnChunkBytes);
@@ -70,8 +68,8 @@ class HierarchicalBackend final : public CollectiveBackend {
   std::unique_ptr<CollectiveBackend> inside_;
   std::unique_ptr<CollectiveBackend> across_;
   std::uint64_t small_bytes_ = 0;
-  std::vector<std::byte> scratch_;   // of a piece; kept
-  std::vector<std::byte> operands_;  // of an exact reduction; kept
+  std::vector<std::byte> scratch_;   // for one chunk; reused across calls
+  std::vector<std::byte> operands_;  // for exact reductions; reused across calls
   Status failure_;
 };
 

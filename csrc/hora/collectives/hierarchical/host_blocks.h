@@ -1,4 +1,4 @@
-// The blocks of the ranks of a host, one after the other.
+// The concatenation of the per-rank blocks of one host.
 #pragma once
 
 #include <cstdint>
@@ -9,7 +9,7 @@
 
 namespace hora {
 
-// Where a block of each rank of `host` begins and ends when they are put together. A value type.
+// Holds the byte range of each local rank's block within the concatenation. A value type.
 class HostBlocks {
  public:
   HostBlocks(const HostLayout& layout, int host, const std::vector<std::uint64_t>& bytes_by_rank)
@@ -27,7 +27,7 @@ class HostBlocks {
     return {i == 0 ? 0 : ends_[i - 1], ends_[i]};
   }
 
-  // Of the streams of all ranks: the part of this host's.
+  // Appends the range `part` of the concatenation to `to`. `streams` is indexed by group rank.
   void Add(std::vector<ByteStream>& streams, ByteRange part, ByteStreamBuilder& to) const {
     for (int i = 0; i < static_cast<int>(ends_.size()); ++i) {
       const ByteRange shared = Overlap(part, of(i));

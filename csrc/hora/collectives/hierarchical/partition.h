@@ -1,4 +1,4 @@
-// How bytes are shared out among the columns of a host, and calls of parts of an operation.
+// Partitioning of byte ranges among columns, and the sub-calls of a hierarchical collective.
 #pragma once
 
 #include <algorithm>
@@ -26,28 +26,28 @@ inline ByteRange Overlap(ByteRange a, ByteRange b) {
   return {begin, std::max(begin, std::min(a.end, b.end))};
 }
 
-// Column `column`'s part of `window`: even, of whole cache lines; nothing for ranks without a
-// column.
-inline ByteRange ColumnRange(ByteRange window, int column, int columns) {
-  const std::uint64_t lines = CeilDivide(window.bytes(), 64);
-  const auto cut = [&](int l) {
+// Splits `range` evenly at cache lines and returns the part of `column`; empty if column >=
+// columns.
+inline ByteRange ColumnRange(ByteRange range, int column, int columns) {
+  const std::uint64_t lines = CeilDivide(range.bytes(), 64);
+  const auto boundary = [&](int l) {
     const std::uint64_t line = lines * static_cast<std::uint64_t>(std::min(l, columns)) /
                                static_cast<std::uint64_t>(columns);
-    return std::min(window.begin + line * 64, window.end);
+    return std::min(range.begin + line * 64, range.end);
   };
-  return {cut(column), cut(column + 1)};
+  return {boundary(column), boundary(column + 1)};
 }
 
-inline ByteRange StepRange(const EvenSplit& share, std::uint64_t step) {
-  return {share.OffsetAt(step), share.OffsetAt(step + 1)};
+inline ByteRange StepRange(const EvenSplit& split, std::uint64_t step) {
+  return {split.OffsetAt(step), split.OffsetAt(step + 1)};
 }
 
-// Puts together a stream of parts of others.
+// Builds a ByteStream from ranges of other streams and from spans.
 class ByteStreamBuilder {
  public:
   ByteStreamBuilder& Add(ByteStream& stream, ByteRange range) {
     stream.ForEachSegment(range.begin, range.bytes(),
-                        [this](std::span<std::byte> piece) { segments_.push_back(piece); });
+                          [this](std::span<std::byte> segment) { segments_.push_back(segment); });
     return *this;
   }
   ByteStreamBuilder& Add(std::span<std::byte> memory) {
@@ -64,13 +64,13 @@ inline ByteStream PartOf(ByteStream& stream, ByteRange range) {
   return ByteStreamBuilder().Add(stream, range).Take();
 }
 
-// The part of CollectiveCall::errors that belongs to a part of a batch.
+// Returns the range of CollectiveCall::residuals that corresponds to `part` of the batch.
 inline ByteRange ResidualRangeOf(ByteRange part, DType dtype) {
   const std::uint64_t element = SizeOf(dtype);
   return {part.begin / element * sizeof(float), part.end / element * sizeof(float)};
 }
 
-// A part of `call`, for `size` ranks: without scales and divisor.
+// Returns a call for one stage of `call` over `size` ranks, without scale factors and divisor.
 inline CollectiveCall MakeSubCall(const CollectiveCall& call, OpKind kind, int size) {
   CollectiveCall part;
   part.params.kind = kind;
@@ -84,8 +84,8 @@ inline CollectiveCall MakeSubCall(const CollectiveCall& call, OpKind kind, int s
   return part;
 }
 
-// The factors of a reduction in two steps, inside the hosts and across them. Sums are scaled and
-// divided in the first, so that halves do not leave their range on the way.
+// Assigns the scale factors and divisor of `call` to its intra-host and inter-host stages. Sums are
+// scaled and divided in the first stage, so that 16-bit floats do not overflow between the stages.
 inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside,
                               CollectiveCall& across) {
   const ReduceOp op = call.params.reduce_op;
@@ -99,7 +99,7 @@ inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside
   }
 }
 
-// Whether sums of sums would be others than the sums of all: see HierarchicalBackend.
+// Returns whether per-host results must not be used. See HierarchicalBackend.
 bool NeedsExactReduction(const CollectiveCall& call);
 
 }  // namespace hora

@@ -8,9 +8,9 @@
 
 namespace hora {
 
-// The blocks of each host are cut among the columns: column l reduces its part of every host's
-// inside this host and sends it there; what it gets it hands out to the ranks whose blocks it is
-// of.
+// The blocks for each host are split among the columns. Column l reduces its part of them locally,
+// reducescatters it across hosts, and distributes the result to the local ranks that own the
+// blocks.
 Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
   if (NeedsExactReduction(call)) return ExactReducescatter(call);
   const std::uint64_t total =
@@ -34,46 +34,47 @@ Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
       scatter.bytes_per_rank.push_back(scatter.inputs.back().size());
     }
     const std::size_t sums = scatter.bytes_per_rank[static_cast<std::size_t>(local_)];
-    const ByteRange mine = part_of(own, local_);
+    const ByteRange own_part = part_of(own, local_);
     const std::span<std::byte> memory =
-        EnsureCapacity(scratch_, sums + static_cast<std::size_t>(mine.bytes()));
+        EnsureCapacity(scratch_, sums + static_cast<std::size_t>(own_part.bytes()));
     const std::span<std::byte> result = memory.subspan(sums);
     scatter.outputs = {ByteStreamBuilder().Add(memory.first(sums)).Take()};
     for (const HostBlocks& host : blocks) {
       const ByteRange part = part_of(host, local_);
       const std::uint64_t at = std::accumulate(across.bytes_per_rank.begin(),
                                                across.bytes_per_rank.end(), std::uint64_t{0});
-      across.inputs.push_back(
-          ByteStreamBuilder().Add(memory.subspan(at, static_cast<std::size_t>(part.bytes()))).Take());
+      across.inputs.push_back(ByteStreamBuilder()
+                                  .Add(memory.subspan(at, static_cast<std::size_t>(part.bytes())))
+                                  .Take());
       across.bytes_per_rank.push_back(part.bytes());
     }
     across.outputs = {ByteStreamBuilder().Add(result).Take()};
-    CollectiveCall hand_out = MakeSubCall(call, OpKind::kAlltoall, local_size());
+    CollectiveCall distribute = MakeSubCall(call, OpKind::kAlltoall, local_size());
     for (int i = 0; i < local_size(); ++i) {
       for (int d = 0; d < local_size(); ++d) {
-        hand_out.bytes_per_rank.push_back(Overlap(part_of(own, i), own.of(d)).bytes());
+        distribute.bytes_per_rank.push_back(Overlap(part_of(own, i), own.of(d)).bytes());
       }
-      const ByteRange to = Overlap(mine, own.of(i));
-      hand_out.inputs.push_back(
+      const ByteRange to = Overlap(own_part, own.of(i));
+      distribute.inputs.push_back(
           ByteStreamBuilder()
-              .Add(result.subspan(to.bytes() == 0 ? 0 : to.begin - mine.begin, to.bytes()))
+              .Add(result.subspan(to.bytes() == 0 ? 0 : to.begin - own_part.begin, to.bytes()))
               .Take());
       const ByteRange block = own.of(local_);
       const ByteRange from = Overlap(part_of(own, i), block);
-      hand_out.outputs.push_back(
+      distribute.outputs.push_back(
           from.bytes() == 0
               ? ByteStream()
               : PartOf(call.outputs[0], {from.begin - block.begin, from.end - block.begin}));
     }
     Status status = inside_->Execute(scatter);
     if (status.ok() && has_column()) status = across_->Execute(across);
-    if (status.ok()) status = inside_->Execute(hand_out);
+    if (status.ok()) status = inside_->Execute(distribute);
     if (!status.ok()) return status;
   }
   return Status::Ok();
 }
 
-// An alltoall brings the operands of a piece of every block to its rank.
+// In each step, an alltoall sends a chunk of every block to its owner, which reduces the operands.
 Status HierarchicalBackend::ExactReducescatter(CollectiveCall& call) {
   const int size = layout_.size();
   const auto self = static_cast<std::size_t>(rank_);
@@ -82,23 +83,24 @@ Status HierarchicalBackend::ExactReducescatter(CollectiveCall& call) {
       CeilDivide(longest * static_cast<std::uint64_t>(size), column_chunk_bytes_);
   const ReduceSpec spec = SpecOf(call);
   for (std::uint64_t step = 0; step < steps; ++step) {
-    const auto window_of = [&](std::size_t r) {
+    const auto range_of = [&](std::size_t r) {
       return StepRange(EvenSplit(call.bytes_per_rank[r], steps), step);
     };
-    const ByteRange own = window_of(self);
+    const ByteRange own = range_of(self);
     const auto bytes = static_cast<std::size_t>(own.bytes());
-    std::byte* const operands = EnsureCapacity(operands_, bytes * static_cast<std::size_t>(size)).data();
-    CollectiveCall bring = MakeSubCall(call, OpKind::kAlltoall, size);
+    std::byte* const operands =
+        EnsureCapacity(operands_, bytes * static_cast<std::size_t>(size)).data();
+    CollectiveCall alltoall = MakeSubCall(call, OpKind::kAlltoall, size);
     std::vector<const std::byte*> sources;
     for (std::size_t r = 0; r < static_cast<std::size_t>(size); ++r) {
       for (std::size_t d = 0; d < static_cast<std::size_t>(size); ++d) {
-        bring.bytes_per_rank.push_back(window_of(d).bytes());
+        alltoall.bytes_per_rank.push_back(range_of(d).bytes());
       }
-      bring.inputs.push_back(PartOf(call.inputs[r], window_of(r)));
-      bring.outputs.push_back(ByteStreamBuilder().Add({operands + r * bytes, bytes}).Take());
+      alltoall.inputs.push_back(PartOf(call.inputs[r], range_of(r)));
+      alltoall.outputs.push_back(ByteStreamBuilder().Add({operands + r * bytes, bytes}).Take());
       sources.push_back(operands + r * bytes);
     }
-    if (Status status = Alltoall(bring); !status.ok()) return status;
+    if (Status status = Alltoall(alltoall); !status.ok()) return status;
     if (bytes == 0) continue;
     Reduce(spec, sources, {&operands, 1}, bytes / SizeOf(spec.dtype));
     call.outputs[0].Scatter(own.begin, {operands, bytes});

@@ -1,3 +1,4 @@
+// Converts MPI error codes to exceptions.
 #pragma once
 
 #include <mpi.h>
@@ -7,7 +8,7 @@
 
 namespace hora::mpi_plugin {
 
-// Throws what MPI says about `code`, unless it is a success.
+// Throws std::runtime_error with MPI's message for `code`, unless `code` is MPI_SUCCESS.
 inline void Require(int code, const char* call) {
   if (code == MPI_SUCCESS) return;
   char text[MPI_MAX_ERROR_STRING] = "";

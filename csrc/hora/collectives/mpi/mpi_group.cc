@@ -12,11 +12,11 @@
 namespace hora::mpi_plugin {
 namespace {
 
-// MPI counts with int.
+// MPI counts are ints.
 constexpr std::uint64_t kMaxElements = 1u << 28;
 constexpr std::uint64_t kMaxBytes = 1u << 30;
 
-constexpr int kTagBound = 32767;  // every MPI has as many
+constexpr int kTagBound = 32767;  // the smallest MPI_TAG_UB that the standard allows
 constexpr int kDataTag = 1;
 
 MPI_Op OpOf(ReduceOp op) {
@@ -34,7 +34,7 @@ MPI_Op OpOf(ReduceOp op) {
   }
 }
 
-// Sums and products of integers wrap around, so they are those of numbers without a sign.
+// Integer sums and products wrap around, so they are computed in the unsigned type.
 MPI_Datatype TypeOf(DType dtype, bool wraps) {
   switch (dtype) {
     case DType::kUInt32:
@@ -62,9 +62,8 @@ int TagOf(const char* name) {
   return static_cast<int>(hash % kTagBound);
 }
 
-// Everybody waits here for everybody, with the patience of the store: creating a communicator has
-// none.
-void AwaitAll(const hora_plugin_group& group) {
+// A barrier through the store, which has a timeout. Creating a communicator has none.
+void StoreBarrier(const hora_plugin_group& group) {
   hora_plugin_error error{};
   const auto require = [&](int code) {
     if (code != 0) throw std::runtime_error(error.text);
@@ -85,18 +84,19 @@ void CheckRanks(const hora_plugin_group& group) {
   int rank = 0, size = 0;
   Require(MPI_Comm_rank(MPI_COMM_WORLD, &rank), "MPI_Comm_rank");
   Require(MPI_Comm_size(MPI_COMM_WORLD, &size), "MPI_Comm_size");
-  const int wanted = group.global_ranks[group.rank];
+  const int global_rank = group.global_ranks[group.rank];
   const int last = *std::max_element(group.global_ranks, group.global_ranks + group.size);
-  if (rank == wanted && last < size) return;
-  throw std::runtime_error("this is rank " + std::to_string(wanted) + " of the job, but rank " +
-                           std::to_string(rank) + " of " + std::to_string(size) +
-                           " to MPI; start the ranks by mpirun or horarun --mpi, with one MPI");
+  if (rank == global_rank && last < size) return;
+  throw std::runtime_error("rank mismatch: this process is rank " + std::to_string(global_rank) +
+                           " of the job, but MPI rank " + std::to_string(rank) + " of " +
+                           std::to_string(size) +
+                           "; start all ranks with mpirun or horarun --mpi, using the same MPI");
 }
 
 }  // namespace
 
 plugin::Description MpiGroup::Describe() {
-  return {.text = MpiProcess::Version(), .refusal = MpiProcess::WhyNot()};
+  return {.text = MpiProcess::Version(), .unavailable_reason = MpiProcess::UnavailableReason()};
 }
 
 bool MpiGroup::Reduces(hora_plugin_element element) noexcept {
@@ -109,22 +109,22 @@ MpiGroup::MpiGroup(const hora_plugin_group& group)
     : timeout_(group.timeout_ms),
       rank_(group.rank),
       size_(group.size),
-      process_(MpiProcess::Started()) {
+      process_(MpiProcess::Instance()) {
   process_.Run([&] {
     CheckRanks(group);
     return true;
   });
-  AwaitAll(group);
+  StoreBarrier(group);
   process_.Run([&] {
     CreateCommunicator(group);
     return true;
   });
-  process_.CountGroup(1);
+  process_.AdjustGroupCount(1);
 }
 
 MpiGroup::~MpiGroup() {
-  process_.CountGroup(-1);
-  if (failed_ || aborted_) return;  // peers may be gone
+  process_.AdjustGroupCount(-1);
+  if (failed_ || aborted_) return;  // peers may have exited
   process_.Run([this] {
     MPI_Comm_free(&communicator_);
     return true;
@@ -156,8 +156,8 @@ void MpiGroup::Complete(const Begin& begin) {
         MPI_Testall(static_cast<int>(requests.size()), requests.data(), &done, MPI_STATUSES_IGNORE),
         "MPI_Testall");
     if (done == 0 && std::chrono::steady_clock::now() > deadline) {
-      throw std::runtime_error("not done after " + std::to_string(timeout_.count() / 1000.0) +
-                               " s; some rank does not take part");
+      throw std::runtime_error("timed out after " + std::to_string(timeout_.count() / 1000.0) +
+                               " s; at least one rank has not joined the operation");
     }
     return done != 0;
   };
@@ -165,7 +165,7 @@ void MpiGroup::Complete(const Begin& begin) {
     process_.Run(step);
   } catch (...) {
     failed_ = true;
-    MpiProcess::NoteFailure();
+    MpiProcess::RecordFailure();
     throw;
   }
 }
@@ -226,7 +226,7 @@ void MpiGroup::Allgather(const void* input, void* output, const std::uint64_t* b
   });
 }
 
-// Pieces that each pair of ranks cuts alike, whatever the others do.
+// Splits the transfer by its own size only, so that both ends post matching requests.
 void MpiGroup::Transfer(std::byte* data, std::uint64_t bytes, int peer, bool receives,
                         std::vector<MPI_Request>& requests) {
   while (bytes > 0) {
@@ -244,7 +244,7 @@ void MpiGroup::Transfer(std::byte* data, std::uint64_t bytes, int peer, bool rec
 
 void MpiGroup::Alltoall(const void* input, const std::uint64_t* bytes_to, void* output,
                         const std::uint64_t* bytes_from) {
-  // MPI takes what it sends as const, but a piece of either kind is the same to Transfer.
+  // Transfer takes a non-const pointer for both directions; it does not modify sent data.
   auto* const in = static_cast<std::byte*>(const_cast<void*>(input));
   auto* const out = static_cast<std::byte*>(output);
   Complete([&](std::vector<MPI_Request>& requests) {

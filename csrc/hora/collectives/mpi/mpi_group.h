@@ -1,4 +1,4 @@
-// A communicator of MPI.
+// A process group that runs MPI's collectives.
 #pragma once
 
 #include <mpi.h>
@@ -15,25 +15,25 @@
 
 namespace hora::mpi_plugin {
 
-// Owns the communicator. All functions throw what MPI says, also when they took longer than the
-// group's timeout; then the group is lost, and MPI may still write to the memory of the failed call
-// until the process ends. One thread at a time, except Abort.
+// Owns an MPI communicator. Methods throw on an MPI error or when the group's timeout expires. The
+// group is then unusable, and MPI may write to the buffers of the failed call until the process
+// exits. Only Abort is thread-safe.
 class MpiGroup {
  public:
   static plugin::Description Describe();
-  // Whether MPI itself reduces such elements: sums and products of 32 and 64 bits, minima and
-  // maxima of such integers that have a sign. Minima and maxima of floats would lose NaNs on some
-  // ranks. Narrow integers and minima of those without a sign go wrong in common versions: Open MPI
-  // 4.1 adds 8 and 16 bits with saturation, and it and MPICH 4.0 compare as if there were a sign.
+  // Returns true for sums and products of 32-bit and 64-bit types, and for min and max of signed
+  // 32-bit and 64-bit integers. Min and max of floats would lose NaNs on some ranks. Common MPI
+  // versions get the other integer cases wrong: Open MPI 4.1 saturates 8-bit and 16-bit sums, and
+  // both it and MPICH 4.0 compare unsigned integers as signed.
   static bool Reduces(hora_plugin_element element) noexcept;
 
-  // Blocks until all ranks of the group have come.
+  // Blocks until all ranks of the group have joined.
   explicit MpiGroup(const hora_plugin_group& group);
   ~MpiGroup();
   MpiGroup(const MpiGroup&) = delete;
   MpiGroup& operator=(const MpiGroup&) = delete;
 
-  void Abort() noexcept { aborted_ = true; }  // any thread
+  void Abort() noexcept { aborted_ = true; }
 
   void Allreduce(void* buffer, std::uint64_t count, hora_plugin_element element);
   void Broadcast(void* buffer, std::uint64_t bytes, int root);
@@ -45,7 +45,7 @@ class MpiGroup {
   using Begin = std::function<void(std::vector<MPI_Request>& requests)>;
 
   void CreateCommunicator(const hora_plugin_group& group);
-  // Begins on a thread that may call MPI, then tests until all requests are complete.
+  // Calls `begin` on a thread that may call MPI, then polls until all requests have completed.
   void Complete(const Begin& begin);
   void Transfer(std::byte* data, std::uint64_t bytes, int peer, bool receives,
                 std::vector<MPI_Request>& requests);

@@ -17,40 +17,40 @@
 namespace hora::mpi_plugin {
 namespace {
 
-constexpr std::chrono::seconds kFinalisePatience{10};
-constexpr int kQuickLooks = 200;                        // before the core is offered to others
-constexpr std::chrono::milliseconds kShortestPause{1};  // between looks into MPI
-constexpr std::chrono::milliseconds kLongestPause{64};  // when nothing has happened for some time
+constexpr std::chrono::seconds kFinalizeTimeout{10};
+constexpr int kSpinPolls = 200;                         // before the thread yields
+constexpr std::chrono::milliseconds kShortestPause{1};  // between idle calls into MPI
+constexpr std::chrono::milliseconds kLongestPause{64};  // limit of the exponential backoff
 
 std::atomic<bool> failed{false};
-MpiProcess* the_process = nullptr;  // for exit handlers
+MpiProcess* instance = nullptr;  // for exit handlers
 
-bool IsInitialised() {
+bool IsInitialized() {
   int flag = 0;
   MPI_Initialized(&flag);
   return flag != 0;
 }
 
-bool IsFinalised() {
+bool IsFinalized() {
   int flag = 0;
   MPI_Finalized(&flag);
   return flag != 0;
 }
 
-// Of an MPI that the program has initialised.
-void RequireAnyThread() {
+// Throws unless the program initialized MPI with MPI_THREAD_MULTIPLE.
+void RequireThreadMultiple() {
   int provided = 0;
   Require(MPI_Query_thread(&provided), "MPI_Query_thread");
   if (provided == MPI_THREAD_MULTIPLE) return;
   throw std::runtime_error(
-      "the program has initialised MPI for calls of one thread at a time, and hora cannot know "
-      "when the program makes them; ask for MPI_THREAD_MULTIPLE there, or leave it to hora");
+      "the program initialized MPI without MPI_THREAD_MULTIPLE, so hora cannot call MPI safely; "
+      "request MPI_THREAD_MULTIPLE, or let hora initialize MPI");
 }
 
 }  // namespace
 
-MpiProcess& MpiProcess::Started() {
-  // Not destroyed: operations may be under way on its thread when the process exits.
+MpiProcess& MpiProcess::Instance() {
+  // Never destroyed: operations may be in flight on the thread when the process exits.
   static MpiProcess* const process = new MpiProcess();
   return *process;
 }
@@ -63,43 +63,45 @@ std::string MpiProcess::Version() {
   return all.substr(0, all.find_first_of("\r\n"));
 }
 
-std::string MpiProcess::WhyNot() {
-  if (IsFinalised()) return "this process has already finalised MPI";
-  if (IsInitialised()) return "";
-  // What launchers tell their processes: Open MPI, MPICH and what descends from it, PMIx.
+std::string MpiProcess::UnavailableReason() {
+  if (IsFinalized()) return "this process has already finalized MPI";
+  if (IsInitialized()) return "";
+  // Variables set by the launchers of Open MPI, MPICH and its derivatives, and PMIx.
   for (const char* name : {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_FD", "PMIX_RANK"}) {
     if (std::getenv(name) != nullptr) return "";
   }
-  return "no launcher of MPI has started this process; start with mpirun or horarun --mpi";
+  return "this process was not started by an MPI launcher; start with mpirun or horarun --mpi";
 }
 
-void MpiProcess::NoteFailure() noexcept { failed = true; }
+void MpiProcess::RecordFailure() noexcept { failed = true; }
 
 MpiProcess::MpiProcess() {
-  if (const std::string why = WhyNot(); !why.empty()) throw std::runtime_error(why);
-  const bool is_given = IsInitialised();
-  if (is_given) RequireAnyThread();  // before there is a thread, which would outlive this object
-  any_thread_ = is_given;
+  if (const std::string reason = UnavailableReason(); !reason.empty())
+    throw std::runtime_error(reason);
+  const bool was_initialized = IsInitialized();
+  if (was_initialized)
+    RequireThreadMultiple();  // may throw, so it must precede the detached thread
+  thread_multiple_ = was_initialized;
   thread_ = std::thread([this] { Serve(); });
   thread_.detach();
-  if (is_given) return;
+  if (was_initialized) return;
   RunOnThread([this] {
-    Initialise();
+    Initialize();
     return true;
   });
-  the_process = this;
-  std::atexit(FinaliseAtExit);
+  instance = this;
+  std::atexit(FinalizeAtExit);
 }
 
-void MpiProcess::Initialise() {
+void MpiProcess::Initialize() {
   int provided = 0;
   Require(MPI_Init_thread(nullptr, nullptr, MPI_THREAD_MULTIPLE, &provided), "MPI_Init_thread");
-  any_thread_ = provided == MPI_THREAD_MULTIPLE;
-  // Creating a group reports its errors here.
+  thread_multiple_ = provided == MPI_THREAD_MULTIPLE;
+  // Errors from creating a communicator are raised on MPI_COMM_WORLD.
   Require(MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
 }
 
-void MpiProcess::CountGroup(int change) {
+void MpiProcess::AdjustGroupCount(int change) {
   {
     const std::lock_guard lock(mutex_);
     groups_ += change;
@@ -109,9 +111,9 @@ void MpiProcess::CountGroup(int change) {
 
 void MpiProcess::Run(Step step) {
   ++runs_;
-  if (!any_thread_) return RunOnThread(std::move(step));
-  for (int looks = 0; !step(); ++looks) {
-    if (looks > kQuickLooks) sched_yield();
+  if (!thread_multiple_) return RunOnThread(std::move(step));
+  for (int polls = 0; !step(); ++polls) {
+    if (polls > kSpinPolls) sched_yield();
   }
 }
 
@@ -123,7 +125,7 @@ void MpiProcess::RunOnThread(Step step) {
     done = jobs_.back().done.get_future();
   }
   posted_.notify_one();
-  done.get();  // steps keep deadlines themselves
+  done.get();  // each step enforces its own deadline
 }
 
 void MpiProcess::AwaitJob(std::chrono::milliseconds pause) {
@@ -133,7 +135,7 @@ void MpiProcess::AwaitJob(std::chrono::milliseconds pause) {
   if (posted_.wait_for(lock, pause, has_job)) return;
   lock.unlock();
   int ignored = 0;
-  if (!IsFinalised()) {
+  if (!IsFinalized()) {
     MPI_Iprobe(MPI_ANY_SOURCE, MPI_ANY_TAG, MPI_COMM_SELF, &ignored, MPI_STATUS_IGNORE);
   }
 }
@@ -169,26 +171,26 @@ void MpiProcess::Serve() {
       job = active.erase(job);
     }
     idle_rounds = active.size() == before ? idle_rounds + 1 : 0;
-    if (idle_rounds > kQuickLooks) sched_yield();
+    if (idle_rounds > kSpinPolls) sched_yield();
   }
 }
 
-void MpiProcess::FinaliseAtExit() {
-  if (failed || IsFinalised()) return;
-  auto finalised = std::make_shared<std::promise<void>>();
-  std::future<void> done = finalised->get_future();
+void MpiProcess::FinalizeAtExit() {
+  if (failed || IsFinalized()) return;
+  auto finalized = std::make_shared<std::promise<void>>();
+  std::future<void> done = finalized->get_future();
   {
-    const std::lock_guard lock(the_process->mutex_);
-    the_process->jobs_.push_back({[finalised] {
-                                    MPI_Finalize();
-                                    finalised->set_value();
-                                    return true;
-                                  },
-                                  {}});
+    const std::lock_guard lock(instance->mutex_);
+    instance->jobs_.push_back({[finalized] {
+                                 MPI_Finalize();
+                                 finalized->set_value();
+                                 return true;
+                               },
+                               {}});
   }
-  the_process->posted_.notify_one();
-  if (done.wait_for(kFinalisePatience) != std::future_status::ready) {
-    std::fputs("hora: MPI_Finalize takes longer than 10 s, exiting without it\n", stderr);
+  instance->posted_.notify_one();
+  if (done.wait_for(kFinalizeTimeout) != std::future_status::ready) {
+    std::fputs("hora: MPI_Finalize timed out after 10 s; exiting anyway\n", stderr);
   }
 }
 

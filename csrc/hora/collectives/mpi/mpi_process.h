@@ -1,4 +1,4 @@
-// MPI in this process: whether it runs, who may call it, and how it ends.
+// Process-wide MPI state: initialization, the progress thread and finalization.
 #pragma once
 
 #include <atomic>
@@ -13,39 +13,41 @@
 #include <string>
 #include <thread>
 
+#include "hora/base/thread_annotations.h"
+
 namespace hora::mpi_plugin {
 
-// Advances an operation; true when it is done. Throws when it has failed. Never blocks.
+// Makes progress on an operation without blocking. Returns true when done; throws on failure.
 using Step = std::function<bool()>;
 
-// The only one of its kind in a process; lives until the process ends.
+// A singleton that lives until the process exits. Thread-safe.
 //
-// Initialises MPI on a thread of its own, unless the program has done it, which then must have
-// asked for MPI_THREAD_MULTIPLE: nobody tells when the program calls MPI. If MPI may be called by
-// any thread, callers advance their own operations; otherwise hora's thread advances all of them in
-// turn, so that operations of several groups do not wait for each other.
+// Initializes MPI on a dedicated thread. If the program has already initialized MPI, it must have
+// requested MPI_THREAD_MULTIPLE, because hora cannot know when the program calls MPI. With
+// MPI_THREAD_MULTIPLE, callers poll their own operations. Otherwise the dedicated thread polls all
+// operations round-robin, so that groups do not block each other.
 //
-// To MPI an operation may be complete while what it sends to others still waits in this process for
-// somebody to call MPI again. So while there are groups the thread looks in now and then.
+// MPI may report an operation as complete while outgoing data still waits for the next MPI call.
+// The thread therefore calls into MPI periodically while any group exists.
 //
-// What it has initialised it finalises when the process exits, for ten seconds at most, and not at
-// all after a failure: peers that are gone would be waited for.
+// If hora initialized MPI, it finalizes MPI at exit and waits at most ten seconds. It skips this
+// after a failure, because MPI_Finalize would wait for dead peers.
 class MpiProcess {
  public:
-  // Throws when MPI cannot be used.
-  static MpiProcess& Started();
+  // Starts MPI on first use. Throws if MPI cannot be used.
+  static MpiProcess& Instance();
 
-  // First line of what the library says about itself.
+  // Returns the first line of the library's version string.
   static std::string Version();
-  // Why MPI cannot be initialised here; empty when it can be.
-  static std::string WhyNot();
+  // Returns the reason why MPI cannot be initialized in this process, or "" if it can.
+  static std::string UnavailableReason();
 
-  // Blocks until `step` is done or throws. Any thread.
+  // Calls `step` until it returns true or throws.
   void Run(Step step);
-  // One group more (1) or less (-1). Any thread.
-  void CountGroup(int change);
-  // No finalising any more. Any thread.
-  static void NoteFailure() noexcept;
+  // Adds `change` (1 or -1) to the number of live groups.
+  void AdjustGroupCount(int change);
+  // Disables MPI_Finalize at exit.
+  static void RecordFailure() noexcept;
 
  private:
   struct Job {
@@ -54,18 +56,18 @@ class MpiProcess {
   };
 
   MpiProcess();
-  void Initialise();
+  void Initialize();
   void RunOnThread(Step step);
   void Serve();
-  // Waits for a job; looks into MPI instead when none has come for so long.
+  // Waits for a job. If none arrives within `pause`, calls into MPI to let it make progress.
   void AwaitJob(std::chrono::milliseconds pause);
-  static void FinaliseAtExit();
+  static void FinalizeAtExit();
 
   std::mutex mutex_;
   std::condition_variable posted_;
-  std::list<Job> jobs_;  // not taken by the thread yet
-  bool any_thread_ = false;
-  int groups_ = 0;
+  std::list<Job> jobs_ HORA_GUARDED_BY(mutex_);  // not yet taken by the thread
+  bool thread_multiple_ = false;
+  int groups_ HORA_GUARDED_BY(mutex_) = 0;
   std::atomic<std::uint32_t> runs_{0};
   std::thread thread_;
 };

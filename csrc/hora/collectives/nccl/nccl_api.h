@@ -1,6 +1,6 @@
-// The part of NCCL's C interface that hora calls, as its documentation gives it (NCCL User Guide,
-// "NCCL API"). Declared here so that the core needs no header of NCCL: the library is the one that
-// is in the process already, or is opened when it is wanted. Nothing may be reordered.
+// The subset of NCCL's C API that hora calls (NCCL User Guide, "NCCL API"). It is declared here so
+// that the core builds without NCCL's header and loads the library at run time. The declarations
+// must match NCCL's ABI: do not reorder them.
 #pragma once
 
 #include <cstddef>
@@ -36,14 +36,14 @@ enum class DataType : int {
   kFloat32 = 7,
   kFloat64 = 8,
   kBfloat16 = 9,
-  kFloat8e4m3 = 10,  // from 2.24 on
+  kFloat8e4m3 = 10,  // since NCCL 2.24
   kFloat8e5m2 = 11,
 };
 
 enum class RedOp : int { kSum = 0, kProd = 1, kMax = 2, kMin = 3, kAvg = 4 };
 
-// As of 2.18. Later versions have more members, 2.26 `trafficClass`; they read `size` and `version`
-// and take what is not there as undefined.
+// ncclConfig_t as of NCCL 2.18. Later versions add members (`trafficClass` in 2.26). They check
+// `size` and `version` and treat missing members as undefined.
 struct Config {
   std::size_t size;
   unsigned int magic;
@@ -60,7 +60,7 @@ inline constexpr int kUndefined = INT32_MIN;
 inline constexpr int kConfigVersion = 21800;
 inline constexpr int kShrinkAbort = 1;  // end what the group is at first
 
-// cudaStream_t travels as void*.
+// cudaStream_t is passed as void*.
 struct Api {
   Result (*get_version)(int* version) = nullptr;
   Result (*get_unique_id)(UniqueId* id) = nullptr;
@@ -90,7 +90,7 @@ struct Api {
   Result (*recv)(void* to, std::size_t count, DataType type, int peer, Comm comm,
                  void* stream) = nullptr;
 
-  // Null where the version has none.
+  // Null in NCCL versions older than the one noted.
   Result (*split)(Comm comm, int color, int key, Comm* parts, Config* config) = nullptr;  // 2.18
   Result (*shrink)(Comm comm, int* excluded, int count, Comm* rest, Config* config,
                    int flags) = nullptr;                            // 2.27

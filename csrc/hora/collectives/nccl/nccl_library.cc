@@ -7,51 +7,51 @@
 namespace hora {
 namespace {
 
-constexpr int kOldest = 21800;  // ncclConfig_t as it is used here, and ncclCommSplit
+constexpr int kMinVersion = 21800;  // ncclConfig_t as it is used here, and ncclCommSplit
 
-// Whether the symbol is there.
+// Looks up `name` and returns whether it exists.
 template <class Function>
-bool Find(void* library, const char* name, Function& function) {
+bool LoadSymbol(void* library, const char* name, Function& function) {
   function = reinterpret_cast<Function>(dlsym(library, name));
   return function != nullptr;
 }
 
-// The first symbol that is missing, or null.
-const char* FindAll(void* library, nccl::Api& api) {
+// Fills `api`. Returns the name of the first missing required symbol, or null.
+const char* LoadSymbols(void* library, nccl::Api& api) {
   const char* missing = nullptr;
-  const auto need = [&](const char* name, auto& function) {
-    if (!Find(library, name, function) && missing == nullptr) missing = name;
+  const auto require = [&](const char* name, auto& function) {
+    if (!LoadSymbol(library, name, function) && missing == nullptr) missing = name;
   };
-  need("ncclGetVersion", api.get_version);
-  need("ncclGetUniqueId", api.get_unique_id);
-  need("ncclCommInitRankConfig", api.init_rank_config);
-  need("ncclCommFinalize", api.finalize);
-  need("ncclCommDestroy", api.destroy);
-  need("ncclCommAbort", api.abort);
-  need("ncclCommGetAsyncError", api.get_async_error);
-  need("ncclGetErrorString", api.get_error_string);
-  need("ncclGetLastError", api.get_last_error);
-  need("ncclGroupStart", api.group_start);
-  need("ncclGroupEnd", api.group_end);
-  need("ncclAllReduce", api.all_reduce);
-  need("ncclReduce", api.reduce);
-  need("ncclReduceScatter", api.reduce_scatter);
-  need("ncclAllGather", api.all_gather);
-  need("ncclBroadcast", api.broadcast);
-  need("ncclSend", api.send);
-  need("ncclRecv", api.recv);
-  need("ncclCommSplit", api.split);
-  Find(library, "ncclCommShrink", api.shrink);
-  Find(library, "ncclMemAlloc", api.mem_alloc);
-  Find(library, "ncclMemFree", api.mem_free);
-  Find(library, "ncclCommRegister", api.register_buffer);
-  Find(library, "ncclCommDeregister", api.deregister_buffer);
+  require("ncclGetVersion", api.get_version);
+  require("ncclGetUniqueId", api.get_unique_id);
+  require("ncclCommInitRankConfig", api.init_rank_config);
+  require("ncclCommFinalize", api.finalize);
+  require("ncclCommDestroy", api.destroy);
+  require("ncclCommAbort", api.abort);
+  require("ncclCommGetAsyncError", api.get_async_error);
+  require("ncclGetErrorString", api.get_error_string);
+  require("ncclGetLastError", api.get_last_error);
+  require("ncclGroupStart", api.group_start);
+  require("ncclGroupEnd", api.group_end);
+  require("ncclAllReduce", api.all_reduce);
+  require("ncclReduce", api.reduce);
+  require("ncclReduceScatter", api.reduce_scatter);
+  require("ncclAllGather", api.all_gather);
+  require("ncclBroadcast", api.broadcast);
+  require("ncclSend", api.send);
+  require("ncclRecv", api.recv);
+  require("ncclCommSplit", api.split);
+  LoadSymbol(library, "ncclCommShrink", api.shrink);
+  LoadSymbol(library, "ncclMemAlloc", api.mem_alloc);
+  LoadSymbol(library, "ncclMemFree", api.mem_free);
+  LoadSymbol(library, "ncclCommRegister", api.register_buffer);
+  LoadSymbol(library, "ncclCommDeregister", api.deregister_buffer);
   return missing;
 }
 
-std::string PathOf(const void* symbol, const std::string& otherwise) {
+std::string PathOf(const void* symbol, const std::string& fallback) {
   Dl_info info{};
-  return dladdr(symbol, &info) != 0 && info.dli_fname != nullptr ? info.dli_fname : otherwise;
+  return dladdr(symbol, &info) != 0 && info.dli_fname != nullptr ? info.dli_fname : fallback;
 }
 
 }  // namespace
@@ -69,21 +69,22 @@ Result<std::shared_ptr<const NcclLibrary>> NcclLibrary::Open(
   if (opened == nullptr) {
     return Fail(
         Error(StatusCode::kResource,
-              "NCCL is not there: this process has not loaded {}{}. PyTorch for CUDA brings "
-              "it; otherwise `pip install nvidia-nccl-cu13` (or -cu12, as your CUDA is)",
+              "NCCL not found: this process has not loaded {}{}. Install PyTorch for CUDA, or run "
+              "`pip install nvidia-nccl-cu13` (-cu12 for CUDA 12)",
               loaded, tried));
   }
   const std::shared_ptr<NcclLibrary> library(new NcclLibrary);
-  const char* const missing = FindAll(opened, library->api_);
+  const char* const missing = LoadSymbols(opened, library->api_);
   const nccl::Api& api = library->api_;
   if (api.get_version == nullptr || api.get_version(&library->version_) != nccl::Result::kSuccess) {
-    return Fail(Error(StatusCode::kResource, "{} does not tell its version: is it NCCL?", name));
+    return Fail(Error(StatusCode::kResource, "{} does not report a version; is it NCCL?", name));
   }
   library->path_ = PathOf(reinterpret_cast<const void*>(api.get_version), name);
-  if (library->version_ < kOldest) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "{} is too old: hora needs {} or later, which PyTorch has from 2.2 on",
-                      library->description(), NcclVersionText(kOldest)));
+  if (library->version_ < kMinVersion) {
+    return Fail(
+        Error(StatusCode::kInvalidArgument,
+              "{} is too old: hora needs {} or later, which ships with PyTorch 2.2 and later",
+              library->description(), NcclVersionText(kMinVersion)));
   }
   if (missing != nullptr) {
     return Fail(Error(StatusCode::kResource, "{} lacks {}", library->description(), missing));

@@ -1,4 +1,4 @@
-// Finding libnccl.
+// Loads libnccl at run time.
 #pragma once
 
 #include <memory>
@@ -10,14 +10,14 @@
 
 namespace hora {
 
-std::string NcclVersionText(int version);  // "2.28.9" of 22809
+std::string NcclVersionText(int version);  // 22809 -> "2.28.9"
 
-// An open library; never closed: threads of its own may be running in it. Immutable.
+// A loaded NCCL library. Immutable. Never unloaded, because its threads may still be running.
 class NcclLibrary {
  public:
-  // `loaded` where this process has it already (PyTorch's), else the first of `candidates` that
-  // opens. kResource names all that was tried and how to install it; kInvalidArgument a version
-  // older than 2.18.
+  // Uses `loaded` if this process has already loaded it (PyTorch's copy), or else the first of
+  // `candidates` that loads. Returns kResource, with the paths tried and install instructions, if
+  // none loads, and kInvalidArgument for a version older than 2.18.
   static Result<std::shared_ptr<const NcclLibrary>> Open(
       const std::vector<std::string>& candidates, const std::string& loaded = "libnccl.so.2");
 

@@ -8,8 +8,8 @@
 namespace hora {
 namespace {
 
-constexpr int kHasFloat8 = 22400;
-constexpr int kComputesFloat8 = 9;  // compute capability
+constexpr int kMinFloat8Version = 22400;
+constexpr int kMinFloat8ComputeMajor = 9;  // compute capability
 
 std::optional<nccl::DataType> TypeOf(DType dtype) {
   switch (dtype) {
@@ -45,7 +45,7 @@ std::optional<nccl::DataType> TypeOf(DType dtype) {
   }
 }
 
-// Of 0 and 1, "or" is the larger and "and" the smaller.
+// For bool, logical or is max and logical and is min.
 nccl::RedOp OpOf(DType dtype, ReduceOp op) {
   const bool is_bool = dtype == DType::kBool;
   switch (op) {
@@ -60,9 +60,9 @@ nccl::RedOp OpOf(DType dtype, ReduceOp op) {
   }
 }
 
-// The bits of 1, of the largest and of the lowest value (or infinities).
+// Bit patterns of 1 and of the highest and lowest values (infinities for floats).
 struct Values {
-  std::uint64_t one, top, bottom;
+  std::uint64_t one, highest, lowest;
 };
 
 template <class T>
@@ -105,7 +105,7 @@ Values ValuesOf(DType dtype) {
     case DType::kBool:
       return {1, 1, 0};
     default:
-      return {};  // of these there are sums only
+      return {};  // the remaining dtypes support only sums
   }
 }
 
@@ -119,10 +119,11 @@ std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int versi
   if (!adds && op != ReduceOp::kMin && op != ReduceOp::kMax && op != ReduceOp::kProduct) {
     return std::nullopt;
   }
-  // NCCL rounds 8-bit floats at every step: tolerable for sums, which hora would round once.
+  // NCCL rounds 8-bit floats at every step, and hora only once. That is tolerable only for sums.
   const bool is_float8 =
       *type == nccl::DataType::kFloat8e4m3 || *type == nccl::DataType::kFloat8e5m2;
-  if (is_float8 && (!adds || version < kHasFloat8 || compute_major < kComputesFloat8)) {
+  if (is_float8 &&
+      (!adds || version < kMinFloat8Version || compute_major < kMinFloat8ComputeMajor)) {
     return std::nullopt;
   }
   return NcclReduction{*type, OpOf(dtype, op), SizeOf(dtype) / SizeOf(ComponentOf(dtype))};
@@ -134,13 +135,13 @@ DType ComponentOf(DType dtype) {
 }
 
 NeutralElement::NeutralElement(DType dtype, ReduceOp op) : size_(SizeOf(ComponentOf(dtype))) {
-  Check(size_ <= bytes_.size(), "a number of a reduction has at most 8 bytes");
+  Check(size_ <= bytes_.size(), "a reduced component has at most 8 bytes");
   const Values values = ValuesOf(ComponentOf(dtype));
   std::uint64_t bits = 0;
   if (op == ReduceOp::kProduct) bits = values.one;
-  if (op == ReduceOp::kMin) bits = values.top;
-  if (op == ReduceOp::kMax) bits = values.bottom;
-  std::memcpy(bytes_.data(), &bits, size_);  // little-endian, as all that has a GPU
+  if (op == ReduceOp::kMin) bits = values.highest;
+  if (op == ReduceOp::kMax) bits = values.lowest;
+  std::memcpy(bytes_.data(), &bits, size_);  // all GPU hosts are little-endian
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// What NCCL calls hora's types and reductions.
+// Maps hora's dtypes and reduce ops to NCCL's.
 #pragma once
 
 #include <array>
@@ -13,22 +13,22 @@
 
 namespace hora {
 
-// A reduction as NCCL does it: on `elements` of `type` for each of the tensor's.
+// The NCCL type and op of a reduction.
 struct NcclReduction {
   nccl::DataType type = nccl::DataType::kFloat32;
   nccl::RedOp op = nccl::RedOp::kSum;
-  std::size_t elements = 1;  // 2: of a complex number
+  std::size_t elements = 1;  // NCCL elements per tensor element; 2 for complex dtypes
 };
 
-// None where NCCL (of this version, on a device of this compute capability) has no such reduction,
-// or another one than hora. Averages are sums here: who divides is decided with the call.
+// Returns nullopt if this NCCL version and compute capability lack the reduction, or if NCCL's
+// result would differ from hora's. An average maps to a sum; the caller chooses where to divide.
 std::optional<NcclReduction> NcclReductionOf(DType dtype, ReduceOp op, int version,
                                              int compute_major);
 
-// The type that arithmetic on one element at a time sees: of a complex number, its parts'.
+// Returns the real component type of a complex dtype, or `dtype` itself.
 DType ComponentOf(DType dtype);
 
-// What an operand has that changes nothing; SizeOf(ComponentOf(dtype)) bytes.
+// The identity element of a reduction, SizeOf(ComponentOf(dtype)) bytes long.
 class NeutralElement {
  public:
   NeutralElement(DType dtype, ReduceOp op);

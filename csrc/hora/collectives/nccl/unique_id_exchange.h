@@ -1,4 +1,4 @@
-// How the ranks of a group learn NCCL's id.
+// Distributes the NCCL unique ID from rank 0 to the other ranks of a group.
 #pragma once
 
 #include <cstddef>
@@ -14,14 +14,15 @@ namespace hora {
 
 inline constexpr std::size_t kMaxUniqueIdMessageBytes = 512;
 
-// Rank 0's text, of 1 to kMaxUniqueIdMessageBytes bytes of any value, to all ranks of the group, over a
-// way that authenticates them: whoever knows an id may join. All ranks call it, the others with "",
-// and each gets rank 0's text. Blocks at most until the deadline; kTimeout.
-using UniqueIdExchange = std::function<Result<std::string>(const std::string& mine, TimePoint deadline)>;
+// Broadcasts rank 0's `message` (1 to kMaxUniqueIdMessageBytes arbitrary bytes) and returns it on
+// every rank; the other ranks pass "". The channel must be authenticated, because any process that
+// knows the ID can join. Returns kTimeout at the deadline.
+using UniqueIdExchange =
+    std::function<Result<std::string>(const std::string& message, TimePoint deadline)>;
 
-// Rank 0 sets `key`, which nobody has set before in this job; the others wait for it, and look now
-// and then whether the group is `abort_reason`, which may be empty.
-UniqueIdExchange ExchangeViaStore(std::shared_ptr<Store> store, std::string key, bool is_first,
-                  std::function<Status()> abort_reason);
+// Returns an exchange in which rank 0 sets `key`, which must be unused in this job. The other ranks
+// wait for the key and periodically check `abort_reason`, which may be empty.
+UniqueIdExchange ExchangeViaStore(std::shared_ptr<Store> store, std::string key, bool is_root,
+                                  std::function<Status()> abort_reason);
 
 }  // namespace hora

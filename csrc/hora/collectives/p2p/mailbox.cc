@@ -10,10 +10,11 @@
 namespace hora {
 namespace {
 
-// With one rank at a time, so that all get their turn.
-constexpr std::uint64_t kTurnBytes = 1u << 20;
-// No length is believed before so many bytes have come.
-constexpr std::size_t kKeptPiece = 64u << 10;
+// Bytes transferred with one peer before the next peer is served.
+constexpr std::uint64_t kP2pBytesPerTurn = 1u << 20;
+// The buffer of an unexpected message grows by this much, so a corrupt length cannot exhaust
+// memory.
+constexpr std::size_t kBufferGrowthBytes = 64u << 10;
 
 }  // namespace
 
@@ -24,7 +25,7 @@ void Mailbox::Connect(int peer, std::unique_ptr<MessageStream> stream) {
   const std::lock_guard lock(mutex_);
   At(peer).stream = std::move(stream);
   At(peer).is_connected.store(true);
-  Refresh(peer);
+  UpdatePollFlags(peer);
 }
 
 void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done) {
@@ -34,118 +35,122 @@ void Mailbox::Send(int to, std::int32_t tag, std::span<const std::byte> bytes, D
   unsent_.fetch_add(1);
   At(to).outgoing.push_back({.header = {.bytes = bytes.size(), .tag = tag, .unused = 0},
                              .bytes = bytes,
-                             .moved = 0,
+                             .written = 0,
                              .done = std::move(done)});
-  // What is wrong with a stream is told by the next Progress.
-  if (At(to).outgoing.size() == 1) static_cast<void>(Move(to));
-  Refresh(to);
+  // A stream error is reported by the next Progress.
+  if (At(to).outgoing.size() == 1) static_cast<void>(ProgressPeer(to));
+  UpdatePollFlags(to);
 }
 
 void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done) {
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return done(closed_, from);
   pending_.fetch_add(1);
-  Awaited awaited{.from = from, .tag = tag, .into = into, .done = std::move(done)};
-  if (TakeKept(awaited)) return;
-  awaited_.push_back(std::move(awaited));
+  PostedReceive posted{.from = from, .tag = tag, .into = into, .done = std::move(done)};
+  if (MatchUnexpected(posted)) return;
+  posted_.push_back(std::move(posted));
   const int size = static_cast<int>(peers_.size());
   for (int peer = 0; peer < size; ++peer) {
     if (peer == rank_ || (from != kAnyRank && from != peer)) continue;
-    static_cast<void>(Move(peer));
-    Refresh(peer);
+    static_cast<void>(ProgressPeer(peer));
+    UpdatePollFlags(peer);
   }
 }
 
-// The first of those that have come before anybody asked for them.
-bool Mailbox::TakeKept(Awaited& awaited) {
+// Matches the receive with the oldest fitting unexpected message. Returns false if there is none.
+bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   int from = kAnyRank;
-  std::deque<Kept>::iterator first;
+  std::deque<UnexpectedMessage>::iterator first;
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
-    if (awaited.from != kAnyRank && awaited.from != peer) continue;
-    std::deque<Kept>& kept = At(peer).kept;
-    const auto found =
-        std::ranges::find_if(kept, [&](const Kept& one) { return one.header.tag == awaited.tag; });
-    if (found == kept.end() || (from != kAnyRank && first->number < found->number)) continue;
+    if (posted.from != kAnyRank && posted.from != peer) continue;
+    std::deque<UnexpectedMessage>& unexpected = At(peer).unexpected;
+    const auto found = std::ranges::find_if(
+        unexpected, [&](const UnexpectedMessage& entry) { return entry.header.tag == posted.tag; });
+    if (found == unexpected.end() || (from != kAnyRank && first->sequence < found->sequence))
+      continue;
     from = peer;
     first = found;
   }
   if (from == kAnyRank) return false;
   Peer& peer = At(from);
-  const bool is_complete = !peer.incoming.is_kept || first != std::prev(peer.kept.end());
+  const bool is_complete = !peer.incoming.is_buffered || first != std::prev(peer.unexpected.end());
   const std::vector<std::byte> bytes = std::move(first->bytes);
   const Header header = first->header;
-  peer.kept.erase(first);
-  if (header.bytes == awaited.into.size()) std::ranges::copy(bytes, awaited.into.begin());
+  peer.unexpected.erase(first);
+  if (header.bytes == posted.into.size()) std::ranges::copy(bytes, posted.into.begin());
   if (is_complete) {
-    Deliver(awaited, header, from);
-  } else {  // the rest goes to its place
-    peer.incoming.is_kept = false;
-    peer.incoming.taker = std::move(awaited);
-    static_cast<void>(Move(from));
-    Refresh(from);
+    Deliver(posted, header, from);
+  } else {  // read the rest directly into the receive buffer
+    peer.incoming.is_buffered = false;
+    peer.incoming.receive = std::move(posted);
+    static_cast<void>(ProgressPeer(from));
+    UpdatePollFlags(from);
   }
   return true;
 }
 
-bool Mailbox::IsAwaited(int peer) const {
-  return std::ranges::any_of(
-      awaited_, [&](const Awaited& one) { return one.from == peer || one.from == kAnyRank; });
+bool Mailbox::HasPostedReceive(int peer) const {
+  return std::ranges::any_of(posted_, [&](const PostedReceive& entry) {
+    return entry.from == peer || entry.from == kAnyRank;
+  });
 }
 
-bool Mailbox::FindTaker(int peer) {
-  const auto found = std::ranges::find_if(awaited_, [&](const Awaited& one) {
-    return (one.from == peer || one.from == kAnyRank) && one.tag == At(peer).incoming.header.tag;
+bool Mailbox::MatchPostedReceive(int peer) {
+  const auto found = std::ranges::find_if(posted_, [&](const PostedReceive& entry) {
+    return (entry.from == peer || entry.from == kAnyRank) &&
+           entry.tag == At(peer).incoming.header.tag;
   });
-  if (found == awaited_.end()) return false;
-  At(peer).incoming.taker = std::move(*found);
-  awaited_.erase(found);
+  if (found == posted_.end()) return false;
+  At(peer).incoming.receive = std::move(*found);
+  posted_.erase(found);
   return true;
 }
 
-Status Mailbox::Move(int rank) {
+Status Mailbox::ProgressPeer(int rank) {
   Peer& peer = At(rank);
-  bool is_over = peer.is_gone;
-  if (peer.stream != nullptr && !peer.is_gone) {
-    const bool has_left = peer.stream->has_left();  // asked before its last bytes are read
-    Status status = MoveOut(rank);
+  bool is_drained = peer.is_closed;
+  if (peer.stream != nullptr && !peer.is_closed) {
+    const bool has_left = peer.stream->has_left();  // must be loaded before the last bytes are read
+    Status status = WriteOutgoing(rank);
     for (bool more = status.ok(); more;) {
-      const Result<bool> received = MoveIn(rank);
+      const Result<bool> received = ReadIncoming(rank);
       if (!received) status = received.error();
       more = received && *received;
     }
     if (!status.ok()) {
-      // Those who watch the processes say whether it died.
-      peer.is_gone = is_over = true;
-      peer.has_left = peer.has_left || is_parting_;
+      // The liveness monitor reports whether the peer died.
+      peer.is_closed = is_drained = true;
+      peer.has_left = peer.has_left || is_shutting_down_;
       if (status.code() != StatusCode::kPeerFailed) return status;
     }
     peer.has_left = peer.has_left || has_left;
-    is_over = is_over || (has_left && !peer.incoming.waits_in_stream() && !peer.stream->can_read());
-    if (has_left) EndSends(rank);
+    is_drained =
+        is_drained || (has_left && !peer.incoming.waits_in_stream() && !peer.stream->can_read());
+    if (has_left) FailSends(rank);
   }
-  if (peer.has_left && is_over) {
-    peer.is_gone = true;
-    EndSends(rank);
-    EndReceives(rank);
+  if (peer.has_left && is_drained) {
+    peer.is_closed = true;
+    FailSends(rank);
+    FailReceives(rank);
   }
   return Status::Ok();
 }
 
-Status Mailbox::MoveOut(int rank) {
+Status Mailbox::WriteOutgoing(int rank) {
   Peer& peer = At(rank);
-  for (std::uint64_t turn = 0; !peer.outgoing.empty();) {
+  for (std::uint64_t turn_bytes = 0; !peer.outgoing.empty();) {
     Outgoing& first = peer.outgoing.front();
     const auto header = std::as_bytes(std::span(&first.header, 1));
     const std::uint64_t end = header.size() + first.bytes.size();
-    if (first.moved < end) {
-      const std::size_t of_header = std::min<std::uint64_t>(first.moved, header.size());
+    if (first.written < end) {
+      const std::size_t header_offset = std::min<std::uint64_t>(first.written, header.size());
       const Result<std::size_t> taken = peer.stream->Write(
-          header.subspan(of_header), first.bytes.subspan(first.moved - of_header));
+          header.subspan(header_offset), first.bytes.subspan(first.written - header_offset));
       if (!taken) return taken.error();
-      first.moved += *taken;
-      turn += *taken;
-      if (first.moved < end) {
-        if (*taken == 0 || turn >= kTurnBytes) return Status::Ok();
+      first.written += *taken;
+      turn_bytes += *taken;
+      if (first.written < end) {
+        if (*taken == 0 || turn_bytes >= kP2pBytesPerTurn) return Status::Ok();
         continue;
       }
     }
@@ -159,11 +164,11 @@ Status Mailbox::MoveOut(int rank) {
   return Status::Ok();
 }
 
-Result<bool> Mailbox::MoveIn(int rank) {
+Result<bool> Mailbox::ReadIncoming(int rank) {
   Peer& peer = At(rank);
   Incoming& message = peer.incoming;
   if (!message.has_header()) {
-    if (!IsAwaited(rank)) return false;
+    if (!HasPostedReceive(rank)) return false;
     const auto header = std::as_writable_bytes(std::span(&message.header, 1));
     const Result<std::size_t> got = peer.stream->Read(header.subspan(message.header_bytes));
     if (!got) return Fail(got.error());
@@ -171,97 +176,100 @@ Result<bool> Mailbox::MoveIn(int rank) {
     if (!message.has_header()) return *got != 0;
     message.arrived = 0;
   }
-  if (message.waits_in_stream() && !FindTaker(rank)) {
-    if (!IsAwaited(rank)) return false;
-    peer.kept.push_back({.header = message.header, .number = kept_++, .bytes = {}});
-    message.is_kept = true;
+  if (message.waits_in_stream() && !MatchPostedReceive(rank)) {
+    if (!HasPostedReceive(rank)) return false;
+    peer.unexpected.push_back(
+        {.header = message.header, .sequence = next_sequence_++, .bytes = {}});
+    message.is_buffered = true;
   }
-  return MovePayload(rank);
+  return ReadPayload(rank);
 }
 
-Result<bool> Mailbox::MovePayload(int rank) {
+Result<bool> Mailbox::ReadPayload(int rank) {
   Peer& peer = At(rank);
   Incoming& message = peer.incoming;
   std::array<std::byte, 4096> discarded;
-  for (std::uint64_t turn = 0; message.arrived < message.header.bytes;) {
+  for (std::uint64_t turn_bytes = 0; message.arrived < message.header.bytes;) {
     const std::uint64_t missing = message.header.bytes - message.arrived;
     std::span<std::byte> to;
-    if (message.is_kept) {
-      std::vector<std::byte>& bytes = peer.kept.back().bytes;
-      bytes.resize(message.arrived + std::min<std::uint64_t>(missing, kKeptPiece));
+    if (message.is_buffered) {
+      std::vector<std::byte>& bytes = peer.unexpected.back().bytes;
+      bytes.resize(message.arrived + std::min<std::uint64_t>(missing, kBufferGrowthBytes));
       to = std::span(bytes).subspan(message.arrived);
-    } else if (message.taker->into.size() == message.header.bytes) {
-      to = message.taker->into.subspan(message.arrived);
+    } else if (message.receive->into.size() == message.header.bytes) {
+      to = message.receive->into.subspan(message.arrived);
     } else {
       to = std::span(discarded).first(std::min<std::uint64_t>(missing, discarded.size()));
     }
     const Result<std::size_t> got = peer.stream->Read(to);
     if (!got) return Fail(got.error());
     message.arrived += *got;
-    if (message.is_kept) peer.kept.back().bytes.resize(message.arrived);
-    turn += *got;
-    if (*got == 0 || turn >= kTurnBytes) break;
+    if (message.is_buffered) peer.unexpected.back().bytes.resize(message.arrived);
+    turn_bytes += *got;
+    if (*got == 0 || turn_bytes >= kP2pBytesPerTurn) break;
   }
   if (message.arrived < message.header.bytes) return false;
   message.header_bytes = 0;
-  if (!std::exchange(message.is_kept, false)) {
-    Deliver(*std::exchange(message.taker, std::nullopt), message.header, rank);
+  if (!std::exchange(message.is_buffered, false)) {
+    Deliver(*std::exchange(message.receive, std::nullopt), message.header, rank);
   }
   return true;
 }
 
-void Mailbox::Deliver(const Awaited& taker, const Header& header, int rank) {
+void Mailbox::Deliver(const PostedReceive& receive, const Header& header, int rank) {
   Status status;
-  if (taker.into.size() != header.bytes) {
-    status = Error(StatusCode::kMismatch,
-                   "rank {} has sent {} bytes with tag {}, but the tensor for them on rank {} has "
-                   "{}: both need the same shape and type",
-                   names_.Of(rank), header.bytes, taker.tag, names_.Of(rank_), taker.into.size());
+  if (receive.into.size() != header.bytes) {
+    status =
+        Error(StatusCode::kMismatch,
+              "size mismatch: rank {} sent {} bytes with tag {}, but the receive tensor on rank {} "
+              "has {} bytes; both tensors must have the same shape and dtype",
+              names_.Of(rank), header.bytes, receive.tag, names_.Of(rank_), receive.into.size());
   }
-  Complete(taker.done, std::move(status), rank);
+  Complete(receive.done, std::move(status), rank);
 }
 
-void Mailbox::EndSends(int rank) {
-  for (const Outgoing& each : std::exchange(At(rank).outgoing, {})) {
-    Complete(each.done, HasLeft("send it a message", each.header.tag, rank), rank, &unsent_);
+void Mailbox::FailSends(int rank) {
+  for (const Outgoing& op : std::exchange(At(rank).outgoing, {})) {
+    Complete(op.done, PeerLeftError("send it a message", op.header.tag, rank), rank, &unsent_);
   }
 }
 
-void Mailbox::EndReceives(int rank) {
+void Mailbox::FailReceives(int rank) {
   Peer& peer = At(rank);
-  if (peer.incoming.taker)
-    awaited_.push_front(std::move(*std::exchange(peer.incoming.taker, std::nullopt)));
-  if (std::exchange(peer.incoming.is_kept, false)) peer.kept.pop_back();
+  if (peer.incoming.receive)
+    posted_.push_front(std::move(*std::exchange(peer.incoming.receive, std::nullopt)));
+  if (std::exchange(peer.incoming.is_buffered, false)) peer.unexpected.pop_back();
   const bool is_last = std::ranges::all_of(
-      peers_, [&](const Peer& other) { return &other == &At(rank_) || other.is_gone; });
-  std::deque<Awaited> others;
-  for (Awaited& each : awaited_) {
-    if (each.from == rank || (each.from == kAnyRank && is_last)) {
-      Complete(each.done, HasLeft("receive its message", each.tag, rank), rank);
+      peers_, [&](const Peer& other) { return &other == &At(rank_) || other.is_closed; });
+  std::deque<PostedReceive> remaining;
+  for (PostedReceive& op : posted_) {
+    if (op.from == rank || (op.from == kAnyRank && is_last)) {
+      Complete(op.done, PeerLeftError("receive its message", op.tag, rank), rank);
     } else {
-      others.push_back(std::move(each));
+      remaining.push_back(std::move(op));
     }
   }
-  awaited_ = std::move(others);
+  posted_ = std::move(remaining);
 }
 
-Status Mailbox::HasLeft(std::string_view what, std::int32_t tag, int rank) const {
+Status Mailbox::PeerLeftError(std::string_view action, std::int32_t tag, int rank) const {
   return Error(StatusCode::kShutDown, "rank {} has left before rank {} could {} with tag {}",
-               names_.Of(rank), names_.Of(rank_), what, tag);
+               names_.Of(rank), names_.Of(rank_), action, tag);
 }
 
-void Mailbox::Complete(const Done& done, Status status, int peer, std::atomic<std::size_t>* also) {
+void Mailbox::Complete(const Done& done, Status status, int peer,
+                       std::atomic<std::size_t>* extra_counter) {
   pending_.fetch_sub(1);
-  if (also != nullptr) also->fetch_sub(1);
+  if (extra_counter != nullptr) extra_counter->fetch_sub(1);
   done(std::move(status), peer);
 }
 
-void Mailbox::Refresh(int rank) {
+void Mailbox::UpdatePollFlags(int rank) {
   Peer& peer = At(rank);
-  const bool is_there = peer.stream != nullptr && !peer.is_gone;
-  peer.sends.store(is_there && !peer.outgoing.empty());
-  peer.receives.store(is_there &&
-                      (peer.incoming.taker || peer.incoming.is_kept || IsAwaited(rank)));
+  const bool is_open = peer.stream != nullptr && !peer.is_closed;
+  peer.sends.store(is_open && !peer.outgoing.empty());
+  peer.receives.store(
+      is_open && (peer.incoming.receive || peer.incoming.is_buffered || HasPostedReceive(rank)));
 }
 
 Status Mailbox::Progress() {
@@ -269,8 +277,8 @@ Status Mailbox::Progress() {
   const std::lock_guard lock(mutex_);
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
     if (!At(peer).sends.load() && !At(peer).receives.load()) continue;
-    if (Status status = Move(peer); !status.ok()) return status;
-    Refresh(peer);
+    if (Status status = ProgressPeer(peer); !status.ok()) return status;
+    UpdatePollFlags(peer);
   }
   return Status::Ok();
 }
@@ -293,11 +301,11 @@ void Mailbox::Arm() const {
 
 void Mailbox::BeginShutdown() {
   const std::lock_guard lock(mutex_);
-  is_parting_ = true;
+  is_shutting_down_ = true;
   for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
-    if (!At(peer).is_gone || At(peer).has_left) continue;
+    if (!At(peer).is_closed || At(peer).has_left) continue;
     At(peer).has_left = true;
-    static_cast<void>(Move(peer));
+    static_cast<void>(ProgressPeer(peer));
   }
 }
 
@@ -305,9 +313,9 @@ void Mailbox::MarkPeerLeft(int rank) {
   const std::lock_guard lock(mutex_);
   Peer& peer = At(rank);
   peer.has_left = true;
-  peer.is_gone = peer.is_gone || peer.stream == nullptr;
-  static_cast<void>(Move(rank));
-  Refresh(rank);
+  peer.is_closed = peer.is_closed || peer.stream == nullptr;
+  static_cast<void>(ProgressPeer(rank));
+  UpdatePollFlags(rank);
 }
 
 void Mailbox::Close(const Status& cause) {
@@ -316,16 +324,16 @@ void Mailbox::Close(const Status& cause) {
   closed_ = cause;
   for (int rank = 0; rank < static_cast<int>(peers_.size()); ++rank) {
     Peer& peer = At(rank);
-    for (const Outgoing& each : std::exchange(peer.outgoing, {})) {
-      Complete(each.done, cause, rank, &unsent_);
+    for (const Outgoing& op : std::exchange(peer.outgoing, {})) {
+      Complete(op.done, cause, rank, &unsent_);
     }
-    if (peer.incoming.taker)
-      Complete(std::exchange(peer.incoming.taker, std::nullopt)->done, cause, rank);
+    if (peer.incoming.receive)
+      Complete(std::exchange(peer.incoming.receive, std::nullopt)->done, cause, rank);
     if (peer.stream != nullptr) peer.stream->Close();
-    peer.is_gone = true;
-    Refresh(rank);
+    peer.is_closed = true;
+    UpdatePollFlags(rank);
   }
-  for (const Awaited& each : std::exchange(awaited_, {})) Complete(each.done, cause, each.from);
+  for (const PostedReceive& op : std::exchange(posted_, {})) Complete(op.done, cause, op.from);
 }
 
 }  // namespace hora

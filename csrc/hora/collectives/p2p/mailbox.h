@@ -1,4 +1,4 @@
-// Messages between two ranks: which receive gets which, and how their bytes move.
+// Point-to-point messaging: matches sends with receives and transfers their payloads.
 #pragma once
 
 #include <atomic>
@@ -14,44 +14,45 @@
 #include <vector>
 
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/message_stream.h"
 #include "hora/tensor/rank_map.h"
 
 namespace hora {
 
-// Owns a stream to each of the other ranks. The n-th message of a tag from one rank meets the n-th
-// receive of that tag. A message that comes before its receive waits in the stream or, where a
-// later one is waited for, in memory of the mailbox. Any thread; nothing blocks.
+// Owns one stream per peer. The n-th message with a given tag from a rank matches the n-th receive
+// for that tag. A message that arrives before its receive stays in the stream, or is buffered if a
+// posted receive needs a later message. Thread-safe and non-blocking.
 class Mailbox {
  public:
   static constexpr int kAnyRank = -1;
-  // Called once, with the other rank. It must not call the mailbox.
+  // Completion callback, called once with the peer's rank. Must not call the mailbox.
   using Done = std::function<void(Status status, int peer)>;
 
   Mailbox(int rank, int size, RankMap names);
 
-  // Once for each of the others; before that, what concerns it waits.
+  // Call once per peer. Operations with that peer are queued until then.
   void Connect(int peer, std::unique_ptr<MessageStream> stream);
   bool is_connected(int peer) const { return At(peer).is_connected.load(); }
 
-  // The memory stays valid until `done`. Both move what can be moved now.
+  // The buffer must stay valid until `done` is called. Both transfer what they can immediately.
   void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done);
   void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done);
 
-  // Not OK: what a stream has brought makes no sense, and the group is lost.
+  // Transfers pending data. A non-OK status means that a stream is corrupt, which is fatal.
   Status Progress();
-  // Whether Progress would do something. Cheap: polled by waiters.
+  // Returns whether Progress has work to do. Cheap enough for waiters to poll.
   bool NeedsAttention() const;
-  void Arm() const;  // the streams, before a sleep
+  void Arm() const;  // arms the streams; call before sleeping
 
   std::size_t pending() const { return pending_.load(); }
   std::size_t unsent() const { return unsent_.load(); }
 
-  // Somebody has left: from now on, so has every rank whose stream ends.
+  // Called once any rank has left. From then on, a closed stream means that its peer has left.
   void BeginShutdown();
-  // Nothing more comes from that rank but what its stream holds, if there is one.
+  // Records that `peer` has left. Only data already in its stream can still be received.
   void MarkPeerLeft(int peer);
-  // Ends what is open, and all that comes later, with `cause`; tells the others.
+  // Fails all pending and future operations with `cause` and closes the streams.
   void Close(const Status& cause);
 
  private:
@@ -63,40 +64,41 @@ class Mailbox {
   struct Outgoing {
     Header header;
     std::span<const std::byte> bytes;
-    std::uint64_t moved;  // of both
+    std::uint64_t written;  // bytes of header and payload written so far
     Done done;
   };
-  struct Awaited {
+  struct PostedReceive {
     int from;
     std::int32_t tag;
     std::span<std::byte> into;
     Done done;
   };
-  // One that nobody had asked for when it came.
-  struct Kept {
+  // A message that was read before a matching receive was posted.
+  struct UnexpectedMessage {
     Header header;
-    std::uint64_t number;  // of all that were kept
+    std::uint64_t sequence;  // arrival order across all peers
     std::vector<std::byte> bytes;
   };
-  // The message that comes in, once its header is complete: for `taker`, or the last of Peer::kept.
+  // The message being read. Its payload goes to `receive` or, if buffered, to the last entry of
+  // Peer::unexpected.
   struct Incoming {
     Header header{};
     std::size_t header_bytes = 0;
     std::uint64_t arrived = 0;
-    std::optional<Awaited> taker;
-    bool is_kept = false;
+    std::optional<PostedReceive> receive;
+    bool is_buffered = false;
 
     bool has_header() const { return header_bytes == sizeof(Header); }
-    bool waits_in_stream() const { return has_header() && !taker && !is_kept; }
+    bool waits_in_stream() const { return has_header() && !receive && !is_buffered; }
   };
   struct Peer {
     std::unique_ptr<MessageStream> stream;
     std::deque<Outgoing> outgoing;
     Incoming incoming;
-    std::deque<Kept> kept;
+    std::deque<UnexpectedMessage> unexpected;
     bool has_left = false;
-    bool is_gone = false;  // its stream has ended
-    // What other threads see of it:
+    bool is_closed = false;  // its stream has closed
+    // Readable without the mutex:
     std::atomic<bool> is_connected{false};
     std::atomic<bool> sends{false};
     std::atomic<bool> receives{false};
@@ -104,30 +106,32 @@ class Mailbox {
 
   Peer& At(int peer) { return peers_[static_cast<std::size_t>(peer)]; }
   const Peer& At(int peer) const { return peers_[static_cast<std::size_t>(peer)]; }
-  bool IsAwaited(int peer) const;
+  bool HasPostedReceive(int peer) const;
 
-  // All of these with the mutex held.
-  Status Move(int peer);
-  Status MoveOut(int peer);
-  Result<bool> MoveIn(int peer);  // whether there may be more to read, as for the next one
-  Result<bool> MovePayload(int peer);
-  bool FindTaker(int peer);
-  bool TakeKept(Awaited& awaited);
-  void Deliver(const Awaited& taker, const Header& header, int peer);
-  void EndSends(int peer);
-  void EndReceives(int peer);
-  Status HasLeft(std::string_view what, std::int32_t tag, int peer) const;
-  void Complete(const Done& done, Status status, int peer, std::atomic<std::size_t>* also = nullptr);
-  void Refresh(int peer);
+  // The following methods require mutex_. ReadIncoming and ReadPayload return whether to keep
+  // reading.
+  Status ProgressPeer(int peer);
+  Status WriteOutgoing(int peer);
+  Result<bool> ReadIncoming(int peer);
+  Result<bool> ReadPayload(int peer);
+  bool MatchPostedReceive(int peer);
+  bool MatchUnexpected(PostedReceive& posted);
+  void Deliver(const PostedReceive& receive, const Header& header, int peer);
+  void FailSends(int peer);
+  void FailReceives(int peer);
+  Status PeerLeftError(std::string_view action, std::int32_t tag, int peer) const;
+  void Complete(const Done& done, Status status, int peer,
+                std::atomic<std::size_t>* extra_counter = nullptr);
+  void UpdatePollFlags(int peer);
 
   const int rank_;
   const RankMap names_;
-  mutable std::mutex mutex_;  // of all that is not atomic
-  std::vector<Peer> peers_;
-  std::deque<Awaited> awaited_;  // in the order of the calls
-  std::uint64_t kept_ = 0;
-  bool is_parting_ = false;
-  Status closed_;
+  mutable std::mutex mutex_;
+  std::vector<Peer> peers_;  // the non-atomic members of Peer are guarded by mutex_
+  std::deque<PostedReceive> posted_ HORA_GUARDED_BY(mutex_);  // in posting order
+  std::uint64_t next_sequence_ HORA_GUARDED_BY(mutex_) = 0;
+  bool is_shutting_down_ HORA_GUARDED_BY(mutex_) = false;
+  Status closed_ HORA_GUARDED_BY(mutex_);
   std::atomic<std::size_t> pending_{0};
   std::atomic<std::size_t> unsent_{0};
 };

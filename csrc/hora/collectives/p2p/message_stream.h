@@ -1,4 +1,4 @@
-// What messages to and from one other rank travel in.
+// The transport interface for point-to-point messages with one peer.
 #pragma once
 
 #include <cstddef>
@@ -8,28 +8,28 @@
 
 namespace hora {
 
-// Bytes each way, in order, exactly once. Nothing blocks. One thread at a time; any thread may ask
-// the const members meanwhile, which are cheap. An error is final.
+// A reliable, ordered, non-blocking byte stream in both directions. The const methods are cheap and
+// thread-safe; the others need external synchronization. Errors are permanent.
 class MessageStream {
  public:
   virtual ~MessageStream() = default;
 
-  // How many bytes were taken, of `head` first and then of `body`; 0: not now.
+  // Writes `head`, then `body`. Returns the number of bytes accepted; 0 if the stream is full.
   virtual Result<std::size_t> Write(std::span<const std::byte> head,
                                     std::span<const std::byte> body) = 0;
-  // True when nothing that was taken has yet to leave this process.
+  // Returns true once all accepted bytes have left this process.
   virtual Result<bool> Flush() = 0;
-  // How many bytes were delivered; 0: none are there.
+  // Returns the number of bytes read; 0 if none are available.
   virtual Result<std::size_t> Read(std::span<std::byte> into) = 0;
 
-  virtual bool can_write() const = 0;  // Write or Flush would move something
+  virtual bool can_write() const = 0;  // whether Write or Flush would make progress
   virtual bool can_read() const = 0;
-  // The other rank takes nothing more, and what it has sent is all that comes.
+  // Returns whether the peer has closed its end. Bytes that it already sent can still be read.
   virtual bool has_left() const = 0;
 
-  // Whoever is about to sleep wants to be woken, once, when the other rank sends something.
+  // Requests a single wakeup when the peer sends data. Call before sleeping.
   virtual void Arm() {}
-  // This rank leaves.
+  // Closes this rank's end.
   virtual void Close() {}
 };
 

@@ -7,11 +7,11 @@
 namespace hora {
 namespace {
 
-Status Broken(int place) {
+Status CorruptRingError(int local_rank) {
   return Error(StatusCode::kInternal,
-               "the ring for messages of rank {} of this host is broken: its positions are out of "
-               "range",
-               place);
+               "the shared-memory message ring of local rank {} is corrupt: its positions are out "
+               "of range",
+               local_rank);
 }
 
 }  // namespace
@@ -23,18 +23,18 @@ ShmStream::ShmStream(std::shared_ptr<Board> board, int self, int other)
       incoming_(board_->MessageRing(other, self)) {}
 
 Result<std::size_t> ShmStream::Write(std::span<const std::byte> head,
-                                       std::span<const std::byte> body) {
+                                     std::span<const std::byte> body) {
   const std::size_t taken = outgoing_.Write(head, body);
-  if (outgoing_.broken()) return Fail(Broken(other_));
+  if (outgoing_.broken()) return Fail(CorruptRingError(other_));
   if (taken != 0) bell().Ring(/*urgent=*/false);
   return taken;
 }
 
 Result<std::size_t> ShmStream::Read(std::span<std::byte> into) {
-  const std::size_t given = incoming_.Read(into);
-  if (incoming_.broken()) return Fail(Broken(other_));
+  const std::size_t count = incoming_.Read(into);
+  if (incoming_.broken()) return Fail(CorruptRingError(other_));
   if (incoming_.writer_may_wait()) bell().Ring(/*urgent=*/false);
-  return given;
+  return count;
 }
 
 void ShmStream::Close() {

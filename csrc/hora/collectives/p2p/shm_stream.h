@@ -1,4 +1,4 @@
-// Messages through a pair of rings on the host's board.
+// A MessageStream over a pair of ring buffers on the host's board.
 #pragma once
 
 #include <memory>
@@ -8,10 +8,10 @@
 
 namespace hora {
 
-// Holds the board alive. Whoever writes or makes room rings the other rank's doorbell.
+// Keeps the board alive. Rings the peer's doorbell after writing data or freeing space.
 class ShmStream final : public MessageStream {
  public:
-  // `self` and `other` are places on the board.
+  // `self` and `other` are ranks on the board.
   ShmStream(std::shared_ptr<Board> board, int self, int other);
 
   Result<std::size_t> Write(std::span<const std::byte> head,

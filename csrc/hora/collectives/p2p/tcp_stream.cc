@@ -10,12 +10,12 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kPieceBytes = 256u << 10;
+constexpr std::size_t kMaxWriteBytes = 256u << 10;
 
 }  // namespace
 
 TcpStream::TcpStream(Channel channel, std::shared_ptr<PeerNetwork> network,
-                             std::function<void()> wake)
+                     std::function<void()> wake)
     : channel_(std::move(channel)), network_(std::move(network)) {
   network_->Watch(channel_.fd(), std::move(wake));
 }
@@ -23,11 +23,11 @@ TcpStream::TcpStream(Channel channel, std::shared_ptr<PeerNetwork> network,
 TcpStream::~TcpStream() { network_->Unwatch(channel_.fd()); }
 
 Result<std::size_t> TcpStream::Write(std::span<const std::byte> head,
-                                         std::span<const std::byte> body) {
-  const Result<bool> is_free = Flush();
-  if (!is_free) return Fail(is_free.error());
-  if (!*is_free) return std::size_t{0};
-  body = body.first(std::min(body.size(), kPieceBytes));
+                                     std::span<const std::byte> body) {
+  const Result<bool> is_drained = Flush();
+  if (!is_drained) return Fail(is_drained.error());
+  if (!*is_drained) return std::size_t{0};
+  body = body.first(std::min(body.size(), kMaxWriteBytes));
   unsent_.assign(head.begin(), head.end());
   unsent_.insert(unsent_.end(), body.begin(), body.end());
   sent_ = 0;
@@ -45,9 +45,9 @@ Result<bool> TcpStream::Flush() {
   }
   const Result<bool> flushed = channel_.Flush();
   if (!flushed) return flushed;
-  const bool is_free = *flushed && sent_ == unsent_.size();
-  has_unsent_.store(!is_free);
-  return is_free;
+  const bool is_drained = *flushed && sent_ == unsent_.size();
+  has_unsent_.store(!is_drained);
+  return is_drained;
 }
 
 Result<std::size_t> TcpStream::Read(std::span<std::byte> into) {
@@ -56,13 +56,9 @@ Result<std::size_t> TcpStream::Read(std::span<std::byte> into) {
   return got;
 }
 
-bool TcpStream::can_write() const {
-  return !has_unsent_.load() || IsReady(channel_.fd(), POLLOUT);
-}
+bool TcpStream::can_write() const { return !has_unsent_.load() || IsReady(channel_.fd(), POLLOUT); }
 
-bool TcpStream::can_read() const {
-  return has_unread_.load() || IsReady(channel_.fd(), POLLIN);
-}
+bool TcpStream::can_read() const { return has_unread_.load() || IsReady(channel_.fd(), POLLIN); }
 
 void TcpStream::Arm() { network_->Rearm(channel_.fd()); }
 

@@ -1,4 +1,4 @@
-// Messages over an authenticated channel, to a rank of another host.
+// A MessageStream over an authenticated channel to a rank on another host.
 #pragma once
 
 #include <atomic>
@@ -12,11 +12,11 @@
 
 namespace hora {
 
-// Owns the channel, shares the network. What Write takes is copied first: a record may be under way
-// that promises bytes which the caller no longer has.
+// Owns the channel and shares the network. Write copies the bytes that it accepts, because a
+// partially sent record may need them after the caller has released its buffer.
 class TcpStream final : public MessageStream {
  public:
-  // `wake` is called on the network's thread after Arm.
+  // After Arm, the network thread calls `wake` when data arrives.
   TcpStream(Channel channel, std::shared_ptr<PeerNetwork> network, std::function<void()> wake);
   ~TcpStream() override;
 
@@ -26,16 +26,16 @@ class TcpStream final : public MessageStream {
   Result<std::size_t> Read(std::span<std::byte> into) override;
   bool can_write() const override;
   bool can_read() const override;
-  bool has_left() const override { return false; }  // that its process is gone may mean more
+  bool has_left() const override { return false; }  // a closed connection may also mean a crash
   void Arm() override;
 
  private:
   Channel channel_;
   const std::shared_ptr<PeerNetwork> network_;
   std::vector<std::byte> unsent_;
-  std::size_t sent_ = 0;                 // of these
-  std::atomic<bool> has_unsent_{false};  // these, or what the channel holds
-  std::atomic<bool> has_unread_{false};  // the channel has bytes that the socket no longer has
+  std::size_t sent_ = 0;                 // offset into unsent_
+  std::atomic<bool> has_unsent_{false};  // in unsent_ or in the channel
+  std::atomic<bool> has_unread_{false};  // the channel has buffered bytes from the socket
 };
 
 }  // namespace hora

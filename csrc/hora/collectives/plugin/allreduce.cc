@@ -9,45 +9,44 @@
 namespace hora {
 namespace {
 
-// Up to here (all operands together) one exchange, after which every rank reduces everything, is
-// faster than two.
+// Up to this total operand size, one allgather and a full reduction on every rank beat two rounds.
 constexpr std::uint64_t kGatherBytes = 64u << 10;
 
-// Ranks may have added NaNs in different orders, which shows in their bits.
-// The larger of a number and itself is that number, or the one NaN of hora's kernels.
-void UnifyNans(DType dtype, std::span<std::byte> bytes) {
+// NaN payloads may differ between ranks that added in different orders. max(x, x) leaves numbers
+// unchanged and turns every NaN into the canonical NaN of hora's kernels.
+void CanonicalizeNans(DType dtype, std::span<std::byte> bytes) {
   std::byte* const values = bytes.data();
   const std::byte* const twice[] = {values, values};
   Reduce({.dtype = dtype, .op = ReduceOp::kMax}, twice, {&values, 1}, bytes.size() / SizeOf(dtype));
 }
 
-// Steps of a piece each. Where the library knows the type and the operation it reduces; hora scales
-// before and after. Else hora's kernels reduce what the library has moved, in the order of the
-// ranks: each rank a slice, or, if it is little, everything.
-class PiecewiseAllreduce {
+// Runs one chunk at a time. If the library supports the dtype and op, it reduces, and hora scales
+// before and after. Otherwise the library only transfers the operands, and hora's kernels reduce
+// them in rank order: one slice per rank, or the whole chunk on every rank if it is small.
+class ChunkedAllreduce {
  public:
-  PiecewiseAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call)
+  ChunkedAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call)
       : group_(group),
         staging_(staging),
         call_(call),
         spec_(SpecOf(call)),
         element_bytes_(SizeOf(spec_.dtype)),
-        brings_(!call.absent.Contains(group.rank())),
+        contributes_(!call.absent.Contains(group.rank())),
         output_(call.outputs[0]) {}
 
   Status Run() {
     const std::uint64_t total = call_.bytes_per_rank[0];
     const bool by_library = LibraryReduces();
-    for (std::uint64_t at = 0; at < total; at += staging_.chunk_bytes) {
+    for (std::uint64_t offset = 0; offset < total; offset += staging_.chunk_bytes) {
       const auto count =
-          static_cast<std::size_t>(std::min<std::uint64_t>(total - at, staging_.chunk_bytes));
+          static_cast<std::size_t>(std::min<std::uint64_t>(total - offset, staging_.chunk_bytes));
       Status status;
       if (by_library) {
-        status = ByLibrary(at, count);
+        status = ReduceInLibrary(offset, count);
       } else if (count * static_cast<std::uint64_t>(group_.size()) <= kGatherBytes) {
-        status = Everything(at, count);
+        status = ReduceGathered(offset, count);
       } else {
-        status = BySlices(at, count);
+        status = ReduceSliced(offset, count);
       }
       if (!status.ok()) return status;
     }
@@ -55,7 +54,7 @@ class PiecewiseAllreduce {
   }
 
  private:
-  // Numbers that are added as floats of half their size are two numbers to the library.
+  // The library sees a complex number as two floats.
   DType LibraryType() const {
     if (spec_.dtype == DType::kComplex64) return DType::kFloat32;
     return spec_.dtype == DType::kComplex128 ? DType::kFloat64 : spec_.dtype;
@@ -65,25 +64,25 @@ class PiecewiseAllreduce {
 
   bool HasScales() const { return spec_.prescale != 1.0 || spec_.postscale != 1.0; }
 
-  // Integers that are scaled or averaged need exact sums, and 16 bits one rounding at the end.
+  // Scaled or averaged integers need exact sums, and 16-bit floats a single final rounding.
   bool LibraryReduces() const {
     if (!call_.absent.empty() || !group_.Reduces(LibraryType(), LibraryOp())) return false;
     if (LibraryType() == DType::kFloat32 || LibraryType() == DType::kFloat64) return true;
     return !IsFloatingPoint(spec_.dtype) && spec_.op != ReduceOp::kAverage && !HasScales();
   }
 
-  Status ByLibrary(std::size_t at, std::size_t count) {
-    std::byte* direct = ContiguousDataOrNull(output_, at, count, element_bytes_);
+  Status ReduceInLibrary(std::size_t offset, std::size_t count) {
+    std::byte* direct = ContiguousDataOrNull(output_, offset, count, element_bytes_);
     const std::span<std::byte> buffer =
         direct != nullptr ? std::span(direct, count) : EnsureCapacity(staging_.second, count);
     std::byte* to = buffer.data();
-    call_.inputs[0].ForEachSegment(at, count, [&](std::span<std::byte> piece) {
+    call_.inputs[0].ForEachSegment(offset, count, [&](std::span<std::byte> segment) {
       if (spec_.prescale != 1.0) {
-        Scale({.dtype = spec_.dtype, .prescale = spec_.prescale}, piece, to);
-      } else if (piece.data() != to) {
-        std::memcpy(to, piece.data(), piece.size());
+        Scale({.dtype = spec_.dtype, .prescale = spec_.prescale}, segment, to);
+      } else if (segment.data() != to) {
+        std::memcpy(to, segment.data(), segment.size());
       }
-      to += piece.size();
+      to += segment.size();
     });
     if (Status status = group_.Allreduce(buffer, LibraryType(), LibraryOp()); !status.ok()) {
       return status;
@@ -96,9 +95,9 @@ class PiecewiseAllreduce {
                               .divisor = spec_.divisor};
       Scale(finish, buffer, buffer.data());
     } else if (IsFloatingPoint(LibraryType())) {
-      UnifyNans(LibraryType(), buffer);
+      CanonicalizeNans(LibraryType(), buffer);
     }
-    if (direct == nullptr) output_.Scatter(at, buffer);
+    if (direct == nullptr) output_.Scatter(offset, buffer);
     return Status::Ok();
   }
 
@@ -107,61 +106,64 @@ class PiecewiseAllreduce {
     Reduce(spec, {&source, 1}, {&to, 1}, from.size() / SizeOf(spec.dtype));
   }
 
-  // This rank's operand, where it lies or in `memory`; null when it brings none.
-  const std::byte* Operand(std::size_t at, std::size_t count, std::vector<std::byte>& memory) {
-    if (!brings_) return nullptr;
-    if (const std::byte* direct = ContiguousDataOrNull(call_.inputs[0], at, count)) return direct;
-    const std::span<std::byte> room = EnsureCapacity(memory, count);
-    call_.inputs[0].Gather(at, room);
-    return room.data();
+  // Returns this rank's operand, gathered into `memory` if it is not contiguous; null if absent.
+  const std::byte* Operand(std::size_t offset, std::size_t count, std::vector<std::byte>& memory) {
+    if (!contributes_) return nullptr;
+    if (const std::byte* direct = ContiguousDataOrNull(call_.inputs[0], offset, count))
+      return direct;
+    const std::span<std::byte> scratch = EnsureCapacity(memory, count);
+    call_.inputs[0].Gather(offset, scratch);
+    return scratch.data();
   }
 
-  // What each rank contributes when everybody who brings something brings `bytes`.
-  std::vector<std::uint64_t> FromEach(std::uint64_t bytes) const {
+  // Returns `bytes` for each present rank and 0 for each absent rank.
+  std::vector<std::uint64_t> BytesFromEachRank(std::uint64_t bytes) const {
     std::vector<std::uint64_t> from(static_cast<std::size_t>(group_.size()), bytes);
     for (const int rank : call_.absent.ranks()) from[static_cast<std::size_t>(rank)] = 0;
     return from;
   }
 
-  // Operands of `count` bytes lie one after the other in `operands`; `to` may be the first of them.
+  // Reduces the consecutive operands of `count` bytes each. `to` may alias the first operand.
   void ReduceInto(std::byte* to, const std::byte* operands, std::size_t count) {
-    const auto brought = static_cast<std::size_t>(group_.size() - call_.absent.count());
-    std::vector<const std::byte*> sources(brought);
-    for (std::size_t i = 0; i < brought; ++i) sources[i] = operands + i * count;
+    const auto present = static_cast<std::size_t>(group_.size() - call_.absent.count());
+    std::vector<const std::byte*> sources(present);
+    for (std::size_t i = 0; i < present; ++i) sources[i] = operands + i * count;
     Reduce(spec_, sources, {&to, 1}, count / element_bytes_);
   }
 
-  Status Everything(std::size_t at, std::size_t count) {
-    const std::byte* const operand = Operand(at, count, staging_.first);
-    const std::size_t room = count * static_cast<std::size_t>(group_.size());
-    std::byte* const operands = EnsureCapacity(staging_.second, room).data();
-    if (Status status = group_.Allgather(operand, operands, FromEach(count)); !status.ok()) {
+  Status ReduceGathered(std::size_t offset, std::size_t count) {
+    const std::byte* const operand = Operand(offset, count, staging_.first);
+    const std::size_t scratch = count * static_cast<std::size_t>(group_.size());
+    std::byte* const operands = EnsureCapacity(staging_.second, scratch).data();
+    if (Status status = group_.Allgather(operand, operands, BytesFromEachRank(count));
+        !status.ok()) {
       return status;
     }
     ReduceInto(operands, operands, count);
-    output_.Scatter(at, {operands, count});
+    output_.Scatter(offset, {operands, count});
     return Status::Ok();
   }
 
-  Status BySlices(std::size_t at, std::size_t count) {
+  Status ReduceSliced(std::size_t offset, std::size_t count) {
     const std::vector<std::uint64_t> slices = SlicesOf(count);
     const std::uint64_t own = slices[static_cast<std::size_t>(group_.rank())];
-    const std::byte* const operand = Operand(at, count, staging_.first);
+    const std::byte* const operand = Operand(offset, count, staging_.first);
     const std::vector<std::uint64_t> sends(slices.size(), 0);
-    const std::size_t room = static_cast<std::size_t>(own) * slices.size();
-    std::byte* const operands = EnsureCapacity(staging_.second, room).data();
-    Status status = group_.Alltoall(operand, brings_ ? slices : sends, operands, FromEach(own));
+    const std::size_t scratch = static_cast<std::size_t>(own) * slices.size();
+    std::byte* const operands = EnsureCapacity(staging_.second, scratch).data();
+    Status status =
+        group_.Alltoall(operand, contributes_ ? slices : sends, operands, BytesFromEachRank(own));
     if (!status.ok()) return status;
     ReduceInto(operands, operands, static_cast<std::size_t>(own));
-    std::byte* const direct = ContiguousDataOrNull(output_, at, count);
+    std::byte* const direct = ContiguousDataOrNull(output_, offset, count);
     std::byte* const results =
         direct != nullptr ? direct : EnsureCapacity(staging_.first, count).data();
     status = group_.Allgather(operands, results, slices);
-    if (status.ok() && direct == nullptr) output_.Scatter(at, {results, count});
+    if (status.ok() && direct == nullptr) output_.Scatter(offset, {results, count});
     return status;
   }
 
-  // Bytes of each rank's slice of a piece: even, of whole elements.
+  // Splits a chunk evenly at element boundaries and returns the size of each rank's slice.
   std::vector<std::uint64_t> SlicesOf(std::size_t count) const {
     const auto size = static_cast<std::size_t>(group_.size());
     const std::size_t elements = count / element_bytes_;
@@ -177,14 +179,14 @@ class PiecewiseAllreduce {
   CollectiveCall& call_;
   const ReduceSpec spec_;
   const std::size_t element_bytes_;
-  const bool brings_;
+  const bool contributes_;
   ByteStream& output_;
 };
 
 }  // namespace
 
 Status PluginAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
-  return PiecewiseAllreduce(group, staging, call).Run();
+  return ChunkedAllreduce(group, staging, call).Run();
 }
 
 }  // namespace hora

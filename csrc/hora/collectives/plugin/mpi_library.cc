@@ -11,7 +11,7 @@ namespace hora {
 namespace {
 
 constexpr const char* kOpenMpiNames[] = {"libmpi.so.40"};
-// Of the wheel and of Intel's and other descendants; of Debian.
+// The first is used by the MPICH wheel, Intel MPI and other derivatives; the second by Debian.
 constexpr const char* kMpichNames[] = {"libmpi.so.12", "libmpich.so.12"};
 
 struct Candidate {
@@ -35,15 +35,15 @@ std::vector<Candidate> CandidatesOf(const std::optional<MpiFamily>& family,
   return candidates;
 }
 
-bool OpenForAll(const std::filesystem::path& library, int more_flags, std::string& why) {
+bool OpenGlobally(const std::filesystem::path& library, int extra_flags, std::string& failures) {
   dlerror();
-  if (dlopen(library.c_str(), RTLD_NOW | RTLD_GLOBAL | more_flags) != nullptr) return true;
-  if (const char* text = dlerror(); text != nullptr) why += fmt::format("\n  {}", text);
+  if (dlopen(library.c_str(), RTLD_NOW | RTLD_GLOBAL | extra_flags) != nullptr) return true;
+  if (const char* text = dlerror(); text != nullptr) failures += fmt::format("\n  {}", text);
   return false;
 }
 
-// Among what everybody sees; null when there is none.
-std::optional<MpiFamily> FamilyInSight() {
+// Returns the family of the MPI library in the global symbol scope, or nullopt if there is none.
+std::optional<MpiFamily> LoadedFamily() {
   if (dlsym(RTLD_DEFAULT, "MPI_Init_thread") == nullptr) return std::nullopt;
   const bool open_mpi = dlsym(RTLD_DEFAULT, "ompi_mpi_comm_world") != nullptr;
   return open_mpi ? MpiFamily::kOpenMpi : MpiFamily::kMpich;
@@ -58,23 +58,23 @@ const char* PackageOf(const std::optional<MpiFamily>& family) {
 }  // namespace
 
 Result<MpiChoice> ChooseMpi(const EnvironmentLookup& environment) {
-  if (const auto wanted = environment("HORA_MPI"); wanted && !wanted->empty()) {
-    MpiChoice choice{.family = {}, .library = {}, .reason = "HORA_MPI=" + *wanted};
-    if (*wanted == "openmpi") {
+  if (const auto setting = environment("HORA_MPI"); setting && !setting->empty()) {
+    MpiChoice choice{.family = {}, .library = {}, .reason = "HORA_MPI=" + *setting};
+    if (*setting == "openmpi") {
       choice.family = MpiFamily::kOpenMpi;
-    } else if (*wanted == "mpich") {
+    } else if (*setting == "mpich") {
       choice.family = MpiFamily::kMpich;
-    } else if (wanted->find('/') != std::string::npos) {
-      choice.library = *wanted;
+    } else if (setting->find('/') != std::string::npos) {
+      choice.library = *setting;
     } else {
       return Fail(Error(StatusCode::kInvalidArgument,
                         "HORA_MPI is '{}'; it may be 'openmpi', 'mpich' or the path of an MPI "
                         "library (with a '/')",
-                        *wanted));
+                        *setting));
     }
     return choice;
   }
-  // PMI_RANK is also set beside the others, so it comes last.
+  // Other launchers also set PMI_RANK, so it is checked after their variables.
   constexpr std::array<std::pair<const char*, MpiFamily>, 4> kLaunchers = {{
       {"OMPI_COMM_WORLD_RANK", MpiFamily::kOpenMpi},
       {"PMIX_RANK", MpiFamily::kOpenMpi},
@@ -91,34 +91,34 @@ Result<MpiChoice> ChooseMpi(const EnvironmentLookup& environment) {
 }
 
 Result<MpiFamily> OpenMpiLibrary(const MpiChoice& choice, const std::filesystem::path& directory) {
-  std::string why;
+  std::string failures;
   if (!choice.library.empty()) {
-    if (OpenForAll(choice.library, 0, why)) {
-      if (const auto family = FamilyInSight()) return *family;
-      why = "\n  it has no MPI_Init_thread";
+    if (OpenGlobally(choice.library, 0, failures)) {
+      if (const auto family = LoadedFamily()) return *family;
+      failures = "\n  it has no MPI_Init_thread";
     }
     return Fail(Error(StatusCode::kResource, "the MPI library of {} cannot be used:{}",
-                      choice.reason, why));
+                      choice.reason, failures));
   }
   std::string ignored;
   for (const Candidate& candidate : CandidatesOf({}, "")) {
-    if (OpenForAll(candidate.library, RTLD_NOLOAD, ignored)) return candidate.family;
+    if (OpenGlobally(candidate.library, RTLD_NOLOAD, ignored)) return candidate.family;
   }
-  if (const auto family = FamilyInSight()) return *family;
-  // .../lib/python3.11/site-packages/hora lies below the .../lib of the environment.
+  if (const auto family = LoadedFamily()) return *family;
+  // The package is at <environment>/lib/python3.11/site-packages/hora.
   std::error_code error;
   const auto package = std::filesystem::weakly_canonical(directory, error);
   const auto environment_lib = package.parent_path().parent_path().parent_path();
   for (const std::filesystem::path& folder : {environment_lib, std::filesystem::path()}) {
     for (const Candidate& candidate : CandidatesOf(choice.family, folder)) {
       if (!folder.empty() && !std::filesystem::exists(candidate.library, error)) continue;
-      if (OpenForAll(candidate.library, 0, why)) return candidate.family;
+      if (OpenGlobally(candidate.library, 0, failures)) return candidate.family;
     }
   }
-  const std::string because =
-      choice.reason.empty() ? "" : fmt::format(" ({} asks for it)", choice.reason);
-  return Fail(Error(StatusCode::kResource, "no MPI library can be opened{}; install {}:{}", because,
-                    PackageOf(choice.family), why));
+  const std::string selected_by =
+      choice.reason.empty() ? "" : fmt::format(" (selected by {})", choice.reason);
+  return Fail(Error(StatusCode::kResource, "no MPI library can be opened{}; install {}:{}",
+                    selected_by, PackageOf(choice.family), failures));
 }
 
 }  // namespace hora

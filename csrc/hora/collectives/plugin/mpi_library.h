@@ -1,4 +1,4 @@
-// Which MPI this process is to use, and opening it.
+// Selects and loads the MPI library of this process.
 #pragma once
 
 #include <filesystem>
@@ -10,25 +10,25 @@
 
 namespace hora {
 
-// There are two binary interfaces of MPI.
+// The two MPI ABIs.
 enum class MpiFamily { kOpenMpi, kMpich };
 
 struct MpiChoice {
-  std::optional<MpiFamily> family;  // none: any
-  std::filesystem::path library;    // empty: by the names that the family's libraries have
+  std::optional<MpiFamily> family;  // nullopt accepts either
+  std::filesystem::path library;    // if empty, the family's usual names are tried
   std::string reason;               // "HORA_MPI=mpich", for errors
 };
 
 using EnvironmentLookup = std::function<std::optional<std::string>(const char* name)>;
 
-// HORA_MPI ("openmpi", "mpich" or the path of a library) first, else the launcher that has started
-// the process, which its variables tell. kInvalidArgument names the variable and what it allows.
+// Chooses by HORA_MPI ("openmpi", "mpich" or a library path), or else by the variables of the
+// launcher. Returns kInvalidArgument, with the allowed values, if HORA_MPI is invalid.
 Result<MpiChoice> ChooseMpi(const EnvironmentLookup& environment);
 
-// Opens a library for the whole process to see: MPI's own plugins need that. One that is loaded
-// already (by mpi4py, or linked) is taken whatever the launcher. Libraries of Python's environment,
-// in which `directory` (hora's package) lies, come before the system's. kResource says what was
-// looked for and what to install.
+// Loads the library with RTLD_GLOBAL, which MPI's own plugins require. An already loaded library
+// (from mpi4py, or linked) is used regardless of the launcher. Libraries of the Python environment
+// that contains `directory` (the hora package) take precedence over the system's. Returns
+// kResource, with the paths tried and the packages to install, if none loads.
 Result<MpiFamily> OpenMpiLibrary(const MpiChoice& choice, const std::filesystem::path& directory);
 
 }  // namespace hora

@@ -9,73 +9,77 @@
 namespace hora {
 namespace {
 
-// PyTorch brings symbols of another Gloo: the plugin must find its own first. Sanitizers cannot
-// intercept what is bound so.
+// PyTorch exports the symbols of another Gloo, so the plugin must resolve its own first
+// (RTLD_DEEPBIND). Sanitizers cannot intercept symbols that are bound this way.
 #if defined(__SANITIZE_ADDRESS__) || defined(__SANITIZE_THREAD__)
-constexpr bool kBindsDeep = false;
+constexpr bool kUseDeepBind = false;
 #else
-constexpr bool kBindsDeep = true;
+constexpr bool kUseDeepBind = true;
 #endif
 
-// These variables choose libraries, which are opened once in a process, so they are no settings of
-// an engine.
+// These variables select libraries once per process, so they are not part of an engine's Config.
 std::optional<std::string> FromEnvironment(const char* name) {
   const char* const value = std::getenv(name);
   return value == nullptr ? std::nullopt : std::optional<std::string>(value);
 }
 
-struct Wanted {
+struct PluginSpec {
   std::string file;
   int flags = RTLD_NOW | RTLD_LOCAL;
-  std::string to_build;  // what to install before hora
-  std::string to_run;
+  std::string build_package;    // package needed when hora is built
+  std::string runtime_package;  // package needed at run time
 };
 
-Wanted WantedGloo() {
-  Wanted wanted{.file = "hora_gloo.so", .to_build = "libgloo-dev", .to_run = "libgloo0"};
-  const bool refused = FromEnvironment("HORA_PLUGIN_NO_DEEPBIND").value_or("0") != "0";
-  if (kBindsDeep && !refused) wanted.flags |= RTLD_DEEPBIND;
-  return wanted;
+PluginSpec GlooSpec() {
+  PluginSpec spec{
+      .file = "hora_gloo.so", .build_package = "libgloo-dev", .runtime_package = "libgloo0"};
+  const bool disabled = FromEnvironment("HORA_PLUGIN_NO_DEEPBIND").value_or("0") != "0";
+  if (kUseDeepBind && !disabled) spec.flags |= RTLD_DEEPBIND;
+  return spec;
 }
 
-Result<Wanted> WantedMpi(const std::filesystem::path& directory) {
+Result<PluginSpec> MpiSpec(const std::filesystem::path& directory) {
   const auto choice = ChooseMpi(FromEnvironment);
   if (!choice) return Fail(choice.error());
   const auto family = OpenMpiLibrary(*choice, directory);
   if (!family) return Fail(family.error());
   if (*family == MpiFamily::kOpenMpi) {
-    return Wanted{
-        .file = "hora_mpi_ompi.so", .to_build = "libopenmpi-dev", .to_run = "libopenmpi3"};
+    return PluginSpec{.file = "hora_mpi_ompi.so",
+                      .build_package = "libopenmpi-dev",
+                      .runtime_package = "libopenmpi3"};
   }
-  return Wanted{.file = "hora_mpi_mpich.so", .to_build = "libmpich-dev", .to_run = "libmpich12"};
+  return PluginSpec{.file = "hora_mpi_mpich.so",
+                    .build_package = "libmpich-dev",
+                    .runtime_package = "libmpich12"};
 }
 
-Result<Plugin> Open(const std::string& name, const Wanted& wanted,
+Result<Plugin> Open(const std::string& name, const PluginSpec& spec,
                     const std::filesystem::path& path) {
-  const auto fail = [&](std::string_view why) {
-    return Fail(Error(StatusCode::kResource, "the {} plugin cannot be used: {}", name, why));
+  const auto fail = [&](std::string_view reason) {
+    return Fail(Error(StatusCode::kResource, "the {} plugin cannot be used: {}", name, reason));
   };
   std::error_code error;
   if (!std::filesystem::exists(path, error)) {
     return fail(
-        fmt::format("there is no {}: hora was built where {} was missing; install it "
-                    "(Debian: apt-get install {}) and then hora again",
-                    path.string(), name, wanted.to_build));
+        fmt::format("{} not found: hora was built without {}; install it "
+                    "(Debian: apt-get install {}), then reinstall hora",
+                    path.string(), name, spec.build_package));
   }
-  void* const library = dlopen(path.c_str(), wanted.flags);
+  void* const library = dlopen(path.c_str(), spec.flags);
   if (library == nullptr) {
-    return fail(fmt::format("{} (Debian: apt-get install {})", dlerror(), wanted.to_run));
+    return fail(fmt::format("{} (Debian: apt-get install {})", dlerror(), spec.runtime_package));
   }
   using Get = const hora_plugin* (*)();
   const auto get = reinterpret_cast<Get>(dlsym(library, "hora_plugin_get"));
   const hora_plugin* const functions = get == nullptr ? nullptr : get();
   if (functions == nullptr || functions->abi != HORA_PLUGIN_ABI) {
-    return fail(fmt::format("{} is of another version of hora; install hora again", path.string()));
+    return fail(
+        fmt::format("{} belongs to another version of hora; reinstall hora", path.string()));
   }
   char text[256] = "";
-  hora_plugin_error refused{};
-  if (functions->describe(text, sizeof(text), &refused) != 0) {
-    return fail(fmt::format("{} ({})", refused.text, text));
+  hora_plugin_error failure{};
+  if (functions->describe(text, sizeof(text), &failure) != 0) {
+    return fail(fmt::format("{} ({})", failure.text, text));
   }
   return Plugin{.functions = functions, .path = path, .description = text};
 }
@@ -84,16 +88,15 @@ Result<Plugin> Open(const std::string& name, const Wanted& wanted,
 
 Result<Plugin> OpenPlugin(const std::string& name, const std::filesystem::path& directory) {
   if (name == "gloo") {
-    const Wanted wanted = WantedGloo();
-    return Open(name, wanted, directory / wanted.file);
+    const PluginSpec spec = GlooSpec();
+    return Open(name, spec, directory / spec.file);
   }
   if (name == "mpi") {
-    const Result<Wanted> wanted = WantedMpi(directory);
-    if (!wanted) return Fail(wanted.error());
-    return Open(name, *wanted, directory / wanted->file);
+    const Result<PluginSpec> spec = MpiSpec(directory);
+    if (!spec) return Fail(spec.error());
+    return Open(name, *spec, directory / spec->file);
   }
-  return Fail(
-      Error(StatusCode::kResource, "there is no plugin '{}'; there are 'gloo' and 'mpi'", name));
+  return Fail(Error(StatusCode::kResource, "unknown plugin '{}'; expected 'gloo' or 'mpi'", name));
 }
 
 }  // namespace hora

@@ -13,8 +13,8 @@
 namespace hora {
 namespace {
 
-// What the callbacks of hora_plugin_group work on while a group is created.
-struct Introductions {
+// The context of the store callbacks in hora_plugin_group while a group is created.
+struct BootstrapContext {
   Store& store;
   const std::string prefix;
   const TimePoint deadline;
@@ -29,21 +29,21 @@ int Report(const Status& status, hora_plugin_error* error) {
 
 int SetInStore(void* store, const char* key, const void* value, std::size_t bytes,
                hora_plugin_error* error) {
-  const auto& meeting = *static_cast<Introductions*>(store);
+  const auto& context = *static_cast<BootstrapContext*>(store);
   const Status status =
-      meeting.store.Set(meeting.prefix + key, std::string(static_cast<const char*>(value), bytes));
+      context.store.Set(context.prefix + key, std::string(static_cast<const char*>(value), bytes));
   return status.ok() ? 0 : Report(status, error);
 }
 
 int GetFromStore(void* store, const char* key, void* value, std::size_t* bytes,
                  hora_plugin_error* error) {
-  const auto& meeting = *static_cast<Introductions*>(store);
+  const auto& context = *static_cast<BootstrapContext*>(store);
   if (const Status status = CheckCancelled(); !status.ok()) return Report(status, error);
-  const Result<std::string> found = meeting.store.Get(meeting.prefix + key, meeting.deadline);
+  const Result<std::string> found = context.store.Get(context.prefix + key, context.deadline);
   if (!found) return Report(found.error(), error);
   if (found->size() > *bytes) {
-    return Report(Error(StatusCode::kInternal, "'{}' has {} bytes, and there is room for {}", key,
-                        found->size(), *bytes),
+    return Report(Error(StatusCode::kInternal, "value of '{}' has {} bytes; the buffer holds {}",
+                        key, found->size(), *bytes),
                   error);
   }
   std::memcpy(value, found->data(), found->size());
@@ -65,7 +65,7 @@ Status Run(PluginCommunicator group, PluginStaging staging, CollectiveCall& call
       return PluginBroadcast(group, staging, call);
     case OpKind::kBarrier:
     case OpKind::kJoin:
-      return Status::Ok();  // to have agreed on it is all there is
+      return Status::Ok();  // negotiation has already synchronized the ranks
   }
   return Status::Ok();
 }
@@ -78,9 +78,9 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
   if (options.size > 1) {
     std::vector<std::int32_t> global_ranks;
     for (int rank = 0; rank < options.size; ++rank) global_ranks.push_back(options.names.Of(rank));
-    Introductions meeting{store, fmt::format("{}/{}/", plugin.functions->name, options.group),
-                          SteadyClock::Instance().Now() + options.timeout};
-    const hora_plugin_group wanted{
+    BootstrapContext context{store, fmt::format("{}/{}/", plugin.functions->name, options.group),
+                             SteadyClock::Instance().Now() + options.timeout};
+    const hora_plugin_group group_options{
         .rank = options.rank,
         .size = options.size,
         .global_ranks = global_ranks.data(),
@@ -88,11 +88,11 @@ Result<std::unique_ptr<PluginBackend>> PluginBackend::Create(const Plugin& plugi
         .links = backend->links_.functions(),
         .timeout_ms = std::max<std::int64_t>(
             std::chrono::duration_cast<std::chrono::milliseconds>(options.timeout).count(), 1),
-        .store = &meeting,
+        .store = &context,
         .set = SetInStore,
         .get = GetFromStore};
     hora_plugin_error error{};
-    if (plugin.functions->create(&wanted, &backend->group_, &error) != 0) {
+    if (plugin.functions->create(&group_options, &backend->group_, &error) != 0) {
       return Fail(Error(StatusCode::kPeerFailed,
                         "{}: rank {} cannot join group '{}' of {} ranks: {}",
                         plugin.functions->name, options.names.Of(options.rank), options.group,
@@ -111,7 +111,7 @@ PluginBackend::~PluginBackend() {
 
 bool PluginBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
-void PluginBackend::Retune(const Tuning&) {}  // the library has its own
+void PluginBackend::Retune(const Tuning&) {}  // the library tunes itself
 
 Status PluginBackend::Execute(CollectiveCall& call) {
   if (!failure_.ok()) return failure_;

@@ -1,4 +1,4 @@
-// Collectives by a library that a plugin brings: Gloo, MPI.
+// A backend that runs collectives through a plugin library (Gloo or MPI).
 #pragma once
 
 #include <filesystem>
@@ -15,15 +15,15 @@
 
 namespace hora {
 
-// An opened plugin; stays open for the life of the process.
+// A loaded plugin. It is never unloaded.
 struct Plugin {
   const hora_plugin* functions = nullptr;
   std::filesystem::path path;
-  std::string description;  // of the library
+  std::string description;  // the library's name and version
 };
 
-// `name` is "gloo" or "mpi"; `directory` is where the plugins lie. kResource says which file or
-// library is missing, what the dynamic linker said and what to install.
+// Loads the plugin `name` ("gloo" or "mpi") from `directory`. On failure, returns kResource with
+// the missing file or library, the dynamic linker's message and the package to install.
 Result<Plugin> OpenPlugin(const std::string& name, const std::filesystem::path& directory);
 
 struct PluginBackendOptions {
@@ -32,17 +32,17 @@ struct PluginBackendOptions {
   RankMap names;
   std::string group;  // unique in the job
   Duration timeout = std::chrono::seconds(300);
-  std::size_t chunk_bytes = 8u << 20;  // of a step, and so of the staging; equal on all ranks
+  std::size_t chunk_bytes = 8u << 20;  // bytes per step and staging buffer; equal on all ranks
 };
 
-// Owns a group of the library. Streams that are one piece of memory are handed over as they are,
-// others pass through staging buffers of a bounded size. What the library does not reduce (16-bit
-// floats, fp8, averages of integers, absent ranks) is moved by it (alltoall, allgather) and
-// reduced by hora's kernels, piece by piece. Threads, blocking and failure as the base says; an
-// abort of the group comes from Abort, or from what its links are told.
+// Owns one group of the library. Contiguous streams are passed directly; others are copied through
+// bounded staging buffers. Reductions that the library cannot do (16-bit and 8-bit floats, integer
+// averages, absent ranks) use its alltoall and allgather together with hora's kernels, in chunks.
+// Threading, blocking and failure follow CollectiveBackend. The group is aborted by Abort, or by
+// the abort reason of its links.
 class PluginBackend final : public CollectiveBackend {
  public:
-  // Collective; blocks until all ranks of the group have come.
+  // Collective: blocks until all ranks of the group have joined.
   static Result<std::unique_ptr<PluginBackend>> Create(const Plugin& plugin, Store& store,
                                                        const PluginBackendOptions& options);
   ~PluginBackend() override;
@@ -52,9 +52,9 @@ class PluginBackend final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
-  // To be connected before the first operation; null where the library connects by itself.
+  // Returns the links to connect before the first operation; null if the library uses its own.
   PluginLinks* links() { return plugin_->uses_links != 0 ? &links_ : nullptr; }
-  void Abort() noexcept;  // any thread; Execute fails soon
+  void Abort() noexcept;  // thread-safe; makes Execute fail promptly
 
  private:
   PluginBackend(const hora_plugin* plugin, const PluginBackendOptions& options);
@@ -63,7 +63,7 @@ class PluginBackend final : public CollectiveBackend {
   void* group_ = nullptr;
   PluginLinks links_;
   const PluginBackendOptions options_;
-  std::vector<std::byte> input_;  // staging; kept
+  std::vector<std::byte> input_;  // staging buffers, reused across calls
   std::vector<std::byte> output_;
   Status failure_;
 };

@@ -11,11 +11,11 @@ hora_plugin_element ElementOf(DType dtype, ReduceOp op) {
 
 }  // namespace
 
-Status PluginCommunicator::Outcome(int code, const hora_plugin_error& error,
-                             std::string_view operation) const {
+Status PluginCommunicator::ToStatus(int code, const hora_plugin_error& error,
+                                    std::string_view operation) const {
   if (code == 0) return Status::Ok();
   return Error(StatusCode::kPeerFailed, "{}: {} failed: {}", plugin_->name, operation,
-               error.text[0] == '\0' ? "it does not say why" : error.text);
+               error.text[0] == '\0' ? "unknown error" : error.text);
 }
 
 bool PluginCommunicator::Reduces(DType dtype, ReduceOp op) const {
@@ -26,28 +26,28 @@ Status PluginCommunicator::Allreduce(std::span<std::byte> buffer, DType dtype, R
   hora_plugin_error error{};
   const int code = plugin_->allreduce(group_, buffer.data(), buffer.size() / SizeOf(dtype),
                                       ElementOf(dtype, op), &error);
-  return Outcome(code, error, "allreduce");
+  return ToStatus(code, error, "allreduce");
 }
 
 Status PluginCommunicator::Broadcast(std::span<std::byte> buffer, int root) {
   hora_plugin_error error{};
   const int code = plugin_->broadcast(group_, buffer.data(), buffer.size(), root, &error);
-  return Outcome(code, error, "broadcast");
+  return ToStatus(code, error, "broadcast");
 }
 
 Status PluginCommunicator::Allgather(const std::byte* input, std::byte* output,
-                               std::span<const std::uint64_t> bytes_by_rank) {
+                                     std::span<const std::uint64_t> bytes_by_rank) {
   hora_plugin_error error{};
   const int code = plugin_->allgather(group_, input, output, bytes_by_rank.data(), &error);
-  return Outcome(code, error, "allgather");
+  return ToStatus(code, error, "allgather");
 }
 
 Status PluginCommunicator::Alltoall(const std::byte* input, std::span<const std::uint64_t> bytes_to,
-                              std::byte* output, std::span<const std::uint64_t> bytes_from) {
+                                    std::byte* output, std::span<const std::uint64_t> bytes_from) {
   hora_plugin_error error{};
   const int code =
       plugin_->alltoall(group_, input, bytes_to.data(), output, bytes_from.data(), &error);
-  return Outcome(code, error, "alltoall");
+  return ToStatus(code, error, "alltoall");
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// A group of a plugin's library, in hora's types.
+// A C++ wrapper of a plugin's group, and the collectives built on it.
 #pragma once
 
 #include <cstddef>
@@ -15,8 +15,8 @@
 
 namespace hora {
 
-// Borrows the group. All ranks call alike. Blocks until this rank's part is done; not OK: the group
-// is lost. One thread at a time.
+// Borrows the group. All ranks must make matching calls. Each call blocks until this rank's part is
+// done; a non-OK status is fatal for the group. Not thread-safe.
 class PluginCommunicator {
  public:
   PluginCommunicator(const hora_plugin* plugin, void* group, int rank, int size)
@@ -27,17 +27,17 @@ class PluginCommunicator {
 
   bool Reduces(DType dtype, ReduceOp op) const;
 
-  // In place; aligned as the type is.
+  // In place. `buffer` must be aligned for `dtype`.
   Status Allreduce(std::span<std::byte> buffer, DType dtype, ReduceOp op);
   Status Broadcast(std::span<std::byte> buffer, int root);
-  // Input and output do not overlap; parts lie one after the other, in the order of the ranks.
+  // Input and output must not overlap. The parts are concatenated in rank order.
   Status Allgather(const std::byte* input, std::byte* output,
                    std::span<const std::uint64_t> bytes_by_rank);
   Status Alltoall(const std::byte* input, std::span<const std::uint64_t> bytes_to,
                   std::byte* output, std::span<const std::uint64_t> bytes_from);
 
  private:
-  Status Outcome(int code, const hora_plugin_error& error, std::string_view operation) const;
+  Status ToStatus(int code, const hora_plugin_error& error, std::string_view operation) const;
 
   const hora_plugin* plugin_;
   void* group_;
@@ -45,14 +45,14 @@ class PluginCommunicator {
   int size_;
 };
 
-// What the steps of an operation pass through; grows to what one step needs, and is kept.
+// Staging buffers. They grow to the size of one step and are reused.
 struct PluginStaging {
   std::vector<std::byte>& first;
   std::vector<std::byte>& second;
-  std::size_t chunk_bytes = 0;  // of a step, over all ranks
+  std::size_t chunk_bytes = 0;  // bytes per step, summed over all ranks
 };
 
-// The operations; `call` has been checked and has several ranks.
+// These require a call that has passed CheckCall and has more than one rank.
 Status PluginAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
 Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);
 Status PluginAllgather(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call);

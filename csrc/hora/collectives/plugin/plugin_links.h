@@ -1,4 +1,4 @@
-// hora's connections, lent to a library that makes none of its own.
+// Exposes hora's TCP channels to a plugin library that opens no connections of its own.
 #pragma once
 
 #include <optional>
@@ -9,20 +9,20 @@
 
 namespace hora {
 
-// Waits and fails as TcpExchange does. One thread at a time.
+// Blocks and fails like TcpExchange. Not thread-safe.
 class PluginLinks {
  public:
-  hora_plugin_links functions();  // valid while this lives, usable after Connect
+  hora_plugin_links functions();  // valid for this object's lifetime; usable after Connect
   void Connect(std::vector<std::optional<Channel>> channels, TcpBackendOptions options);
 
-  // Around an operation. End sends what is left; or it says why a link has failed, of which the
-  // library knows only that it has.
-  void BeginOperation(std::string_view what);
-  Status EndOperation(const Status& of_library);
+  // Call before and after each operation. Afterwards, the remaining data is flushed. A link error
+  // replaces `library_status`, because the library does not know why a link failed.
+  void BeginOperation(std::string_view op_name);
+  Status EndOperation(const Status& library_status);
 
  private:
-  std::uint64_t Start(hora_plugin_way way, int peer, std::span<std::byte> bytes) noexcept;
-  bool Await(hora_plugin_way way, int peer, std::uint64_t ticket) noexcept;
+  std::uint64_t Start(hora_plugin_way direction, int peer, std::span<std::byte> bytes) noexcept;
+  bool Await(hora_plugin_way direction, int peer, std::uint64_t ticket) noexcept;
 
   std::optional<TcpExchange> exchange_;
   Status failure_;

@@ -1,5 +1,4 @@
-// The border between C++ inside a plugin and the C interface: what a plugin exports is made of one
-// class here, and no exception gets out.
+// Generates a plugin's C function table from a C++ class. No exception crosses the C interface.
 #pragma once
 
 #include <cstddef>
@@ -12,40 +11,40 @@
 
 namespace hora::plugin {
 
-// What a library says of itself, and why this process cannot use it now (empty: it can).
+// A library's version text, and the reason why this process cannot use it (empty if it can).
 struct Description {
   std::string text;
-  std::string refusal;
+  std::string unavailable_reason;
 };
 
-// 0, or 1 with the text of what `call` threw.
+// Runs `call` and returns 0. If `call` throws, stores the message in `error` and returns 1.
 template <class Call>
-int Guarded(hora_plugin_error* error, Call&& call) noexcept {
+int CatchExceptions(hora_plugin_error* error, Call&& call) noexcept {
   try {
     call();
     return 0;
   } catch (const std::exception& exception) {
     std::snprintf(error->text, sizeof(error->text), "%s", exception.what());
   } catch (...) {
-    std::snprintf(error->text, sizeof(error->text), "an exception of an unknown type");
+    std::snprintf(error->text, sizeof(error->text), "unknown exception");
   }
   return 1;
 }
 
-// A method as a C function: what it takes lies there between the group and the error.
+// Adapts a method to a C function with the signature (group, parameters..., error).
 template <auto kMethod>
 struct MethodCall;
 
 template <class Group, class... Parameters, void (Group::*kMethod)(Parameters...)>
 struct MethodCall<kMethod> {
   static int Run(void* group, Parameters... parameters, hora_plugin_error* error) {
-    return Guarded(error, [&] { (static_cast<Group*>(group)->*kMethod)(parameters...); });
+    return CatchExceptions(error, [&] { (static_cast<Group*>(group)->*kMethod)(parameters...); });
   }
 };
 
-// The functions of a plugin whose groups are objects of this class, made of a hora_plugin_group.
-// Beside the methods for the operations it has Abort() noexcept, and, static, Describe() and
-// Reduces(element) noexcept. The others may throw, which becomes the error's text.
+// Returns the function table for `Group`, which is constructed from a hora_plugin_group. `Group`
+// has one method per collective, Abort() noexcept, static Describe() and static Reduces(element)
+// noexcept. Exceptions from the other members become error messages.
 template <class Group>
 constexpr hora_plugin TableOf(const char* name, bool uses_links = false) {
   return {
@@ -54,20 +53,21 @@ constexpr hora_plugin TableOf(const char* name, bool uses_links = false) {
       .uses_links = uses_links ? 1 : 0,
       .describe =
           [](char* text, std::size_t bytes, hora_plugin_error* error) {
-            return Guarded(error, [&] {
+            return CatchExceptions(error, [&] {
               const Description description = Group::Describe();
               std::snprintf(text, bytes, "%s", description.text.c_str());
-              if (!description.refusal.empty()) throw std::runtime_error(description.refusal);
+              if (!description.unavailable_reason.empty())
+                throw std::runtime_error(description.unavailable_reason);
             });
           },
       .create =
-          [](const hora_plugin_group* wanted, void** group, hora_plugin_error* error) {
-            return Guarded(error, [&] { *group = new Group(*wanted); });
+          [](const hora_plugin_group* options, void** group, hora_plugin_error* error) {
+            return CatchExceptions(error, [&] { *group = new Group(*options); });
           },
       .destroy =
           [](void* group) {
             hora_plugin_error ignored;
-            Guarded(&ignored, [&] { delete static_cast<Group*>(group); });
+            CatchExceptions(&ignored, [&] { delete static_cast<Group*>(group); });
           },
       .abort = [](void* group) { static_cast<Group*>(group)->Abort(); },
       .reduces = [](hora_plugin_element element) { return Group::Reduces(element) ? 1 : 0; },

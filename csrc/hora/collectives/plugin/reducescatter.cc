@@ -6,8 +6,8 @@
 
 namespace hora {
 
-// An alltoall brings to each rank its part from everybody, a share of it a step, and hora's kernels
-// reduce it in the order of the ranks.
+// In each step, an alltoall sends every rank a chunk of its operands, which hora's kernels reduce
+// in rank order.
 Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());
@@ -17,19 +17,19 @@ Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, Col
     sent += bytes;
     longest = std::max(longest, bytes);
   }
-  const std::uint64_t received = longest * size;  // by the rank that gets most
+  const std::uint64_t received = longest * size;  // by the rank with the largest output
   const std::uint64_t steps = CeilDivide(std::max(sent, received), staging.chunk_bytes);
   const ReduceSpec spec = SpecOf(call);
-  std::vector<EvenSplit> shares(size);
+  std::vector<EvenSplit> splits(size);
   for (std::size_t rank = 0; rank < size; ++rank) {
-    shares[rank] = EvenSplit(call.bytes_per_rank[rank], steps);
+    splits[rank] = EvenSplit(call.bytes_per_rank[rank], steps);
   }
   std::vector<std::uint64_t> sends(size);
   std::vector<const std::byte*> sources(size);
   for (std::uint64_t step = 0; step < steps; ++step) {
     std::size_t sending = 0;
     for (std::size_t rank = 0; rank < size; ++rank) {
-      sends[rank] = shares[rank].BytesAt(step);
+      sends[rank] = splits[rank].BytesAt(step);
       sending += sends[rank];
     }
     const std::size_t count = sends[self];
@@ -39,7 +39,7 @@ Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, Col
       input = to;
       for (std::size_t rank = 0; rank < size; ++rank) {
         if (sends[rank] == 0) continue;
-        call.inputs[rank].Gather(shares[rank].OffsetAt(step), {to, sends[rank]});
+        call.inputs[rank].Gather(splits[rank].OffsetAt(step), {to, sends[rank]});
         to += sends[rank];
       }
     }
@@ -51,10 +51,10 @@ Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, Col
     if (count == 0) continue;
     for (std::size_t rank = 0; rank < size; ++rank) sources[rank] = operands + rank * count;
     call.outputs[0].ForEachSegment(
-        shares[self].OffsetAt(step), count, [&](std::span<std::byte> piece) {
-          std::byte* const to = piece.data();
-          Reduce(spec, sources, {&to, 1}, piece.size() / SizeOf(spec.dtype));
-          for (const std::byte*& source : sources) source += piece.size();
+        splits[self].OffsetAt(step), count, [&](std::span<std::byte> segment) {
+          std::byte* const to = segment.data();
+          Reduce(spec, sources, {&to, 1}, segment.size() / SizeOf(spec.dtype));
+          for (const std::byte*& source : sources) source += segment.size();
         });
   }
   return Status::Ok();

@@ -1,5 +1,5 @@
-// The collectives of one host, an algorithm per file. Called by ShmBackend, which has checked the
-// call; all ranks pass equal parameters and sizes, so all of them compute the same steps.
+// Shared-memory collective algorithms, one per source file. ShmBackend validates the call first.
+// All ranks pass equal parameters and sizes, so they all compute the same steps.
 #pragma once
 
 #include <cstddef>
@@ -13,12 +13,12 @@
 
 namespace hora {
 
-// What reductions keep between calls, so that none of them allocates.
+// State that reductions reuse across calls to avoid allocations.
 struct ReduceState {
   explicit ReduceState(int size)
       : sources(static_cast<std::size_t>(size)), destinations(static_cast<std::size_t>(size)) {}
 
-  std::vector<const std::byte*> sources;  // operands, in the order of the ranks
+  std::vector<const std::byte*> sources;  // operands in rank order
   std::vector<std::byte*> destinations;   // by rank
   std::uint64_t small_bytes = kDefaultSmallBytes;
 };

@@ -16,54 +16,54 @@ class Allgather {
       : windows_(windows),
         call_(call),
         longest_(Chunks::Of(*std::ranges::max_element(call.bytes_per_rank), windows.chunk_bytes())),
-        past_caches_(std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end()) >=
-                     kNonTemporalMinBytes),
-        first_(windows.Begin("allgather", longest_.count)) {}
+        non_temporal_(std::reduce(call.bytes_per_rank.begin(), call.bytes_per_rank.end()) >=
+                      kNonTemporalMinBytes),
+        first_step_(windows.Begin("allgather", longest_.count)) {}
 
-  // Every rank says at every step that it has placed its part, even when it has nothing left: that
-  // releases the steps which it has read. Step k + 1 is placed when all of step k - 1 is read.
+  // Every rank publishes `copied` at every step, even with no data left, because that releases the
+  // steps that it has read. Step k + 1 is copied in only after step k - 1 has been read.
   Status Run() {
     Status status;
-    if (longest_.count > 0) status = Place(0);
+    if (longest_.count > 0) status = CopyIn(0);
     for (std::uint64_t k = 0; status.ok() && k < longest_.count; ++k) {
-      if (k + 1 < longest_.count) status = Place(k + 1);
-      if (status.ok()) status = ReadOthers(k);
+      if (k + 1 < longest_.count) status = CopyIn(k + 1);
+      if (status.ok()) status = ReadPeers(k);
     }
     return status;
   }
 
  private:
-  // What `rank` contributes to step k.
+  // Returns the number of bytes that `rank` contributes to step k.
   std::size_t BytesOf(int rank, std::uint64_t k) const {
     Chunks own = longest_;
     own.total = call_.bytes_per_rank[static_cast<std::size_t>(rank)];
     return own.BytesAt(k);
   }
 
-  Status Place(std::uint64_t k) {
+  Status CopyIn(std::uint64_t k) {
     const int self = windows_.self();
     const std::size_t bytes = BytesOf(self, k);
     if (bytes > 0) {
-      if (Status status = windows_.Acquire(first_ + k); !status.ok()) return status;
-      call_.inputs[0].Gather(longest_.Offset(k), {windows_.Window(self, first_ + k), bytes});
+      if (Status status = windows_.Acquire(first_step_ + k); !status.ok()) return status;
+      call_.inputs[0].Gather(longest_.Offset(k), {windows_.Window(self, first_step_ + k), bytes});
     }
-    windows_.PublishCopied(first_ + k);
+    windows_.PublishCopied(first_step_ + k);
     ByteStream& own_output = call_.outputs[static_cast<std::size_t>(self)];
-    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopySegments;
+    const auto copy = non_temporal_ ? CopySegmentsNonTemporal : CopySegments;
     copy(call_.inputs[0], own_output, longest_.Offset(k), bytes);
     return Status::Ok();
   }
 
-  // Begins with the next rank, so that the ranks do not all read the same window at once.
-  Status ReadOthers(std::uint64_t k) {
+  // Starts at the next rank, so that the ranks do not all read the same window at once.
+  Status ReadPeers(std::uint64_t k) {
     for (int i = 1; i < windows_.size(); ++i) {
       const int rank = (windows_.self() + i) % windows_.size();
       const std::size_t bytes = BytesOf(rank, k);
       if (bytes == 0) continue;
-      if (Status status = windows_.AwaitCopied(rank, first_ + k); !status.ok()) return status;
+      if (Status status = windows_.AwaitCopied(rank, first_step_ + k); !status.ok()) return status;
       ByteStream& output = call_.outputs[static_cast<std::size_t>(rank)];
-      const std::span<const std::byte> window{windows_.Window(rank, first_ + k), bytes};
-      if (past_caches_) {
+      const std::span<const std::byte> window{windows_.Window(rank, first_step_ + k), bytes};
+      if (non_temporal_) {
         ScatterNonTemporal(output, longest_.Offset(k), window);
       } else {
         output.Scatter(longest_.Offset(k), window);
@@ -74,13 +74,13 @@ class Allgather {
 
   StagingWindows& windows_;
   CollectiveCall& call_;
-  const Chunks longest_;  // of the rank that contributes most
-  const bool past_caches_;
-  const std::uint64_t first_;
+  const Chunks longest_;  // chunks of the largest contribution
+  const bool non_temporal_;
+  const std::uint64_t first_step_;
 };
 
-// A line of each rank is enough.
-Status Inline(StagingWindows& windows, CollectiveCall& call) {
+// Fast path for contributions that fit into an inline cache line.
+Status RunInline(StagingWindows& windows, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(windows.self());
   call.inputs[0].Gather(0, {windows.OwnLine(), call.bytes_per_rank[self]});
   if (Status status = windows.ExchangeLines("allgather"); !status.ok()) return status;
@@ -95,7 +95,7 @@ Status Inline(StagingWindows& windows, CollectiveCall& call) {
 
 Status ShmAllgather(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
   const std::uint64_t longest = *std::ranges::max_element(call.bytes_per_rank);
-  if (longest > 0 && longest <= kLineBytes) return Inline(windows, call);
+  if (longest > 0 && longest <= kLineBytes) return RunInline(windows, call);
   if (direct.IsFor(longest)) {
     const Result<bool> done = direct.Run(windows, call, "allgather");
     if (!done) return done.error();

@@ -19,18 +19,18 @@ struct Range {
   std::size_t end() const { return begin + bytes; }
 };
 
-// Rank r's part of a chunk: even, and cut at cache lines so that no line has two writers.
+// Returns the rank's slice of a chunk. Slices end at cache lines, so no line has two writers.
 Range SliceOf(int rank, int size, std::size_t chunk_bytes) {
-  const auto cut = [&](int r) -> std::size_t {
+  const auto boundary = [&](int r) -> std::size_t {
     if (r == size) return chunk_bytes;
     const std::size_t lines = (chunk_bytes + 63) / 64;
     return lines * static_cast<std::size_t>(r) / static_cast<std::size_t>(size) * 64;
   };
-  return {cut(rank), cut(rank + 1) - cut(rank)};
+  return {boundary(rank), boundary(rank + 1) - boundary(rank)};
 }
 
-// Absent ranks take every step and reduce their slice, but place nothing, and no rank counts their
-// window among the operands.
+// An absent rank runs every step and reduces its slice, but copies nothing in, and no rank uses its
+// window as an operand.
 class Allreduce {
  public:
   Allreduce(StagingWindows& windows, ReduceState& state, CollectiveCall& call)
@@ -50,88 +50,88 @@ class Allreduce {
       ReduceSingleRank(*input_, output_, spec_);
       return Status::Ok();
     }
-    if (total_ <= kLineBytes && !some_absent_) return Inline();
-    if (total_ <= state_.small_bytes && total_ <= windows_.window_bytes()) return Small();
-    return Migratory();
+    if (total_ <= kLineBytes && !some_absent_) return RunInline();
+    if (total_ <= state_.small_bytes && total_ <= windows_.window_bytes()) return RunOneShot();
+    return RunTwoShot();
   }
 
  private:
-  // Chunks between the one that is collected and the one that is placed next.
-  static constexpr std::uint64_t kPlacedAhead = 3;
+  // Distance in chunks from the chunk being copied out to the next chunk to be copied in.
+  static constexpr std::uint64_t kPrefetchDistance = 3;
 
-  // Everybody reads everybody's line.
-  Status Inline() {
+  // Every rank reduces the inline cache lines of all ranks.
+  Status RunInline() {
     if (total_ == 0) return Status::Ok();
     input_->Gather(0, {windows_.OwnLine(), total_});
     if (Status status = windows_.ExchangeLines("allreduce"); !status.ok()) return status;
     for (int rank = 0; rank < windows_.size(); ++rank) {
       state_.sources[static_cast<std::size_t>(rank)] = windows_.LineOf(rank);
     }
-    output_.ForEachSegment(0, total_, [&](std::span<std::byte> piece) {
-      std::byte* const to = piece.data();
-      Reduce(spec_, state_.sources, {&to, 1}, piece.size() / element_bytes_);
-      for (const std::byte*& source : state_.sources) source += piece.size();
+    output_.ForEachSegment(0, total_, [&](std::span<std::byte> segment) {
+      std::byte* const to = segment.data();
+      Reduce(spec_, state_.sources, {&to, 1}, segment.size() / element_bytes_);
+      for (const std::byte*& source : state_.sources) source += segment.size();
     });
     return Status::Ok();
   }
 
-  // One step: everybody reads everybody's window and reduces all of it. Nobody starts the next call
-  // before it is done with this one, so `copied` alone releases the window.
-  Status Small() {
+  // A single step in which every rank reduces the windows of all ranks. No rank starts the next
+  // call before it has finished this one, so `copied` alone releases the window.
+  Status RunOneShot() {
     if (total_ == 0) return Status::Ok();
     const std::uint64_t step = windows_.Begin("allreduce", 1);
     if (Status status = windows_.Acquire(step); !status.ok()) return status;
     if (input_ != nullptr) input_->Gather(0, {windows_.Window(windows_.self(), step), total_});
     windows_.PublishCopied(step);
-    windows_.OwnLines(step + 1, total_);  // the next call is likely to be like this one
+    windows_.PrefetchWindow(step + 1, total_);  // the next call is likely to have the same size
     if (Status status = windows_.AwaitCopied(step); !status.ok()) return status;
     std::size_t offset = 0;
-    output_.ForEachSegment(0, total_, [&](std::span<std::byte> piece) {
-      std::byte* const to = piece.data();
-      Reduce(spec_, Operands(step, offset, nullptr), {&to, 1}, piece.size() / element_bytes_);
-      offset += piece.size();
+    output_.ForEachSegment(0, total_, [&](std::span<std::byte> segment) {
+      std::byte* const to = segment.data();
+      Reduce(spec_, Operands(step, offset, nullptr), {&to, 1}, segment.size() / element_bytes_);
+      offset += segment.size();
     });
     return Status::Ok();
   }
 
-  // Rank r reduces slice r of every chunk over all ranks and writes the sum back where the operands
-  // were, so each cache line of a window travels between two cores only. Its own operand and result
-  // never enter a window: they are read from the input and written to the output.
+  // Rank r reduces slice r of every chunk and writes the result over the operands in all windows,
+  // so each cache line moves between only two cores. It reads its own operand from the input and
+  // writes its own result to the output, bypassing the window.
   //
-  // Chunk k + 1 is placed before chunk k is reduced and chunk k - 1 is copied out after it, so that
-  // a rank that is late by less than the work on a chunk keeps nobody waiting. Placing step k + 1
-  // comes after reducing step k - 1, which is all that this rank does with the others' windows.
-  Status Migratory() {
+  // Chunk k + 1 is copied in before chunk k is reduced, and chunk k - 1 is copied out afterwards,
+  // so a rank that lags by less than one chunk delays no peer. Copying in step k + 1 follows
+  // reducing step k - 1, which is this rank's only access to its peers' windows.
+  Status RunTwoShot() {
     if (total_ == 0) return Status::Ok();
     chunks_ = Chunks::Of(total_, windows_.chunk_bytes());
-    first_ = windows_.Begin("allreduce", chunks_.count);
-    Status status = Place(0);
+    first_step_ = windows_.Begin("allreduce", chunks_.count);
+    Status status = CopyIn(0);
     for (std::uint64_t k = 0; status.ok() && k < chunks_.count; ++k) {
-      if (k + 1 < chunks_.count) status = Place(k + 1);
+      if (k + 1 < chunks_.count) status = CopyIn(k + 1);
       if (status.ok()) status = ReduceSlice(k);
-      if (status.ok() && k > 0) status = Collect(k - 1);
+      if (status.ok() && k > 0) status = CopyOut(k - 1);
     }
-    if (status.ok()) status = Collect(chunks_.count - 1);
+    if (status.ok()) status = CopyOut(chunks_.count - 1);
     return status;
   }
 
-  Status Place(std::uint64_t k) {
-    if (Status status = windows_.Acquire(first_ + k); !status.ok()) return status;
+  Status CopyIn(std::uint64_t k) {
+    if (Status status = windows_.Acquire(first_step_ + k); !status.ok()) return status;
     if (input_ != nullptr) {
-      ForOthersSlices(k, [&](std::size_t offset, std::span<std::byte> in_window) {
+      ForEachPeerSlice(k, [&](std::size_t offset, std::span<std::byte> in_window) {
         input_->Gather(offset, in_window);
       });
     }
-    windows_.PublishCopied(first_ + k);
+    windows_.PublishCopied(first_step_ + k);
     return Status::Ok();
   }
 
   Status ReduceSlice(std::uint64_t k) {
-    if (Status status = windows_.AwaitCopied(first_ + k); !status.ok()) return status;
+    if (Status status = windows_.AwaitCopied(first_step_ + k); !status.ok()) return status;
     const Range slice = SliceOf(windows_.self(), windows_.size(), chunks_.BytesAt(k));
     std::size_t at = slice.begin;
     const auto reduce = [&](const std::byte* from, std::byte* to, std::size_t bytes) {
-      Reduce(spec_, Operands(first_ + k, at, from), Results(first_ + k, at, to),
+      Reduce(spec_, Operands(first_step_ + k, at, from), Results(first_step_ + k, at, to),
              bytes / element_bytes_);
       at += bytes;
     };
@@ -139,40 +139,40 @@ class Allreduce {
     if (input_ != nullptr) {
       ForEachSegmentPair(*input_, output_, offset, slice.bytes, reduce);
     } else {
-      output_.ForEachSegment(offset, slice.bytes, [&](std::span<std::byte> piece) {
-        reduce(nullptr, piece.data(), piece.size());
+      output_.ForEachSegment(offset, slice.bytes, [&](std::span<std::byte> segment) {
+        reduce(nullptr, segment.data(), segment.size());
       });
     }
-    windows_.PublishReduced(first_ + k);
+    windows_.PublishReduced(first_step_ + k);
     return Status::Ok();
   }
 
-  Status Collect(std::uint64_t k) {
-    if (Status status = windows_.AwaitReduced(first_ + k); !status.ok()) return status;
-    ForOthersSlices(k, [&](std::size_t offset, std::span<std::byte> in_window) {
+  Status CopyOut(std::uint64_t k) {
+    if (Status status = windows_.AwaitReduced(first_step_ + k); !status.ok()) return status;
+    ForEachPeerSlice(k, [&](std::size_t offset, std::span<std::byte> in_window) {
       if (large_ && !InPlaceAt(offset)) return output_.Scatter(offset, in_window);
-      Prefetcher next = Early(offset + kPlacedAhead * chunks_.bytes, in_window.size());
+      Prefetcher next = PrefetcherAt(offset + kPrefetchDistance * chunks_.bytes, in_window.size());
       ScatterWithPrefetch(output_, offset, in_window, next);
     });
     return Status::Ok();
   }
 
-  // Otherwise nobody has read the output, and memcpy fills whole lines of it without reading them.
+  // An output that does not alias the input is uncached, and memcpy fills its lines without a read.
   bool InPlaceAt(std::size_t offset) {
     return input_ != nullptr &&
            input_->FirstSegment(offset, 1).data() == output_.FirstSegment(offset, 1).data();
   }
 
-  // The beginning of [offset, offset + bytes) of the input, as far as it lies in one piece.
-  Prefetcher Early(std::size_t offset, std::size_t bytes) {
+  // Returns a prefetcher for the contiguous prefix of [offset, offset + bytes) of the input.
+  Prefetcher PrefetcherAt(std::size_t offset, std::size_t bytes) {
     if (!large_ || offset >= total_) return {};
     return Prefetcher(input_->FirstSegment(offset, bytes));
   }
 
-  // The parts of this rank's window before and after its own slice, with their stream offsets.
+  // Visits the parts of this rank's window before and after its own slice, with their offsets.
   template <class Visit>
-  void ForOthersSlices(std::uint64_t k, Visit&& visit) {
-    std::byte* const window = windows_.Window(windows_.self(), first_ + k);
+  void ForEachPeerSlice(std::uint64_t k, Visit&& visit) {
+    std::byte* const window = windows_.Window(windows_.self(), first_step_ + k);
     const std::size_t bytes = chunks_.BytesAt(k);
     const Range own = SliceOf(windows_.self(), windows_.size(), bytes);
     for (const Range part : {Range{0, own.begin}, Range{own.end(), bytes - own.end()}}) {
@@ -181,7 +181,7 @@ class Allreduce {
     }
   }
 
-  // In the windows at `offset`, of the ranks that bring any; this rank's own at `own`, unless null.
+  // Returns the present ranks' operands at `offset` in the windows. Non-null `own` replaces ours.
   std::span<const std::byte* const> Operands(std::uint64_t step, std::size_t offset,
                                              const std::byte* own) {
     std::size_t count = 0;
@@ -193,7 +193,7 @@ class Allreduce {
     return std::span(state_.sources).first(count);
   }
 
-  // In the windows at `offset`, this rank's own at `own`.
+  // Returns the destinations at `offset` in the peers' windows, and `own` for this rank.
   std::span<std::byte* const> Results(std::uint64_t step, std::size_t offset, std::byte* own) {
     for (int rank = 0; rank < windows_.size(); ++rank) {
       std::byte* const to = rank == windows_.self() ? own : windows_.Window(rank, step) + offset;
@@ -206,14 +206,14 @@ class Allreduce {
   ReduceState& state_;
   const CollectiveCall& call_;
   const bool some_absent_;
-  ByteStream* const input_;  // null: this rank is absent
+  ByteStream* const input_;  // null if this rank is absent
   ByteStream& output_;
   const ReduceSpec spec_;
   const std::size_t element_bytes_;
   const std::uint64_t total_;
   const bool large_;
   Chunks chunks_;
-  std::uint64_t first_ = 0;
+  std::uint64_t first_step_ = 0;
 };
 
 }  // namespace

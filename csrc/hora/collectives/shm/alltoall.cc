@@ -10,8 +10,8 @@
 namespace hora {
 namespace {
 
-// What the rank that sends most sends to others.
-std::uint64_t LongestString(const CollectiveCall& call) {
+// Returns the largest number of bytes that any rank sends to its peers.
+std::uint64_t MaxSendBytes(const CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(call.size);
   std::uint64_t longest = 0;
   for (std::size_t from = 0; from < size; ++from) {
@@ -22,34 +22,33 @@ std::uint64_t LongestString(const CollectiveCall& call) {
   return longest;
 }
 
-// What rank s sends, strung together in the order of the receivers s + 1, s + 2, … (modulo size)
-// and cut into chunks: step k is chunk k of everybody's string. Windows are full however uneven the
-// parts are, so the steps are as few as the rank that sends most can do with; what remains of skew
-// is that a step lasts as long as its busiest receiver reads. With even parts all ranks are at the
-// same distance at the same time, so that each window has one reader.
+// The send buffer of rank s is the concatenation of its data for ranks s + 1, s + 2, … (modulo
+// size). Step k transfers chunk k of every send buffer. Windows are full even with uneven splits,
+// so the step count is minimal for the largest sender; a step lasts as long as its busiest receiver
+// needs. With even splits, each window has one reader at a time.
 class Alltoall {
  public:
   Alltoall(StagingWindows& windows, CollectiveCall& call)
       : windows_(windows),
         call_(call),
         size_(windows.size()),
-        chunks_(Chunks::Of(LongestString(call), windows.chunk_bytes())),
-        past_caches_(Received() >= kNonTemporalMinBytes),
-        first_(windows.Begin("alltoall", chunks_.count)) {
+        chunks_(Chunks::Of(MaxSendBytes(call), windows.chunk_bytes())),
+        non_temporal_(Received() >= kNonTemporalMinBytes),
+        first_step_(windows.Begin("alltoall", chunks_.count)) {
     for (int distance = 1; distance < size_; ++distance) {
       begins_.push_back(BeginAt(SourceAt(distance), distance));
     }
   }
 
-  // As in an allgather: every rank says at every step that it has placed its part, even when it has
-  // nothing left, and step k + 1 is placed when all of step k - 1 is read. So `copied` releases.
+  // As in allgather, every rank publishes `copied` at every step, even with no data left, and step
+  // k + 1 is copied in only after step k - 1 has been read. So `copied` releases the windows.
   Status Run() {
     Status status;
-    if (chunks_.count > 0) status = Place(0);
+    if (chunks_.count > 0) status = CopyIn(0);
     CopyOwn();
     for (std::uint64_t k = 0; status.ok() && k < chunks_.count; ++k) {
-      if (k + 1 < chunks_.count) status = Place(k + 1);
-      if (status.ok()) status = ReadOthers(k);
+      if (k + 1 < chunks_.count) status = CopyIn(k + 1);
+      if (status.ok()) status = ReadPeers(k);
     }
     return status;
   }
@@ -72,21 +71,21 @@ class Alltoall {
   int SourceAt(int distance) const { return (windows_.self() + size_ - distance) % size_; }
   int TargetAt(int distance) const { return (windows_.self() + distance) % size_; }
 
-  // Where in the string of `from` the bytes for the rank at `distance` from it begin.
+  // Returns the offset, in the send buffer of `from`, of the data for the rank at `distance`.
   std::uint64_t BeginAt(int from, int distance) const {
     std::uint64_t begin = 0;
     for (int i = 1; i < distance; ++i) begin += BytesFromTo(from, (from + i) % size_);
     return begin;
   }
 
-  // The part of a string's [begin, begin + bytes) that is in chunk k.
+  // Returns the intersection of [begin, begin + bytes) of a send buffer with chunk k.
   Range InChunk(std::uint64_t k, std::uint64_t begin, std::uint64_t bytes) const {
     const std::uint64_t chunk = chunks_.Offset(k);
     return {std::max(begin, chunk), std::min(begin + bytes, chunk + chunks_.BytesAt(k))};
   }
 
-  Status Place(std::uint64_t k) {
-    const std::uint64_t step = first_ + k;
+  Status CopyIn(std::uint64_t k) {
+    const std::uint64_t step = first_step_ + k;
     bool acquired = false;
     std::uint64_t begin = 0;
     for (int distance = 1; distance < size_; ++distance) {
@@ -107,15 +106,16 @@ class Alltoall {
     return Status::Ok();
   }
 
-  Status ReadOthers(std::uint64_t k) {
+  Status ReadPeers(std::uint64_t k) {
     for (int distance = 1; distance < size_; ++distance) {
       const int source = SourceAt(distance);
       const std::uint64_t begin = begins_[static_cast<std::size_t>(distance - 1)];
       const Range part = InChunk(k, begin, BytesFromTo(source, windows_.self()));
       if (part.begin >= part.end) continue;
-      if (Status status = windows_.AwaitCopied(source, first_ + k); !status.ok()) return status;
+      if (Status status = windows_.AwaitCopied(source, first_step_ + k); !status.ok())
+        return status;
       ByteStream& output = call_.outputs[static_cast<std::size_t>(source)];
-      if (past_caches_) {
+      if (non_temporal_) {
         ScatterNonTemporal(output, part.begin - begin, InWindow(source, k, part));
       } else {
         output.Scatter(part.begin - begin, InWindow(source, k, part));
@@ -125,30 +125,30 @@ class Alltoall {
   }
 
   std::span<std::byte> InWindow(int rank, std::uint64_t k, Range part) const {
-    return {windows_.Window(rank, first_ + k) + (part.begin - chunks_.Offset(k)),
+    return {windows_.Window(rank, first_step_ + k) + (part.begin - chunks_.Offset(k)),
             static_cast<std::size_t>(part.end - part.begin)};
   }
 
   void CopyOwn() {
     const auto self = static_cast<std::size_t>(windows_.self());
-    const auto copy = past_caches_ ? CopySegmentsNonTemporal : CopySegments;
+    const auto copy = non_temporal_ ? CopySegmentsNonTemporal : CopySegments;
     copy(call_.inputs[self], call_.outputs[self], 0, call_.inputs[self].size());
   }
 
   StagingWindows& windows_;
   CollectiveCall& call_;
   const int size_;
-  const Chunks chunks_;  // of the longest string
-  const bool past_caches_;
-  const std::uint64_t first_;
-  // Where this rank's bytes begin in the string of the source at distance 1, 2, …
+  const Chunks chunks_;  // chunks of the largest send buffer
+  const bool non_temporal_;
+  const std::uint64_t first_step_;
+  // Offsets of this rank's data in the send buffers of the sources at distance 1, 2, …
   std::vector<std::uint64_t> begins_;
 };
 
 }  // namespace
 
 Status ShmAlltoall(StagingWindows& windows, DirectCopy& direct, CollectiveCall& call) {
-  if (direct.IsFor(LongestString(call))) {
+  if (direct.IsFor(MaxSendBytes(call))) {
     const Result<bool> done = direct.Run(windows, call, "alltoall");
     if (!done) return done.error();
     if (*done) return Status::Ok();

@@ -6,8 +6,7 @@
 namespace hora {
 namespace {
 
-// The root never looks at the others' windows, so it may place any step as soon as it may refill
-// the window.
+// The root never reads its peers' windows, so it may copy in a step as soon as its window is free.
 Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
             std::uint64_t first) {
   for (std::uint64_t k = 0; k < chunks.count; ++k) {
@@ -21,7 +20,7 @@ Status Send(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
   return Status::Ok();
 }
 
-// The others place nothing; `reduced` says which steps they have read.
+// The other ranks copy nothing in. They publish `reduced` for each step that they have read.
 Status Receive(StagingWindows& windows, CollectiveCall& call, const Chunks& chunks,
                std::uint64_t first) {
   const int root = call.params.root_rank;

@@ -10,12 +10,12 @@
 namespace hora {
 namespace {
 
-// Work between two looks at what else there is to do.
-constexpr std::size_t kPieceBytes = 512u << 10;
+// Bytes copied between two checks for urgent work.
+constexpr std::size_t kChunkBytes = 512u << 10;
 
-// What a window holds: these words, then of every input the number of its pieces and of each piece
-// address and length.
-enum TableWord : std::size_t { kProcess, kProofAddress, kProof, kComplete, kLists };
+// A window holds these 64-bit words, followed for each input by its segment count and by the
+// address and length of each segment.
+enum TableWord : std::size_t { kProcess, kTokenAddress, kToken, kComplete, kLists };
 
 std::uint64_t AddressOf(const void* memory) { return reinterpret_cast<std::uintptr_t>(memory); }
 
@@ -23,16 +23,16 @@ std::span<std::uint64_t> TableIn(StagingWindows& windows, int rank, std::uint64_
   return {reinterpret_cast<std::uint64_t*>(windows.Window(rank, step)), windows.window_bytes() / 8};
 }
 
-// False when there is no room.
-bool List(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
+// Writes the segment lists of `streams` to `into`. Returns false if they do not fit.
+bool WriteSegmentLists(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
   std::size_t at = 0;
   for (ByteStream& stream : streams) {
     const std::size_t count_at = at++;
     std::uint64_t count = 0;
-    stream.ForEachSegment(0, stream.size(), [&](std::span<const std::byte> piece) {
+    stream.ForEachSegment(0, stream.size(), [&](std::span<const std::byte> segment) {
       if (at + 2 <= into.size()) {
-        into[at] = AddressOf(piece.data());
-        into[at + 1] = piece.size();
+        into[at] = AddressOf(segment.data());
+        into[at + 1] = segment.size();
       }
       at += 2;
       ++count;
@@ -48,37 +48,38 @@ bool List(std::vector<ByteStream>& streams, std::span<std::uint64_t> into) {
 DirectCopy::DirectCopy(const StagingWindows& windows, std::uint64_t min_bytes, ReadMemory read)
     : min_bytes_(min_bytes),
       read_(read),
-      proof_(SecureRandom()),
-      works_(windows.size() > 1 &&
-             windows.window_bytes() / 8 >= kLists + 3 * static_cast<std::size_t>(windows.size())),
-      proven_(static_cast<std::size_t>(windows.size())) {}
+      token_(SecureRandom()),
+      enabled_(windows.size() > 1 &&
+               windows.window_bytes() / 8 >= kLists + 3 * static_cast<std::size_t>(windows.size())),
+      verified_(static_cast<std::size_t>(windows.size())) {}
 
-Result<bool> DirectCopy::Run(StagingWindows& windows, CollectiveCall& call, std::string_view what) {
-  const Result<bool> told = TellWhere(windows, call, what);
-  if (!told || !*told) return told;
+Result<bool> DirectCopy::Run(StagingWindows& windows, CollectiveCall& call,
+                             std::string_view op_name) {
+  const Result<bool> published = PublishInputs(windows, call, op_name);
+  if (!published || !*published) return published;
   const auto self = static_cast<std::size_t>(windows.self());
   const std::size_t stream = call.params.kind == OpKind::kAllgather ? 0 : self;
   bool succeeded = true;
-  for (int i = 1; succeeded && i < windows.size(); ++i) {  // not all from the same rank at a time
+  for (int i = 1; succeeded && i < windows.size(); ++i) {  // each rank starts at a different peer
     const int rank = (windows.self() + i) % windows.size();
     const Result<bool> read =
         ReadFrom(windows, rank, stream, call.outputs[static_cast<std::size_t>(rank)]);
     if (!read) return read;
     succeeded = *read;
   }
-  return Agree(windows, succeeded, what);
+  return ExchangeOutcome(windows, succeeded, op_name);
 }
 
-// One step; what this rank keeps to itself is copied before the others are waited for.
-Result<bool> DirectCopy::TellWhere(StagingWindows& windows, CollectiveCall& call,
-                                   std::string_view what) {
-  step_ = windows.Begin(what, 1);
+// Takes one step. Copies this rank's own part before it waits for the peers.
+Result<bool> DirectCopy::PublishInputs(StagingWindows& windows, CollectiveCall& call,
+                                       std::string_view op_name) {
+  step_ = windows.Begin(op_name, 1);
   if (Status status = windows.Acquire(step_); !status.ok()) return Fail(std::move(status));
   const std::span<std::uint64_t> table = TableIn(windows, windows.self(), step_);
   table[kProcess] = static_cast<std::uint64_t>(getpid());
-  table[kProofAddress] = AddressOf(&proof_);
-  table[kProof] = proof_;
-  table[kComplete] = List(call.inputs, table.subspan(kLists)) ? 1 : 0;
+  table[kTokenAddress] = AddressOf(&token_);
+  table[kToken] = token_;
+  table[kComplete] = WriteSegmentLists(call.inputs, table.subspan(kLists)) ? 1 : 0;
   windows.PublishCopied(step_);
   if (Status status = CopyOwn(windows, call); !status.ok()) return Fail(std::move(status));
   if (Status status = windows.AwaitCopied(step_); !status.ok()) return Fail(std::move(status));
@@ -88,25 +89,26 @@ Result<bool> DirectCopy::TellWhere(StagingWindows& windows, CollectiveCall& call
   return true;
 }
 
-// The next step: to have placed it is to be done with the others' memory.
-Result<bool> DirectCopy::Agree(StagingWindows& windows, bool succeeded, std::string_view what) {
-  const std::uint64_t step = windows.Begin(what, 1);
+// Takes a second step. Publishing it signals that this rank has finished reading its peers' memory.
+Result<bool> DirectCopy::ExchangeOutcome(StagingWindows& windows, bool succeeded,
+                                         std::string_view op_name) {
+  const std::uint64_t step = windows.Begin(op_name, 1);
   if (Status status = windows.Acquire(step); !status.ok()) return Fail(std::move(status));
   TableIn(windows, windows.self(), step)[0] = succeeded ? 1 : 0;
   windows.PublishCopied(step);
   if (Status status = windows.AwaitCopied(step); !status.ok()) return Fail(std::move(status));
   for (int rank = 0; rank < windows.size(); ++rank) {
-    works_ = works_ && TableIn(windows, rank, step)[0] != 0;
+    enabled_ = enabled_ && TableIn(windows, rank, step)[0] != 0;
   }
-  return works_;
+  return enabled_;
 }
 
 Status DirectCopy::CopyOwn(StagingWindows& windows, CollectiveCall& call) {
   const auto self = static_cast<std::size_t>(windows.self());
   ByteStream& from = call.inputs[call.params.kind == OpKind::kAllgather ? 0 : self];
-  for (std::size_t at = 0; at < from.size(); at += kPieceBytes) {
-    if (Status status = windows.GiveWay(); !status.ok()) return status;
-    CopySegments(from, call.outputs[self], at, std::min(kPieceBytes, from.size() - at));
+  for (std::size_t at = 0; at < from.size(); at += kChunkBytes) {
+    if (Status status = windows.YieldToUrgent(); !status.ok()) return status;
+    CopySegments(from, call.outputs[self], at, std::min(kChunkBytes, from.size() - at));
   }
   return Status::Ok();
 }
@@ -114,21 +116,21 @@ Status DirectCopy::CopyOwn(StagingWindows& windows, CollectiveCall& call) {
 Result<bool> DirectCopy::ReadFrom(StagingWindows& windows, int rank, std::size_t stream,
                                   ByteStream& output) {
   const std::uint64_t* const table = TableIn(windows, rank, step_).data();
-  if (!IsRightProcess(table, rank)) return false;
+  if (!VerifyProcess(table, rank)) return false;
   const std::uint64_t* list = table + kLists;
   for (std::size_t i = 0; i < stream; ++i) list += 1 + 2 * *list;
   Cursor cursor{.next = list + 1, .left = *list};
-  Pieces there, here;
+  Segments remote, local;
   for (std::size_t at = 0; at < output.size();) {
-    if (Status status = windows.GiveWay(); !status.ok()) return Fail(std::move(status));
-    const std::size_t bytes = std::min(kPieceBytes, output.size() - at);
+    if (Status status = windows.YieldToUrgent(); !status.ok()) return Fail(std::move(status));
+    const std::size_t bytes = std::min(kChunkBytes, output.size() - at);
     std::size_t targets = 0;
-    output.ForEachSegment(at, bytes, [&](std::span<std::byte> piece) {
-      if (targets < kMaxPieces) here[targets++] = {piece.data(), piece.size()};
+    output.ForEachSegment(at, bytes, [&](std::span<std::byte> segment) {
+      if (targets < kMaxSegments) local[targets++] = {segment.data(), segment.size()};
     });
-    const std::size_t sources = cursor.Look(bytes, there);
-    const ssize_t read =
-        read_(static_cast<pid_t>(table[kProcess]), here.data(), targets, there.data(), sources, 0);
+    const std::size_t sources = cursor.Peek(bytes, remote);
+    const ssize_t read = read_(static_cast<pid_t>(table[kProcess]), local.data(), targets,
+                               remote.data(), sources, 0);
     if (read <= 0) return false;
     at += static_cast<std::size_t>(read);
     cursor.Advance(static_cast<std::size_t>(read));
@@ -136,25 +138,25 @@ Result<bool> DirectCopy::ReadFrom(StagingWindows& windows, int rank, std::size_t
   return true;
 }
 
-// Numbers of processes mean different ones in different containers.
-bool DirectCopy::IsRightProcess(const std::uint64_t* table, int rank) {
-  if (proven_[static_cast<std::size_t>(rank)]) return true;
+// The same process ID may refer to different processes in different containers.
+bool DirectCopy::VerifyProcess(const std::uint64_t* table, int rank) {
+  if (verified_[static_cast<std::size_t>(rank)]) return true;
   std::uint64_t found = 0;
-  const iovec here{&found, sizeof(found)};
-  const iovec there{reinterpret_cast<void*>(table[kProofAddress]), sizeof(found)};
-  const ssize_t read = read_(static_cast<pid_t>(table[kProcess]), &here, 1, &there, 1, 0);
-  const bool right = read == sizeof(found) && found == table[kProof];
-  proven_[static_cast<std::size_t>(rank)] = right;
-  return right;
+  const iovec local{&found, sizeof(found)};
+  const iovec remote{reinterpret_cast<void*>(table[kTokenAddress]), sizeof(found)};
+  const ssize_t read = read_(static_cast<pid_t>(table[kProcess]), &local, 1, &remote, 1, 0);
+  const bool matches = read == sizeof(found) && found == table[kToken];
+  verified_[static_cast<std::size_t>(rank)] = matches;
+  return matches;
 }
 
-// The next `bytes`, or less when they lie in too many pieces.
-std::size_t DirectCopy::Cursor::Look(std::size_t bytes, Pieces& pieces) const {
+// Fills `segments` with the next `bytes` bytes, or as many as fit, and returns the segment count.
+std::size_t DirectCopy::Cursor::Peek(std::size_t bytes, Segments& segments) const {
   std::size_t count = 0;
   std::uint64_t skip = done;
-  for (std::uint64_t i = 0; i < left && bytes > 0 && count < kMaxPieces; ++i, skip = 0) {
+  for (std::uint64_t i = 0; i < left && bytes > 0 && count < kMaxSegments; ++i, skip = 0) {
     const std::size_t part = std::min<std::size_t>(bytes, next[2 * i + 1] - skip);
-    pieces[count++] = {reinterpret_cast<void*>(next[2 * i] + skip), part};
+    segments[count++] = {reinterpret_cast<void*>(next[2 * i] + skip), part};
     bytes -= part;
   }
   return count;

@@ -1,4 +1,4 @@
-// Allgather and alltoall in a single copy: each rank reads the memory of the others.
+// Single-copy allgather and alltoall that read the peers' memory with process_vm_readv.
 #pragma once
 
 #include <sys/uio.h>
@@ -16,65 +16,64 @@
 
 namespace hora {
 
-// Through a window each byte is copied twice and travels between the cores twice. Where the kernel
-// lets one process read another's memory, ranks only say in their windows where their inputs lie,
-// read from each other, and wait until all have read.
+// A window copies each byte twice. If the kernel lets processes read each other's memory, ranks
+// only publish the addresses of their inputs, read from each other, and wait until all are done.
 //
-// Whether that works is found out by doing it. Should a rank be refused, all ranks hear of it at
-// the end, and everything goes through the windows from then on. Before a rank trusts what it
-// reads, it has read a number that only the right process can have.
+// Permission is detected by trying. If a read fails on any rank, all ranks learn of it at the end
+// of the call and use the windows from then on. Before its first read from a peer, a rank verifies
+// a random token that only the right process holds.
 //
-// Owns nothing but what it knows of the peers. One thread at a time; blocks and fails as the
-// algorithms do, and gives way between pieces. A rank whose call fails may return while others
-// still read its memory, never while they write it: nobody does.
+// Not thread-safe. Blocks and fails like the other algorithms, and yields to urgent work between
+// chunks. A failing call may return while peers still read this rank's memory; they never write it.
 class DirectCopy {
  public:
   using ReadMemory = decltype(&process_vm_readv);
 
-  // Only for calls in which some rank sends that many bytes at least; the same on all ranks.
+  // Applies to calls in which some rank sends at least `min_bytes`, which is equal on all ranks.
   DirectCopy(const StagingWindows& windows, std::uint64_t min_bytes,
              ReadMemory read = process_vm_readv);
   DirectCopy(const DirectCopy&) = delete;
   DirectCopy& operator=(const DirectCopy&) = delete;
 
-  // The same on all ranks, as `bytes` is.
+  // Returns whether to try Run. The result is equal on all ranks if `bytes` is.
   bool IsFor(std::uint64_t bytes) const {
-    return works_ && bytes >= min_bytes_ && bytes <= kMaxBytes;
+    return enabled_ && bytes >= min_bytes_ && bytes <= kMaxBytes;
   }
 
-  // Takes `call.inputs` to all ranks' outputs: of an allgather to all, of an alltoall each to its
-  // own. False, on all ranks: the outputs mean nothing, use the windows.
-  Result<bool> Run(StagingWindows& windows, CollectiveCall& call, std::string_view what);
+  // Runs the allgather or alltoall. Returns false, on all ranks, if the caller must fall back to
+  // the windows; the outputs are then undefined.
+  Result<bool> Run(StagingWindows& windows, CollectiveCall& call, std::string_view op_name);
 
  private:
-  // What the memory's pace limits goes faster in small steps, read ahead and written around caches.
+  // Larger transfers are memory-bound, and faster with prefetching and non-temporal stores.
   static constexpr std::uint64_t kMaxBytes = 4u << 20;
-  static constexpr std::size_t kMaxPieces = 64;  // of memory, on either side of one read
-  using Pieces = std::array<iovec, kMaxPieces>;
+  static constexpr std::size_t kMaxSegments = 64;  // per side of one process_vm_readv call
+  using Segments = std::array<iovec, kMaxSegments>;
 
-  // A place in the list of pieces that a peer has put into its window.
+  // A position in the segment list that a peer has published in its window.
   struct Cursor {
-    const std::uint64_t* next = nullptr;  // address and length of the piece
-    std::uint64_t left = 0;               // pieces, this one included
-    std::uint64_t done = 0;               // bytes of this one
+    const std::uint64_t* next = nullptr;  // address and length of the current segment
+    std::uint64_t left = 0;               // remaining segments, including the current one
+    std::uint64_t done = 0;               // bytes consumed of the current segment
 
-    std::size_t Look(std::size_t bytes, Pieces& pieces) const;
+    std::size_t Peek(std::size_t bytes, Segments& segments) const;
     void Advance(std::size_t bytes);
   };
 
-  Result<bool> TellWhere(StagingWindows& windows, CollectiveCall& call, std::string_view what);
-  Result<bool> Agree(StagingWindows& windows, bool succeeded, std::string_view what);
+  Result<bool> PublishInputs(StagingWindows& windows, CollectiveCall& call,
+                             std::string_view op_name);
+  Result<bool> ExchangeOutcome(StagingWindows& windows, bool succeeded, std::string_view op_name);
   Status CopyOwn(StagingWindows& windows, CollectiveCall& call);
-  // False: the kernel refuses.
+  // Returns false if the kernel denies the read.
   Result<bool> ReadFrom(StagingWindows& windows, int rank, std::size_t stream, ByteStream& output);
-  bool IsRightProcess(const std::uint64_t* table, int rank);
+  bool VerifyProcess(const std::uint64_t* table, int rank);
 
   const std::uint64_t min_bytes_;
   const ReadMemory read_;
-  const std::uint64_t proof_;  // at an address that peers are told
-  bool works_;
-  std::vector<bool> proven_;  // by rank
-  std::uint64_t step_ = 0;    // in whose windows the lists are
+  const std::uint64_t token_;  // random; peers read it to verify the process ID
+  bool enabled_;
+  std::vector<bool> verified_;  // indexed by rank
+  std::uint64_t step_ = 0;      // the step whose windows hold the segment lists
 };
 
 }  // namespace hora

@@ -11,11 +11,11 @@
 namespace hora {
 namespace {
 
-// Work between two looks at what else there is to do.
-constexpr std::size_t kLookBytes = 256u << 10;
+// Bytes reduced between two checks for urgent work.
+constexpr std::size_t kBytesPerYield = 256u << 10;
 
-// One step: to have placed it is to let the others at one's memory, to have reduced it is to be
-// done with theirs.
+// Takes one step. Publishing `copied` grants the peers access to this rank's memory; publishing
+// `reduced` signals that this rank has finished with theirs.
 class InPlace {
  public:
   InPlace(StagingWindows& windows, ReduceState& state, const ReduceSpec& spec, InPlacePlan& plan)
@@ -23,15 +23,15 @@ class InPlace {
 
   Status Run() {
     step_ = windows_.Begin("allreduce", 1);
-    if (Status status = Meet(); !status.ok() || !plan_.done) return status;
-    if (Status status = ReduceShare(); !status.ok()) return status;
+    if (Status status = CompareDigests(); !status.ok() || !plan_.done) return status;
+    if (Status status = ReduceOwnSlice(); !status.ok()) return status;
     windows_.PublishReduced(step_);
     return windows_.AwaitReduced(step_);
   }
 
  private:
-  // The digest travels in the window.
-  Status Meet() {
+  // Exchanges the digests through the windows and sets plan_.done.
+  Status CompareDigests() {
     if (Status status = windows_.Acquire(step_); !status.ok()) return status;
     std::memcpy(windows_.Window(windows_.self(), step_), &plan_.digest, sizeof(plan_.digest));
     windows_.PublishCopied(step_);
@@ -49,42 +49,42 @@ class InPlace {
     return digest;
   }
 
-  Status ReduceShare() {
-    const std::uint64_t begin = CutBefore(windows_.self());
-    const std::uint64_t end = CutBefore(windows_.self() + 1);
-    std::uint64_t at = 0;  // where the range begins in the list
-    std::size_t since_look = 0;
+  Status ReduceOwnSlice() {
+    const std::uint64_t begin = SliceBegin(windows_.self());
+    const std::uint64_t end = SliceBegin(windows_.self() + 1);
+    std::uint64_t at = 0;  // offset of `range` in the concatenated ranges
+    std::size_t bytes_since_yield = 0;
     for (const SymmetricRange& range : plan_.ranges) {
       const std::uint64_t last = std::min(end, at + range.bytes);
       for (std::uint64_t from = std::max(begin, at); from < last;) {
-        if (since_look >= kLookBytes) {
-          // Whoever is wanted elsewhere gives way here; that everybody has this step releases it.
+        if (bytes_since_yield >= kBytesPerYield) {
+          // Only yields to urgent work. Does not block, because all ranks have published this step.
           if (Status status = windows_.Acquire(step_); !status.ok()) return status;
-          since_look = 0;
+          bytes_since_yield = 0;
         }
         const auto bytes =
-            static_cast<std::size_t>(std::min<std::uint64_t>(last - from, kLookBytes));
-        ReducePiece(range, static_cast<std::size_t>(from - at), bytes);
+            static_cast<std::size_t>(std::min<std::uint64_t>(last - from, kBytesPerYield));
+        ReduceChunk(range, static_cast<std::size_t>(from - at), bytes);
         from += bytes;
-        since_look += bytes;
+        bytes_since_yield += bytes;
       }
       at += range.bytes;
     }
     return Status::Ok();
   }
 
-  void ReducePiece(const SymmetricRange& range, std::size_t offset, std::size_t bytes) {
+  void ReduceChunk(const SymmetricRange& range, std::size_t offset, std::size_t bytes) {
     for (int rank = 0; rank < windows_.size(); ++rank) {
-      std::byte* const piece = range.of(rank) + offset;
-      state_.sources[static_cast<std::size_t>(rank)] = piece;
-      state_.destinations[static_cast<std::size_t>(rank)] = piece;
+      std::byte* const chunk = range.of(rank) + offset;
+      state_.sources[static_cast<std::size_t>(rank)] = chunk;
+      state_.destinations[static_cast<std::size_t>(rank)] = chunk;
     }
     Reduce(spec_, state_.sources, state_.destinations, bytes / SizeOf(spec_.dtype));
   }
 
-  // Where the share of `rank` begins in the list: even, and at cache lines of the memory, so that
-  // no line has two writers. Slices begin at pages, so all ranks find the same places.
-  std::uint64_t CutBefore(int rank) const {
+  // Returns the offset of the rank's slice in the concatenated ranges. Slices are even and start at
+  // cache lines, so no line has two writers. Symmetric memory is page-aligned, so all ranks agree.
+  std::uint64_t SliceBegin(int rank) const {
     const auto size = static_cast<std::uint64_t>(windows_.size());
     if (rank == windows_.size()) return plan_.bytes;
     const std::uint64_t even = plan_.bytes / size * static_cast<std::uint64_t>(rank);

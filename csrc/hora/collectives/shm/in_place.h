@@ -1,14 +1,14 @@
-// Allreduce without a copy: every rank reduces its share in the memory of all.
+// Zero-copy allreduce: each rank reduces its slice directly in the symmetric memory of all ranks.
 #pragma once
 
 #include "hora/collectives/shm/algorithms.h"
 
 namespace hora {
 
-// An allreduce whose call has a plan. The ranks tell each other their plan's digest; where all are
-// equal and not 0, they reduce the plan's ranges in place, and what lies elsewhere through the
-// windows; else everything goes through the windows. plan.done says which it was, alike on all
-// ranks. Blocks and fails as the other algorithms do; gives way between pieces.
+// Runs an allreduce that has an InPlacePlan. If all ranks have the same nonzero digest, the plan's
+// ranges are reduced in place and the other tensors through the windows. Otherwise the whole batch
+// uses the windows. plan.done reports which, and is equal on all ranks. Blocks and fails like the
+// other algorithms, and yields to urgent work between chunks.
 Status ShmAllreduceInPlace(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
 
 }  // namespace hora

@@ -19,9 +19,9 @@ namespace {
 constexpr std::size_t kPage = 4096;
 constexpr std::size_t kPagesAtOnce = 4;
 constexpr std::size_t kLine = 64;
-constexpr std::size_t kFetchedAhead = 1024;
+constexpr std::size_t kPrefetchDistance = 1024;
 
-// `to` begins at a line.
+// `to` must be aligned to a cache line.
 inline void StreamLine(std::byte* to, const std::byte* from) {
   const auto* const source = reinterpret_cast<const __m128i*>(from);
   auto* const target = reinterpret_cast<__m128i*>(to);
@@ -33,8 +33,9 @@ inline void StreamLine(std::byte* to, const std::byte* from) {
   _mm_stream_si128(target + 3, d);
 }
 
-// Both return how far they have come; what is left is less than a group of pages, or than a line.
-std::size_t StreamPagesByTurns(std::byte* to, const std::byte* from, std::size_t count) {
+// Both return the bytes copied. The remainder is less than a group of pages or a line,
+// respectively.
+std::size_t StreamInterleaved(std::byte* to, const std::byte* from, std::size_t count) {
   std::size_t at = 0;
   for (; at + kPagesAtOnce * kPage <= count; at += kPagesAtOnce * kPage) {
     for (std::size_t line = at; line < at + kPage; line += kLine) {
@@ -46,32 +47,32 @@ std::size_t StreamPagesByTurns(std::byte* to, const std::byte* from, std::size_t
   return at;
 }
 
-std::size_t StreamInOrder(std::byte* to, const std::byte* from, std::size_t count) {
+std::size_t StreamSequential(std::byte* to, const std::byte* from, std::size_t count) {
   std::size_t at = 0;
   for (; at + kLine <= count; at += kLine) {
-    __builtin_prefetch(from + at + kFetchedAhead, 0, 0);  // past the end it does nothing
+    __builtin_prefetch(from + at + kPrefetchDistance, 0, 0);  // harmless past the end
     StreamLine(to + at, from + at);
   }
   return at;
 }
 
-// Each copy reads what the one before has written around the caches, so from memory, as real ones
-// do. Pages by turns must win clearly: where they lose, they lose by factors.
-LineOrder Try() {
+// Each copy reads the previous copy's uncached output, so it reads from memory as real copies do.
+// Interleaving must win clearly, because it is several times slower where it loses.
+LineOrder MeasureFasterOrder() {
   constexpr std::size_t kBytes = 4u << 20;
   constexpr int kRounds = 7;
   auto from = std::make_unique<std::byte[]>(kBytes);
   auto to = std::make_unique<std::byte[]>(kBytes);
   const auto time_of = [&](LineOrder order) {
     from.swap(to);
-    const TimePoint began = Now();
+    const TimePoint start = Now();
     CopyNonTemporal(order, to.get(), from.get(), kBytes);
-    return Now() - began;
+    return Now() - start;
   };
   int wins = 0;
   for (int round = 0; round < kRounds; ++round) {
-    const Duration in_order = time_of(LineOrder::kSequential);
-    if (time_of(LineOrder::kInterleavedPages) < in_order * 19 / 20) ++wins;
+    const Duration sequential = time_of(LineOrder::kSequential);
+    if (time_of(LineOrder::kInterleavedPages) < sequential * 19 / 20) ++wins;
   }
   return wins > kRounds / 2 ? LineOrder::kInterleavedPages : LineOrder::kSequential;
 }
@@ -82,7 +83,7 @@ LineOrder Try() {
 
 LineOrder FasterLineOrder() {
 #if defined(__SSE2__)
-  static const LineOrder faster = Try();
+  static const LineOrder faster = MeasureFasterOrder();
   return faster;
 #else
   return LineOrder::kSequential;
@@ -96,9 +97,9 @@ void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std:
     std::memcpy(to, from, head);
     std::size_t at = head;
     if (order == LineOrder::kInterleavedPages) {
-      at += StreamPagesByTurns(to + at, from + at, count - at);
+      at += StreamInterleaved(to + at, from + at, count - at);
     }
-    at += StreamInOrder(to + at, from + at, count - at);
+    at += StreamSequential(to + at, from + at, count - at);
     _mm_sfence();
     to += at;
     from += at;
@@ -116,17 +117,18 @@ void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count) {
 
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
-  stream.ForEachSegment(offset, from.size(), [&next](std::span<std::byte> piece) {
-    CopyNonTemporal(piece.data(), next, piece.size());
-    next += piece.size();
+  stream.ForEachSegment(offset, from.size(), [&next](std::span<std::byte> segment) {
+    CopyNonTemporal(segment.data(), next, segment.size());
+    next += segment.size();
   });
 }
 
 void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset,
                              std::size_t count) {
-  ForEachSegmentPair(from, to, offset, count, [](std::byte* source, std::byte* target, std::size_t bytes) {
-    if (source != target) CopyNonTemporal(target, source, bytes);
-  });
+  ForEachSegmentPair(from, to, offset, count,
+                     [](std::byte* source, std::byte* target, std::size_t bytes) {
+                       if (source != target) CopyNonTemporal(target, source, bytes);
+                     });
 }
 
 }  // namespace hora

@@ -1,8 +1,8 @@
-// Copies out of the shared windows that keep the memory system busy.
+// Non-temporal and prefetching copies out of the shared windows.
 //
-// Lines that another core has written come one after the other, at the pace of the cores' network
-// (3–4 ns each), and the way to memory idles meanwhile. So a copy of them also fetches what the
-// rank will copy next.
+// Cache lines written by another core arrive one at a time over the interconnect (3–4 ns each)
+// while the memory bus is idle. A copy of such lines can therefore prefetch the next input for
+// free.
 #pragma once
 
 #include <algorithm>
@@ -15,34 +15,34 @@
 
 namespace hora {
 
-// From here on tensors do not fit the cache that a core has to itself, and fetching them early
-// pays; below, it only takes time from the copy.
+// Tensors of at least this size exceed a core's private cache, so prefetching helps. For smaller
+// tensors it only slows the copy.
 inline constexpr std::size_t kPrefetchMinBytes = 2u << 20;
 
-// Results from here on are out of the cache before anybody reads them.
+// Results of at least this size are evicted from the cache before they are read.
 inline constexpr std::size_t kNonTemporalMinBytes = 16u << 20;
 
-// The order in which lines are written around the caches. Processors differ by factors: some fetch
-// ahead in several pages at once, others write slowly to more than one.
+// The order of non-temporal stores. The best order differs severalfold between processors: some
+// prefetch in several pages at once, while others write slowly to more than one page.
 enum class LineOrder : std::uint8_t { kInterleavedPages, kSequential };
-// The faster one here, by a trial of some milliseconds when somebody first asks.
+// Returns the faster order on this machine. The first call measures it for a few milliseconds.
 LineOrder FasterLineOrder();
 
-// memcpy that writes around the caches: lines that are only written need not be read first, and
-// nothing that is needed sooner makes room for them.
+// memcpy with non-temporal stores, which neither read the target lines nor evict cached data.
 void CopyNonTemporal(LineOrder order, std::byte* to, const std::byte* from, std::size_t count);
 void CopyNonTemporal(std::byte* to, const std::byte* from, std::size_t count);
-// ByteStream::Scatter, and CopySegments, that do.
+// Non-temporal versions of ByteStream::Scatter and CopySegments.
 void ScatterNonTemporal(ByteStream& stream, std::size_t offset, std::span<const std::byte> from);
-void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count);
+void CopySegmentsNonTemporal(ByteStream& from, ByteStream& to, std::size_t offset,
+                             std::size_t count);
 
-// Bytes that will be read soon. Fetching past their end does nothing.
+// A cursor over bytes that will be read soon. Fetching past the end is a no-op.
 class Prefetcher {
  public:
   Prefetcher() = default;
   explicit Prefetcher(std::span<const std::byte> bytes) : bytes_(bytes) {}
 
-  // Brings the next `count` of them into the second-level cache; does not wait for it.
+  // Starts loading the next `count` bytes into the L2 cache.
   void Fetch(std::size_t count) {
     count = std::min(count, bytes_.size());
     for (std::size_t at = 0; at < count; at += 64) __builtin_prefetch(bytes_.data() + at, 0, 2);
@@ -53,24 +53,25 @@ class Prefetcher {
   std::span<const std::byte> bytes_;
 };
 
-// A copy of what other cores have written, fetching as many bytes of `ahead`.
-inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count, Prefetcher& ahead) {
+// Copies bytes written by other cores and prefetches the same number of bytes with `prefetcher`.
+inline void CopyWithPrefetch(std::byte* to, const std::byte* from, std::size_t count,
+                             Prefetcher& prefetcher) {
   constexpr std::size_t kBlock = 256;
   std::size_t at = 0;
   for (; at + kBlock <= count; at += kBlock) {
-    ahead.Fetch(kBlock);
+    prefetcher.Fetch(kBlock);
     std::memcpy(to + at, from + at, kBlock);
   }
   std::memcpy(to + at, from + at, count - at);
 }
 
-// ByteStream::Scatter of what other cores have written.
-inline void ScatterWithPrefetch(ByteStream& stream, std::size_t offset, std::span<const std::byte> from,
-                            Prefetcher& ahead) {
+// ByteStream::Scatter based on CopyWithPrefetch.
+inline void ScatterWithPrefetch(ByteStream& stream, std::size_t offset,
+                                std::span<const std::byte> from, Prefetcher& prefetcher) {
   const std::byte* next = from.data();
-  stream.ForEachSegment(offset, from.size(), [&](std::span<std::byte> piece) {
-    CopyWithPrefetch(piece.data(), next, piece.size(), ahead);
-    next += piece.size();
+  stream.ForEachSegment(offset, from.size(), [&](std::span<std::byte> segment) {
+    CopyWithPrefetch(segment.data(), next, segment.size(), prefetcher);
+    next += segment.size();
   });
 }
 

@@ -9,16 +9,15 @@
 namespace hora {
 namespace {
 
-// A part of a window at least, in the mean: smaller ones would mostly be padding.
+// Minimum average size of a window's parts. Smaller parts would be mostly padding.
 constexpr std::size_t kMinPartBytes = 128;
 
-// In each step a window is cut into a part per destination, as long as that destination's share of
-// the whole: all destinations get their last bytes in the last step, and no window space waits for
-// one that has everything. Rank d reduces part d over all ranks, in the order of the ranks,
-// straight into its output. Its own operand never enters a window.
+// In each step, a window holds one part per destination, sized in proportion to that destination's
+// total, so all destinations finish in the last step and no window space is wasted. Rank d reduces
+// part d in rank order directly into its output; its own operand bypasses the window.
 //
-// Parts begin at cache lines. Should the windows be too small for a part of every rank, the
-// destinations take turns, some at a time.
+// Parts start at cache lines. If a window is too small for one part per rank, the destinations are
+// served in several rounds.
 class Reducescatter {
  public:
   Reducescatter(StagingWindows& windows, ReduceState& state, CollectiveCall& call)
@@ -34,41 +33,40 @@ class Reducescatter {
       ReduceSingleRank(call_.inputs[0], output_, spec_);
       return Status::Ok();
     }
-    const auto at_once =
+    const auto ranks_per_round =
         static_cast<int>(std::max<std::size_t>(windows_.window_bytes() / kMinPartBytes, 1));
     Status status;
-    for (int first = 0; status.ok() && first < windows_.size(); first += at_once) {
-      status = RunTurn(first, std::min(first + at_once, windows_.size()));
+    for (int first = 0; status.ok() && first < windows_.size(); first += ranks_per_round) {
+      status = RunRound(first, std::min(first + ranks_per_round, windows_.size()));
     }
     return status;
   }
 
  private:
-  // Every rank places its operands at every step, whether or not it is a destination, and step k +
-  // 1 after reducing step k - 1, which is all that it does with the others' windows. So `copied`
-  // releases, as in an allgather.
-  Status RunTurn(int first_rank, int last_rank) {
-    Cut(first_rank, last_rank);
-    first_ = windows_.Begin("reducescatter", steps_);
+  // Every rank copies in at every step, even if it is not a destination. It copies in step k + 1
+  // after reducing step k - 1, its only access to the peers' windows. So `copied` releases them.
+  Status RunRound(int first_rank, int last_rank) {
+    Partition(first_rank, last_rank);
+    first_step_ = windows_.Begin("reducescatter", steps_);
     Status status;
-    if (steps_ > 0) status = Place(0);
+    if (steps_ > 0) status = CopyIn(0);
     for (std::uint64_t k = 0; status.ok() && k < steps_; ++k) {
-      if (k + 1 < steps_) status = Place(k + 1);
+      if (k + 1 < steps_) status = CopyIn(k + 1);
       if (status.ok()) status = ReduceOwn(k);
     }
     return status;
   }
 
-  // One destination's bytes, and where its part of a window begins.
+  // One destination's chunks and the offset of its part in a window.
   struct Part {
     int rank = 0;
     std::size_t begin = 0;
     Chunks chunks;
   };
 
-  // Chooses the number of steps and the parts of destinations [first_rank, last_rank). The first
-  // guess would be right if parts needed no alignment; the second leaves room for it.
-  void Cut(int first_rank, int last_rank) {
+  // Chooses the step count and the parts for destinations [first_rank, last_rank). The first
+  // attempt ignores alignment; the second reserves space for it.
+  void Partition(int first_rank, int last_rank) {
     std::uint64_t total = 0;
     std::uint64_t destinations = 0;
     for (int rank = first_rank; rank < last_rank; ++rank) {
@@ -79,23 +77,24 @@ class Reducescatter {
     steps_ = 0;
     parts_.clear();
     if (total == 0) return;
-    const std::uint64_t room = std::min<std::uint64_t>(
+    const std::uint64_t capacity = std::min<std::uint64_t>(
         std::max<std::uint64_t>(windows_.chunk_bytes(), destinations * kMinPartBytes),
         windows_.window_bytes());
-    if (CutInto(CeilDivide(total, room), first_rank, last_rank) <= room) return;
-    CutInto(CeilDivide(total, room - destinations * 64), first_rank, last_rank);
+    if (PartitionInto(CeilDivide(total, capacity), first_rank, last_rank) <= capacity) return;
+    PartitionInto(CeilDivide(total, capacity - destinations * 64), first_rank, last_rank);
   }
 
-  // Returns the bytes of a window that the parts take.
-  std::size_t CutInto(std::uint64_t steps, int first_rank, int last_rank) {
+  // Returns the number of window bytes that the parts occupy.
+  std::size_t PartitionInto(std::uint64_t steps, int first_rank, int last_rank) {
     parts_.clear();
     steps_ = 0;
     std::size_t begin = 0;
     for (int rank = first_rank; rank < last_rank; ++rank) {
       const std::uint64_t bytes = BytesFor(rank);
       if (bytes == 0) continue;
-      const std::uint64_t share = CeilDivide(CeilDivide(bytes, steps), 64) * 64;
-      const Chunks chunks{CeilDivide(bytes, share), static_cast<std::size_t>(share), bytes};
+      const std::uint64_t part_bytes = CeilDivide(CeilDivide(bytes, steps), 64) * 64;
+      const Chunks chunks{CeilDivide(bytes, part_bytes), static_cast<std::size_t>(part_bytes),
+                          bytes};
       parts_.push_back({rank, begin, chunks});
       begin += chunks.bytes;
       steps_ = std::max(steps_, chunks.count);
@@ -103,35 +102,35 @@ class Reducescatter {
     return begin;
   }
 
-  Status Place(std::uint64_t k) {
-    if (Status status = windows_.Acquire(first_ + k); !status.ok()) return status;
-    std::byte* const window = windows_.Window(windows_.self(), first_ + k);
+  Status CopyIn(std::uint64_t k) {
+    if (Status status = windows_.Acquire(first_step_ + k); !status.ok()) return status;
+    std::byte* const window = windows_.Window(windows_.self(), first_step_ + k);
     for (const Part& part : parts_) {
       const std::size_t bytes = part.chunks.BytesAt(k);
       if (part.rank == windows_.self() || bytes == 0) continue;
       call_.inputs[static_cast<std::size_t>(part.rank)].Gather(part.chunks.Offset(k),
                                                                {window + part.begin, bytes});
     }
-    windows_.PublishCopied(first_ + k);
+    windows_.PublishCopied(first_step_ + k);
     return Status::Ok();
   }
 
   Status ReduceOwn(std::uint64_t k) {
     const auto part = std::ranges::find(parts_, windows_.self(), &Part::rank);
     if (part == parts_.end() || part->chunks.BytesAt(k) == 0) return Status::Ok();
-    if (Status status = windows_.AwaitCopied(first_ + k); !status.ok()) return status;
+    if (Status status = windows_.AwaitCopied(first_step_ + k); !status.ok()) return status;
     const auto self = static_cast<std::size_t>(windows_.self());
     std::size_t at = part->begin;
     const auto reduce = [&](std::byte* from, std::byte* to, std::size_t bytes) {
       for (int rank = 0; rank < windows_.size(); ++rank) {
-        sources_[static_cast<std::size_t>(rank)] = windows_.Window(rank, first_ + k) + at;
+        sources_[static_cast<std::size_t>(rank)] = windows_.Window(rank, first_step_ + k) + at;
       }
       sources_[self] = from;
       Reduce(spec_, sources_, {&to, 1}, bytes / element_bytes_);
       at += bytes;
     };
     ForEachSegmentPair(call_.inputs[self], output_, part->chunks.Offset(k), part->chunks.BytesAt(k),
-                reduce);
+                       reduce);
     return Status::Ok();
   }
 
@@ -145,9 +144,9 @@ class Reducescatter {
   ByteStream& output_;
   const ReduceSpec spec_;
   const std::size_t element_bytes_;
-  std::vector<Part> parts_;  // of the destinations whose turn it is and that get anything
+  std::vector<Part> parts_;  // for the destinations of this round that receive data
   std::uint64_t steps_ = 0;
-  std::uint64_t first_ = 0;
+  std::uint64_t first_step_ = 0;
 };
 
 }  // namespace

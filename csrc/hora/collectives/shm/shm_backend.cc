@@ -21,7 +21,7 @@ Status Run(StagingWindows& windows, ReduceState& reduce, DirectCopy& direct, Col
       return ShmBroadcast(windows, call);
     case OpKind::kBarrier:
     case OpKind::kJoin:
-      return Status::Ok();  // to have agreed on it is all there is
+      return Status::Ok();  // negotiation has already synchronized the ranks
   }
   return Status::Ok();
 }

@@ -1,4 +1,4 @@
-// Collectives of one host through a lane of its board.
+// Single-host collectives over one lane of the shared-memory board.
 #pragma once
 
 #include <cstdint>
@@ -12,20 +12,19 @@
 
 namespace hora {
 
-// A batch is streamed through the windows in steps of at most window_bytes; each algorithm says in
-// its file what a window holds. Steps are numbered through the life of the lane; a window is
-// refilled only when every rank is past the step that used it before.
+// Streams a batch through the staging windows in steps of at most window_bytes. See StagingWindows
+// for the flow control, and each algorithm's file for the contents of a window.
 //
-// Shares the board. One thread at a time; Execute blocks as its base says. After a failure the
-// steps of the ranks no longer match, so every later call returns the same status.
+// Shares ownership of the board. Not thread-safe. After a failure the ranks' step counters no
+// longer match, so every later call returns the same status.
 class ShmBackend final : public CollectiveBackend {
  public:
   ShmBackend(std::shared_ptr<Board> board, ShmLaneOptions options);
 
   std::string_view name() const override { return "shm"; }
   bool Supports(const OpParams& params) const override;
-  // Takes chunk_bytes and small_allreduce_bytes; before the first call they are the default chunk
-  // and kDefaultSmallBytes.
+  // Applies chunk_bytes and small_allreduce_bytes. The initial values are
+  // StagingWindows::DefaultChunkBytes() and kDefaultSmallBytes.
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 

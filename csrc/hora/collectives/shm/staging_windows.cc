@@ -12,15 +12,15 @@
 namespace hora {
 namespace {
 
-// What more than two ranks move in a step.
+// Default chunk size with more than two ranks.
 constexpr std::size_t kSharedChunkBytes = 64u << 10;
 
-// Looks before a wait becomes worth a clock reading.
-constexpr int kQuickLooks = 64;
+// Number of polls before a wait reads the clock.
+constexpr int kSpinPolls = 64;
 
 inline void PrefetchForWriting(const std::byte* line) {
 #if defined(__x86_64__)
-  // The builtin becomes a prefetch for reading unless the baseline has this; without it, a no-op.
+  // The builtin emits a read prefetch unless the target has PREFETCHW. Older CPUs ignore this one.
   asm volatile("prefetchw %0" ::"m"(*line));
 #else
   __builtin_prefetch(line, 1);
@@ -56,7 +56,7 @@ StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions opti
     : board_(std::move(board)),
       options_(std::move(options)),
       cores_(*board_, options_.rank, options_.lane),
-      interruptible_(static_cast<bool>(options_.preemption.requested)),
+      preemptible_(static_cast<bool>(options_.preemption.requested)),
       window_bytes_(board_->window_bytes(options_.lane) / 64 * 64),
       peers_(static_cast<std::size_t>(board_->size())) {
   Check(window_bytes_ > 0, "a window holds at least one cache line");
@@ -68,8 +68,8 @@ StagingWindows::StagingWindows(std::shared_ptr<Board> board, ShmLaneOptions opti
 
 void StagingWindows::set_chunk_bytes(std::uint64_t bytes) {
   if (bytes == 0) bytes = DefaultChunkBytes();
-  const std::uint64_t fitting = std::min<std::uint64_t>(bytes, window_bytes_);
-  chunk_bytes_ = static_cast<std::size_t>(std::max<std::uint64_t>(fitting / 64, 1) * 64);
+  const std::uint64_t clamped = std::min<std::uint64_t>(bytes, window_bytes_);
+  chunk_bytes_ = static_cast<std::size_t>(std::max<std::uint64_t>(clamped / 64, 1) * 64);
 }
 
 std::size_t StagingWindows::DefaultChunkBytes() const {
@@ -77,8 +77,8 @@ std::size_t StagingWindows::DefaultChunkBytes() const {
   return std::min(window_bytes_, kSharedChunkBytes);
 }
 
-std::uint64_t StagingWindows::Begin(std::string_view what, std::uint64_t steps) {
-  what_ = what;
+std::uint64_t StagingWindows::Begin(std::string_view op_name, std::uint64_t steps) {
+  op_name_ = op_name;
   const std::uint64_t first = next_step_;
   next_step_ += steps;
   return first;
@@ -88,66 +88,66 @@ std::byte* StagingWindows::Window(int rank, std::uint64_t step) const {
   return board_->window(options_.lane, rank, static_cast<int>(step % kWindowsPerRank)).data();
 }
 
-Status StagingWindows::GiveWay() {
-  return MustGiveWay() ? options_.preemption.yield() : Status::Ok();
+Status StagingWindows::YieldToUrgent() {
+  return ShouldYield() ? options_.preemption.yield() : Status::Ok();
 }
 
 Status StagingWindows::Acquire(std::uint64_t step) {
-  if (Status status = GiveWay(); !status.ok()) return status;
+  if (Status status = YieldToUrgent(); !status.ok()) return status;
   if (step < kWindowsPerRank) return Status::Ok();
   const std::uint64_t released = step - kWindowsPerRank + 1;
-  return AwaitPeers("let go of step", step - kWindowsPerRank, 0, size(), [&](int rank) {
+  return AwaitPeers("release step", step - kWindowsPerRank, 0, size(), [&](int rank) {
     return rank == self() || peers_[static_cast<std::size_t>(rank)].HasReleased(released);
   });
 }
 
-void StagingWindows::OwnLines(std::uint64_t step, std::size_t bytes) const {
+void StagingWindows::PrefetchWindow(std::uint64_t step, std::size_t bytes) const {
   const std::byte* const window = Window(self(), step);
   for (std::size_t at = 0; at < bytes; at += 64) PrefetchForWriting(window + at);
 }
 
 void StagingWindows::PublishCopied(std::uint64_t step) {
-  Peer& me = peers_[static_cast<std::size_t>(self())];
-  me.copied = step + 1;
+  Peer& own = peers_[static_cast<std::size_t>(self())];
+  own.copied = step + 1;
   cores_.Record(CurrentCore());
-  me.flags->copied.store(step + 1);
+  own.flags->copied.store(step + 1);
   board_->RingAll(self(), false);
 }
 
 void StagingWindows::PublishReduced(std::uint64_t step) {
-  Peer& me = peers_[static_cast<std::size_t>(self())];
-  me.reduced = step + 1;
-  me.flags->reduced.store(step + 1);
+  Peer& own = peers_[static_cast<std::size_t>(self())];
+  own.reduced = step + 1;
+  own.flags->reduced.store(step + 1);
   board_->RingAll(self(), false);
 }
 
 Status StagingWindows::AwaitCopied(std::uint64_t step) {
-  return AwaitPeers("brought its part of step", step, 0, size(), [&](int rank) {
+  return AwaitPeers("copy in step", step, 0, size(), [&](int rank) {
     return peers_[static_cast<std::size_t>(rank)].HasCopied(step + 1);
   });
 }
 
 Status StagingWindows::AwaitCopied(int rank, std::uint64_t step) {
-  return AwaitPeers("brought its part of step", step, rank, rank + 1, [&](int) {
+  return AwaitPeers("copy in step", step, rank, rank + 1, [&](int) {
     return peers_[static_cast<std::size_t>(rank)].HasCopied(step + 1);
   });
 }
 
 Status StagingWindows::AwaitReduced(std::uint64_t step) {
-  return AwaitPeers("reduced its slice of step", step, 0, size(), [&](int rank) {
+  return AwaitPeers("reduce step", step, 0, size(), [&](int rank) {
     return peers_[static_cast<std::size_t>(rank)].HasReduced(step + 1);
   });
 }
 
-Status StagingWindows::ExchangeLines(std::string_view what) {
-  what_ = what;
+Status StagingWindows::ExchangeLines(std::string_view op_name) {
+  op_name_ = op_name;
   const std::uint64_t count = ++exchanges_;
   Line(self(), count - 1).sequence.store(count);
   board_->RingAll(self(), false);
-  Status status = AwaitPeers("brought line", count - 1, 0, size(), [&](int rank) {
+  Status status = AwaitPeers("post inline message", count - 1, 0, size(), [&](int rank) {
     return Line(rank, count - 1).sequence.load() == count;
   });
-  // Nobody looks at the other line any more: take it back before it is needed.
+  // No peer reads the other line any longer, so prefetch it for the next exchange.
   PrefetchForWriting(reinterpret_cast<const std::byte*>(&Line(self(), count)));
   return status;
 }
@@ -155,14 +155,14 @@ Status StagingWindows::ExchangeLines(std::string_view what) {
 template <class Ready>
 Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last,
                                   Ready ready) {
-  int next = first;  // ranks before it are ready, and stay so
+  int next = first;  // all ranks before `next` are ready
   const auto all_ready = [&] {
     while (next < last && ready(next)) ++next;
     return next == last;
   };
   if (all_ready()) return Status::Ok();
-  const int looks = std::min(options_.wait.spins, kQuickLooks);
-  for (int i = 0; i < looks; ++i) {
+  const int polls = std::min(options_.wait.spins, kSpinPolls);
+  for (int i = 0; i < polls; ++i) {
     CpuRelax();
     if (all_ready()) return Status::Ok();
   }
@@ -172,7 +172,7 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
   Status status;
   while (status.ok()) {
     status = board_->Await(self(), options_.wait, deadline,
-                           [&] { return all_ready() || MustGiveWay(); });
+                           [&] { return all_ready() || ShouldYield(); });
     if (!status.ok() || all_ready()) break;
     status = options_.preemption.yield();
   }
@@ -181,24 +181,25 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
   for (int rank = next; rank < last; ++rank) {
     if (!ready(rank)) lagging.push_back(rank);
   }
-  return Stalled(phase, step, lagging);
+  return StallError(phase, step, lagging);
 }
 
-Status StagingWindows::Stalled(std::string_view phase, std::uint64_t step,
-                               const std::vector<int>& lagging) const {
-  std::string who;
+Status StagingWindows::StallError(std::string_view phase, std::uint64_t step,
+                                  const std::vector<int>& lagging) const {
+  std::string details;
   for (const int rank : lagging) {
     const LaneFlags& flags = *peers_[static_cast<std::size_t>(rank)].flags;
     const std::uint64_t lines =
         std::max(flags.lines[0].sequence.load(), flags.lines[1].sequence.load());
-    who += fmt::format("{}rank {} (has brought {} steps, reduced {}, and {} lines)",
-                       who.empty() ? "" : ", ", options_.names.Of(rank), flags.copied.load(),
-                       flags.reduced.load(), lines);
+    details += fmt::format("{}rank {} (copied {} steps, reduced {}, posted {} inline messages)",
+                           details.empty() ? "" : ", ", options_.names.Of(rank),
+                           flags.copied.load(), flags.reduced.load(), lines);
   }
   return Error(StatusCode::kStalled,
-               "{}: waited {:.3g} s, but these have not {} {} in shared memory: {}. Rank {} "
-               "gives up; look at what those ranks are doing",
-               what_, options_.timeout.seconds(), phase, step, who, options_.names.Of(self()));
+               "{}: rank {} timed out after {:.3g} s waiting for these ranks to {} {} in shared "
+               "memory: {}. Check what those ranks are doing",
+               op_name_, options_.names.Of(self()), options_.timeout.seconds(), phase, step,
+               details);
 }
 
 }  // namespace hora

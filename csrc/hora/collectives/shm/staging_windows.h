@@ -1,4 +1,5 @@
-// Who has got how far in the shared windows: the flow control of every collective of a host.
+// Flow control for shared-memory collectives. A window is one of a rank's staging buffers on the
+// board; it is unrelated to MPI windows.
 #pragma once
 
 #include <cstdint>
@@ -17,50 +18,50 @@
 
 namespace hora {
 
-// What fits a line.
+// Payload size of an inline cache line.
 inline constexpr std::size_t kLineBytes = sizeof(InlineLine::payload);
 
-// In what the rank that sends most sends to others. Below, two meetings and a call of the kernel
-// cost more than a second copy; on AMD's processors they always do.
+// Threshold for DirectCopy, applied to the largest sender. Below it, two synchronizations and a
+// system call cost more than a second copy. On AMD processors they do at every size.
 inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
 std::uint64_t DefaultDirectCopyBytes();
 
-// One rank's end of a lane.
+// Options for one rank's end of a lane.
 struct ShmLaneOptions {
   Lane lane = Lane::kBulk;
   int rank = 0;
   WaitPolicy wait;
-  SharedTimeout timeout = std::chrono::seconds(300);  // for a peer in the middle of a collective
-  RankMap names;                                      // of the board's ranks, for errors
+  SharedTimeout timeout = std::chrono::seconds(300);  // for each wait within a collective
+  RankMap names;                                      // global ranks of the board, for errors
   PreemptionHooks preemption;                         // may be empty
-  // From here on ranks read each other's memory, where they may.
+  // Minimum transfer size for DirectCopy.
   std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
 };
 
-// Collectives run in steps. Steps are numbered through the life of a lane, all ranks number them
-// alike, and step s uses window s % kWindowsPerRank of each rank. Each rank publishes two counters:
-//   copied = c   its windows of all steps before c hold what it had to put there;
-//   reduced = c  it is done with the *other* ranks' windows of all steps before c.
+// Collectives run in steps. All ranks number the steps of a lane identically, across calls, and
+// step s uses window s % kWindowsPerRank of each rank. Each rank publishes two counters:
+//   copied = c   the rank has filled its windows for all steps before c;
+//   reduced = c  the rank has finished with the *other* ranks' windows for all steps before c.
 //
-// A rank refills its window for step s only when every peer has released step s - kWindowsPerRank.
-// A peer has released the steps before
-//   max(reduced, copied - kLookAhead - 1)
-// because it places step t only when it is done with the others' windows of all steps before
-// t - kLookAhead. So algorithms that answer every step with a step of their own need not publish
-// `reduced` at all, and with four windows they never wait here: whoever places step s is done with
-// step s - 2, hence has seen everybody place it, hence everybody has released step s - 4.
-// Each algorithm states how it keeps the sentence after "because"; it then also holds across calls,
-// as no rank starts a call before it is done with the one before.
+// Invariant: a rank publishes `copied` for step t only after it has finished with its peers'
+// windows for all steps before t - kLookAhead. Each algorithm documents how it ensures this. It
+// also holds across calls, because a rank runs one call at a time.
 //
-// No deadlock: releasing step t needs all to have placed t; placing t + 1 needs all to have
-// released t - 3. Both look to smaller numbers only.
+// A peer has therefore released all steps before max(reduced, copied - kLookAhead - 1), and a rank
+// refills its window for step s only once every peer has released step s - kWindowsPerRank.
+// Algorithms in which all ranks publish `copied` at every step need not publish `reduced`, and with
+// four windows they never block in Acquire: a rank that fills step s has finished step s - 2, so
+// all ranks have filled step s - 2, so all ranks have released step s - 4.
 //
-// Beside the windows, every rank has two lines for operations of a few bytes, which it uses in
-// turn: whoever posts line i has read everybody's line i - 1, so everybody has read line i - 2.
-// They have a count of their own and use up no steps.
+// This cannot deadlock: releasing step t requires all ranks to have filled t, and filling t + 1
+// requires all ranks to have released t - 3. Both depend only on earlier steps.
 //
-// One thread at a time. The Await, Acquire and Exchange calls block, at most `timeout` each; they
-// fail with the cause of an abort, or with kStalled naming the ranks that lag.
+// Each rank also has two inline cache lines for tiny operations, which have their own counter and
+// are used alternately. A rank that posts line i has read all lines i - 1, so all ranks have read
+// line i - 2.
+//
+// Not thread-safe. Await*, Acquire and ExchangeLines each block for at most `timeout`. They fail
+// with the abort reason, or with kStalled and the lagging ranks.
 class StagingWindows {
  public:
   static constexpr std::uint64_t kLookAhead = 1;
@@ -70,43 +71,42 @@ class StagingWindows {
   int self() const { return options_.rank; }
   int size() const { return static_cast<int>(peers_.size()); }
   std::size_t window_bytes() const { return window_bytes_; }  // a multiple of 64
-  // What a step should fill of a window: at most all of it, a multiple of 64. Set between
-  // collectives, by all ranks alike; 0 is DefaultChunkBytes, other values are cut to fit.
+  // Bytes to use of a window per step; a multiple of 64. All ranks must set the same value, between
+  // collectives. 0 selects DefaultChunkBytes(); other values are rounded and clamped to fit.
   std::size_t chunk_bytes() const { return chunk_bytes_; }
   void set_chunk_bytes(std::uint64_t bytes);
-  // A whole window for two ranks; less for more, as each touches the windows of all, and those in
-  // use should fit its share of a core's cache. But where ranks share cores, each step costs a
-  // switch between them, and steps are best as few as can be.
+  // Returns the whole window for two ranks. With more ranks the chunk is smaller, so that the
+  // windows in use fit into a core's cache. If ranks share cores, each step costs a context switch,
+  // so the whole window is used again.
   std::size_t DefaultChunkBytes() const;
 
-  // The steps of the collective that starts now; `what` is named in errors.
-  std::uint64_t Begin(std::string_view what, std::uint64_t steps);
+  // Reserves `steps` steps for a new collective and returns the first. `op_name` is for errors.
+  std::uint64_t Begin(std::string_view op_name, std::uint64_t steps);
 
   std::byte* Window(int rank, std::uint64_t step) const;
 
-  // Lets more urgent work go first, if there is any: between the steps of long work.
-  Status GiveWay();
-  // Until this rank may refill its window; gives way first.
+  // Runs urgent work, if any. Call between the steps of a long operation.
+  Status YieldToUrgent();
+  // Yields to urgent work, then waits until this rank may refill its window for `step`.
   Status Acquire(std::uint64_t step);
-  // A hint, worth giving before a wait: fetches the first `bytes` of this rank's window for
-  // writing. Readers left their copies of these lines in other caches, and taking them back is what
-  // a short copy-in spends its time on.
-  void OwnLines(std::uint64_t step, std::size_t bytes) const;
-  void PublishCopied(std::uint64_t step);  // placed its part of `step`
+  // Prefetches the first `bytes` of this rank's window for writing; useful before a wait. A short
+  // copy-in spends most of its time invalidating the readers' cached copies of these lines.
+  void PrefetchWindow(std::uint64_t step, std::size_t bytes) const;
+  void PublishCopied(std::uint64_t step);
   void PublishReduced(std::uint64_t step);
-  Status AwaitCopied(std::uint64_t step);  // by all
+  Status AwaitCopied(std::uint64_t step);  // waits for all ranks
   Status AwaitCopied(int rank, std::uint64_t step);
-  Status AwaitReduced(std::uint64_t step);  // by all
+  Status AwaitReduced(std::uint64_t step);  // waits for all ranks
 
-  // Where this rank's bytes of the next exchange go.
+  // Returns the buffer for this rank's payload in the next ExchangeLines.
   std::byte* OwnLine() { return Line(self(), exchanges_).payload; }
-  // Shows this rank's line to all and waits for theirs; `what` is named in errors.
-  Status ExchangeLines(std::string_view what);
-  // What the last exchange brought, until the next one.
+  // Publishes this rank's line and waits for the lines of all peers. `op_name` is for errors.
+  Status ExchangeLines(std::string_view op_name);
+  // Returns the rank's payload from the last exchange. Valid until the next exchange.
   const std::byte* LineOf(int rank) { return Line(rank, exchanges_ - 1).payload; }
 
  private:
-  // Another rank as last seen; its flags are read again only when this is not enough.
+  // Cached counters of a rank. The shared flags are reloaded only if the cached value is too low.
   struct Peer {
     LaneFlags* flags = nullptr;
     std::uint64_t copied = 0;
@@ -122,19 +122,20 @@ class StagingWindows {
   }
   template <class Ready>
   Status AwaitPeers(std::string_view phase, std::uint64_t step, int first, int last, Ready ready);
-  bool MustGiveWay() const { return interruptible_ && options_.preemption.requested(); }
-  Status Stalled(std::string_view phase, std::uint64_t step, const std::vector<int>& lagging) const;
+  bool ShouldYield() const { return preemptible_ && options_.preemption.requested(); }
+  Status StallError(std::string_view phase, std::uint64_t step,
+                    const std::vector<int>& lagging) const;
 
   std::shared_ptr<Board> board_;
   const ShmLaneOptions options_;
   const CoreTable cores_;
-  const bool interruptible_;
+  const bool preemptible_;
   const std::size_t window_bytes_;
   std::size_t chunk_bytes_;
-  std::vector<Peer> peers_;  // by rank, this one included
+  std::vector<Peer> peers_;  // indexed by rank, including this one
   std::uint64_t next_step_ = 0;
-  std::uint64_t exchanges_ = 0;  // of lines, begun
-  std::string_view what_;
+  std::uint64_t exchanges_ = 0;  // number of line exchanges started
+  std::string_view op_name_;
 };
 
 }  // namespace hora

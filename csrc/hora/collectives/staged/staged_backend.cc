@@ -16,9 +16,9 @@
 namespace hora {
 namespace {
 
-// Of streams and pieces in pinned memory: a cache line, so that every dtype is aligned.
+// Alignment of streams and chunks in pinned memory. A cache line suffices for every dtype.
 constexpr std::uint64_t kAlignment = 64;
-// One comes down, one is worked on, one goes up.
+// One area each for the device-to-host copy, the collective and the host-to-device copy.
 constexpr std::size_t kAreas = 3;
 
 std::uint64_t Aligned(std::uint64_t bytes) { return CeilDivide(bytes, kAlignment) * kAlignment; }
@@ -27,17 +27,17 @@ bool IsAdasum(const OpParams& params) {
   return params.kind == OpKind::kAllreduce && params.reduce_op == ReduceOp::kAdasum;
 }
 
-// The parts of [offset, offset + count), which lie one after the other in tensors that were
-// allocated so.
-std::vector<std::span<std::byte>> Parts(ByteStream& stream, std::size_t offset, std::size_t count) {
+// Returns the segments of [offset, offset + count), with adjacent segments merged.
+std::vector<std::span<std::byte>> MergedSegments(ByteStream& stream, std::size_t offset,
+                                                 std::size_t count) {
   std::vector<std::span<std::byte>> parts;
-  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) {
-    const bool continues =
-        !parts.empty() && parts.back().data() + parts.back().size() == piece.data();
-    if (continues) {
-      parts.back() = {parts.back().data(), parts.back().size() + piece.size()};
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> chunk) {
+    const bool is_adjacent =
+        !parts.empty() && parts.back().data() + parts.back().size() == chunk.data();
+    if (is_adjacent) {
+      parts.back() = {parts.back().data(), parts.back().size() + chunk.size()};
     } else {
-      parts.push_back(piece);
+      parts.push_back(chunk);
     }
   });
   return parts;
@@ -45,42 +45,44 @@ std::vector<std::span<std::byte>> Parts(ByteStream& stream, std::size_t offset, 
 
 using Copies = std::vector<SegmentCopy>;
 
-void AddDown(ByteStream& stream, std::size_t offset, std::span<std::byte> to, Copies& copies) {
+void AddCopiesToHost(ByteStream& stream, std::size_t offset, std::span<std::byte> to,
+                     Copies& copies) {
   std::byte* next = to.data();
-  for (const std::span<std::byte> part : Parts(stream, offset, to.size())) {
+  for (const std::span<std::byte> part : MergedSegments(stream, offset, to.size())) {
     copies.push_back({part.data(), next, part.size()});
     next += part.size();
   }
 }
 
-void AddUp(std::span<const std::byte> from, ByteStream& stream, std::size_t offset,
-           Copies& copies) {
+void AddCopiesToDevice(std::span<const std::byte> from, ByteStream& stream, std::size_t offset,
+                       Copies& copies) {
   const std::byte* next = from.data();
-  for (const std::span<std::byte> part : Parts(stream, offset, from.size())) {
+  for (const std::span<std::byte> part : MergedSegments(stream, offset, from.size())) {
     copies.push_back({next, part.data(), part.size()});
     next += part.size();
   }
 }
 
 bool IsSameMemory(ByteStream& a, ByteStream& b) {
-  const auto of_a = Parts(a, 0, a.size()), of_b = Parts(b, 0, b.size());
-  return std::ranges::equal(of_a, of_b, [](auto left, auto right) {
+  const auto segments_a = MergedSegments(a, 0, a.size()),
+             segments_b = MergedSegments(b, 0, b.size());
+  return std::ranges::equal(segments_a, segments_b, [](auto left, auto right) {
     return left.data() == right.data() && left.size() == right.size();
   });
 }
 
-// The copy of a part of `tensors`, cut where they end: no block of a codec lies in two of them.
-ByteStream CutLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
+// Splits `copy` at the tensor boundaries of `tensors`, so that no codec block spans two tensors.
+ByteStream SplitLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
   std::vector<std::span<std::byte>> parts;
-  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> piece) {
-    parts.push_back(copy.first(piece.size()));
-    copy = copy.subspan(piece.size());
+  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> chunk) {
+    parts.push_back(copy.first(chunk.size()));
+    copy = copy.subspan(chunk.size());
   });
   return ByteStream(std::move(parts));
 }
 
-// Everything of it but the memory and the bytes.
-CollectiveCall OnHost(const CollectiveCall& call) {
+// Returns a host call with the parameters of `call`, but without its streams and sizes.
+CollectiveCall MakeHostCall(const CollectiveCall& call) {
   CollectiveCall host;
   host.params = call.params;
   host.params.device = Device{};
@@ -98,7 +100,7 @@ class StagedBackend::State {
   State(std::shared_ptr<DeviceRuntime> runtime, int device, std::shared_ptr<PinnedPool> pinned,
         CollectiveBackend& inner, StagingOptions options)
       : options_(std::move(options)),
-        piece_bytes_(std::max(kAlignment, options_.chunk_bytes / kAlignment * kAlignment)),
+        chunk_bytes_(std::max(kAlignment, options_.chunk_bytes / kAlignment * kAlignment)),
         inner_(inner),
         transfers_(std::move(runtime), device, std::move(pinned), options_) {}
 
@@ -106,8 +108,8 @@ class StagedBackend::State {
 
   Status Execute(CollectiveCall& call) {
     if (!failure_.ok()) return failure_;
-    // An exception of the inner backend leaves the ranks out of step, too.
-    failure_ = Error(StatusCode::kInternal, "an operation before broke an invariant");
+    // Set in advance, because an exception from the inner backend also desynchronizes the ranks.
+    failure_ = Error(StatusCode::kInternal, "an earlier operation violated an invariant");
     Status status = Run(call);
     if (!status.ok()) transfers_.Abandon(call.stream);
     return failure_ = std::move(status);
@@ -117,90 +119,92 @@ class StagedBackend::State {
   Status Run(CollectiveCall& call) {
     const OpKind kind = call.params.kind;
     if (kind == OpKind::kBarrier || kind == OpKind::kJoin) {
-      CollectiveCall host = OnHost(call);
+      CollectiveCall host = MakeHostCall(call);
       return inner_.Execute(host);
     }
     if (!IsAdasum(call.params)) CheckCall(call, options_.rank, call.size);
     if (Status status = transfers_.BeginOperation(call); !status.ok()) return status;
-    const bool in_pieces =
+    const bool pipelined =
         kind == OpKind::kBroadcast || (kind == OpKind::kAllreduce && !IsAdasum(call.params));
-    if (Status status = in_pieces ? InPieces(call) : AsAWhole(call); !status.ok()) return status;
+    if (Status status = pipelined ? RunPipelined(call) : RunWhole(call); !status.ok())
+      return status;
     return transfers_.EndOperation(call.stream);
   }
 
-  // Whether this rank has an operand.
-  bool Brings(const CollectiveCall& call) const {
+  // Returns whether this rank has an operand.
+  bool Contributes(const CollectiveCall& call) const {
     if (call.params.kind == OpKind::kBroadcast) return call.params.root_rank == options_.rank;
     return !call.absent.Contains(options_.rank);
   }
 
-  Status InPieces(CollectiveCall& call) {
+  Status RunPipelined(CollectiveCall& call) {
     const std::uint64_t total = call.bytes_per_rank[0];
-    const std::uint64_t pieces = std::max<std::uint64_t>(1, CeilDivide(total, piece_bytes_));
-    const EvenSplit share(total, pieces);
-    const bool brings = Brings(call);
-    const bool keeps = brings && call.params.kind == OpKind::kBroadcast &&
-                       IsSameMemory(call.inputs[0], call.outputs[0]);
+    const std::uint64_t chunks = std::max<std::uint64_t>(1, CeilDivide(total, chunk_bytes_));
+    const EvenSplit split(total, chunks);
+    const bool contributes = Contributes(call);
+    const bool is_in_place_root = contributes && call.params.kind == OpKind::kBroadcast &&
+                                  IsSameMemory(call.inputs[0], call.outputs[0]);
     std::array<StagingArea*, kAreas> areas{};
-    for (std::size_t i = 0; i < std::min<std::uint64_t>(kAreas, pieces); ++i) {
-      const Result<StagingArea*> area = transfers_.Take(share.BytesAt(0));
+    for (std::size_t i = 0; i < std::min<std::uint64_t>(kAreas, chunks); ++i) {
+      const Result<StagingArea*> area = transfers_.Take(split.BytesAt(0));
       if (!area) return area.error();
       areas[i] = *area;
     }
-    const auto memory_of = [&](std::uint64_t piece) {
-      return std::span(areas[piece % kAreas]->memory.get(), share.BytesAt(piece));
+    const auto memory_of = [&](std::uint64_t chunk) {
+      return std::span(areas[chunk % kAreas]->memory.get(), split.BytesAt(chunk));
     };
-    const auto bring_down = [&](std::uint64_t piece) {
-      if (!brings || piece >= pieces) return Status::Ok();
+    const auto copy_to_host = [&](std::uint64_t chunk) {
+      if (!contributes || chunk >= chunks) return Status::Ok();
       copies_.clear();
-      AddDown(call.inputs[0], share.OffsetAt(piece), memory_of(piece), copies_);
-      return transfers_.CopyToHost(copies_, *areas[piece % kAreas]);
+      AddCopiesToHost(call.inputs[0], split.OffsetAt(chunk), memory_of(chunk), copies_);
+      return transfers_.CopyToHost(copies_, *areas[chunk % kAreas]);
     };
-    if (Status status = bring_down(0); !status.ok()) return status;
-    for (std::uint64_t piece = 0; piece < pieces; ++piece) {
-      // Into the area of piece - 2, which has been on its way up for as long as the last one took.
-      if (Status status = bring_down(piece + 1); !status.ok()) return status;
-      StagingArea& area = *areas[piece % kAreas];
+    if (Status status = copy_to_host(0); !status.ok()) return status;
+    for (std::uint64_t chunk = 0; chunk < chunks; ++chunk) {
+      // Reuses the area of chunk - 2, whose copy to the device overlapped the previous chunk.
+      if (Status status = copy_to_host(chunk + 1); !status.ok()) return status;
+      StagingArea& area = *areas[chunk % kAreas];
       if (Status status = transfers_.Await(area); !status.ok()) return status;
-      if (Status status = WorkOn(memory_of(piece), share.OffsetAt(piece), call); !status.ok())
+      if (Status status = ExecuteChunk(memory_of(chunk), split.OffsetAt(chunk), call); !status.ok())
         return status;
-      if (keeps) continue;
+      if (is_in_place_root) continue;
       copies_.clear();
-      AddUp(memory_of(piece), call.outputs[0], share.OffsetAt(piece), copies_);
+      AddCopiesToDevice(memory_of(chunk), call.outputs[0], split.OffsetAt(chunk), copies_);
       if (Status status = transfers_.CopyToDevice(copies_, area); !status.ok()) return status;
     }
     return Status::Ok();
   }
 
-  Status WorkOn(std::span<std::byte> piece, std::uint64_t offset, CollectiveCall& call) {
-    CollectiveCall host = OnHost(call);
-    host.bytes_per_rank = {piece.size()};
-    const bool is_coded = call.params.compression.is_on();
-    host.outputs = {is_coded ? CutLike(call.outputs[0], offset, piece) : ByteStream({piece})};
-    if (Brings(call)) host.inputs = host.outputs;
+  Status ExecuteChunk(std::span<std::byte> chunk, std::uint64_t offset, CollectiveCall& call) {
+    CollectiveCall host = MakeHostCall(call);
+    host.bytes_per_rank = {chunk.size()};
+    const bool is_compressed = call.params.compression.is_on();
+    host.outputs = {is_compressed ? SplitLike(call.outputs[0], offset, chunk)
+                                  : ByteStream({chunk})};
+    if (Contributes(call)) host.inputs = host.outputs;
     if (!call.residuals.empty()) {
-      host.residuals =
-          PartOf(call.residuals, ResidualRangeOf({offset, offset + piece.size()}, call.params.dtype));
+      host.residuals = PartOf(call.residuals,
+                              ResidualRangeOf({offset, offset + chunk.size()}, call.params.dtype));
     }
     return inner_.Execute(host);
   }
 
-  Status AsAWhole(CollectiveCall& call) {
-    const bool brings = Brings(call);
-    if (!brings) call.inputs.clear();
+  Status RunWhole(CollectiveCall& call) {
+    const bool contributes = Contributes(call);
+    if (!contributes) call.inputs.clear();
     std::uint64_t bytes = 0;
     for (const ByteStream& input : call.inputs) bytes += Aligned(input.size());
     for (const ByteStream& output : call.outputs) bytes += Aligned(output.size());
     const Result<StagingArea*> area = transfers_.Take(bytes);
     if (!area) return area.error();
 
-    CollectiveCall host = OnHost(call);
+    CollectiveCall host = MakeHostCall(call);
     host.bytes_per_rank = call.bytes_per_rank;
     std::byte* next = (*area)->memory.get();
     copies_.clear();
     for (ByteStream& input : call.inputs) {
       const std::span<std::byte> staged(next, input.size());
-      AddDown(input, 0, staged, copies_);
+      AddCopiesToHost(input, 0, staged, copies_);
       host.inputs.push_back(ByteStream({staged}));
       next += Aligned(input.size());
     }
@@ -208,7 +212,7 @@ class StagedBackend::State {
     copies_.clear();
     for (ByteStream& output : call.outputs) {
       const std::span<std::byte> staged(next, output.size());
-      AddUp(staged, output, 0, copies_);
+      AddCopiesToDevice(staged, output, 0, copies_);
       host.outputs.push_back(ByteStream({staged}));
       next += Aligned(output.size());
     }
@@ -220,11 +224,11 @@ class StagedBackend::State {
   }
 
   const StagingOptions options_;
-  const std::uint64_t piece_bytes_;
+  const std::uint64_t chunk_bytes_;
   CollectiveBackend& inner_;
   Transfers transfers_;
   Status failure_;
-  Copies copies_;  // kept for its memory
+  Copies copies_;  // reused to avoid allocations
 };
 
 StagedBackend::StagedBackend(std::shared_ptr<DeviceRuntime> runtime, int device,
@@ -241,7 +245,7 @@ bool StagedBackend::Supports(const OpParams& params) const {
   host.device = Device{};
   if (IsAdasum(params)) {
     if (!IsReducible(params.dtype, ReduceOp::kAdasum)) return false;
-    host.reduce_op = ReduceOp::kSum;  // it is made of what moves bytes
+    host.reduce_op = ReduceOp::kSum;  // Adasum needs only data-movement collectives
   }
   return state_->inner().Supports(host);
 }

@@ -1,4 +1,4 @@
-// Collectives of device tensors through the memory of the host.
+// Collectives of device tensors, staged through pinned host memory.
 #pragma once
 
 #include <cstddef>
@@ -14,39 +14,38 @@
 namespace hora {
 
 struct StagingOptions {
-  int rank = 0;                                   // among those of the inner backend
-  RankMap names;                                // for errors
-  std::size_t chunk_bytes = 4u << 20;             // at most; equal on all ranks
-  Duration timeout = std::chrono::seconds(300);  // for one piece to be copied
-  std::function<Status()> abort_reason;                   // not OK: why the group has ended; may be empty
-  PreemptionHooks preemption;                      // may be empty
+  int rank = 0;                                  // rank in the inner backend
+  RankMap names;                                 // for errors
+  std::size_t chunk_bytes = 4u << 20;            // maximum; equal on all ranks
+  Duration timeout = std::chrono::seconds(300);  // for copying one chunk
+  std::function<Status()> abort_reason;          // non-OK once the group is aborted; may be empty
+  PreemptionHooks preemption;                    // may be empty
 };
 
-// For GPUs where NCCL is missing or cannot go, as where ranks share one. A backend of host memory
-// does the work (scales and averages too): it belongs to somebody else, who tunes it, calls it
-// between operations if he likes, and keeps it for longer. Pinned memory comes from a pool.
-// Allreduce and broadcast go in pieces, so that copying piece i + 1 down, working on piece i, and
-// copying piece i - 1 up happen at the same time; where they are cut depends on agreed sizes only,
-// since every piece is a call of the inner backend. The others go as a whole.
+// Used where NCCL is missing or unusable, for example if ranks share a GPU. An inner host backend
+// runs the collective, including scaling and averaging. The caller owns and tunes that backend, may
+// use it between operations, and must keep it alive. Supports the same operations, plus Adasum.
 //
-// Supports what the inner backend does for host tensors, and Adasum.
+// Allreduce and broadcast are pipelined: chunk i + 1 is copied to the host while chunk i is
+// processed and chunk i - 1 is copied back. Each chunk is one call of the inner backend, so the
+// boundaries depend only on agreed sizes. Other operations are staged whole.
 //
-// One thread at a time. Copies are put on two streams of its own, after what is on call.stream,
-// which continues after the last copy up. Execute blocks until that copy is on its way; it waits
-// for the device where this rank's operand must come down, and where the device is still busy with
-// memory of the operation before the last one. All waits look at `abort_reason` every millisecond, give
-// way, and end with kStalled. kInternal: the device is lost. Every failure is final.
+// Not thread-safe. Copies run on two internal streams, ordered within call.stream. Execute returns
+// once the last copy to the device is enqueued. It waits for the device to copy this rank's operand
+// and to finish with the memory of earlier operations. Waits check `abort_reason` every
+// millisecond, yield to urgent work, and time out with kStalled. kInternal means that the device is
+// lost. Every failure is permanent.
 class StagedBackend final : public CollectiveBackend {
  public:
   StagedBackend(std::shared_ptr<DeviceRuntime> runtime, int device,
                 std::shared_ptr<PinnedPool> pinned, CollectiveBackend& inner,
                 StagingOptions options);
-  // Waits for the device, within its patience. One that is still busy then keeps the pinned memory.
+  // Waits for the device up to the timeout. Leaks the pinned memory if the device is still busy.
   ~StagedBackend() override;
 
   std::string_view name() const override { return "staged"; }
   bool Supports(const OpParams& params) const override;
-  void Retune(const Tuning& tuning) override;  // does nothing: see above
+  void Retune(const Tuning& tuning) override;  // no-op: the owner tunes the inner backend
   Status Execute(CollectiveCall& call) override;
 
  private:

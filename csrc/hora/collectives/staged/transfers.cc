@@ -10,11 +10,11 @@
 namespace hora {
 namespace {
 
-// How long a wait for the device looks at nothing else.
-constexpr Duration kCopyGlance = std::chrono::milliseconds(1);
-// What a device gets to come to its end after a failure, of which it may be the reason.
-constexpr Duration kLastWait = std::chrono::seconds(1);
-// From here on a copy of its own, by the device's copy engine, costs less than a share of a kernel.
+// Interval between checks for an abort or urgent work while waiting for the device.
+constexpr Duration kPollInterval = std::chrono::milliseconds(1);
+// Timeout for draining the streams after a failure, which the device itself may have caused.
+constexpr Duration kDrainTimeoutAfterFailure = std::chrono::seconds(1);
+// From this size on, a separate copy-engine transfer is cheaper than a batched copy kernel.
 constexpr std::uint64_t kLargeCopy = 64u << 10;
 
 }  // namespace
@@ -29,12 +29,13 @@ Transfers::Transfers(std::shared_ptr<DeviceRuntime> runtime, int device,
 
 Transfers::~Transfers() {
   if (!to_host_) return;
-  const TimePoint deadline = Now() + (failed_ ? std::min(kLastWait, options_.timeout)  //
-                                              : options_.timeout);
-  const bool down_ends = Drain(to_host_->get(), deadline);
-  const bool up_ends = Drain(to_device_->get(), deadline);
-  if (down_ends && up_ends) return;
-  // Whoever got this memory next would see it change.
+  const TimePoint deadline =
+      Now() + (failed_ ? std::min(kDrainTimeoutAfterFailure, options_.timeout)  //
+                       : options_.timeout);
+  const bool to_host_idle = Drain(to_host_->get(), deadline);
+  const bool to_device_idle = Drain(to_device_->get(), deadline);
+  if (to_host_idle && to_device_idle) return;
+  // Leak the memory: the device could still write to it after it was reused.
   for (std::deque<StagingArea>* const areas : {&current_, &previous_}) {
     for (StagingArea& area : *areas) static_cast<void>(area.memory.release());
   }
@@ -42,7 +43,7 @@ Transfers::~Transfers() {
   static_cast<void>(new OwnedStream(std::move(*to_device_)));
 }
 
-// A lost device does nothing any more; of any other error it is not known.
+// Returns whether the stream is known to be idle, which includes a lost device.
 bool Transfers::Drain(DeviceStream stream, TimePoint deadline) noexcept {
   const Result<EventPool::Lease> end = events_->Take();
   Status status = end ? runtime_->Record(**end, stream) : end.error();
@@ -51,12 +52,12 @@ bool Transfers::Drain(DeviceStream stream, TimePoint deadline) noexcept {
 }
 
 Status Transfers::CreateStreams() {
-  Result<OwnedStream> down = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
-  if (!down) return down.error();
-  Result<OwnedStream> up = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
-  if (!up) return up.error();
-  to_host_ = std::move(*down);
-  to_device_ = std::move(*up);
+  Result<OwnedStream> to_host = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
+  if (!to_host) return to_host.error();
+  Result<OwnedStream> to_device = OwnedStream::Create(runtime_, device_, /*urgent=*/true);
+  if (!to_device) return to_device.error();
+  to_host_ = std::move(*to_host);
+  to_device_ = std::move(*to_device);
   return Status::Ok();
 }
 
@@ -84,8 +85,9 @@ Status Transfers::BeginOperation(const CollectiveCall& call) {
 }
 
 Status Transfers::EndOperation(DeviceStream stream) {
-  if (last_to_device_) {  // what went down has been waited for
-    if (Status status = runtime_->Wait(stream, *last_to_device_); !status.ok()) return WithContext(status);
+  if (last_to_device_) {  // the device-to-host copies have already been awaited
+    if (Status status = runtime_->Wait(stream, *last_to_device_); !status.ok())
+      return WithContext(status);
   }
   for (const StagingArea& area : previous_) {
     if (Status status = Await(area); !status.ok()) return status;
@@ -100,7 +102,7 @@ void Transfers::Abandon(DeviceStream stream) noexcept {
   if (!to_host_) return;
   for (const DeviceStream own : {to_host_->get(), to_device_->get()}) {
     const Result<EventPool::Lease> end = events_->Take();
-    if (!end || !runtime_->Record(**end, own).ok()) return;  // the first error is told
+    if (!end || !runtime_->Record(**end, own).ok()) return;  // the first error is reported
     if (!runtime_->Wait(stream, **end).ok()) return;
   }
 }
@@ -132,11 +134,12 @@ Status Transfers::CopyToDevice(std::span<const SegmentCopy> copies, StagingArea&
   return status;
 }
 
-Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area, DeviceStream stream) {
-  const bool together = copies.size() > 1;
+Status Transfers::Copy(std::span<const SegmentCopy> copies, StagingArea& area,
+                       DeviceStream stream) {
+  const bool batched = copies.size() > 1;
   small_.clear();
   for (const SegmentCopy& copy : copies) {
-    if (together && copy.elements < kLargeCopy) {
+    if (batched && copy.elements < kLargeCopy) {
       small_.push_back(copy);
       continue;
     }
@@ -162,31 +165,33 @@ Status Transfers::Await(const StagingArea& area) {
   const TimePoint deadline = Now() + options_.timeout;
   while (true) {
     const TimePoint now = Now();
-    Status status = runtime_->Await(*area.used, std::min(deadline, now + kCopyGlance));
+    Status status = runtime_->Await(*area.used, std::min(deadline, now + kPollInterval));
     if (status.ok()) return status;
     if (status.code() != StatusCode::kTimeout) return WithContext(status);
     if (options_.abort_reason) {
-      if (Status ended = options_.abort_reason(); !ended.ok()) return ended;
+      if (Status result = options_.abort_reason(); !result.ok()) return result;
     }
     if (options_.preemption.requested && options_.preemption.requested()) {
-      if (Status ended = options_.preemption.yield(); !ended.ok()) return ended;
+      if (Status result = options_.preemption.yield(); !result.ok()) return result;
     }
     if (now < deadline) continue;
-    return WithContext(Error(StatusCode::kStalled,
-                          "nothing was copied for {:.3g} s, so what is on the stream before may "
-                          "never end; a kernel that hangs or waits for another rank does that",
-                          std::chrono::duration<double>(options_.timeout).count()));
+    return WithContext(
+        Error(StatusCode::kStalled,
+              "timed out after {:.3g} s waiting for a copy; earlier work on the stream may never "
+              "finish, for example a kernel that hangs or waits for another rank",
+              std::chrono::duration<double>(options_.timeout).count()));
   }
 }
 
 Status Transfers::WithContext(Status status) const {
   if (status.ok()) return status;
-  const bool abort_reason = status.code() == StatusCode::kInternal;
-  return Error(status, "rank {}: {} of {} bytes through the host's memory, device {}: {}{}",
+  const bool is_device_lost = status.code() == StatusCode::kInternal;
+  return Error(status, "rank {}: {} of {} bytes staged through host memory, device {}: {}{}",
                options_.names.Of(options_.rank), operation_, bytes_, device_, status.message(),
-               abort_reason ? "; this process cannot use the device any more: look for Xid errors in the "
-                      "kernel's log, and start the job again"
-                    : "");
+               is_device_lost
+                   ? "; this process can no longer use the device: check the kernel log for "
+                     "Xid errors, and restart the job"
+                   : "");
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Copies between a device and pinned memory, in both directions at the same time.
+// Concurrent device-to-host and host-to-device copies for the staged backend.
 #pragma once
 
 #include <cstddef>
@@ -15,47 +15,45 @@
 
 namespace hora {
 
-// Pinned memory, and the last that the device was told to do with it.
+// A pinned buffer and an event that marks the device's last use of it.
 struct StagingArea {
-  PinnedPool::Buffer memory;  // null: of no bytes
-  EventPool::Lease used;     // null: nothing
+  PinnedPool::Buffer memory;  // null if the size is 0
+  EventPool::Lease used;      // null if the device has not used the buffer
 };
 
-// Owns a stream for each direction and the areas of the last two operations: those of the present
-// one, and of the one before as far as the device is not past them. So the host is never more than
-// one operation ahead.
+// Owns one stream per direction, the areas of the current operation, and those of the previous
+// operation that the device still uses. The host is never more than one operation ahead.
 //
-// One thread at a time. Only Await and End block, as StagedBackend does. Failures name the rank,
-// the device and the operation. Copies are of bytes: SegmentCopy::elements counts them.
+// Not thread-safe. Only Await and EndOperation block, as StagedBackend describes. Errors name the
+// rank, device and operation. All copies are byte copies, so their `elements` are bytes.
 class Transfers {
  public:
   Transfers(std::shared_ptr<DeviceRuntime> runtime, int device, std::shared_ptr<PinnedPool> pinned,
             const StagingOptions& options);
-  // Waits until the device is past all of it. If it never comes there, streams and memory are left
-  // to it: it may still write.
+  // Waits for all copies. On timeout, leaks the streams and memory, which the device may still
+  // write.
   ~Transfers();
 
-  // An operation: what is put on the streams from here on comes after what is on call.stream.
+  // Starts an operation. Later copies run after the work already on call.stream.
   Status BeginOperation(const CollectiveCall& call);
-  // What follows on the stream comes after all copies up.
+  // Makes `stream` wait for all host-to-device copies.
   Status EndOperation(DeviceStream stream);
-  // After a failure: what follows on the stream comes after whatever is still going on, if the
-  // device can do that.
+  // After a failure, makes `stream` wait for the copies in flight, if the device still works.
   void Abandon(DeviceStream stream) noexcept;
 
-  // Belongs to the operation; the reference holds until it ends.
+  // Returns an area that stays valid until the end of the operation.
   Result<StagingArea*> Take(std::size_t bytes);
-  // After what the area was used for before. Without copies there is nothing to do.
+  // Enqueues the copies after the area's previous use. No-op if `copies` is empty.
   Status CopyToHost(std::span<const SegmentCopy> copies, StagingArea& area);
-  Status CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area);  // awaited
-  // Until the host may read and write the area.
+  Status CopyToDevice(std::span<const SegmentCopy> copies, StagingArea& area);  // call Await first
+  // Waits until the host may read and write the area.
   Status Await(const StagingArea& area);
 
  private:
   Status CreateStreams();
   Status Copy(std::span<const SegmentCopy> copies, StagingArea& area, DeviceStream stream);
   bool Drain(DeviceStream stream, TimePoint deadline) noexcept;
-  Status WithContext(Status status) const;  // the same, with where and in what it happened
+  Status WithContext(Status status) const;  // adds the rank, operation and device to an error
 
   const std::shared_ptr<DeviceRuntime> runtime_;
   const int device_;
@@ -63,15 +61,15 @@ class Transfers {
   const StagingOptions& options_;
   const std::shared_ptr<EventPool> events_;
 
-  std::string_view operation_;  // the present one
+  std::string_view operation_;  // name of the current operation
   std::uint64_t bytes_ = 0;
   std::deque<StagingArea> current_, previous_;
-  EventPool::Lease last_to_device_;  // of the present operation
+  EventPool::Lease last_to_device_;  // within the current operation
   bool failed_ = false;
 
-  // After the areas: streams go first, so that nothing is put back that something of them uses.
+  // Declared after the areas, so that the streams are destroyed before the memory is released.
   std::optional<OwnedStream> to_host_, to_device_;
-  std::vector<SegmentCopy> small_;  // of Copy, kept for its memory
+  std::vector<SegmentCopy> small_;  // reused by Copy to avoid allocations
 };
 
 }  // namespace hora

@@ -1,6 +1,6 @@
-// The collectives of TCP. Called by TcpBackend, which has checked the call and has several ranks;
-// all ranks pass equal parameters and sizes, so all of them queue the same bytes in the same order.
-// Each leaves the exchange finished.
+// TCP collective algorithms. TcpBackend calls them with a validated call of more than one rank. All
+// ranks pass equal parameters and sizes, so they queue matching transfers in the same order. Each
+// algorithm finishes the exchange before it returns.
 #pragma once
 
 #include <algorithm>
@@ -15,16 +15,16 @@
 
 namespace hora {
 
-// What goes through staging, or on to the next rank, at once.
+// Bytes that are staged, or forwarded to the next rank, at a time.
 inline constexpr std::size_t kTcpChunkBytes = 256u << 10;
-// Up to here, over all ranks, one round trip with more bytes is faster than two with fewer.
+// Up to this total over all ranks, one round with more bytes is faster than two with fewer.
 inline constexpr std::uint64_t kTcpSmallBytes = 64u << 10;
-// From here on a ring has fewer connections to serve than an exchange of everybody with everybody.
+// From this group size on, a ring has fewer connections to serve than a direct exchange.
 inline constexpr int kTcpRingMinRanks = 5;
-// In the ring, a slice at least.
+// Minimum slice size for the ring.
 inline constexpr std::uint64_t kTcpRingMinSliceBytes = 64u << 10;
 
-// Memory of one step, kept from call to call: operands of the others on their way to a sum.
+// Scratch memory for the peers' operands in one step. Reused across calls.
 class TcpStaging {
  public:
   std::span<std::byte> Of(std::size_t bytes) {
@@ -32,7 +32,7 @@ class TcpStaging {
     return std::span(memory_).first(bytes);
   }
 
-  std::vector<const std::byte*> sources;  // of a reduction; kept, too
+  std::vector<const std::byte*> sources;  // operand pointers for Reduce
 
  private:
   std::vector<std::byte> memory_;
@@ -44,12 +44,12 @@ Status TcpAllgather(TcpExchange& exchange, CollectiveCall& call);
 Status TcpAlltoall(TcpExchange& exchange, CollectiveCall& call);
 Status TcpBroadcast(TcpExchange& exchange, CollectiveCall& call);
 
-// The ways of an allreduce.
-// Every rank gets all operands and reduces them, in the order of the ranks.
+// The algorithms that TcpAllreduce chooses from.
+// Every rank receives all operands and reduces them in rank order.
 Status TcpGatheredAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call);
-// Rank r gets slice r from everybody, reduces it in the order of the ranks and hands it out.
+// Rank r receives slice r from all ranks, reduces it in rank order and sends the result to all.
 Status TcpSlicedAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call);
-// Sums go around: slice s from rank s on, so that they are formed in another order.
+// Ring allreduce. Slice s is reduced starting at rank s, so not in rank order.
 Status TcpRingAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call);
 
 }  // namespace hora

@@ -6,9 +6,9 @@
 namespace hora {
 namespace {
 
-// In a ring an operand is rounded with every sum that it goes through, and integers wrap around on
-// the way. Only where neither shows may the sums of some ranks travel.
-bool MayGoAround(const ReduceSpec& spec) {
+// A ring sends partial sums, which are rounded or wrap around at every hop. Returns whether that is
+// acceptable for this reduction.
+bool AllowsRing(const ReduceSpec& spec) {
   if (spec.prescale != 1.0) return false;
   switch (spec.dtype) {
     case DType::kFloat32:
@@ -31,33 +31,33 @@ bool MayGoAround(const ReduceSpec& spec) {
   }
 }
 
-// Of ranks that are few, or have little: everybody reduces everything.
-class Gathered {
+// Every rank reduces all operands. For two ranks or small messages.
+class GatheredAllreduce {
  public:
-  Gathered(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call)
+  GatheredAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call)
       : exchange_(exchange),
         staging_(staging),
         call_(call),
         spec_(SpecOf(call)),
-        brings_(!call.absent.Contains(exchange.rank())),
-        pieces_(Chunks::Of(call.bytes_per_rank[0], kTcpChunkBytes)),
-        operands_(staging.Of(kSlots * pieces_.bytes * static_cast<std::size_t>(exchange.size()))) {}
+        contributes_(!call.absent.Contains(exchange.rank())),
+        chunks_(Chunks::Of(call.bytes_per_rank[0], kTcpChunkBytes)),
+        operands_(staging.Of(kSlots * chunks_.bytes * static_cast<std::size_t>(exchange.size()))) {}
 
   Status Run() {
-    for (std::uint64_t k = 0; k + 1 < kSlots && k < pieces_.count; ++k) Place(k);
-    for (std::uint64_t k = 0; k < pieces_.count; ++k) {
-      if (k + kSlots - 1 < pieces_.count) Place(k + kSlots - 1);
-      if (Status status = Collect(k); !status.ok()) return status;
+    for (std::uint64_t k = 0; k + 1 < kSlots && k < chunks_.count; ++k) PostChunk(k);
+    for (std::uint64_t k = 0; k < chunks_.count; ++k) {
+      if (k + kSlots - 1 < chunks_.count) PostChunk(k + kSlots - 1);
+      if (Status status = CompleteChunk(k); !status.ok()) return status;
     }
     return exchange_.Finish();
   }
 
-  // With ranks that are many, as few messages as can be: whoever has 2^i operands, beginning with
-  // its own, sends them to the rank 2^i before it.
+  // Recursive doubling, which minimizes the message count in large groups. In round i, a rank sends
+  // its 2^i operands, starting with its own, to the rank 2^i before it.
   Status RunDoubling() {
-    const std::size_t bytes = pieces_.bytes;
-    if (pieces_.total == 0) return Status::Ok();
-    if (brings_) call_.inputs[0].Gather(0, operands_.first(pieces_.total));
+    const std::size_t bytes = chunks_.bytes;
+    if (chunks_.total == 0) return Status::Ok();
+    if (contributes_) call_.inputs[0].Gather(0, operands_.first(chunks_.total));
     const auto size = static_cast<std::size_t>(exchange_.size());
     for (std::size_t have = 1; have < size; have *= 2) {
       const std::size_t count = std::min(have, size - have) * bytes;
@@ -74,42 +74,42 @@ class Gathered {
   }
 
  private:
-  // Pieces that are under way at the same time.
+  // Number of chunks in flight.
   static constexpr std::size_t kSlots = 3;
 
-  void Place(std::uint64_t k) {
-    const std::size_t bytes = pieces_.BytesAt(k);
+  void PostChunk(std::uint64_t k) {
+    const std::size_t bytes = chunks_.BytesAt(k);
     for (int distance = 1; distance < exchange_.size(); ++distance) {
-      if (brings_)
-        exchange_.Send(exchange_.After(distance), call_.inputs[0], pieces_.Offset(k), bytes);
+      if (contributes_)
+        exchange_.Send(exchange_.After(distance), call_.inputs[0], chunks_.Offset(k), bytes);
       const int from = exchange_.After(-distance);
       if (call_.absent.Contains(from)) continue;
-      exchange_.Receive(from, operands_.subspan(GroupRankOf(k, from) * pieces_.bytes, bytes));
+      exchange_.Receive(from, operands_.subspan(SlotOf(k, from) * chunks_.bytes, bytes));
     }
   }
 
-  std::size_t GroupRankOf(std::uint64_t k, int rank) const {
+  std::size_t SlotOf(std::uint64_t k, int rank) const {
     return (k % kSlots) * static_cast<std::size_t>(exchange_.size()) +
            static_cast<std::size_t>(rank);
   }
 
-  Status Collect(std::uint64_t k) {
-    const std::uint64_t end = pieces_.Offset(k) + pieces_.BytesAt(k);
+  Status CompleteChunk(std::uint64_t k) {
+    const std::uint64_t end = chunks_.Offset(k) + chunks_.BytesAt(k);
     Status status;
     for (int rank = 0; status.ok() && rank < exchange_.size(); ++rank) {
       if (rank == exchange_.rank()) continue;
       if (!call_.absent.Contains(rank)) status = exchange_.AwaitReceived(rank, end);
-      // The result may be written over what is on its way.
-      if (status.ok() && brings_) status = exchange_.AwaitSent(rank, end);
+      // An in-place result must not overwrite data that is still being sent.
+      if (status.ok() && contributes_) status = exchange_.AwaitSent(rank, end);
     }
     if (!status.ok()) return status;
-    Reduce(k, [&](int rank) { return GroupRankOf(k, rank); });
+    Reduce(k, [&](int rank) { return SlotOf(k, rank); });
     return Status::Ok();
   }
 
-  // `place_of(rank)`: where its operand is, in pieces.
-  template <class PlaceOfRank>
-  void Reduce(std::uint64_t k, PlaceOfRank place_of) {
+  // `slot_of(rank)` returns the index of the rank's operand in operands_, in chunks.
+  template <class SlotOfRank>
+  void Reduce(std::uint64_t k, SlotOfRank slot_of) {
     std::size_t at = 0;
     const auto reduce = [&](const std::byte* own, std::byte* to, std::size_t bytes) {
       staging_.sources.clear();
@@ -117,18 +117,18 @@ class Gathered {
         if (call_.absent.Contains(rank)) continue;
         const bool is_own = rank == exchange_.rank();
         staging_.sources.push_back(is_own ? own
-                                          : operands_.data() + place_of(rank) * pieces_.bytes + at);
+                                          : operands_.data() + slot_of(rank) * chunks_.bytes + at);
       }
       hora::Reduce(spec_, staging_.sources, {&to, 1}, bytes / SizeOf(spec_.dtype));
       at += bytes;
     };
     ByteStream& output = call_.outputs[0];
-    if (brings_) {
-      ForEachSegmentPair(call_.inputs[0], output, pieces_.Offset(k), pieces_.BytesAt(k), reduce);
+    if (contributes_) {
+      ForEachSegmentPair(call_.inputs[0], output, chunks_.Offset(k), chunks_.BytesAt(k), reduce);
     } else {
-      output.ForEachSegment(pieces_.Offset(k), pieces_.BytesAt(k), [&](std::span<std::byte> piece) {
-        reduce(nullptr, piece.data(), piece.size());
-      });
+      output.ForEachSegment(
+          chunks_.Offset(k), chunks_.BytesAt(k),
+          [&](std::span<std::byte> segment) { reduce(nullptr, segment.data(), segment.size()); });
     }
   }
 
@@ -136,30 +136,30 @@ class Gathered {
   TcpStaging& staging_;
   CollectiveCall& call_;
   const ReduceSpec spec_;
-  const bool brings_;
-  const Chunks pieces_;
-  const std::span<std::byte> operands_;  // by slot, then by rank
+  const bool contributes_;
+  const Chunks chunks_;
+  const std::span<std::byte> operands_;  // indexed by slot, then by rank
 };
 
-// More messages than this, one after the other, take longer than a few round trips.
+// With more ranks, one message per peer takes longer than a few rounds of recursive doubling.
 constexpr int kManyRanks = 8;
 
 }  // namespace
 
 Status TcpGatheredAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call) {
-  Gathered gathered(exchange, staging, call);
+  GatheredAllreduce gathered(exchange, staging, call);
   return exchange.size() > kManyRanks ? gathered.RunDoubling() : gathered.Run();
 }
 
 Status TcpAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call) {
   const auto size = static_cast<std::uint64_t>(exchange.size());
   const std::uint64_t total = call.bytes_per_rank[0];
-  // To two ranks each operand crosses once in any case.
+  // With two ranks, every algorithm sends each operand once.
   if (size == 2 || total * size <= kTcpSmallBytes) {
     return TcpGatheredAllreduce(exchange, staging, call);
   }
   if (exchange.size() >= kTcpRingMinRanks && total >= size * kTcpRingMinSliceBytes &&
-      call.absent.empty() && MayGoAround(SpecOf(call))) {
+      call.absent.empty() && AllowsRing(SpecOf(call))) {
     return TcpRingAllreduce(exchange, staging, call);
   }
   return TcpSlicedAllreduce(exchange, staging, call);

@@ -1,4 +1,4 @@
-// Operations that only move bytes.
+// Allgather, alltoall and broadcast over TCP.
 #include <numeric>
 
 #include "hora/collectives/byte_stream_ops.h"
@@ -7,11 +7,12 @@
 namespace hora {
 namespace {
 
-// Peers that a rank exchanges bulk with at the same time.
+// Maximum number of peers with transfers in flight.
 constexpr int kPeersAtOnce = 8;
 
-// Queues round(1), round(2), … for the peers at that distance, while at most kPeersAtOnce are under
-// way. No two ranks wait for each other: whoever is behind has what it waits for queued everywhere.
+// Calls round(to, from) for the peers at distance 1, 2, …, with at most kPeersAtOnce rounds in
+// flight. This cannot deadlock: all peers have already queued the round that the slowest rank
+// awaits.
 template <class Round>
 Status ExchangePairs(TcpExchange& exchange, Round round) {
   for (int distance = 1; distance < exchange.size(); ++distance) {
@@ -27,14 +28,14 @@ Status ExchangePairs(TcpExchange& exchange, Round round) {
   return exchange.Finish();
 }
 
-// What comes from the rank before goes on to the rank after, unless it ends here. Blocks come in
-// the order of `blocks`; a piece goes on as soon as it is there.
+// A block received from the previous rank in the ring, and whether to forward it to the next.
 struct Block {
   ByteStream* stream = nullptr;
-  bool goes_on = false;
+  bool forward = false;
 };
 
-Status PassOn(TcpExchange& exchange, std::span<const Block> blocks) {
+// Receives `blocks` in order and forwards each chunk as soon as it arrives.
+Status ReceiveAndForward(TcpExchange& exchange, std::span<const Block> blocks) {
   const int previous = exchange.After(-1);
   const int next = exchange.After(1);
   std::uint64_t end = exchange.QueuedFrom(previous);
@@ -46,7 +47,7 @@ Status PassOn(TcpExchange& exchange, std::span<const Block> blocks) {
     for (std::uint64_t at = 0; at < bytes; at += kTcpChunkBytes) {
       const std::uint64_t count = std::min<std::uint64_t>(bytes - at, kTcpChunkBytes);
       end += count;
-      if (!block.goes_on) continue;
+      if (!block.forward) continue;
       Status status = exchange.AwaitReceived(previous, end);
       if (status.ok()) status = exchange.Pass();
       if (!status.ok()) return status;
@@ -59,19 +60,19 @@ Status PassOn(TcpExchange& exchange, std::span<const Block> blocks) {
 Status BroadcastByTree(TcpExchange& exchange, CollectiveCall& call) {
   const int size = exchange.size();
   const int root = call.params.root_rank;
-  const int place = (exchange.rank() - root + size) % size;  // in the tree
+  const int position = (exchange.rank() - root + size) % size;  // position in the binomial tree
   const std::uint64_t bytes = call.bytes_per_rank[0];
-  // Whoever has the bytes sends them to the rank `distance` after it; the distance halves.
+  // A rank that has the data sends it to the rank `distance` after it, halving the distance.
   int distance = 1;
-  while (distance < size && (place & distance) == 0) distance *= 2;
-  if (place != 0) {
+  while (distance < size && (position & distance) == 0) distance *= 2;
+  if (position != 0) {
     const int from = (exchange.rank() - distance + size) % size;
     exchange.Receive(from, call.outputs[0], 0, bytes);
     if (Status status = exchange.AwaitReceived(); !status.ok()) return status;
   }
-  ByteStream& stream = place == 0 ? call.inputs[0] : call.outputs[0];
+  ByteStream& stream = position == 0 ? call.inputs[0] : call.outputs[0];
   for (distance /= 2; distance > 0; distance /= 2) {
-    if (place + distance < size) exchange.Send(exchange.After(distance), stream, 0, bytes);
+    if (position + distance < size) exchange.Send(exchange.After(distance), stream, 0, bytes);
   }
   return exchange.Finish();
 }
@@ -97,7 +98,7 @@ Status TcpAllgather(TcpExchange& exchange, CollectiveCall& call) {
     const auto source = static_cast<std::size_t>(exchange.After(-distance));
     blocks.push_back({&call.outputs[source], distance + 1 < exchange.size()});
   }
-  return PassOn(exchange, blocks);
+  return ReceiveAndForward(exchange, blocks);
 }
 
 Status TcpAlltoall(TcpExchange& exchange, CollectiveCall& call) {
@@ -124,7 +125,7 @@ Status TcpBroadcast(TcpExchange& exchange, CollectiveCall& call) {
     return exchange.Finish();
   }
   const Block block{&output, exchange.After(1) != root};
-  return PassOn(exchange, std::span(&block, 1));
+  return ReceiveAndForward(exchange, std::span(&block, 1));
 }
 
 }  // namespace hora

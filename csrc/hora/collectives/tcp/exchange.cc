@@ -10,19 +10,19 @@
 namespace hora {
 namespace {
 
-// A peer's turn, so that all of them make progress.
-constexpr std::size_t kTurnBytes = 512u << 10;
+// Bytes transferred with one peer before the next peer is served.
+constexpr std::size_t kBytesPerTurn = 512u << 10;
 constexpr int kSleepMs = 10;
-// A system call for each peer costs as much as many rounds of `pause`.
-constexpr int kSpinsPerLook = 8;
-// Although bytes move, the group may have ended.
-constexpr unsigned kLooksPerQuestion = 64;
+// One poll makes a system call per peer, which costs as much as many `pause` instructions.
+constexpr int kSpinsPerPoll = 8;
+// The group may be aborted while data is still flowing, so check periodically.
+constexpr unsigned kPollsPerAbortCheck = 64;
 
 }  // namespace
 
 TcpExchange::TcpExchange(std::vector<std::optional<Channel>> channels, TcpBackendOptions options)
     : options_(std::move(options)), peers_(channels.size()) {
-  Check(rank() >= 0 && rank() < size(), "the rank is one of the group");
+  Check(rank() >= 0 && rank() < size(), "the rank is in range");
   for (std::size_t peer = 0; peer < channels.size(); ++peer) {
     Check(channels[peer].has_value() == (static_cast<int>(peer) != rank()),
           "there is a channel to every other rank");
@@ -31,8 +31,8 @@ TcpExchange::TcpExchange(std::vector<std::optional<Channel>> channels, TcpBacken
   polled_.reserve(peers_.size());
 }
 
-void TcpExchange::Begin(std::string_view what) {
-  what_ = what;
+void TcpExchange::Begin(std::string_view op_name) {
+  op_name_ = op_name;
   for (Peer& peer : peers_) {
     peer.out.Restart();
     peer.in.Restart();
@@ -40,11 +40,12 @@ void TcpExchange::Begin(std::string_view what) {
 }
 
 void TcpExchange::Send(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count) {
-  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) { Send(peer, piece); });
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> segment) { Send(peer, segment); });
 }
 
 void TcpExchange::Receive(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count) {
-  stream.ForEachSegment(offset, count, [&](std::span<std::byte> piece) { Receive(peer, piece); });
+  stream.ForEachSegment(offset, count,
+                        [&](std::span<std::byte> segment) { Receive(peer, segment); });
 }
 
 Status TcpExchange::AwaitSent(int peer, std::uint64_t end) {
@@ -71,51 +72,51 @@ Status TcpExchange::Finish() {
 }
 
 Status TcpExchange::Pass() {
-  const Result<bool> moved = MoveSome();
-  if (!moved) return Broken(failed_peer_, moved.error());
-  const Result<bool> gave_way = GiveWay();
-  return gave_way ? Status::Ok() : Fail(gave_way.error());
+  const Result<bool> moved = ProgressAll();
+  if (!moved) return FailWithPeer(failed_peer_, moved.error());
+  const Result<bool> yielded = YieldToUrgent();
+  return yielded ? Status::Ok() : Fail(yielded.error());
 }
 
 template <class Done>
 Status TcpExchange::Await(Done done) {
   if (done()) return Status::Ok();
   const SteadyClock& clock = SteadyClock::Instance();
-  const int quick_looks = options_.wait.spins / kSpinsPerLook;
+  const int spin_polls = options_.wait.spins / kSpinsPerPoll;
   TimePoint idle_since{};
-  YieldBackoff turns(options_.wait, idle_since);
-  int idle_looks = 0;  // one after the other
-  for (unsigned looks = 1;; ++looks) {
-    const Result<bool> moved = MoveSome();
-    if (!moved) return Broken(failed_peer_, moved.error());
-    // Also where nothing is left to wait for: whoever is always behind never waits.
-    const Result<bool> gave_way = GiveWay();
-    if (!gave_way) return Fail(gave_way.error());
+  YieldBackoff backoff(options_.wait, idle_since);
+  int idle_polls = 0;  // consecutive
+  for (unsigned polls = 1;; ++polls) {
+    const Result<bool> moved = ProgressAll();
+    if (!moved) return FailWithPeer(failed_peer_, moved.error());
+    // Yield even if the wait is over. A rank that always lags would otherwise never yield.
+    const Result<bool> yielded = YieldToUrgent();
+    if (!yielded) return Fail(yielded.error());
     if (done()) return Status::Ok();
-    idle_looks = *moved || *gave_way ? 0 : idle_looks + 1;
-    if (idle_looks > quick_looks || looks % kLooksPerQuestion == 0) {
-      if (Status status = Lost(); !status.ok()) return Fail(std::move(status));
+    idle_polls = *moved || *yielded ? 0 : idle_polls + 1;
+    if (idle_polls > spin_polls || polls % kPollsPerAbortCheck == 0) {
+      if (Status status = CheckAborted(); !status.ok()) return Fail(std::move(status));
     }
-    if (idle_looks <= quick_looks) {
-      for (int i = 0; idle_looks > 0 && i < kSpinsPerLook; ++i) CpuRelax();
+    if (idle_polls <= spin_polls) {
+      for (int i = 0; idle_polls > 0 && i < kSpinsPerPoll; ++i) CpuRelax();
       continue;
     }
     const TimePoint now = clock.Now();
-    if (idle_looks == quick_looks + 1) {
+    if (idle_polls == spin_polls + 1) {
       idle_since = now;
-      turns = YieldBackoff(options_.wait, now);
+      backoff = YieldBackoff(options_.wait, now);
     }
-    if (now - idle_since > Duration(options_.timeout)) return Fail(Stalled());
-    if (!turns.Take(now)) Sleep();
+    if (now - idle_since > Duration(options_.timeout)) return Fail(StallError());
+    if (!backoff.Take(now)) Sleep();
   }
 }
 
-Result<bool> TcpExchange::MoveSome() {
+Result<bool> TcpExchange::ProgressAll() {
   bool any = false;
-  // Beginning after this rank, so that not everybody turns to the same peer first.
+  // Start at the next rank, so that the ranks do not all serve the same peer first.
   for (int distance = 1; distance < size(); ++distance) {
     const int peer = After(distance);
-    const Result<bool> moved = MoveSomeWith(At(peer));
+    const Result<bool> moved = ProgressPeer(At(peer));
     if (!moved) {
       failed_peer_ = peer;
       return moved;
@@ -125,7 +126,7 @@ Result<bool> TcpExchange::MoveSome() {
   return any;
 }
 
-Result<bool> TcpExchange::MoveSomeWith(Peer& peer) {
+Result<bool> TcpExchange::ProgressPeer(Peer& peer) {
   Result<bool> sent = SendSome(peer);
   if (!sent) return sent;
   Result<bool> received = ReceiveSome(peer);
@@ -135,9 +136,9 @@ Result<bool> TcpExchange::MoveSomeWith(Peer& peer) {
 
 Result<bool> TcpExchange::SendSome(Peer& peer) {
   std::size_t moved = 0;
-  while (!peer.out.idle() && moved < kTurnBytes) {
+  while (!peer.out.idle() && moved < kBytesPerTurn) {
     std::span<const std::byte> next = peer.out.NextToSend();
-    next = next.first(std::min(next.size(), kTurnBytes));
+    next = next.first(std::min(next.size(), kBytesPerTurn));
     const Result<std::size_t> taken = peer.channel->Write(next);
     if (!taken) return hora::Fail(taken.error());
     if (*taken > 0) peer.flushing = true;
@@ -156,9 +157,9 @@ Result<bool> TcpExchange::SendSome(Peer& peer) {
 
 Result<bool> TcpExchange::ReceiveSome(Peer& peer) {
   std::size_t moved = 0;
-  while (!peer.in.idle() && moved < kTurnBytes) {
+  while (!peer.in.idle() && moved < kBytesPerTurn) {
     std::span<std::byte> next = peer.in.NextToReceive();
-    next = next.first(std::min(next.size(), kTurnBytes));
+    next = next.first(std::min(next.size(), kBytesPerTurn));
     const Result<std::size_t> got = peer.channel->Read(next);
     if (!got) return hora::Fail(got.error());
     peer.in.Received(next.first(*got));
@@ -168,7 +169,7 @@ Result<bool> TcpExchange::ReceiveSome(Peer& peer) {
   return moved > 0;
 }
 
-Result<bool> TcpExchange::GiveWay() {
+Result<bool> TcpExchange::YieldToUrgent() {
   if (!options_.preemption.requested || !options_.preemption.requested()) return false;
   if (Status status = options_.preemption.yield(); !status.ok()) {
     return hora::Fail(std::move(status));
@@ -176,7 +177,9 @@ Result<bool> TcpExchange::GiveWay() {
   return true;
 }
 
-Status TcpExchange::Lost() const { return options_.abort_reason ? options_.abort_reason() : Status::Ok(); }
+Status TcpExchange::CheckAborted() const {
+  return options_.abort_reason ? options_.abort_reason() : Status::Ok();
+}
 
 void TcpExchange::Sleep() {
   polled_.clear();
@@ -192,32 +195,31 @@ void TcpExchange::Sleep() {
   poll(polled_.data(), polled_.size(), kSleepMs);
 }
 
-Status TcpExchange::Broken(int peer, const Status& cause) {
+Status TcpExchange::FailWithPeer(int peer, const Status& cause) {
   for (const Peer& other : peers_) {
     if (other.channel) other.channel->Abort();
   }
-  if (Status why = WaitForAbortReason(options_.abort_reason); !why.ok()) return why;
+  if (Status reason = WaitForAbortReason(options_.abort_reason); !reason.ok()) return reason;
   return Error(
       StatusCode::kPeerFailed,
-      "{}: rank {} has lost its connection with rank {}: {}. Look at what that rank or its "
-      "host has reported",
-      what_, options_.names.Of(rank()), options_.names.Of(peer), cause.message());
+      "{}: rank {} has lost its connection with rank {}: {}. Check the logs of that rank and its "
+      "host",
+      op_name_, options_.names.Of(rank()), options_.names.Of(peer), cause.message());
 }
 
-Status TcpExchange::Stalled() const {
-  std::string who;
+Status TcpExchange::StallError() const {
+  std::string details;
   for (int peer = 0; peer < size(); ++peer) {
-    const Peer& at = At(peer);
-    if (at.in.idle() && at.out.idle()) continue;
-    who += fmt::format("{}rank {} (has sent {} of {} bytes, taken {} of {})",
-                       who.empty() ? "" : ", ", options_.names.Of(peer), at.in.moved(),
-                       at.in.queued(), at.out.moved(), at.out.queued());
+    const Peer& state = At(peer);
+    if (state.in.idle() && state.out.idle()) continue;
+    details += fmt::format("{}rank {} (has sent {} of {} bytes, accepted {} of {})",
+                           details.empty() ? "" : ", ", options_.names.Of(peer), state.in.moved(),
+                           state.in.queued(), state.out.moved(), state.out.queued());
   }
   return Error(StatusCode::kStalled,
-               "{}: no byte has moved for {:.3g} s between rank {} and {}. Rank {} gives up; look "
-               "at what those ranks are doing, and at the network between their hosts",
-               what_, options_.timeout.seconds(), options_.names.Of(rank()), who,
-               options_.names.Of(rank()));
+               "{}: timed out: no data was transferred for {:.3g} s between rank {} and {}. Check "
+               "what those ranks are doing, and the network between their hosts",
+               op_name_, options_.timeout.seconds(), options_.names.Of(rank()), details);
 }
 
 Status TcpExchange::Fail(Status status) {

@@ -1,4 +1,4 @@
-// Bytes under way between this rank and its peers, over channels.
+// Queued, non-blocking sends and receives between this rank and its peers.
 #pragma once
 
 #include <poll.h>
@@ -18,43 +18,41 @@
 
 namespace hora {
 
-// Owns the channels. An algorithm queues what it sends and receives, and waits for what it needs
-// next; every wait moves bytes of all peers, both ways at once, so that no two ranks wait for each
-// other to read. Memory that is queued belongs to the exchange until it is sent or received.
+// Owns the channels. An algorithm queues sends and receives, then waits for the ones it needs next.
+// Every wait makes progress with all peers in both directions, so full socket buffers cannot cause
+// a deadlock. Queued memory must stay valid until it has been sent or received. Not thread-safe.
 //
-// Waits spin, yield, then sleep in poll(2) for at most 10 ms. They fail with the status of `abort_reason`;
-// with kPeerFailed, which names the peer and its address; and with kStalled, which tells how far
-// each peer has come, when no byte has moved for the patience. After a failure the channels are
-// aborted, so that peers learn of it.
-//
-// One thread.
+// Waits spin, yield, and then sleep in poll(2) for up to 10 ms at a time. They fail with the abort
+// reason; with kPeerFailed, naming the peer and its address; or with kStalled, listing each peer's
+// progress, if no byte is transferred within the timeout. A failure aborts all channels, so that
+// the peers detect it.
 class TcpExchange {
  public:
   TcpExchange(std::vector<std::optional<Channel>> channels, TcpBackendOptions options);
 
   int rank() const { return options_.rank; }
   int size() const { return static_cast<int>(peers_.size()); }
-  // The rank `distance` after this one, in the circle of all ranks.
+  // Returns the rank `distance` positions after this one in the ring.
   int After(int distance) const { return (rank() + distance + size()) % size(); }
 
-  void Begin(std::string_view what);  // an operation; the one before is finished
+  void Begin(std::string_view op_name);  // starts an operation; the previous one must be finished
 
   void Send(int peer, std::span<std::byte> bytes) { At(peer).out.Push(bytes); }
   void Send(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count);
   void Receive(int peer, std::span<std::byte> bytes) { At(peer).in.Push(bytes); }
   void Receive(int peer, ByteStream& stream, std::uint64_t offset, std::uint64_t count);
 
-  // Bytes of this operation: what has been queued is awaited by naming its end.
+  // Bytes queued in this operation. Pass the value as `end` to wait for everything queued so far.
   std::uint64_t QueuedTo(int peer) const { return At(peer).out.queued(); }
   std::uint64_t QueuedFrom(int peer) const { return At(peer).in.queued(); }
   Status AwaitSent(int peer, std::uint64_t end);
   Status AwaitReceived(int peer, std::uint64_t end);
-  // All that has been queued has moved.
+  // Wait for all queued sends, all queued receives, or both.
   Status AwaitSent();
   Status AwaitReceived();
   Status Finish();
 
-  // Between two pieces: moves what can be moved, and gives way to who wants it.
+  // Makes progress without blocking and yields to urgent work. Call between chunks.
   Status Pass();
 
   std::uint64_t sent_bytes() const { return sent_bytes_; }
@@ -64,7 +62,7 @@ class TcpExchange {
     std::optional<Channel> channel;
     PeerQueue out;
     PeerQueue in;
-    bool flushing = false;  // the channel holds bytes that the socket has not taken
+    bool flushing = false;  // the channel holds bytes that the socket has not accepted
   };
 
   Peer& At(int peer) { return peers_[static_cast<std::size_t>(peer)]; }
@@ -72,23 +70,23 @@ class TcpExchange {
 
   template <class Done>
   Status Await(Done done);
-  Result<bool> MoveSome();  // whether a byte has moved
-  Result<bool> MoveSomeWith(Peer& peer);
+  Result<bool> ProgressAll();  // returns whether any byte was transferred
+  Result<bool> ProgressPeer(Peer& peer);
   Result<bool> SendSome(Peer& peer);
   Result<bool> ReceiveSome(Peer& peer);
-  Result<bool> GiveWay();  // whether somebody wanted it
-  Status Lost() const;
+  Result<bool> YieldToUrgent();  // returns whether urgent work ran
+  Status CheckAborted() const;
   void Sleep();
-  Status Broken(int peer, const Status& cause);
-  Status Stalled() const;
+  Status FailWithPeer(int peer, const Status& cause);
+  Status StallError() const;
   Status Fail(Status status);
 
   const TcpBackendOptions options_;
   std::vector<Peer> peers_;
   std::vector<pollfd> polled_;
-  std::string_view what_;
+  std::string_view op_name_;
   std::uint64_t sent_bytes_ = 0;
-  int failed_peer_ = -1;  // whose channel MoveSome could not use
+  int failed_peer_ = -1;  // the peer whose channel failed in ProgressAll
 };
 
 }  // namespace hora

@@ -8,43 +8,44 @@
 namespace hora {
 namespace {
 
-// Slice s starts at rank s as its operand; each next rank adds its own, so that it is complete at
-// rank s - 1, and goes around once more as the result. Slices are cut into pieces, and a piece goes
-// on as soon as it is added to: all links are busy all the time.
+// Slice s starts at rank s, and each following rank adds its operand. The sum is complete at rank s
+// - 1 and then circles the ring once more. Slices are split into chunks, and each chunk is
+// forwarded as soon as it is reduced, which keeps all links busy.
 class RingAllreduce {
  public:
   RingAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call)
       : exchange_(exchange),
         call_(call),
-        last_(SpecOf(call)),
-        between_({.dtype = last_.dtype,
-                  .op = last_.op == ReduceOp::kAverage ? ReduceOp::kSum : last_.op}),
+        final_spec_(SpecOf(call)),
+        partial_spec_(
+            {.dtype = final_spec_.dtype,
+             .op = final_spec_.op == ReduceOp::kAverage ? ReduceOp::kSum : final_spec_.op}),
         slice_bytes_(CeilDivide(CeilDivide(call.bytes_per_rank[0], exchange.size()), 64) * 64),
-        pieces_(CeilDivide(slice_bytes_, kTcpChunkBytes)),
+        chunks_(CeilDivide(slice_bytes_, kTcpChunkBytes)),
         sums_(staging.Of(kSlots * kTcpChunkBytes)) {}
 
   Status Run() {
     const std::uint64_t steps = static_cast<std::uint64_t>(exchange_.size()) - 1;
-    const std::uint64_t turns = steps * pieces_;
+    const std::uint64_t turns = steps * chunks_;
     exchange_.Send(next_, call_.inputs[0], SliceBegin(0), SliceBytes(0));
-    for (std::uint64_t turn = 0; turn < std::min(turns, kAhead); ++turn) ReceiveSum(turn);
+    for (std::uint64_t turn = 0; turn < std::min(turns, kPostedReceives); ++turn) ReceiveSum(turn);
     for (std::uint64_t turn = 0; turn < turns; ++turn) {
-      if (Status status = Add(turn, turn + pieces_ >= turns); !status.ok()) return status;
-      if (turn + kAhead < turns) {
-        Status status = exchange_.AwaitSent(next_, sent_[(turn + kAhead) % kSlots]);
+      if (Status status = Add(turn, turn + chunks_ >= turns); !status.ok()) return status;
+      if (turn + kPostedReceives < turns) {
+        Status status = exchange_.AwaitSent(next_, sent_[(turn + kPostedReceives) % kSlots]);
         if (status.ok()) status = exchange_.Pass();
         if (!status.ok()) return status;
-        ReceiveSum(turn + kAhead);
+        ReceiveSum(turn + kPostedReceives);
       }
     }
-    return HandOut(turns);
+    return GatherResults(turns);
   }
 
  private:
-  static constexpr std::uint64_t kAhead = 4;  // pieces that may come in
-  static constexpr std::uint64_t kSlots = 8;  // others are on their way out
+  static constexpr std::uint64_t kPostedReceives = 4;  // receives posted in advance
+  static constexpr std::uint64_t kSlots = 8;           // the other slots hold sends in flight
 
-  // The slice that this rank sends after `step` steps; before that it has come in.
+  // Returns the slice that this rank sends after `step` steps, having just received it.
   std::uint64_t SliceAt(std::uint64_t step) const {
     const auto size = static_cast<std::uint64_t>(exchange_.size());
     return (static_cast<std::uint64_t>(exchange_.rank()) + 2 * size - step) % size;
@@ -56,18 +57,18 @@ class RingAllreduce {
     return std::min(SliceBegin(step) + slice_bytes_, call_.bytes_per_rank[0]) - SliceBegin(step);
   }
 
-  struct Piece {
+  struct Chunk {
     std::uint64_t offset = 0;
     std::size_t bytes = 0;
   };
-  // What comes in at a turn: the pieces of a slice, then those of the slice before it.
-  Piece PieceAt(std::uint64_t turn) const {
-    const std::uint64_t step = turn / pieces_ + 1;
-    const EvenSplit share(SliceBytes(step), pieces_);
-    return {SliceBegin(step) + share.OffsetAt(turn % pieces_), share.BytesAt(turn % pieces_)};
+  // Returns the chunk received in `turn`: all chunks of one slice, then those of the slice before.
+  Chunk ChunkAt(std::uint64_t turn) const {
+    const std::uint64_t step = turn / chunks_ + 1;
+    const EvenSplit split(SliceBytes(step), chunks_);
+    return {SliceBegin(step) + split.OffsetAt(turn % chunks_), split.BytesAt(turn % chunks_)};
   }
   std::span<std::byte> SumAt(std::uint64_t turn) const {
-    return sums_.subspan(turn % kSlots * kTcpChunkBytes, PieceAt(turn).bytes);
+    return sums_.subspan(turn % kSlots * kTcpChunkBytes, ChunkAt(turn).bytes);
   }
 
   void ReceiveSum(std::uint64_t turn) {
@@ -78,23 +79,23 @@ class RingAllreduce {
   Status Add(std::uint64_t turn, bool complete) {
     Status status = exchange_.AwaitReceived(previous_, received_[turn % kSlots]);
     if (!status.ok()) return status;
-    const Piece piece = PieceAt(turn);
+    const Chunk chunk = ChunkAt(turn);
     const std::span<std::byte> sum = SumAt(turn);
     ByteStream& own = call_.inputs[0];
     ByteStream& output = call_.outputs[0];
     if (complete) {
       const std::byte* from = sum.data();
-      ForEachSegmentPair(own, output, piece.offset, piece.bytes,
-                  [&](const std::byte* mine, std::byte* to, std::size_t bytes) {
-                    AddTo(last_, from, mine, to, bytes);
-                    from += bytes;
-                  });
-      exchange_.Send(next_, output, piece.offset, piece.bytes);
+      ForEachSegmentPair(own, output, chunk.offset, chunk.bytes,
+                         [&](const std::byte* operand, std::byte* to, std::size_t bytes) {
+                           AddTo(final_spec_, from, operand, to, bytes);
+                           from += bytes;
+                         });
+      exchange_.Send(next_, output, chunk.offset, chunk.bytes);
     } else {
       std::byte* at = sum.data();
-      own.ForEachSegment(piece.offset, piece.bytes, [&](std::span<const std::byte> mine) {
-        AddTo(between_, at, mine.data(), at, mine.size());
-        at += mine.size();
+      own.ForEachSegment(chunk.offset, chunk.bytes, [&](std::span<const std::byte> operand) {
+        AddTo(partial_spec_, at, operand.data(), at, operand.size());
+        at += operand.size();
       });
       exchange_.Send(next_, sum);
     }
@@ -108,21 +109,21 @@ class RingAllreduce {
     Reduce(spec, sources, {&to, 1}, bytes / SizeOf(spec.dtype));
   }
 
-  // Results overwrite operands only where they have been added.
-  Status HandOut(std::uint64_t turns) {
+  // The allgather phase. In-place results overwrite only operands that have already been added.
+  Status GatherResults(std::uint64_t turns) {
     std::uint64_t end = exchange_.QueuedFrom(previous_);
-    for (std::uint64_t step = 0; step < turns / pieces_; ++step) {
+    for (std::uint64_t step = 0; step < turns / chunks_; ++step) {
       exchange_.Receive(previous_, call_.outputs[0], SliceBegin(step), SliceBytes(step));
     }
-    for (std::uint64_t step = 0; step + 1 < turns / pieces_; ++step) {
-      const EvenSplit share(SliceBytes(step), pieces_);
-      for (std::uint64_t i = 0; i < pieces_; ++i) {
-        end += share.BytesAt(i);
+    for (std::uint64_t step = 0; step + 1 < turns / chunks_; ++step) {
+      const EvenSplit split(SliceBytes(step), chunks_);
+      for (std::uint64_t i = 0; i < chunks_; ++i) {
+        end += split.BytesAt(i);
         Status status = exchange_.AwaitReceived(previous_, end);
         if (status.ok()) status = exchange_.Pass();
         if (!status.ok()) return status;
-        exchange_.Send(next_, call_.outputs[0], SliceBegin(step) + share.OffsetAt(i),
-                       share.BytesAt(i));
+        exchange_.Send(next_, call_.outputs[0], SliceBegin(step) + split.OffsetAt(i),
+                       split.BytesAt(i));
       }
     }
     return exchange_.Finish();
@@ -130,15 +131,15 @@ class RingAllreduce {
 
   TcpExchange& exchange_;
   CollectiveCall& call_;
-  const ReduceSpec last_;     // of the last sum
-  const ReduceSpec between_;  // of the others
+  const ReduceSpec final_spec_;    // for the final addition
+  const ReduceSpec partial_spec_;  // for partial sums
   const std::uint64_t slice_bytes_;
-  const std::uint64_t pieces_;  // of a slice
+  const std::uint64_t chunks_;  // per slice
   const std::span<std::byte> sums_;
   const int next_ = exchange_.After(1);
   const int previous_ = exchange_.After(-1);
-  std::array<std::uint64_t, kSlots> received_{};  // ends of what comes into the slots …
-  std::array<std::uint64_t, kSlots> sent_{};      // … and leaves them
+  std::array<std::uint64_t, kSlots> received_{};  // per slot: end offset of its receive
+  std::array<std::uint64_t, kSlots> sent_{};      // per slot: end offset of its send
 };
 
 }  // namespace

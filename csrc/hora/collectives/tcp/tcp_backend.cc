@@ -30,7 +30,7 @@ class TcpBackend::State {
         return TcpBroadcast(exchange_, call);
       case OpKind::kBarrier:
       case OpKind::kJoin:
-        return Status::Ok();  // to have agreed on it is all there is
+        return Status::Ok();  // negotiation has already synchronized the ranks
     }
     return Status::Ok();
   }
@@ -47,7 +47,7 @@ TcpBackend::~TcpBackend() = default;
 
 bool TcpBackend::Supports(const OpParams& params) const { return SupportedOnCpu(params); }
 
-void TcpBackend::Retune(const Tuning& /*tuning*/) {}  // what it has is of shared memory
+void TcpBackend::Retune(const Tuning& /*tuning*/) {}  // all tunables concern shared memory
 
 std::uint64_t TcpBackend::sent_bytes() const { return state_->exchange().sent_bytes(); }
 

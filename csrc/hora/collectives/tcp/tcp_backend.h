@@ -1,4 +1,4 @@
-// Collectives over authenticated TCP channels: flat, every rank with every other.
+// Collectives over a full mesh of authenticated TCP channels.
 #pragma once
 
 #include <cstdint>
@@ -18,25 +18,24 @@ namespace hora {
 
 struct TcpBackendOptions {
   int rank = 0;
-  RankMap names;                                // of the group's ranks, for errors
-  WaitPolicy wait;                                // before it sleeps in poll(2)
-  SharedTimeout timeout = std::chrono::seconds(300);  // without a byte from a peer that owes one
-  std::function<Status()> abort_reason;                   // not OK: why the group has ended; may be empty
-  PreemptionHooks preemption;                      // may be empty
+  RankMap names;                                      // global ranks of the group, for errors
+  WaitPolicy wait;                                    // applies before sleeping in poll(2)
+  SharedTimeout timeout = std::chrono::seconds(300);  // maximum time without any progress
+  std::function<Status()> abort_reason;  // non-OK once the group is aborted; may be empty
+  PreemptionHooks preemption;            // may be empty
 };
 
-// Owns the channels. Small reductions gather all operands on every rank (at once, or doubling what
-// each rank has); large ones meet slice by slice at one rank each, or travel around a ring where
-// there are many ranks and no rounding is added by it. Sums are formed in an order that depends on
-// ranks and sizes only, so all ranks get the same bits on every run. Pieces are moved and reduced
-// while others are under way; no buffer grows with the size of the message.
+// Owns the channels. A small allreduce gathers all operands on every rank, directly or by recursive
+// doubling. A large one reduces each slice on one rank, or uses a ring if there are many ranks and
+// the ring adds no rounding. The reduction order depends only on ranks and sizes, so results are
+// bitwise equal across ranks and runs. Chunks are pipelined, and all buffers are bounded.
 //
-// One thread at a time; Execute blocks as its base says, looks at `abort_reason` at least every 10 ms, and
-// gives way between pieces and while it waits. After a failure the streams are out of step, so
-// every later call returns the same status.
+// Not thread-safe. Execute checks `abort_reason` at least every 10 ms, and yields to urgent work
+// between chunks and while it waits. After a failure the streams are out of sync, so every later
+// call returns the same status.
 class TcpBackend final : public CollectiveBackend {
  public:
-  // By rank; this rank's own is empty.
+  // `channels` is indexed by rank. This rank's entry is empty.
   TcpBackend(std::vector<std::optional<Channel>> channels, TcpBackendOptions options);
   ~TcpBackend() override;
 
@@ -45,11 +44,11 @@ class TcpBackend final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
-  // By this rank, through its life; without what protects them.
+  // Returns the total payload bytes that this rank has sent, excluding record overhead.
   std::uint64_t sent_bytes() const;
 
  private:
-  class State;  // bytes under way to and from the peers, and staging
+  class State;  // the exchange and the staging memory
   std::unique_ptr<State> state_;
   Status failure_;
 };
