@@ -121,9 +121,6 @@ HORA_AGREES(mem_free, ncclMemFree);
 HORA_AGREES(register_buffer, ncclCommRegister);
 HORA_AGREES(deregister_buffer, ncclCommDeregister);
 #endif
-#if NCCL_VERSION_CODE >= NCCL_VERSION(2, 27, 0)
-HORA_AGREES(shrink, ncclCommShrink);
-#endif
 
 #undef HORA_AGREES
 

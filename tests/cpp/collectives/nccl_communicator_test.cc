@@ -21,8 +21,8 @@ TEST_F(NcclCommunicatorTest, NobodyWaitsForAnIdThatRank0DidNotGet) {
   const char* rank = "rank 7 ";
   for (auto& one : BeginAll({OptionsOf(0, 2), OptionsOf(1, 2)})) {
     ExpectError(one.get().error(), StatusCode::kPeerFailed,
-               {"NCCL, ", rank, "(cuda:3) of 'pairs', ranks ",
-                "cannot form a group: ", "rank 7 got no id: system error"});
+                {"NCCL, ", rank, "(cuda:3) of 'pairs', ranks ",
+                 "cannot form a group: ", "rank 7 got no id: system error"});
     rank = "rank 9 ";
   }
 }
@@ -38,7 +38,7 @@ TEST_F(NcclCommunicatorTest, WhatIsNoIdIsRefused) {
 TEST_F(NcclCommunicatorTest, AnErrorAtOnceIsWhatNcclSays) {
   control_.faults.creation = nccl::Result::kInvalidUsage;
   ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
-             {"invalid usage (as the test wanted)", "two ranks on one GPU"});
+              {"invalid usage (as the test wanted)", "two ranks on one GPU"});
   control_.faults.creation = nccl::Result::kUnhandledCudaError;
   ExpectError(Create(OptionsOf(0, 1)).error(), StatusCode::kInternal, {"NCCL_DEBUG=WARN"});
 }
@@ -46,7 +46,7 @@ TEST_F(NcclCommunicatorTest, AnErrorAtOnceIsWhatNcclSays) {
 TEST_F(NcclCommunicatorTest, OneThatIsNotMadeInTimeIsAborted) {
   const Made made = Create(OptionsOf(0, 2, kShort));  // alone
   ExpectError(made.error(), StatusCode::kTimeout,
-             {"rank 7 ", "cannot form a group", "0.03 s", "NCCL_SOCKET_IFNAME"});
+              {"rank 7 ", "cannot form a group", "0.03 s", "NCCL_SOCKET_IFNAME"});
   EXPECT_TRUE(HaveAborted(1));
 }
 
@@ -103,7 +103,7 @@ TEST_F(NcclSums, AnErrorAtOnceIsFinal) {
   control_.faults.failure = nccl::Result::kInvalidArgument;
   const Status status = PutSum(0);
   ExpectError(status, StatusCode::kInvalidArgument,
-             {"rank 7 ", "allreduce: invalid argument (as the test wanted)"});
+              {"rank 7 ", "allreduce: invalid argument (as the test wanted)"});
   control_.faults.Clear();
   EXPECT_EQ(PutSum(0), status);
   EXPECT_EQ(ranks_[0]->Check(), status);
@@ -227,7 +227,7 @@ TEST_F(NcclSums, APartThatSomebodyDoesNotMakeEndsTheGroup) {
   control_.faults.rank = 1;
   control_.faults.splitting = nccl::Result::kSystemError;
   ExpectError(ranks_[1]->Split(0, OptionsOf(1, 2)).error(), StatusCode::kPeerFailed,
-             {"rank 9 ", "cannot split a group: system error"});
+              {"rank 9 ", "cannot split a group: system error"});
   lost_ = true;
   ExpectError(making.get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 13 has died"});
   EXPECT_TRUE(HaveAborted(2));
@@ -238,40 +238,8 @@ TEST_F(NcclSums, APartThatHangsIsNotWaitedForLongerThanThePatience) {
   Make(1);
   control_.polls = kForEver;
   ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
-             {"cannot split", "0.03 s"});
+              {"cannot split", "0.03 s"});
   EXPECT_TRUE(HaveAborted(1)) << "the whole, of which the part was not made";
-}
-
-TEST_F(NcclSums, ThoseThatStayGoOnWithoutWhoHasLeft) {
-  control_.polls = 3;
-  Make(3);
-  ASSERT_TRUE(PutSum(0).ok());  // which rank 1 will never join
-  std::vector<std::future<Made>> making;
-  for (const int rank : {0, 2}) {
-    making.push_back(std::async(std::launch::async, [&, rank] {
-      return ranks_[rank]->Shrink({1}, OptionsOf(rank / 2, 2));
-    }));
-  }
-  std::vector<std::unique_ptr<NcclCommunicator>> rest;
-  for (auto& one : making) {
-    Made made = one.get();
-    ASSERT_TRUE(made) << made.error().ToString();
-    rest.push_back(std::move(*made));
-  }
-  EXPECT_FALSE(PutSum(2).ok()) << "the group that was is given up";
-  EXPECT_TRUE(AwaitStream(0).ok());
-  values_ = {1, 20, 300};
-  for (const int place : {0, 1}) EXPECT_TRUE(PutSum(*rest[place], 2 * place).ok());
-  rest.clear();
-  EXPECT_EQ(values_, (std::vector<float>{301, 20, 301}));
-  ranks_[1]->Abort(Error(StatusCode::kShutDown, "it has left"));
-}
-
-TEST_F(NcclSums, WhoLeavesDoesNotShrinkTheGroup) {
-  Make(1);
-  ExpectError(ranks_[0]->Shrink({0}, OptionsOf(0, 1)).error(), StatusCode::kInvalidArgument,
-             {"cannot shrink a group", "among those that leave"});
-  EXPECT_TRUE(PutSum(0).ok()) << "nothing was done";
 }
 
 // --- Registrations -------------------------------------------------------------------------------
@@ -288,7 +256,7 @@ TEST_F(NcclSums, MemoryIsRegisteredAsLongAsSomebodyHoldsIt) {
   EXPECT_EQ(control_.registrations, 0);
   control_.faults.registration = true;
   ExpectError(ranks_[0]->Register(memory.data(), 64).error(), StatusCode::kResource,
-             {"rank 7 ", "cannot register 64 bytes: invalid usage"});
+              {"rank 7 ", "cannot register 64 bytes: invalid usage"});
   EXPECT_TRUE(ranks_[0]->Check().ok()) << "who asked decides what becomes of the group";
 }
 

@@ -149,15 +149,6 @@ TEST_F(NcclHangs, APartIsNotWaitedFor) {
   ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout, {"cannot split"});
 }
 
-TEST_F(NcclHangs, WhatIsLeftOfAGroupIsNotWaitedFor) {
-  call_patience_ = kShort;
-  Make(2);
-  control_.polls = kForEver;
-  control_.faults.end.abort_hangs = true;
-  ExpectError(ranks_[0]->Shrink({1}, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
-             {"cannot shrink"});
-}
-
 // NCCL wants one caller at a time, in an abort, too; but nobody has to wait to learn of it.
 TEST_F(NcclHangs, AnAbortWaitsForWhoeverIsInACall) {
   Make(1);

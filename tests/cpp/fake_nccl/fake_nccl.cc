@@ -198,7 +198,7 @@ Result ncclRecv(void* to, std::size_t count, DataType type, int peer, Comm comm,
   return Call(comm, stream, {Kind::kRecv, nullptr, to, count, type, RedOp::kSum, peer});
 }
 
-// `*part` is written when the parent is ready, as NCCL does; so is the rest of a shrunk group.
+// Like NCCL, writes `*part` only once the parent communicator is ready.
 Result ncclCommSplit(Comm comm, int color, int key, Comm* part, Config*) {
   *part = nullptr;
   const Result fault = Control().faults.splitting;
@@ -209,24 +209,6 @@ Result ncclCommSplit(Comm comm, int color, int key, Comm* part, Config*) {
     std::shared_ptr<Communicator> made;
     if (!parent->TrySplit(round, color, made)) return false;
     if (made != nullptr) *part = new hora::nccl::CommOpaque{std::move(made)};
-    return true;
-  });
-  return hora::fake_nccl::Accept(comm);
-}
-
-// The ranks that stay split off; whoever leaves does not call it.
-Result ncclCommShrink(Comm comm, int* excluded, int count, Comm* rest, Config* config, int) {
-  *rest = nullptr;
-  int rank = comm->own->rank();
-  for (int i = 0; i < count; ++i) {
-    if (excluded[i] == comm->own->rank()) return Result::kInvalidArgument;
-    if (excluded[i] < comm->own->rank()) --rank;
-  }
-  Communicator* const parent = comm->own.get();
-  const bool blocking = hora::fake_nccl::IsBlocking(config);
-  parent->BeginPart([=] {
-    *rest = new hora::nccl::CommOpaque{std::make_shared<Communicator>(
-        parent->name() + "-shrunk", rank, parent->size() - count, blocking)};
     return true;
   });
   return hora::fake_nccl::Accept(comm);

@@ -58,7 +58,6 @@ struct Config {
 inline constexpr unsigned int kConfigMagic = 0xcafebeef;
 inline constexpr int kUndefined = INT32_MIN;
 inline constexpr int kConfigVersion = 21800;
-inline constexpr int kShrinkAbort = 1;  // end what the group is at first
 
 // cudaStream_t is passed as void*.
 struct Api {
@@ -92,10 +91,8 @@ struct Api {
 
   // Null in NCCL versions older than the one noted.
   Result (*split)(Comm comm, int color, int key, Comm* parts, Config* config) = nullptr;  // 2.18
-  Result (*shrink)(Comm comm, int* excluded, int count, Comm* rest, Config* config,
-                   int flags) = nullptr;                            // 2.27
-  Result (*mem_alloc)(void** memory, std::size_t bytes) = nullptr;  // 2.19
-  Result (*mem_free)(void* memory) = nullptr;                       // 2.19
+  Result (*mem_alloc)(void** memory, std::size_t bytes) = nullptr;                        // 2.19
+  Result (*mem_free)(void* memory) = nullptr;                                             // 2.19
   Result (*register_buffer)(Comm comm, void* buffer, std::size_t bytes, void** handle) = nullptr;
   Result (*deregister_buffer)(Comm comm, void* handle) = nullptr;  // 2.19
 };

@@ -124,7 +124,8 @@ void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
 
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
-  while (!is_left_ && !comm_->is_lost() && !comm_->AwaitShutdown(std::min(until, now() + kGlance))) {
+  while (!is_left_ && !comm_->is_lost() &&
+         !comm_->AwaitShutdown(std::min(until, now() + kGlance))) {
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
     if (!abort_reason.ok()) {
       Abort(abort_reason);
@@ -251,66 +252,36 @@ Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std:
   });
 }
 
-template <class Begin>
-Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::MakePart(
-    std::string_view what, Begin begin, NcclCommunicatorOptions options) {
+Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Split(int color,
+                                                                  NcclCommunicatorOptions options) {
+  constexpr std::string_view kWhat = "cannot split a group";
   const auto draft = std::make_shared<NcclInitState>();
   {
     const NcclHandle::Turn turn = comm_->TakeTurn();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return Fail(comm_->failure());
     comm_->BeginPart(draft);
-    const nccl::Result begun = begin(library_->api(), comm, *draft);
-    if (!IsTaken(begun)) return Fail(Failed(what, begun));
+    const nccl::Result begun =
+        library_->api().split(comm, color, options.rank, &draft->comm, &draft->config);
+    if (!IsTaken(begun)) return Fail(Failed(kWhat, begun));
   }
   // NCCL writes the draft until the parent is ready, or has been aborted.
-  if (Status status = AwaitCall(what); !status.ok()) return Fail(status);
+  if (Status status = AwaitCall(kWhat); !status.ok()) return Fail(status);
   std::unique_ptr<NcclCommunicator> made(new NcclCommunicator(library_, std::move(options)));
   {
     const NcclHandle::Turn turn = comm_->TakeTurn();
     if (comm_->get() == nullptr) return Fail(comm_->failure());
     comm_->BeginPart(nullptr);
     if (draft->comm == nullptr) {
-      return Fail(Error(StatusCode::kInternal, "{} {}: NCCL made no part", Where(), what));
+      return Fail(Error(StatusCode::kInternal, "{} {}: NCCL made no part", Where(), kWhat));
     }
     made->comm_->Begin(draft);
   }
   const Duration timeout = made->options_.timeout;
-  if (Status status = made->AwaitReady(what, timeout, made->Deadline()); !status.ok()) {
+  if (Status status = made->AwaitReady(kWhat, timeout, made->Deadline()); !status.ok()) {
     return Fail(status);
   }
   return made;
-}
-
-Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Split(int color,
-                                                                  NcclCommunicatorOptions options) {
-  const auto begin = [color, key = options.rank](const nccl::Api& api, nccl::Comm comm,
-                                                 NcclInitState& draft) {
-    return api.split(comm, color, key, &draft.comm, &draft.config);
-  };
-  return MakePart("cannot split a group", begin, std::move(options));
-}
-
-Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Shrink(
-    std::vector<int> leaving, NcclCommunicatorOptions options) {
-  constexpr std::string_view kWhat = "cannot shrink a group";
-  if (library_->api().shrink == nullptr) {
-    return Fail(Error(StatusCode::kInvalidArgument, "{} {}: {} is older than 2.27", Where(), kWhat,
-                      library_->description()));
-  }
-  if (std::ranges::find(leaving, options_.rank) != leaving.end()) {
-    return Fail(Error(StatusCode::kInvalidArgument, "{} {}: this rank is among those that leave",
-                      Where(), kWhat));
-  }
-  const auto begin = [&](const nccl::Api& api, nccl::Comm comm, NcclInitState& draft) {
-    draft.leaving = std::move(leaving);
-    return api.shrink(comm, draft.leaving.data(), static_cast<int>(draft.leaving.size()),
-                      &draft.comm, &draft.config, nccl::kShrinkAbort);
-  };
-  auto rest = MakePart(kWhat, begin, std::move(options));
-  // Its other ranks may be gone: it cannot end in peace.
-  if (rest) Abort(Error(StatusCode::kPeerFailed, "{}: the group has shrunk", Where()));
-  return rest;
 }
 
 }  // namespace hora

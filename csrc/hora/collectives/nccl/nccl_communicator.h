@@ -8,7 +8,6 @@
 #include <optional>
 #include <string>
 #include <string_view>
-#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/collectives/nccl/nccl_handle.h"
@@ -21,13 +20,15 @@ namespace hora {
 struct NcclCommunicatorOptions {
   int rank = 0;
   int size = 1;
-  int device = 0;                         // the calling thread's, too
-  RankMap names;                        // for texts
-  std::string name;                       // of the process set, for texts
+  int device = 0;                        // the calling thread's, too
+  RankMap names;                         // for texts
+  std::string name;                      // of the process set, for texts
   Duration timeout{};                    // of creation
   std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
-  std::function<Status()> abort_reason;  // why the group has ended elsewhere; any thread; may be empty
-  std::function<void()> set_device;   // makes the device that of a thread of NCCL's end; may be empty
+  std::function<Status()>
+      abort_reason;  // why the group has ended elsewhere; any thread; may be empty
+  std::function<void()>
+      set_device;  // makes the device that of a thread of NCCL's end; may be empty
   Duration shutdown_timeout = std::chrono::seconds(5);  // what the end, and an abort, get in End()
 };
 
@@ -62,14 +63,14 @@ class NcclCommunicator {
   void Abort(const Status& cause);
 
   // The end, in steps, so that those of several may go on at the same time; nothing else may be
-  // called afterwards. BeginShutdown begins to finalise. AwaitShutdown aborts, without waiting for that, what
-  // has not ended by `until`. End: false: NCCL is still at it; then it is left to itself, and may
-  // use what it was given for ever.
+  // called afterwards. BeginShutdown begins to finalise. AwaitShutdown aborts, without waiting for
+  // that, what has not ended by `until`. End: false: NCCL is still at it; then it is left to
+  // itself, and may use what it was given for ever.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);
-  bool
-  Shutdown();  // all of it, with options.shutdown_timeout for either wait (at most the patience at first)
+  bool Shutdown();  // all of it, with options.shutdown_timeout for either wait (at most the
+                    // patience at first)
 
   // NCCL keeps `memory` registered for this communicator while the returned object lives; null
   // where the version cannot, or is told not to: the same on all ranks. kResource: it is this
@@ -79,18 +80,9 @@ class NcclCommunicator {
   // The ranks of `color` (all call it, in the same order; ≥ 0), by options.rank. options.name is
   // for texts only. A failure aborts this communicator, too.
   Result<std::unique_ptr<NcclCommunicator>> Split(int color, NcclCommunicatorOptions options);
-  // The ranks but those of `leaving`, which need not be there any more: the others call it, and
-  // stay in their order. Works on this one's streams are given up, and so is this communicator.
-  // kInvalidArgument, and nothing done: NCCL is older than 2.27, or this rank is to leave.
-  Result<std::unique_ptr<NcclCommunicator>> Shrink(std::vector<int> leaving,
-                                                   NcclCommunicatorOptions options);
 
  private:
   NcclCommunicator(std::shared_ptr<const NcclLibrary> library, NcclCommunicatorOptions options);
-  // What `begin(api, comm, draft)` makes of this one.
-  template <class Begin>
-  Result<std::unique_ptr<NcclCommunicator>> MakePart(std::string_view what, Begin begin,
-                                                     NcclCommunicatorOptions options);
   Status AwaitReady(std::string_view what, Duration timeout, TimePoint deadline);
   Status AwaitCall(std::string_view what);
   TimePoint Deadline() const { return SteadyClock::Instance().Now() + options_.timeout; }

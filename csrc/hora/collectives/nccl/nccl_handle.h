@@ -7,7 +7,6 @@
 #include <functional>
 #include <memory>
 #include <mutex>
-#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
@@ -21,7 +20,6 @@ inline constexpr Duration kNcclNap = std::chrono::microseconds(200);  // between
 struct NcclInitState {
   nccl::Comm comm = nullptr;
   nccl::Config config{};  // without blocking
-  std::vector<int> leaving;
 
   NcclInitState();
 };
@@ -33,7 +31,8 @@ struct NcclInitState {
 // only TakeTurn and AwaitShutdown block, nothing fails.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
-  // `set_device` is called by the thread of the end: it makes the device the thread's; may be empty.
+  // `set_device` is called by the thread of the end: it makes the device the thread's; may be
+  // empty.
   NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> set_device)
       : library_(std::move(library)), enter_(std::move(set_device)) {}
 
@@ -78,8 +77,8 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   bool has_ended_ = false;  // aside_mutex_
 
   std::mutex turn_;
-  nccl::Comm comm_ = nullptr;        // turn_
-  bool taken_ = false;               // turn_; by the thread that ends it
+  nccl::Comm comm_ = nullptr;            // turn_
+  bool taken_ = false;                   // turn_; by the thread that ends it
   std::shared_ptr<NcclInitState> own_;   // turn_
   std::shared_ptr<NcclInitState> part_;  // turn_
 

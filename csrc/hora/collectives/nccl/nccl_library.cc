@@ -41,7 +41,6 @@ const char* LoadSymbols(void* library, nccl::Api& api) {
   require("ncclSend", api.send);
   require("ncclRecv", api.recv);
   require("ncclCommSplit", api.split);
-  LoadSymbol(library, "ncclCommShrink", api.shrink);
   LoadSymbol(library, "ncclMemAlloc", api.mem_alloc);
   LoadSymbol(library, "ncclMemFree", api.mem_free);
   LoadSymbol(library, "ncclCommRegister", api.register_buffer);
