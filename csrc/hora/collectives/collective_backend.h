@@ -65,11 +65,6 @@ class CollectiveBackend {
   // the order of call.stream). A non-OK status is fatal for the group, because the ranks are out of
   // sync; its message names the ranks that this rank waited for.
   virtual Status Execute(CollectiveCall& call) = 0;
-
-  // Whether Execute may be called while call.stream is captured into a graph, which then does on
-  // every replay what it puts there. kInvalidArgument means in such a call that something is not
-  // there yet that the same call makes outside of a capture: nothing was done, the group goes on.
-  virtual bool CanBeCaptured() const { return false; }
 };
 
 }  // namespace hora

@@ -30,7 +30,6 @@ class CompressedBackend final : public CollectiveBackend {
   bool Supports(const OpParams& params) const override { return backend_->Supports(params); }
   void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
   Status Execute(CollectiveCall& call) override;
-  bool CanBeCaptured() const override { return backend_->CanBeCaptured(); }
 
  private:
   // Scratch buffers, reused across calls.

@@ -135,6 +135,20 @@ TEST(NcclBackend, LeavesTheCallersDeviceAsItIs) {
   caller.join();
 }
 
+TEST(NcclBackend, InvalidArgumentFromNcclIsInternalAndFatal) {
+  NcclRanks group(2);
+  std::vector<float> values(10, 1.0F);
+  const ByteStream stream({std::as_writable_bytes(std::span(values))});
+  CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2, stream, stream);
+  call.params.device.type = DeviceType::kCuda;
+  call.stream = group.backend(0).stream();
+  FakeNcclControls().faults.failure = nccl::Result::kInvalidArgument;
+  FakeNcclControls().faults.fail_at = 1;
+  EXPECT_EQ(group.backend(0).backend().Execute(call).code(), StatusCode::kInternal);
+  EXPECT_FALSE(group.backend(0).backend().Check().ok());
+  FakeNcclControls().faults.Clear();
+}
+
 // Tensors that lie together need no packing, but on other ranks they may lie apart.
 TEST(NcclBackend, ABatchIsOfRegisteredMemoryOnAllRanksOrOnNone) {
   for (const bool fused : {true, false}) {
@@ -181,7 +195,8 @@ class NcclMemory : public testing::Test {
   }
 
   static NcclRanks AloneWith(ReclaimMemory reclaim_memory) {
-    return NcclRanks(1, kNcclTimeout, {.call_for_single_rank = true, .reclaim_memory = std::move(reclaim_memory)});
+    return NcclRanks(1, kNcclTimeout,
+                     {.call_for_single_rank = true, .reclaim_memory = std::move(reclaim_memory)});
   }
 };
 

@@ -7,7 +7,6 @@
 
 #include "hora/base/format.h"
 #include "hora/collectives/byte_stream_ops.h"
-#include "hora/collectives/paired_pieces.h"
 #include "hora/cuda/capture_mode_guard.h"
 
 namespace hora {
@@ -68,7 +67,8 @@ DeviceMemorySource NcclMemory(const NcclCommunicator& communicator,
 }  // namespace
 
 NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
-                                   NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory)
+                                   NcclCommunicator& communicator,
+                                   const ReclaimMemory& reclaim_memory)
     : runtime_(runtime),
       communicator_(communicator),
       alike_(NcclMemory(communicator, runtime, device), device, reclaim_memory),
@@ -76,7 +76,7 @@ NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime
 
 Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
   DeviceBuffer& buffer = alike ? alike_ : own_;
-  if (Has(bytes, alike)) return buffer.whole().data();
+  if (bytes <= buffer.whole().size()) return buffer.whole().data();
   const CaptureModeGuard beside(*runtime_);  // NCCL's own calls of the driver mind captures
   const Result<std::span<std::byte>> memory = buffer.Reserve(bytes);
   if (!memory) {
@@ -110,17 +110,6 @@ NcclOps::Scaling NcclOps::ScalingOf() const {
   return scaling;
 }
 
-Result<std::byte*> NcclOps::Memory(std::size_t bytes) {
-  if (memory_.Has(bytes, call_.fused)) return memory_.Reserve(bytes, call_.fused);
-  const Result<bool> capturing = runtime_.IsCapturing(call_.stream);
-  if (!capturing) return Fail(capturing.error());
-  if (!*capturing) return memory_.Reserve(bytes, call_.fused);
-  return Fail(Error(StatusCode::kInvalidArgument,
-                    "{} needs {} bytes that are not there yet, while its stream is being captured "
-                    "into a CUDA graph: run the same operation once before the capture",
-                    ToString(call_.params.kind), bytes));
-}
-
 // A batch of several tensors may lie together on one rank, and apart on another.
 std::byte* NcclOps::Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment) {
   return call_.fused ? nullptr : ContiguousDataOrNull(stream, 0, bytes, alignment);
@@ -139,9 +128,11 @@ Status NcclOps::CopyPieces(const std::vector<SegmentCopy>& pieces, const Element
 Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
   std::vector<SegmentCopy> pieces;
   const std::size_t size = SizeOf(element.from);
-  ForEachSegmentPair(from, to, 0, to.size(), [&](std::byte* source, std::byte* target, std::size_t bytes) {
-    if (source != target || Changes(element)) pieces.push_back({source, target, bytes / size});
-  });
+  ForEachSegmentPair(from, to, 0, to.size(),
+                     [&](std::byte* source, std::byte* target, std::size_t bytes) {
+                       if (source != target || Changes(element))
+                         pieces.push_back({source, target, bytes / size});
+                     });
   return CopyPieces(pieces, element);
 }
 

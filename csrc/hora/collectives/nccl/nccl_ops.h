@@ -28,9 +28,6 @@ class NcclFusionMemory {
   // Beside all captures. kResource names the rank, and what DeviceBuffer or NCCL says; the group
   // has to end then.
   Result<std::byte*> Reserve(std::size_t bytes, bool alike);
-  bool Has(std::size_t bytes, bool alike) const {  // whether Reserve would allocate nothing
-    return bytes <= (alike ? alike_ : own_).whole().size();
-  }
 
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
@@ -47,7 +44,7 @@ class NcclFusionMemory {
 class NcclOps {
  public:
   NcclOps(DeviceRuntime& runtime, NcclCommunicator* communicator, NcclFusionMemory& memory,
-            CollectiveCall& call)
+          CollectiveCall& call)
       : runtime_(runtime), communicator_(communicator), memory_(memory), call_(call) {}
 
   Status Alone();  // in a group of one, without NCCL
@@ -65,9 +62,7 @@ class NcclOps {
   };
   Scaling ScalingOf() const;
 
-  // Before anything is put on the stream. kInvalidArgument: the stream is being captured, and there
-  // is too little: what is allocated then could be registered only by breaking the capture.
-  Result<std::byte*> Memory(std::size_t bytes);
+  Result<std::byte*> Memory(std::size_t bytes) { return memory_.Reserve(bytes, call_.fused); }
   // Where they lie, as far as NCCL may be called with that; else null.
   std::byte* Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment);
   std::byte* Lying(std::vector<ByteStream>& streams, std::size_t alignment);
