@@ -5,9 +5,10 @@
     hora.init()
     mean = hora.allreduce(gradient, name="gradient")
 
-What comes back is of the kind that was given. Ranks may use different libraries. Names, operators
-and errors are those of ``hora.torch``. PyTorch is imported for its own tensors, and for arrays on a
-GPU, which reach it through DLPack without a copy.
+Each result has the array type of the input, and ranks may use different libraries. Names, reduction
+operators and errors are the same as in ``hora.torch``. This module runs CPU arrays through NumPy.
+It passes tensors and GPU arrays (through DLPack, without a copy) to ``hora.torch``, and imports
+PyTorch only for those.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ P = ParamSpec("P")
 _DLPACK_CPU = 1
 
 
-class _Memory:
-    """An array as the engine sees it: a dense tensor on the CPU."""
+class _TensorView:
+    """A contiguous NumPy array with the tensor attributes that the engine reads."""
 
     layout = "torch.strided"
     device = SimpleNamespace(type="cpu", index=None)
@@ -96,7 +97,10 @@ def allreduce(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Returns the average over all ranks, or what ``op`` says: Sum, Min, Max, Product, Adasum."""
+    """Returns the reduction of ``array`` over all ranks. See ``hora.torch.allreduce``.
+
+    ``op`` is ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product`` or ``Adasum``.
+    """
     import numpy
 
     options = _core.Options(
@@ -116,7 +120,7 @@ def broadcast(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Returns the array of ``root_rank``, a rank of the whole job; all must have its shape."""
+    """Returns a copy of the array of ``root_rank``, a global rank. Shapes must match."""
     options = _core.Options(_core.BROADCAST, root_rank=root_rank, process_set=process_set)
     result = array.copy()
     _run("broadcast", name, result, result, options)
@@ -131,14 +135,14 @@ def reducescatter(
     op: int = ReduceOp.AVERAGE,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Reduces as ``allreduce``; each rank gets its share of the rows, in rank order."""
+    """Reduces ``array`` over all ranks and returns this rank's block of rows, in rank order."""
     import numpy
 
     if array.ndim == 0:
-        raise UsageError("reducescatter: an array without dimensions has no rows; use allreduce")
-    place, size = rank_in_set(process_set)
-    rows, more = divmod(len(array), size)
-    result = numpy.empty((rows + (place < more), *array.shape[1:]), array.dtype)
+        raise UsageError("reducescatter: a 0-dim array has no rows; use allreduce")
+    rank, size = rank_in_set(process_set)
+    rows, remainder = divmod(len(array), size)
+    result = numpy.empty((rows + (rank < remainder), *array.shape[1:]), array.dtype)
     options = _core.Options(_core.REDUCESCATTER, reduce_op=op, process_set=process_set)
     _run("reducescatter", name, array, result, options)
     return result
@@ -148,9 +152,9 @@ def reducescatter(
 def allgather(
     array: Any, *, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Any:
-    """Returns the rows of all ranks, in rank order; their numbers may differ."""
+    """Concatenates the arrays of all ranks along axis 0, whose length may differ by rank."""
     options = _core.Options(_core.ALLGATHER, process_set=process_set)
-    return _gathered("allgather", name, array.reshape(array.shape or 1), options)[0]
+    return _run_gather("allgather", name, array.reshape(array.shape or 1), options)[0]
 
 
 @_accepts_any_array
@@ -161,20 +165,20 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Sends each rank its rows; returns those received, in rank order.
+    """Sends a block of rows to each rank and returns the received rows, in rank order.
 
-    ``splits`` says how many rows go to whom; without it, as many to each. With it, the result is a
-    pair: the rows, and how many came from each rank.
+    ``splits[i]`` is the number of rows for rank ``i``; the default is an even split. With
+    ``splits``, the result is a pair of the received rows and the row count from each rank.
     """
     import numpy
 
     if array.ndim == 0:
-        raise UsageError("alltoall: an array without dimensions has no rows to send")
+        raise UsageError("alltoall: a 0-dim array has no rows to send")
     counts = None if splits is None else [operator.index(count) for count in splits]
     if counts is not None:
         array = array[: sum(counts)]
     options = _core.Options(_core.ALLTOALL, process_set=process_set, splits=counts)
-    received, rows = _gathered("alltoall", name, array, options)
+    received, rows = _run_gather("alltoall", name, array, options)
     return received if splits is None else (received, numpy.array(rows, numpy.int32))
 
 
@@ -185,7 +189,7 @@ def grouped_allreduce(
     op: int = ReduceOp.AVERAGE,
     process_set: ProcessSet = global_process_set,
 ) -> list[Any]:
-    """``allreduce`` of several arrays in one operation, all of one library."""
+    """Runs ``allreduce`` on several arrays of the same library as one operation."""
     import numpy
 
     arrays = list(arrays)
@@ -198,31 +202,31 @@ def grouped_allreduce(
     sources = [_as_numpy(array, "grouped_allreduce") for array in arrays]
     results = [numpy.empty_like(source) for source in sources]
     options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
-    given, made = ([_Memory(array) for array in group] for group in (sources, results))
-    if (handle := _core.submit(name, given, made, options, True, True)) is None:
-        _refuse("grouped_allreduce", options, *sources)
+    inputs, outputs = ([_TensorView(array) for array in group] for group in (sources, results))
+    if (handle := _core.submit(name, inputs, outputs, options, True, True)) is None:
+        _raise_unsupported_dtype("grouped_allreduce", options, *sources)
     handle.wait()
     return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Blocks until every rank of the set has called it."""
+    """Blocks until every rank of ``process_set`` has called ``barrier``."""
     _core.run(None, None, None, _core.Options(_core.BARRIER, process_set=process_set))
 
 
-def _run(word: str, name: str | None, source: Any, target: Any, options: _core.Options) -> None:
-    if _core.run(name, _Memory(source), _Memory(target), options) is None:
-        _refuse(word, options, source)
+def _run(op_name: str, name: str | None, source: Any, target: Any, options: _core.Options) -> None:
+    if _core.run(name, _TensorView(source), _TensorView(target), options) is None:
+        _raise_unsupported_dtype(op_name, options, source)
 
 
-def _gathered(
-    word: str, name: str | None, array: Any, options: _core.Options
+def _run_gather(
+    op_name: str, name: str | None, array: Any, options: _core.Options
 ) -> tuple[Any, list[int]]:
     import numpy
 
-    handle = _core.submit(name, _Memory(array), None, options, False, True)
+    handle = _core.submit(name, _TensorView(array), None, options, False, True)
     if handle is None:
-        _refuse(word, options, array)
+        _raise_unsupported_dtype(op_name, options, array)
     handle.wait()
     (gathered,) = handle.gathered()
     rows = sum(gathered.first_dims)
@@ -232,33 +236,37 @@ def _gathered(
     return result, gathered.first_dims
 
 
-def _refuse(word: str, options: _core.Options, *arrays: Any) -> NoReturn:
-    kinds = " and ".join(sorted({str(array.dtype) for array in arrays}))
+def _raise_unsupported_dtype(op_name: str, options: _core.Options, *arrays: Any) -> NoReturn:
+    dtypes = " and ".join(sorted({str(array.dtype) for array in arrays}))
     reduces = options.kind in (_core.ALLREDUCE, _core.REDUCESCATTER)
-    by = f" with op={ReduceOp(options.reduce_op).name.capitalize()}" if reduces else ""
-    raise UsageError(
-        f"{word}{by} takes no arrays of {kinds}; convert them to numbers that it takes"
-    )
+    op = f" with op={ReduceOp(options.reduce_op).name.capitalize()}" if reduces else ""
+    raise UsageError(f"{op_name}{op}: dtype {dtypes} is not supported; convert it with astype()")
 
 
-def _as_numpy(array: Any, word: str) -> numpy.ndarray[Any, Any]:
-    """Row-major, in the machine's byte order; without a copy where it is so already."""
+def _as_numpy(array: Any, op_name: str) -> numpy.ndarray[Any, Any]:
+    """Returns a row-major array in native byte order. Copies only if necessary."""
     import numpy
 
     if isinstance(array, numpy.ma.MaskedArray):
-        raise UsageError(f"{word}: a mask does not travel; pass array.filled(…) and the mask")
+        raise UsageError(
+            f"{op_name}: masked arrays are not supported; pass array.filled(…) and the mask"
+        )
     try:
         if hasattr(array, "__dlpack__") and not hasattr(array, "__array__"):
             array = numpy.from_dlpack(array)
-        found = numpy.asarray(array, order="C")
-    except Exception as error:  # of the array's own library
+        converted = numpy.asarray(array, order="C")
+    except Exception as error:  # the array's library can raise any type
         kind = type(array).__name__
-        raise UsageError(f"{word}: no numbers can be read from this {kind}: {error}") from error
-    return found if found.dtype.isnative else found.astype(found.dtype.newbyteorder("="))
+        raise UsageError(f"{op_name}: cannot convert {kind} to a NumPy array: {error}") from error
+    return (
+        converted
+        if converted.dtype.isnative
+        else converted.astype(converted.dtype.newbyteorder("="))
+    )
 
 
 def _as_tensor(array: Any) -> Any:
-    """What PyTorch works on: its own tensors, and whatever is on a GPU. None: NumPy does."""
+    """Returns a tensor or a GPU array as a tensor, and None for any other array."""
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(array, torch.Tensor):
         return array
@@ -267,13 +275,13 @@ def _as_tensor(array: Any) -> Any:
 
 
 def _to_library_of(result: Any, array: Any) -> Any:
-    """The result as an array of the same library."""
+    """Converts ``result`` to the array type of the library that ``array`` belongs to."""
     library = type(array).__module__.partition(".")[0]
     if library in ("torch", "numpy") or not hasattr(array, "__dlpack__"):
         return result
     if hasattr(array, "__array_namespace__"):
-        standard = array.__array_namespace__()
-        is_numpys = type(result).__module__.startswith("numpy")
-        return standard.asarray(result) if is_numpys else standard.from_dlpack(result)
+        namespace = array.__array_namespace__()
+        is_numpy = type(result).__module__.startswith("numpy")
+        return namespace.asarray(result) if is_numpy else namespace.from_dlpack(result)
     from_dlpack = getattr(import_module(library), "from_dlpack", None)
     return result if from_dlpack is None else from_dlpack(result)

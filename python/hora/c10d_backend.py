@@ -1,6 +1,6 @@
-"""Makes ``torch.distributed.init_process_group("hora")`` work without an import of hora.
+"""Entry point that lets ``init_process_group("hora")`` work without importing hora first.
 
-PyTorch calls ``register`` by an entry point, on ``import torch`` or when it first hears the name.
+PyTorch calls ``register`` on ``import torch``, or when the backend name is first used.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ NAME = "hora"
 
 
 def register() -> None:
-    """Tells PyTorch the name. Raises nothing, for that would end ``import torch``."""
-    with contextlib.suppress(Exception):  # a PyTorch without torch.distributed
+    """Registers the backend with PyTorch. Never raises, because that would fail the import."""
+    with contextlib.suppress(Exception):  # PyTorch may be built without torch.distributed
         backends: Any = importlib.import_module("torch.distributed").Backend
         if not hasattr(backends, NAME.upper()):
-            backends.register_backend(NAME, _join, extended_api=True, devices=["cpu", "cuda"])
+            backends.register_backend(
+                NAME, _create_group, extended_api=True, devices=["cpu", "cuda"]
+            )
 
 
-def _join(options: Any, more: Any) -> Any:
-    """Called on each rank of a new group."""
-    return importlib.import_module("hora.torch.distributed").join(options, more)
+def _create_group(options: Any, backend_options: Any) -> Any:
+    """Creates the process group. PyTorch calls this on each member of a new group."""
+    return importlib.import_module("hora.torch.distributed").join(options, backend_options)

@@ -1,4 +1,4 @@
-"""Codecs: how gradients travel between hosts in fewer bytes than they have."""
+"""Codecs that compress gradients for transfer between hosts."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ __all__ = ["BF16", "FP16", "Codec", "CodecsByName", "Int4", "Int8", "OneBit", "T
 
 @dataclass(frozen=True)
 class Codec:
-    """One of the classes below, for ``compression=``.
+    """Base class of the codecs that ``compression=`` accepts.
 
-    The ranks of a host add up their gradients first, in shared memory; what the hosts then send
-    each other is encoded, added up in float32, and encoded once more. So the error does not grow
-    with the number of hosts, and all ranks have the same result.
+    The ranks of a host first sum their gradients in shared memory. The hosts then encode their
+    sums, add them in float32, and encode the result once more. The compression error therefore does
+    not grow with the number of hosts, and all ranks get the same result.
 
     Attributes:
-        feedback: what is lost on the way is kept, and added to the gradient of the next step.
-        warmup: how many gradients of each parameter travel as they are first.
-        min_numel: smaller gradients travel as they are, and so do those of one dimension (biases,
-            norms): they are few bytes, and lose most.
-        inside_hosts: also between the ranks of one host, which only takes time: to try it out.
+        feedback: Use error feedback: add the residual of each encoding to the next gradient.
+        warmup: Number of initial gradients of each parameter to send uncompressed.
+        min_numel: Gradients with fewer elements are sent uncompressed. So are one-dimensional
+            gradients (biases, norms), which are small and the most sensitive to compression.
+        inside_hosts: Also compress within a host. This is slower and is meant for experiments.
     """
 
     feedback: bool = True
@@ -33,38 +33,40 @@ class Codec:
     min_numel: int = 1024
     inside_hosts: bool = False
 
-    _number: ClassVar[int] = 0
+    _id: ClassVar[int] = 0
 
     def __post_init__(self) -> None:
         for name in ("warmup", "min_numel"):
             value = getattr(self, name)
             if not isinstance(value, int) or value < 0:
-                raise UsageError(f"{type(self).__name__}({name}={value!r}): a whole number from 0")
+                raise UsageError(
+                    f"{type(self).__name__}({name}={value!r}): must be an integer >= 0"
+                )
 
     @property
     def terms(self) -> tuple[int, bool, bool, float]:
-        """The engine's words for it."""
-        return self._number, self.feedback, self.inside_hosts, self._share
+        """The codec's parameters in the form that the engine accepts."""
+        return self._id, self.feedback, self.inside_hosts, self._share
 
     def takes(self, gradient: Any) -> bool:
-        """Whether this gradient is worth it."""
+        """Returns whether ``gradient`` is large enough to be compressed."""
         return bool(gradient.dim() > 1 and gradient.numel() >= self.min_numel)
 
     @property
     def _share(self) -> float:
         return 0.0
 
-    def _refuse(self, *_: Any) -> NoReturn:
+    def _raise_not_a_compressor(self, *_: Any) -> NoReturn:
         raise UsageError(
             f"{self!r} works for DistributedOptimizer, allreduce and grouped_allreduce, outside of "
             "torch.compile; pass Compression.fp16 or Compression.bf16 here"
         )
 
-    # What is called where only a ``Compressor`` can be used.
-    compress = decompress = _refuse
+    # Called only by operations that need a ``Compressor``.
+    compress = decompress = _raise_not_a_compressor
 
 
-# Methods are inherited: to write them anew would take milliseconds of the import.
+# Subclasses inherit the generated methods; generating them again adds milliseconds to the import.
 _same_fields = dataclass(frozen=True, init=False, repr=False, eq=False)
 
 
@@ -75,54 +77,58 @@ class _Rounding(Codec):
 
 @_same_fields
 class BF16(_Rounding):
-    """bfloat16: half the bytes, float32's range, 8 bits of precision."""
+    """Rounds to bfloat16: half the bytes, the range of float32, and 8 bits of precision."""
 
-    _number: ClassVar[int] = 1
+    _id: ClassVar[int] = 1
 
 
 @_same_fields
 class FP16(_Rounding):
-    """float16: half the bytes, 11 bits of precision. Sums and means do not overflow on the way."""
+    """Rounds to float16: half the bytes and 11 bits of precision. Partial sums do not overflow."""
 
-    _number: ClassVar[int] = 2
+    _id: ClassVar[int] = 2
 
 
 @_same_fields
 class Int8(Codec):
-    """Integers of 8 bits, with a scale for each 256 of them: a quarter of the bytes."""
+    """Quantizes to 8-bit integers with one scale per 256 values: a quarter of the bytes."""
 
-    _number: ClassVar[int] = 3
+    _id: ClassVar[int] = 3
 
 
 @_same_fields
 class Int4(Codec):
-    """Integers of 4 bits, with a scale for each 64 of them: an eighth of the bytes, nearly."""
+    """Quantizes to 4-bit integers with one scale per 64 values: about an eighth of the bytes."""
 
-    _number: ClassVar[int] = 4
+    _id: ClassVar[int] = 4
 
 
 @_same_fields
 class OneBit(Codec):
-    """Signs, with a mean magnitude for each 128 of them: 1/28 of the bytes.
+    """Sends only the signs, with one mean magnitude per 128 values: 1/28 of the bytes.
 
-    With Adam, let a tenth of the training be ``warmup``.
+    With Adam, set ``warmup`` to about a tenth of the training steps.
     """
 
-    _number: ClassVar[int] = 5
+    _id: ClassVar[int] = 5
 
 
 @dataclass(frozen=True)
 class TopK(Codec):
-    """The largest numbers only: with a ``share`` of 0.01, 1/88 to 1/55 of the bytes."""
+    """Sends only the values of the largest magnitude.
+
+    Attributes:
+        share: Fraction of the values to send, in (0, 0.5]. 0.01 takes 1/88 to 1/55 of the bytes.
+    """
 
     share: float = 0.01
 
-    _number: ClassVar[int] = 6
+    _id: ClassVar[int] = 6
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if not (isinstance(self.share, (int, float)) and 0 < self.share <= 0.5):
-            raise UsageError(f"TopK(share={self.share!r}): a number above 0, up to 0.5")
+            raise UsageError(f"TopK(share={self.share!r}): must be a number in (0, 0.5]")
 
     @property
     def _share(self) -> float:
@@ -130,11 +136,10 @@ class TopK(Codec):
 
 
 class CodecsByName:
-    """For each parameter the codec of the first pattern that is found in its name.
+    """Selects each parameter's codec by the first regular expression that matches its name.
 
-    ``patterns`` has codecs, or None for what travels as it is, by regular expression. What no
-    pattern is found in travels as it is, too. Raises ``UsageError`` for what is no pattern or no
-    codec, and for a pattern that decides for none of ``names``.
+    A parameter is not compressed if its pattern maps to None or no pattern matches. Raises
+    ``UsageError`` for an invalid pattern or codec, or a pattern that applies to none of ``names``.
     """
 
     def __init__(self, patterns: Mapping[str, Codec | None], names: Collection[str]) -> None:
@@ -142,32 +147,32 @@ class CodecsByName:
         for pattern, codec in patterns.items():
             if codec is not None and not isinstance(codec, Codec):
                 raise UsageError(
-                    f"compression has {codec!r} for {pattern!r}: give a codec, such as hvd.Int8(), "
-                    "or None"
+                    f"compression: invalid codec {codec!r} for {pattern!r}. Pass a codec, such as "
+                    "hvd.Int8(), or None"
                 )
             try:
                 self._patterns.append((re.compile(pattern), codec))
-            except (re.error, TypeError) as problem:
+            except (re.error, TypeError) as error:
                 raise UsageError(
-                    f"compression has {pattern!r}, which is no regular expression: {problem}"
+                    f"compression: invalid regular expression {pattern!r}: {error}"
                 ) from None
-        deciding = {self._first(name) for name in names}
-        for number, pattern in enumerate(patterns):
-            if number not in deciding:
+        used = {self._first_match(name) for name in names}
+        for index, pattern in enumerate(patterns):
+            if index not in used:
                 raise UsageError(
-                    f"compression has {pattern!r}, which decides for no parameter: the first "
-                    f"pattern that is found in a name does, and names are {_some_of(names)}"
+                    f"compression: pattern {pattern!r} applies to no parameter. Each parameter "
+                    f"uses the first pattern that matches its name; names are {_format_names(names)}"
                 )
 
     def of(self, name: str) -> Codec | None:
-        """That of the parameter of this name."""
-        number = self._first(name)
-        return None if number is None else self._patterns[number][1]
+        """Returns the codec of the parameter ``name``, or None if it is not compressed."""
+        index = self._first_match(name)
+        return None if index is None else self._patterns[index][1]
 
-    def _first(self, name: str) -> int | None:
+    def _first_match(self, name: str) -> int | None:
         found = (i for i, (pattern, _) in enumerate(self._patterns) if pattern.search(name))
         return next(found, None)
 
 
-def _some_of(names: Collection[str]) -> str:
+def _format_names(names: Collection[str]) -> str:
     return ", ".join(list(names)[:8]) + (", …" if len(names) > 8 else "")

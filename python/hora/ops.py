@@ -1,4 +1,4 @@
-"""Reduction operators, and numbers for objects that ranks make in the same order; no torch."""
+"""Reduction operators and the counters behind automatic names. Does not import PyTorch."""
 
 from __future__ import annotations
 
@@ -10,15 +10,24 @@ from typing import Any, ClassVar
 from hora import _core
 
 __all__ = [
-    "Adasum", "Average", "Max", "Min", "SequenceCounter", "Product", "ReduceOp", "Sum",
-    "forget_names", "reset_sequence_counters", "save_sequence_counters",
+    "Adasum",
+    "Average",
+    "Max",
+    "Min",
+    "Product",
+    "ReduceOp",
+    "SequenceCounter",
+    "Sum",
+    "forget_names",
+    "reset_sequence_counters",
+    "save_sequence_counters",
 ]  # fmt: skip
 
 
 class ReduceOp(enum.IntEnum):
-    """How allreduce and reducescatter combine the ranks' values; the numbers are Horovod's.
+    """The operator that allreduce and reducescatter apply. The values match Horovod's.
 
-    ``ADASUM`` (allreduce only) adds what is orthogonal and averages what is parallel.
+    ``ADASUM`` (allreduce only) sums orthogonal vectors and averages parallel ones.
     """
 
     AVERAGE = 0
@@ -38,46 +47,46 @@ Product = ReduceOp.PRODUCT
 
 
 class SequenceCounter:
-    """Numbers objects (optimizers, …) in the order in which each rank makes them: 0, 1, ….
+    """Numbers objects, such as optimizers, in creation order, so that all ranks name them equally.
 
-    Each process set counts for itself, and all count anew when the process has left its group: in
-    the next one, ranks that are new count from 0. What was there at ``keep`` stays counted.
+    Each process set has its own sequence. When the process leaves its group, every counter is reset
+    to its saved value (initially 0), which is where a new rank of the next group starts.
     """
 
     _all: ClassVar[weakref.WeakSet[SequenceCounter]] = weakref.WeakSet()
 
     def __init__(self) -> None:
-        self._following: dict[int, int] = {}
-        self._kept: dict[int, int] = {}
-        self.reset_count = 0  # how often: tells one group from the next
+        self._next: dict[int, int] = {}
+        self._saved: dict[int, int] = {}
+        self.reset_count = 0  # changes whenever the group does
         SequenceCounter._all.add(self)
 
     def next(self, process_set: int = 0) -> int:
-        """Returns the next number of the process set."""
-        number = self._following.get(process_set, 0)
-        self._following[process_set] = number + 1
+        """Returns the next number in the sequence of ``process_set``."""
+        number = self._next.get(process_set, 0)
+        self._next[process_set] = number + 1
         return number
 
-    def keep(self) -> None:
-        """Whoever comes new will have made the same objects as there are."""
-        self._kept = dict(self._following)
+    def save(self) -> None:
+        """Makes the current values the ones that ``reset`` restores."""
+        self._saved = dict(self._next)
 
-    def forget(self) -> None:
-        """Starts again from 0, or behind what is kept."""
-        self._following = dict(self._kept)
+    def reset(self) -> None:
+        """Restores the saved values."""
+        self._next = dict(self._saved)
         self.reset_count += 1
 
 
 def reset_sequence_counters() -> None:
-    """Lets all ``SequenceCounter`` start again."""
-    for numbers in SequenceCounter._all:
-        numbers.forget()
+    """Resets every counter to its saved values."""
+    for counter in SequenceCounter._all:
+        counter.reset()
 
 
 def save_sequence_counters() -> None:
-    """Called on all ranks at the same point, to which ranks that are new come as well."""
-    for numbers in SequenceCounter._all:
-        numbers.keep()
+    """Saves every counter. Call this on all ranks at a point that new ranks also reach."""
+    for counter in SequenceCounter._all:
+        counter.save()
 
 
 def forget_names(process_set: int | None = None) -> None:

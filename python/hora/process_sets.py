@@ -1,11 +1,11 @@
-"""Process sets: groups of ranks that run operations among themselves.
+"""Process sets: subsets of the ranks that run collectives among themselves.
 
     evens = hvd.add_process_set(range(0, hvd.size(), 2))
     if evens.included():
         hvd.allreduce(tensor, process_set=evens)
 
-A set is made and removed by all ranks together, members or not. Its operations concern its members
-only, may overlap with those of other sets, and negotiate names of their own.
+All ranks, including non-members, add and remove a set together. Only members take part in its
+operations, which have their own namespace and may run concurrently with those of other sets.
 """
 
 from __future__ import annotations
@@ -38,49 +38,50 @@ _GLOBAL = 0
 
 
 class ProcessSet:
-    """Some of the group's ranks, in ascending order of their global numbers.
+    """A subset of the ranks, ordered by global rank.
 
-    ``ProcessSet([0, 2])`` describes a set; ``init(process_sets=[…])`` or ``add_process_set``
-    registers it, and operations then accept it, and every other ``ProcessSet`` of these ranks. An
-    mpi4py communicator does as well, and stands for the ranks that ``Get_rank`` of its members
-    gives in the world. Two sets are equal when they have the same ranks; the global set equals only
-    itself. Any thread may read one.
+    ``ProcessSet([0, 2])`` only describes a set. Once ``add_process_set`` or
+    ``init(process_sets=[…])`` has registered it, operations accept any ``ProcessSet`` with those
+    ranks. Two sets are equal if they have the same ranks; the global set equals only itself. Any
+    thread may read a set.
+
+    Args:
+        ranks: Global ranks, or an mpi4py communicator whose members form the set.
 
     Attributes:
-        process_set_id: the same number on every rank; None until registered, after removal and
-            after ``shutdown()``. The global set's is 0.
-        ranks: global ranks, ascending; of the global set [] while not initialised.
+        process_set_id: The set's ID, which is the same on every rank and 0 for the global set. None
+            before registration, after removal and after ``shutdown()``.
     """
 
     def __init__(self, ranks: Iterable[int] | Any) -> None:
         self.process_set_id: int | None = None
-        self._ranks = _checked_ranks(ranks)
+        self._ranks = _parse_ranks(ranks)
 
     @classmethod
-    def _of_all(cls) -> ProcessSet:
-        one = cls.__new__(cls)
-        one.process_set_id = _GLOBAL
-        one._ranks = ()
-        return one
+    def _make_global(cls) -> ProcessSet:
+        item = cls.__new__(cls)
+        item.process_set_id = _GLOBAL
+        item._ranks = ()
+        return item
 
     @property
     def ranks(self) -> list[int]:
-        """Global ranks of the members, ascending."""
+        """The members' global ranks in ascending order; empty for the global set before init()."""
         if self.process_set_id == _GLOBAL:
             return list(range(current_topology().size)) if has_topology() else []
         return list(self._ranks)
 
     def size(self) -> int | None:
-        """How many ranks the set has; None while it is not registered."""
+        """Returns the number of members, or None if the set is not registered."""
         if self.process_set_id is None or not has_topology():
             return None
         return current_topology().size if self.process_set_id == _GLOBAL else len(self._ranks)
 
     def rank(self) -> int | None:
-        """This rank's place in the set, 0 … size()-1; None if outside or not registered.
+        """Returns this rank's index in the set; None for a non-member or an unregistered set.
 
-        It indexes what ``allgather`` returns and the splits of ``alltoall``. ``broadcast`` takes
-        a global rank as its root.
+        The index orders the result of ``allgather`` and the splits of ``alltoall``. The root of a
+        ``broadcast`` is a global rank instead.
         """
         if self.process_set_id is None or not has_topology():
             return None
@@ -90,7 +91,7 @@ class ProcessSet:
         return self._ranks.index(rank) if rank in self._ranks else None
 
     def included(self) -> bool:
-        """Whether this rank is a member. Raises ``NotInitializedError`` before ``init()``."""
+        """Returns whether this rank is a member. Raises ``NotInitializedError`` before init()."""
         rank = current_topology().rank
         return self.process_set_id == _GLOBAL or rank in self._ranks
 
@@ -105,7 +106,7 @@ class ProcessSet:
         return hash(self._ranks)
 
     def __copy__(self) -> ProcessSet:
-        return self  # a model that is copied stays with its set
+        return self  # a copied model keeps using the same set
 
     def __deepcopy__(self, _: dict[int, Any]) -> ProcessSet:
         return self
@@ -116,8 +117,8 @@ class ProcessSet:
     def __repr__(self) -> str:
         if self.process_set_id == _GLOBAL:
             return "<ProcessSet 0: all ranks>"
-        number = "not registered" if self.process_set_id is None else str(self.process_set_id)
-        return f"<ProcessSet {number}: ranks {list(self._ranks)}>"
+        set_id = "not registered" if self.process_set_id is None else str(self.process_set_id)
+        return f"<ProcessSet {set_id}: ranks {list(self._ranks)}>"
 
 
 class _Registration(NamedTuple):
@@ -125,7 +126,7 @@ class _Registration(NamedTuple):
     objects: list[ProcessSet]  # every object that refers to the set; the first was registered
 
 
-global_process_set = ProcessSet._of_all()
+global_process_set = ProcessSet._make_global()
 
 _lock = threading.RLock()  # reentrant because a signal handler may call shutdown()
 # By ID, in order of registration. A set stays registered when the script drops its own object.
@@ -133,38 +134,43 @@ _registered: dict[int, _Registration] = {}
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
-    """Registers a set of global ranks and returns it, ready for use.
+    """Registers a process set and returns it.
 
-    Collective: every rank of the group calls it with the same ranks, in the same order among other
-    such calls, whether it is a member or not. Blocks until all have. Raises ``MismatchError`` on
-    every rank, naming each rank's list, when they differ, and ``UsageError`` (a ``ValueError``) for
-    ranks that do not exist or that a registered set has already; the group goes on.
+    Every rank, member or not, must add and remove the same sets in the same order. The call blocks
+    until all ranks have made it. The job can continue after either error below.
+
+    Args:
+        process_set: A ``ProcessSet``, or the global ranks of the members.
+
+    Raises:
+        MismatchError: The ranks passed different sets. Raised on every rank; lists each rank's set.
+        UsageError: A rank does not exist, or a set with the same ranks is already registered.
     """
-    wanted = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
-    return add_process_sets([wanted])[0]
+    requested = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)
+    return add_process_sets([requested])[0]
 
 
 def add_process_sets(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
-    """``add_process_set`` for several, with one exchange between the ranks; all or none."""
-    wanted = list(process_sets)
-    for one in wanted:
-        if not isinstance(one, ProcessSet):
-            raise UsageError(f"a ProcessSet is needed, not {type(one).__name__}")
-        if one.process_set_id is not None:
-            raise UsageError(f"{one!r} is registered already")
-    _agree([["add", list(one._ranks)] for one in wanted])
-    # From here on every rank sees the same data, and so decides the same.
-    taken = {tuple(ranks): number for number, ranks in _core.process_sets().items()}
-    for one in wanted:
-        _check_new(one, taken)
-        taken[one._ranks] = -1
+    """Registers several sets with one exchange between the ranks: all of them, or none."""
+    requested = list(process_sets)
+    for item in requested:
+        if not isinstance(item, ProcessSet):
+            raise UsageError(f"expected a ProcessSet, got {type(item).__name__}")
+        if item.process_set_id is not None:
+            raise UsageError(f"{item!r} is already registered")
+    _verify_same_request([["add", list(item._ranks)] for item in requested])
+    # The checks below see the same data on every rank, so they fail on all ranks or on none.
+    taken = {tuple(ranks): set_id for set_id, ranks in _core.process_sets().items()}
+    for item in requested:
+        _check_new(item, taken)
+        taken[item._ranks] = -1  # no ID yet
     batch = object()
-    for one in wanted:
-        number = _core.add_process_set(list(one._ranks))
+    for item in requested:
+        set_id = _core.add_process_set(list(item._ranks))
         with _lock:
-            one.process_set_id = number
-            _registered[number] = _Registration(batch, [one])
-    return wanted
+            item.process_set_id = set_id
+            _registered[set_id] = _Registration(batch, [item])
+    return requested
 
 
 def registration_batches() -> list[list[ProcessSet]]:
@@ -175,89 +181,94 @@ def registration_batches() -> list[list[ProcessSet]]:
 
 
 def unregistered(process_sets: Iterable[ProcessSet]) -> list[ProcessSet]:
-    """Those of them that stand for no registered set; what is no ProcessSet as well."""
-    wanted = list(process_sets)
-    for one in wanted:
-        if isinstance(one, ProcessSet):
-            _recognise(one)
-    return [one for one in wanted if getattr(one, "process_set_id", None) is None]
+    """Returns the items that are not registered sets, including any of the wrong type."""
+    requested = list(process_sets)
+    for item in requested:
+        if isinstance(item, ProcessSet):
+            _resolve_id(item)
+    return [item for item in requested if getattr(item, "process_set_id", None) is None]
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
-    """Removes a set on every rank; returns False if it was not registered, or is the global one.
+    """Removes a process set on every rank. The object may be registered again later.
 
-    Collective over all ranks, like ``add_process_set``; operations that members have pending in the
-    set finish first. The object may be registered again. Raises ``MismatchError`` on every rank
-    when they name different sets.
+    Like ``add_process_set``, this is a collective over all ranks. Pending operations of the set
+    complete first.
+
+    Returns:
+        True, or False if the set is not registered or is the global set.
+
+    Raises:
+        MismatchError: The ranks passed different sets. Raised on every rank.
     """
     if not isinstance(process_set, ProcessSet):
-        raise UsageError(f"a ProcessSet is needed, not {type(process_set).__name__}")
-    _recognise(process_set)
-    number = process_set.process_set_id
-    if number is None or number == _GLOBAL:
+        raise UsageError(f"expected a ProcessSet, got {type(process_set).__name__}")
+    _resolve_id(process_set)
+    set_id = process_set.process_set_id
+    if set_id is None or set_id == _GLOBAL:
         return False
-    _agree([["remove", list(process_set._ranks)]])
-    _core.remove_process_set(number)
+    _verify_same_request([["remove", list(process_set._ranks)]])
+    _core.remove_process_set(set_id)
     with _lock:
-        entry = _registered.pop(number, None)
-        for one in entry.objects if entry else [process_set]:
-            one.process_set_id = None
-    forget_names(number)
+        entry = _registered.pop(set_id, None)
+        for item in entry.objects if entry else [process_set]:
+            item.process_set_id = None
+    forget_names(set_id)
     return True
 
 
 def unregister_all_process_sets() -> None:
-    """Marks every set but the global one as not registered: this process has left the group."""
+    """Marks all sets except the global one as unregistered, after this process left the group."""
     with _lock:
         for entry in _registered.values():
-            for one in entry.objects:
-                one.process_set_id = None
+            for item in entry.objects:
+                item.process_set_id = None
         _registered.clear()
 
 
-def _recognise(process_set: ProcessSet) -> None:
-    """Lets a description of ranks that form a registered set stand for that set."""
+def _resolve_id(process_set: ProcessSet) -> None:
+    """Gives ``process_set`` the ID of the registered set with the same ranks, if there is one."""
     if process_set.process_set_id is not None:
         return
     with _lock:
-        for number, (_, objects) in _registered.items():
+        for set_id, (_, objects) in _registered.items():
             if objects[0]._ranks == process_set._ranks:
-                process_set.process_set_id = number
+                process_set.process_set_id = set_id
                 objects.append(process_set)
 
 
 def id_of(process_set: ProcessSet) -> int:
-    """The number under which the engine knows a set; ``UsageError`` if it knows it not."""
+    """Returns the engine's ID of a set. Raises ``UsageError`` if the set is not registered."""
     if not isinstance(process_set, ProcessSet):
         raise UsageError(
-            f"process_set={process_set!r} is no ProcessSet: make one with "
+            f"process_set={process_set!r} is not a ProcessSet. Create one with "
             "hvd.add_process_set(ranks)"
         )
-    _recognise(process_set)
-    number = process_set.process_set_id
-    if number is None:
+    _resolve_id(process_set)
+    set_id = process_set.process_set_id
+    if set_id is None:
         if not _core.is_initialized():
-            raise NotInitializedError("hora has not been initialised; call hvd.init() first")
+            raise NotInitializedError("hora has not been initialized; call hvd.init() first")
         raise UsageError(
             f"{process_set!r}: call hvd.add_process_set on every rank before using it (or "
             "hvd.init(process_sets=[…])); a removed set, or one from before hvd.shutdown(), has to "
             "be added again"
         )
-    return number
+    return set_id
 
 
 def rank_in_set(process_set: ProcessSet) -> tuple[int, int]:
-    """This rank's place in a registered set, and the size; ``UsageError`` if it is no member."""
+    """Returns (this rank's index in the set, the set's size). Non-members get ``UsageError``."""
     id_of(process_set)
     rank = _core.topology().rank
-    place, size = process_set.rank(), process_set.size()
-    if place is None or size is None:
+    index, size = process_set.rank(), process_set.size()
+    if index is None or size is None:
         raise UsageError(f"rank {rank} is not in {process_set!r}; only members take part")
-    return place, size
+    return index, size
 
 
 def _restored(ranks: tuple[int, ...] | None) -> ProcessSet:
-    """What unpickling makes: the registered set of these ranks, if there is one."""
+    """Unpickles a set, preferring the registered object. Pickles refer to this function's name."""
     if ranks is None:
         return global_process_set
     with _lock:
@@ -265,65 +276,65 @@ def _restored(ranks: tuple[int, ...] | None) -> ProcessSet:
     return known[0] if known else ProcessSet(ranks)
 
 
-def _checked_ranks(ranks: Any) -> tuple[int, ...]:
+def _parse_ranks(ranks: Any) -> tuple[int, ...]:
     if hasattr(ranks, "Get_group"):  # an mpi4py communicator
         ranks = ranks.allgather(_core.topology().rank)
     try:
-        numbers = sorted(operator.index(rank) for rank in ranks)
+        sorted_ranks = sorted(operator.index(rank) for rank in ranks)
     except TypeError:
-        raise UsageError(
-            f"a process set is made of a list or range of global ranks, not of {ranks!r}"
-        ) from None
-    if len(set(numbers)) != len(numbers):
-        raise UsageError(f"a process set has each rank once, unlike {numbers}")
-    return tuple(numbers)
+        raise UsageError(f"process set: expected a list or range of ranks, got {ranks!r}") from None
+    if len(set(sorted_ranks)) != len(sorted_ranks):
+        raise UsageError(f"process set {sorted_ranks} has duplicate ranks")
+    return tuple(sorted_ranks)
 
 
-def _check_new(one: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
+def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
     size = _core.topology().size
-    if not one._ranks:
+    if not item._ranks:
         raise UsageError("a process set needs at least one rank")
-    outside = [rank for rank in one._ranks if not 0 <= rank < size]
-    if outside:
+    invalid = [rank for rank in item._ranks if not 0 <= rank < size]
+    if invalid:
         raise UsageError(
-            f"process set {list(one._ranks)}: there is no rank {outside[0]}, ranks are 0 to "
+            f"process set {list(item._ranks)}: there is no rank {invalid[0]}, ranks are 0 to "
             f"{size - 1}"
         )
-    if one._ranks in taken:
-        number = taken[one._ranks]
-        what = (
-            "the global process set: use hvd.global_process_set"
-            if number == _GLOBAL
-            else "another set of the same call"
-            if number < 0
-            else f"process set {number}: use a ProcessSet of these ranks, or remove it first"
+    if item._ranks in taken:
+        set_id = taken[item._ranks]
+        owner = (
+            "the global process set; use hvd.global_process_set"
+            if set_id == _GLOBAL
+            else "another set in the same call"
+            if set_id < 0
+            else f"process set {set_id}; use a ProcessSet of these ranks, or remove it first"
         )
-        raise UsageError(f"ranks {list(one._ranks)} are those of {what}")
+        raise UsageError(f"ranks {list(item._ranks)} already form {owner}")
 
 
-def _agree(wish: list[list[Any]]) -> None:
-    """Compares what the ranks want; raises ``MismatchError`` on all of them if they differ."""
+def _verify_same_request(request: list[list[Any]]) -> None:
+    """Raises ``MismatchError`` on every rank unless all ranks request the same changes."""
     import torch
     from torch.utils.dlpack import from_dlpack
 
-    text = json.dumps(wish)
-    mine = torch.tensor(list(text.encode()), dtype=torch.uint8)
+    text = json.dumps(request)
+    payload = torch.tensor(list(text.encode()), dtype=torch.uint8)
     options = _core.Options(_core.ALLGATHER)
-    handle = _core.submit("process_sets.agree", mine, None, options, False, True)
+    handle = _core.submit("process_sets.agree", payload, None, options, False, True)
     handle.wait()
     (gathered,) = handle.gathered()
-    everything = bytes(from_dlpack(gathered).tolist()).decode()
-    wishes, start = [], 0
+    joined = bytes(from_dlpack(gathered).tolist()).decode()
+    requests, start = [], 0
     for length in gathered.first_dims:
-        wishes.append(everything[start : start + length])
+        requests.append(joined[start : start + length])
         start += length
-    if any(other != text for other in wishes):
-        each = "; ".join(f"rank {rank}: {_told(other)}" for rank, other in enumerate(wishes))
+    if any(other != text for other in requests):
+        per_rank = "; ".join(
+            f"rank {rank}: {_format_request(other)}" for rank, other in enumerate(requests)
+        )
         raise MismatchError(
-            f"ranks disagree about process sets: {each}. Every rank must add and remove the same "
+            f"ranks disagree about process sets: {per_rank}. Every rank must add and remove the same "
             "sets in the same order"
         )
 
 
-def _told(text: str) -> str:
+def _format_request(text: str) -> str:
     return ", ".join(f"{action} {ranks}" for action, ranks in json.loads(text)) or "nothing"

@@ -1,4 +1,7 @@
-"""Names for operations without one, as release 0.1 gave them out; today the engine does it."""
+"""Automatic operation names as release 0.1 generated them.
+
+Loaded on demand; hora does not use it.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,14 @@ __all__ = ["NameRing", "NameRings", "forget_names"]
 
 
 class NameRing:
-    """Hands out ``"<kind>.noname.<n mod 256>"``: unnamed operations pair by order of submission.
+    """Generates the names ``"<kind>.noname.<n mod 256>"``, which match operations by their order.
 
-    The names repeat because the engine remembers what ranks agreed on by name: a loop over
-    unnamed operations then costs one bit of negotiation per operation, as it does with names. Two
-    open operations must not share a name, so whoever claims a slot first waits for the operation
-    that used it last, 256 submissions ago. That back-pressure is what keeps the pairing exact:
-    the n-th unnamed operation of a kind meets the n-th one of every other rank, never the
-    (n+256)-th.
+    The names repeat so that they hit the response cache: an unnamed operation in a loop costs one
+    bit of negotiation, like a named one. Two pending operations must not share a name, so ``claim``
+    first waits for the operation that used the slot 256 submissions earlier. This back-pressure
+    guarantees that the n-th operation matches the n-th on every other rank, never the (n+256)-th.
 
-    Any thread may call; which of two racing threads gets which number is then up to the caller.
+    Thread-safe, but the caller must order concurrent submissions.
     """
 
     SLOTS = 256
@@ -37,49 +38,48 @@ class NameRing:
         self._numbers = itertools.count()
 
     def claim(self) -> int:
-        """Returns the next slot, an index into ``names``; may wait for its last operation."""
+        """Returns the next slot, an index into ``names``. May wait for its previous operation."""
         slot = next(self._numbers) & 255
         if self._open[slot] is not None:
             self._wait_for(slot)
         return slot
 
     def occupy(self, slot: int, handle: Handle) -> None:
-        """Tells which operation now uses the slot's name."""
+        """Records the operation that uses the slot's name."""
         self._open[slot] = handle
 
     def vacate(self, slot: int, handle: Handle) -> None:
-        """Lets go of a finished operation, and of the tensors that it keeps alive."""
+        """Releases a completed operation and the tensors that it keeps alive."""
         if self._open[slot] is handle:
             self._open[slot] = None
 
     def give_back(self, slot: int) -> None:
-        """Makes the slot just claimed the next one again: its operation was refused.
+        """Returns the slot just claimed, because its operation was rejected.
 
-        A rank that catches the error then still pairs with the others. Does nothing once another
-        thread has claimed a later slot.
+        A rank that catches the error thus stays in step with the other ranks. Does nothing if
+        another thread has claimed a later slot.
         """
         following = next(self._numbers) & 255
         undone = following == (slot + 1) & 255
         self._numbers = itertools.count(slot if undone else following)
 
     def forget(self) -> None:
-        """Starts numbering anew, as every rank does when a new group is formed."""
+        """Restarts the numbering, as every rank does when a new group forms."""
         self._numbers = itertools.count()
         self._open = [None] * self.SLOTS
 
     def _wait_for(self, slot: int) -> None:
         handle = self._open[slot]
         if handle is not None:
-            with contextlib.suppress(HoraError):  # whoever holds that handle is told
+            with contextlib.suppress(HoraError):  # the handle's owner gets the error
                 handle.wait()
             self._open[slot] = None
 
 
 class NameRings(dict[int, NameRing]):
-    """The rings of one kind of operation, by process set: each set counts for itself.
+    """The rings of one kind of operation, by process set ID.
 
-    The ring of a set is made when it is first asked for. That of the global set, 0, stays the same
-    object for the life of the process.
+    A ring is created on first access. The ring of the global set (0) is never replaced.
     """
 
     _all: ClassVar[weakref.WeakSet[NameRings]] = weakref.WeakSet()
@@ -97,11 +97,7 @@ class NameRings(dict[int, NameRing]):
 
 
 def forget_names(process_set: int | None = None) -> None:
-    """Numbers unnamed operations from 0 again, in one process set or (None) in all.
-
-    Called on every rank at the same point: when the process joins a group, and after ``join()``,
-    before which some ranks have submitted more than others.
-    """
+    """Restarts the numbering in these rings and in the engine. See ``hora.ops.forget_names``."""
     for rings in NameRings._all:
         for number in list(rings) if process_set is None else [process_set]:
             if number == 0:

@@ -1,4 +1,4 @@
-"""Which samples each rank reads, and reading them ahead."""
+"""Distributed samplers and data loaders, and prefetching on a background thread."""
 
 from hora.data.async_loader import AsyncDataLoaderMixin, BaseDataLoader
 from hora.data.elastic_sampler import ElasticSampler

@@ -1,13 +1,4 @@
-"""Loaders that a script defines by one method, and reading ahead in a thread.
-
-class Batches(hora.data.AsyncDataLoaderMixin, hora.data.BaseDataLoader):
-def __len__(self): ...
-def _iterate(self): ...  # yields batches
-
-loader = Batches(async_loader_queue_size=8)
-for batch in loader: ...
-loader.close_async_loader()
-"""
+"""Horovod's base class for data loaders, and prefetching on a background thread."""
 
 from __future__ import annotations
 
@@ -26,10 +17,10 @@ _END = object()
 
 
 class BaseDataLoader:
-    """A loader made of ``__len__`` and ``_iterate``, which a subclass defines."""
+    """Base class of a data loader. A subclass defines ``__len__`` and ``_iterate``."""
 
     def __len__(self) -> int:
-        """How many batches one pass has."""
+        """Returns the number of batches in one pass."""
         raise NotImplementedError(f"{type(self).__name__} does not define __len__")
 
     def _iterate(self) -> Iterator[Any]:
@@ -37,7 +28,7 @@ class BaseDataLoader:
         raise NotImplementedError(f"{type(self).__name__} does not define _iterate")
 
     def _process_batch(self, batch: Any) -> Any:
-        """Changes a batch just before it is handed out, on the consumer's thread."""
+        """Transforms a batch on the consumer's thread, just before it is yielded."""
         return batch
 
     def __iter__(self) -> Iterator[Any]:
@@ -46,17 +37,20 @@ class BaseDataLoader:
 
 
 class AsyncDataLoaderMixin:
-    """Runs ``_iterate`` of the loader that it is mixed into in a thread, ahead of the consumer.
+    """A mixin that runs a loader's ``_iterate`` on a background thread to prefetch batches.
 
-    Put it before the loader among the base classes. Each pass has a thread of its own, which ends
-    with the pass, when the consumer leaves it early, and at ``close_async_loader``. An exception in
-    ``_iterate`` is raised to the consumer, after the batches that came before it. One pass at a
-    time: a new one ends the one before.
+        class Batches(AsyncDataLoaderMixin, BaseDataLoader):  # the mixin comes first
+            def __len__(self): ...
+            def _iterate(self): ...  # yields batches
+
+    Each pass has its own thread. The thread stops when the pass ends or is abandoned, when a new
+    pass starts, or on ``close_async_loader``. An exception in ``_iterate`` is raised to the
+    consumer after the batches that preceded it.
 
     Args:
-        async_loader_queue_size: how many batches may wait; 0 reads on the consumer's thread.
-        debug_data_loader: log every batch that is queued (logger ``hora.data``, level INFO).
-        *args: of the loader, as are the other keyword arguments.
+        async_loader_queue_size: Maximum number of prefetched batches. 0 disables the thread.
+        debug_data_loader: Log every queued batch (logger ``hora.data``, level INFO).
+        *args: Passed on to the loader, as are other keyword arguments.
     """
 
     def __init__(
@@ -68,12 +62,11 @@ class AsyncDataLoaderMixin:
     ) -> None:
         if not isinstance(async_loader_queue_size, int) or async_loader_queue_size < 0:
             raise UsageError(
-                f"async_loader_queue_size={async_loader_queue_size!r} is not a whole number, 0 or "
-                "more"
+                f"async_loader_queue_size={async_loader_queue_size!r} must be an integer >= 0"
             )
         self.async_loader_queue_size = async_loader_queue_size
         self.debug_data_loader = debug_data_loader
-        self._pass: _Pass | None = None
+        self._pass: _Prefetcher | None = None
         super().__init__(*args, **kwargs)
 
     def __iter__(self) -> Iterator[Any]:
@@ -81,54 +74,54 @@ class AsyncDataLoaderMixin:
             yield from super().__iter__()  # type: ignore[misc]
             return
         self.close_async_loader()
-        ahead = _Pass(
+        prefetcher = _Prefetcher(
             self._iterate(),  # type: ignore[attr-defined]
             self.async_loader_queue_size,
             self.debug_data_loader,
         )
-        self._pass = ahead
+        self._pass = prefetcher
         try:
-            while (batch := ahead.take()) is not _END:
+            while (batch := prefetcher.take()) is not _END:
                 yield self._process_batch(batch)  # type: ignore[attr-defined]
         finally:
-            ahead.stop()
+            prefetcher.stop()
 
     def close_async_loader(self, timeout: float = 10.0) -> None:
-        """Ends the thread and drops the batches that wait; the loader may be iterated again.
+        """Stops the thread and discards the queued batches. The loader may be iterated again.
 
-        Returns at the latest after ``timeout`` seconds: a thread that is inside ``_iterate`` then
-        ends by itself as soon as that comes back, and a warning says so.
+        Waits at most ``timeout`` seconds, then logs a warning. A thread that is still inside
+        ``_iterate`` exits when that call returns.
         """
-        ahead, self._pass = self._pass, None
-        if ahead is not None:
-            ahead.close(timeout)
+        prefetcher, self._pass = self._pass, None
+        if prefetcher is not None:
+            prefetcher.close(timeout)
 
 
-def read_ahead(batches: Iterable[Any], room: int) -> Iterator[Any]:
-    """The same batches, read by a thread while the consumer works; ``room`` of them may wait.
+def read_ahead(batches: Iterable[Any], capacity: int) -> Iterator[Any]:
+    """Yields ``batches`` while a background thread prefetches up to ``capacity`` of them.
 
-    Whoever leaves early waits until the thread has read what it is reading, for 10 s at most.
+    Closing the iterator early waits up to 10 s for the thread to finish its current batch.
     """
-    ahead = _Pass(batches, room, verbose=False)
+    prefetcher = _Prefetcher(batches, capacity, verbose=False)
     try:
-        while (batch := ahead.take()) is not _END:
+        while (batch := prefetcher.take()) is not _END:
             yield batch
     finally:
-        ahead.close()
+        prefetcher.close()
 
 
-class _Pass:
-    """One pass over a loader: the thread that reads it, and the batches that wait.
+class _Prefetcher:
+    """A thread that reads one pass of a loader into a bounded queue.
 
-    Any thread may call; ``take`` blocks until there is a batch, the end, or ``stop``.
+    Thread-safe. ``take`` blocks until a batch is available, the pass ends, or ``stop`` is called.
     """
 
-    def __init__(self, batches: Iterable[Any], room: int, verbose: bool) -> None:
+    def __init__(self, batches: Iterable[Any], capacity: int, verbose: bool) -> None:
         self._batches = batches
-        self._room = room
+        self._capacity = capacity
         self._verbose = verbose
         self._changed = threading.Condition()
-        self._waiting: deque[Any] = deque()
+        self._queue: deque[Any] = deque()
         self._ended = False
         self._stopped = False
         self._error: BaseException | None = None
@@ -137,11 +130,11 @@ class _Pass:
 
     def take(self) -> Any:
         with self._changed:
-            while not (self._waiting or self._ended or self._stopped):
+            while not (self._queue or self._ended or self._stopped):
                 self._changed.wait()
-            if self._waiting:
+            if self._queue:
                 self._changed.notify_all()
-                return self._waiting.popleft()
+                return self._queue.popleft()
             error, self._error = self._error, None
         if error is not None:
             raise error
@@ -150,42 +143,42 @@ class _Pass:
     def stop(self) -> None:
         with self._changed:
             self._stopped = True
-            self._waiting.clear()
+            self._queue.clear()
             self._changed.notify_all()
 
     def close(self, timeout: float = 10.0) -> None:
-        """``stop``, and waits for the thread."""
+        """Calls ``stop`` and waits for the thread to exit."""
         self.stop()
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)
             if self._thread.is_alive():
                 _logger.warning(
-                    "the loader's thread is still waiting for a batch after %g s; it ends when it "
-                    "has it",
+                    "timed out after %g s waiting for the prefetch thread; it exits after its "
+                    "current batch",
                     timeout,
                 )
 
     def _read(self) -> None:
         error: BaseException | None = None
         try:
-            for number, batch in enumerate(self._batches):
-                if not self._offer(batch):
+            for index, batch in enumerate(self._batches):
+                if not self._put(batch):
                     break
                 if self._verbose:
-                    _logger.info("batch %d is queued", number)
-        except BaseException as caught:  # it belongs to the consumer, whatever it is
+                    _logger.info("batch %d is queued", index)
+        except BaseException as caught:  # raised again on the consumer's thread
             error = caught
         with self._changed:
             self._ended = True
             self._error = error
             self._changed.notify_all()
 
-    def _offer(self, batch: Any) -> bool:
-        """Queues a batch once there is room; False when the pass has been stopped."""
+    def _put(self, batch: Any) -> bool:
+        """Queues a batch, blocking while the queue is full. Returns False after ``stop``."""
         with self._changed:
-            while len(self._waiting) >= self._room and not self._stopped:
+            while len(self._queue) >= self._capacity and not self._stopped:
                 self._changed.wait()
             if not self._stopped:
-                self._waiting.append(batch)
+                self._queue.append(batch)
                 self._changed.notify_all()
             return not self._stopped

@@ -1,4 +1,4 @@
-"""Global batches of one size, of which fast ranks take more than slow ones."""
+"""Splits fixed-size global batches between the ranks in proportion to their speed."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from hora.torch.operations.gather_scatter import allgather
 
 __all__ = ["BalancedBatches", "split_proportionally"]
 
-_COMPARED_EVERY = 20  # steps
-_MEASURED = 5  # the first ones of these
+_REBALANCE_INTERVAL = 20  # steps
+_MEASURED_STEPS = 5  # steps, at the start of each interval
 
 _Batch = TypeVar("_Batch")
-_groups = SequenceCounter()  # its `reset_count` tells one group of ranks from the next
+_groups = SequenceCounter()  # only its reset count is used, to detect a new group
 
 
 @dataclass
 class _Pass:
-    """Each has its own: a look at a first batch leaves the others alone."""
+    """State of one pass, kept separate so that peeking at a batch does not affect other passes."""
 
-    next_speeds: tuple[int, Sequence[float]]  # from which batch on, and those of the ranks
-    sizes: deque[int]  # of the parts that were not handed out yet
+    next_speeds: tuple[int, Sequence[float]]  # (first batch that they apply to, speed by rank)
+    sizes: deque[int]  # of the local batches that the training loop has not received yet
 
 
 class BalancedBatches(Sampler[list[int]]):
-    """Yields this rank's part of each global batch; ``measured`` finds out how large it should be.
+    """A batch sampler that yields this rank's part of each global batch, sized by ``measured``.
 
-    The ranks compare now and then how many samples each manages in a second of its own, without
-    those in which it waits for others. Main thread, but for the iterator.
+    The ranks periodically exchange their throughput in samples per second, excluding time spent
+    waiting for other ranks. Only the iterator may be used outside the main thread.
 
     Args:
-        order: the samples of an epoch, for all ranks together.
-        batch_size: how many of them a rank takes on average.
-        drop_last: leave out what does not fill a global batch.
-        ahead: how many batches may have been asked for and not been handed out yet.
+        order: Yields the samples of an epoch for all ranks together.
+        batch_size: Average number of samples per rank.
+        drop_last: Drop the last global batch if it is incomplete.
+        ahead: Maximum number of batches that the loader prefetches.
     """
 
-    _found: tuple[int, Sequence[float]] = 0, ()  # in which group, and the speeds of its ranks
+    _found: tuple[int, Sequence[float]] = 0, ()  # (group of the measurement, speed by rank)
 
     def __init__(
         self, order: DistributedSampler, batch_size: int, drop_last: bool, ahead: int
@@ -61,73 +61,73 @@ class BalancedBatches(Sampler[list[int]]):
 
     @property
     def global_size(self) -> int:
-        """How many samples all ranks take in a step."""
+        """The number of samples per step over all ranks."""
         return self._batch_size * runtime.size()
 
     def __len__(self) -> int:
-        full, more = divmod(len(self._order), self.global_size)
-        return full + (more > 0 and not self._drop_last)
+        full, remainder = divmod(len(self._order), self.global_size)
+        return full + (remainder > 0 and not self._drop_last)
 
     def __iter__(self) -> Iterator[list[int]]:
         group, speeds = self._found
-        if group != _groups.reset_count or len(speeds) != runtime.size():  # these are other ranks
+        if group != _groups.reset_count or len(speeds) != runtime.size():  # the group has changed
             speeds = [1.0] * runtime.size()
         self._pass = _Pass((0, speeds), deque())
-        return self._parts(self._pass)
+        return self._local_batches(self._pass)
 
-    def _parts(self, this: _Pass) -> Iterator[list[int]]:
-        deck = list(self._order)
+    def _local_batches(self, state: _Pass) -> Iterator[list[int]]:
+        indices = list(self._order)
         size, rank = runtime.size(), runtime.rank()
-        for number in range(len(self)):
-            first_step, known = this.next_speeds
-            if number >= first_step:
-                speeds = known
-            batch = deck[number * self.global_size : (number + 1) * self.global_size]
-            # A rank without samples could not take part in the step.
-            batch += (deck * size)[: size - len(batch)] if len(batch) < size else []
+        for step in range(len(self)):
+            first_step, pending_speeds = state.next_speeds
+            if step >= first_step:
+                speeds = pending_speeds
+            batch = indices[step * self.global_size : (step + 1) * self.global_size]
+            # Pad the batch, because a rank without samples could not take part in the step.
+            batch += (indices * size)[: size - len(batch)] if len(batch) < size else []
             ends = list(accumulate(split_proportionally(len(batch), speeds), initial=0))
-            mine = batch[ends[rank] : ends[rank + 1]]
-            this.sizes.append(len(mine))
-            yield mine
+            local = batch[ends[rank] : ends[rank + 1]]
+            state.sizes.append(len(local))
+            yield local
 
     def measured(self, batches: Iterator[_Batch]) -> Iterator[_Batch]:
-        """The same batches, while this rank's speed is measured and compared with the others'."""
-        this = self._pass
-        compares_at = min(_MEASURED, len(self)) - 1
+        """Yields ``batches``, measuring this rank's speed and exchanging it with the others."""
+        state = self._pass
+        exchange_phase = min(_MEASURED_STEPS, len(self)) - 1
         speeds: list[float] = []
-        asked = perf_counter()
+        step_start = perf_counter()
         try:
-            for number, batch in enumerate(batches):
-                place = number % _COMPARED_EVERY
-                stopwatch.is_running = place < _MEASURED
+            for step, batch in enumerate(batches):
+                phase = step % _REBALANCE_INTERVAL
+                stopwatch.is_running = phase < _MEASURED_STEPS
                 stopwatch.waited_s = 0.0
                 yield batch
                 now = perf_counter()
-                own_s, asked = now - asked - stopwatch.waited_s, now
-                size = this.sizes.popleft()
-                if place < _MEASURED:
-                    speeds.append(size / max(own_s, 1e-9))
-                if place == compares_at:
-                    # Not before all ranks go by what they have found out last.
-                    if number + 1 >= this.next_speeds[0]:
-                        self._compare(this, number + 1, median(speeds))
+                compute_s, step_start = now - step_start - stopwatch.waited_s, now
+                size = state.sizes.popleft()
+                if phase < _MEASURED_STEPS:
+                    speeds.append(size / max(compute_s, 1e-9))
+                if phase == exchange_phase:
+                    # Skip the exchange until the previous speeds have taken effect on all ranks.
+                    if step + 1 >= state.next_speeds[0]:
+                        self._exchange_speeds(state, step + 1, median(speeds))
                     speeds = []
-                    asked = perf_counter()
+                    step_start = perf_counter()
         finally:
             stopwatch.is_running = False
 
-    def _compare(self, this: _Pass, done: int, speed: float) -> None:
-        """Agrees with the other ranks, which have all ``done`` as many steps."""
-        mine = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
-        speeds, ahead = allgather(mine, name="hora.data.speeds").T.tolist()
+    def _exchange_speeds(self, state: _Pass, done: int, speed: float) -> None:
+        """Exchanges speeds after ``done`` steps. They apply after all prefetched batches."""
+        local = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
+        speeds, ahead = allgather(local, name="hora.data.speeds").T.tolist()
         self._found = _groups.reset_count, speeds
-        this.next_speeds = done + int(max(ahead)), speeds
+        state.next_speeds = done + int(max(ahead)), speeds
 
 
 def split_proportionally(count: int, speeds: Sequence[float]) -> list[int]:
-    """Shares out ``count`` samples, at least one to each."""
+    """Splits ``count`` samples in proportion to ``speeds``, with at least one for each rank."""
     beyond_one = [max(0.0, count * speed / sum(speeds) - 1) for speed in speeds]
     parts = list(accumulate(beyond_one, initial=0.0))
-    more = count - len(speeds)
-    ends = [int(more * part / (parts[-1] or 1) + 0.5) for part in parts]
+    remainder = count - len(speeds)
+    ends = [int(remainder * part / (parts[-1] or 1) + 0.5) for part in parts]
     return [1 + end - begin for begin, end in pairwise(ends)]

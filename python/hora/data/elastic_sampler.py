@@ -1,4 +1,4 @@
-"""Horovod's sampler for jobs whose ranks come and go."""
+"""Horovod's sampler for elastic training."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ __all__ = ["ElasticSampler"]
 
 
 class ElasticSampler(DistributedSampler):
-    """A ``DistributedSampler`` that deals what is left of an epoch to today's ranks.
+    """A ``DistributedSampler`` that redistributes the remaining samples over the current ranks.
 
-    Call ``record_batch`` after each step, ``reset`` when the group has changed, and ``set_epoch``
-    at the end of each epoch, not at its start: it forgets what was recorded.
+    Call ``record_batch`` after each step and ``reset`` after the group has changed. Call
+    ``set_epoch`` at the end of each epoch, not at the start, because it clears recorded progress.
 
     Args:
-        dataset: anything that has a length.
-        shuffle: in a new order each epoch.
-        seed: the same on all ranks.
-        **options: of ``DistributedSampler``: ``even``, ``weights``, …
+        dataset: Any object with a length.
+        shuffle: Use a different order in each epoch.
+        seed: Seed of the order. Must be the same on all ranks.
+        **options: Passed to ``DistributedSampler``, for example ``even`` or ``weights``.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0, **options: Any) -> None:
-        super().__init__(dataset, *_place(), shuffle=shuffle, seed=seed, **options)
+        super().__init__(dataset, *_size_and_rank(), shuffle=shuffle, seed=seed, **options)
 
     def set_epoch(self, epoch: int) -> None:
-        """Begins epoch ``epoch`` with its first sample."""
+        """Starts ``epoch`` from its first sample."""
         self.load_state_dict({"epoch": epoch})
 
     def record_batch(self, batch_idx: int, batch_size: int) -> None:
-        """Counts one more batch of ``batch_size`` samples on each rank as done."""
+        """Records that each rank has processed ``batch_size`` more samples."""
         self.record(batch_size)
 
     def record_indices(self, indices: Collection[int]) -> None:
-        """Counts the next samples as done, on each rank as many as there are ``indices``."""
+        """Records that each rank has processed its next ``len(indices)`` samples."""
         self.record(len(indices))
 
     def reset(self) -> None:
-        """Shares what is left of the epoch among the ranks that there are now."""
+        """Redistributes the rest of the epoch over the current ranks."""
         self.load_state_dict(self.state_dict())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on where a saved sampler was, one of Horovod's too, with the ranks of today."""
-        self.num_replicas, self.rank = _place()
+        """Resumes from a saved state, including one from Horovod, with the current ranks."""
+        self.num_replicas, self.rank = _size_and_rank()
         super().load_state_dict(state)
 
 
-def _place() -> tuple[int, int]:
-    """Size and rank; of one that works alone as long as it has not met the others."""
+def _size_and_rank() -> tuple[int, int]:
+    """Returns (size, rank), or (1, 0) before ``init()``."""
     return (runtime.size(), runtime.rank()) if runtime.is_initialized() else (1, 0)

@@ -1,4 +1,4 @@
-"""A data loader that knows which rank it reads for."""
+"""A data loader that shards its dataset over the ranks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from hora import runtime
-from hora.data.async_loader import read_ahead as read_by_thread
+from hora.data.async_loader import read_ahead as prefetch
 from hora.data.balanced_batches import BalancedBatches
 from hora.data.sampler import DistributedSampler
 from hora.errors import UsageError
@@ -20,43 +20,42 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class DistributedDataLoader(DataLoader[T_co]):
-    """A ``DataLoader`` over this rank's share of the data set; each pass over it is a new epoch.
+    """A ``DataLoader`` over this rank's shard of a dataset. Each pass is a new epoch.
 
-    A pass counts from its second batch on, or at its end: a look at the first batch on one rank,
-    ``next(iter(loader))``, leaves all ranks in the same epoch. Where a rank reads more than that by
-    itself, call ``set_epoch`` on all ranks before the next pass.
+    The epoch advances when a pass reaches its second batch or its end, so ``next(iter(loader))`` on
+    one rank leaves all ranks in the same epoch. If one rank alone reads further, call ``set_epoch``
+    on all ranks before the next pass.
 
-    All ranks get the same number of batches. With ``drop_last=False`` a few samples come twice
-    where the ranks do not divide the data set, and the last batch may be small; with
-    ``drop_last=True`` every batch is full and no sample comes twice (see ``DistributedSampler``).
+    All ranks get the same number of batches. With ``drop_last=False``, a few samples repeat if the
+    dataset does not divide evenly, and the last batch may be short. With ``drop_last=True``, every
+    batch is full and no sample repeats. See ``DistributedSampler``.
 
-    ``state_dict`` in the middle of an epoch counts the batches that the loop has had; a loader with
-    another number of ranks, or another batch size, goes on from there. That holds after a
-    ``break``, too, while the loader that was left begins the next epoch.
+    ``state_dict`` records the batches yielded so far in the epoch, also after a ``break``. A loader
+    that loads it resumes there, even with a different number of ranks or batch size. A loader that
+    was left with ``break`` itself starts the next epoch.
 
     Args:
-        dataset: a map-style data set, the same on all ranks.
-        batch_size: samples per rank and batch; ``hvd.size()`` times as many make one global batch.
-        shuffle: in a new order each epoch, the same on all ranks.
-        seed: of the order.
-        drop_last: leave out what does not fill a batch on every rank.
-        weights: one number for each sample; see ``DistributedSampler``, as for the next four.
-        replacement: whether a sample may be drawn again in the same epoch.
-        num_samples: how many are drawn for all ranks together.
-        exact: whether each comes just as often as its weight says.
-        stratify: the class of each sample.
-        read_ahead: how many batches a thread may have ready while the loop computes; with workers,
-            how many each of them may. What draws random numbers in the data set then does so at the
-            same time as the model, unless there are workers.
-        balance: give fast ranks more of each global batch, and slow ones less, as measured while
-            training runs. Tell the optimizer: ``optimizer.set_weight(len(batch))``. Global batches
-            are the same as without it. All ranks take each pass together.
-        **options: of ``torch.utils.data.DataLoader`` (``num_workers``, ``collate_fn``, …).
+        dataset: A map-style dataset, the same on all ranks.
+        batch_size: Samples per batch on each rank. A global batch is ``hvd.size()`` times as large.
+        shuffle: Use a different order in each epoch. The order is the same on all ranks.
+        seed: Seed of the order.
+        drop_last: Drop the samples that do not fill a batch on every rank.
+        weights: Sampling weight of each sample. See ``DistributedSampler``, also for the next four.
+        replacement: Whether a sample may be drawn more than once per epoch.
+        num_samples: Number of samples to draw per epoch, over all ranks.
+        exact: Draw each sample exactly as often as its weight implies.
+        stratify: Class label of each sample, for stratified batches.
+        read_ahead: Number of batches that a background thread, or each worker, prefetches. Without
+            workers, a dataset that draws random numbers then does so concurrently with the model.
+        balance: Give faster ranks a larger part of each global batch, based on measured speed. Call
+            ``optimizer.set_weight(len(batch))`` in each step. The global batches are unchanged. All
+            ranks must iterate together.
+        **options: Passed to ``torch.utils.data.DataLoader``, for example ``num_workers``.
     """
 
-    # Here, since loaders that were pickled by 0.1.0 have none of these.
+    # Defaults for loaders pickled by release 0.1.0, which lack these attributes.
     _read_ahead = 0
-    _states = 0  # how many were saved or loaded
+    _states = 0  # number of state_dict and load_state_dict calls
     _balanced: BalancedBatches | None = None
 
     def __init__(
@@ -78,16 +77,16 @@ class DistributedDataLoader(DataLoader[T_co]):
     ) -> None:
         for name in ("sampler", "batch_sampler"):
             if options.get(name) is not None:
-                raise UsageError(f"{name} is what this loader brings; use DataLoader for your own")
+                raise UsageError(f"{name} is set by this loader; use DataLoader for a custom one")
         if isinstance(dataset, IterableDataset):
             raise UsageError(
-                "an iterable data set has no indices to share out; let each rank read its own part "
+                "an iterable dataset cannot be sharded by index; let each rank read its own part "
                 "with DataLoader"
             )
         if not isinstance(read_ahead, int) or read_ahead < 0:
-            raise UsageError(f"read_ahead={read_ahead!r} is not a whole number, 0 or more")
+            raise UsageError(f"read_ahead={read_ahead!r} must be an integer >= 0")
         if balance and not batch_size:
-            raise UsageError(f"batch_size={batch_size!r}: balance=True shares out batches")
+            raise UsageError(f"batch_size={batch_size!r}: balance=True requires a batch size")
         self._next_epoch = 0
         self._read_ahead = read_ahead
         workers = options.get("num_workers", 0)
@@ -95,7 +94,7 @@ class DistributedDataLoader(DataLoader[T_co]):
             options.setdefault("prefetch_factor", read_ahead)
         self._order = DistributedSampler(
             cast(Sized, dataset),
-            num_replicas=1 if balance else None,  # of all ranks together
+            num_replicas=1 if balance else None,  # BalancedBatches does the sharding
             rank=0 if balance else None,
             shuffle=shuffle,
             seed=seed,
@@ -117,55 +116,55 @@ class DistributedDataLoader(DataLoader[T_co]):
     def __iter__(self) -> Any:
         epoch, states, undo = self._next_epoch, self._states, self._order.bookmark()
         self._order.set_epoch(epoch)
-        go_to_start = self._order.bookmark()
-        is_counted = False
+        rewind = self._order.bookmark()
+        has_advanced = False
         try:
-            for number, batch in enumerate(self._batches()):
-                if number == 1:
-                    is_counted = self._count(epoch)
-                go_to_start()  # somebody may have begun another pass meanwhile
-                self._order.record((number + 1) * self._recorded_size)
+            for index, batch in enumerate(self._batches()):
+                if index == 1:
+                    has_advanced = self._advance_epoch(epoch)
+                rewind()  # another pass may have started in the meantime
+                self._order.record((index + 1) * self._recorded_size)
                 yield batch
         except GeneratorExit:
-            if not is_counted and states == self._states:  # it was only a look
+            if not has_advanced and states == self._states:  # only a peek at the first batch
                 undo()
             raise
-        if not is_counted:
-            self._count(epoch)
+        if not has_advanced:
+            self._advance_epoch(epoch)
         self._order.set_epoch(self._next_epoch)
 
     def _batches(self) -> Iterator[Any]:
         batches: Iterator[Any] = super().__iter__()
         if self._read_ahead and not self.num_workers:
-            batches = read_by_thread(_on_devices_of_caller(batches), self._read_ahead)
+            batches = prefetch(_with_caller_devices(batches), self._read_ahead)
         return self._balanced.measured(batches) if self._balanced else batches
 
     @property
     def _recorded_size(self) -> int:
-        """By how many samples the sampler is further after a step."""
+        """The number of samples to record in the sampler per step."""
         return self._balanced.global_size if self._balanced else self.batch_size or 1
 
-    def _count(self, epoch: int) -> bool:
-        """The next pass is another epoch, unless ``set_epoch`` has chosen one meanwhile."""
+    def _advance_epoch(self, epoch: int) -> bool:
+        """Advances to the next epoch, unless ``set_epoch`` has selected another. Returns True."""
         if self._next_epoch == epoch:
             self._next_epoch += 1
         return True
 
     def set_epoch(self, epoch: int) -> None:
-        """Makes the next pass epoch ``epoch``, as when training resumes; later ones count on."""
+        """Sets the epoch of the next pass, for example on resuming. Later passes count up."""
         self._next_epoch = epoch
         if epoch != self._order.epoch:
             self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        """Where training is, the same on all ranks: epoch, seed, samples that all have had."""
+        """Returns the epoch, the seed and the number of processed samples; equal on all ranks."""
         self._states += 1
         return self._order.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Makes the next pass what is left of the epoch in which ``state`` was saved.
+        """Makes the next pass resume the epoch in which ``state`` was saved.
 
-        The ranks of today share it, also if there are more or fewer than when the loader was made.
+        The remaining samples are distributed over the current ranks, even if their number changed.
         """
         if not self._balanced and runtime.is_initialized():
             self._order.num_replicas, self._order.rank = runtime.size(), runtime.rank()
@@ -174,8 +173,8 @@ class DistributedDataLoader(DataLoader[T_co]):
         self._next_epoch = self._order.epoch
 
 
-def _on_devices_of_caller(batches: Iterator[Any]) -> Iterator[Any]:
-    """The same for another thread, which would begin with PyTorch's own choice of devices."""
+def _with_caller_devices(batches: Iterator[Any]) -> Iterator[Any]:
+    """Wraps ``batches`` so that another thread reads them with the caller's default devices."""
     default = torch.get_default_device()
     has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     gpu = torch.cuda.current_device() if has_gpu else None

@@ -1,4 +1,4 @@
-"""A sampler that deals one shuffled deck of samples out to all ranks."""
+"""A sampler that shards one shuffled order of a dataset over the ranks."""
 
 from __future__ import annotations
 
@@ -16,47 +16,46 @@ __all__ = ["DistributedSampler"]
 
 
 class DistributedSampler(Sampler[int]):
-    """Yields this rank's samples of an epoch; all ranks' together are the data set.
+    """A sampler that yields this rank's shard of the dataset in each epoch.
 
-    Every rank shuffles the indices alike (by ``seed`` and epoch) and takes each ``num_replicas``-th
-    one, so that the k-th batches of all ranks together are the k-th slice of the shuffled data set,
-    however many ranks there are.
+    Every rank computes the same permutation from ``seed`` and the epoch, and takes every
+    ``num_replicas``-th index. The k-th batches of all ranks thus form the k-th slice of the
+    permutation, whatever the number of ranks.
 
-    Where the ranks do not divide the data set, by default the first samples of the epoch are
-    dealt a second time, fewer than ``num_replicas`` of them, so that all ranks have the same
-    number of batches: a rank with one more would wait for the others for ever. ``drop_last=True``
-    leaves the last samples of the epoch out instead. ``even=False`` does neither: every sample
-    comes exactly once and ranks' lengths differ by at most one; for evaluation without a
-    collective per batch.
+    If the dataset does not divide evenly, the first samples of the epoch (fewer than
+    ``num_replicas``) are repeated by default, because a rank with an extra batch would hang waiting
+    for the others. See ``drop_last`` and ``even`` for the alternatives.
 
-    An epoch can stop anywhere and go on with another number of ranks: ``record`` what was trained
-    on, save ``state_dict``, and the next pass after ``load_state_dict`` deals what is left.
+    An epoch can be interrupted and resumed with a different number of ranks: call ``record`` after
+    each step and save ``state_dict``. The pass after ``load_state_dict`` yields the remainder.
 
-    ``weights`` and ``stratify`` are for data of which some classes are rare. They change what is in
-    the deck and its order, not how it is dealt.
+    ``weights`` and ``stratify`` help with imbalanced classes. They change the samples of an epoch
+    and their order, but not the sharding.
 
     Args:
-        dataset: anything that has a length.
-        num_replicas: how many ranks share it; ``hvd.size()`` when None.
-        rank: whose samples; ``hvd.rank()`` when None. Without both, it follows an elastic group.
-        shuffle: in a new order each epoch, see ``set_epoch``.
-        seed: the same on all ranks.
-        drop_last: leave samples out instead of repeating some.
-        even: give all ranks the same number of samples.
-        weights: one number for each sample; an epoch is drawn with chances in their proportion.
-        replacement: whether a sample may be drawn again in the same epoch.
-        num_samples: how many are drawn for all ranks together; by default as many as there are.
-        exact: each sample comes as often as its weight says, rounded up or down by chance, and not
-            only on average.
-        stratify: the class of each sample, as a number; every global batch, and every rank's share,
-            has all classes in their proportions.
+        dataset: Any object with a length.
+        num_replicas: Number of ranks. Defaults to ``hvd.size()``.
+        rank: This sampler's rank. Defaults to ``hvd.rank()``. If both are None, the sampler follows
+            changes of an elastic group.
+        shuffle: Use a different order in each epoch; see ``set_epoch``.
+        seed: Seed of the order. Must be the same on all ranks.
+        drop_last: Drop the last samples of the epoch instead of repeating the first.
+        even: If False, yield every sample exactly once, so that lengths may differ by one between
+            ranks. Use this for evaluation without a collective per batch.
+        weights: One number per sample. Samples are drawn with proportional probability.
+        replacement: Whether a sample may be drawn more than once per epoch.
+        num_samples: Number of samples to draw per epoch, over all ranks. Defaults to the number of
+            available samples.
+        exact: Draw each sample as often as its weight implies, randomly rounded up or down, instead
+            of only on average.
+        stratify: Numeric class label of each sample. Every global batch and every rank's shard then
+            contains the classes in their overall proportions.
     """
 
-    # How many samples of the epoch all ranks together have had, and where in it a pass begins.
-    # Here, since samplers that were pickled by 0.1.0 have none of these.
-    processed_num = 0
-    _first = 0
-    _place: tuple[int, int] | None = None  # size and rank that it has of the group; None: given
+    # Defaults for samplers pickled by release 0.1.0, which lack these attributes.
+    processed_num = 0  # samples of this epoch that all ranks together have processed
+    _first = 0  # offset in the epoch at which a pass starts
+    _place: tuple[int, int] | None = None  # last (size, rank) of the group; None if set explicitly
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
 
@@ -90,15 +89,15 @@ class DistributedSampler(Sampler[int]):
         if drop_last and not even:
             raise UsageError("drop_last=True makes ranks even; it contradicts even=False")
         if not shuffle and (weights is not None or stratify is not None):
-            raise UsageError("weights and stratify make a random order; shuffle=False forbids it")
+            raise UsageError("weights and stratify use a random order and require shuffle=True")
         if weights is not None:
             self._draw = WeightedDraw.checked(
                 weights, len(dataset), num_samples, replacement, exact
             )
         elif num_samples is not None:
-            raise UsageError("num_samples says how many samples are drawn by weights; give weights")
+            raise UsageError("num_samples applies to weighted sampling and requires weights")
         elif exact:
-            raise UsageError("exact=True is about samples that are drawn by weights; give weights")
+            raise UsageError("exact=True applies to weighted sampling and requires weights")
         if stratify is not None:
             self._classes = per_sample_tensor("stratify", stratify, len(dataset))
         self.dataset = dataset
@@ -119,26 +118,26 @@ class DistributedSampler(Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         self._follow_group()
-        deck = self._shuffled() if self.shuffle else range(len(self.dataset))
-        # The deck starts anew where it is too short: len() says how many this rank takes.
+        order = self._shuffled() if self.shuffle else range(len(self.dataset))
+        # Wrap around to pad the epoch; len() is the number of samples for this rank.
         first = self._first + self.rank
-        for turn in range(len(self)):
-            yield deck[(first + turn * self.num_replicas) % len(deck)]
+        for step in range(len(self)):
+            yield order[(first + step * self.num_replicas) % len(order)]
 
     def _follow_group(self) -> None:
         if self._place and runtime.is_initialized():
-            before, self._place = self._place, (runtime.size(), runtime.rank())
-            if before != self._place:
+            previous, self._place = self._place, (runtime.size(), runtime.rank())
+            if previous != self._place:
                 self.num_replicas, self.rank = self._place
 
     def _epoch_length(self) -> int:
-        """Of all ranks together, without what is dealt a second time."""
+        """Returns the number of samples per epoch over all ranks, without padding."""
         return len(self.dataset) if self._draw is None else self._draw.count
 
     def _shuffled(self) -> list[int]:
         generator = torch.Generator()
         generator.manual_seed(self.seed + self.epoch)
-        with torch.device("cpu"):  # where the generator is, whatever the default
+        with torch.device("cpu"):  # the generator's device, whatever the default device is
             if self._draw is None:
                 indices = torch.randperm(len(self.dataset), generator=generator)
             else:
@@ -148,9 +147,9 @@ class DistributedSampler(Sampler[int]):
         return indices.tolist()
 
     def set_epoch(self, epoch: int) -> None:
-        """Chooses the order of the next pass; call it with the same number on all ranks.
+        """Selects the order of the next pass. Pass the same ``epoch`` on all ranks.
 
-        The epoch of a loaded state goes on where it was; any other begins with its first sample.
+        The epoch of a loaded state resumes where it stopped; any other starts at its first sample.
         """
         if epoch != self.epoch:
             self.epoch = epoch
@@ -158,29 +157,29 @@ class DistributedSampler(Sampler[int]):
         self.processed_num = self._first
 
     def record(self, samples: int) -> None:
-        """Counts ``samples`` more on each rank as done, which ``state_dict`` then tells.
+        """Records, for ``state_dict``, that each rank has processed ``samples`` more samples.
 
-        Call it after each step with the size of a batch, the same on all ranks: a data loader reads
-        ahead, so the sampler cannot know.
+        Call this after each step with the batch size, which must be equal on all ranks. The sampler
+        cannot track progress itself, because a data loader prefetches.
         """
         done = self.processed_num + samples * self.num_replicas
         self.processed_num = min(done, self._epoch_length())
 
     def bookmark(self) -> Callable[[], None]:
-        """What it returns goes back to this pass, and this place in it."""
-        here = self.epoch, self._first, self.processed_num
+        """Returns a function that restores the current epoch and position."""
+        position = self.epoch, self._first, self.processed_num
 
-        def go_back() -> None:
-            self.epoch, self._first, self.processed_num = here
+        def restore() -> None:
+            self.epoch, self._first, self.processed_num = position
 
-        return go_back
+        return restore
 
     def state_dict(self) -> dict[str, Any]:
-        """Where training is, the same on all ranks: epoch, seed, samples that all have had."""
+        """Returns the epoch, the seed and the number of processed samples; equal on all ranks."""
         return {"epoch": self.epoch, "seed": self.seed, "processed_num": self.processed_num}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on where a saved sampler was, which may have had another number of ranks."""
+        """Resumes from a saved state, which may come from a different number of ranks."""
         self.epoch = state["epoch"]
         self.seed = state.get("seed", self.seed)
         self._first = min(state.get("processed_num", 0), self._epoch_length())

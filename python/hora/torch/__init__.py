@@ -1,7 +1,7 @@
 """Horovod's API for PyTorch: ``import hora.torch as hvd``.
 
-Every rank runs the same script. ``init()`` joins the group; operations combine tensors of all
-ranks; ``DistributedOptimizer`` averages gradients while the backward pass still runs:
+Every rank runs the same script. ``init()`` joins the group, collectives combine the tensors of all
+ranks, and ``DistributedOptimizer`` averages gradients while the backward pass is still running:
 
     import hora.torch as hvd
 
@@ -128,7 +128,7 @@ if TYPE_CHECKING:
     from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
     from hora.torch.sync_batch_norm import SyncBatchNorm, convert_sync_batchnorm
 
-# The function, not the module hora.torch.metrics, which the imports above have bound to this name.
+# Rebinds the name to the function; the imports above bound it to the module hora.torch.metrics.
 metrics = introspection.metrics
 
 # Horovod's name for the base of all errors.
@@ -253,7 +253,7 @@ __all__ = [
 ]
 
 
-# What only training needs, and so no loader's worker.
+# Imported on first use, so that data loader workers do not load the training code.
 _MODULES = {
     "hora.data": (
         "AsyncDataLoaderMixin",
@@ -272,7 +272,7 @@ _MODULES = {
     "hora.torch.sync_batch_norm": ("SyncBatchNorm", "convert_sync_batchnorm"),
 }
 
-if not TYPE_CHECKING:  # a type checker is to report an unknown name, not to believe in it
+if not TYPE_CHECKING:  # type checkers must still report unknown names
     __getattr__ = on_demand(__name__, _MODULES)
 
 

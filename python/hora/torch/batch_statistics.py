@@ -1,8 +1,8 @@
-"""Mean and variance of the batches of all ranks together, and what is normalised with them.
+"""The autograd function behind ``SyncBatchNorm``.
 
-Each rank sends the count, mean and sum of squared deviations of its channels, in one allgather; all
-ranks combine them in the same order (Chan's parallel algorithm, in double precision), so batches of
-different sizes are exact and large means lose no digits. The backward pass is one allreduce.
+One allgather exchanges each rank's per-channel count, mean and sum of squared deviations. All ranks
+combine them in the same order with Chan's parallel algorithm in float64, which is exact for unequal
+batch sizes and keeps its precision for large means. The backward pass needs one allreduce.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.gather_scatter import allgather
 
-__all__ = ["normalised"]
+__all__ = ["sync_normalize"]
 
 
 def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
-    """The arguments of ``_Normalise``; the output, the channels' mean and variance, the count."""
+    """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""
     return cast(
         tuple[torch.Tensor, torch.Tensor, torch.Tensor, int],
-        _Normalise.apply(*arguments),  # type: ignore[no-untyped-call]
+        _SyncNormalize.apply(*arguments),  # type: ignore[no-untyped-call]
     )
 
 
-class _Normalise(torch.autograd.Function):
+class _SyncNormalize(torch.autograd.Function):
     @staticmethod
     def forward(  # noqa: PLR0917 - autograd passes no keywords
         ctx: Any,
@@ -40,14 +40,19 @@ class _Normalise(torch.autograd.Function):
         name: str,
         process_set: ProcessSet,
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
-        wide = _wide(input)
-        mean, variance, count = _statistics(wide, name, process_set)
-        deviation = torch.rsqrt(variance + eps).to(wide.dtype)
-        centre = mean.to(wide.dtype)
+        wide = _upcast(input)
+        mean, variance, count = _gather_statistics(wide, name, process_set)
+        inv_std = torch.rsqrt(variance + eps).to(wide.dtype)
+        center = mean.to(wide.dtype)
         result = functional.batch_norm(
-            wide, centre, variance.to(wide.dtype), _as(weight, wide), _as(bias, wide), eps=eps
+            wide,
+            center,
+            variance.to(wide.dtype),
+            _cast_like(weight, wide),
+            _cast_like(bias, wide),
+            eps=eps,
         )
-        ctx.save_for_backward(input, weight, centre, deviation)
+        ctx.save_for_backward(input, weight, center, inv_std)
         ctx.count, ctx.name, ctx.process_set = count, name, process_set
         ctx.mark_non_differentiable(mean, variance)
         ctx.set_materialize_grads(False)
@@ -56,37 +61,44 @@ class _Normalise(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: torch.Tensor | None, *_: Any) -> tuple[Any, ...]:
-        input, weight, centre, deviation = ctx.saved_tensors
+        input, weight, center, inv_std = ctx.saved_tensors
         if gradient is None:
             gradient = torch.zeros_like(input)
-        channels = _channels(input)
-        normal = (_wide(input) - channels(centre)) * channels(deviation)
-        wide = _wide(gradient)
-        axes = _axes(input)
-        sums = torch.stack([wide.sum(axes), (wide * normal).sum(axes)])
-        for_bias, for_weight = sums.clone()
-        for_input = None
+        per_channel = _channel_broadcaster(input)
+        normalized = (_upcast(input) - per_channel(center)) * per_channel(inv_std)
+        wide = _upcast(gradient)
+        axes = _reduced_dims(input)
+        sums = torch.stack([wide.sum(axes), (wide * normalized).sum(axes)])
+        grad_bias, grad_weight = sums.clone()
+        grad_input = None
         if ctx.needs_input_grad[0]:
             allreduce_(sums, name=f"{ctx.name}.grad", op=ReduceOp.SUM, process_set=ctx.process_set)
             means = sums / ctx.count
-            scale = deviation if weight is None else deviation * _as(weight, wide)
-            for_input = wide - channels(means[0]) - normal * channels(means[1])
-            for_input = (for_input * channels(scale)).to(input.dtype)
+            scale = inv_std if weight is None else inv_std * _cast_like(weight, wide)
+            grad_input = wide - per_channel(means[0]) - normalized * per_channel(means[1])
+            grad_input = (grad_input * per_channel(scale)).to(input.dtype)
         if weight is None:
-            return for_input, None, None, None, None, None
-        return for_input, for_weight.to(weight.dtype), for_bias.to(weight.dtype), None, None, None
+            return grad_input, None, None, None, None, None
+        return (
+            grad_input,
+            grad_weight.to(weight.dtype),
+            grad_bias.to(weight.dtype),
+            None,
+            None,
+            None,
+        )
 
 
-def _statistics(
+def _gather_statistics(
     wide: torch.Tensor, name: str, process_set: ProcessSet
 ) -> tuple[torch.Tensor, torch.Tensor, int]:
-    """Mean and biased variance per channel over all ranks, as float64, and how many values."""
-    own = wide.numel() // wide.shape[1] if wide.shape[1] else 0
+    """Returns the per-channel mean and biased variance over all ranks (float64), and the count."""
+    local_count = wide.numel() // wide.shape[1] if wide.shape[1] else 0
     row = torch.zeros(1 + 2 * wide.shape[1], dtype=torch.float64, device=wide.device)
-    if own:
-        variance, mean = torch.var_mean(wide, _axes(wide), correction=0)
-        row[0] = own
-        row[1:] = torch.cat([mean.double(), variance.double() * own])
+    if local_count:
+        variance, mean = torch.var_mean(wide, _reduced_dims(wide), correction=0)
+        row[0] = local_count
+        row[1:] = torch.cat([mean.double(), variance.double() * local_count])
     rows = allgather(row.unsqueeze(0), name, process_set)
     counts = rows[:, :1]
     means, squares = rows[:, 1:].chunk(2, dim=1)
@@ -101,20 +113,20 @@ def _statistics(
     return mean, variance, count
 
 
-def _wide(tensor: torch.Tensor) -> torch.Tensor:
-    """In a precision good enough for sums over a batch."""
+def _upcast(tensor: torch.Tensor) -> torch.Tensor:
+    """Upcasts 8- and 16-bit tensors to float32, so that sums over a batch are accurate."""
     return tensor.float() if tensor.dtype.itemsize < 4 else tensor
 
 
-def _as(parameter: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor | None:
+def _cast_like(parameter: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor | None:
     return None if parameter is None else parameter.to(like.dtype)
 
 
-def _axes(tensor: torch.Tensor) -> list[int]:
+def _reduced_dims(tensor: torch.Tensor) -> list[int]:
     return [axis for axis in range(tensor.dim()) if axis != 1]
 
 
-def _channels(tensor: torch.Tensor) -> Any:
-    """Makes [C] into [1, C, 1, …], to go with the tensor."""
+def _channel_broadcaster(tensor: torch.Tensor) -> Any:
+    """Returns a function that reshapes [C] to [1, C, 1, …] for broadcasting against ``tensor``."""
     shape = [1, -1, *[1] * (tensor.dim() - 2)]
     return lambda values: values.reshape(shape)

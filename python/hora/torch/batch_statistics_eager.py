@@ -1,6 +1,6 @@
-"""What a graph of ``torch.compile`` leaves to Python, between two graphs.
+"""``sync_normalize`` with a graph break, for ``SyncBatchNorm`` under ``torch.compile``.
 
-Imported when a graph is made: saying so takes the compiler, whose import takes most of a second.
+Imported only while compiling: ``torch.compiler.disable`` imports Dynamo, which takes about 1 s.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import torch
 
 from hora.torch import batch_statistics
 
-__all__ = ["normalised"]
+__all__ = ["sync_normalize"]
 
 _disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
-# Its collectives are those of a training step, and a graph would need their gradients.
+# Tracing the function would require gradients for the collectives inside it.
 sync_normalize = _disable(batch_statistics.sync_normalize)

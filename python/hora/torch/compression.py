@@ -1,4 +1,4 @@
-"""Sending 16-bit values in place of 32- or 64-bit ones."""
+"""Horovod's compressors, which cast tensors to 16 bits for the transfer."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ __all__ = ["Compression", "Compressor"]
 
 
 class Compressor:
-    """What ``compression=`` takes: subclass it with two static methods, and pass the class."""
+    """Interface for ``compression=``. Override both static methods and pass the subclass."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """Returns what to send, and whatever ``decompress`` needs besides the reduced tensor."""
+        """Returns the tensor to send and a context to pass to ``decompress``."""
         raise NotImplementedError
 
     @staticmethod
     def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """Returns the result in the form in which ``compress`` was given its tensor."""
+        """Restores the reduced tensor to the original form, given the context from ``compress``."""
         raise NotImplementedError
 
 
 class NoneCompressor(Compressor):
-    """Sends tensors as they are."""
+    """A compressor that leaves tensors unchanged."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
@@ -37,36 +37,36 @@ class NoneCompressor(Compressor):
         return tensor
 
 
-def _narrowed(tensor: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, Any]:
+def _downcast(tensor: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, Any]:
     wide = tensor.is_floating_point() and tensor.dtype.itemsize > dtype.itemsize
     return (tensor.to(dtype), tensor.dtype) if wide else (tensor, None)
 
 
 class FP16Compressor(Compressor):
-    """Sends float32 and float64 as float16: 11 bits of precision, infinite beyond 65504."""
+    """Casts float32 and float64 to float16: 11 bits of precision; overflows above 65504."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """Casts down what is wider than 16 bits."""
-        return _narrowed(tensor, torch.float16)
+        """Casts a floating-point tensor wider than 16 bits to float16."""
+        return _downcast(tensor, torch.float16)
 
     @staticmethod
     def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
-        """Casts back."""
+        """Casts the tensor back to its original dtype."""
         return tensor if ctx is None else tensor.to(ctx)
 
 
 class BF16Compressor(FP16Compressor):
-    """Sends float32 and float64 as bfloat16: float32's range, 8 bits of precision."""
+    """Casts float32 and float64 to bfloat16: the range of float32 with 8 bits of precision."""
 
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """Casts down what is wider than 16 bits."""
-        return _narrowed(tensor, torch.bfloat16)
+        """Casts a floating-point tensor wider than 16 bits to bfloat16."""
+        return _downcast(tensor, torch.bfloat16)
 
 
 class Compression:
-    """The compressors there are; sums of 16-bit values are accumulated in 32 bits."""
+    """The built-in compressors. Sums of 16-bit values are accumulated in 32 bits."""
 
     none = NoneCompressor
     fp16 = FP16Compressor

@@ -1,7 +1,6 @@
-"""Losses and metrics over all ranks. Nothing here touches gradients.
+"""Losses and metrics averaged over all ranks, for reporting.
 
-Each rank computes its loss on its own batch. These report the number for all ranks together;
-gradients are averaged by ``DistributedOptimizer``, and by nothing else.
+These classes do not affect gradients, which only ``DistributedOptimizer`` averages.
 """
 
 from __future__ import annotations
@@ -18,35 +17,33 @@ from hora.torch.operations.handle import Handle
 
 __all__ = ["DistributedLossReducer", "Metric", "MetricAverager"]
 
-# They number the objects of this process in the order in which the script makes them, the same on
-# all ranks.
+# Instances are named by creation order, which is the same on all ranks.
 _reducers = SequenceCounter()
 _averagers = SequenceCounter()
 
 
 class DistributedLossReducer:
-    """``reducer(loss)`` returns the mean of the loss over all ranks, as a float. For reading only.
+    """A callable that returns the mean of a loss over all ranks as a float.
 
-    **It does not touch gradients.** The number is for logs, schedulers and early stopping; calling
-    ``backward()`` on anything it returns is impossible, and leaving it out changes no training.
+    **It does not affect gradients.** Use the value for logging, schedulers and early stopping. You
+    cannot call ``backward()`` on it, and training is the same without it.
 
         mean_loss = hvd.DistributedLossReducer()
         for batch in loader:
             loss = criterion(model(batch.x), batch.y)
-            loss.backward()  # this rank's own loss makes the gradients
+            loss.backward()  # gradients come from this rank's loss
             optimizer.step()  # DistributedOptimizer averages them
-            log(mean_loss(loss))  # the number for all ranks
+            log(mean_loss(loss))  # the mean over all ranks
 
-    Every rank calls it equally often (a rank that has called ``join()`` no longer counts). Not
-    thread-safe.
+    All ranks must call it equally often, except those that have called ``join()``. Not thread-safe.
 
     Args:
-        op: Average (default), Sum, Min or Max of the ranks' numbers.
-        every: reduce at the first call and then at each ``every``-th: what is reduced is the mean
-            of this rank's losses since the last time. Calls in between return the last result.
-        async_: do not wait: a call starts its reduction and returns the result of the one before
-            it (the first call waits for its own). ``finish()`` returns the last one.
-        process_set: the ranks that take part.
+        op: ``Average`` (the default), ``Sum``, ``Min`` or ``Max``.
+        every: Reduce on the first call and then on every ``every``-th. Each rank contributes its
+            mean loss since the previous reduction. Calls in between return the last result.
+        async_: Start the reduction without waiting and return the previous result. Only the first
+            call waits. ``finish()`` returns the final result.
+        process_set: The ranks that take part.
     """
 
     def __init__(
@@ -57,7 +54,7 @@ class DistributedLossReducer:
         process_set: ProcessSet = global_process_set,
     ) -> None:
         if not isinstance(every, int) or every < 1:
-            raise UsageError(f"every={every!r} is not a whole number above 0")
+            raise UsageError(f"every={every!r} must be a positive integer")
         self._op = resolve_op(op, None)
         self._every = every
         self._async = async_
@@ -70,12 +67,12 @@ class DistributedLossReducer:
 
     @property
     def value(self) -> float | None:
-        """The last result that has been waited for; None before the first call."""
+        """The most recent result, or None before the first call."""
         return self._value
 
     def __call__(self, loss: float | torch.Tensor) -> float:
-        """Takes this rank's loss, a number or a tensor of one element; see the class."""
-        self._sum += _number(loss, "loss")
+        """Records this rank's loss (a number or one-element tensor); returns the reduced value."""
+        self._sum += _to_float(loss, "loss")
         self._count += 1
         self._until_next -= 1
         if self._until_next > 0:
@@ -83,50 +80,49 @@ class DistributedLossReducer:
             return self._value
         self._until_next = self._every
         is_first = self._value is None
-        self._collect()
+        self._wait_pending()
         mean = torch.tensor(self._sum / self._count, dtype=torch.float64, device="cpu")
         self._sum, self._count = 0.0, 0
         self._under_way = allreduce_async_(
             mean, name=self._name, op=self._op, process_set=self._process_set
         )
         if is_first or not self._async:
-            self._collect()
+            self._wait_pending()
         assert self._value is not None
         return self._value
 
     def finish(self) -> float | None:
-        """Waits for a reduction that is under way; returns the last result."""
-        self._collect()
+        """Waits for any pending reduction and returns the most recent result."""
+        self._wait_pending()
         return self._value
 
-    def _collect(self) -> None:
+    def _wait_pending(self) -> None:
         handle, self._under_way = self._under_way, None
         if handle is not None:
             self._value = float(handle.wait())
 
 
 class MetricAverager:
-    """Running means of several named numbers over all ranks, weighted by counts.
+    """Running means of several named metrics over all ranks, weighted by sample count.
 
         averages = hvd.MetricAverager("loss", "accuracy")
         for x, y in loader:
-            averages.update(loss=loss, accuracy=right / len(y), count=len(y))
-        print(averages.compute())  # {"loss": …, "accuracy": …}, of all samples of all ranks
+            averages.update(loss=loss, accuracy=correct / len(y), count=len(y))
+        print(averages.compute())  # {"loss": …, "accuracy": …} over the samples of all ranks
 
-    ``update`` is local and cheap; ``compute`` is one reduction for all names, which every rank
-    calls, also one that had no data. Ranks may update unequally often: the result is the sum of
-    value times count over all updates of all ranks, divided by the sum of the counts.
+    ``update`` is local, and ranks may call it different numbers of times. ``compute`` runs one
+    allreduce for all metrics, so every rank must call it, even a rank without data.
 
     Args:
-        *names: of the numbers, the same on every rank.
-        process_set: the ranks that take part.
+        *names: The metric names, which must be the same on every rank.
+        process_set: The ranks that take part.
     """
 
     def __init__(self, *names: str, process_set: ProcessSet = global_process_set) -> None:
         if not names or not all(isinstance(name, str) for name in names):
-            raise UsageError('names are needed, as in MetricAverager("loss", "accuracy")')
+            raise UsageError('expected metric names, as in MetricAverager("loss", "accuracy")')
         if len(set(names)) != len(names) or "count" in names:
-            raise UsageError(f"names are all different and none is 'count', unlike {names}")
+            raise UsageError(f"metric names must be distinct and must not be 'count', got {names}")
         self._process_set = process_set
         self._name = f"MetricAverager.{_averagers.next()}"
         self._sums = dict.fromkeys(names, 0.0)
@@ -139,20 +135,20 @@ class MetricAverager:
         count: float = 1,
         **more: float | torch.Tensor,
     ) -> None:
-        """Adds means over ``count`` samples, each a number or a tensor of one element."""
+        """Records metrics that are means over ``count`` samples: numbers or one-element tensors."""
         if not count >= 0:
-            raise UsageError(f"count={count!r} is not a number of samples, 0 or more")
+            raise UsageError(f"count={count!r} must be a number >= 0")
         entries = {**(values or {}), **more}
         unknown = entries.keys() - self._sums.keys()
         if unknown:
-            raise UsageError(f"'{min(unknown)}' is none of {', '.join(self._sums)}")
+            raise UsageError(f"unknown metric '{min(unknown)}'; expected {', '.join(self._sums)}")
         for name, value in entries.items():
-            number = _number(value, name)
+            number = _to_float(value, name)
             self._sums[name] += number * count if count else 0.0
             self._counts[name] += count
 
     def compute(self) -> dict[str, float]:
-        """The means over all ranks so far; nan for what nobody has updated. Every rank calls it."""
+        """Returns each metric's mean over all ranks, or NaN if it has no samples. A collective."""
         numbers = [*self._sums.values(), *self._counts.values()]
         totals = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         allreduce_(totals, name=self._name, op=Sum, process_set=self._process_set)
@@ -163,19 +159,19 @@ class MetricAverager:
         }
 
     def reset(self) -> None:
-        """Forgets all updates of this rank, for the next epoch."""
+        """Discards this rank's updates, for example at the end of an epoch."""
         self._sums = dict.fromkeys(self._sums, 0.0)
         self._counts = dict.fromkeys(self._counts, 0.0)
 
 
 class Metric:
-    """The running mean of one number over all ranks: a ``MetricAverager`` with one name.
+    """The running mean of one metric over all ranks: a ``MetricAverager`` with a single name.
 
-        loss_of_epoch = hvd.Metric("loss")
-        loss_of_epoch.update(loss, count=len(batch))
-        print(loss_of_epoch.compute())
+        epoch_loss = hvd.Metric("loss")
+        epoch_loss.update(loss, count=len(batch))
+        print(epoch_loss.compute())
 
-    ``update`` is local; ``compute`` is a reduction that every rank calls.
+    ``update`` is local; every rank must call ``compute``.
     """
 
     def __init__(self, name: str = "value", process_set: ProcessSet = global_process_set) -> None:
@@ -183,27 +179,26 @@ class Metric:
         self._averager = MetricAverager(name, process_set=process_set)
 
     def update(self, value: float | torch.Tensor, count: float = 1) -> None:
-        """Adds the mean of ``count`` samples."""
+        """Records a value that is the mean over ``count`` samples."""
         self._averager.update({self.name: value}, count=count)
 
     def compute(self) -> float:
-        """The mean over all ranks so far, nan without updates. Every rank calls it."""
+        """Returns the mean over all ranks, or NaN if there are no samples. A collective."""
         return self._averager.compute()[self.name]
 
     def reset(self) -> None:
-        """Forgets all updates of this rank."""
+        """Discards this rank's updates."""
         self._averager.reset()
 
 
-def _number(value: float | torch.Tensor, what: str) -> float:
+def _to_float(value: float | torch.Tensor, label: str) -> float:
     if isinstance(value, torch.Tensor):
         if value.numel() != 1:
             raise UsageError(
-                f"{what} is a tensor of shape {tuple(value.shape)}; one number is needed: pass its "
-                "mean()"
+                f"{label} must have one element, got shape {tuple(value.shape)}. Pass its mean()"
             )
         return float(value.detach())
     try:
         return float(value)
     except (TypeError, ValueError):
-        raise UsageError(f"{what}={value!r} is not a number") from None
+        raise UsageError(f"{label}={value!r} is not a number") from None

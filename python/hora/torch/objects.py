@@ -1,4 +1,4 @@
-"""Python values over the ranks: whole objects, and averages of numbers."""
+"""Collectives on Python objects and numbers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hora.torch.operations.handle import wait_all
 from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
 from hora.torch.operations.validation import ALLGATHER, Options
-from hora.torch.serialization import decode, encode, check_plain_types, fill
+from hora.torch.serialization import check_plain_types, decode, encode, fill
 
 __all__ = [
     "allgather_object",
@@ -42,20 +42,29 @@ def broadcast_object(
     *,
     allow_pickle: bool | None = None,
 ) -> Any:
-    """Returns the object of ``root_rank``, a global rank; other ranks' ``obj`` is ignored.
+    """Returns the root's object on every rank. The root gets its own object back.
 
-    The object travels pickled (by cloudpickle, where it is installed, so functions and classes of
-    the script work too). Unpickling runs code that the root chose: the bytes come from a rank
-    that proved the key of this job, but where the object itself holds data of strangers, pass
-    ``allow_pickle=False`` on every rank, which takes None, numbers, strings, lists, tuples, dicts
-    and tensors only. Tensors on a GPU then come to this rank's current one; pickled ones come to
-    the GPU of the same number. The root gets its own object back. An object that cannot be packed
-    raises ``UsageError`` on every rank. ``HORA_NO_PICKLE=1`` makes False the default.
+    The object is pickled, with cloudpickle if it is installed, so the script's functions and
+    classes work too. Unpickling can run arbitrary code. The sender is authenticated with the job
+    key, but pass ``allow_pickle=False`` if the object itself may contain untrusted data.
+
+    Args:
+        obj: The object to send. Ignored on all ranks but the root.
+        root_rank: The sender's global rank.
+        name: Matches this call with those of the other ranks. By default, call order does.
+        process_set: The ranks that take part.
+        allow_pickle: Must be equal on all ranks. Defaults to True unless ``HORA_NO_PICKLE=1``. If
+            False, only None, numbers, strings, lists, tuples, dicts and tensors are accepted, and
+            CUDA tensors arrive on the receiver's current GPU instead of the GPU with the same
+            index.
+
+    Raises:
+        UsageError: The object cannot be serialized. Raised on every rank.
     """
     if not _may_pickle(allow_pickle):
-        make = partial(_without_pickle, obj, allow_pickle)
+        make = partial(_check_implicit_plain, obj, allow_pickle)
         return broadcast_plain(make, root_rank, "the object", name, process_set)
-    payload = broadcast_bytes(lambda: _pickled(obj), root_rank, name, process_set)
+    payload = broadcast_bytes(lambda: _pickle(obj), root_rank, name, process_set)
     return obj if runtime.rank() == root_rank else pickle.loads(payload)
 
 
@@ -66,28 +75,30 @@ def allgather_object(
     *,
     allow_pickle: bool | None = None,
 ) -> list[Any]:
-    """Returns the objects of all ranks of the set, in rank order, on every rank.
+    """Returns a list of the objects of all ranks of the set, in rank order.
 
-    How they travel, and what ``allow_pickle=False`` takes, is as for ``broadcast_object``. This
-    rank's own object is the one that it passed. An object that cannot be packed raises
-    ``UsageError`` on every rank, naming those ranks.
+    This rank's entry is ``obj`` itself. See ``broadcast_object`` for serialization and
+    ``allow_pickle``. If an object cannot be serialized, every rank raises a ``UsageError`` that
+    names the ranks concerned.
     """
-    pickles = _may_pickle(allow_pickle)
+    use_pickle = _may_pickle(allow_pickle)
     try:
-        payload = _OK + (_pickled(obj) if pickles else _plain(_without_pickle(obj, allow_pickle)))
-    except Exception as error:  # whatever it is, the others must not wait in vain
+        payload = _OK + (
+            _pickle(obj) if use_pickle else _pack_plain(_check_implicit_plain(obj, allow_pickle))
+        )
+    except Exception as error:  # report any failure, or the other ranks would hang
         payload = _FAILED + f"{type(error).__name__}: {error}".encode()
-    parts = _gathered_bytes(payload, name, process_set)
+    parts = _allgather_bytes(payload, name, process_set)
     failed = [
         f"rank {rank} ({part[1:].decode(errors='replace')})"
         for rank, part in zip(process_set.ranks, parts, strict=True)
         if part[:1] == _FAILED
     ]
     if failed:
-        raise UsageError(f"objects that cannot be packed: {', '.join(failed)}")
-    place, _ = rank_in_set(process_set)
-    read: Callable[[bytes], Any] = pickle.loads if pickles else _read_plain
-    return [obj if index == place else read(part[1:]) for index, part in enumerate(parts)]
+        raise UsageError(f"cannot serialize the object of {', '.join(failed)}")
+    rank_index, _ = rank_in_set(process_set)
+    read: Callable[[bytes], Any] = pickle.loads if use_pickle else _unpack_plain
+    return [obj if index == rank_index else read(part[1:]) for index, part in enumerate(parts)]
 
 
 def broadcast_bytes(
@@ -96,16 +107,16 @@ def broadcast_bytes(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> bytes:
-    """Returns what ``make`` returns on ``root_rank``, on every rank; only the root calls it.
+    """Calls ``make`` on the root and returns its bytes on every rank.
 
-    When ``make`` raises, every rank raises a ``UsageError`` quoting it.
+    If ``make`` raises, every rank raises a ``UsageError`` that quotes the error.
     """
     failure: Exception | None = None
     payload = b""
     if runtime.rank() == root_rank:
         try:
             payload = _OK + make()
-        except Exception as error:  # whatever it is, the others must not wait in vain
+        except Exception as error:  # report any failure, or the other ranks would hang
             failure = error
             payload = _FAILED + f"{type(error).__name__}: {error}".encode()
     length = torch.tensor(len(payload), dtype=torch.int64, device="cpu")
@@ -118,13 +129,12 @@ def broadcast_bytes(
         if isinstance(failure, UsageError):
             raise failure
         raise UsageError(
-            f"this rank has nothing to broadcast: {type(failure).__name__}: {failure}"
+            f"this rank cannot serialize the broadcast data: {type(failure).__name__}: {failure}"
         ) from failure
     content = buffer.numpy().tobytes()
     if content[:1] == _FAILED:
-        raise UsageError(
-            f"rank {root_rank} has nothing to broadcast: {content[1:].decode(errors='replace')}"
-        )
+        reason = content[1:].decode(errors="replace")
+        raise UsageError(f"rank {root_rank} cannot serialize the broadcast data: {reason}")
     return content[1:]
 
 
@@ -135,9 +145,9 @@ def broadcast_plain(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Returns the plain data that ``make`` returns on ``root_rank``, on every rank; no pickle.
+    """Calls ``make`` on the root and returns its result on every rank, without pickle.
 
-    Only the root calls ``make``. What is not plain raises ``UsageError`` on every rank.
+    The result must be plain data (see ``serialization``), or every rank raises ``UsageError``.
     """
     sources: list[torch.Tensor] = []
     original: Any = None
@@ -171,7 +181,7 @@ def metric_average(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> float:
-    """Returns the mean over the ranks of one number (a float, or a tensor of one element)."""
+    """Returns the mean over all ranks of a float or a one-element tensor."""
     if isinstance(value, torch.Tensor):
         value = value.detach()
     number = torch.tensor(float(value), dtype=torch.float64, device="cpu")
@@ -179,7 +189,7 @@ def metric_average(
 
 
 def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> Any:
-    """The mean of a loss over the ranks, in the form it came: tensor (detached), number or None."""
+    """Averages a loss over the ranks, keeping its type: tensor (detached), number or None."""
     if loss is None:
         return None
     if isinstance(loss, torch.Tensor):
@@ -191,12 +201,12 @@ def _may_pickle(allowed: bool | None) -> bool:
     return value_of("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
 
 
-def _without_pickle(obj: Any, allowed: bool | None) -> Any:
-    """A caller that has not asked for plain data counts on its types."""
+def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:
+    """Rejects types that serialization would change, unless the caller disabled pickle itself."""
     return check_plain_types(obj) if allowed is None else obj
 
 
-def _pickled(obj: Any) -> bytes:
+def _pickle(obj: Any) -> bytes:
     try:
         from hora._internal.pickling import dumps
     except ImportError:
@@ -204,14 +214,14 @@ def _pickled(obj: Any) -> bytes:
     return dumps(obj)
 
 
-def _plain(obj: Any) -> bytes:
-    """The length of the text in 8 bytes, the text, and the bytes of the tensors in it."""
+def _pack_plain(obj: Any) -> bytes:
+    """Serializes plain data as: the JSON length (8 bytes), the JSON, and the tensors' bytes."""
     text, tensors = encode(obj, "the object")
     memory = [_bytes_of(dense(tensor).cpu()) for tensor in tensors]
     return b"".join([len(text).to_bytes(8, "little"), text, *memory])
 
 
-def _read_plain(packed: bytes) -> Any:
+def _unpack_plain(packed: bytes) -> Any:
     length = int.from_bytes(packed[:8], "little")
     data, specs = decode(packed[8 : 8 + length])
     start = 8 + length
@@ -237,12 +247,12 @@ def _as_tensor(content: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 
-def _gathered_bytes(payload: bytes, name: str | None, process_set: ProcessSet) -> list[bytes]:
+def _allgather_bytes(payload: bytes, name: str | None, process_set: ProcessSet) -> list[bytes]:
     options = Options(ALLGATHER, process_set=process_set)
-    (everything,) = start_gathering(name, [_as_tensor(payload)], options, blocking=True).wait()
-    content = everything.tensor.numpy()
+    (gathered,) = start_gathering(name, [_as_tensor(payload)], options, blocking=True).wait()
+    content = gathered.tensor.numpy()
     parts, start = [], 0
-    for length in everything.rows:
+    for length in gathered.rows:
         parts.append(content[start : start + length].tobytes())
         start += length
     return parts

@@ -1,4 +1,4 @@
-"""What an optimizer has learnt, on its way from one rank, or one process, to another."""
+"""Loading of optimizer state that comes from another rank or process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["has_rank_local_state", "load_optimizer_state", "resume_optimizer"]
 
 
 def has_rank_local_state(optimizer: object) -> bool:
-    """Whether a rank knows what others do not: parameters, moments, or what it has yet to send."""
+    """Returns whether parameters, optimizer state or residuals differ between the ranks."""
     if not isinstance(optimizer, DistributedOptimizer):
         return False
     strategy = optimizer._strategy
@@ -25,9 +25,9 @@ def has_rank_local_state(optimizer: object) -> bool:
 def resume_optimizer(
     optimizer: DistributedOptimizer, root_rank: int, own: dict[str, Any] | None
 ) -> None:
-    """Gives an optimizer the state of ``root_rank``'s, but for what is each rank's own.
+    """Loads the root's optimizer state, except for the rank-local parts. A collective.
 
-    ``own`` is this rank's state of the same step; None: it joins, and has none. Collective.
+    ``own`` is this rank's state at the same step, or None for a new rank, which has no state.
     """
     state = dict(broadcast_plain(optimizer.state_dict, root_rank, "optimizer.state_dict()"))
     strategy = optimizer._strategy
@@ -35,20 +35,20 @@ def resume_optimizer(
         if "hvd_errors" in state:
             state["hvd_errors"] = state["hvd_errors"] | {"errors": {}}
         if "hvd" in state:
-            learnt = state["hvd"].items()
-            state["hvd"] = {key: value for key, value in learnt if key not in strategy.own}
+            items = state["hvd"].items()
+            state["hvd"] = {key: value for key, value in items if key not in strategy.own}
     else:
         if strategy.trains_apart:
             state["state"] = own["state"]
         state |= {key: own[key] for key in ("hvd", "hvd_errors") if key in own}
-        if "hvd_errors" in state:  # the same on this rank, however many others there are now
+        if "hvd_errors" in state:  # this rank's residuals stay valid if the size has changed
             state["hvd_errors"] = state["hvd_errors"] | {"ranks": optimizer.process_set.size()}
     load_optimizer_state(optimizer, state)
     optimizer.fill_in_gradients()
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    """``optimizer.load_state_dict(state)``, where each tensor keeps its dtype."""
+    """Calls ``optimizer.load_state_dict(state)`` and preserves the dtype of each state tensor."""
     optimizer.load_state_dict(state)
     _restore_dtypes(optimizer, state.get("state", {}))
 

@@ -1,4 +1,4 @@
-"""What a script does once for all ranks."""
+"""Printing and saving on rank 0 only."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ __all__ = ["is_primary", "print_rank0", "save_on_primary"]
 
 
 def is_primary() -> bool:
-    """Whether this is rank 0, which logs and saves for all. Raises ``NotInitializedError``."""
+    """Returns whether this is rank 0. Raises ``NotInitializedError`` before ``init()``."""
     return runtime.rank() == 0
 
 
 def print_rank0(*values: object, **options: Any) -> None:
-    """``print`` on rank 0, nothing elsewhere; the line is flushed."""
+    """Calls ``print`` with ``flush=True`` on rank 0. Does nothing on other ranks."""
     if is_primary():
         print(*values, **{"flush": True, **options})
 
 
 def save_on_primary(obj: Any, path: str | os.PathLike[str]) -> bool:
-    """``torch.save`` on rank 0; returns whether this rank saved. Other ranks do not wait.
+    """Calls ``torch.save`` on rank 0 and returns whether this rank saved. Other ranks do not wait.
 
-    The file appears whole or not at all: it is written beside ``path`` and renamed, so a job that
-    dies meanwhile leaves the checkpoint before it. Raises what ``torch.save`` raises, on rank 0.
+    The write is atomic: a temporary file in the same directory is renamed to ``path``, so a crash
+    leaves the previous checkpoint intact. Errors of ``torch.save`` are raised on rank 0 only.
     """
     if not is_primary():
         return False
     path = os.path.abspath(os.fspath(path))
-    descriptor, unfinished = tempfile.mkstemp(
+    descriptor, temporary = tempfile.mkstemp(
         prefix=f".{os.path.basename(path)}.", dir=os.path.dirname(path)
     )
     try:
@@ -43,16 +43,16 @@ def save_on_primary(obj: Any, path: str | os.PathLike[str]) -> bool:
             torch.save(obj, file)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(unfinished, path)
+        os.replace(temporary, path)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(unfinished)
+            os.unlink(temporary)
         raise
     return True
 
 
 def _umask() -> int:
-    """The file mode bits that this process leaves out; reading them means setting them."""
+    """Returns the process's umask, which can only be read by setting it."""
     mask = os.umask(0o077)
     os.umask(mask)
     return mask

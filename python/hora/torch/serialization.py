@@ -1,8 +1,8 @@
-"""Nested plain data with tensors in it, as JSON plus a list of tensors; no pickle.
+"""Serializes plain data as JSON plus a list of tensors, without pickle.
 
-Takes None, bool, int, float, str, tensors, and lists, tuples and dicts of these (keys: no tensors).
-Types survive: tuples stay tuples, dict keys stay ints, floats keep every bit. A Counter stays
-one; other subclasses become what they are derived from.
+Plain data is None, bool, int, float, str, tensors, and lists, tuples and dicts of these, with
+scalar keys. Tuples, integer keys, ``Counter`` and every bit of a float are preserved. Other
+subclasses become their base class.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import torch
 from hora.errors import UsageError
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
-__all__ = ["TensorSpec", "decode", "encode", "check_plain_types", "fill"]
+__all__ = ["TensorSpec", "check_plain_types", "decode", "encode", "fill"]
 
 _SCALARS = (bool, int, float, str, type(None))
 _EXACT = (*_SCALARS, dict, OrderedDict, Counter, list, tuple)
 
 
 class TensorSpec:
-    """Where a tensor goes in decoded data: ``index`` in the list, and what to allocate."""
+    """Placeholder for a tensor in decoded data. ``index`` is its position in the tensor list."""
 
     def __init__(
         self, index: int, dtype: torch.dtype, shape: tuple[int, ...], on_gpu: bool
@@ -31,32 +31,32 @@ class TensorSpec:
         self.index = index
         self.dtype = dtype
         self.shape = shape
-        self.on_gpu = on_gpu  # where the original is
+        self.on_gpu = on_gpu  # whether the sender's tensor is on a GPU
 
     def allocate(self) -> torch.Tensor:
-        """An uninitialised tensor of this dtype and shape, on the CPU."""
+        """Returns an uninitialized CPU tensor of this dtype and shape."""
         return torch.empty(self.shape, dtype=self.dtype, device="cpu")
 
 
 def encode(data: Any, where: str) -> tuple[bytes, list[torch.Tensor]]:
     """Returns the JSON text and the tensors that it refers to, in order.
 
-    Raises ``UsageError`` naming the place (``where['state'][0]…``) and type of what is not plain.
+    Raises ``UsageError`` with the path (``where['state'][0]…``) and type of an unsupported value.
     """
     tensors: list[torch.Tensor] = []
     return json.dumps(_encode(data, where, tensors)).encode(), tensors
 
 
 def decode(text: bytes) -> tuple[Any, list[TensorSpec]]:
-    """Returns the data with a ``TensorSpec`` in place of each tensor, and these in order."""
+    """Returns the data with a ``TensorSpec`` for each tensor, and the list of those specs."""
     specs: list[TensorSpec] = []
     return _decode(json.loads(text), specs), specs
 
 
 def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
-    """Replaces every ``TensorSpec`` in decoded data by its tensor, which came on the CPU.
+    """Replaces each ``TensorSpec`` in decoded data with its CPU tensor from ``tensors``.
 
-    One that was on a GPU goes to this rank's current one, if there is any.
+    A tensor that was on the sender's GPU is moved to the current GPU, if there is one.
     """
     if isinstance(data, TensorSpec):
         tensor = tensors[data.index]
@@ -69,7 +69,7 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
 
 
 def check_plain_types(data: Any, where: str = "the object") -> Any:
-    """Returns it. Raises ``UsageError`` for what only pickle would keep, such as a named tuple."""
+    """Returns ``data``. Raises ``UsageError`` for types that need pickle, such as named tuples."""
     if type(data) not in _EXACT and not isinstance(data, torch.Tensor):
         raise UsageError(
             f"{where} is of type {type(data).__name__}, which needs pickle: with HORA_NO_PICKLE=1, "
@@ -82,7 +82,7 @@ def check_plain_types(data: Any, where: str = "the object") -> Any:
 
 
 def _encode(data: Any, where: str, tensors: list[torch.Tensor]) -> Any:
-    # Everything but a scalar becomes {"<tag>": …}, so nothing in the data can pass for a tag.
+    # Every non-scalar becomes {"<tag>": …}, so user data cannot be mistaken for a tag.
     if isinstance(data, torch.Tensor):
         check_tensor(data, where, MOVABLE)
         tensors.append(data)
@@ -103,7 +103,7 @@ def _encode(data: Any, where: str, tensors: list[torch.Tensor]) -> Any:
     if isinstance(data, _SCALARS):
         return data
     raise UsageError(
-        f"{where} is of type {type(data).__name__}, which is neither plain nor a tensor"
+        f"{where} is of type {type(data).__name__}, which is neither plain data nor a tensor"
     )
 
 

@@ -1,4 +1,4 @@
-"""Brings every rank to the same model and optimizer before training starts or resumes."""
+"""Broadcast of model and optimizer state before training starts or resumes."""
 
 from __future__ import annotations
 
@@ -28,40 +28,46 @@ def broadcast_parameters(
     root_rank: int = 0,
     process_set: ProcessSet = global_process_set,
 ) -> None:
-    """Overwrites the tensors of every rank of the set, in place, with those of ``root_rank``.
+    """Overwrites the tensors on every rank of the set, in place, with those of the root.
 
-    ``params`` is a module (its parameters and all its buffers), a ``state_dict``, or an iterable,
-    also a generator, of (name, tensor) pairs or of tensors, which then meet by position. Entries
-    that are None are left out. Anything else raises ``UsageError`` before anything is sent: a
-    value such as ``_extra_state`` cannot be overwritten in place; ``broadcast_object`` brings it
-    to every rank. ``root_rank`` is a global rank.
+    Args:
+        params: A module (all parameters and buffers), a ``state_dict``, or an iterable of (name,
+            tensor) pairs or of tensors. Unnamed tensors match by position. None is skipped.
+        root_rank: The sender's global rank.
+        process_set: The ranks that take part.
+
+    Raises:
+        UsageError: An entry, such as ``_extra_state``, is not a tensor and cannot be overwritten in
+            place. Nothing has been sent. Use ``broadcast_object`` for such values.
     """
-    pairs = list(_pairs(params))
+    pairs = list(_named_entries(params))
     for name, value in pairs:
         if not isinstance(value, torch.Tensor):
             raise UsageError(
                 f"'{name}' is of type {type(value).__name__}; only tensors can be overwritten in "
-                "place: leave it out, and bring it to every rank with broadcast_object"
+                "place. Leave it out and send it with broadcast_object"
             )
     wait_all(
         [
-            _start(value, root_rank, f"broadcast.parameters.{name}", process_set)
+            _start_broadcast(value, root_rank, f"broadcast.parameters.{name}", process_set)
             for name, value in pairs
         ]
     )
 
 
-def _start(tensor: torch.Tensor, root_rank: int, name: str, process_set: ProcessSet) -> Handle:
+def _start_broadcast(
+    tensor: torch.Tensor, root_rank: int, name: str, process_set: ProcessSet
+) -> Handle:
     if tensor.layout is not torch.strided or is_lazy(tensor) or not may_overlap(tensor):
         return broadcast_async_(tensor, root_rank, name, process_set)
 
     def write(received: torch.Tensor) -> torch.Tensor:
-        """Each value once where elements share memory, as after expand()."""
-        place = tensor.detach()
+        """Writes each value once, because the elements of an expanded tensor share memory."""
+        target = tensor.detach()
         for axis, stride in enumerate(tensor.stride()):
             if stride == 0 and tensor.shape[axis] > 1:
-                place, received = place.narrow(axis, 0, 1), received.narrow(axis, 0, 1)
-        place.copy_(received)
+                target, received = target.narrow(axis, 0, 1), received.narrow(axis, 0, 1)
+        target.copy_(received)
         return tensor
 
     return broadcast_async(tensor, root_rank, name, process_set).then(write)
@@ -75,16 +81,20 @@ def broadcast_optimizer_state(
     *,
     allow_pickle: bool = False,
 ) -> None:
-    """Gives every rank's optimizer the state and the hyper-parameters of ``root_rank``'s.
+    """Copies the root's optimizer state and hyperparameters to every rank of the set.
 
-    Ranks that have no state yet receive it whole; numbers stay numbers, tensors keep their dtype,
-    and no step is taken: parameters, step counts and (of a plain optimizer) gradients stay as they
-    are. Parameters of a ``DistributedOptimizer`` that have no gradient get one of zeros, which is
-    what they have after Horovod's broadcast, too. Works for every optimizer of ``torch.optim``. The
-    ranks' optimizers hold parameters of the same shapes in the same order. ``root_rank`` is a
-    global rank. ``model`` is accepted for Horovod's sake and not needed. State that is neither
-    plain data nor tensors raises ``UsageError`` on every rank, unless all pass
-    ``allow_pickle=True``.
+    Works with every optimizer in ``torch.optim``, including on ranks that have no state yet.
+    Numbers remain numbers and tensors keep their dtype. No step is taken, so parameters, step
+    counts and gradients are unaffected, except that a ``DistributedOptimizer`` fills in missing
+    gradients with zeros, as in Horovod.
+
+    Args:
+        optimizer: Must hold parameters of the same shapes, in the same order, on all ranks.
+        root_rank: The sender's global rank.
+        model: Ignored; accepted for compatibility with Horovod.
+        process_set: The ranks that take part.
+        allow_pickle: Pass True on all ranks if the state holds more than plain data and tensors.
+            Otherwise such state raises ``UsageError`` on every rank.
     """
     del model
     if allow_pickle:
@@ -101,7 +111,7 @@ def broadcast_optimizer_state(
         optimizer.fill_in_gradients()
 
 
-def _pairs(params: Any) -> Iterator[tuple[str, Any]]:
+def _named_entries(params: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(params, torch.nn.Module):
         yield from params.named_parameters()
         yield from params.named_buffers()
@@ -114,8 +124,8 @@ def _pairs(params: Any) -> Iterator[tuple[str, Any]]:
         entries = iter(params)
     except TypeError:
         raise UsageError(
-            "a module, a state_dict, or an iterable of (name, tensor) pairs or of tensors is "
-            f"needed, not {type(params).__name__}"
+            "expected a module, a state_dict, or an iterable of (name, tensor) pairs or of "
+            f"tensors, got {type(params).__name__}"
         ) from None
     for index, entry in enumerate(entries):
         is_pair = isinstance(entry, tuple) and len(entry) == 2

@@ -1,4 +1,4 @@
-"""Batch normalisation over the batches of all ranks."""
+"""Batch normalization with statistics over all ranks."""
 
 from __future__ import annotations
 
@@ -21,22 +21,23 @@ from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
-# Numbers the instances in the order of their first forward pass in a group, the same on all ranks.
-_numbers = SequenceCounter()
+# Instances are named by the order of their first forward pass in a group, the same on all ranks.
+_counter = SequenceCounter()
 
 
 class SyncBatchNorm(_BatchNorm):
-    """``torch.nn.BatchNorm*d`` with the mean and variance of the batches of all ranks together.
+    """``torch.nn.BatchNorm*d`` with the mean and variance computed over the batches of all ranks.
 
-    Input [N, C, …] of floating point, N ≥ 0 of any size on each rank; output of the same shape and
-    dtype. Every rank of ``process_set`` calls ``forward`` (and ``backward``) equally often and in
-    the same order while training; in ``eval()`` nothing is exchanged. Gradients of ``weight`` and
-    ``bias`` are this rank's own, for ``DistributedOptimizer`` to reduce; that of the input takes
-    all ranks into account. The other arguments are those of ``torch.nn.BatchNorm2d``. It cannot be
-    differentiated twice.
+    The input is a floating-point tensor of shape ``[N, C, …]``, where ``N`` may differ between
+    ranks and may be 0. The output has the same shape and dtype. In training mode, all ranks of
+    ``process_set`` must run the same forward and backward passes in the same order. In ``eval()``
+    mode there is no communication. The other arguments are those of ``torch.nn.BatchNorm2d``.
+
+    The input gradient accounts for all ranks. The gradients of ``weight`` and ``bias`` are local,
+    for ``DistributedOptimizer`` to reduce. Second derivatives are not supported.
     """
 
-    _group = -1  # in which it has its name
+    _group = -1  # the counter's reset count when _name was assigned
 
     def __init__(  # noqa: PLR0917 - the order of torch.nn.BatchNorm2d
         self,
@@ -61,51 +62,53 @@ class SyncBatchNorm(_BatchNorm):
             )
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Normalises ``input`` per channel; updates the running statistics while training."""
+        """Normalizes ``input`` per channel. Updates the running statistics in training mode."""
         if not self.training or rank_in_set(self.process_set)[1] == 1:
             return super().forward(input)
         self._check_input_dim(input)
-        result, mean, variance = self._over_all_ranks(input, self.weight, self.bias, self.eps)
+        result, mean, variance = self._sync_batch_norm(input, self.weight, self.bias, self.eps)
         if self.track_running_stats:
             assert self.num_batches_tracked is not None
             self.num_batches_tracked.add_(1)
-            share = self.momentum
-            if share is None:
-                share = 1.0 / float(self.num_batches_tracked)
-            _follow(self.running_mean, mean, share)
-            _follow(self.running_var, variance, share)
+            factor = self.momentum
+            if factor is None:
+                factor = 1.0 / float(self.num_batches_tracked)
+            _update_running_stat(self.running_mean, mean, factor)
+            _update_running_stat(self.running_var, variance, factor)
         return result
 
-    def _over_all_ranks(
+    def _sync_batch_norm(
         self,
         input: torch.Tensor,
         weight: torch.Tensor | None,
         bias: torch.Tensor | None,
         eps: float,
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """The normalised input, and the mean and unbiased variance of all ranks' batches."""
-        if self._name is None or self._group != _numbers.reset_count:
-            self._name = f"SyncBatchNorm.{_numbers.next()}"
-            self._group = _numbers.reset_count
-        normalise = sync_normalize
+        """Returns the normalized input and the mean and unbiased variance over all ranks."""
+        if self._name is None or self._group != _counter.reset_count:
+            self._name = f"SyncBatchNorm.{_counter.next()}"
+            self._group = _counter.reset_count
+        normalize = sync_normalize
         if is_dynamo_compiling():
-            from hora.torch.batch_statistics_eager import sync_normalize as normalise
-        result, mean, variance, count = normalise(
+            from hora.torch.batch_statistics_eager import sync_normalize as normalize
+        result, mean, variance, count = normalize(
             input, weight, bias, eps, self._name, self.process_set
         )
         return result, mean, variance * (count / (count - 1))
 
 
-def _follow(running: torch.Tensor | None, now: torch.Tensor, share: float) -> None:
+def _update_running_stat(
+    running: torch.Tensor | None, current: torch.Tensor, factor: float
+) -> None:
     if running is not None:
-        running.lerp_(now.to(running.dtype), share)
+        running.lerp_(current.to(running.dtype), factor)
 
 
-class _OwnForward:
-    """First base of a converted subclass of ``BatchNorm*d``, whose own ``forward`` it keeps.
+class _CustomForwardMixin:
+    """First base class of a converted ``BatchNorm*d`` subclass, which keeps its own ``forward``.
 
-    That may do more than normalise (an activation, say), by ``super().forward`` or by
-    ``torch.nn.functional.batch_norm``: both take all ranks into account.
+    That ``forward`` may do more, such as apply an activation. Its normalization is synchronized
+    whether it calls ``super().forward`` or ``torch.nn.functional.batch_norm``.
     """
 
     def forward(self, input: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -119,15 +122,15 @@ class _OwnForward:
 def _forward_given(
     module: SyncBatchNorm, forward: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
-    """A forward that is not this file's, in which ``batch_norm`` is over all ranks."""
+    """Calls a custom ``forward`` with ``batch_norm`` synchronized. Pickles refer to this name."""
     if not module.training or rank_in_set(module.process_set)[1] == 1:
         return forward(*args, **kwargs)
-    with _BatchNormOfAllRanks(module):
+    with _SyncBatchNormMode(module):
         return forward(*args, **kwargs)
 
 
-class _BatchNormOfAllRanks(TorchFunctionMode):
-    """While it is entered, ``batch_norm`` of this module's statistics is over all ranks."""
+class _SyncBatchNormMode(TorchFunctionMode):
+    """A mode in which ``batch_norm`` in training computes its statistics over all ranks."""
 
     def __init__(self, module: SyncBatchNorm) -> None:
         super().__init__()
@@ -159,20 +162,20 @@ class _BatchNormOfAllRanks(TorchFunctionMode):
             return torch.nn.functional.batch_norm(
                 input, running_mean, running_var, weight, bias, training, momentum, eps
             )
-        result, mean, variance = self._module._over_all_ranks(input, weight, bias, eps)
-        _follow(running_mean, mean, momentum)
-        _follow(running_var, variance, momentum)
+        result, mean, variance = self._module._sync_batch_norm(input, weight, bias, eps)
+        _update_running_stat(running_mean, mean, momentum)
+        _update_running_stat(running_var, variance, momentum)
         return result
 
 
-_synchronized_classes: dict[type[_BatchNorm], type[SyncBatchNorm]] = {}  # one for each
+_synchronized_classes: dict[type[_BatchNorm], type[SyncBatchNorm]] = {}  # by original class
 
 
 def _synchronized_class(kind: type[_BatchNorm]) -> type[SyncBatchNorm]:
     if kind.__module__ == _BatchNorm.__module__:
         return SyncBatchNorm
     if kind not in _synchronized_classes:
-        bases = (_OwnForward, kind, SyncBatchNorm)
+        bases = (_CustomForwardMixin, kind, SyncBatchNorm)
         _synchronized_classes[kind] = type(f"Sync{kind.__name__}", bases, {})
     return _synchronized_classes[kind]
 
@@ -184,44 +187,50 @@ def _unpickled(kind: type[_BatchNorm]) -> SyncBatchNorm:
 def convert_sync_batchnorm(
     module: torch.nn.Module, process_set: ProcessSet | None = None
 ) -> torch.nn.Module:
-    """Replaces every ``BatchNorm*d`` in a model by ``SyncBatchNorm``; returns the model.
+    """Replaces every ``BatchNorm*d`` in a model with ``SyncBatchNorm``.
 
-    Parameters and buffers stay the same objects, so an optimizer may have been made before. Hooks
-    and attributes stay as well, and what a subclass of ``BatchNorm*d`` does in its ``forward``. A
-    module that is itself a ``BatchNorm*d`` is not changed but its replacement returned.
+    Parameters and buffers remain the same objects, so an existing optimizer stays valid. Hooks,
+    attributes and the ``forward`` of a ``BatchNorm*d`` subclass are preserved.
+
+    Args:
+        module: The model, which is modified in place.
+        process_set: The ranks that share statistics. Defaults to all ranks.
+
+    Returns:
+        ``module``, or its replacement if ``module`` is itself a ``BatchNorm*d``.
     """
     chosen = global_process_set if process_set is None else process_set
-    return _converted(module, chosen, {})
+    return _convert_tree(module, chosen, {})
 
 
-def _converted(
-    module: torch.nn.Module, process_set: ProcessSet, known: dict[int, torch.nn.Module]
+def _convert_tree(
+    module: torch.nn.Module, process_set: ProcessSet, converted: dict[int, torch.nn.Module]
 ) -> torch.nn.Module:
-    if id(module) in known:
-        return known[id(module)]
+    if id(module) in converted:
+        return converted[id(module)]
     result = module
     if isinstance(module, _BatchNorm) and not isinstance(module, SyncBatchNorm):
-        result = _synchronized(module, process_set)
-    known[id(module)] = result
+        result = _convert_layer(module, process_set)
+    converted[id(module)] = result
     for name, child in list(module._modules.items()):
         if child is not None:
-            setattr(result, name, _converted(child, process_set, known))
+            setattr(result, name, _convert_tree(child, process_set, converted))
     return result
 
 
-def _synchronized(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm:
+def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm:
     if any(is_lazy(value) for value in (*module.parameters(), *module.buffers())):
         raise UsageError("a lazy BatchNorm has no parameters yet; run one forward pass first")
     kind = _synchronized_class(type(module))
     result = kind.__new__(kind)
-    # Hooks are in the same dictionaries, so that their handles can still remove them.
+    # The hook dictionaries are shared with the original, so existing handles can remove hooks.
     result.__dict__.update(module.__dict__)
-    for own in ("_parameters", "_buffers", "_modules"):
-        result.__dict__[own] = module.__dict__[own].copy()
-    result._compiled_call_impl = None  # of the old one; compile() may be called again
+    for attribute in ("_parameters", "_buffers", "_modules"):
+        result.__dict__[attribute] = module.__dict__[attribute].copy()
+    result._compiled_call_impl = None  # was bound to the original; compile() may be called again
     for name, value in module.__dict__.items():
-        if (moved := _moved(value, module, result)) is not value:
-            result.__dict__[name] = moved
+        if (rebound := _rebind(value, module, result)) is not value:
+            result.__dict__[name] = rebound
     if "forward" in module.__dict__:
         result.__dict__["forward"] = partial(_forward_given, result, result.forward)
     result.process_set = process_set
@@ -229,14 +238,14 @@ def _synchronized(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm:
     return result
 
 
-def _moved(value: Any, module: _BatchNorm, result: SyncBatchNorm) -> Any:
-    """A method that was set on the module itself, as accelerate's hooks are, for its successor."""
+def _rebind(value: Any, module: _BatchNorm, result: SyncBatchNorm) -> Any:
+    """Rebinds a method set on the instance ``module`` (an accelerate hook, say) to ``result``."""
     if isinstance(value, MethodType) and value.__self__ is module:
         name = value.__func__.__name__
         if value.__func__ is getattr(type(module), name, None):
             return MethodType(getattr(type(result), name), result)
         return MethodType(value.__func__, result)
-    if isinstance(value, partial) and any(given is module for given in value.args):
-        given = [result if given is module else given for given in value.args]
-        return partial(value.func, *given, **value.keywords)
+    if isinstance(value, partial) and any(arg is module for arg in value.args):
+        args = [result if arg is module else arg for arg in value.args]
+        return partial(value.func, *args, **value.keywords)
     return value

@@ -1,7 +1,7 @@
-"""What release 0.1 exported of the way into the engine, in words of today's.
+"""The low-level operation API of release 0.1, implemented on the current one. Loaded on demand.
 
-hora itself uses nothing of it. ``hora.compat.module_aliases`` puts it in the place of modules that had another form
-then. Functions take what they took; those that are the same today are found where they are.
+hora does not use this module. ``hora.compat.module_aliases`` substitutes it for the modules whose
+signatures have changed since 0.1. ``__getattr__`` forwards the names that are unchanged.
 """
 
 from __future__ import annotations
@@ -18,9 +18,8 @@ from hora.compat.name_rings import NameRing, NameRings
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
-from hora.torch.operations import autograd, handle, submission, tensors
+from hora.torch.operations import autograd, handle, submission, tensors, validation
 from hora.torch.operations import profiling as profiler
-from hora.torch.operations import validation as kinds
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.tensors import MOVABLE, REDUCIBLE
 
@@ -29,10 +28,12 @@ NUMBERS = frozenset(
     for dtype in REDUCIBLE
     if dtype is not torch.bool and not dtype.is_complex and "float8" not in str(dtype)
 )
+_RENAMED = {"chosen_op": "resolve_op", "Gathering": "GatherResult"}
 
 
 def __getattr__(name: str) -> Any:
-    for module in (autograd, handle, kinds, profiler, submission, tensors):
+    name = _RENAMED.get(name, name)
+    for module in (autograd, handle, validation, profiler, submission, tensors):
         if name in module.__all__:
             return getattr(module, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -54,14 +55,14 @@ class Kind:
         object.__setattr__(self, "ring", self.rings[0])
 
 
-ALLREDUCE = Kind(kinds.ALLREDUCE, "allreduce", REDUCIBLE, NUMBERS)
-REDUCESCATTER = Kind(kinds.REDUCESCATTER, "reducescatter", REDUCIBLE, NUMBERS)
-ALLGATHER = Kind(kinds.ALLGATHER, "allgather", MOVABLE, MOVABLE)
-BROADCAST = Kind(kinds.BROADCAST, "broadcast", MOVABLE, MOVABLE)
-ALLTOALL = Kind(kinds.ALLTOALL, "alltoall", MOVABLE, MOVABLE)
+ALLREDUCE = Kind(validation.ALLREDUCE, "allreduce", REDUCIBLE, NUMBERS)
+REDUCESCATTER = Kind(validation.REDUCESCATTER, "reducescatter", REDUCIBLE, NUMBERS)
+ALLGATHER = Kind(validation.ALLGATHER, "allgather", MOVABLE, MOVABLE)
+BROADCAST = Kind(validation.BROADCAST, "broadcast", MOVABLE, MOVABLE)
+ALLTOALL = Kind(validation.ALLTOALL, "alltoall", MOVABLE, MOVABLE)
 
 
-def Terms(  # noqa: PLR0917 - it was a class
+def Terms(  # noqa: PLR0917 - a class in 0.1
     reduce_op: int | None = ReduceOp.SUM,
     root_rank: int = -1,
     prescale: float = 1.0,
@@ -69,10 +70,10 @@ def Terms(  # noqa: PLR0917 - it was a class
     process_set: ProcessSet | int = 0,
     priority: int = 0,
     *,
-    kind: int = kinds.ALLREDUCE,
+    kind: int = validation.ALLREDUCE,
     splits: list[int] | None = None,
 ) -> Options:
-    """Options, of which those of a kind are made when an operation starts."""
+    """Returns ``Options``. The kind is replaced when an operation starts."""
     return Options(
         kind,
         reduce_op=reduce_op,
@@ -93,33 +94,33 @@ def reduction_terms(  # noqa: PLR0917
     process_set: ProcessSet,
     priority: int = 0,
 ) -> Options:
-    """The terms of an allreduce from its arguments."""
-    return Terms(kinds.resolve_op(op, average), -1, prescale, postscale, process_set, priority)
+    """Returns the options for the arguments of an allreduce."""
+    return Terms(validation.resolve_op(op, average), -1, prescale, postscale, process_set, priority)
 
 
-def _of(kind: Kind, terms: Options, splits: list[int] | None = None) -> Options:
-    words = "reduce_op", "root_rank", "prescale", "postscale", "process_set", "priority"
-    values = [getattr(terms, word) for word in words]
+def _options_for(kind: Kind, terms: Options, splits: list[int] | None = None) -> Options:
+    fields = "reduce_op", "root_rank", "prescale", "postscale", "process_set", "priority"
+    values = [getattr(terms, name) for name in fields]
     return Terms(*values, kind=kind.number, splits=splits)
 
 
 def title(kind: Kind, name: str | None, index: int | None = None) -> str:
-    """How messages call an operation, or one tensor of a grouped one."""
-    return kinds.title(kind.number, name, index)
+    """Returns the label of an operation, or of one tensor of a group, for error messages."""
+    return validation.op_label(kind.number, name, index)
 
 
 def passes(
     kind: Kind, name: str | None, tensor: torch.Tensor, terms: Options, index: int | None = None
 ) -> bool:
-    """Whether the engine can take the tensor as it is; ``UsageError`` if in no form."""
-    kinds.check_operand(name, tensor, _of(kind, terms), index)
+    """Returns whether the engine accepts the tensor as it is; raises if it is unsupported."""
+    validation.check_operand(name, tensor, _options_for(kind, terms), index)
     return can_read(tensor)
 
 
 def refusal(
     error: Exception, kind: Kind, name: str | None, submitted: str, terms: Options
 ) -> Exception:
-    """The error; an unnamed operation's slot goes back to its ring."""
+    """Returns ``error``, and gives the slot of an unnamed operation back to its ring."""
     if name is None:
         ring = kind.rings[terms.process_set]
         ring.give_back(ring.names.index(submitted))
@@ -127,7 +128,7 @@ def refusal(
 
 
 def is_plain(tensor: torch.Tensor, dtypes: frozenset[torch.dtype]) -> bool:
-    """Whether the engine can work on a tensor of one of these dtypes as it is."""
+    """Returns whether the tensor has one of ``dtypes`` and the engine can use it in place."""
     return tensor.dtype in dtypes and can_read(tensor)
 
 
@@ -135,29 +136,29 @@ is_direct = is_plain
 
 
 def is_linear(terms: Options) -> bool:
-    """Whether the reduction has a gradient."""
+    """Returns whether the reduction is differentiable."""
     return terms.reduce_op in (ReduceOp.AVERAGE, ReduceOp.SUM)
 
 
 def no_gradient(what: str, terms: Options) -> autograd.Gradient:
-    """The gradient of what has none: it says so when the backward pass comes to it."""
+    """Returns a gradient function that raises ``UsageError`` in the backward pass."""
 
-    def refuse(_: list[torch.Tensor]) -> list[torch.Tensor]:
+    def raise_no_gradient(_: list[torch.Tensor]) -> list[torch.Tensor]:
         op = ReduceOp(terms.reduce_op).name.title()
         raise UsageError(
             f"{what} with op={op} has no gradient; pass tensor.detach() if none is needed"
         )
 
-    return refuse
+    return raise_no_gradient
 
 
 def mark_changed(tensor: torch.Tensor) -> None:
-    """Lets autograd refuse a saved tensor that is stale."""
+    """Increments the version counter, so that autograd rejects a stale saved tensor."""
     torch.autograd.graph.increment_version(tensor)
 
 
 class PreparedHandle(Handle[Any]):
-    """Makes a handle whose result is made when the operation is done."""
+    """Factory of a handle whose result ``finish`` computes when the operation completes."""
 
     def __new__(  # type: ignore[misc]  # noqa: D102
         cls,
@@ -169,15 +170,15 @@ class PreparedHandle(Handle[Any]):
     ) -> Handle[Any]:
         if ring is not None:
             ring.occupy(slot, submitted)
-        made: Handle[Any] = Handle(submitted, result)
-        return made if finish is None else made.then(lambda _: finish())
+        prepared: Handle[Any] = Handle(submitted, result)
+        return prepared if finish is None else prepared.then(lambda _: finish())
 
 
 def _by_kind(start: Callable[..., Handle[Any]]) -> Callable[..., Handle[Any]]:
     def started(
         kind: Kind, name: str | None, operand: Any, terms: Options, blocking: bool = False
     ) -> Handle[Any]:
-        return start(name, operand, _of(kind, terms), blocking=blocking)
+        return start(name, operand, _options_for(kind, terms), blocking=blocking)
 
     return started
 
@@ -197,9 +198,11 @@ def start_group_scatter(
     *,
     blocking: bool = False,
 ) -> Handle[list[torch.Tensor]]:
-    """Starts a reducescatter; the engine knows the rank's place in the set."""
+    """Starts a reducescatter. ``place`` and ``size`` are ignored; the engine knows both."""
     del place, size
-    return submission.start_group(name, group, _of(REDUCESCATTER, terms), blocking=blocking)
+    return submission.start_group(
+        name, group, _options_for(REDUCESCATTER, terms), blocking=blocking
+    )
 
 
 def start_gathering(
@@ -212,13 +215,15 @@ def start_gathering(
     blocking: bool = False,
 ) -> Handle[list[submission.GatherResult]]:
     """Starts an allgather or alltoall."""
-    return submission.start_gathering(name, group, _of(kind, terms, splits), blocking=blocking)
+    return submission.start_gathering(
+        name, group, _options_for(kind, terms, splits), blocking=blocking
+    )
 
 
 def run_plain(
     kind: Kind, name: str | None, source: torch.Tensor, target: torch.Tensor, *terms: Any
 ) -> bool:
-    """An operation on one dense tensor, when the caller waits: whether it has been done."""
+    """Runs a blocking operation on one dense tensor. Returns False if it needs preparation."""
     return run(name, source, target, Terms(*terms, kind=kind.number)) is not None
 
 
@@ -227,7 +232,7 @@ def submit_in_range(
     name: str,
     source: Any,
     target: Any,
-    *terms: Any,  # those of ``Terms``, where ``splits`` comes before ``priority``
+    *terms: Any,  # as for ``Terms``, but with ``splits`` before ``priority``
     will_wait: bool = False,
 ) -> CoreHandle:
     """Submits an operation."""
@@ -240,12 +245,12 @@ def submit_in_range(
 
 
 def run_in_range(*arguments: Any) -> CoreHandle:
-    """``submit_in_range`` and ``wait``."""
+    """Calls ``submit_in_range`` and waits for the operation."""
     started = submit_in_range(*arguments, will_wait=True)
     started.wait()
     return started
 
 
 def try_run_in_range(kind: int, name: str, tensor: torch.Tensor, *arguments: Any) -> bool:
-    """``run_in_range``; False, with nothing done, where the tensor has to be prepared."""
+    """Calls ``run_in_range``. Returns False without running if the tensor needs preparation."""
     return can_read(tensor) and bool(run_in_range(kind, name, tensor, *arguments))

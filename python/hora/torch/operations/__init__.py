@@ -1,4 +1,4 @@
-"""Collective operations on PyTorch's tensors; the names here are those of allreduce."""
+"""Collective operations on PyTorch tensors. The package itself exports the allreduce family."""
 
 from hora._internal.lazy_import import on_demand
 from hora.torch.operations.allreduces import (

@@ -1,18 +1,21 @@
-"""Collective operations on tensors, with Horovod's names and arguments; here, the reductions.
+"""Allreduce, and the conventions of all tensor collectives. Signatures follow Horovod.
 
-Every rank of the process set calls the same operation with the same ``name``; ranks may submit
-names in any order. Operations without a name meet in the order in which each rank submits them, per
-kind and process set. Tensors are of the CPU or of this rank's GPU (``set_device``), of any strides;
-all of one operation are on the same device. What streams see of it, ``Handle`` says.
+Every rank of the process set must call the same operation with the same ``name``. Named operations
+may be submitted in any order. Unnamed operations match in submission order, per kind of operation
+and process set. Tensors may have any strides and must be on the CPU or on this rank's GPU (see
+``set_device``), all on the same device within one operation. ``Handle`` describes stream semantics.
 
-Suffixes: ``_`` writes the result into the tensor it was given (under no_grad, also for leaves that
-require grad), ``_async`` returns a ``Handle`` at once; leave the tensor alone until it is done. The
-blocking operations without ``_`` are differentiable (see ``hora.torch.operations.autograd``);
-results of the others are detached.
+The suffix ``_`` marks an in-place operation. It runs under ``no_grad``, so it accepts leaves that
+require grad. The suffix ``_async`` marks an operation that returns a ``Handle`` immediately; do not
+access the tensor until it completes. Operations with neither suffix are differentiable (see
+``hora.torch.operations.autograd``); the others return detached results.
 
-All raise ``MismatchError`` on every rank when ranks disagree (shape, dtype, kind, op, root),
-``StallError`` when a rank never comes, ``PeerFailedError`` when one dies, and ``UsageError``, which
-is a ``ValueError`` too, for a call that cannot work.
+Every operation can raise:
+
+- ``MismatchError``, on every rank, if ranks disagree on shape, dtype, kind, ``op`` or root.
+- ``StallError`` if a rank never submits the operation.
+- ``PeerFailedError`` if a rank dies.
+- ``UsageError``, a subclass of ``ValueError``, if an argument is invalid.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from hora.codecs import Codec
 from hora.ops import Adasum, Average, Max, Min, Product, Sum
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations import race_check as checks
+from hora.torch.operations import race_check
 from hora.torch.operations.autograd import (
     Gradient,
     differentiable,
@@ -50,14 +53,15 @@ __all__ = [
     "allreduce_",
     "allreduce_async",
     "allreduce_async_",
-    "resolve_op",
 ]
 
-# These calls are the latency that users see: what they need is at hand, and a tensor that needs no
-# preparation goes straight to the engine.
-_run = checks.run
-_submit = checks.submit
+# Fast path: these aliases save attribute lookups, and a tensor that needs no preparation goes
+# straight to the engine.
+_run = race_check.run
+_submit = race_check.submit
 _no_compression = Compression.none
+
+chosen_op = resolve_op  # name in release 0.1
 
 
 def allreduce_(  # noqa: PLR0917 - Horovod's signature
@@ -71,16 +75,24 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Replaces the tensor's values by their reduction over the ranks of the set; returns it.
+    """Reduces ``tensor`` over the ranks of the process set in place.
 
-    ``op`` is Average (default), Sum, Min, Max, Product, or Adasum for floating-point tensors.
-    Values are multiplied by ``prescale_factor`` before and by ``postscale_factor`` after it; the
-    means and scaled values of integers are truncated towards zero. ``average=False`` is Horovod's
-    old word for Sum. A sparse (COO) tensor is reduced as by ``sparse_allreduce_async``.
+    Args:
+        tensor: The input and output. A sparse COO tensor is reduced as by
+            ``sparse_allreduce_async``.
+        average: Deprecated. True means ``op=Average`` and False means ``op=Sum``.
+        name: Matches this call with those of the other ranks. By default, call order does.
+        op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product``, or, for
+            floating-point tensors, ``Adasum``. Integer averages are truncated toward zero.
+        prescale_factor: Multiplies the inputs. Scaled integers are truncated toward zero.
+        postscale_factor: Multiplies the result, likewise.
+        process_set: The ranks that take part.
+        priority: Operations that become ready together run in descending priority. A positive
+            priority also preempts large operations in flight. Must be equal on all ranks. Ignored
+            under ``torch.compile``.
 
-    Operations agreed at the same time run in descending order of ``priority``; one of a positive
-    priority also overtakes large ones that are under way. Ranks must give the same. (Within
-    ``torch.compile`` it is not looked at.)
+    Returns:
+        ``tensor``.
     """
     if is_dynamo_compiling():
         with torch.no_grad():
@@ -124,10 +136,11 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Returns the reduction over the ranks of the set as a new tensor of this shape and dtype.
+    """Reduces ``tensor`` over the ranks of the process set and returns the result as a new tensor.
 
-    The arguments are those of ``allreduce_``; ``compression`` says in which form values travel.
-    Differentiable for Sum and Average: the gradient is reduced in the same way.
+    The result has the shape and dtype of ``tensor``. ``compression`` is a ``Compression`` member or
+    a ``Codec`` to apply for the transfer; see ``allreduce_`` for the other arguments. The operation
+    is differentiable for ``Sum`` and ``Average``: the backward pass applies the same reduction.
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
@@ -147,7 +160,7 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
         result: torch.Tensor | None = _run(name, tensor, None, options)
         if result is not None:
             return result
-    return _allreduce_of_any_kind(tensor, name, compression, options, process_set)
+    return _allreduce_slow_path(tensor, name, compression, options, process_set)
 
 
 def allreduce_async_(  # noqa: PLR0917 - Horovod's signature
@@ -161,7 +174,7 @@ def allreduce_async_(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``allreduce_``."""
+    """Starts ``allreduce_`` and returns a handle whose result is ``tensor``."""
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -189,7 +202,7 @@ def allreduce_async(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``allreduce``; the handle's result is the new tensor, detached."""
+    """Starts ``allreduce`` and returns a handle whose result is a new, detached tensor."""
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -206,21 +219,21 @@ def allreduce_async(  # noqa: PLR0917 - Horovod's signature
     return start(name, tensor, options)
 
 
-def _allreduce_of_any_kind(
+def _allreduce_slow_path(
     tensor: torch.Tensor,
     name: str | None,
     compression: type[Compressor] | Codec,
     options: Options,
     process_set: ProcessSet,
 ) -> torch.Tensor:
-    """Compressed, sparse, differentiable, of a process set, or of an unusual layout."""
+    """Handles compression, sparse tensors, autograd and layouts that need a copy."""
     if is_sparse(tensor):
         return start_sparse(name, tensor, options, process_set).wait()
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), _no_compression
     if compression is not _no_compression:
-        small, context = compression.compress(tensor)
-        reduced = _allreduce_of_any_kind(small, name, _no_compression, options, process_set)
+        payload, context = compression.compress(tensor)
+        reduced = _allreduce_slow_path(payload, name, _no_compression, options, process_set)
         return compression.decompress(reduced, context)
     if not needs_grad(tensor):
         return start(name, tensor, options, blocking=True).wait()
@@ -232,7 +245,7 @@ def _allreduce_of_any_kind(
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
             none = _no_compression
             return [
-                _allreduce_of_any_kind(g, grad_name, none, options, process_set) for g in gradients
+                _allreduce_slow_path(g, grad_name, none, options, process_set) for g in gradients
             ]
 
         return [handle.wait()], linear_grad_or_error(options, gradient)

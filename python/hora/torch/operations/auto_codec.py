@@ -1,4 +1,4 @@
-"""Whether a codec saves time between the hosts of this job, and which: ``compression="auto"``."""
+"""Implements ``compression="auto"`` by timing an allreduce with each candidate codec."""
 
 from __future__ import annotations
 
@@ -19,42 +19,49 @@ __all__ = ["fastest_codec"]
 
 _logger = logging.getLogger("hora.torch")
 
-_CODECS = Int8(), Int4()  # what loses less comes first
-_WORTH = 1.1  # nothing is to be lost for less of a difference in time
-_NUMBERS = 1 << 18  # to send
-_ROUNDS = 4  # of which the fastest counts
+_CODECS = Int8(), Int4()  # most accurate first
+_MIN_SPEEDUP = 1.1  # that a less accurate codec must achieve
+_PROBE_NUMEL = 1 << 18
+_ROUNDS = 4  # the fastest round counts
 
 
-def fastest_codec(terms: Options) -> Codec | None:
-    """For sums on these terms; None where numbers travel fastest as they are.
+def fastest_codec(options: Options) -> Codec | None:
+    """Returns the fastest codec for an allreduce with ``options``, or None for no compression.
 
-    So they do within one host. Collective over the ranks of the process set, which get the same
-    answer; takes a fraction of a second where there are several hosts. The first rank logs why.
+    A collective over the process set; all members get the same result, and the first member logs
+    the timings. Takes a fraction of a second on several hosts. Returns None at once on one host.
     """
-    place = _core.topology()
-    if place.local_size == place.size or terms.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
+    topology = _core.topology()
+    if topology.local_size == topology.size or options.reduce_op not in (
+        ReduceOp.AVERAGE,
+        ReduceOp.SUM,
+    ):
         return None
-    plain = Options(ALLREDUCE, process_set=terms.process_set)
-    ways = [plain, *(with_codec(plain, codec, None) for codec in _CODECS)]
-    times = _seconds(ways)
-    chosen = next(i for i, seconds in enumerate(times) if seconds <= _WORTH * min(times))
-    if place.rank == _core.process_sets()[terms.process_set][0]:
+    plain = Options(ALLREDUCE, process_set=options.process_set)
+    candidates = [plain, *(with_codec(plain, codec, None) for codec in _CODECS)]
+    times = _measure(candidates)
+    chosen = next(i for i, seconds in enumerate(times) if seconds <= _MIN_SPEEDUP * min(times))
+    if topology.rank == _core.process_sets()[options.process_set][0]:
         names = ["none", *(type(codec).__name__ for codec in _CODECS)]
-        each = ", ".join(f"{1e3 * t:.2f} ms ({name})" for t, name in zip(times, names, strict=True))
-        _logger.info("compression='auto' is %s: 1 MiB takes the hosts %s", names[chosen], each)
+        timings = ", ".join(
+            f"{1e3 * t:.2f} ms ({name})" for t, name in zip(times, names, strict=True)
+        )
+        _logger.info(
+            "compression='auto' selected %s: 1 MiB allreduce takes %s", names[chosen], timings
+        )
     return [None, *_CODECS][chosen]
 
 
-def _seconds(ways: Sequence[Options]) -> list[float]:
-    """How long a sum takes in each way; the same figures on all ranks."""
-    values = torch.randn(_NUMBERS, device="cpu")
-    best = [math.inf] * len(ways)
+def _measure(candidates: Sequence[Options]) -> list[float]:
+    """Returns the allreduce time in seconds for each candidate, averaged over the ranks."""
+    values = torch.randn(_PROBE_NUMEL, device="cpu")
+    best = [math.inf] * len(candidates)
     for _ in range(_ROUNDS):
-        for number, way in enumerate(ways):
-            began = time.perf_counter()
-            start_in_place("fastest codec", values, way, blocking=True).wait()
-            best[number] = min(best[number], time.perf_counter() - began)
-    agreed = torch.tensor(best, dtype=torch.float64, device="cpu")
-    start_in_place("fastest codec (times)", agreed, ways[0], blocking=True).wait()
-    times: list[float] = agreed.tolist()
+        for index, candidate in enumerate(candidates):
+            start = time.perf_counter()
+            start_in_place("fastest codec", values, candidate, blocking=True).wait()
+            best[index] = min(best[index], time.perf_counter() - start)
+    mean = torch.tensor(best, dtype=torch.float64, device="cpu")
+    start_in_place("fastest codec (times)", mean, candidates[0], blocking=True).wait()
+    times: list[float] = mean.tolist()
     return times

@@ -1,10 +1,9 @@
-"""Gradients of the blocking operations.
+"""Autograd support for the blocking collectives.
 
-The gradient of an operation is an operation itself, and every rank must run its backward pass. It
-is named after the forward operation with ".grad" at the end, so the ranks' gradients meet in
-whatever order autograd computes them. The gradients are Horovod's: that of a Sum is the sum of all
-ranks' gradients, as if the losses of all ranks were added; those of allgather and broadcast are
-averaged, as if their mean was taken.
+The gradient of a collective is itself a collective, so every rank must run the backward pass. Its
+name is that of the forward operation plus ".grad", so the ranks may compute gradients in any order.
+The formulas follow Horovod. The gradient of a ``Sum`` is the sum of all ranks' gradients, as if the
+losses were added. The gradients of allgather and broadcast are averaged, as if the losses were.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import torch
 
 from hora.errors import UsageError
 from hora.ops import ReduceOp
-from hora.torch.operations.validation import Options, title
+from hora.torch.operations.validation import Options, op_label
 
 __all__ = ["Gradient", "differentiable", "linear_grad_or_error", "needs_grad"]
 
@@ -32,12 +31,12 @@ class _Collective(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        # With create_graph=True this runs with autograd on, and is differentiable itself.
+        # With create_graph=True, autograd records this call, which gives higher derivatives.
         return None, *ctx.gradient(list(gradients))
 
 
 def needs_grad(*tensors: torch.Tensor) -> bool:
-    """Whether autograd records what is done with these tensors."""
+    """Returns whether autograd records operations on any of the tensors."""
     for tensor in tensors:
         if getattr(tensor, "requires_grad", False):
             return torch.is_grad_enabled()
@@ -45,23 +44,23 @@ def needs_grad(*tensors: torch.Tensor) -> bool:
 
 
 def differentiable(forward: _Forward, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Runs ``forward`` so that autograd knows the results to come from ``tensors``.
+    """Runs ``forward`` and records its results in the autograd graph as outputs of ``tensors``.
 
-    ``forward`` returns new tensors, and a function from their gradients to those of ``tensors``.
+    ``forward`` returns the new tensors and a function that maps their gradients to input gradients.
     """
     return list(_Collective.apply(forward, *tensors))  # type: ignore[no-untyped-call]
 
 
 def linear_grad_or_error(options: Options, gradient: Gradient) -> Gradient:
-    """The gradient of a reduction, or one that says, when the backward pass comes, why not."""
+    """Returns ``gradient`` for Sum and Average, else a function that raises in backward."""
     if options.reduce_op in (ReduceOp.AVERAGE, ReduceOp.SUM):
         return gradient
 
-    def refuse(_: list[torch.Tensor]) -> list[torch.Tensor]:
+    def raise_no_gradient(_: list[torch.Tensor]) -> list[torch.Tensor]:
         op = ReduceOp(options.reduce_op).name.title()
         raise UsageError(
-            f"{title(options.kind, None)} with op={op} has no gradient; pass tensor.detach() if "
+            f"{op_label(options.kind, None)} with op={op} has no gradient; pass tensor.detach() if "
             "none is needed"
         )
 
-    return refuse
+    return raise_no_gradient

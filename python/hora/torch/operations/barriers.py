@@ -1,4 +1,4 @@
-"""Waiting for the other ranks: ``barrier``, and ``join`` at the end of uneven data."""
+"""Synchronization without data: ``barrier``, and ``join`` for uneven inputs."""
 
 from __future__ import annotations
 
@@ -10,17 +10,24 @@ __all__ = ["barrier", "join"]
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Returns once every rank of the set has called it."""
+    """Blocks until every rank of ``process_set`` has called ``barrier``."""
     _core.run(None, None, None, _core.Options(_core.BARRIER, process_set=process_set))
 
 
 def join(device: int = -1, process_set: ProcessSet = global_process_set) -> int:
-    """Says that this rank has no more data; returns the last rank to say so, once all have.
+    """Signals that this rank has no more data, and blocks until all ranks of the set have joined.
 
-    Until then the other ranks' allreduces go on without this one: it adds nothing to a sum, and an
-    average is that of the ranks that are left (of all ranks with ``HORA_JOIN_DIVIDES_BY_SIZE=1``,
-    as in Horovod). Other operations of the set raise an error that names who has joined. ``device``
-    is accepted for Horovod's sake and not needed. Afterwards unnamed operations count anew.
+    Meanwhile the other ranks' allreduces continue without this rank. It contributes nothing to a
+    sum, and an average divides by the number of remaining ranks (or by the size of the set with
+    ``HORA_JOIN_DIVIDES_BY_SIZE=1``, as in Horovod). Other operations on the set raise an error that
+    names the joined ranks. Afterward, the numbering of unnamed operations restarts.
+
+    Args:
+        device: Ignored; accepted for compatibility with Horovod.
+        process_set: The ranks that take part.
+
+    Returns:
+        The rank that joined last.
     """
     del device
     options = _core.Options(_core.JOIN, process_set=process_set)

@@ -1,4 +1,4 @@
-"""One rank's values for all; what is common to operations is in ``hora.torch.operations``."""
+"""Broadcast. See ``hora.torch.operations.allreduces`` for the conventions of all collectives."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def broadcast_(
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Replaces the tensor's values, on every rank of the set, by those of ``root_rank``.
+    """Overwrites ``tensor`` on every rank of the set with the root's values, and returns it.
 
-    ``root_rank`` is a global rank, also within a set. Returns the tensor.
+    ``root_rank`` is a global rank, even within a process set. Shapes and dtypes must match.
     """
     if is_dynamo_compiling():
         with torch.no_grad():
@@ -47,9 +47,9 @@ def broadcast(
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Returns the tensor of ``root_rank``, a global rank; shapes and dtypes must agree.
+    """Returns a copy of the root's tensor on every rank. See ``broadcast_`` for the arguments.
 
-    Differentiable: the root gets the mean of all ranks' gradients, the others zeros.
+    Differentiable: the root's gradient is the mean of all ranks' gradients; the others get zeros.
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
@@ -68,9 +68,9 @@ def broadcast(
             mean = allreduce(
                 gradients[0], name=grad_name, process_set=process_set, priority=priority
             )
-            # Not zeros_like(), which would keep this rank out of a second derivative.
-            everywhere = torch.tensor(True, device=mean.device)
-            return [mean if is_root else mean.masked_fill(everywhere, 0)]
+            # zeros_like() would detach this rank from the collective of a second derivative.
+            mask = torch.tensor(True, device=mean.device)
+            return [mean if is_root else mean.masked_fill(mask, 0)]
 
         return [handle.wait()], gradient
 
@@ -85,7 +85,7 @@ def broadcast_async_(
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``broadcast_``."""
+    """Starts ``broadcast_`` and returns a handle whose result is ``tensor``."""
     options = Options(BROADCAST, root_rank=root_rank, process_set=process_set, priority=priority)
     return start_in_place(name, tensor, options)
 
@@ -98,6 +98,6 @@ def broadcast_async(
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``broadcast``; the handle's result is the new tensor, detached."""
+    """Starts ``broadcast`` and returns a handle whose result is a new, detached tensor."""
     options = Options(BROADCAST, root_rank=root_rank, process_set=process_set, priority=priority)
     return start(name, tensor, options)

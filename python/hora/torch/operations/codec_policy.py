@@ -1,4 +1,4 @@
-"""Which gradients travel by a codec, and which as they are."""
+"""Decides which gradients a codec compresses, and keeps its residuals at the loss scale."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ __all__ = ["CodecPolicy", "LossScale", "scale_residuals"]
 
 
 class CodecPolicy:
-    """Compresses those that are worth it, after the first ones of each name. One thread at a time.
+    """Compresses the gradients that the codec accepts, after its warm-up. Not thread-safe.
 
-    Without a ``codec``, none. ``sent`` counts the first ones, by name.
+    ``codec=None`` compresses nothing. ``sent`` counts the warm-up gradients by operation name.
     """
 
     def __init__(
@@ -25,41 +25,45 @@ class CodecPolicy:
     ) -> None:
         self._plain = plain
         self._sent = Counter() if sent is None else sent
-        self.use(codec)
+        self.set_codec(codec)
 
-    def use(self, codec: Codec | None) -> None:
-        """Takes another codec, on all ranks at once."""
+    def set_codec(self, codec: Codec | None) -> None:
+        """Switches the codec. All ranks must switch at the same point."""
         self.codec = codec
-        self._coded = self._plain if codec is None else with_codec(self._plain, codec)
+        self._encoded = self._plain if codec is None else with_codec(self._plain, codec)
 
-    def terms(self, name: str, gradients: Sequence[torch.Tensor]) -> Options:
-        """On what ranks agree for these, which travel under one name."""
+    def options_for(self, name: str, gradients: Sequence[torch.Tensor]) -> Options:
+        """Returns the options for reducing ``gradients`` as the operation ``name``."""
         if self.codec is None or not any(map(self.codec.takes, gradients)):
             return self._plain
         if self._sent[name] < self.codec.warmup:
             self._sent[name] += 1
             return self._plain
-        return self._coded
+        return self._encoded
+
+    use, terms = set_codec, options_for
 
 
 class LossScale:
-    """Keeps what codecs have yet to send in the unit of the gradients, which a scaler changes."""
+    """Rescales error-feedback residuals when a ``GradScaler`` changes the loss scale."""
 
     def __init__(self, scaler: torch.amp.GradScaler, process_set: int, prefix: str) -> None:
-        """For operations whose names begin with ``prefix``; their errors have today's scale."""
+        """Covers the operations named ``prefix*``, whose residuals must have the current scale."""
         self._scaler, self._scale = scaler, scaler.get_scale()
         self._operations = process_set, prefix
 
-    def follow(self) -> None:
-        """Called while none of them is under way."""
-        before, self._scale = self._scale, self._scaler.get_scale()
-        if before not in (0, self._scale):
-            scale_residuals(*self._operations, self._scale / before)
+    def update(self) -> None:
+        """Applies any change of the scale. None of the operations may be in flight."""
+        previous, self._scale = self._scale, self._scaler.get_scale()
+        if previous not in (0, self._scale):
+            scale_residuals(*self._operations, self._scale / previous)
+
+    follow = update
 
 
 def scale_residuals(process_set: int, prefix: str, factor: float) -> None:
-    """Changes what codecs have yet to send for the operations whose names begin so."""
-    for name, place, values in _core.compression_errors(process_set, prefix):
+    """Multiplies the residuals of the operations named ``prefix*`` by ``factor``."""
+    for name, index, values in _core.compression_errors(process_set, prefix):
         if values:
-            error = torch.frombuffer(bytearray(values), dtype=torch.float32)
-            _core.set_compression_errors(process_set, name, place, error.mul_(factor).numpy())
+            residual = torch.frombuffer(bytearray(values), dtype=torch.float32)
+            _core.set_compression_errors(process_set, name, index, residual.mul_(factor).numpy())

@@ -1,16 +1,15 @@
-"""What the functions of ``hora.torch`` are inside of ``torch.compile``: operators of a graph.
+"""The forms of the ``hora.torch`` collectives that ``torch.compile`` traces into a graph.
 
-The arguments are those of the functions of the same names. Where hora was installed without its
-PyTorch operators (``hora check`` says so), the eager functions run between two graphs instead, and
+The arguments match those of the eager functions. If hora was installed without its PyTorch
+operators (``hora check`` reports this), the eager function runs after a graph break instead, and
 ``fullgraph=True`` fails with the reason.
 
-In a graph all shapes are known beforehand: every rank brings the same number of rows to
-``allgather`` (other numbers raise ``RuntimeError`` when the graph runs), and an ``alltoall`` with
-splits, whose result has as many rows as come, needs
-``torch._dynamo.config.capture_dynamic_output_shape_ops = True``. A graph is for the process set and
-the number of ranks that there were when it was compiled. Ranks must run the same graph: unnamed
-operations meet in the order of the graph, apart from those outside of it. Errors of the engine are
-``RuntimeError`` with the engine's message.
+A graph needs its shapes in advance. Every rank must pass the same number of rows to ``allgather``,
+or the graph raises ``RuntimeError`` when it runs. ``alltoall`` with splits has a data-dependent
+shape and needs ``torch._dynamo.config.capture_dynamic_output_shape_ops = True``. A graph is valid
+only for the process set and number of ranks that it was compiled for. All ranks must run the same
+graph: its unnamed operations match in graph order, independently of eager ones. Engine errors are
+raised as ``RuntimeError`` with the engine's message.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression, Compressor
-from hora.torch.operations.custom_ops import missing
+from hora.torch.operations.custom_ops import unavailable_reason
 from hora.torch.operations.eager_fallback import EAGER_OPERATIONS
 
 __all__ = [
@@ -43,7 +42,7 @@ _AVERAGE, _SUM = int(ReduceOp.AVERAGE), int(ReduceOp.SUM)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
-available = missing is None  # whether a graph can hold the functions below
+available = unavailable_reason is None  # whether the functions below can be traced
 
 
 def allreduce(  # noqa: PLR0917 - Horovod's signature
@@ -56,10 +55,10 @@ def allreduce(  # noqa: PLR0917 - Horovod's signature
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> torch.Tensor:
-    """``hora.torch.allreduce``."""
-    small, context = compression.compress(tensor)
+    """Traces ``hora.torch.allreduce``."""
+    payload, context = compression.compress(tensor)
     reduced: torch.Tensor = torch.ops.hora.allreduce(
-        small,
+        payload,
         name or "",
         _op_of(op, average),
         float(prescale_factor),
@@ -79,10 +78,10 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> list[torch.Tensor]:
-    """``hora.torch.grouped_allreduce``."""
+    """Traces ``hora.torch.grouped_allreduce``."""
     pairs = [compression.compress(tensor) for tensor in tensors]
     reduced = torch.ops.hora.grouped_allreduce(
-        [small for small, _ in pairs],
+        [payload for payload, _ in pairs],
         name or "",
         _op_of(op, average),
         float(prescale_factor),
@@ -101,7 +100,7 @@ def broadcast(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> torch.Tensor:
-    """``hora.torch.broadcast``."""
+    """Traces ``hora.torch.broadcast``."""
     result: torch.Tensor = torch.ops.hora.broadcast(
         tensor, root_rank, name or "", _id_of(process_set)
     )
@@ -111,13 +110,13 @@ def broadcast(
 def allgather(
     tensor: torch.Tensor, name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> torch.Tensor:
-    """``hora.torch.allgather`` of as many rows from every rank."""
+    """Traces ``hora.torch.allgather``. All ranks must pass the same number of rows."""
     if tensor.dim() == 0:
         tensor = tensor.reshape(1)
-    number = _id_of(process_set)
-    size = _size_of(number)
+    set_id = _id_of(process_set)
+    size = _size_of(set_id)
     result: torch.Tensor = torch.ops.hora.allgather(
-        tensor, tensor.shape[0] * size, size, name or "", number
+        tensor, tensor.shape[0] * size, size, name or "", set_id
     )
     return result
 
@@ -131,23 +130,23 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> torch.Tensor:
-    """``hora.torch.reducescatter``."""
-    number = _id_of(process_set)
-    size = _size_of(number)
-    small, context = compression.compress(tensor)
-    # The first (rows modulo size) ranks get one more than the others.
-    rows = (small.shape[0] + size - 1 - _place_in(number)) // size
-    share: torch.Tensor = torch.ops.hora.reducescatter(
-        small,
+    """Traces ``hora.torch.reducescatter``."""
+    set_id = _id_of(process_set)
+    size = _size_of(set_id)
+    payload, context = compression.compress(tensor)
+    # The first (rows modulo size) ranks get one extra row.
+    rows = (payload.shape[0] + size - 1 - _rank_in(set_id)) // size
+    block: torch.Tensor = torch.ops.hora.reducescatter(
+        payload,
         rows,
         size,
         name or "",
         _op_of(op, None),
         float(prescale_factor),
         float(postscale_factor),
-        number,
+        set_id,
     )
-    return compression.decompress(share, context)
+    return compression.decompress(block, context)
 
 
 def alltoall(
@@ -156,35 +155,35 @@ def alltoall(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """``hora.torch.alltoall``: a tensor, or with ``splits`` the tensor and the received splits."""
-    number = _id_of(process_set)
-    size = _size_of(number)
+    """Traces ``hora.torch.alltoall``. With ``splits``, also returns the received splits."""
+    set_id = _id_of(process_set)
+    size = _size_of(set_id)
     if splits is None:
         if tensor.shape[0] % size:
             raise UsageError(f"alltoall: {tensor.shape[0]} rows cannot be split evenly by {size}")
         even = torch.full((size,), tensor.shape[0] // size, dtype=torch.int64, device="cpu")
-        return torch.ops.hora.alltoall(tensor, even, tensor.shape[0], False, name or "", number)[0]
+        return torch.ops.hora.alltoall(tensor, even, tensor.shape[0], False, name or "", set_id)[0]
     counts = torch.as_tensor(splits, device="cpu")
-    return torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", number)
+    return torch.ops.hora.alltoall(tensor, counts, -1, False, name or "", set_id)
 
 
 def _op_of(op: int | None, average: bool | None) -> int:
     if op is None:
         return _AVERAGE if average is None or average else _SUM
     if average is not None:
-        raise UsageError("give op or average, not both; average=False means op=Sum")
+        raise UsageError("pass op or average, not both; average=False means op=Sum")
     return int(op)
 
 
 def _id_of(process_set: ProcessSet) -> int:
-    number = process_set.process_set_id
-    if number is None:
+    set_id = process_set.process_set_id
+    if set_id is None:
         raise UsageError("the process set is not registered; call hvd.add_process_set first")
-    return number
+    return set_id
 
 
 def _constant(function: _Function) -> _Function:
-    """Marks what is the same for the life of a group, and so a constant of its graphs."""
+    """Marks a function whose result is fixed for the lifetime of a group as a graph constant."""
     mark: Callable[[_Function], _Function] = torch.compiler.assume_constant_result
     return mark(function)
 
@@ -195,7 +194,7 @@ def _size_of(process_set: int) -> int:
 
 
 @_constant
-def _place_in(process_set: int) -> int:
+def _rank_in(process_set: int) -> int:
     rank = _core.topology().rank
     return rank if process_set == 0 else _core.process_sets()[process_set].index(rank)
 
@@ -203,7 +202,7 @@ def _place_in(process_set: int) -> int:
 def _with_graph_break(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a wrapper that Dynamo does not trace, so ``function`` runs between two graphs."""
     disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
-    return disable(function, reason=f"hora has no PyTorch operators: {missing}")
+    return disable(function, reason=f"hora has no PyTorch operators: {unavailable_reason}")
 
 
 if not available:

@@ -1,10 +1,8 @@
-"""``torch.ops.hora``: operators that ``torch.compile`` can put into a graph.
+"""Registers ``torch.ops.hora``, the custom operators that ``torch.compile`` puts into graphs.
 
-The kernels are C++ (``csrc/hora/torch_ops``). Here is what a compiler needs besides: the schemas,
-how results look when nothing runs, and the gradients, which are those of the functions in
-``hora.torch``.
-Shapes and gradients follow from an operator's arguments alone, never from this process's rank, so
-what a compiler keeps of one process's graph is right for every process with the same graph.
+The kernels are in ``csrc/hora/torch_ops``. This module adds the schemas, the fake implementations
+and the gradients, which match those of the eager functions. Shapes and gradients depend only on an
+operator's arguments, never on the rank, so a cached graph is valid on every rank that traces it.
 """
 
 from __future__ import annotations
@@ -21,108 +19,107 @@ from hora import _core
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 
-__all__ = ["missing"]
+__all__ = ["unavailable_reason"]
 
 _LIBRARY = Path(_core.__file__).with_name("_torch_ops.so")
 _LINEAR = (ReduceOp.AVERAGE, ReduceOp.SUM)
-_TERMS = "str name, int op, float prescale, float postscale, int process_set"
+_REDUCE_ARGS = "str name, int op, float prescale, float postscale, int process_set"
 _SCHEMAS = (
-    f"allreduce(Tensor input, {_TERMS}) -> Tensor",
-    f"grouped_allreduce(Tensor[] inputs, {_TERMS}) -> Tensor[]",
+    f"allreduce(Tensor input, {_REDUCE_ARGS}) -> Tensor",
+    f"grouped_allreduce(Tensor[] inputs, {_REDUCE_ARGS}) -> Tensor[]",
     "broadcast(Tensor input, int root_rank, str name, int process_set) -> Tensor",
     "broadcast_gradient(Tensor gradient, int root_rank, str name, int process_set) -> Tensor",
     "allgather(Tensor input, SymInt rows, int size, str name, int process_set) -> Tensor",
-    f"reducescatter(Tensor input, SymInt rows, int size, {_TERMS}) -> Tensor",
+    f"reducescatter(Tensor input, SymInt rows, int size, {_REDUCE_ARGS}) -> Tensor",
     "alltoall(Tensor input, Tensor splits, SymInt rows, bool fill, str name, int process_set) "
     "-> (Tensor, Tensor)",
 )
 
 
 def _load() -> str | None:
-    """Loads the library once; returns why it cannot be, or None."""
+    """Loads the operator library. Returns the reason for a failure, or None on success."""
     if not _LIBRARY.exists():
         return "not built: PyTorch 2.10 or newer was not found when hora was installed"
     try:
         torch.ops.load_library(str(_LIBRARY))  # type: ignore[no-untyped-call]
         connect = ctypes.CDLL(str(_LIBRARY)).hora_connect_torch_ops
     except (OSError, AttributeError) as error:
-        return f"{_LIBRARY} cannot be loaded into PyTorch {torch.__version__}: {_reason(error)}"
+        return f"{_LIBRARY} cannot be loaded into PyTorch {torch.__version__}: {_explain_load_error(error)}"
     connect.restype, connect.argtypes = ctypes.c_bool, [ctypes.c_void_p]
     if not connect(_core.torch_ops_api()):
-        return f"{_LIBRARY} is from another build; install hora again"
+        return f"{_LIBRARY} is from another build; reinstall hora"
     return None
 
 
-def _reason(error: Exception) -> str:
-    """What the loader says, and what is to be done about it."""
+def _explain_load_error(error: Exception) -> str:
+    """Returns the loader's error with a remedy."""
     if tuple(int(part) for part in torch.__version__.split(".")[:2]) < (2, 10):
         return f"it needs PyTorch 2.10 or newer ({error})"
-    return f"{error}; install hora again, beside this PyTorch"
+    return f"{error}; reinstall hora with this PyTorch installed"
 
 
-def _name_of_gradient(name: str) -> str:
+def _grad_name(name: str) -> str:
     return f"{name}.grad" if name else ""
 
 
 def _require_linear(kind: str, name: str, op: int) -> None:
     if op not in _LINEAR:
-        what = f"{kind} '{name}'" if name else kind
+        label = f"{kind} '{name}'" if name else kind
         raise UsageError(
-            f"{what} with op={ReduceOp(op).name.title()} has no gradient; pass tensor.detach() if "
+            f"{label} with op={ReduceOp(op).name.title()} has no gradient; pass tensor.detach() if "
             "none is needed"
         )
 
 
-# --- how results look ---
+# --- Fake implementations ---
 
 
-def _like_the_input(tensor: torch.Tensor, *_: Any) -> torch.Tensor:
+def _fake_like_input(tensor: torch.Tensor, *_: Any) -> torch.Tensor:
     return tensor.new_empty(tensor.shape)
 
 
-def _like_the_inputs(tensors: list[torch.Tensor], *_: Any) -> list[torch.Tensor]:
-    return [_like_the_input(tensor) for tensor in tensors]
+def _fake_like_inputs(tensors: list[torch.Tensor], *_: Any) -> list[torch.Tensor]:
+    return [_fake_like_input(tensor) for tensor in tensors]
 
 
-def _with_rows(tensor: torch.Tensor, rows: int | torch.SymInt, *_: Any) -> torch.Tensor:
+def _fake_with_rows(tensor: torch.Tensor, rows: int | torch.SymInt, *_: Any) -> torch.Tensor:
     return tensor.new_empty((rows, *tensor.shape[1:]))
 
 
-def _exchanged(
+def _fake_alltoall(
     tensor: torch.Tensor, splits: torch.Tensor, rows: int | torch.SymInt, *_: Any
 ) -> tuple[torch.Tensor, torch.Tensor]:
     if isinstance(rows, int) and rows < 0:
         rows = torch.library.get_ctx().new_dynamic_size()
-    return _with_rows(tensor, rows), splits.new_empty(splits.shape, dtype=torch.int32)
+    return _fake_with_rows(tensor, rows), splits.new_empty(splits.shape, dtype=torch.int32)
 
 
-# --- gradients ---
+# --- Gradients ---
 
 
-def _keep_terms(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
-    ctx.terms = inputs[1:]
+def _save_args(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
+    ctx.args = inputs[1:]
 
 
 def _allreduce_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
-    name, op, *rest = ctx.terms
+    name, op, *rest = ctx.args
     _require_linear("allreduce", name, op)
-    reduced = torch.ops.hora.allreduce(gradient, _name_of_gradient(name), op, *rest)
-    return (reduced, *[None] * len(ctx.terms))
+    reduced = torch.ops.hora.allreduce(gradient, _grad_name(name), op, *rest)
+    return (reduced, *[None] * len(ctx.args))
 
 
 def _grouped_gradient(ctx: Any, gradients: list[torch.Tensor]) -> tuple[Any, ...]:
-    name, op, *rest = ctx.terms
+    name, op, *rest = ctx.args
     _require_linear("grouped_allreduce", name, op)
-    reduced = torch.ops.hora.grouped_allreduce(gradients, _name_of_gradient(name), op, *rest)
-    return (reduced, *[None] * len(ctx.terms))
+    reduced = torch.ops.hora.grouped_allreduce(gradients, _grad_name(name), op, *rest)
+    return (reduced, *[None] * len(ctx.args))
 
 
 def _broadcast_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
-    # One operator, because only the root uses the mean: the others' compilers would drop it.
-    root_rank, name, process_set = ctx.terms
-    mean = torch.ops.hora.broadcast_gradient(
-        gradient, root_rank, _name_of_gradient(name), process_set
-    )
+    # One operator on all ranks: only the root uses the mean, so the other ranks' compilers would
+    # remove a separate allreduce as dead code.
+    root_rank, name, process_set = ctx.args
+    mean = torch.ops.hora.broadcast_gradient(gradient, root_rank, _grad_name(name), process_set)
     return mean, None, None, None
 
 
@@ -132,18 +129,19 @@ def _allgather_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
 
 
 def _allgather_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
-    # This rank's rows of the mean: its share of them, since all ranks have brought as many.
-    share = torch.ops.hora.reducescatter(
+    # All ranks contributed equally many rows, so a reducescatter yields this rank's rows of the
+    # mean.
+    block = torch.ops.hora.reducescatter(
         gradient,
         ctx.rows,
         ctx.size,
-        _name_of_gradient(ctx.name),
+        _grad_name(ctx.name),
         int(ReduceOp.AVERAGE),
         1.0,
         1.0,
         ctx.process_set,
     )
-    return share, None, None, None, None
+    return block, None, None, None, None
 
 
 def _reducescatter_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
@@ -153,11 +151,12 @@ def _reducescatter_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> No
 
 def _reducescatter_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
     _require_linear("reducescatter", ctx.name, ctx.op)
-    # Horovod's rule: an Average hands each row's gradient back whole, a Sum size times that.
+    # As in Horovod: Average passes each row's gradient back unscaled, Sum multiplies it by the
+    # size.
     factor = ctx.factor * (ctx.size if ctx.op == ReduceOp.SUM else 1)
     scaled = gradient if factor == 1.0 else gradient * factor
     gathered = torch.ops.hora.allgather(
-        scaled, ctx.rows, ctx.size, _name_of_gradient(ctx.name), ctx.process_set
+        scaled, ctx.rows, ctx.size, _grad_name(ctx.name), ctx.process_set
     )
     return (gathered, *[None] * 7)
 
@@ -172,16 +171,16 @@ def _alltoall_context(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
 def _alltoall_gradient(ctx: Any, gradient: torch.Tensor, _: Any) -> tuple[Any, ...]:
     (received,) = ctx.saved_tensors
     back, _ = torch.ops.hora.alltoall(
-        gradient, received, ctx.rows, True, _name_of_gradient(ctx.name), ctx.process_set
+        gradient, received, ctx.rows, True, _grad_name(ctx.name), ctx.process_set
     )
     return back, None, None, None, None, None
 
 
 def _define() -> torch.library.Library:
-    """The schemas, which exist as long as the returned object does."""
+    """Defines the schemas, which stay registered while the returned library is alive."""
     library = torch.library.Library("hora", "DEF")  # type: ignore[no-untyped-call]
-    # Ranks agree on an operation each time it runs, which a CUDA graph cannot repeat: Inductor
-    # makes graphs of what is before and after it (mode="reduce-overhead").
+    # The ranks negotiate each run of an operation, which a CUDA graph cannot replay. With this tag,
+    # Inductor (mode="reduce-overhead") captures the parts before and after the operation.
     tags = (torch.Tag.cudagraph_unsafe,)
     for schema in _SCHEMAS:
         library.define(schema, tags=tags)  # type: ignore[no-untyped-call]
@@ -189,33 +188,33 @@ def _define() -> torch.library.Library:
 
 
 def _register() -> None:
-    shapes: dict[str, Callable[..., Any]] = {
-        "allreduce": _like_the_input,
-        "grouped_allreduce": _like_the_inputs,
-        "broadcast": _like_the_input,
-        "broadcast_gradient": _like_the_input,
-        "allgather": _with_rows,
-        "reducescatter": _with_rows,
-        "alltoall": _exchanged,
+    fakes: dict[str, Callable[..., Any]] = {
+        "allreduce": _fake_like_input,
+        "grouped_allreduce": _fake_like_inputs,
+        "broadcast": _fake_like_input,
+        "broadcast_gradient": _fake_like_input,
+        "allgather": _fake_with_rows,
+        "reducescatter": _fake_with_rows,
+        "alltoall": _fake_alltoall,
     }
     gradients: dict[str, tuple[Callable[..., Any], Callable[..., Any]]] = {
-        "allreduce": (_keep_terms, _allreduce_gradient),
-        "grouped_allreduce": (_keep_terms, _grouped_gradient),
-        "broadcast": (_keep_terms, _broadcast_gradient),
+        "allreduce": (_save_args, _allreduce_gradient),
+        "grouped_allreduce": (_save_args, _grouped_gradient),
+        "broadcast": (_save_args, _broadcast_gradient),
         "allgather": (_allgather_context, _allgather_gradient),
         "reducescatter": (_reducescatter_context, _reducescatter_gradient),
         "alltoall": (_alltoall_context, _alltoall_gradient),
     }
-    for name, shape in shapes.items():
-        torch.library.register_fake(f"hora::{name}", shape)
-        # The other ranks wait for it, also where this one does not use the result.
+    for name, fake in fakes.items():
+        torch.library.register_fake(f"hora::{name}", fake)
+        # The other ranks wait for the operation even if this rank does not use its result.
         has_side_effect(getattr(torch.ops.hora, name).default)
     for name, (context, gradient) in gradients.items():
         torch.library.register_autograd(f"hora::{name}", gradient, setup_context=context)
 
 
-# Why there are no operators, or None when there are.
-missing = _load()
-if missing is None:
+# None if the operators are available.
+unavailable_reason = _load()
+if unavailable_reason is None:
     _definitions = _define()
     _register()

@@ -1,4 +1,4 @@
-"""GPUs: where each rank computes, and what the engine asks PyTorch about streams and memory."""
+"""Selection of each rank's GPU, and the engine's callbacks for CUDA streams and memory."""
 
 from __future__ import annotations
 
@@ -7,45 +7,51 @@ import torch
 from hora import _core, runtime
 from hora.errors import UsageError
 
-__all__ = ["device", "set_device", "record_current_stream"]
+__all__ = ["device", "record_current_stream", "set_device"]
 
 
 def device() -> torch.device:
-    """Where this rank computes: the GPU of its local rank if there is one, else the CPU.
+    """Returns this rank's device: a GPU if there is one, else the CPU.
 
-    Once a GPU has been chosen, by ``set_device`` or by the first operation on one, it is that.
-    Where a host has fewer GPUs than ranks, ranks share them in turn.
+    The GPU is the one selected by ``set_device`` or by the first operation on a CUDA tensor. Until
+    then it is the local rank modulo the number of GPUs, so ranks share GPUs if there are too few.
     """
-    return _own_device()
+    return _default_device()
 
 
 def set_device(device: int | str | torch.device | None = None) -> torch.device:
-    """Chooses the GPU that this rank works on, for hora and as PyTorch's current one; returns it.
+    """Selects this rank's GPU for hora and makes it PyTorch's current device.
 
-    Call it after ``init()`` and before anything is allocated on a GPU. ``device`` is a number,
-    ``"cuda:1"`` or a ``torch.device``; by default ``hvd.device()``, which is the CPU where there is
-    no GPU, and then nothing is done. Choosing the same one again does nothing either.
+    Call this after ``init()`` and before allocating GPU memory. A rank uses one GPU; an operation
+    on a CUDA tensor also selects it. Selecting the CPU, or the same GPU again, does nothing.
 
-    Raises ``UsageError`` for what is no GPU of this process, or another one than was chosen before
-    (a rank has one GPU; operations on tensors choose theirs as well), and ``ResourceError`` where
-    hora cannot use GPUs: it says what is missing.
+    Args:
+        device: An index, a string such as ``"cuda:1"``, or a ``torch.device``. Defaults to
+            ``hvd.device()``.
+
+    Returns:
+        The selected device.
+
+    Raises:
+        UsageError: The process has no such GPU, or a different GPU is already selected.
+        ResourceError: hora cannot use GPUs. The message names the missing component.
     """
-    chosen = _own_device() if device is None else _device_of(device)
+    chosen = _default_device() if device is None else _parse_device(device)
     if chosen.type == "cpu":
         return chosen
-    _check_pytorch(chosen)
+    _check_cuda_device(chosen)
     _core.choose_device(chosen.index)
     torch.cuda.set_device(chosen)
     return chosen
 
 
 def record_current_stream(tensor: torch.Tensor) -> None:
-    """Keeps a GPU tensor's memory from others until the current stream is past what uses it now."""
+    """Prevents reuse of a CUDA tensor's memory until the current stream's pending work is done."""
     if tensor.is_cuda:
         tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
 
-def _own_device() -> torch.device:
+def _default_device() -> torch.device:
     if not torch.cuda.is_available():
         return torch.device("cpu")
     chosen = _core.chosen_device() if runtime.is_initialized() else None
@@ -54,34 +60,35 @@ def _own_device() -> torch.device:
     return torch.device("cuda", chosen)
 
 
-def _device_of(wanted: int | str | torch.device) -> torch.device:
+def _parse_device(spec: int | str | torch.device) -> torch.device:
     try:
-        if isinstance(wanted, bool):
+        if isinstance(spec, bool):
             raise TypeError
-        found = torch.device("cuda", wanted) if isinstance(wanted, int) else torch.device(wanted)
+        parsed = torch.device("cuda", spec) if isinstance(spec, int) else torch.device(spec)
     except (TypeError, RuntimeError):
         raise UsageError(
-            f"set_device({wanted!r}): a device is a number, a name as 'cuda:1', or a torch.device"
+            f"set_device({spec!r}): expected an index, a string such as 'cuda:1', or a torch.device"
         ) from None
-    if found.type not in ("cuda", "cpu"):
-        raise UsageError(f"set_device({wanted!r}): hora works on the CPU and on CUDA devices only")
-    if found.type == "cuda" and found.index is None:
+    if parsed.type not in ("cuda", "cpu"):
+        raise UsageError(f"set_device({spec!r}): only the CPU and CUDA devices are supported")
+    if parsed.type == "cuda" and parsed.index is None:
         index = torch.cuda.current_device() if torch.cuda.is_available() else 0
         return torch.device("cuda", index)
-    return found
+    return parsed
 
 
-def _check_pytorch(chosen: torch.device) -> None:
+def _check_cuda_device(chosen: torch.device) -> None:
     if torch.version.cuda is None:
         raise UsageError(
             f"set_device: PyTorch {torch.__version__} was built without CUDA, so there is no "
-            f"{chosen}: install a build with CUDA (https://pytorch.org/get-started), then hora anew"
+            f"{chosen}. Install a build with CUDA (https://pytorch.org/get-started), then "
+            "reinstall hora"
         )
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if count == 0:
         raise UsageError(
-            f"set_device: PyTorch finds no GPU, so there is no {chosen}: nvidia-smi shows what the "
-            "driver says, and CUDA_VISIBLE_DEVICES may hide GPUs"
+            f"set_device: PyTorch finds no GPU, so there is no {chosen}. Check the driver with "
+            "nvidia-smi; CUDA_VISIBLE_DEVICES may hide GPUs"
         )
     if chosen.index >= count:
         raise UsageError(
@@ -92,26 +99,28 @@ def _check_pytorch(chosen: torch.device) -> None:
 
 
 def _current_stream(index: int) -> int:
-    """Where DLPack does not tell: before PyTorch 2.11."""
+    """Returns the current stream. Needed before PyTorch 2.11, whose DLPack does not report it."""
     return int(torch.cuda.current_stream(index).cuda_stream)
 
 
 def _allocate(index: int, nbytes: int, stream: int) -> torch.Tensor:
-    """Memory for a result, in the order of the engine's stream; called on the engine's threads.
+    """Allocates an output, ordered on the engine's stream. Called on the engine's threads.
 
-    The outer scope comes first: a thread that has no device yet would be given the first one.
+    The device guard must come first, or a thread without a current device would use device 0.
     """
     with torch.cuda.device(index):
-        where = torch.device("cuda", index)
-        order = torch.cuda.ExternalStream(stream, device=where)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(order):
-            return torch.empty(nbytes, dtype=torch.uint8, device=where)
+        gpu = torch.device("cuda", index)
+        engine_stream = torch.cuda.ExternalStream(stream, device=gpu)  # type: ignore[no-untyped-call]
+        with torch.cuda.stream(engine_stream):
+            return torch.empty(nbytes, dtype=torch.uint8, device=gpu)
 
 
 def _empty_cache(index: int) -> None:
-    """Gives back what PyTorch has freed and keeps; called on the engine's threads."""
+    """Releases PyTorch's cached memory on a device. Called on the engine's threads."""
     with torch.cuda.device(index):
         torch.cuda.empty_cache()
 
+
+used_on_current_stream = record_current_stream  # name in release 0.1
 
 _core.set_device_calls(_current_stream, _allocate, record_current_stream, _empty_cache)

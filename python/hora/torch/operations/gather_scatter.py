@@ -1,7 +1,4 @@
-"""Operations whose results have other shapes than their inputs: rows are gathered or scattered.
-
-``_async`` forms return a ``Handle`` at once, and detached results.
-"""
+"""Collectives that redistribute rows (slices along dimension 0) between the ranks."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from hora.torch.operations.grouped import (
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.submission import GatherResult, start_gathering
 from hora.torch.operations.tensors import MOVABLE, check_tensor
-from hora.torch.operations.validation import ALLTOALL, Options, title
+from hora.torch.operations.validation import ALLTOALL, Options, op_label
 
 __all__ = [
     "allgather",
@@ -50,11 +47,11 @@ def allgather(
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Returns the set's tensors joined along the first dimension, in rank order, on every rank.
+    """Concatenates the tensors of all ranks along dimension 0, in rank order.
 
-    The first dimension may differ between ranks (and be 0), the others must agree. A 0-dim tensor
-    counts as shape [1], so that the result has shape [size]. Differentiable: the gradient is this
-    rank's rows of the mean of all ranks' gradients.
+    Dimension 0 may differ between ranks and may be empty; all other dimensions must match. A 0-dim
+    tensor is treated as shape ``[1]``. Differentiable: the gradient is this rank's rows of the mean
+    of all ranks' gradients. See ``allreduce_`` for ``name``, ``process_set`` and ``priority``.
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
@@ -70,8 +67,8 @@ def allgather_async(
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``allgather``; the handle's result is the joined tensor."""
-    return grouped_allgather_async([tensor], name, process_set, priority=priority).then(_only)
+    """Starts ``allgather`` and returns a handle whose result is the detached concatenation."""
+    return grouped_allgather_async([tensor], name, process_set, priority=priority).then(_first)
 
 
 @overload
@@ -101,13 +98,21 @@ def alltoall(
     *,
     priority: int = 0,
 ) -> torch.Tensor | tuple[torch.Tensor, torch.Tensor]:
-    """Sends each rank of the set its rows of the tensor; returns the rows received, in rank order.
+    """Sends a block of rows to each rank of the set and returns the received rows, in rank order.
 
-    ``splits`` (integers, one for each rank of the set) says how many rows, from the first on, go
-    to whom; they may differ on every rank and call, and rows beyond their sum stay behind. Without
-    them, the rows are split evenly, which must work out. With ``splits`` the result is a pair: the
-    rows, and the number of them from each rank (int32, on the device of ``splits``).
-    Differentiable: gradients travel back the same way.
+    Differentiable: the gradient of each row is sent back to the rank that the row came from.
+
+    Args:
+        tensor: The rows to send. Must have at least one dimension.
+        splits: Number of consecutive rows for each rank of the set; may differ between ranks and
+            calls. Rows beyond the sum are not sent. By default the rows must divide evenly.
+        name: See ``allreduce_``.
+        process_set: The ranks that take part.
+        priority: See ``allreduce_``.
+
+    Returns:
+        The received rows. With ``splits``, a pair of the received rows and the row count from each
+        rank (int32, on the device of ``splits``).
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
@@ -117,21 +122,23 @@ def alltoall(
         )
         return result
     if not needs_grad(tensor):
-        gathered = _started(tensor, splits, name, process_set, priority, blocking=True).wait()
+        gathered = _start_alltoall(
+            tensor, splits, name, process_set, priority, blocking=True
+        ).wait()
         return gathered[0].tensor if splits is None else _with_counts(gathered, splits)
     received_splits = torch.empty(0)
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         nonlocal received_splits
-        handle = _started(tensor, splits, name, process_set, priority, blocking=True)
+        handle = _start_alltoall(tensor, splits, name, process_set, priority, blocking=True)
         grad_name = f"{handle.name}.grad"
         result, received_splits = _with_counts(handle.wait(), splits)
         rows, shape = received_splits.tolist(), tensor.shape
 
         def gradient(gradients: list[torch.Tensor]) -> list[torch.Tensor]:
             back, _ = alltoall(gradients[0], rows, grad_name, process_set, priority=priority)
-            kept = back.new_zeros((shape[0] - back.shape[0], *shape[1:]))
-            return [torch.cat([back, kept]) if kept.shape[0] else back]
+            unsent = back.new_zeros((shape[0] - back.shape[0], *shape[1:]))
+            return [torch.cat([back, unsent]) if unsent.shape[0] else back]
 
         return [result], gradient
 
@@ -147,20 +154,23 @@ def alltoall_async(
     *,
     priority: int = 0,
 ) -> Handle[tuple[torch.Tensor, torch.Tensor]]:
-    """Starts ``alltoall``; the handle's result is always the pair, as in Horovod."""
-    handle = _started(tensor, splits, name, process_set, priority)
+    """Starts ``alltoall``.
+
+    As in Horovod, the result is always (rows, received splits), detached.
+    """
+    handle = _start_alltoall(tensor, splits, name, process_set, priority)
     return handle.then(lambda gathered: _with_counts(gathered, splits))
 
 
 def _with_counts(
     gathered: list[GatherResult], splits: _Splits | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    (one,) = gathered
+    (result,) = gathered
     device = splits.device if isinstance(splits, torch.Tensor) else "cpu"
-    return one.tensor, torch.tensor(one.rows, dtype=torch.int32, device=device)
+    return result.tensor, torch.tensor(result.rows, dtype=torch.int32, device=device)
 
 
-def _started(
+def _start_alltoall(
     tensor: torch.Tensor,
     splits: _Splits | None,
     name: str | None,
@@ -169,16 +179,16 @@ def _started(
     *,
     blocking: bool = False,
 ) -> Handle[list[GatherResult]]:
-    what = title(ALLTOALL, name)
-    check_tensor(tensor, what, MOVABLE)
+    label = op_label(ALLTOALL, name)
+    check_tensor(tensor, label, MOVABLE)
     if tensor.dim() == 0:
-        raise UsageError(f"{what}: a 0-dim tensor has no rows to send")
+        raise UsageError(f"{label}: a 0-dim tensor has no rows to send")
     _, size = rank_in_set(process_set)
     if splits is None and tensor.shape[0] % size:
         raise UsageError(
-            f"{what}: {tensor.shape[0]} rows cannot be split evenly among {size} ranks; pass splits"
+            f"{label}: {tensor.shape[0]} rows cannot be split evenly among {size} ranks; pass splits"
         )
-    counts = None if splits is None else _checked_splits(what, splits, tensor.shape[0], size)
+    counts = None if splits is None else _parse_splits(label, splits, tensor.shape[0], size)
     if counts is not None and sum(counts) < tensor.shape[0]:
         tensor = tensor[: sum(counts)]
     options = Options(ALLTOALL, process_set=process_set, splits=counts, priority=priority)
@@ -197,12 +207,12 @@ def reducescatter(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Reduces the tensor over the ranks of the set; returns this rank's share of the rows.
+    """Reduces ``tensor`` over the ranks of the set and returns this rank's block of rows.
 
-    The rows of the first dimension are dealt out in rank order, and the first (rows modulo size)
-    ranks get one more than the others. ``op`` is Average (default), Sum, Min, Max or Product; the
-    factors are those of ``allreduce``. A 0-dim tensor raises ``UsageError``. Differentiable for Sum
-    and Average: the gradients of all shares are gathered, and for Sum multiplied by the size.
+    Dimension 0 is split in rank order, and the first ``rows % size`` ranks get one extra row. A
+    0-dim tensor raises ``UsageError``. The arguments are those of ``allreduce``, except that
+    ``Adasum`` and codecs are not supported. Differentiable for ``Sum`` and ``Average``: the
+    gradients of all blocks are gathered and, for ``Sum``, multiplied by the size of the set.
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
@@ -232,30 +242,28 @@ def reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle:
-    """Starts ``reducescatter``; the handle's result is this rank's share."""
+    """Starts ``reducescatter`` and returns a handle whose result is this rank's detached block."""
     return grouped_reducescatter_async(
         [tensor], name, op, process_set, prescale_factor, postscale_factor, priority=priority
-    ).then(_only)
+    ).then(_first)
 
 
-def _only(tensors: list[torch.Tensor]) -> torch.Tensor:
+def _first(tensors: list[torch.Tensor]) -> torch.Tensor:
     return tensors[0]
 
 
-def _checked_splits(what: str, splits: _Splits, rows: int, size: int) -> list[int]:
+def _parse_splits(label: str, splits: _Splits, rows: int, size: int) -> list[int]:
     try:
         if isinstance(splits, torch.Tensor) and splits.dtype not in _INTEGERS:
             raise TypeError
         values = splits.tolist() if isinstance(splits, torch.Tensor) else splits
         counts = [operator.index(value) for value in values]
     except TypeError:
-        raise UsageError(f"{what}: splits must be integers, not {splits!r}") from None
+        raise UsageError(f"{label}: splits must be integers, not {splits!r}") from None
     if len(counts) != size or min(counts) < 0:
         raise UsageError(
-            f"{what}: splits must be {size} whole numbers, one for each rank, not {counts}"
+            f"{label}: splits must be {size} integers >= 0, one per rank, not {counts}"
         )
     if sum(counts) > rows:
-        raise UsageError(
-            f"{what}: the splits {counts} add up to more than the {rows} rows there are"
-        )
+        raise UsageError(f"{label}: splits {counts} add up to more than the {rows} rows")
     return counts

@@ -1,8 +1,7 @@
-"""Operations on lists of tensors: all of them are done together, or none.
+"""Collectives on lists of tensors. Either all tensors of a group are processed, or none.
 
-The tensors of a group may differ in shape and dtype, but lists agree in both on all ranks. A group
-is one operation with one name and one handle, is negotiated as one, and may be larger than the
-fusion threshold.
+The tensors of a group may differ in shape and dtype, but the list must match on all ranks. A group
+is negotiated as one operation with one name and one handle, and may exceed the fusion threshold.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> list[torch.Tensor]:
-    """``allreduce`` of a list; returns the new tensors in its order."""
+    """Runs ``allreduce`` on a list of tensors and returns the new tensors in the same order."""
     if is_dynamo_compiling():
         from hora.torch.operations import compiled
 
@@ -85,7 +84,7 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), Compression.none
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_allreduce")]
-    reduced = _allreduce_group(name, [small for small, _ in pairs], options, process_set)
+    reduced = _allreduce_group(name, [payload for payload, _ in pairs], options, process_set)
     return [
         compression.decompress(tensor, context)
         for tensor, (_, context) in zip(reduced, pairs, strict=True)
@@ -103,7 +102,7 @@ def grouped_allreduce_async(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
-    """Starts ``grouped_allreduce``; the handle's result is the list of new, detached tensors."""
+    """Starts ``grouped_allreduce``. The handle's result is the list of new, detached tensors."""
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -127,7 +126,7 @@ def grouped_allreduce_(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> list[torch.Tensor]:
-    """``allreduce_`` of a list; returns the same tensors."""
+    """Runs ``allreduce_`` on a list of tensors and returns the same tensors."""
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -151,7 +150,7 @@ def grouped_allreduce_async_(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
-    """Starts ``grouped_allreduce_``."""
+    """Starts ``grouped_allreduce_``. The handle's result is the list of input tensors."""
     options = Options(
         ALLREDUCE,
         reduce_op=op if average is None else resolve_op(op, average),
@@ -171,20 +170,20 @@ def grouped_allgather(
     *,
     priority: int = 0,
 ) -> list[torch.Tensor]:
-    """``allgather`` of a list; returns the joined tensors in its order."""
+    """Runs ``allgather`` on a list of tensors and returns the results in the same order."""
     group = as_group(tensors, "grouped_allgather")
     if not needs_grad(*group):
         return [
-            one.tensor
-            for one in _start_allgather(name, group, process_set, priority, blocking=True).wait()
+            part.tensor
+            for part in _start_allgather(name, group, process_set, priority, blocking=True).wait()
         ]
 
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = _start_allgather(name, group, process_set, priority, blocking=True)
         grad_name = f"{handle.name}.grad"
         gathered = handle.wait()
-        place, _ = rank_in_set(process_set)
-        slices = [(sum(one.rows[:place]), one.rows[place]) for one in gathered]
+        rank, _ = rank_in_set(process_set)
+        slices = [(sum(part.rows[:rank]), part.rows[rank]) for part in gathered]
         shapes = [tensor.shape for tensor in group]
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
@@ -196,7 +195,7 @@ def grouped_allgather(
                 for mean, (start, length), shape in zip(means, slices, shapes, strict=True)
             ]
 
-        return [one.tensor for one in gathered], gradient
+        return [part.tensor for part in gathered], gradient
 
     return differentiable(forward, group)
 
@@ -208,9 +207,9 @@ def grouped_allgather_async(
     *,
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
-    """Starts ``grouped_allgather``; the handle's result is the list of joined, detached tensors."""
+    """Starts ``grouped_allgather``. The handle's result is the list of detached results."""
     handle = _start_allgather(name, as_group(tensors, "grouped_allgather"), process_set, priority)
-    return handle.then(lambda gathered: [one.tensor for one in gathered])
+    return handle.then(lambda gathered: [part.tensor for part in gathered])
 
 
 def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
@@ -224,7 +223,7 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> list[torch.Tensor]:
-    """``reducescatter`` of a list; returns this rank's share of each, in its order."""
+    """Runs ``reducescatter`` on a list of tensors and returns this rank's block of each."""
     options = Options(
         REDUCESCATTER,
         reduce_op=op,
@@ -234,10 +233,10 @@ def grouped_reducescatter(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     pairs = [compression.compress(t) for t in as_group(tensors, "grouped_reducescatter")]
-    shares = _reducescatter_group(name, [small for small, _ in pairs], options, process_set)
+    blocks = _reducescatter_group(name, [payload for payload, _ in pairs], options, process_set)
     return [
         compression.decompress(tensor, context)
-        for tensor, (_, context) in zip(shares, pairs, strict=True)
+        for tensor, (_, context) in zip(blocks, pairs, strict=True)
     ]
 
 
@@ -251,7 +250,7 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
-    """Starts ``grouped_reducescatter``; the handle's result is the list of detached shares."""
+    """Starts ``grouped_reducescatter``. The handle's result is the list of detached blocks."""
     options = Options(
         REDUCESCATTER,
         reduce_op=op,
@@ -261,7 +260,7 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
         priority=priority,
     )
     group = as_group(tensors, "grouped_reducescatter")
-    rank_in_set(process_set)
+    rank_in_set(process_set)  # raises on a non-member
     return start_group(name, group, options)
 
 
@@ -305,13 +304,13 @@ def _reducescatter_group(
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start_group(name, group, options, blocking=True)
         grad_name = f"{handle.name}.grad"
-        # Horovod's rule: an Average hands each row's gradient back whole, a Sum size times that.
+        # As in Horovod: Average passes each row's gradient back unscaled, Sum times the size.
         factor = options.prescale * options.postscale
         if options.reduce_op == ReduceOp.SUM:
             factor *= size
 
         def gradient(gradients: list[torch.Tensor]) -> Sequence[torch.Tensor]:
-            scaled = gradients if factor == 1.0 else [factor * one for one in gradients]
+            scaled = gradients if factor == 1.0 else [factor * part for part in gradients]
             return grouped_allgather(scaled, grad_name, process_set, priority=options.priority)
 
         return handle.wait(), linear_grad_or_error(options, gradient)

@@ -1,4 +1,4 @@
-"""What an asynchronous operation returns: ask whether it is done, wait for its result."""
+"""Handles of asynchronous operations."""
 
 from __future__ import annotations
 
@@ -19,99 +19,97 @@ U = TypeVar("U")
 
 
 class Handle(_core.Handle, Generic[T]):
-    """One operation under way; keeps its tensors alive until it is done.
+    """A pending asynchronous operation. Keeps its tensors alive until it completes.
 
-    Its result is a tensor, of a grouped operation a list of tensors, of an alltoall a pair. Any
-    thread may call. ``wait`` may be called again, and gives the same result (or error). Calling the
-    handle is the same as ``wait()``.
+    The result is a tensor, a list of tensors for a grouped operation, or a pair for an alltoall.
+    Thread-safe. ``wait`` may be called repeatedly and returns the same result or raises the same
+    error. Calling the handle is the same as calling ``wait()``.
 
-    Tensors on a GPU are worked on in the order of streams, as by any function of PyTorch. The
-    operation comes after what the current stream had got when it was submitted. ``wait`` blocks the
-    host until the ranks agree and the work is on its way, not until the GPU has done it; what the
-    current stream gets from then on comes after the operation. So results can be used at once, on
-    the stream where ``wait`` was called; another stream waits for that one, or calls ``wait``, too.
-    The tensors may be dropped at any time: their memory is not given out before the GPU is past it.
+    CUDA operations are stream-ordered, like PyTorch's own. An operation runs after the work that
+    was on the current stream at submission. ``wait`` blocks the host only until the ranks have
+    negotiated the operation and it is enqueued, and then makes the current stream wait for it. The
+    result is thus immediately usable on the stream that called ``wait``; another stream must
+    synchronize with that stream or call ``wait`` itself. The tensors may be released at any time:
+    their memory is not reused until the GPU has finished the operation.
     """
 
-    # What every operation needs is in C++, for a handle must cost less than a small operation.
+    # The common methods are in C++, because a handle must cost less than a small operation.
     __slots__ = ()
 
     if TYPE_CHECKING:
         name: str
-        """The name under which ranks meet for this operation."""
+        """The name that matches this operation across ranks."""
 
         def done(self) -> bool:
-            """Whether ``wait`` would not block, and a GPU is through with the work, too."""
+            """Returns whether the operation has completed, including its work on the GPU."""
 
         poll = done
 
         def wait(self, timeout: float | None = None) -> T:
-            """Blocks until the operation is done; returns its result.
+            """Blocks until the operation completes, and returns its result or raises its error.
 
-            On a GPU: until it is on its way there, before what the current stream gets next.
+            For CUDA tensors, blocks only until the operation is enqueued on the GPU.
 
-            Raises the operation's error, or ``WaitTimeoutError`` after ``timeout`` seconds; the
-            operation then goes on, and may be waited for again.
+            Raises:
+                WaitTimeoutError: ``timeout`` seconds have passed. The operation continues, and
+                    ``wait`` may be called again.
             """
 
         def __call__(self) -> T:
-            """The same as ``wait()``."""
+            """Calls ``wait()``."""
 
     def then(self, make: Callable[[T], U]) -> Handle[U]:
-        """Another handle on this operation, with the result that ``make`` makes of this one's."""
-        return _FinishedHandle(self, lambda: make(self.wait()))
+        """Returns a handle for the same operation whose result is ``make(self.wait())``."""
+        return _MappedHandle(self, lambda: make(self.wait()))
 
     def __repr__(self) -> str:
-        return f"<Handle '{self.name}' {'done' if self.done() else 'under way'}>"
+        return f"<Handle '{self.name}' {'done' if self.done() else 'pending'}>"
 
 
-class _FinishedHandle(Handle[T]):
-    """A handle whose result is made when the operation is done."""
+class _MappedHandle(Handle[T]):
+    """A handle whose result ``finish`` computes after the operation has completed."""
 
-    __slots__ = ("_finish", "_finished", "_lock")
+    __slots__ = ("_finish", "_lock", "_mapped_result")
 
-    def __new__(cls, other: Handle[Any], finish: Callable[[], T]) -> _FinishedHandle[T]:
+    def __new__(cls, other: Handle[Any], finish: Callable[[], T]) -> _MappedHandle[T]:
         return super().__new__(cls, other)
 
     def __init__(self, other: Handle[Any], finish: Callable[[], T]) -> None:
         self._finish: Callable[[], T] | None = finish  # runs once
-        self._finished: T | None = None
+        self._mapped_result: T | None = None
         self._lock = threading.Lock()
 
     def wait(self, timeout: float | None = None) -> T:
-        """As for every handle."""
+        """See ``Handle.wait``."""
         super().wait(timeout)
         with self._lock:
             if self._finish is not None:
-                self._finished = self._finish()
+                self._mapped_result = self._finish()
                 self._finish = None
-        return cast(T, self._finished)
+        return cast(T, self._mapped_result)
 
 
-def _checked(handle: Handle[T]) -> Handle[T]:
+def _require_handle(handle: Handle[T]) -> Handle[T]:
     if not isinstance(handle, Handle):
-        raise UsageError(
-            f"a Handle is needed, as the operations that end in _async return, not "
-            f"{type(handle).__name__}"
-        )
+        raise UsageError(f"expected a Handle from an _async operation, got {type(handle).__name__}")
     return handle
 
 
 def poll(handle: Handle[Any]) -> bool:
-    """Whether ``synchronize(handle)`` would not block, and a GPU is through with the work, too."""
-    return _checked(handle).done()
+    """Returns whether an asynchronous operation has completed, including its work on the GPU."""
+    return _require_handle(handle).done()
 
 
 def synchronize(handle: Handle[T]) -> T:
-    """Waits for an asynchronous operation; returns its result, or raises its error.
+    """Waits for an asynchronous operation, and returns its result or raises its error.
 
-    On a GPU the current stream waits, and not the host: see ``Handle``.
+    For CUDA tensors, the current stream waits for the GPU, not the host. See ``Handle``.
     """
-    return handle.wait() if isinstance(handle, Handle) else _checked(handle).wait()
+    return handle.wait() if isinstance(handle, Handle) else _require_handle(handle).wait()
 
 
 def wait_all(handles: Iterable[Handle[Any]]) -> None:
-    """Waits for every handle, and only then raises the first error, if there was one."""
+    """Waits for all handles, then raises the first error, if any."""
     first: HoraError | None = None
     for handle in handles:
         try:

@@ -1,4 +1,4 @@
-"""Operations as named ranges in PyTorch's profiler."""
+"""Named ranges for hora's operations in the PyTorch profiler."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 
 __all__ = ["profiled", "profiling"]
 
-# Whether somebody may record ranges now. The engine asks for every operation, before it calls
-# ``profiled``: PyTorch's variable answers in a fraction of the time of its function.
+# Returns whether a profiler may be recording. The engine calls this for every operation before
+# ``profiled``; reading PyTorch's module variable is several times faster than calling its function.
 profiling: Callable[[], Any] = partial(
     vars(torch.autograd.profiler).get, "_is_profiler_enabled", True
 )
@@ -21,10 +21,7 @@ _NO_RANGE: AbstractContextManager[Any] = nullcontext()
 
 
 def profiled(kind: str, name: str | None) -> AbstractContextManager[Any]:
-    """A context whose life is the range "hora::allreduce grad.w" of the profiler, when one runs.
-
-    ``name`` is None for an operation without one: "hora::allreduce".
-    """
+    """Returns a context that records the range "hora::<kind> <name>" if a profiler is running."""
     if not torch._C._autograd._profiler_enabled():
         return _NO_RANGE
     return torch.autograd.profiler.record_function(

@@ -1,7 +1,7 @@
-"""``HORA_CHECK_TENSORS=1``: finds scripts that touch a tensor while an operation uses it.
+"""``HORA_CHECK_TENSORS=1``: detects scripts that modify a tensor while an operation uses it.
 
-The engine then works on copies, so that nothing a script does can make it write to freed memory.
-``submit`` and ``run`` are those of ``_core``, with these checks where they are on.
+In this mode the engine works on copies, so a script cannot make it write to freed memory.
+``submit`` and ``run`` are the functions of ``_core``, wrapped with the checks if they are enabled.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from hora import _core, runtime
 from hora.config.env_vars import value_of
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
-from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, title
+from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, op_label
 
 ENABLED = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
 
 
-class _Loan:
-    """A tensor from the start of its operation until somebody has waited for that."""
+class _BorrowedTensor:
+    """A tensor that an operation uses, from submission until the handle is waited for."""
 
     def __init__(self, tensor: torch.Tensor, operation: str, is_written: bool) -> None:
         self._tensor, self._operation, self._is_written = tensor, operation, is_written
@@ -32,55 +32,59 @@ class _Loan:
         self.copy = tensor.detach().clone()
         self._before = self.copy.clone()
 
-    def refuse_overlap(self, other: _Loan) -> None:
-        """Raises UsageError if one of both writes what the other one uses."""
-        mine, theirs = self._memory, other._memory
-        overlaps = max(mine.start, theirs.start) < min(mine.stop, theirs.stop)
+    def check_no_overlap(self, other: _BorrowedTensor) -> None:
+        """Raises ``UsageError`` if the two tensors overlap and either one is written."""
+        first, second = self._memory, other._memory
+        overlaps = max(first.start, second.start) < min(first.stop, second.stop)
         if overlaps and (self._is_written or other._is_written):
             raise self._error(f"shares memory with {other._operation}", "wait for that one first")
 
-    def give_back(self) -> None:
-        """With the result. Raises UsageError if the tensor is not as it was."""
+    def release(self) -> None:
+        """Copies an in-place result to the tensor. Raises ``UsageError`` if it was modified."""
         tensor, advice = self._tensor, "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
-            raise self._error("was resized or got other memory meanwhile", advice)
-        if not any(_bytes_of(tensor).equal(_bytes_of(one)) for one in (self._before, self.copy)):
-            raise self._error("was changed meanwhile", advice)
+            raise self._error("was resized or reallocated during the operation", advice)
+        if not any(
+            _bytes_of(tensor).equal(_bytes_of(expected)) for expected in (self._before, self.copy)
+        ):
+            raise self._error("was modified during the operation", advice)
         if self._is_written:
             tensor.data.copy_(self.copy)
 
-    def _error(self, what: str, advice: str) -> UsageError:
+    def _error(self, fault: str, advice: str) -> UsageError:
         where = f"{self._operation} on rank {runtime.rank()}"
-        return UsageError(f"{where}: its tensor {what}; {advice}, or pass tensor.clone()")
+        return UsageError(f"{where}: its tensor {fault}; {advice}, or pass tensor.clone()")
 
 
-_open: WeakSet[_Loan] = WeakSet()
-_lock = threading.Lock()  # of those
+_in_use: WeakSet[_BorrowedTensor] = WeakSet()
+_lock = threading.Lock()  # guards the set above
 
 
 class _CheckedHandle(Handle[Any]):
-    """Gives the tensors back when the script learns that the operation is done."""
+    """Checks and releases the tensors when the script observes that the operation is done."""
 
     def __new__(cls, inner: Handle[Any], *_: Any) -> _CheckedHandle:
         return super().__new__(cls, inner)
 
-    def __init__(self, inner: Handle[Any], loans: list[_Loan], in_place: Any) -> None:
-        self._inner, self._loans, self._in_place = inner, loans, in_place
+    def __init__(
+        self, inner: Handle[Any], borrowed_tensors: list[_BorrowedTensor], in_place: Any
+    ) -> None:
+        self._inner, self._borrowed, self._in_place = inner, borrowed_tensors, in_place
         with _lock:
-            _open.update(loans)
+            _in_use.update(borrowed_tensors)
 
     def wait(self, timeout: float | None = None) -> Any:
-        """As for every handle."""
+        """See ``Handle.wait``."""
         try:
             result = self._inner.wait(timeout)
         finally:
-            loans = self._take_loans() if self.completed() else []
-        for loan in loans:
-            loan.give_back()
+            borrowed_tensors = self._take_borrowed() if self.completed() else []
+        for borrowed in borrowed_tensors:
+            borrowed.release()
         return result if self._in_place is None else self._in_place
 
     def done(self) -> bool:
-        """As for every handle."""
+        """See ``Handle.done``."""
         if not self._inner.done():
             return False
         if not self._has_failed():
@@ -96,16 +100,16 @@ class _CheckedHandle(Handle[Any]):
             return True
         return False
 
-    def _take_loans(self) -> list[_Loan]:
+    def _take_borrowed(self) -> list[_BorrowedTensor]:
         with _lock:
-            loans, self._loans = self._loans, []
-            _open.difference_update(loans)
-        return loans
+            borrowed_tensors, self._borrowed = self._borrowed, []
+            _in_use.difference_update(borrowed_tensors)
+        return borrowed_tensors
 
     def __del__(self) -> None:
-        if self._loans and self._in_place is not None:
-            words = f"nobody has waited for '{self.name}', so its tensor does not get the result"
-            warnings.warn(f"HORA_CHECK_TENSORS: {words}", RuntimeWarning, stacklevel=2)
+        if self._borrowed and self._in_place is not None:
+            message = f"'{self.name}' was never waited for, so its tensor does not get the result"
+            warnings.warn(f"HORA_CHECK_TENSORS: {message}", RuntimeWarning, stacklevel=2)
 
 
 def _memory_of(tensor: torch.Tensor) -> range:
@@ -117,42 +121,49 @@ def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _warn_unless_finite(tensor: torch.Tensor, operation: str) -> None:
-    """Only a warning: with a loss scale, such numbers are part of training."""
+    """Warns about inf and NaN. This is not an error, because loss scaling produces them."""
     values = tensor.detach().float() if tensor.element_size() == 1 else tensor.detach()
-    if len(odd := values.isfinite().logical_not().nonzero()):
-        index = odd[0].tolist()
-        words = f"rank {runtime.rank()} brings {values[tuple(index)].item()} at index {index}"
-        warnings.warn(f"{operation}: {words}", RuntimeWarning, stacklevel=4)
+    if len(non_finite := values.isfinite().logical_not().nonzero()):
+        index = non_finite[0].tolist()
+        message = (
+            f"rank {runtime.rank()} contributes {values[tuple(index)].item()} at index {index}"
+        )
+        warnings.warn(f"{operation}: {message}", RuntimeWarning, stacklevel=4)
 
 
 def _submit(  # noqa: PLR0917 - the core's signature
-    name: str | None, given: Any, made: Any, options: Options, grouped: bool = False,
+    name: str | None, inputs: Any, outputs: Any, options: Options, grouped: bool = False,
     will_wait: bool = False, /,
 ) -> Any:  # fmt: skip
-    tensors = list(given) if grouped else [given]
+    tensors = list(inputs) if grouped else [inputs]
     if not all(map(_core.can_read, tensors)):
         return None
-    operation, in_place = title(options.kind, name), made is given
+    operation, in_place = op_label(options.kind, name), outputs is inputs
     for tensor in tensors if options.kind in (ALLREDUCE, REDUCESCATTER) else ():
         _warn_unless_finite(tensor, operation)
-    loans = [_Loan(tensor, operation, in_place) for tensor in tensors]
+    borrowed_tensors = [_BorrowedTensor(tensor, operation, in_place) for tensor in tensors]
     with _lock:
-        others = list(_open)
-    for loan in loans if options.kind != BROADCAST else ():  # tied weights get the same twice
+        others = list(_in_use)
+    # a broadcast of tied weights overlaps harmlessly
+    for borrowed in borrowed_tensors if options.kind != BROADCAST else ():
         for other in others:
-            loan.refuse_overlap(other)
-        others.append(loan)
-    copies: Any = [loan.copy for loan in loans] if grouped else loans[0].copy
-    handle = _core.submit(name, copies, copies if in_place else made, options, grouped, will_wait)
+            borrowed.check_no_overlap(other)
+        others.append(borrowed)
+    copies: Any = (
+        [borrowed.copy for borrowed in borrowed_tensors] if grouped else borrowed_tensors[0].copy
+    )
+    handle = _core.submit(
+        name, copies, copies if in_place else outputs, options, grouped, will_wait
+    )
     if handle is None:
         return None
     for tensor in tensors if in_place else ():
         torch.autograd.graph.increment_version(tensor)
-    return _CheckedHandle(handle, loans, given if in_place else None)
+    return _CheckedHandle(handle, borrowed_tensors, inputs if in_place else None)
 
 
-def _run(name: str | None, given: Any, made: Any, options: Options, /) -> Any:
-    handle = _submit(name, given, made, options, False, True)
+def _run(name: str | None, inputs: Any, outputs: Any, options: Options, /) -> Any:
+    handle = _submit(name, inputs, outputs, options, False, True)
     return None if handle is None else handle.wait()
 
 

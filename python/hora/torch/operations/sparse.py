@@ -1,7 +1,7 @@
-"""Reducing sparse (COO) tensors, such as the gradients of an embedding.
+"""Allreduce of sparse COO tensors, such as the gradients of an embedding.
 
-The ranks' entries are gathered, not the zeros between them, and entries at the same place are
-added. One grouped allgather carries indices, values and shape: all of them travel, or none.
+One grouped allgather exchanges the indices, values and shapes of all ranks. Each rank then sums
+the entries with equal indices.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ def sparse_allreduce_async(  # noqa: PLR0917 - Horovod's signature
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Handle:
-    """Starts the reduction of a sparse COO tensor, whose shape and dtype agree on all ranks.
+    """Starts the reduction of a sparse COO tensor and returns a handle.
 
-    ``op`` is Average (default) or Sum. How many entries each rank has may differ. The result is a
-    coalesced sparse tensor; ``synchronize(handle)`` and, as in Horovod, ``handle()`` return it.
+    Shape and dtype must match on all ranks; the number of entries may differ. ``op`` is ``Average``
+    (the default) or ``Sum``; see ``allreduce_`` for the other arguments. ``synchronize(handle)``
+    or, as in Horovod, ``handle()`` returns the result as a coalesced sparse tensor.
     """
     if not is_sparse(tensor):
         raise UsageError("sparse_allreduce_async takes a sparse COO tensor; use allreduce_async")
@@ -44,29 +45,31 @@ def sparse_allreduce_async(  # noqa: PLR0917 - Horovod's signature
 
 
 def is_sparse(tensor: object) -> bool:
-    """Whether this is a tensor of layout COO."""
+    """Returns whether ``tensor`` is a sparse COO tensor."""
     return isinstance(tensor, torch.Tensor) and tensor.layout is torch.sparse_coo
 
 
 def start_sparse(
     name: str | None, tensor: torch.Tensor, options: Options, process_set: ProcessSet
 ) -> Handle:
-    """Starts the allgather; the handle's result is a new, coalesced tensor."""
-    what = "sparse allreduce" if name is None else f"sparse allreduce '{name}'"
+    """Starts a sparse allreduce whose result is a new, coalesced tensor."""
+    label = "sparse allreduce" if name is None else f"sparse allreduce '{name}'"
     if options.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         op = ReduceOp(options.reduce_op).name.title()
-        raise UsageError(f"{what}: op={op} needs a dense tensor; pass tensor.to_dense()")
+        raise UsageError(f"{label}: op={op} needs a dense tensor; pass tensor.to_dense()")
     tensor = tensor.detach()
     shape = torch.tensor([tensor.shape], dtype=torch.int64, device=tensor.device)
     parts = [tensor._indices().t(), _scaled(tensor._values(), options.prescale), shape]
     handle = start_gathering(name, parts, Options(ALLGATHER, process_set=process_set))
-    return handle.then(lambda gathered: _assembled(what, tensor, gathered, options, process_set))
+    return handle.then(
+        lambda gathered: _reduce_gathered(label, tensor, gathered, options, process_set)
+    )
 
 
 def start_sparse_in_place(
     name: str | None, tensor: torch.Tensor, options: Options, process_set: ProcessSet
 ) -> Handle:
-    """Starts the reduction; when it is done, the tensor holds the result."""
+    """Starts a sparse allreduce whose result is copied into ``tensor`` by ``wait``."""
 
     def write_back(result: torch.Tensor) -> torch.Tensor:
         with torch.no_grad():
@@ -75,8 +78,8 @@ def start_sparse_in_place(
     return start_sparse(name, tensor, options, process_set).then(write_back)
 
 
-def _assembled(
-    what: str,
+def _reduce_gathered(
+    label: str,
     tensor: torch.Tensor,
     parts: list[GatherResult],
     options: Options,
@@ -84,12 +87,12 @@ def _assembled(
 ) -> torch.Tensor:
     indices, values, shapes = (part.tensor for part in parts)
     if bool((shapes != shapes[0]).any()):
-        each = ", ".join(
+        per_rank = ", ".join(
             f"rank {rank} has {shape}"
             for rank, shape in zip(process_set.ranks, shapes.tolist(), strict=True)
         )
-        raise MismatchError(f"{what}: the shapes differ: {each}")
-    # Checked, because the indices came from elsewhere.
+        raise MismatchError(f"{label}: the shapes differ: {per_rank}")
+    # Check the invariants, because the indices come from other ranks.
     total = torch.sparse_coo_tensor(
         indices.t(), values, tensor.shape, check_invariants=True
     ).coalesce()

@@ -1,14 +1,13 @@
-"""From tensors of any layout to an operation of the engine, and back.
+"""Submits operations on tensors of any layout to the engine.
 
-``_core.submit`` and ``_core.run`` take tensors as they lie in memory, or return None. Then the
-functions here say what is wrong with one, or let a row-major copy of it travel.
+``_core.submit`` and ``_core.run`` return None for a tensor that they cannot use in place. The
+functions here then raise an error that explains why, or submit a row-major copy.
 
-What works on one tensor works on a list: the engine takes a grouped operation as one request under
-one name, so its tensors are reduced together or not at all. A list of one is the same operation as
-its tensor alone.
+The engine treats a group of tensors as one request with one name, so it processes all of them or
+none. A group of one tensor is the same operation as that tensor alone.
 
-``blocking`` says that the caller waits next: this thread then does the work, and no other one is
-woken for it.
+``blocking=True`` promises that the caller waits next. The calling thread then runs the operation,
+which saves waking the background thread.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ from torch.utils.dlpack import from_dlpack
 
 from hora import _core
 from hora.errors import UsageError
-from hora.torch.operations import race_check as checks
+from hora.torch.operations import race_check
 from hora.torch.operations.devices import record_current_stream
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.profiling import profiled, profiling
 from hora.torch.operations.tensors import PLAIN_TYPES, dense, may_overlap
-from hora.torch.operations.validation import Options, check_operand, title
+from hora.torch.operations.validation import Options, check_operand, op_label
 
 __all__ = [
     "GatherResult",
@@ -50,70 +49,72 @@ _core.set_torch_calls(Handle, torch.empty_like, _bump_versions, profiling, profi
 
 
 class GatherResult(NamedTuple):
-    """One tensor made of rows from all ranks of the set."""
+    """The result of an allgather or alltoall for one tensor."""
 
     tensor: torch.Tensor
-    rows: list[int]  # how many came from each rank, in the order of the set
+    rows: list[int]  # the row count from each rank of the set, in rank order
 
 
 def start(
     name: str | None, tensor: torch.Tensor, options: Options, *, blocking: bool = False
 ) -> Handle:
     """Starts an operation with a new, row-major, detached tensor as its result."""
-    handle: Handle | None = checks.submit(name, tensor, None, options, False, blocking)
+    handle: Handle | None = race_check.submit(name, tensor, None, options, False, blocking)
     if handle is not None:
         return handle
-    return _start_copies(name, [tensor], options, blocking).then(_only)
+    return _start_out_of_place_slow(name, [tensor], options, blocking).then(_first)
 
 
 def start_in_place(
     name: str | None, tensor: torch.Tensor, options: Options, *, blocking: bool = False
 ) -> Handle:
     """Starts an operation whose result replaces the tensor's values, whatever its strides."""
-    handle: Handle | None = checks.submit(name, tensor, tensor, options, False, blocking)
+    handle: Handle | None = race_check.submit(name, tensor, tensor, options, False, blocking)
     if handle is not None:
         return handle
-    return _start_on_copies(name, [tensor], options, blocking).then(_only)
+    return _start_in_place_slow(name, [tensor], options, blocking).then(_first)
 
 
 def start_group(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
-    """``start`` for several tensors."""
-    handle = _submit(name, tensors, None, options, blocking)
-    return handle if handle is not None else _start_copies(name, tensors, options, blocking)
+    """Like ``start``, for several tensors."""
+    handle = _try_submit(name, tensors, None, options, blocking)
+    return (
+        handle if handle is not None else _start_out_of_place_slow(name, tensors, options, blocking)
+    )
 
 
 def start_group_in_place(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[torch.Tensor]]:
-    """``start_in_place`` for several tensors; the result is the same list."""
-    handle = _submit(name, tensors, tensors, options, blocking)
-    return handle if handle is not None else _start_on_copies(name, tensors, options, blocking)
+    """Like ``start_in_place``, for several tensors. The result is the same list."""
+    handle = _try_submit(name, tensors, tensors, options, blocking)
+    return handle if handle is not None else _start_in_place_slow(name, tensors, options, blocking)
 
 
 def start_gathering(
     name: str | None, tensors: list[torch.Tensor], options: Options, *, blocking: bool = False
 ) -> Handle[list[GatherResult]]:
     """Starts an allgather or alltoall; a 0-dim tensor counts as one row."""
-    handle = _submit(name, tensors, None, options, blocking)
+    handle = _try_submit(name, tensors, None, options, blocking)
     if handle is None:
-        sources = _prepared(name, tensors, options, _dense_rows)
-        handle = _submitted(name, sources, None, options, blocking)
-    gathered_by = handle
-    forms = [(tensor.dtype, tuple(tensor.shape[1:]), tensor.device) for tensor in tensors]
+        sources = _prepare(name, tensors, options, _dense_rows)
+        handle = _submit_prepared(name, sources, None, options, blocking)
+    core_handle = handle
+    specs = [(tensor.dtype, tuple(tensor.shape[1:]), tensor.device) for tensor in tensors]
 
     def finish(_: Any) -> list[GatherResult]:
         return [
-            GatherResult(gathered_tensor(gathered, *form), gathered.first_dims)
-            for gathered, form in zip(gathered_by.gathered(), forms, strict=True)
+            GatherResult(gathered_tensor(gathered, *spec), gathered.first_dims)
+            for gathered, spec in zip(core_handle.gathered(), specs, strict=True)
         ]
 
     return handle.then(finish)
 
 
 def as_group(tensors: Sequence[torch.Tensor], what: str) -> list[torch.Tensor]:
-    """A list of what a caller passed as one; ``UsageError`` if it is empty or no list."""
+    """Returns ``tensors`` as a list. Raises ``UsageError`` if it is empty or not a sequence."""
     if isinstance(tensors, torch.Tensor):
         raise UsageError(f"{what} takes a list of tensors; for one tensor, use {what[8:]}")
     try:
@@ -128,7 +129,7 @@ def as_group(tensors: Sequence[torch.Tensor], what: str) -> list[torch.Tensor]:
 def gathered_tensor(
     gathered: _core.Gathered, dtype: torch.dtype, row: tuple[int, ...], device: torch.device
 ) -> torch.Tensor:
-    """The engine's bytes, without a copy, as a tensor of shape [rows of all ranks, *row]."""
+    """Wraps the engine's output, without a copy, as a tensor of shape [total rows, *row]."""
     shape = (sum(gathered.first_dims), *row)
     result = torch.empty(shape if gathered.nbytes == 0 else 0, dtype=dtype, device=device)
     if gathered.nbytes == 0:
@@ -137,27 +138,29 @@ def gathered_tensor(
     if memory is None:
         memory = from_dlpack(gathered)
     else:
-        record_current_stream(memory)  # it was allocated for the engine's
-    # set_() and not view(): autograd forbids in-place changes to views that an operation returns.
+        record_current_stream(memory)  # it was allocated on the engine's stream
+    # set_() instead of view(): autograd forbids in-place changes to a view that a Function returns.
     result.set_(memory.untyped_storage())
-    return result.resize_(shape)  # of the same number of elements: nothing moves
+    return result.resize_(shape)  # the storage has this size, so nothing is copied
 
 
-def _start_copies(
+def _start_out_of_place_slow(
     name: str | None, tensors: list[torch.Tensor], options: Options, blocking: bool
 ) -> Handle[list[torch.Tensor]]:
-    """``start_group`` where a tensor has to be prepared."""
-    sources = _prepared(name, tensors, options, dense)
-    return _submitted(name, sources, None, options, blocking).then(
-        lambda results: [_as_its_class(*pair) for pair in zip(results, tensors, strict=True)]
+    """Slow path of ``start_group``, for tensors that need preparation."""
+    sources = _prepare(name, tensors, options, dense)
+    return _submit_prepared(name, sources, None, options, blocking).then(
+        lambda results: [_as_subclass_of(*pair) for pair in zip(results, tensors, strict=True)]
     )
 
 
-def _start_on_copies(
+def _start_in_place_slow(
     name: str | None, tensors: list[torch.Tensor], options: Options, blocking: bool
 ) -> Handle[list[torch.Tensor]]:
-    """``start_group_in_place`` where a tensor has to be prepared."""
-    buffers = _prepared(name, tensors, options, lambda tensor: _in_row_major(name, tensor, options))
+    """Slow path of ``start_group_in_place``: reduces copies and writes the results back."""
+    buffers = _prepare(
+        name, tensors, options, lambda tensor: _writable_buffer(name, tensor, options)
+    )
 
     def write_back(_: Any) -> list[torch.Tensor]:
         with torch.no_grad():
@@ -166,36 +169,36 @@ def _start_on_copies(
                     tensor.copy_(buffer)
         return tensors
 
-    return _submitted(name, buffers, buffers, options, blocking).then(write_back)
+    return _submit_prepared(name, buffers, buffers, options, blocking).then(write_back)
 
 
-def _submit(
+def _try_submit(
     name: str | None,
     sources: list[torch.Tensor],
     targets: list[torch.Tensor] | None,
     options: Options,
     blocking: bool,
 ) -> Handle[Any] | None:
-    """None, with nothing done: there is a tensor that has to be prepared."""
-    handle: Handle[Any] | None = checks.submit(name, sources, targets, options, True, blocking)
+    """Submits a group. Returns None without submitting if a tensor needs preparation."""
+    handle: Handle[Any] | None = race_check.submit(name, sources, targets, options, True, blocking)
     return handle
 
 
-def _submitted(
+def _submit_prepared(
     name: str | None,
     sources: list[torch.Tensor],
     targets: list[torch.Tensor] | None,
     options: Options,
     blocking: bool,
 ) -> Handle[Any]:
-    """Submits what has been prepared."""
-    handle = _submit(name, sources, targets, options, blocking)
+    """Submits a group of prepared tensors."""
+    handle = _try_submit(name, sources, targets, options, blocking)
     if handle is None:
-        raise UsageError(f"{title(options.kind, name)}: a tensor has no memory that can be read")
+        raise UsageError(f"{op_label(options.kind, name)}: a tensor has no memory that can be read")
     return handle
 
 
-def _prepared(
+def _prepare(
     name: str | None,
     group: list[torch.Tensor],
     options: Options,
@@ -210,25 +213,25 @@ def _dense_rows(tensor: torch.Tensor) -> torch.Tensor:
     return dense(tensor if tensor.dim() else tensor.reshape(1))
 
 
-def _in_row_major(name: str | None, tensor: torch.Tensor, options: Options) -> torch.Tensor:
-    """The tensor, or a copy to work on where its memory cannot be used as it is."""
+def _writable_buffer(name: str | None, tensor: torch.Tensor, options: Options) -> torch.Tensor:
+    """Returns the tensor if the engine can use it in place, else a row-major copy."""
     if _core.can_read(tensor):
         return tensor
     if may_overlap(tensor):
-        word = title(options.kind, None)
+        op_name = op_label(options.kind, None)
         raise UsageError(
-            f"{title(options.kind, name)}: elements of this tensor share memory (shape "
+            f"{op_label(options.kind, name)}: elements of this tensor share memory (shape "
             f"{tuple(tensor.shape)}, strides {tensor.stride()}), so it cannot be written in place; "
-            f"use {word} instead of {word}_, or pass tensor.clone()"
+            f"use {op_name} instead of {op_name}_, or pass tensor.clone()"
         )
     with torch._C.DisableTorchFunctionSubclass():
         source = tensor.detach()
         return torch.empty_like(source, memory_format=torch.contiguous_format).copy_(source)
 
 
-def _as_its_class(result: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
+def _as_subclass_of(result: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
     return result if type(tensor) in PLAIN_TYPES else result.as_subclass(type(tensor))
 
 
-def _only(tensors: list[torch.Tensor]) -> torch.Tensor:
+def _first(tensors: list[torch.Tensor]) -> torch.Tensor:
     return tensors[0]

@@ -1,14 +1,14 @@
-"""Tensors that every rank of a process set can see, so that they are reduced where they lie.
+"""Symmetric memory: tensors that all ranks of a process set map, and reduce without a copy.
 
-The term is that of NVSHMEM and of PyTorch's ``torch.distributed._symmetric_memory``: memory that
-all ranks allocate together, with the same layout, and that each of them has mapped.
+As in NVSHMEM and ``torch.distributed._symmetric_memory``, all ranks allocate the memory together
+and with the same layout.
 
     weights = hvd.symmetric_empty(1024, 1024)
     weights.copy_(gradient)
-    hvd.allreduce_(weights)  # no copy: the ranks add in each other's memory
+    hvd.allreduce_(weights)  # reduces directly in the ranks' memory
 
-An in-place allreduce of such a tensor, or of views of it, costs one reading and one writing of the
-memory; any other operation works as on ordinary memory.
+An in-place allreduce of such a tensor, or of a view of it, reads and writes the memory once. All
+other operations treat it as ordinary memory.
 """
 
 from __future__ import annotations
@@ -32,45 +32,51 @@ def symmetric_empty(
     dtype: torch.dtype | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> torch.Tensor:
-    """A new contiguous CPU tensor in memory that all ranks of the set see; its elements are zero.
+    """Allocates a zero-filled, contiguous CPU tensor in memory that all ranks of the set map.
 
-    Collective: every rank of the set calls it with the same size and dtype, in the same order among
-    such calls; blocks until all have. ``size`` is that of ``torch.empty``, ``dtype`` by default
-    ``torch.get_default_dtype()``. Each rank has elements of its own. ``allreduce_`` and its
-    ``grouped_`` and ``_async`` forms reduce without a copy what lies at the same place of such
-    tensors on all ranks of the same set; elsewhere the tensor is like any other.
+    Every rank of the set must call this with the same size and dtype, in the same order as its
+    other allocations; the call blocks until all have. Each rank gets its own elements.
+    ``allreduce_`` and its grouped and asynchronous forms avoid a copy if all ranks pass the same
+    region of such a tensor of the same set. There is no GPU variant: CUDA tensors are reduced as
+    they are.
 
-    The memory is freed when the last rank has dropped its tensor and all views. A tensor that
-    outlives ``shutdown()`` stays readable and writable, as ordinary memory. So it does in a forked
-    process, which shares it with its parent. With one rank it is ordinary memory from the start.
+    The memory is freed when the last rank has released its tensor and all views. After
+    ``shutdown()``, and in a forked child (which shares it with the parent), the tensor remains
+    usable as ordinary memory. With one rank it is always ordinary memory.
 
-    Raises ``MismatchError`` on every rank when sizes or dtypes differ, ``ResourceError`` on every
-    rank when one has no memory left (the group goes on), ``UsageError`` for a set that this rank
-    is not in. There is none on a GPU: its tensors are reduced as they are.
+    Args:
+        *size: The shape, as for ``torch.empty``.
+        dtype: Defaults to ``torch.get_default_dtype()``.
+        process_set: The ranks that map the memory.
+
+    Raises:
+        MismatchError: Sizes or dtypes differ. Raised on every rank.
+        ResourceError: A rank is out of memory. Raised on every rank; the job can continue.
+        UsageError: This rank is not in ``process_set``.
     """
     shape = _shape_of(size)
     dtype = torch.get_default_dtype() if dtype is None else dtype
-    _, ranks = rank_in_set(process_set)
-    number = process_set.process_set_id
-    if ranks == 1 or number is None:
+    _, set_size = rank_in_set(process_set)
+    set_id = process_set.process_set_id
+    if set_size == 1 or set_id is None:
         return torch.zeros(shape, dtype=dtype, device="cpu")
     nbytes = math.prod(shape) * dtype.itemsize
-    what = f"{str(dtype).removeprefix('torch.')} {list(shape)}"
-    memory = _core.symmetric_memory(number, nbytes, what)
+    description = f"{str(dtype).removeprefix('torch.')} {list(shape)}"
+    memory = _core.symmetric_memory(set_id, nbytes, description)
     result = torch.empty(shape if memory is None else 0, dtype=dtype, device="cpu")
     if memory is None:
         return result
-    # set_() and not view(): the tensor is to be like one that torch.empty() made.
+    # set_() instead of view(): the result must be a base tensor, like that of torch.empty().
     result.set_(from_dlpack(memory).untyped_storage())
-    return result.resize_(shape)  # of the same number of elements: nothing moves
+    return result.resize_(shape)  # the storage has this size, so nothing is copied
 
 
 def _shape_of(size: tuple[int | Sequence[int], ...]) -> tuple[int, ...]:
-    numbers = size[0] if len(size) == 1 and isinstance(size[0], Sequence) else size
+    dims = size[0] if len(size) == 1 and isinstance(size[0], Sequence) else size
     try:
-        shape = tuple(operator.index(dim) for dim in numbers)  # type: ignore[arg-type]
+        shape = tuple(operator.index(dim) for dim in dims)  # type: ignore[arg-type]
     except TypeError:
-        raise UsageError(f"a size is made of integers, unlike {size}") from None
+        raise UsageError(f"symmetric_empty: size must consist of integers, got {size}") from None
     if any(dim < 0 for dim in shape):
-        raise UsageError(f"a size has no negative numbers, unlike {list(shape)}")
+        raise UsageError(f"symmetric_empty: size must not be negative, got {list(shape)}")
     return shape

@@ -1,6 +1,6 @@
-"""Which tensors can travel at all, and how any dense one is made fit for the engine.
+"""Checks which tensors are supported, and converts dense ones to the engine's layout.
 
-Whether one is fit as it is, only the engine says: ``_core.can_read``.
+Only ``_core.can_read`` decides whether the engine can use a tensor without conversion.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ __all__ = [
 
 
 def _dtypes(*names: str) -> frozenset[torch.dtype]:
-    """Those of the names that this version of PyTorch has."""
+    """Returns the named dtypes that exist in this version of PyTorch."""
     found = (getattr(torch, name, None) for name in names)
     return frozenset(dtype for dtype in found if isinstance(dtype, torch.dtype))
 
 
-# Some of these by some operators only: booleans have no average, complex numbers no order.
+# Not every operator applies to every dtype: booleans have no average, complex numbers no order.
 REDUCIBLE = _dtypes(
     "uint8", "int8", "uint16", "int16", "uint32", "int32", "uint64", "int64",
     "float16", "bfloat16", "float32", "float64",
@@ -36,41 +36,43 @@ REDUCIBLE = _dtypes(
 )  # fmt: skip
 MOVABLE = REDUCIBLE | _dtypes("float8_e8m0fnu", "complex32")
 
-# What is derived from these may mean anything by its memory, so the engine does not read it.
+# The engine does not read subclasses of these, whose memory may not hold their values.
 PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
 
 
 def check_tensor(tensor: object, what: str, dtypes: frozenset[torch.dtype]) -> None:
-    """Raises ``UsageError`` naming what is supported; ``what`` says which call and tensor it is."""
+    """Raises ``UsageError``, prefixed with ``what``, unless collectives support the tensor."""
     if not isinstance(tensor, torch.Tensor):
-        raise UsageError(f"{what}: a torch.Tensor is needed, not {type(tensor).__name__}")
+        raise UsageError(f"{what}: expected a torch.Tensor, got {type(tensor).__name__}")
     if is_lazy(tensor):
         raise UsageError(f"{what}: a lazy parameter has no memory yet; run one forward pass first")
-    if type(tensor) not in PLAIN_TYPES and _is_made_of_others(tensor):
+    if type(tensor) not in PLAIN_TYPES and _is_wrapper_subclass(tensor):
         raise UsageError(
             f"{what}: tensors of class {type(tensor).__name__} have no memory of their own; pass "
-            "those that one is made of (tensor.to_local() of a DTensor), or its dequantize()"
+            "the underlying tensor (tensor.to_local() of a DTensor) or tensor.dequantize()"
         )
     if tensor.is_quantized:
-        raise UsageError(f"{what}: quantised tensors are not supported; pass tensor.int_repr()")
+        raise UsageError(f"{what}: quantized tensors are not supported; pass tensor.int_repr()")
     if tensor.is_nested:
-        raise UsageError(f"{what}: nested tensors are not supported; pass those of tensor.unbind()")
+        raise UsageError(
+            f"{what}: nested tensors are not supported; pass the parts of tensor.unbind()"
+        )
     if tensor.layout is not torch.strided:
         raise UsageError(
             f"{what}: tensors of layout {tensor.layout} are not supported; pass tensor.to_dense()"
         )
     if not (tensor.is_cpu or tensor.is_cuda):
         raise UsageError(
-            f"{what}: tensors on {tensor.device} are not supported, only those of the CPU and of "
-            "CUDA; pass tensor.cpu()"
+            f"{what}: tensors on {tensor.device} are not supported, only CPU and CUDA tensors; "
+            "pass tensor.cpu()"
         )
     if tensor.dtype not in dtypes:
         names = sorted(str(dtype).removeprefix("torch.") for dtype in dtypes)
         raise UsageError(f"{what}: {tensor.dtype} is not supported; use one of {', '.join(names)}")
 
 
-def _is_made_of_others(tensor: torch.Tensor) -> bool:
-    """As of a DTensor or torchao's numbers: a class that only stands for what it holds."""
+def _is_wrapper_subclass(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor only wraps other tensors, as DTensor and torchao's types do."""
     if is_traceable_wrapper_subclass(tensor):
         return True
     with torch._C.DisableTorchFunctionSubclass():
@@ -81,26 +83,23 @@ def _is_made_of_others(tensor: torch.Tensor) -> bool:
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:
-    """The same values in row-major memory, detached; the tensor's own memory if it is so.
-
-    Of a class that is derived from ``torch.Tensor``, it is a plain tensor.
-    """
+    """Returns the values as a detached, row-major ``torch.Tensor``. Copies only if necessary."""
     with torch._C.DisableTorchFunctionSubclass():
         return tensor.detach().resolve_conj().resolve_neg().contiguous()
 
 
 def may_overlap(tensor: torch.Tensor) -> bool:
-    """Whether two elements could share memory, as in an expanded tensor.
+    """Returns whether two elements could share memory, as in an expanded tensor.
 
-    Exact for everything that slicing, transposing and expanding make; some views from
-    ``as_strided`` that interleave without meeting are taken for overlapping.
+    The result is exact for views made by slicing, transposing and expanding. Some interleaved
+    ``as_strided`` views are false positives.
     """
-    reach = 0  # the farthest element, counted from the first
+    extent = 0  # offset of the last element
     axes = zip(tensor.stride(), tensor.shape, strict=True)
     for stride, dim in sorted(axes) if tensor.numel() else ():
         if dim == 1:
             continue
-        if stride <= reach:
+        if stride <= extent:
             return True
-        reach += stride * (dim - 1)
+        extent += stride * (dim - 1)
     return False

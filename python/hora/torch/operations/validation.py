@@ -1,4 +1,4 @@
-"""The kinds of operations on tensors, their operators, and what a call that cannot work is told."""
+"""Validation of operators and operands, and operation labels for error messages."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ __all__ = [
     "REDUCESCATTER",
     "Options",
     "check_operand",
+    "op_label",
     "resolve_op",
-    "compressed",
-    "title",
+    "with_codec",
 ]
 
-_WORDS = {
+_OP_NAMES = {
     ALLREDUCE: "allreduce",
     ALLGATHER: "allgather",
     BROADCAST: "broadcast",
     ALLTOALL: "alltoall",
     REDUCESCATTER: "reducescatter",
 }
-_ADASUM = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
+_ADASUM_DTYPES = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 
 
 def resolve_op(op: int | None, average: bool | None = None) -> int:
-    """The number of the reduction that the two arguments ask for; Average when they are None."""
+    """Returns the operator for ``op`` and the deprecated ``average``; Average if both are None."""
     if average is not None:
         warnings.warn(
             "average= is deprecated: write op=hvd.Average or op=hvd.Sum",
@@ -44,16 +44,16 @@ def resolve_op(op: int | None, average: bool | None = None) -> int:
             stacklevel=3,
         )
         if op is not None:
-            raise UsageError("give op or average, not both; average=False means op=Sum")
+            raise UsageError("pass op or average, not both; average=False means op=Sum")
         op = ReduceOp.AVERAGE if average else ReduceOp.SUM
     return Options(ALLREDUCE, reduce_op=op).reduce_op
 
 
 def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options:
-    """The same operation, whose numbers travel so. Without a name nothing is kept for the next."""
+    """Returns ``options`` with ``codec`` applied. ``name=None`` disables error feedback."""
     if options.reduce_op not in (ReduceOp.AVERAGE, ReduceOp.SUM):
         raise UsageError(f"{codec!r}: only an allreduce by sum or average can be compressed")
-    number, feedback, inside_hosts, share = codec.terms
+    codec_id, feedback, inside_hosts, share = codec.terms
     return Options(
         options.kind,
         reduce_op=options.reduce_op,
@@ -61,43 +61,40 @@ def with_codec(options: Options, codec: Codec, name: str | None = "") -> Options
         postscale=options.postscale,
         process_set=options.process_set,
         priority=options.priority,
-        compression=(number, feedback and name is not None, inside_hosts, share),
+        compression=(codec_id, feedback and name is not None, inside_hosts, share),
     )
 
 
-def title(kind: int, name: str | None, index: int | None = None) -> str:
-    """How messages call an operation, or one tensor of a grouped one."""
+def op_label(kind: int, name: str | None, index: int | None = None) -> str:
+    """Returns the label of an operation, or of tensor ``index`` of a group, for error messages."""
     group = "" if index is None else "grouped_"
-    which = "" if index is None else f", tensor {index} of the group"
-    called = "" if name is None else f" '{name}'"
-    return f"{group}{_WORDS[kind]}{called}{which}"
+    position = "" if index is None else f", tensor {index} of the group"
+    quoted_name = "" if name is None else f" '{name}'"
+    return f"{group}{_OP_NAMES[kind]}{quoted_name}{position}"
 
 
 def check_operand(
     name: str | None, tensor: object, options: Options, index: int | None = None
 ) -> None:
-    """Raises ``UsageError`` for a tensor that the operation takes in no form.
-
-    ``index``: its place in a group.
-    """
-    what = title(options.kind, name, index)
+    """Raises ``UsageError`` for an unsupported tensor. ``index`` is its position in a group."""
+    label = op_label(options.kind, name, index)
     reduces = options.kind in (ALLREDUCE, REDUCESCATTER)
-    check_tensor(tensor, what, REDUCIBLE if reduces else MOVABLE)
+    check_tensor(tensor, label, REDUCIBLE if reduces else MOVABLE)
     assert isinstance(tensor, torch.Tensor)
-    problem = _irreducible(options, tensor.dtype) if reduces else None
-    if problem is None and options.kind == REDUCESCATTER and tensor.dim() == 0:
-        problem = "a 0-dim tensor has no rows to scatter; use allreduce"
-    if problem is not None:
-        raise UsageError(f"{what}: {problem}")
+    error = _reduction_error(options, tensor.dtype) if reduces else None
+    if error is None and options.kind == REDUCESCATTER and tensor.dim() == 0:
+        error = "a 0-dim tensor has no rows to scatter; use allreduce"
+    if error is not None:
+        raise UsageError(f"{label}: {error}")
 
 
-def _irreducible(options: Options, dtype: torch.dtype) -> str | None:
-    """Why this operator does not reduce this dtype, or None if it does."""
+def _reduction_error(options: Options, dtype: torch.dtype) -> str | None:
+    """Returns why the operator cannot reduce ``dtype``, or None if it can."""
     op = options.reduce_op
     if op == ReduceOp.ADASUM:
         if options.kind != ALLREDUCE:
             return "op=Adasum works with allreduce only"
-        if dtype not in _ADASUM:
+        if dtype not in _ADASUM_DTYPES:
             return f"op=Adasum takes float16, bfloat16, float32 and float64, not {dtype}"
     elif dtype is torch.bool and op == ReduceOp.AVERAGE:
         return "booleans have no average; use op=Max (any), op=Min (all), or pass tensor.float()"
