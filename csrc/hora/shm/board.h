@@ -17,11 +17,10 @@ namespace hora {
 
 // Ways for data that do not wait for each other: each has its own windows, flags and lines.
 enum class Lane : std::uint8_t {
-  kUrgent,   // negotiated; small, or of a high priority
-  kBulk,     // negotiated; everything else
-  kOrdered,  // in program order, without negotiation
+  kUrgent,  // negotiated; small, or of a high priority
+  kBulk,    // negotiated; everything else
 };
-inline constexpr int kLaneCount = 3;
+inline constexpr int kLaneCount = 2;
 
 inline constexpr int kWindowsPerRank = 4;  // on each lane
 inline constexpr std::size_t kMaxUrgentWindowBytes = 64u << 10;

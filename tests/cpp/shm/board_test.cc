@@ -84,8 +84,8 @@ TEST(Board, AttachedBoardIsTheSameBoard) {
   ASSERT_TRUE(attached) << attached.error().ToString();
   board->window(Lane::kBulk, 2, 3)[4999] = std::byte{5};
   EXPECT_EQ((*attached)->window(Lane::kBulk, 2, 3)[4999], std::byte{5});
-  (*attached)->flags(1).lane(Lane::kOrdered).reduced = 77;
-  EXPECT_EQ(board->flags(1).lane(Lane::kOrdered).reduced, 77u);
+  (*attached)->flags(1).lane(Lane::kBulk).reduced = 77;
+  EXPECT_EQ(board->flags(1).lane(Lane::kBulk).reduced, 77u);
   EXPECT_EQ((*attached)->generation(), 9u);
 }
 
