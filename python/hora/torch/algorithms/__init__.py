@@ -1,4 +1,4 @@
-"""Ways to learn from other ranks that exchange parameters instead of gradients."""
+"""Strategies other than plain gradient allreduce."""
 
 from hora._internal.lazy_import import on_demand
 

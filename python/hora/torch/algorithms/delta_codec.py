@@ -1,4 +1,4 @@
-"""A vector that goes the same way again and again, as what has changed of it."""
+"""Delta compression for a vector that is sent repeatedly to the same peer."""
 
 from __future__ import annotations
 
@@ -12,60 +12,60 @@ __all__ = ["Link", "refuse_unfit"]
 
 
 def refuse_unfit(compression: object) -> None:
-    """Raises UsageError unless it is a codec that loses so little that differences become small."""
+    """Raises UsageError unless the codec is precise enough for the deltas to converge to zero."""
     if not isinstance(compression, (BF16, FP16, Int8, Int4)):
         raise UsageError(
-            "Gossip sends parameters, and for them there are BF16(), FP16(), Int8() and "
-            f"Int4(), not compression={compression!r}"
+            "Gossip sends parameters and supports only BF16(), FP16(), Int8() and Int4(), not "
+            f"compression={compression!r}"
         )
 
 
 class Link:
-    """One end of the way from a rank to another one. Without a codec, vectors go as they are.
+    """One end of a channel between two ranks. Without a codec, vectors are sent unchanged.
 
-    Both ends know the same of the sender's vector. The sender rounds by how much it differs from
-    that, and both add it: what rounding loses is a part of the next difference, and as the vector
-    comes to rest, nothing is lost any more. The first vector goes as it is.
+    Both ends hold the same estimate of the sender's vector. The sender quantizes the difference
+    from that estimate, and both ends add it. The quantization error is part of the next difference,
+    so it vanishes as the vector converges. The first vector is sent uncompressed.
 
     Attributes:
-        known: what both ends know since the last message.
+        estimate: The sender's vector as both ends know it after the last message.
     """
 
-    known: torch.Tensor
+    estimate: torch.Tensor
 
     def __init__(self, codec: Codec | None) -> None:
         self.codec = codec
-        self._whole_ones = 0 if codec is None else max(1, codec.warmup)  # to come
-        self._memory = torch.empty(0)  # for messages: new memory takes longer
+        self._uncompressed_left = 0 if codec is None else max(1, codec.warmup)
+        self._buffer = torch.empty(0)  # reused, because allocation is slow
 
-    def message(self, values: torch.Tensor) -> torch.Tensor:
-        """What the sender sends; ``take`` comes next."""
-        if self.codec is None or self._whole_ones:
+    def encode(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns the message to send. The sender calls ``apply`` next."""
+        if self.codec is None or self._uncompressed_left:
             return values
-        message = self.room(values)
-        _core.encode(self.codec.terms, (values - self.known).float(), message)
+        message = self.buffer_for(values)
+        _core.encode(self.codec.terms, (values - self.estimate).float(), message)
         return message
 
-    def room(self, like: torch.Tensor) -> torch.Tensor:
-        """Where the receiver gets a message about a vector of this form; ``take`` comes next."""
+    def buffer_for(self, like: torch.Tensor) -> torch.Tensor:
+        """Returns the buffer for a message about a vector like this one."""
         shape, dtype = like.shape, like.dtype
-        if self.codec is not None and not self._whole_ones:
+        if self.codec is not None and not self._uncompressed_left:
             shape = torch.Size([_core.coded_bytes(self.codec.terms, len(like))])
             dtype = torch.uint8
-        if self._memory.shape != shape or self._memory.dtype != dtype:
-            self._memory = torch.empty(shape, dtype=dtype, device="cpu")
-        return self._memory
+        if self._buffer.shape != shape or self._buffer.dtype != dtype:
+            self._buffer = torch.empty(shape, dtype=dtype, device="cpu")
+        return self._buffer
 
-    def take(self, message: torch.Tensor) -> torch.Tensor:
-        """Both ends: returns what is known with this message."""
+    def apply(self, message: torch.Tensor) -> torch.Tensor:
+        """Updates the estimate with a message and returns it. Both ends call this."""
         if self.codec is None:
-            self.known = message
-        elif self._whole_ones:
-            self._whole_ones -= 1
+            self.estimate = message
+        elif self._uncompressed_left:
+            self._uncompressed_left -= 1
             wide = torch.promote_types(message.dtype, torch.float32)
-            self.known = message.to(wide, copy=True)
+            self.estimate = message.to(wide, copy=True)
         else:
-            change = torch.empty(self.known.shape, dtype=torch.float32, device="cpu")
-            _core.decode(self.codec.terms, message, change)
-            self.known += change
-        return self.known
+            delta = torch.empty(self.estimate.shape, dtype=torch.float32, device="cpu")
+            _core.decode(self.codec.terms, message, delta)
+            self.estimate += delta
+        return self.estimate

@@ -1,4 +1,4 @@
-"""Ranks step alone, and average their parameters with those of a few others."""
+"""Gossip training: each rank steps locally and averages parameters with a few neighbors."""
 
 from __future__ import annotations
 
@@ -23,26 +23,25 @@ __all__ = ["Gossip"]
 
 
 class Gossip(Strategy):
-    """Averages parameters with those of neighbours; no operation waits for all ranks.
+    """Averages parameters with neighboring ranks, so that no operation waits for all ranks.
 
-    What all have learnt spreads from round to round, so ranks have similar parameters, not the
-    same: ``flush()`` gives all of them the mean. Call it before the model is evaluated or saved.
-    The states of the wrapped optimizers (momenta) stay each rank's own.
+    Updates spread from round to round, so the ranks' parameters are similar but not identical. Call
+    ``flush()`` to give all ranks the mean before evaluating or saving the model. Optimizer state
+    such as momentum stays local.
+
+    All ranks must start from the same parameters (``broadcast_parameters``) and take the same
+    number of steps. Parameters are sent through host memory. With ``BF16``, ``FP16``, ``Int8`` or
+    ``Int4`` compression, messages to other hosts encode the change since the previous message.
 
     Args:
-        topology: who the neighbours are. "exp2": those 1, 2, 4, … ranks away; "one-peer exp2": one
-            of them after the other, so that each rank sends its parameters once a round; "ring":
-            both next ones; "full": everybody. Or a function of (rank, size, round) that returns to
-            whom this rank sends and from whom it receives, as two dicts {rank: weight}: the weight
-            that the sender's parameters have at the receiver. A rank keeps what it does not give
-            away. Weights need not add up at the receiver (push-sum sees to it). Ranks are places in
-            the process set.
-        every: steps between two rounds.
-        overlap: a round goes on during the steps up to the next one, and is then added to them.
-
-    Ranks must begin with the same parameters (``broadcast_parameters``), and take the same steps.
-    Parameters travel through the host's memory. Of codecs, ``BF16``, ``FP16``, ``Int8`` and
-    ``Int4`` are for them: to other hosts goes what has changed since the last message.
+        topology: "exp2" sends to the ranks at distance 1, 2, 4, ...; "one-peer exp2" to one of them
+            per round, in turn; "ring" to both adjacent ranks; "full" to all. Alternatively, a
+            function of (rank, size, round) that returns two dicts {rank: weight}: the ranks to send
+            to, and to receive from. Ranks are relative to the process set. The weight is that of
+            the sender's parameters at the receiver; a sender keeps the weight that it does not
+            send. The weights at a receiver need not sum to 1, because push-sum corrects for that.
+        every: The number of steps between rounds.
+        overlap: Run each round during the following steps, and apply it just before the next one.
     """
 
     def __init__(
@@ -50,7 +49,7 @@ class Gossip(Strategy):
     ) -> None:
         chosen_topology(topology)
         if not isinstance(every, int) or every < 1:
-            raise UsageError(f"Gossip(every={every!r}): a whole number from 1 is needed")
+            raise UsageError(f"Gossip(every={every!r}): expected a positive integer")
         self.topology, self.every, self.overlap = topology, every, overlap
 
     def attach(
@@ -59,81 +58,83 @@ class Gossip(Strategy):
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Begins before the first step."""
+        """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "Gossip exchanges parameters")
         if settings.op != ReduceOp.AVERAGE:
-            raise UsageError("Gossip averages parameters: no other op")
+            raise UsageError("Gossip averages parameters and requires op=Average")
         if settings.is_compressed:
             refuse_unfit(settings.compression)
         super().attach(optimizer, reducer, settings)
-        self._exact = GradientForms(settings.terms())
+        self._exact = GradientForms(settings.op_options())
         self._process_set = settings.process_set
-        self._neighbours = Neighbours(settings.process_set)
+        self._exchange = Neighbours(settings.process_set)
         self._steps = self._rounds = 0
-        self._mixing: list[torch.Tensor] = []  # parameters whose round is under way
+        self._mixing: list[torch.Tensor] = []  # the parameters of the round in flight
         self._flat = torch.empty(0)
-        self._named: list[tuple[str, torch.Tensor]] = []  # what is mixed
+        self._named: list[tuple[str, torch.Tensor]] = []  # the exchanged parameters, sorted by name
 
     def set_weight(self, weight: float) -> NoReturn:
-        """Cannot be."""
-        raise UsageError("Gossip takes no set_weight(): ranks count as the topology says")
+        """Raises ``UsageError``, because the topology determines the weights."""
+        raise UsageError("Gossip does not support set_weight(): the topology sets the weights")
 
     def before_step(self) -> bool:
-        """Looks for new parameters."""
-        self._follow()
+        """Tracks changes to the set of trainable parameters."""
+        self._track_parameters()
         return True
 
     def after_step(self) -> None:
-        """Takes part in a round if it is time."""
+        """Runs a round every ``every`` steps."""
         self._steps += 1
         if self._steps % self.every == 0 and self._process_set.size() != 1:
-            self._end()
-            self._begin()
+            self._finish_round()
+            self._start_round()
             if not self.overlap:
-                self._end()
+                self._finish_round()
 
     def flush(self) -> None:
-        """Gives all ranks the mean."""
-        self._follow()
+        """Sets the parameters of all ranks to their mean."""
+        self._track_parameters()
         self._average()
 
     def state_dict(self) -> dict[str, Any]:
-        """Where it is; a round that is under way is left out."""
+        """Returns the step and round counts. A round in flight is not saved."""
         return {"steps": self._steps, "rounds": self._rounds} if self._steps else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on from there, and begins new links."""
+        """Restores the counts, drops a round in flight and resets delta compression."""
         self._mixing = []
-        self._neighbours.forget()
+        self._exchange.reset()
         self._steps, self._rounds = state["steps"], state["rounds"]
 
-    def _follow(self) -> None:
-        """Where parameters are others now, rounds begin anew, from the mean of those before."""
+    def _track_parameters(self) -> None:
+        """Averages the previous parameters over all ranks if the set of parameters has changed."""
         named = sorted(self.reducer.named_parameters(), key=itemgetter(0))
         if self._named and [id(p) for _, p in named] != [id(p) for _, p in self._named]:
             self._average()
         self._named = named
 
     def _average(self) -> None:
-        self._end()
-        parameters, values = self._flattened()
-        _add(parameters, self._neighbours.undivided(values) - values)
-        self._neighbours.forget()
+        self._finish_round()
+        parameters, values = self._flatten()
+        _add_flat(parameters, self._exchange.biased(values) - values)
+        self._exchange.reset()
         start_each(self._named, lambda _: self._exact, None)()
 
-    def _begin(self) -> None:
-        send, receive = chosen_topology(self.topology)(*rank_in_set(self._process_set), self._rounds)
-        self._mixing, values = self._flattened()
-        self._neighbours.begin(self._rounds, send, receive, values, self.reducer.codec)
+    def _start_round(self) -> None:
+        send, receive = chosen_topology(self.topology)(
+            *rank_in_set(self._process_set), self._rounds
+        )
+        self._mixing, values = self._flatten()
+        self._exchange.start(self._rounds, send, receive, values, self.reducer.codec)
         self._rounds += 1
 
-    def _end(self) -> None:
+    def _finish_round(self) -> None:
         mixing, self._mixing = self._mixing, []
         if mixing:
-            _add(mixing, self._neighbours.end())
+            _add_flat(mixing, self._exchange.finish())
 
-    def _flattened(self) -> tuple[list[torch.Tensor], torch.Tensor]:
-        """The parameters, and their values one after the other in the host's memory."""
+    def _flatten(self) -> tuple[list[torch.Tensor], torch.Tensor]:
+        """Returns the parameters and their concatenated values in host memory."""
         parameters = [parameter.detach() for _, parameter in self._named]
         rows = [parameter.reshape(-1) for parameter in parameters]
         if self._flat.numel() != sum(map(len, rows)):
@@ -141,9 +142,9 @@ class Gossip(Strategy):
         return parameters, torch.cat(rows, out=self._flat).cpu()
 
 
-def _add(parameters: list[torch.Tensor], changes: torch.Tensor) -> None:
+def _add_flat(parameters: list[torch.Tensor], deltas: torch.Tensor) -> None:
     start = 0
     for parameter in parameters:
-        change = changes[start : start + parameter.numel()]
-        parameter.add_(change.view_as(parameter).to(parameter.device))
+        delta = deltas[start : start + parameter.numel()]
+        parameter.add_(delta.view_as(parameter).to(parameter.device))
         start += parameter.numel()

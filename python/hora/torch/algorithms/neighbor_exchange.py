@@ -1,4 +1,4 @@
-"""Exchanges between a rank and some others, with messages: nobody else waits."""
+"""Push-sum averaging with neighboring ranks over point-to-point messages."""
 
 from __future__ import annotations
 
@@ -19,46 +19,46 @@ from hora.torch.algorithms.delta_codec import Link
 
 __all__ = ["Neighbours"]
 
-# Tells the messages of optimizers apart; ranks first exchange in the same order.
+# Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
 _tags = SequenceCounter()
 
 
 class _Incoming(NamedTuple):
-    source: int  # a place in the set, as everywhere here
+    source: int  # relative to the process set, like all ranks in this module
     weight: float
-    head: torch.Tensor  # the round, the weight as its sender knows it, and the sender's share
+    header: torch.Tensor  # the sender's round, edge weight and push-sum weight
     message: torch.Tensor
     handles: list[_core.Handle]
 
 
 class Neighbours:
-    """Averages this rank's parameters, as one vector, with those of some others; round by round.
+    """Averages this rank's flattened parameters with those of its neighbors, one round at a time.
 
-    The mean over all ranks stays right if a rank gives away more than it gets (push-sum): a share
-    goes the same way as the vectors, which are divided by it. So what a rank learns counts in full,
-    and not by its share, it is added before the vector is on its way again.
+    Push-sum preserves the global mean when a rank sends more weight than it receives: a scalar
+    weight is mixed like the vectors, and the parameters are the vector divided by it. Local updates
+    are added to the undivided vector, so that they are not scaled by that weight.
     """
 
     def __init__(self, process_set: ProcessSet) -> None:
         self._process_set = process_set
-        self._tag = self._group = -1
-        self._total = torch.empty(0)  # kept for the next round: new memory takes longer
-        self.forget()
+        self._tag = self._reset_count = -1
+        self._total = torch.empty(0)  # reused, because allocation is slow
+        self.reset()
 
-    def forget(self) -> None:
-        """All ranks have the same parameters."""
-        self._ways_out: dict[int, Link] = {}
-        self._ways_in: dict[int, Link] = {}
-        self._share = 1.0
-        self._average: torch.Tensor | None = None  # of the last round, unless the share is 1
+    def reset(self) -> None:
+        """Resets the state. All ranks must have the same parameters."""
+        self._send_channels: dict[int, Link] = {}
+        self._receive_channels: dict[int, Link] = {}
+        self._push_sum_weight = 1.0
+        self._average: torch.Tensor | None = None  # of the last round; None if the weight is 1
 
-    def undivided(self, values: torch.Tensor) -> torch.Tensor:
-        """The vector of which the mean over all ranks is theirs, from this rank's parameters."""
+    def biased(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns the undivided push-sum vector for this rank's parameters."""
         if self._average is None:
             return values
-        return values.add(self._average, alpha=self._share - 1).to(values.dtype)
+        return values.add(self._average, alpha=self._push_sum_weight - 1).to(values.dtype)
 
-    def begin(
+    def start(
         self,
         number: int,
         send: Mapping[int, float],
@@ -66,76 +66,82 @@ class Neighbours:
         values: torch.Tensor,
         codec: Codec | None = None,
     ) -> None:
-        """Starts round ``number``; ``values`` stay as they are until its end.
+        """Starts round ``number``. ``values`` must not change until ``finish`` returns.
 
-        ``codec`` is for messages to other hosts; those of a link go on as they have begun.
+        ``codec`` applies to messages to other hosts. A channel keeps the codec it started with.
         """
-        group = id_of(self._process_set)
-        if self._group != _tags.reset_count:
-            self._tag, self._group = _tags.next(group), _tags.reset_count
-        self._number, self._values, self._sent = number, values, self.undivided(values)
-        self._given = []
+        set_id = id_of(self._process_set)
+        if self._reset_count != _tags.reset_count:
+            self._tag, self._reset_count = _tags.next(set_id), _tags.reset_count
+        self._round, self._values, self._sent = number, values, self.biased(values)
+        self._estimates = []
         self._outgoing = []
         for to, weight in send.items():
-            head = torch.tensor([number, weight, self._share], dtype=torch.float64, device="cpu")
-            link = self._ways_out.setdefault(to, Link(self._between_hosts(codec, to)))
-            message = link.message(self._sent)
-            for tensor in (head, message):
-                self._outgoing.append((to, _core.send(tensor, to, self._tag, group)))
-            self._given.append((weight, link.take(message)))
+            header = torch.tensor(
+                [number, weight, self._push_sum_weight], dtype=torch.float64, device="cpu"
+            )
+            channel = self._send_channels.setdefault(to, Link(self._codec_for(codec, to)))
+            message = channel.encode(self._sent)
+            for tensor in (header, message):
+                self._outgoing.append((to, _core.send(tensor, to, self._tag, set_id)))
+            self._estimates.append((weight, channel.apply(message)))
         self._incoming = []
         for source, weight in receive.items():
-            head = torch.empty(3, dtype=torch.float64, device="cpu")
-            link = self._ways_in.setdefault(source, Link(self._between_hosts(codec, source)))
-            tensors = head, link.room(values)
-            handles = [_core.receive(tensor, source, self._tag, group) for tensor in tensors]
+            header = torch.empty(3, dtype=torch.float64, device="cpu")
+            channel = self._receive_channels.setdefault(
+                source, Link(self._codec_for(codec, source))
+            )
+            tensors = header, channel.buffer_for(values)
+            handles = [_core.receive(tensor, source, self._tag, set_id) for tensor in tensors]
             self._incoming.append(_Incoming(source, weight, *tensors, handles))
 
-    def end(self) -> torch.Tensor:
-        """Blocks until the round is over; returns what is to be added to the parameters."""
+    def finish(self) -> torch.Tensor:
+        """Blocks until the round is complete and returns the delta to add to the parameters."""
         dtype = torch.promote_types(self._values.dtype, torch.float32)
         if self._total.shape != self._sent.shape or self._total.dtype != dtype:
             self._total = torch.empty_like(self._sent, dtype=dtype)
-        # What a rank gives away is what the others know of its vector, so that nothing is lost.
-        exact = [weight for weight, known in self._given if known is self._sent]
+        # Subtract the estimates that the receivers add, so that quantization preserves the sum.
+        exact = [weight for weight, estimate in self._estimates if estimate is self._sent]
         total = torch.mul(self._sent, 1 - sum(exact), out=self._total)
-        for weight, known in self._given:
-            if known is not self._sent:
-                total.sub_(known, alpha=weight)
-        share = self._share * (1 - sum(weight for weight, _ in self._given))
-        for source, weight, head, message, handles in self._incoming:
+        for weight, estimate in self._estimates:
+            if estimate is not self._sent:
+                total.sub_(estimate, alpha=weight)
+        push_sum_weight = self._push_sum_weight * (1 - sum(weight for weight, _ in self._estimates))
+        for source, weight, header, message, handles in self._incoming:
             for handle in handles:
-                self._wait(handle, source, "has sent nothing")
-            number, their_weight, their_share = head.tolist()
-            if number != self._number or not math.isclose(weight, their_weight):
+                self._wait(handle, source, "to send")
+            number, sent_weight, sender_push_sum_weight = header.tolist()
+            if number != self._round or not math.isclose(weight, sent_weight):
                 ranks = self._process_set.ranks
                 raise MismatchError(
                     f"ranks disagree about gossip: rank {ranks[source]} is in round {number:g} and "
-                    f"sends with the weight {their_weight:g}, but rank {_core.topology().rank} is "
-                    f"in round {self._number} and expects {weight:g}. Give all ranks the same "
-                    "topology, and let them take the same steps"
+                    f"sends with the weight {sent_weight:g}, but rank {_core.topology().rank} is "
+                    f"in round {self._round} and expects {weight:g}. Give all ranks the same "
+                    "topology and the same number of steps"
                 )
-            total.add_(self._ways_in[source].take(message), alpha=weight)
-            share += weight * their_share
+            total.add_(self._receive_channels[source].apply(message), alpha=weight)
+            push_sum_weight += weight * sender_push_sum_weight
         for to, handle in self._outgoing:
-            self._wait(handle, to, "has taken nothing")
-        if math.isclose(share, 1):
-            self._share, self._average = 1.0, None
+            self._wait(handle, to, "to receive")
+        if math.isclose(push_sum_weight, 1):
+            self._push_sum_weight, self._average = 1.0, None
             return total.sub_(self._values)
-        self._share, self._average = share, total / share
+        self._push_sum_weight, self._average = push_sum_weight, total / push_sum_weight
         return self._average - self._values
 
-    def _between_hosts(self, codec: Codec | None, other: int) -> Codec | None:
-        """The codec, unless the other rank is on this host, and it is not for that."""
-        place = _core.topology()  # ranks are numbered host by host
-        first = place.rank - place.local_rank
-        is_here = first <= self._process_set.ranks[other] < first + place.local_size
-        return None if codec is None or (is_here and not codec.inside_hosts) else codec
+    def _codec_for(self, codec: Codec | None, peer: int) -> Codec | None:
+        """Returns the codec for messages to a rank; None within a host unless ``inside_hosts``."""
+        topology = _core.topology()  # ranks are numbered host by host
+        first = topology.rank - topology.local_rank
+        is_local = first <= self._process_set.ranks[peer] < first + topology.local_size
+        return None if codec is None or (is_local and not codec.inside_hosts) else codec
 
-    def _wait(self, handle: _core.Handle, other: int, problem: str) -> None:
-        patience = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
+    def _wait(self, handle: _core.Handle, peer: int, action: str) -> None:
+        timeout_s = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
         try:
-            handle.wait(patience or None)
+            handle.wait(timeout_s or None)
         except WaitTimeoutError:
-            rank = self._process_set.ranks[other]
-            raise StallError(f"gossip: rank {rank} {problem} for {patience:g} s") from None
+            rank = self._process_set.ranks[peer]
+            raise StallError(
+                f"gossip: timed out after {timeout_s:g} s waiting for rank {rank} {action}"
+            ) from None

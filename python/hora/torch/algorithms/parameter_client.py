@@ -1,4 +1,4 @@
-"""A rank's way to the parameter servers of its job."""
+"""A rank's client for the job's parameter servers."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ __all__ = ["Change", "Learnt", "ServedParameters", "agreed", "on_host", "server_
 
 _SERVERS = "HORA_SERVERS"
 
-# Of an optimizer that steps on the servers, by a parameter's name: its steps, and its moments.
+# The server-side optimizer state by parameter name: the update count and the moments.
 Learnt = dict[str, tuple[int, list[torch.Tensor]]]
 
 
 class Change(NamedTuple):
-    """What a rank has learnt of a parameter; ``before`` and ``push`` as of ``on_host``."""
+    """One parameter's push. ``before`` and ``push`` are results of ``to_server_tensor``."""
 
     parameter: torch.Tensor
     before: torch.Tensor
@@ -42,10 +42,10 @@ class Change(NamedTuple):
 
 
 class ServedParameters:
-    """Owns the connections. To make one is collective: the ranks are a group new to the servers.
+    """Owns the connections. Construction is collective and starts a new group on the servers.
 
-    These begin with the parameters of the rank that comes first, and with ``learnt``. ``forms`` say
-    how pushes travel.
+    The servers initialize the group from ``server_state`` and the parameters of the first rank to
+    push. ``encoding`` selects the codecs for pushes.
     """
 
     def __init__(
@@ -56,107 +56,106 @@ class ServedParameters:
         *,
         staleness: float,
         damp: bool,
-        learnt: Learnt,
-        forms: GradientForms,
+        server_state: Learnt,
+        encoding: GradientForms,
     ) -> None:
         path = os.environ.get(SECRET_FILE)
         if not path:
-            raise UsageError(f"{SECRET_FILE} is not set: it names the file with the servers' key")
+            raise UsageError(f"{SECRET_FILE} is not set. Set it to the file with the servers' key")
         secret = read_secret(Path(path))
         group = agreed(random.SystemRandom().getrandbits(62), process_set)
-        patience = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
+        timeout_s = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
             [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
             secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,
-            (group, *rank_in_set(process_set)), staleness, damp, patience or math.inf,
+            (group, *rank_in_set(process_set)), staleness, damp, timeout_s or math.inf,
         )  # fmt: skip
         self._reducer = reducer
-        self._learnt = learnt
-        self._forms = forms
-        self._own_forms: dict[str, GradientForms] = {}  # by name
+        self._initial_state = server_state
+        self._encoding = encoding
+        self._encodings: dict[str, GradientForms] = {}  # by name
 
     @property
     def staleness(self) -> int:
-        """The most steps that this rank has been ahead of the slowest one."""
+        """The largest number of steps by which this rank has led the slowest one."""
         return self._client.staleness
 
-    def exchange(self, step: int, weight: float, changes: Sequence[Change]) -> None:
-        """Pushes what was learnt in a step; parameters are then what all have learnt."""
+    def exchange(self, step: int, weight: float, deltas: Sequence[Change]) -> None:
+        """Pushes one step's deltas and replaces the parameters with the servers' values."""
         names = self._names()
         tensors, codecs = [], []
-        for change in changes:
-            name = names[change.parameter]
-            updates, moments = self._learnt.get(name, (0, []))
-            tensors.append((name, change.before, change.push, change.rule, moments, updates))
-            codecs.append(self._codec_of(name, change))
+        for delta in deltas:
+            name = names[delta.parameter]
+            updates, moments = self._initial_state.get(name, (0, []))
+            tensors.append((name, delta.before, delta.push, delta.rule, moments, updates))
+            codecs.append(self._codec_of(name, delta))
         self._client.exchange(step, weight, tensors, codecs)
-        self._learnt = {}
-        for change in changes:
-            change.parameter.detach().copy_(change.before)
+        self._initial_state = {}
+        for delta in deltas:
+            delta.parameter.detach().copy_(delta.before)
 
-    def _codec_of(self, name: str, change: Change) -> tuple[int, bool, bool, float]:
-        """For this push."""
-        if name not in self._own_forms:
-            self._own_forms[name] = self._forms.of(name, change.parameter)
-        pushed = [] if change.push is None else [change.push]
-        return self._own_forms[name].terms_of(name, pushed).compression
+    def _codec_of(self, name: str, delta: Change) -> tuple[int, bool, bool, float]:
+        """Returns the engine's compression options for this push."""
+        if name not in self._encodings:
+            self._encodings[name] = self._encoding.for_parameter(name, delta.parameter)
+        pushed = [] if delta.push is None else [delta.push]
+        return self._encodings[name].terms_of(name, pushed).compression
 
-    def rest(self) -> None:
-        """Lets nobody wait for this rank until it pushes again."""
+    def pause(self) -> None:
+        """Stops other ranks from waiting for this one until its next push."""
         self._client.rest()
 
     def read(self) -> None:
-        """Gives this rank the parameters as they are now."""
+        """Replaces the parameters with the servers' current values."""
         values = {parameter: on_host(parameter) for parameter in self._names()}
         self._read(values, 0)
         for parameter, value in values.items():
             parameter.detach().copy_(value)
 
-    def learnt(self, moments: int) -> Learnt:
-        """What an optimizer with so many moments has learnt on the servers; nothing with none."""
+    def read_state(self, moments: int) -> Learnt:
+        """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
         if moments == 0:
             return {}
         return self._read({p: on_host(p).clone() for p in self._names()}, moments)
 
     def _read(self, values: dict[torch.Tensor, torch.Tensor], moments: int) -> Learnt:
         names = self._names()
-        rooms = [[torch.zeros_like(value) for _ in range(moments)] for value in values.values()]
+        buffers = [[torch.zeros_like(value) for _ in range(moments)] for value in values.values()]
         tensors = [
-            (names[parameter], value, None, ADDING, room, 0)
-            for (parameter, value), room in zip(values.items(), rooms, strict=True)
+            (names[parameter], value, None, ADDING, buffer, 0)
+            for (parameter, value), buffer in zip(values.items(), buffers, strict=True)
         ]
         updates = self._client.read(tensors)
-        return dict(zip(names.values(), zip(updates, rooms, strict=True), strict=True))
+        return dict(zip(names.values(), zip(updates, buffers, strict=True), strict=True))
 
     def _names(self) -> dict[torch.Tensor, str]:
-        """Of the parameters that are trained."""
+        """Returns the names of the trainable parameters."""
         names = self._reducer.names_by_parameter
         return {parameter: name for parameter, name in names.items() if parameter.requires_grad}
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Its numbers as servers take them: the same memory if that will do."""
+    """Returns the tensor as contiguous float32 on the CPU, without a copy if possible."""
     if not tensor.is_floating_point() or tensor.element_size() > 4:
-        raise UsageError(
-            f"parameter servers keep float32 numbers, which {tensor.dtype} is more than"
-        )
+        raise UsageError(f"parameter servers store float32; {tensor.dtype} would lose precision")
     dense = tensor.detach().to_dense() if tensor.is_sparse else tensor.detach()
     return dense.to(device="cpu", dtype=torch.float32).contiguous()
 
 
 def agreed(number: int, process_set: ProcessSet) -> int:
-    """The largest of the ranks' numbers, once all are here."""
+    """Returns the maximum of ``number`` over the ranks. Also serves as a barrier."""
     numbers = torch.tensor([number], dtype=torch.int64, device="cpu")
     return int(allreduce(numbers, op=ReduceOp.MAX, process_set=process_set))
 
 
 def server_addresses(count: int | None) -> list[str]:
-    """The first ``count`` of the job's servers, or all. Raises UsageError where there are fewer."""
-    found = [word.strip() for word in os.environ.get(_SERVERS, "").split(",") if word.strip()]
+    """Returns the first ``count`` servers, or all if None. Raises UsageError if too few exist."""
+    found = [
+        address.strip() for address in os.environ.get(_SERVERS, "").split(",") if address.strip()
+    ]
     if len(found) < (count or 1):
         raise UsageError(
-            f"ParameterServer needs {count or 1} of the job's servers, and there are {len(found)}: "
-            f"start it with 'horarun --servers {count or 1} …', or start 'hora server' and set "
-            f"{_SERVERS}"
+            f"ParameterServer needs {count or 1} server(s), but the job has {len(found)}. Start it "
+            f"with 'horarun --servers {count or 1} ...', or run 'hora server' and set {_SERVERS}"
         )
     return found[:count]

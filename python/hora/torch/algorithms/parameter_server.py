@@ -1,4 +1,4 @@
-"""Ranks push what they learn to servers, and go on from what all have learnt."""
+"""Training with parameter servers: ranks push updates and pull the current parameters."""
 
 from __future__ import annotations
 
@@ -25,26 +25,25 @@ from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["ParameterServer"]
 
-_groups = SequenceCounter()  # its `reset_count` tells one group of ranks from the next
+_groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 
 
 class ParameterServer(Strategy):
-    """Keeps the parameters on servers, which ``horarun --servers M`` starts beside the ranks.
+    """Keeps the parameters on servers, which ``horarun --servers M`` starts alongside the ranks.
+
+    All ranks must start from the same parameters (``broadcast_parameters``). With ``staleness``
+    above 0 their parameters then differ slightly; call ``flush()`` to load the servers' values on
+    all ranks before evaluating or saving the model. A rank whose gradients are not finite pushes
+    nothing in that step. A codec (``compression=``) applies to pushes; pulls are float32.
 
     Args:
-        servers: how many of them to use; by default all. Each keeps a part of the parameters.
-        staleness: how many steps a rank may be ahead of the slowest one. 0: all go in step, as with
-            ``AllReduce()``; ``math.inf``: nobody waits for anybody.
-        push: "grad": ranks push gradients, and the servers take the steps of the wrapped optimizer
-            (SGD, Adam or AdamW) and keep its state. "delta": ranks take steps themselves, with any
-            optimizer, and push how the parameters have changed.
-        damp: a push counts less if more updates came before it than there are other ranks.
-
-    Ranks must begin with the same parameters (``broadcast_parameters``). Unless they go in step,
-    these are then similar, not the same: ``flush()`` gives all ranks those of the servers. Call it
-    before the model is evaluated or saved. A rank whose gradients are not finite pushes nothing in
-    that step. By a codec (``compression=``) what is pushed travels in fewer bytes; parameters come
-    back as float32.
+        servers: The number of servers to shard the parameters over; all by default.
+        staleness: The number of steps by which a rank may lead the slowest one. 0 is synchronous,
+            like ``AllReduce()``; ``math.inf`` is fully asynchronous.
+        push: With "grad", ranks push gradients, and the servers run the wrapped optimizer (SGD,
+            Adam or AdamW) and keep its state. With "delta", ranks run any optimizer locally and
+            push the change in the parameters.
+        damp: Scale a push down if more updates preceded it than there are other ranks.
     """
 
     takes_gradients = True
@@ -58,11 +57,11 @@ class ParameterServer(Strategy):
         damp: bool = True,
     ) -> None:
         if servers is not None and servers < 1:
-            raise UsageError(f"ParameterServer(servers={servers}): a whole number from 1 is needed")
+            raise UsageError(f"ParameterServer(servers={servers}): expected a positive integer")
         if not staleness >= 0 or push not in ("grad", "delta"):
             raise UsageError(
-                f"ParameterServer(staleness={staleness!r}, push={push!r}): steps from 0 on, or "
-                'math.inf, and "grad" or "delta"'
+                f"ParameterServer(staleness={staleness!r}, push={push!r}): staleness must be at "
+                'least 0 or math.inf, and push "grad" or "delta"'
             )
         self.servers, self.staleness, self.push, self.damp = servers, staleness, push, damp
         server_addresses(servers)
@@ -73,31 +72,31 @@ class ParameterServer(Strategy):
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Begins before the first step."""
+        """Validates the settings and initializes the state."""
         refuse_settings(settings)
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
-        self._forms = settings.forms(reducer.names)
+        self._encoding = settings.encoding(reducer.names)
         self._steps = 0
-        self._served: ServedParameters | None = None
-        self._group = -1
-        self._learnt: Learnt = {}  # until servers have it
-        self._before: dict[torch.Tensor, torch.Tensor] = {}  # this step; push="delta"
+        self._client: ServedParameters | None = None
+        self._reset_count = -1
+        self._server_state: Learnt = {}  # loaded, and not yet sent to the servers
+        self._before: dict[torch.Tensor, torch.Tensor] = {}  # before this step, for push="delta"
 
     def parameters_exchanged(self, _: Sequence[int]) -> None:
-        """The servers begin anew."""
-        self._served, self._learnt = None, {}
+        """Restarts the servers' state at the next step."""
+        self._client, self._server_state = None, {}
 
     def before_step(self) -> bool:
-        """Lets this rank step if it is to push what that changes."""
-        if self._served is None or self._group != _groups.reset_count:
-            self._learnt = self._learnt_so_far()
-            self._group = _groups.reset_count
+        """Connects if necessary. Runs the local step only for ``push="delta"``."""
+        if self._client is None or self._reset_count != _groups.reset_count:
+            self._server_state = self._current_server_state()
+            self._reset_count = _groups.reset_count
             self._steps = agreed(self._steps, self._process_set)
-            self._served = ServedParameters(
+            self._client = ServedParameters(
                 server_addresses(self.servers), self.reducer, self._process_set,
-                staleness=self.staleness, damp=self.damp, learnt=self._learnt,
-                forms=self._forms,
+                staleness=self.staleness, damp=self.damp, server_state=self._server_state,
+                encoding=self._encoding,
             )  # fmt: skip
         if self.push == "grad":
             return False
@@ -106,13 +105,13 @@ class ParameterServer(Strategy):
         return self.reducer.weight != 0
 
     def after_step(self) -> None:
-        """Pushes what this rank has learnt, and takes what all have."""
-        assert self._served
-        changes = self._gradients() if self.push == "grad" else self._deltas()
+        """Pushes this step's gradients or deltas and pulls the parameters."""
+        assert self._client
+        deltas = self._gradients() if self.push == "grad" else self._deltas()
         weight = 1.0 if self.reducer.weight is None else self.reducer.weight
-        if not all(change.push is None or change.push.sum().isfinite() for change in changes):
+        if not all(delta.push is None or delta.push.sum().isfinite() for delta in deltas):
             weight = 0.0
-        self._served.exchange(self._steps, weight, changes)
+        self._client.exchange(self._steps, weight, deltas)
         self._steps += 1
         self._before = {}
 
@@ -127,23 +126,23 @@ class ParameterServer(Strategy):
         ]
 
     def flush(self) -> None:
-        """Gives all ranks what the servers have, and lets them go on from the same step."""
-        if self._served:
-            self._served.rest()
-            self._steps = agreed(self._steps, self._process_set)  # and all have pushed
-            self._served.read()
-            agreed(0, self._process_set)  # all have read
+        """Loads the servers' parameters on all ranks and aligns their step counts."""
+        if self._client:
+            self._client.pause()
+            self._steps = agreed(self._steps, self._process_set)  # also waits for all pushes
+            self._client.read()
+            agreed(0, self._process_set)  # waits for all reads
 
     def state_dict(self) -> dict[str, Any]:
-        """The steps, and the optimizer's state as the servers have it."""
-        return {"steps": self._steps, "learnt": self._learnt_so_far()} if self._steps else {}
+        """Returns the step count and the servers' optimizer state."""
+        return {"steps": self._steps, "learnt": self._current_server_state()} if self._steps else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Servers begin anew with that, and with the parameters as they are at the next step."""
-        self._steps, self._learnt, self._served = state["steps"], state["learnt"], None
+        """Reinitializes the servers at the next step, with this state and the local parameters."""
+        self._steps, self._server_state, self._client = state["steps"], state["learnt"], None
 
-    def _learnt_so_far(self) -> Learnt:
-        if self._served is None:
-            return self._learnt
+    def _current_server_state(self) -> Learnt:
+        if self._client is None:
+            return self._server_state
         rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADDING]
-        return self._served.learnt(max(map(_core.moments_of, rules)))
+        return self._client.read_state(max(map(_core.moments_of, rules)))

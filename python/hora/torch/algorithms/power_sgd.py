@@ -1,4 +1,4 @@
-"""Gradients as products of two thin matrices, which are all that travels."""
+"""PowerSGD: low-rank gradient compression."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ __all__ = ["PowerSGD"]
 
 
 class _Factored(NamedTuple):
-    """A gradient whose mean over the ranks is to be left · rightᵀ."""
+    """A gradient whose mean over the ranks is approximated by left · rightᵀ."""
 
     name: str  # of its operations
     key: str  # of its state
     gradient: torch.Tensor
-    matrix: torch.Tensor  # this rank's, with what it has yet to send
+    matrix: torch.Tensor  # the local gradient plus its residual
     left: torch.Tensor
 
 
 class PowerSGD(Strategy):
-    """Sends of each gradient its strongest directions only (Vogels et al. 2019, arXiv:1905.13727).
+    """Sends a low-rank approximation of each gradient (Vogels et al. 2019, arXiv:1905.13727).
 
-    They are found by one step of a power iteration, which goes on from that of the last gradient.
-    What is left out is kept on each rank, and added to the gradient of the next step.
+    The factors come from one power iteration, warm-started from the previous step. Each rank keeps
+    the approximation error as a residual and adds it to its next gradient.
+
+    Between ``backward()`` and ``step()``, ``.grad`` is local. Parameters stay identical on all
+    ranks, bitwise if their processors are the same. Needs memory for a copy of the gradients. Call
+    ``flush()`` before a checkpoint so that one rank's state is enough to resume all.
 
     Args:
-        rank: columns of the two matrices.
-        min_rate: gradients that would not become so many times smaller travel as they are.
-        warmup: so do all of them in the first steps.
-
-    Between ``backward()`` and ``step()``, ``.grad`` is this rank's own. Parameters stay the same on
-    all ranks, to the last bit where the processors are alike. Needs memory for a copy of the
-    gradients. ``flush()`` before a checkpoint makes the state of one rank enough for all.
+        rank: The rank of the approximation.
+        min_rate: Gradients whose compression ratio would be lower are sent uncompressed.
+        warmup: The number of initial steps without compression.
     """
 
     takes_gradients = True
@@ -49,7 +49,7 @@ class PowerSGD(Strategy):
 
     def __init__(self, rank: int = 2, min_rate: float = 4.0, warmup: int = 0) -> None:
         if not isinstance(rank, int) or rank < 1:
-            raise UsageError(f"PowerSGD(rank={rank!r}): a whole number from 1 is needed")
+            raise UsageError(f"PowerSGD(rank={rank!r}): expected a positive integer")
         self.rank, self.min_rate, self.warmup = rank, min_rate, warmup
 
     def attach(
@@ -58,28 +58,30 @@ class PowerSGD(Strategy):
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Begins before the first step."""
+        """Validates the settings and initializes the state."""
         refuse_gradient_options(settings, "PowerSGD sends each gradient by itself")
         if settings.op not in (Average, Sum):
-            raise UsageError("PowerSGD adds up gradients: op is Average or Sum")
+            raise UsageError("PowerSGD requires op=Average or op=Sum")
         super().attach(optimizer, reducer, settings)
         self._settings, self._steps = settings, 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
-        self._errors: dict[str, torch.Tensor] = {}
+        self._residuals: dict[str, torch.Tensor] = {}
 
     def parameters_exchanged(self, indices: Sequence[int]) -> None:
-        """Forgets what belongs to the old ones."""
+        """Drops the factors and residuals of the replaced parameters."""
         for index in indices:
             self._rights.pop(self.reducer.names[index], None)
-            self._errors.pop(self.reducer.names[index], None)
+            self._residuals.pop(self.reducer.names[index], None)
 
     def before_step(self) -> bool:
-        """Puts the mean gradients in place; False where one of a rank is not finite."""
+        """Reduces the gradients in place. Skips the step if one is not finite on any rank."""
         self._steps += 1
         keys, weight = self.reducer.names_by_parameter, self.reducer.weight
-        # Only new gradients have a weight: what is kept counts alike in any step.
-        equal = None if weight is None else 1.0
-        share = 1 if weight is None else weight / mean_weight("", weight, self._settings.terms())
+        # Only new gradients are weighted; residuals count equally in every step.
+        unit_weight = None if weight is None else 1.0
+        scale = (
+            1 if weight is None else weight / mean_weight("", weight, self._settings.op_options())
+        )
         factored: list[_Factored] = []
         plain: list[tuple[str, torch.Tensor]] = []
         for name, parameter in self.reducer.named_parameters():
@@ -87,35 +89,39 @@ class PowerSGD(Strategy):
                 parameter.grad = torch.zeros_like(parameter)
             if parameter.grad.is_sparse:
                 raise UsageError(f"PowerSGD needs dense gradients; that of '{name}' is sparse")
-            multiply(parameter.grad, share)
-            if self._steps > self.warmup and self._pays(parameter):
+            multiply(parameter.grad, scale)
+            if self._steps > self.warmup and self._should_compress(parameter):
                 factored.append(self._factor(name, keys[parameter], parameter.grad))
             else:
                 plain.append((name, parameter.grad))
-        self.reducer.combine(plain + [(f"{one.name}.left", one.left) for one in factored], equal)
+        self.reducer.combine(
+            plain + [(f"{each.name}.left", each.left) for each in factored], unit_weight
+        )
         sums = [each.left.sum() for each in factored] + [gradient.sum() for _, gradient in plain]
         if not all(map(torch.isfinite, sums)):
             return False
-        self._multiply(factored, equal)
+        self._reconstruct(factored, unit_weight)
         return True
 
     def flush(self) -> None:
-        """Shares out what is yet to be sent."""
-        for _, error in sorted(self._errors.items()):
-            allreduce_(error, process_set=self._settings.process_set)
+        """Averages the residuals over the ranks."""
+        for _, residual in sorted(self._residuals.items()):
+            allreduce_(residual, process_set=self._settings.process_set)
 
     def state_dict(self) -> dict[str, Any]:
-        """The matrices to go on from, and what is yet to be sent."""
-        state = {"steps": self._steps, "rights": self._rights, "errors": self._errors}
+        """Returns the step count, the right factors and this rank's residuals."""
+        state = {"steps": self._steps, "rights": self._rights, "errors": self._residuals}
         return state if self._steps else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes that up."""
+        """Loads a ``state_dict``. The residuals are optional."""
         self._steps = state["steps"]
         self._rights = {name: right.clone() for name, right in state["rights"].items()}
-        self._errors = {name: error.clone() for name, error in state.get("errors", {}).items()}
+        self._residuals = {
+            name: residual.clone() for name, residual in state.get("errors", {}).items()
+        }
 
-    def _pays(self, parameter: torch.Tensor) -> bool:
+    def _should_compress(self, parameter: torch.Tensor) -> bool:
         if parameter.dim() < 2 or parameter.numel() == 0:
             return False
         rows = parameter.shape[0]
@@ -124,24 +130,24 @@ class PowerSGD(Strategy):
 
     def _factor(self, name: str, key: str, gradient: torch.Tensor) -> _Factored:
         matrix = gradient.reshape(gradient.shape[0], -1)
-        if key in self._errors:
-            matrix = matrix + self._errors[key]
+        if key in self._residuals:
+            matrix = matrix + self._residuals[key]
         if key not in self._rights:
-            same = torch.Generator().manual_seed(matrix.shape[1])
-            start = torch.randn(matrix.shape[1], self.rank, generator=same)
+            generator = torch.Generator().manual_seed(matrix.shape[1])  # the same on all ranks
+            start = torch.randn(matrix.shape[1], self.rank, generator=generator)
             self._rights[key] = start.to(matrix)
         left = (self._rights[key].T.contiguous() @ matrix.T).T
         return _Factored(name, key, gradient, matrix, left)
 
-    def _multiply(self, factored: list[_Factored], weight: float | None) -> None:
+    def _reconstruct(self, factored: list[_Factored], weight: float | None) -> None:
         lefts = [torch.linalg.qr(each.left.float()).Q.to(each.left) for each in factored]
-        # With the thin matrix first, a product is up to thirty times as fast.
+        # The product is up to 30 times as fast with the thin matrix first.
         rights = [(left.T @ each.matrix).T for each, left in zip(factored, lefts, strict=True)]
         names = [f"{each.name}.right" for each in factored]
         self.reducer.combine(zip(names, rights, strict=True), weight)
         parts = self._settings.process_set.size() if self._settings.op == Sum else 1
         for each, left, right in zip(factored, lefts, rights, strict=True):
             mean = left @ right.T
-            self._errors[each.key] = each.matrix.sub(mean, alpha=1 / (parts or 1))
+            self._residuals[each.key] = each.matrix.sub(mean, alpha=1 / (parts or 1))
             self._rights[each.key] = right
             each.gradient.copy_(mean.view_as(each.gradient))

@@ -1,4 +1,4 @@
-"""What a parameter server needs to know to take an optimizer's steps itself."""
+"""Translation of PyTorch optimizers into the update rules that parameter servers run."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ __all__ = ["ADDING", "Rule", "refuse_settings", "rules_of"]
 
 Rule = tuple[int, float, float, float, float, float]  # see _core.ParameterClient
 
-ADDING: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # a push is a change of the parameter
+ADDING: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # adds the push to the parameter
 
 
 def refuse_settings(settings: OptimizerSettings) -> None:
-    """Raises UsageError for those that servers cannot follow."""
+    """Raises UsageError for settings that parameter servers do not support."""
     refuse_gradient_options(settings, "ParameterServer sends each parameter by itself")
     if settings.op != ReduceOp.AVERAGE:
-        raise UsageError("ParameterServer averages what it gets: no other op")
+        raise UsageError("ParameterServer averages pushes and requires op=Average")
     if settings.is_compressed and not isinstance(settings.compression, (Codec, Mapping)):
         raise UsageError(
-            "ParameterServer pushes by codecs, such as hvd.BF16(), not "
+            "ParameterServer compresses only with codecs, such as hvd.BF16(), not "
             f"compression={settings.compression!r}"
         )
 
 
 def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:
-    """The rule for each parameter, with the numbers of today. Raises UsageError for most others."""
-    make = _MAKERS.get(type(optimizer))
+    """Returns each parameter's rule with current hyperparameters; UsageError if unsupported."""
+    make = _RULE_BUILDERS.get(type(optimizer))
     if make is None:
-        known = ", ".join(kind.__name__ for kind in _MAKERS)
+        known = ", ".join(kind.__name__ for kind in _RULE_BUILDERS)
         raise UsageError(
-            f"parameter servers take the steps of {known}, not of {type(optimizer).__name__}: let "
-            'the ranks take them, ParameterServer(push="delta")'
+            f"parameter servers can run {known}, but not {type(optimizer).__name__}. Use "
+            'ParameterServer(push="delta") to run it on the ranks'
         )
     for group in optimizer.param_groups:
         for option in ("amsgrad", "maximize", "differentiable"):
             if group.get(option):
                 raise UsageError(
-                    f'parameter servers have no {option}: use ParameterServer(push="delta")'
+                    f'parameter servers do not support {option}. Use ParameterServer(push="delta")'
                 )
     return {
         parameter: make(group) for group in optimizer.param_groups for parameter in group["params"]
@@ -61,13 +61,13 @@ def _sgd(group: Mapping[str, Any]) -> Rule:
 
 def _adam(group: Mapping[str, Any]) -> Rule:
     kind = 4 if group.get("decoupled_weight_decay") else 3
-    first, second = map(float, group["betas"])
+    beta1, beta2 = map(float, group["betas"])
     return (
         kind,
         float(group["lr"]),
         float(group["weight_decay"]),
-        first,
-        second,
+        beta1,
+        beta2,
         float(group["eps"]),
     )
 
@@ -76,7 +76,7 @@ def _adamw(group: Mapping[str, Any]) -> Rule:
     return 4, *_adam(group)[1:]
 
 
-_MAKERS: dict[type[torch.optim.Optimizer], Callable[[Mapping[str, Any]], Rule]] = {
+_RULE_BUILDERS: dict[type[torch.optim.Optimizer], Callable[[Mapping[str, Any]], Rule]] = {
     torch.optim.SGD: _sgd,
     torch.optim.Adam: _adam,
     torch.optim.AdamW: _adamw,

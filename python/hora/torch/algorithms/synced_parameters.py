@@ -1,4 +1,4 @@
-"""What all ranks had after their last exchange, from which each one then trains on."""
+"""The parameters as of the last exchange of local SGD, which are the same on all ranks."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ __all__ = ["Exchange", "MakeOptimizer", "SharedParameters"]
 MakeOptimizer = Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer]
 
 
-class _Change(NamedTuple):
-    """A parameter's since the last exchange; after this one that of all ranks."""
+class _Update(NamedTuple):
+    """A parameter's update: the local one before the exchange, and the mean after it."""
 
     parameter: torch.Tensor
-    shared: torch.Tensor  # what it was then
-    change: torch.Tensor
-    before: torch.Tensor | None  # the parameter, if steps go on meanwhile
+    synced: torch.Tensor  # the parameter as of the last exchange
+    delta: torch.Tensor
+    before: torch.Tensor | None  # the parameter at the start, if training continues meanwhile
 
 
 class Exchange(NamedTuple):
-    """One that is under way."""
+    """An exchange in flight."""
 
     wait: Callable[[], None]
-    changes: list[_Change]
+    updates: list[_Update]
 
 
 class SharedParameters:
-    """Owns a copy of the parameters, the same on all ranks, and the outer optimizer that steps it.
+    """Owns the synchronized copy of the parameters and the outer optimizer that updates it.
 
-    With rank i's parameters xᵢ and the copy x̄, an exchange averages Δᵢ = x̄ − xᵢ. It takes the
-    mean from x̄, or lets the outer optimizer step on it as a gradient. Then xᵢ becomes x̄, plus
-    what this rank has learnt meanwhile.
+    With rank i's parameters xᵢ and the copy x̄, an exchange averages Δᵢ = x̄ − xᵢ. The mean is
+    subtracted from x̄, or passed to the outer optimizer as a gradient. Then xᵢ becomes x̄ plus the
+    local updates made during the exchange.
     """
 
     def __init__(self, reducer: GradientReducer, make_outer: MakeOptimizer | None) -> None:
@@ -48,73 +48,73 @@ class SharedParameters:
         self._outer: torch.optim.Optimizer | None = None
         self._copies: dict[torch.Tensor, torch.Tensor] = {}  # by parameter
 
-    def follow(self) -> None:
-        """Copies parameters that are new, before a step; the outer optimizer then begins anew."""
+    def track_new(self) -> None:
+        """Copies new parameters before a step. If there are any, resets the outer optimizer."""
         parameters, known = self._reducer.parameters, self._copies
         if any(p.requires_grad and p not in known for p in parameters):
             wanted = [p for p in parameters if p.requires_grad or p in known]
             self._copies = {p: known[p] if p in known else p.detach().clone() for p in wanted}
             self._outer = None
 
-    def forget_others(self) -> None:
-        """Keeps copies only of parameters that the optimizer still has."""
+    def drop_removed(self) -> None:
+        """Drops the copies of parameters that the optimizer no longer has."""
         self._copies = {p: self._copies[p] for p in self._reducer.parameters if p in self._copies}
         self._outer = None
 
-    def begin(
+    def start(
         self, part: slice, weight: float | None, *, keeps_training: bool, exact: bool = False
     ) -> Exchange:
-        """Starts to average the changes of a part of the parameters, which are sorted by name."""
-        changes: list[_Change] = []
+        """Starts averaging the updates of a slice of the parameters, sorted by name."""
+        updates: list[_Update] = []
         named = [pair for pair in self._reducer.named_parameters() if pair[1] in self._copies]
 
-        def changed() -> Iterator[tuple[str, torch.Tensor]]:
+        def deltas() -> Iterator[tuple[str, torch.Tensor]]:
             for name, parameter in sorted(named, key=itemgetter(0))[part]:
-                now, shared = parameter.detach(), self._copies[parameter]
-                before = now.clone() if keeps_training else None
-                changes.append(_Change(now, shared, shared - now, before))
-                yield name, changes[-1].change
+                current, synced = parameter.detach(), self._copies[parameter]
+                before = current.clone() if keeps_training else None
+                updates.append(_Update(current, synced, synced - current, before))
+                yield name, updates[-1].delta
 
-        return Exchange(self._reducer.start_combining(changed(), weight, exact), changes)
+        return Exchange(self._reducer.start_combining(deltas(), weight, exact), updates)
 
-    def end(self, exchange: Exchange, *, plainly: bool = False) -> None:
-        """Waits, and gives this rank what all have learnt; ``plainly``: without outer optimizer."""
+    def finish(self, exchange: Exchange, *, skip_outer: bool = False) -> None:
+        """Waits for an exchange and applies the mean update to the copy and the parameters."""
         exchange.wait()
-        if self._make_outer is None or plainly:
-            for _, shared, change, _ in exchange.changes:
-                shared.sub_(change)
+        if self._make_outer is None or skip_outer:
+            for _, synced, delta, _ in exchange.updates:
+                synced.sub_(delta)
         else:
             self._outer = self._outer or self._make_outer(self._copies.values())
-            for _, shared, change, _ in exchange.changes:
-                shared.grad = change
+            for _, synced, delta, _ in exchange.updates:
+                synced.grad = delta
             self._outer.step()
             self._outer.zero_grad()
-        for parameter, shared, _, before in exchange.changes:
+        for parameter, synced, _, before in exchange.updates:
             if before is None:
-                parameter.copy_(shared)
+                parameter.copy_(synced)
             else:
-                parameter.add_(shared - before)
+                parameter.add_(synced - before)
 
     def average_frozen(self, process_set: ProcessSet) -> None:
-        """Exchanges leave out what is frozen by now, but may have been trained before."""
+        """Averages frozen parameters, which exchanges skip but which may have been trained."""
         for parameter in sorted(self._copies, key=self._reducer.names_by_parameter.__getitem__):
             if not parameter.requires_grad:
-                shared = self._copies[parameter]
-                shared.sub_(allreduce_(shared - parameter, process_set=process_set))
-                parameter.copy_(shared)
+                synced = self._copies[parameter]
+                synced.sub_(allreduce_(synced - parameter, process_set=process_set))
+                parameter.copy_(synced)
 
     def state_dict(self) -> dict[str, Any]:
-        """The copies by name, and the outer optimizer's state."""
+        """Returns the copies by name and the outer optimizer's state."""
         names = self._reducer.names_by_parameter
-        copies = {names[parameter]: shared for parameter, shared in self._copies.items()}
+        copies = {names[parameter]: synced for parameter, synced in self._copies.items()}
         return {"shared": copies, "outer": self._outer and self._outer.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes that up, for parameters of the same names."""
+        """Loads a ``state_dict``, matching parameters by name."""
         parameters = dict(zip(self._reducer.names, self._reducer.parameters, strict=True))
         self._copies = {
-            parameters[name]: shared.to(parameters[name].device, copy=True)
-            for name, shared in state["shared"].items()
+            parameters[name]: synced.to(parameters[name].device, copy=True)
+            for name, synced in state["shared"].items()
         }
         self._outer = None
         if state["outer"] and self._make_outer is not None:

@@ -1,4 +1,4 @@
-"""Optimizers whose class tells their strategy: names of release 0.1, and what it has pickled."""
+"""The optimizer classes of release 0.1, one per strategy, for old scripts and pickles."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from hora.torch.optimizer.strategy import Strategy
 __all__ = ["AdasumOptimizer", "InBackwardOptimizer"]
 
 
-class _ByStrategy(type):
-    """Takes every optimizer with the strategy of a class for an instance of it."""
+class _MatchesByStrategy(type):
+    """Makes ``isinstance`` accept every optimizer that uses the class's strategy."""
 
-    _only: type[Strategy]
+    _strategy_type: type[Strategy]
 
     def __instancecheck__(cls, instance: object) -> bool:
         if not isinstance(instance, DistributedOptimizer):
             return False
-        return isinstance(instance._chosen, cls._only)
+        return isinstance(instance._chosen, cls._strategy_type)
 
 
-class _OfOneStrategy(DistributedOptimizer, metaclass=_ByStrategy):
-    _only = Strategy
+class _FixedStrategyOptimizer(DistributedOptimizer, metaclass=_MatchesByStrategy):
+    _strategy_type = Strategy
 
     def _chosen_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
     ) -> Strategy:
-        return self._only()
+        return self._strategy_type()
 
 
-class AdasumOptimizer(_OfOneStrategy):
-    """``DistributedOptimizer(..., op=Adasum)`` is one."""
+class AdasumOptimizer(_FixedStrategyOptimizer):
+    """Equivalent to ``DistributedOptimizer(..., op=Adasum)``."""
 
-    _only = Adasum
+    _strategy_type = Adasum
 
 
-class InBackwardOptimizer(_OfOneStrategy):
-    """``DistributedOptimizer(..., step_in_backward=True)`` is one."""
+class InBackwardOptimizer(_FixedStrategyOptimizer):
+    """Equivalent to ``DistributedOptimizer(..., step_in_backward=True)``."""
 
-    _only = InBackward
+    _strategy_type = InBackward

@@ -1,4 +1,4 @@
-"""Training that outlives ranks: Horovod's ``hvd.elastic``.
+"""Fault-tolerant (elastic) training, compatible with Horovod's ``hvd.elastic``.
 
     state = hvd.elastic.TorchState(model, optimizer, epoch=0, sampler=sampler)
 
@@ -8,9 +8,9 @@
 
     train(state)
 
-Started with ``horarun -np 4 --min-np 2``: when a rank fails, the others go back to the last commit,
-form another group in the same processes, and call ``train`` again. Another process takes the place
-of the one that failed, and joins them at a commit.
+Start the job with ``horarun -np 4 --min-np 2``. When a rank fails, the others restore the last
+commit, form a new group in the same processes, and call ``train`` again. A replacement process
+joins them at a later commit.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
 
 __all__ = ["ElasticSampler", "ObjectState", "Shards", "State", "TorchState", "run"]
 
-_SHARED = "_shared"  # says in a snapshot under which key the ranks of the host have copied the rest
-_MIRRORED = "_mirrored"  # in a snapshot: what this rank keeps for those of another host
-_RANK = "_rank"  # in a snapshot, where ranks differ: whose it is
+_SHARED = "_shared"  # snapshot key: the StateKey of the tensors in the SharedSnapshot
+_REPLICAS = "_mirrored"  # snapshot key: the replicas of ranks on another host
+_RANK = "_rank"  # snapshot key: the owner's rank, if the state is rank-local
 
 
 class State:
-    """Base of all states: a subclass says how it is saved, restored and brought to all ranks.
+    """Base class of elastic states. Subclasses implement ``save``, ``restore`` and ``sync``.
 
-    The arguments are there for Horovod's sake.
+    The arguments are accepted for compatibility with Horovod and ignored.
     """
 
-    _has_diverged = False  # this group has said so
+    _has_diverged = False  # the warning was issued in this group
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
         del bcast_object, get_rank
@@ -63,27 +63,29 @@ class State:
         self._reset_callbacks: list[Callable[[], Any]] = []
 
     def register_reset_callbacks(self, callbacks: Sequence[Callable[[], Any]]) -> None:
-        """These are called whenever the ranks have formed another group, before ``sync``.
+        """Registers functions to call after a new group has formed, before ``sync``.
 
-        A learning rate that depends on ``hvd.size()`` is set there.
+        Use them to update values that depend on ``hvd.size()``, such as the learning rate.
         """
         self._reset_callbacks.extend(callbacks)
 
     def on_reset(self) -> None:
-        """The ranks have formed another group."""
+        """Calls ``reset`` and the reset callbacks. ``run`` calls it after a new group forms."""
         self._has_diverged = False
         self.reset()
         for callback in self._reset_callbacks:
             callback()
 
     def reset(self) -> None:
-        """For subclasses: what has to be set anew in another group, before its state arrives."""
+        """Lets a subclass adapt to a new group before the state is synchronized."""
 
     def commit(self) -> None:
-        """Remembers the state in memory, and lets ranks in that wait to join.
+        """Saves the state in memory as the point to resume from, and admits waiting ranks.
 
-        All ranks call it after the same steps. After a failure, training goes on from here. Raises
-        ``HostsUpdatedInterrupt`` for ``hvd.elastic.run`` when somebody joins.
+        All ranks must call it after the same steps.
+
+        Raises:
+            HostsUpdatedInterrupt: A process is waiting to join. ``run`` handles this exception.
         """
         self._commits += 1
         self.save()
@@ -95,39 +97,41 @@ class State:
         if not detect.is_elastic():
             return
         digest = self._digest()
-        words = torch.tensor([detect.is_awaited(), digest, -digest], device="cpu")
-        is_awaited, most, least = allreduce_(words, op=Max, name="hora.elastic.awaited").tolist()
-        if most != -least and not self._has_diverged:
+        flags = torch.tensor([detect.is_awaited(), digest, -digest], device="cpu")
+        is_awaited, highest, lowest = allreduce_(
+            flags, op=Max, name="hora.elastic.awaited"
+        ).tolist()
+        if highest != -lowest and not self._has_diverged:
             self._has_diverged = True
             _warn_of_divergence(digest, self._commits)
         if is_awaited:
             raise HostsUpdatedInterrupt
 
     def _digest(self) -> int:
-        """Of what has just been committed and must be the same on all ranks."""
+        """Returns a checksum of the committed data that must be identical on all ranks."""
         return 0
 
     def newest_rank(self) -> int:
-        """The first of those that have committed most: the others may have missed the last one."""
+        """Returns the lowest rank with the most commits; others may have missed the last one."""
         commits = allgather_object(self._commits, name="hora.elastic.commits", allow_pickle=False)
         self._commits = max(commits)
         return commits.index(self._commits)
 
     def save(self) -> None:
-        """Copies the state into memory of its own."""
+        """Saves a copy of the state in memory."""
         raise NotImplementedError
 
     def restore(self) -> None:
-        """Goes back to what was saved last."""
+        """Restores the last saved state."""
         raise NotImplementedError
 
     def sync(self) -> None:
-        """Gives all ranks the same state, and saves it."""
+        """Makes the state identical on all ranks and saves it. Collective."""
         raise NotImplementedError
 
 
 class ObjectState(State):
-    """Keyword arguments become attributes: numbers and whatever else can be pickled."""
+    """A state of picklable values. Each keyword argument becomes an attribute."""
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None, **kwargs: Any) -> None:
         super().__init__(bcast_object, get_rank)
@@ -138,42 +142,44 @@ class ObjectState(State):
         self._saved_commits = 0
 
     def save(self) -> None:
-        """Copies the attributes."""
+        """Saves a deep copy of the attributes."""
         self._saved = copy.deepcopy({name: getattr(self, name) for name in self._names})
         self._saved_commits = self._commits
 
     def restore(self) -> None:
-        """Sets them to what was saved."""
-        self._commits = self._saved_commits  # sync may have broken off
+        """Restores the attributes to their saved values."""
+        self._commits = self._saved_commits  # an interrupted sync may have changed it
         for name, value in copy.deepcopy(self._saved).items():
             setattr(self, name, value)
 
     def sync(self) -> None:
-        """Gives all ranks the attributes of the rank that has committed most."""
-        self._take_from(self.newest_rank())
+        """Broadcasts the attributes of the rank with the most commits and saves them."""
+        self._broadcast_from(self.newest_rank())
         self.save()
 
-    def _take_from(self, root: int) -> None:
+    def _broadcast_from(self, root: int) -> None:
         if not self._names:
             return
-        mine = {name: getattr(self, name) for name in self._names}
-        received = broadcast_object(mine, root, name="hora.elastic.objects")
+        local = {name: getattr(self, name) for name in self._names}
+        received = broadcast_object(local, root, name="hora.elastic.objects")
         if runtime.rank() != root:
             for name, value in received.items():
                 setattr(self, name, value)
 
 
 class TorchState(ObjectState):
-    """Keeps what has a ``state_dict`` through that, and everything else as an ``ObjectState``.
+    """The state of a PyTorch training loop. Each argument becomes an attribute.
 
         state = TorchState(model, optimizer, scheduler=scheduler, sampler=sampler, epoch=0)
+        state.epoch += 1
 
-    All of them are attributes: ``state.epoch += 1``. Under ``horarun --min-np`` what the first
-    state of a process has committed outlives that process, as far as it is plain data and tensors.
+    Objects with ``state_dict`` and ``load_state_dict`` are saved through these methods, and others
+    as in ``ObjectState``. Under ``horarun --min-np``, the plain data and tensors committed by the
+    first ``TorchState`` of a process survive the death of that process.
     """
 
-    _memory_is_taken = False
-    _is_mirrored = False
+    _checkpoint_memory_in_use = False
+    _is_replicated = False
     _group: int
 
     def __init__(
@@ -184,70 +190,79 @@ class TorchState(ObjectState):
     ) -> None:
         given = {"model": model, "optimizer": optimizer, **kwargs}
         stateful = {name: value for name, value in given.items() if _has_state(value)}
-        # _group: the number of the one that has committed. Another one may have been as far.
+        # _group numbers the group that made a commit; two groups can reach the same commit count.
         super().__init__(**{name: given[name] for name in given if name not in stateful}, _group=0)
         self._stateful = list(stateful)
         for name, value in stateful.items():
             setattr(self, name, value)
-        self._opaque: set[str] = set()  # the names of what a snapshot cannot hold
-        self._others: dict[int, dict[str, Any]] = {}  # copies of it, by the snapshot's number
-        memory = [] if TorchState._memory_is_taken else detect.lasting_memory()
+        self._opaque: set[str] = set()  # the names of values that a snapshot cannot encode
+        self._opaque_copies: dict[int, dict[str, Any]] = {}  # their copies, by snapshot number
+        memory = [] if TorchState._checkpoint_memory_in_use else detect.lasting_memory()
         self._snapshot = Snapshot(*memory[:1])
-        self._copies = HostCopies(memory[1:]) if memory[1:] else None
-        self._is_together = False  # all ranks save the same state, and wait for each other
-        TorchState._memory_is_taken = True
-        self._files: StateFiles | None = None
+        self._shared_snapshot = HostCopies(memory[1:]) if memory[1:] else None
+        self._is_collective = False  # all ranks save the same commit and then synchronize
+        TorchState._checkpoint_memory_in_use = True
+        self._checkpoint: StateFiles | None = None
         self._is_new = True
-        self._has_own = False  # a state that this rank has had in the group before this one
+        self._has_local_state = False  # this rank holds a state from the previous group
         if not self._snapshot.number:
             self.save()
 
     def keep_in(self, directory: str | os.PathLike[str], every: int = 100) -> None:
-        """Writes every so many commits to a directory, too, and goes on from the newest one there.
+        """Also writes commits to disk, and resumes from the newest checkpoint found there.
 
-        Call it before the training function, on all ranks. Rank 0 writes, while training goes on.
-        A job that is started again may have another number of ranks. Raises ``UsageError`` for what
-        is neither plain data nor a tensor.
+        Call it on all ranks before the training function. Rank 0 writes in the background. A
+        restarted job may have a different number of ranks.
+
+        Args:
+            directory: The checkpoint directory. It is created if necessary.
+            every: The number of commits between checkpoints.
+
+        Raises:
+            UsageError: The state holds a value that is neither plain data nor a tensor.
         """
         if every < 1:
-            raise UsageError(f"keep_in(every={every!r}): a whole number from 1 is needed")
+            raise UsageError(f"keep_in(every={every!r}): expected a positive integer")
         encode(self._data(), "the state")
-        self._files = StateFiles(directory, every)
+        self._checkpoint = StateFiles(directory, every)
 
     def keep_on_another_host(self) -> None:
-        """Lets each commit send what only this rank knows to the next host.
+        """Replicates each rank's local state to the next host at every commit.
 
-        When a host is lost, ranks that join the next group take that up. Call it before the
-        training function, on all ranks. Where all ranks have the same state, nothing is sent.
+        When a host is lost, ranks that join the next group adopt its replicas. Call it on all ranks
+        before the training function. Nothing is sent if all ranks have the same state.
         """
-        self._is_mirrored = True
+        self._is_replicated = True
 
     def commit(self) -> None:
-        """As of ``State``. Ranks of a host share the work where their states are the same."""
-        # Who returns from the check knows that all have saved.
-        self._is_together = type(self).check_host_updates is State.check_host_updates
+        """Commits like ``State.commit``.
+
+        The ranks of a host split the copying of identical data.
+        """
+        # The default check_host_updates is a barrier: when it returns, all ranks have saved.
+        self._is_collective = type(self).check_host_updates is State.check_host_updates
         try:
             super().commit()
         finally:
-            self._is_together = False
+            self._is_collective = False
 
     def save(self) -> None:
-        """Copies everything."""
+        """Writes the state to the snapshot and, if enabled, to replicas and to disk."""
         data = self._data()
         number = self._commits + 1
-        own = self._share(number, data)
-        if self._is_together and self._differs_by_rank():
+        own = self._write_shared(number, data)
+        if self._is_collective and self._is_rank_local():
             own[_RANK] = runtime.rank()
-            if self._is_mirrored:
-                own[_MIRRORED] = mirrored(self._learnt(own))
+            if self._is_replicated:
+                own[_REPLICAS] = mirrored(self._rank_local_entries(own))
         self._write(number, own)
-        if self._files is not None and runtime.rank() == 0:
-            self._files.offer(self._commits, data)
+        if self._checkpoint is not None and runtime.rank() == 0:
+            self._checkpoint.maybe_write(self._commits, data)
 
-    def _learnt(self, data: dict[str, Any]) -> dict[str, Any]:
-        """What of a snapshot may be this rank's own."""
-        learners = (torch.nn.Module, DistributedOptimizer)
-        names = [name for name in self._stateful if isinstance(getattr(self, name), learners)]
+    def _rank_local_entries(self, data: dict[str, Any]) -> dict[str, Any]:
+        """Returns the entries of a snapshot that can differ between ranks."""
+        local_types = (torch.nn.Module, DistributedOptimizer)
+        names = [name for name in self._stateful if isinstance(getattr(self, name), local_types)]
         return {name: data[name] for name in (*names, _RANK) if name in data}
 
     def _write(self, number: int, data: dict[str, Any]) -> None:
@@ -256,128 +271,128 @@ class TorchState(ObjectState):
         try:
             self._snapshot.write(number, own)
         except UsageError:
-            if self._files is not None:
+            if self._checkpoint is not None:
                 raise
             self._opaque |= {name for name, value in own.items() if not _is_plain(value)}
             self._write(number, data)
             return
-        self._others = {number: others, number - 1: self._others.get(number - 1, {})}
+        self._opaque_copies = {number: others, number - 1: self._opaque_copies.get(number - 1, {})}
 
-    def _share(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
-        """Copies this rank's part of what all know alike; returns what is left for it alone."""
-        if self._copies is None or not self._is_together or runtime.local_size() == 1:
+    def _write_shared(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
+        """Writes this rank's part of the shared tensors and returns the remaining data."""
+        if self._shared_snapshot is None or not self._is_collective or runtime.local_size() == 1:
             return dict(data)
-        if not (addresses := self._alike()):
+        if not (addresses := self._identical_tensors()):
             return dict(data)
         key = StateKey(self._group, number, runtime.local_size())
         own, tensors = take_out(data, addresses)
-        self._copies.write(key, runtime.local_rank(), tensors)
+        self._shared_snapshot.write(key, runtime.local_rank(), tensors)
         return {**own, _SHARED: tuple(key)}
 
-    def _alike(self) -> set[int]:
-        """Where tensors begin that are the same on all ranks: they have learnt them together."""
+    def _identical_tensors(self) -> set[int]:
+        """Returns the addresses of the tensors that are identical on all ranks."""
         found: list[Any] = []
-        for optimizer in self._in_step():
+        for optimizer in self._synchronous_optimizers():
             found += parameters_of(optimizer)
-            found += [one for state in optimizer.state.values() for one in state.values()]
-        return {one.data_ptr() for one in found if isinstance(one, torch.Tensor)} - {0}
+            found += [item for state in optimizer.state.values() for item in state.values()]
+        return {item.data_ptr() for item in found if isinstance(item, torch.Tensor)} - {0}
 
     def _digest(self) -> int:
-        optimizers = self._in_step() if self._is_together else []
-        return _core.checksum([one for each in optimizers for one in parameters_of(each)])
+        optimizers = self._synchronous_optimizers() if self._is_collective else []
+        return _core.checksum([item for each in optimizers for item in parameters_of(each)])
 
-    def _in_step(self) -> list[torch.optim.Optimizer]:
-        """The optimizers that take the same steps on all ranks."""
-        if self._differs_by_rank():
+    def _synchronous_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Returns the optimizers that take the same steps on all ranks."""
+        if self._is_rank_local():
             return []
         values = [getattr(self, name) for name in self._stateful]
         if any(isinstance(value, Shards) for value in values):
             return [value for value in values if isinstance(value, torch.optim.Optimizer)]
-        ours = [value for value in values if isinstance(value, DistributedOptimizer)]
-        return [one for one in ours if one.process_set.size() == runtime.size()]
+        distributed = [value for value in values if isinstance(value, DistributedOptimizer)]
+        return [item for item in distributed if item.process_set.size() == runtime.size()]
 
     def restore(self) -> None:
-        """Loads what was saved."""
-        data = self._saved_last()
+        """Restores the last commit that was saved completely."""
+        data = self._read_last_complete()
         number = self._snapshot.number if data else 1
         self._commits = number - 1
-        data.pop(_MIRRORED, None)
+        data.pop(_REPLICAS, None)
         data.pop(_RANK, None)
-        self._load({"_group": 0} | data | copy.deepcopy(self._others.get(number, {})))
+        self._load({"_group": 0} | data | copy.deepcopy(self._opaque_copies.get(number, {})))
 
-    def _saved_last(self) -> dict[str, Any]:
-        """A copy of the last state that is whole: others may not have come to save their part.
+    def _read_last_complete(self) -> dict[str, Any]:
+        """Returns a copy of the last state whose shared part all ranks of the host have written.
 
-        Empty where there is none: others have gone on since.
+        Returns an empty dict if the other ranks have since overwritten that part.
         """
         for _ in range(2):
             data = self._snapshot.read()
             key = data.pop(_SHARED, None)
             if key is None:
                 return data
-            assert self._copies
-            whole: dict[str, Any] | None = put_back(data, StateKey(*key), self._copies)
-            if whole is not None:
-                return whole
+            assert self._shared_snapshot
+            complete: dict[str, Any] | None = put_back(data, StateKey(*key), self._shared_snapshot)
+            if complete is not None:
+                return complete
             self._snapshot.undo()
         return {}
 
     def on_reset(self) -> None:
-        """The ranks have formed another group."""
-        self._has_own = self._group > 0
+        """Notes that this rank holds a state of the previous group, and runs the callbacks."""
+        self._has_local_state = self._group > 0
         super().on_reset()
 
     def sync(self) -> None:
-        """Gives all ranks the state of the newest commit, also of processes that are gone."""
+        """Loads the newest commit on all ranks, even if the process that made it has died."""
         if self._is_new:
-            self._recall()
+            self._load_previous()
         self._is_new = False
-        self._is_together = True
+        self._is_collective = True
         try:
             super().sync()
             if detect.is_elastic():
-                barrier()  # the next commit needs the parts of all
+                barrier()  # all parts must be written before the next commit
         finally:
-            self._is_together = False
-        self._has_own = False
+            self._is_collective = False
+        self._has_local_state = False
 
     def newest_rank(self) -> int:
-        """The first of those whose state is that of the newest commit.
+        """Returns the lowest rank that holds the newest commit.
 
-        Where each rank has a state of its own, that is the newest one that all of them have made.
+        With rank-local state, that is the newest commit that all surviving ranks have completed.
         """
-        mine = [self._commits, self._group, self._has_own]
+        local = [self._commits, self._group, self._has_local_state]
         content = [*self._names, *self._stateful]
-        gathered = allgather_object([mine, content], "hora.elastic.commits", allow_pickle=False)
-        _refuse_others([names for _, names in gathered])
+        gathered = allgather_object([local, content], "hora.elastic.commits", allow_pickle=False)
+        _verify_same_names([names for _, names in gathered])
         found = [commit for commit, _ in gathered]
         newest = max(found)
         self._is_resumed = newest[2]
-        if self._is_resumed and self._differs_by_rank():
-            newest = min(one for one in found if one[1:] == newest[1:])
-            if mine == [newest[0] + 1, *newest[1:]]:
+        if self._is_resumed and self._is_rank_local():
+            newest = min(item for item in found if item[1:] == newest[1:])
+            if local == [newest[0] + 1, *newest[1:]]:
                 self._snapshot.undo()
                 self.restore()
-                mine = newest
-        self._has_own = self._is_resumed and mine == newest
+                local = newest
+        self._has_local_state = self._is_resumed and local == newest
         self._commits = newest[0]
         self._group = 1 + max(group for _, group, _ in found)
         return found.index(newest)
 
-    def _differs_by_rank(self) -> bool:
+    def _is_rank_local(self) -> bool:
         return any(has_rank_local_state(getattr(self, name)) for name in self._stateful)
 
-    def _recall(self) -> None:
-        """Takes up what a process before this one has left."""
+    def _load_previous(self) -> None:
+        """Loads the checkpoint or snapshot that an earlier process left."""
         written = None
-        if self._files is not None and runtime.local_rank() == 0:
-            written = self._files.newest(after=self._snapshot.number - 1)
+        if self._checkpoint is not None and runtime.local_rank() == 0:
+            written = self._checkpoint.newest(after=self._snapshot.number - 1)
         if written is not None:
             self._commits, data = written
             self._load(data)
-        elif self._saved_last().get("_group"):
+        elif self._read_last_complete().get("_group"):
             self.restore()
-            self._has_own = True
+            self._has_local_state = True
 
     def _data(self) -> dict[str, Any]:
         data = {name: getattr(self, name).state_dict() for name in self._stateful}
@@ -392,18 +407,18 @@ class TorchState(ObjectState):
             else:
                 getattr(self, name).load_state_dict(value)
 
-    def _take_from(self, root: int) -> None:
-        own = self._saved_last() if self._has_own else {}
-        if self._is_resumed and self._differs_by_rank():
-            if self._is_mirrored:
-                own = inherited(own.get(_MIRRORED)) | own
-            own = of_this_rank(self._learnt(own), own.get(_RANK, -1))
-        super()._take_from(root)
+    def _broadcast_from(self, root: int) -> None:
+        own = self._read_last_complete() if self._has_local_state else {}
+        if self._is_resumed and self._is_rank_local():
+            if self._is_replicated:
+                own = inherited(own.get(_REPLICAS)) | own
+            own = of_this_rank(self._rank_local_entries(own), own.get(_RANK, -1))
+        super()._broadcast_from(root)
         for name in self._stateful:
             value = getattr(self, name)
             if isinstance(value, torch.nn.Module):
                 broadcast_parameters(value, root)
-                if name in own and self._differs_by_rank():
+                if name in own and self._is_rank_local():
                     value.load_state_dict(own[name])
             elif isinstance(value, DistributedOptimizer) and self._is_resumed:
                 resume_optimizer(value, root, own.get(name))
@@ -415,21 +430,21 @@ class TorchState(ObjectState):
 
 
 def _warn_of_divergence(digest: int, commit: int) -> None:
-    """Names the ranks whose digest is not the usual one. Collective."""
+    """Warns about the ranks whose digest differs from the most common one. Collective."""
     digests = allgather_object(digest, "hora.elastic.digests", allow_pickle=False)
-    usual = max(digests, key=digests.count)
-    odd = ", ".join(f"rank {rank}" for rank, one in enumerate(digests) if one != usual)
+    majority = max(digests, key=digests.count)
+    diverged = ", ".join(f"rank {rank}" for rank, item in enumerate(digests) if item != majority)
     warnings.warn(
-        f"since commit {commit}, the parameters of {odd} differ from those of rank "
-        f"{digests.index(usual)}. Does the script change them on some ranks only? Do hosts have "
+        f"since commit {commit}, the parameters of {diverged} differ from those of rank "
+        f"{digests.index(majority)}. Does the script change them on some ranks only? Do hosts have "
         "different processors or versions of PyTorch? state.sync() makes them equal again",
         DivergenceWarning,
         stacklevel=5,
     )
 
 
-def _refuse_others(names: list[list[str]]) -> None:
-    """Raises ``UsageError`` on all ranks if what is in their states has other names."""
+def _verify_same_names(names: list[list[str]]) -> None:
+    """Raises ``UsageError`` on all ranks if their states have different attribute names."""
     for rank, others in enumerate(names):
         if difference := set(names[0]) ^ set(others):
             raise UsageError(

@@ -1,7 +1,7 @@
-"""States on a disk: what is left when every host is gone.
+"""Checkpoints of the elastic state on disk, which survive the loss of all hosts.
 
-Each one is a file in the safetensors format: a text of JSON that says where each tensor lies, and
-then the tensors. What is no tensor is part of that text. Nothing in it is ever executed.
+Each is a safetensors file: a JSON header that locates the tensors, followed by their bytes. Values
+other than tensors are stored in the header. Loading never executes code.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["StateFiles"]
 
-_KEPT = 2
+_CHECKPOINTS_KEPT = 2
 _DTYPES = {
     torch.bool: "BOOL", torch.uint8: "U8", torch.int8: "I8", torch.int16: "I16",
     torch.int32: "I32", torch.int64: "I64", torch.float16: "F16", torch.bfloat16: "BF16",
@@ -32,79 +32,79 @@ _DTYPES = {
 
 
 class StateFiles:
-    """Owns a thread that writes one state at a time. Only one rank writes into a directory."""
+    """Writes one checkpoint at a time on a background thread. One rank writes to a directory."""
 
     def __init__(self, directory: str | os.PathLike[str], every: int) -> None:
         self._directory = Path(directory)
         self._directory.mkdir(parents=True, exist_ok=True)
         self._every = every
         self._last = max(self._numbers(), default=0)
-        self._writing: threading.Thread | None = None
-        self._problem: OSError | None = None
+        self._writer: threading.Thread | None = None
+        self._error: OSError | None = None
 
     def newest(self, after: int) -> tuple[int, dict[str, Any]] | None:
-        """The number and the data of the newest state that is whole, if there is one ``after``."""
+        """Returns the number and data of the newest intact checkpoint above ``after``, or None."""
         for number in sorted(self._numbers(), reverse=True):
             if number <= after:
                 break
             path = self._path(number)
             try:
-                found = _read(path)
-            except (OSError, ValueError, KeyError) as problem:
-                warnings.warn(f"{path} is damaged, and left out: {problem}", stacklevel=2)
+                state = _read(path)
+            except (OSError, ValueError, KeyError) as error:
+                warnings.warn(f"{path} is damaged and was skipped: {error}", stacklevel=2)
                 continue
             self._last = number
-            return number, found
+            return number, state
         self._last = after
         return None
 
-    def offer(self, number: int, data: dict[str, Any]) -> None:
-        """Copies a state, and lets it be written, if it is time. Training goes on if that fails."""
-        if self._writing is not None and self._writing.is_alive():
+    def maybe_write(self, number: int, data: dict[str, Any]) -> None:
+        """Copies the state and starts writing it if due. A failure causes a warning later."""
+        if self._writer is not None and self._writer.is_alive():
             return
-        if self._problem is not None:
-            warnings.warn(f"no state was written: {self._problem}", stacklevel=2)
-            self._problem = None
+        if self._error is not None:
+            warnings.warn(f"cannot write a checkpoint: {self._error}", stacklevel=2)
+            self._error = None
         if number - self._last < self._every:
             return
-        text, tensors = encode(data, "the state")
+        structure, tensors = encode(data, "the state")
         sources = map(dense, tensors)
-        copies = [torch.empty_like(one, device="cpu").copy_(one) for one in sources]
-        names = list(_names(data))
+        copies = [torch.empty_like(tensor, device="cpu").copy_(tensor) for tensor in sources]
+        names = list(_tensor_names(data))
         self._last = number
-        self._writing = threading.Thread(target=self._write, args=(number, text, names, copies))
-        self._writing.start()
+        self._writer = threading.Thread(target=self._write, args=(number, structure, names, copies))
+        self._writer.start()
 
     def wait(self) -> None:
-        """Until nothing is being written."""
-        if self._writing is not None:
-            self._writing.join()
+        """Blocks until the write in progress has finished."""
+        if self._writer is not None:
+            self._writer.join()
 
     def _write(
-        self, number: int, text: bytes, names: list[str], tensors: list[torch.Tensor]
+        self, number: int, structure: bytes, names: list[str], tensors: list[torch.Tensor]
     ) -> None:
         path = self._path(number)
-        unfinished = Path(f"{path}.{os.urandom(4).hex()}")
+        temporary = Path(f"{path}.{os.urandom(4).hex()}")
         try:
-            with unfinished.open("wb") as file:
-                file.write(_header(text, names, tensors))
+            with temporary.open("wb") as file:
+                file.write(_header(structure, names, tensors))
                 for tensor in tensors:
-                    file.write(_memory(tensor))
+                    file.write(_bytes_view(tensor))
                 file.flush()
                 os.fsync(file.fileno())
-            unfinished.replace(path)
-            folder = os.open(self._directory, os.O_RDONLY)
+            temporary.replace(path)
+            directory_fd = os.open(self._directory, os.O_RDONLY)
             try:
-                os.fsync(folder)
+                os.fsync(directory_fd)
             finally:
-                os.close(folder)
+                os.close(directory_fd)
             self._remove_old()
-        except OSError as problem:
-            self._problem = problem
+        except OSError as error:
+            self._error = error
 
     def _remove_old(self) -> None:
-        """Also what others have not finished."""
-        oldest = sorted(self._numbers())[-_KEPT:][0]
+        """Removes all but the newest checkpoints, including older incomplete files."""
+        oldest = sorted(self._numbers())[-_CHECKPOINTS_KEPT:][0]
         for path in self._directory.glob("commit-*.safetensors*"):
             if _number(path) < oldest:
                 path.unlink(missing_ok=True)
@@ -121,33 +121,33 @@ def _number(path: Path) -> int:
     return int(digits) if digits.isdecimal() else 0
 
 
-def _names(data: Any, *above: str) -> Iterator[str]:
-    """Of the tensors in nested data, in the order of ``encode``: model.0.weight."""
+def _tensor_names(data: Any, *path: str) -> Iterator[str]:
+    """Yields the tensors' paths, such as "model.0.weight", in the order of ``encode``."""
     if isinstance(data, torch.Tensor):
-        yield ".".join(above)
+        yield ".".join(path)
     elif isinstance(data, dict):
         for key, value in data.items():
-            yield from _names(value, *above, str(key))
+            yield from _tensor_names(value, *path, str(key))
     elif isinstance(data, (list, tuple)):
         for index, value in enumerate(data):
-            yield from _names(value, *above, str(index))
+            yield from _tensor_names(value, *path, str(index))
 
 
-def _memory(tensor: torch.Tensor) -> memoryview:
-    numbers: Any = tensor.reshape(-1).view(torch.uint8).numpy()
-    return memoryview(numbers)
+def _bytes_view(tensor: torch.Tensor) -> memoryview:
+    array: Any = tensor.reshape(-1).view(torch.uint8).numpy()
+    return memoryview(array)
 
 
-def _digest(text: bytes, contents: list[memoryview]) -> str:
-    digest = hashlib.sha256(text)
+def _digest(structure: bytes, contents: list[memoryview]) -> str:
+    digest = hashlib.sha256(structure)
     for content in contents:
         digest.update(content)
     return digest.hexdigest()
 
 
-def _header(text: bytes, names: list[str], tensors: list[torch.Tensor]) -> bytes:
-    digest = _digest(text, [_memory(tensor) for tensor in tensors])
-    header: dict[str, Any] = {"__metadata__": {"hora": text.decode(), "sha256": digest}}
+def _header(structure: bytes, names: list[str], tensors: list[torch.Tensor]) -> bytes:
+    digest = _digest(structure, [_bytes_view(tensor) for tensor in tensors])
+    header: dict[str, Any] = {"__metadata__": {"hora": structure.decode(), "sha256": digest}}
     end = 0
     for name, tensor in zip(names, tensors, strict=True):
         begin, end = end, end + tensor.nbytes
@@ -161,18 +161,18 @@ def _header(text: bytes, names: list[str], tensors: list[torch.Tensor]) -> bytes
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Raises ValueError or KeyError for what ``_write`` has not written."""
+    """Reads a checkpoint. Raises ValueError or KeyError if the file is damaged."""
     with path.open("rb") as file:
         content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     begin = 8 + int.from_bytes(content[:8], "little")
-    about = json.loads(bytes(content[8:begin]))["__metadata__"]
-    text = about["hora"].encode()
-    if _digest(text, [content[begin:]]) != about["sha256"]:
-        raise ValueError("its digest differs")
-    data, specs = decode(text)
+    metadata = json.loads(bytes(content[8:begin]))["__metadata__"]
+    structure = metadata["hora"].encode()
+    if _digest(structure, [content[begin:]]) != metadata["sha256"]:
+        raise ValueError("checksum mismatch")
+    data, specs = decode(structure)
     tensors = [spec.allocate() for spec in specs]
     for tensor in tensors:
-        _memory(tensor)[:] = content[begin : begin + tensor.nbytes]
+        _bytes_view(tensor)[:] = content[begin : begin + tensor.nbytes]
         begin += tensor.nbytes
-    found: dict[str, Any] = fill(data, tensors)
-    return found
+    state: dict[str, Any] = fill(data, tensors)
+    return state

@@ -1,4 +1,4 @@
-"""A file in memory as tensors."""
+"""A memory-mapped file with tensor views."""
 
 from __future__ import annotations
 
@@ -12,55 +12,57 @@ from hora import _core
 __all__ = ["MappedMemory", "aligned", "put_away"]
 
 _ALIGNMENT = 64
-_PAST_CACHES_BYTES = 1 << 16
+_NONTEMPORAL_MIN_BYTES = 1 << 16
 
 
 def aligned(size: int) -> int:
-    """Where the next tensor may begin after so many bytes."""
+    """Rounds a size up to the alignment of tensors."""
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
-def put_away(place: torch.Tensor, tensor: torch.Tensor) -> None:
-    """Copies a tensor to a place of its dtype and shape that nobody will read soon."""
-    if place.nbytes < _PAST_CACHES_BYTES or not _core.copy_past_caches(place, tensor):
-        place.copy_(tensor.detach())
+def put_away(destination: torch.Tensor, tensor: torch.Tensor) -> None:
+    """Copies a tensor to memory that will not be read soon, bypassing the caches if large."""
+    if destination.nbytes < _NONTEMPORAL_MIN_BYTES or not _core.copy_past_caches(
+        destination, tensor
+    ):
+        destination.copy_(tensor.detach())
 
 
 class MappedMemory:
-    """Owns the descriptor of a file, of which it maps what is there. One thread.
+    """Owns a file descriptor and maps the whole file. Not thread-safe.
 
-    Other processes may map it as well, and make it longer.
+    Other processes may map and extend the same file.
     """
 
-    def __init__(self, fd: int, least: int) -> None:
-        """The first ``least`` bytes are there from the beginning: zeros, unless somebody wrote."""
+    def __init__(self, fd: int, min_size: int) -> None:
+        """Reserves the first ``min_size`` bytes. Existing content is kept; new bytes are zero."""
         self._fd = fd
         self._reserved: list[tuple[int, int]] = []
-        self.reserve(0, least)
+        self.reserve(0, min_size)
 
     def reserve(self, begin: int, end: int) -> None:
-        """Makes room. Raises OSError where there is too little memory, which later is a SIGBUS."""
+        """Allocates a range, so that lack of memory is an OSError now and not a SIGBUS later."""
         if any(first <= begin and end <= last for first, last in self._reserved):
             return
         os.posix_fallocate(self._fd, begin, end - begin)
-        others = [one for one in self._reserved if one[0] < begin or one[1] > end]
+        others = [span for span in self._reserved if span[0] < begin or span[1] > end]
         self._reserved = [*others, (begin, end)]
         self._map()
 
-    def reaches(self, end: int) -> bool:
-        """Whether somebody has made it so long."""
+    def has_size(self, end: int) -> bool:
+        """Returns whether the file has at least ``end`` bytes, remapping it if it has grown."""
         if end > len(self.bytes):
             self._map()
         return end <= len(self.bytes)
 
-    def cut(self, end: int) -> None:
-        """Gives back what is behind. Nobody else may use the file."""
+    def truncate(self, end: int) -> None:
+        """Frees the bytes from ``end`` on. No other process may be using the file."""
         os.ftruncate(self._fd, end)
         self._reserved = [(0, end)]
         self._map()
 
     def view(self, position: int, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
-        """A tensor over this memory, for a moment."""
+        """Returns a temporary tensor view of the mapping."""
         count = torch.Size(shape).numel() * dtype.itemsize
         if not count:
             return torch.empty(shape, dtype=dtype)

@@ -1,4 +1,4 @@
-"""What only one rank knows: its copy on the next host, and who takes it up in the next group."""
+"""Replication of rank-local state to the next host, and its adoption after a failure."""
 
 from __future__ import annotations
 
@@ -14,70 +14,85 @@ from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["inherited", "mirrored", "of_this_rank"]
 
-_NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
+_EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 def mirrored(own: Mapping[str, Any]) -> dict[str, Any]:
-    """Sends this rank's state to the next host; returns what it keeps of others. Collective."""
+    """Sends this rank's state to the next host and returns the replicas received. Collective."""
     local_ranks = allgather_object(runtime.local_rank(), "hora.mirror.hosts", allow_pickle=False)
-    keeper = keeper_of(runtime.rank(), local_ranks)
-    sent = {} if keeper is None else {keeper: _packed(own)}
-    return {"rank": runtime.rank(), "of": _exchanged(sent)}
+    target = keeper_of(runtime.rank(), local_ranks)
+    sent = {} if target is None else {target: _pack(own)}
+    return {"rank": runtime.rank(), "of": _exchange(sent)}
 
 
-def inherited(kept: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Gives the states of ranks that are gone to those that have none. Collective.
+def inherited(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Assigns the replicas of lost ranks to ranks that have no state. Collective.
 
-    ``kept`` is what ``mirrored`` gave at the commit from which all go on; None: this rank was not
-    there. Returns the state that this rank takes up, if it gets one.
+    ``replicas`` is the result of ``replicate_state`` at the commit being resumed, or None if this
+    rank did not take part in it. Returns the adopted state, or an empty dict.
     """
-    mine = kept and [kept["rank"], list(kept["of"])]
-    found = allgather_object(mine, "hora.mirror.kept", allow_pickle=False)
-    gone = {rank for one in found if one for rank in one[1]} - {one[0] for one in found if one}
-    heirs = zip((rank for rank, one in enumerate(found) if not one), sorted(gone), strict=False)
-    got = _exchanged(
-        {heir: kept["of"][rank] for heir, rank in heirs if kept and rank in kept["of"]}
+    local = replicas and [replicas["rank"], list(replicas["of"])]
+    found = allgather_object(local, "hora.mirror.kept", allow_pickle=False)
+    lost = {rank for item in found if item for rank in item[1]} - {
+        item[0] for item in found if item
+    }
+    adopters = zip(
+        (rank for rank, item in enumerate(found) if not item), sorted(lost), strict=False
     )
-    return _unpacked(*got.values()) if got else {}
+    received = _exchange(
+        {
+            adopter: replicas["of"][rank]
+            for adopter, rank in adopters
+            if replicas and rank in replicas["of"]
+        }
+    )
+    return _unpack(*received.values()) if received else {}
 
 
 def of_this_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
-    """The state that had this rank's number, if each number has one; else ``own``. Collective.
+    """Returns the state last held under this rank number; ``own`` if any is missing. Collective.
 
-    Who joins gets the last number, so others move up. But samples and neighbours go by the number.
+    New processes get the highest ranks and the others shift down, but data shards and neighbors
+    depend on the rank number.
     """
     before = allgather_object(rank_before, "hora.mirror.ranks", allow_pickle=False)
     ranks = list(range(runtime.size()))
     if before == ranks or sorted(before) != ranks:
         return own
-    return _unpacked(*_exchanged({rank_before: _packed(own)}).values())
+    return _unpack(*_exchange({rank_before: _pack(own)}).values())
 
 
 def keeper_of(rank: int, local_ranks: list[int]) -> int | None:
-    """A rank of the next host, whose ranks take turns; None where there is only one host."""
-    firsts = [one for one, local in enumerate(local_ranks) if local == 0]
-    if len(firsts) == 1:
+    """Returns the rank on the next host that stores a rank's replica; None on a single host."""
+    host_starts = [item for item, local in enumerate(local_ranks) if local == 0]
+    if len(host_starts) == 1:
         return None
-    begin = next((first for first in firsts if first > rank), 0)
-    end = next((first for first in firsts if first > begin), len(local_ranks))
+    begin = next((first for first in host_starts if first > rank), 0)
+    end = next((first for first in host_starts if first > begin), len(local_ranks))
     return begin + local_ranks[rank] % (end - begin)
 
 
-def _exchanged(sent: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
-    """Bytes by the rank that gets them; the result: by the rank that has sent them."""
-    parts = [sent.get(rank, _NOTHING) for rank in range(runtime.size())]
-    come, sizes = alltoall(torch.cat(parts), [len(part) for part in parts], "hora.mirror.states")
-    return {rank: part for rank, part in enumerate(torch.split(come, sizes.tolist())) if len(part)}
+def _exchange(sent: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
+    """Sends byte tensors by destination rank and returns those received by source rank."""
+    parts = [sent.get(rank, _EMPTY) for rank in range(runtime.size())]
+    received, sizes = alltoall(
+        torch.cat(parts), [len(part) for part in parts], "hora.mirror.states"
+    )
+    return {
+        rank: part for rank, part in enumerate(torch.split(received, sizes.tolist())) if len(part)
+    }
 
 
-def _packed(state: Mapping[str, Any]) -> torch.Tensor:
-    """The length of a text, the text, and the tensors that it names."""
-    text, tensors = encode(state, "the state to mirror")
-    head = torch.frombuffer(bytearray(len(text).to_bytes(8, "little") + text), dtype=torch.uint8)
-    return torch.cat([head, *(_bytes_of(one.detach().cpu().contiguous()) for one in tensors)])
+def _pack(state: Mapping[str, Any]) -> torch.Tensor:
+    """Serializes a state as the length of its structure, the structure, and the tensors."""
+    structure, tensors = encode(state, "the state to replicate")
+    header = torch.frombuffer(
+        bytearray(len(structure).to_bytes(8, "little") + structure), dtype=torch.uint8
+    )
+    return torch.cat([header, *(_bytes_of(item.detach().cpu().contiguous()) for item in tensors)])
 
 
-def _unpacked(packed: torch.Tensor) -> dict[str, Any]:
+def _unpack(packed: torch.Tensor) -> dict[str, Any]:
     end = 8 + int.from_bytes(packed[:8].tolist(), "little")
     data, specs = decode(bytes(packed[8:end].tolist()))
     tensors = [spec.allocate() for spec in specs]

@@ -1,7 +1,7 @@
-"""Training that learns the same bits on any number of ranks.
+"""Training that gives bitwise identical results on any number of ranks.
 
-Each step is made of a fixed number of shards, which have their samples, their random numbers and
-their gradients, whichever rank computes them. Gradients are added up as leaves of one binary tree.
+Each step consists of a fixed number of shards. A shard has the same samples, random numbers and
+gradients on whichever rank computes it, and gradients are summed in one fixed binary tree.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from hora.torch.operations.gather_scatter import allgather, alltoall
 __all__ = ["Shards"]
 
 _Value = TypeVar("_Value", torch.Tensor, int)
-# By level and place there: (0, 5) is shard 5, (1, 2) has 4 and 5, (2, 1) has 4 to 7.
+# Partial sums by (level, index): (0, 5) is shard 5, (1, 2) covers 4 and 5, (2, 1) covers 4 to 7.
 _Sums = dict[tuple[int, int], _Value]
 
 
 class Shards:
-    """Gives a data loader the samples of one shard after the other, and adds up their gradients.
+    """A batch sampler that yields one shard at a time and sums the shards' gradients.
 
         shards = hvd.elastic.Shards(model, dataset, 8, batch_size=4)
         loader = DataLoader(dataset, batch_sampler=shards)
@@ -40,81 +40,84 @@ class Shards:
                 optimizer.zero_grad()
                 state.commit()
 
-    ``optimizer`` is one of PyTorch, for which ``.grad`` then holds the mean over all shards. A
-    ``TorchState`` keeps the shards as it keeps a sampler: where an epoch breaks off, it goes on.
+    Use a plain PyTorch optimizer: ``.grad`` already holds the mean over all shards. A
+    ``TorchState``
+    saves the shards like a sampler, so an interrupted epoch resumes at the same step.
 
     Args:
-        model: whose parameters learn. What its batch norms have seen is the mean over the shards.
-        dataset: anything that has a length.
-        count: of shards. So many ranks can share them, or fewer.
-        batch_size: how many samples a shard has.
-        **options: of ``DistributedSampler``: ``shuffle``, ``seed``, ``weights``, ``stratify``.
+        model: The model to train. Its batch norm statistics are averaged over the shards.
+        dataset: Any object with a length.
+        count: The number of shards per step, which is also the maximum number of ranks.
+        batch_size: The number of samples per shard.
+        **options: For ``DistributedSampler``: ``shuffle``, ``seed``, ``weights``, ``stratify``.
     """
 
     def __init__(
         self, model: torch.nn.Module, dataset: Sized, count: int, batch_size: int, **options: Any
     ) -> None:
         if count < 1 or batch_size < 1:
-            raise UsageError(f"Shards(count={count}, batch_size={batch_size}): numbers from 1 on")
+            raise UsageError(f"Shards(count={count}, batch_size={batch_size}): both must be >= 1")
         self._model = model
         self._count, self._batch_size = count, batch_size
-        self._sampler = DistributedSampler(dataset, 1, 0, **options)  # of all ranks together
+        self._sampler = DistributedSampler(dataset, 1, 0, **options)  # the global sample order
         self._step = 0  # of the epoch
         self._given: list[TensorWeakRef] = []  # the gradients of the last step
 
     def set_epoch(self, epoch: int) -> None:
-        """Begins epoch ``epoch`` with its first step."""
+        """Starts epoch ``epoch`` at its first step."""
         self._sampler.set_epoch(epoch)
         self._step = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Where training is, the same on all ranks."""
+        """Returns the epoch, seed and step, which are the same on all ranks."""
         return {"epoch": self._sampler.epoch, "seed": self._sampler.seed, "step": self._step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on there, with the ranks of today."""
+        """Resumes at a saved position, with the current number of ranks."""
         self._sampler.load_state_dict({"epoch": state["epoch"], "seed": state["seed"]})
         self._step = state["step"]
 
     def __len__(self) -> int:
-        """How many shards of the epoch are left for this rank."""
-        return (self._steps - self._step) * len(_mine(self._count, *_place()))
+        """Returns the number of shards left for this rank in the epoch."""
+        return (self._steps - self._step) * len(_shards_of(self._count, *_size_and_rank()))
 
     def __iter__(self) -> Iterator[list[int]]:
-        self._begin()
-        deck = list(self._sampler)
+        self._reset()
+        order = list(self._sampler)
         for step in range(self._step, self._steps):
             for shard in self._shards:
                 first = (step * self._count + shard) * self._batch_size
-                # The deck starts anew where the last step has not enough.
-                yield [deck[index % len(deck)] for index in range(first, first + self._batch_size)]
+                # The last step wraps around if it has too few samples.
+                yield [
+                    order[index % len(order)] for index in range(first, first + self._batch_size)
+                ]
 
     @property
     def _steps(self) -> int:
         return -(-len(self._sampler) // (self._count * self._batch_size))
 
-    def _begin(self) -> None:
-        """Another group may have formed in the middle of a step."""
-        self._size, self._rank = _place()
-        self._shards = _mine(self._count, self._size, self._rank)
+    def _reset(self) -> None:
+        """Resets the step in progress, which a change of the group may have interrupted."""
+        self._size, self._rank = _size_and_rank()
+        self._shards = _shards_of(self._count, self._size, self._rank)
         self._done = 0  # shards of this step
         self._sums: _Sums[torch.Tensor] = {}
-        self._seen = [buffer.clone() for buffer in self._buffers()]
+        self._initial_buffers = [buffer.clone() for buffer in self._buffers()]
         self._model.zero_grad()
         self._seed()
 
     def _seed(self) -> None:
-        """Gives the next shard its random numbers."""
-        place = self._sampler.seed, self._sampler.epoch, self._step, self._shards[self._done]
-        torch.manual_seed(Random(repr(place)).getrandbits(63))
+        """Seeds PyTorch's random number generators for the next shard."""
+        key = self._sampler.seed, self._sampler.epoch, self._step, self._shards[self._done]
+        torch.manual_seed(Random(repr(key)).getrandbits(63))
 
     def complete(self) -> bool:
-        """Takes the gradients of a shard; whether those of the step are there now, in ``.grad``."""
-        _add(self._sums, self._shards[self._done], self._taken())
+        """Collects one shard's gradients. Returns True when ``.grad`` holds those of the step."""
+        _insert(self._sums, self._shards[self._done], self._take_gradients())
         self._done += 1
         is_complete = self._done == len(self._shards)
         if is_complete:
-            self._put(self._total() / self._count)
+            self._set_gradients(self._sum_over_ranks() / self._count)
             self._sums, self._done = {}, 0
             self._step += 1
         self._seed()
@@ -127,15 +130,15 @@ class Shards:
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [parameter for parameter in self._model.parameters() if parameter.requires_grad]
 
-    def _taken(self) -> torch.Tensor:
-        """One vector of all that a shard has changed, which is then as before."""
-        self._refuse_used()
+    def _take_gradients(self) -> torch.Tensor:
+        """Returns a shard's gradients and buffer updates as one vector, and resets both."""
+        self._check_gradients_cleared()
         parts = []
         for parameter in self._parameters():
             gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             parts.append(gradient.detach().to_dense().flatten())
             parameter.grad = None
-        for buffer, before in zip(self._buffers(), self._seen, strict=True):
+        for buffer, before in zip(self._buffers(), self._initial_buffers, strict=True):
             if buffer.is_floating_point():
                 parts.append((buffer - before).flatten())
                 buffer.copy_(before)
@@ -144,31 +147,31 @@ class Shards:
         dtype = reduce(torch.promote_types, {part.dtype for part in parts}, torch.float32)
         return torch.cat([part.to(dtype) for part in parts])
 
-    def _refuse_used(self) -> None:
-        """Backward passes would have added to them."""
-        given, self._given = [one() for one in self._given], []
+    def _check_gradients_cleared(self) -> None:
+        """Raises ``UsageError`` if the backward pass added to the previous step's gradients."""
+        given, self._given = [ref() for ref in self._given], []
         for parameter, used in zip(self._parameters(), given, strict=False):
             if used is not None and used is parameter.grad:
                 raise UsageError(
-                    "the gradients of the last step are still there: call optimizer.zero_grad() "
+                    "the gradients of the last step were not cleared. Call optimizer.zero_grad() "
                     "after optimizer.step()"
                 )
 
-    def _put(self, mean: torch.Tensor) -> None:
+    def _set_gradients(self, mean: torch.Tensor) -> None:
         for parameter in self._parameters():
-            here, mean = mean[: parameter.numel()], mean[parameter.numel() :]
-            parameter.grad = here.view_as(parameter).to(parameter.dtype, copy=True)
+            values, mean = mean[: parameter.numel()], mean[parameter.numel() :]
+            parameter.grad = values.view_as(parameter).to(parameter.dtype, copy=True)
             self._given.append(TensorWeakRef(parameter.grad))
         for buffer in self._buffers():
             if buffer.is_floating_point():
-                here, mean = mean[: buffer.numel()], mean[buffer.numel() :]
-                buffer.add_(here.view_as(buffer))
-        self._seen = [buffer.clone() for buffer in self._buffers()]
+                values, mean = mean[: buffer.numel()], mean[buffer.numel() :]
+                buffer.add_(values.view_as(buffer))
+        self._initial_buffers = [buffer.clone() for buffer in self._buffers()]
 
-    def _total(self) -> torch.Tensor:
-        """Each rank adds up a slice of the numbers, and all gather these."""
+    def _sum_over_ranks(self) -> torch.Tensor:
+        """Returns the sum over all shards. Each rank sums one slice, and all gather the slices."""
         if self._size == 1:
-            return _top(self._sums, self._count)
+            return _root_sum(self._sums, self._count)
         rows = torch.stack(list(self._sums.values()))
         bounds = [rows.shape[1] * rank // self._size for rank in range(self._size + 1)]
         lengths = [end - begin for begin, end in pairwise(bounds)]
@@ -177,44 +180,46 @@ class Shards:
         received, _ = alltoall(torch.cat(slices), splits, name="hora.elastic.shards")
         sums: _Sums[int] = {}
         for rank in range(self._size):
-            known: _Sums[int] = {}
-            for shard in _mine(self._count, self._size, rank):
-                _add(known, shard, 0)
-            sums |= known
+            rank_sums: _Sums[int] = {}
+            for shard in _shards_of(self._count, self._size, rank):
+                _insert(rank_sums, shard, 0)
+            sums |= rank_sums
         found = received.view(len(sums), lengths[self._rank])
-        total = _top(dict(zip(sums, found, strict=True)), self._count)
+        total = _root_sum(dict(zip(sums, found, strict=True)), self._count)
         return allgather(total, name="hora.elastic.shards.total")
 
 
-def _place() -> tuple[int, int]:
-    """Size and rank; of one that works alone as long as it has not met the others."""
+def _size_and_rank() -> tuple[int, int]:
+    """Returns (size, rank), or (1, 0) before ``init()``."""
     return (runtime.size(), runtime.rank()) if runtime.is_initialized() else (1, 0)
 
 
-def _mine(count: int, size: int, rank: int) -> range:
-    """The shards of a rank."""
+def _shards_of(count: int, size: int, rank: int) -> range:
+    """Returns the shards of a rank."""
     if size > count:
-        raise UsageError(f"{count} shards are too few for {size} ranks: horarun --max-np {count}")
+        raise UsageError(
+            f"{count} shards are too few for {size} ranks. Use horarun --max-np {count}"
+        )
     return range(count * rank // size, count * (rank + 1) // size)
 
 
-def _add(sums: _Sums[_Value], shard: int, value: _Value) -> None:
-    """Adds a shard to those before it, as far as they are under the same node of the tree."""
-    level, place = 0, shard
-    while place % 2 and (level, place - 1) in sums:
-        value = sums.pop((level, place - 1)) + value
-        level, place = level + 1, place // 2
-    sums[level, place] = value
+def _insert(sums: _Sums[_Value], shard: int, value: _Value) -> None:
+    """Inserts a shard, and merges it with its left siblings as far up the tree as possible."""
+    level, index = 0, shard
+    while index % 2 and (level, index - 1) in sums:
+        value = sums.pop((level, index - 1)) + value
+        level, index = level + 1, index // 2
+    sums[level, index] = value
 
 
-def _top(sums: _Sums[torch.Tensor], count: int) -> torch.Tensor:
-    """The sum of all ``count`` shards, from those of some nodes."""
+def _root_sum(sums: _Sums[torch.Tensor], count: int) -> torch.Tensor:
+    """Returns the sum of all ``count`` shards from the partial sums."""
 
-    def sum_at(level: int, place: int) -> torch.Tensor:
-        if (level, place) in sums:
-            return sums[level, place]
-        left = sum_at(level - 1, 2 * place)
-        has_right = (2 * place + 1) << (level - 1) < count
-        return left + sum_at(level - 1, 2 * place + 1) if has_right else left
+    def sum_at(level: int, index: int) -> torch.Tensor:
+        if (level, index) in sums:
+            return sums[level, index]
+        left = sum_at(level - 1, 2 * index)
+        has_right = (2 * index + 1) << (level - 1) < count
+        return left + sum_at(level - 1, 2 * index + 1) if has_right else left
 
     return sum_at((count - 1).bit_length(), 0)

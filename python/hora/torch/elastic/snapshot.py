@@ -1,7 +1,7 @@
-"""A copy of the training's state in memory that may outlive this process.
+"""An in-memory snapshot of the training state that can survive the process.
 
-``horarun`` gives each place of an elastic job such memory, and keeps it open: whoever takes the
-place of a process that was killed finds what that had committed last.
+``horarun`` gives each slot of an elastic job a memory file and keeps it open, so the replacement
+of a killed process finds that process's last commit.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["Snapshot"]
 
-# Two of these begin the file, and a byte that says which one counts: it is written last, so that a
-# process that is killed while it writes leaves the older state whole.
-_RECORD = struct.Struct("=QQQQ")  # number, where it begins, bytes of the text, of all
-_WHICH = 2 * _RECORD.size
+# The file starts with two records and a byte that selects the current one. That byte is written
+# last, so a process that is killed during a write leaves the previous state intact.
+_RECORD = struct.Struct("=QQQQ")  # number, offset, bytes of the structure, total bytes
+_SELECTOR = 2 * _RECORD.size
 _HEADER = 4096
-_WORTH_CUTTING = 1 << 20
+_TRUNCATE_MIN_BYTES = 1 << 20
 
 
 class Snapshot:
-    """Owns the descriptor of a file in memory, of its own if none is given. One thread.
+    """Owns a memory file, which it creates if ``fd`` is None. Not thread-safe.
 
-    Two states lie in it, the last one and the one before it or half of the next.
+    The file holds the last state, and either the previous one or part of the next.
     """
 
     def __init__(self, fd: int | None = None) -> None:
@@ -35,38 +35,43 @@ class Snapshot:
 
     @property
     def number(self) -> int:
-        """Of the last state that was written; 0: none was."""
-        return self._record(self._memory.bytes[_WHICH])[0]
+        """The number of the last state written; 0 if there is none."""
+        return self._record(self._memory.bytes[_SELECTOR])[0]
 
     def write(self, number: int, data: dict[str, Any]) -> None:
-        """Copies plain data with tensors. Raises UsageError for others, OSError without memory."""
-        text, tensors = encode(data, "the state")
+        """Writes plain data and tensors.
+
+        Raises UsageError for other types, OSError if no memory.
+        """
+        structure, tensors = encode(data, "the state")
         sizes = [aligned(tensor.nbytes) for tensor in tensors]
-        size = aligned(len(text)) + sum(sizes)
-        which = self._memory.bytes[_WHICH]
-        _, begin, _, length = self._record(which)
-        # Before the last state if it fits there, else behind it.
+        size = aligned(len(structure)) + sum(sizes)
+        current = self._memory.bytes[_SELECTOR]
+        _, begin, _, length = self._record(current)
+        # Write before the last state if there is space, otherwise after it.
         start = _HEADER if not length or _HEADER + size <= begin else begin + length
         self._memory.reserve(0, start + size)
-        self._memory.bytes[start : start + len(text)] = text
-        position = start + aligned(len(text))
-        for tensor, step in zip(tensors, sizes, strict=True):
+        self._memory.bytes[start : start + len(structure)] = structure
+        position = start + aligned(len(structure))
+        for tensor, tensor_size in zip(tensors, sizes, strict=True):
             put_away(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
-            position += step
-        other = 1 - which
-        _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, number, start, len(text), size)
-        self._memory.bytes[_WHICH] = other
+            position += tensor_size
+        other = 1 - current
+        _RECORD.pack_into(
+            self._memory.bytes, other * _RECORD.size, number, start, len(structure), size
+        )
+        self._memory.bytes[_SELECTOR] = other
         used = max(begin + length, start + size)
-        if 4 * used + _WORTH_CUTTING < len(self._memory.bytes):  # states have become smaller
-            self._memory.cut(used)
+        if 4 * used + _TRUNCATE_MIN_BYTES < len(self._memory.bytes):  # states have become smaller
+            self._memory.truncate(used)
 
     def undo(self) -> None:
-        """Makes the state before the last one the last, just after ``write``."""
-        self._memory.bytes[_WHICH] = 1 - self._memory.bytes[_WHICH]
+        """Reverts to the previous state. Valid only directly after ``write``."""
+        self._memory.bytes[_SELECTOR] = 1 - self._memory.bytes[_SELECTOR]
 
     def read(self) -> dict[str, Any]:
-        """A copy of the last state; empty where there is none."""
-        number, start, length, _ = self._record(self._memory.bytes[_WHICH])
+        """Returns a copy of the last state, or an empty dict if there is none."""
+        number, start, length, _ = self._record(self._memory.bytes[_SELECTOR])
         if not number:
             return {}
         data, specs = decode(self._memory.bytes[start : start + length])
@@ -75,9 +80,11 @@ class Snapshot:
         for spec in specs:
             tensors.append(self._memory.view(position, spec.dtype, spec.shape).clone())
             position += aligned(tensors[-1].nbytes)
-        found: dict[str, Any] = fill(data, tensors)
-        return found
+        state: dict[str, Any] = fill(data, tensors)
+        return state
 
-    def _record(self, which: int) -> tuple[int, int, int, int]:
-        number, start, length, size = _RECORD.unpack_from(self._memory.bytes, which * _RECORD.size)
+    def _record(self, current: int) -> tuple[int, int, int, int]:
+        number, start, length, size = _RECORD.unpack_from(
+            self._memory.bytes, current * _RECORD.size
+        )
         return number, start, length, size

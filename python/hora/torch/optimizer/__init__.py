@@ -1,4 +1,4 @@
-"""Optimizers that step with what all ranks have learnt."""
+"""``DistributedOptimizer`` and the strategy interface."""
 
 from hora._internal.lazy_import import on_demand
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer

@@ -1,4 +1,4 @@
-"""Adasum: ranks step on their own, and their steps are combined."""
+"""The Adasum strategy: each rank steps locally, and the updates are combined."""
 
 from __future__ import annotations
 
@@ -14,20 +14,18 @@ __all__ = ["Adasum"]
 
 
 class Adasum(Strategy):
-    """What ``DistributedOptimizer(..., op=Adasum)`` does; any number of ranks.
+    """The strategy behind ``DistributedOptimizer(..., op=Adasum)``, for any number of ranks.
 
-    ``step()`` lets the wrapped optimizer step on this rank's own gradients, and then adds to every
-    parameter the combination of all ranks' changes by Adasum: changes in the same direction are
-    averaged, orthogonal ones add up (Maleki et al. 2020, arXiv:2006.02924). So the learning rate
-    need not grow with the number of ranks. After a step all ranks have the same parameters; the
-    optimizers' states (momenta, say) are each rank's own.
+    ``step()`` runs the wrapped optimizer on the local gradients and then combines the ranks'
+    updates with Adasum: parallel updates are averaged and orthogonal ones are added (Maleki et al.
+    2020, arXiv:2006.02924). The learning rate therefore need not grow with the number of ranks. All
+    ranks have the same parameters after a step, but optimizer state such as momentum is local.
 
-    Gradients are never reduced: ``synchronize`` has nothing to do, clipping sees local gradients,
-    and with ``backward_passes_per_step=n`` call ``step()`` after n backward passes as before. A
-    closure is each rank's own affair. With ``GradScaler``, a rank whose gradients overflowed
-    contributes no change to that step. Groups, ``sparse_as_dense`` and
-    ``gradient_predivide_factor`` have no meaning here. Needs memory for a copy of the parameters
-    during the step; if that fails, the parameters are as before it.
+    Gradients are never reduced: ``synchronize`` does nothing, clipping sees local gradients, and
+    closures are local. With ``backward_passes_per_step=n``, call ``step()`` after n backward
+    passes. With ``GradScaler``, a rank whose gradients overflowed contributes no update. Groups,
+    ``sparse_as_dense`` and ``gradient_predivide_factor`` do not apply. A step needs memory for a
+    copy of the parameters, and restores them if it fails.
     """
 
     def attach(
@@ -36,14 +34,14 @@ class Adasum(Strategy):
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Refuses what is about gradients."""
+        """Rejects options that apply only to gradients."""
         refuse_gradient_options(settings, "op=Adasum combines updates")
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._before: list[tuple[str, torch.Tensor, torch.Tensor]] = []
 
     def before_step(self) -> bool:
-        """Keeps the parameters, unless this rank is alone."""
+        """Copies the parameters, unless the process set has a single rank."""
         if self._process_set.size() != 1:
             self._before = [
                 (name, parameter.detach(), parameter.detach().clone())
@@ -52,8 +50,8 @@ class Adasum(Strategy):
         return True
 
     def after_step(self) -> None:
-        """Replaces each parameter, now this rank's, by the old one plus the combined change."""
-        self.reducer.combine(self._changes())
+        """Sets each parameter to its old value plus the combined update."""
+        self.reducer.combine(self._updates())
         for _, parameter, before in self._before:
             parameter.add_(before)
         self._before = []
@@ -64,6 +62,6 @@ class Adasum(Strategy):
             parameter.copy_(before)
         self._before = []
 
-    def _changes(self) -> Iterator[tuple[str, torch.Tensor]]:
+    def _updates(self) -> Iterator[tuple[str, torch.Tensor]]:
         for name, parameter, before in self._before:
             yield name, parameter.sub_(before)

@@ -1,9 +1,8 @@
-"""An optimizer that steps with the gradients of all ranks.
+"""The optimizer wrapper that averages gradients over all ranks.
 
-``DistributedOptimizer`` holds the optimizer that it is given and behaves as one: learning-rate
-schedulers accept it, ``state`` and ``param_groups`` are the wrapped optimizer's own objects, and
-it can be pickled and copied. Clipping, and anything else that looks at the reduced gradients
-before the step:
+``DistributedOptimizer`` behaves like the optimizer that it wraps: learning-rate schedulers accept
+it, ``state`` and ``param_groups`` are the wrapped optimizer's own objects, and it can be pickled
+and copied. To clip or inspect the reduced gradients before the step:
 
     loss.backward()
     optimizer.synchronize()
@@ -24,7 +23,7 @@ from typing import Any
 import torch
 
 from hora.errors import UsageError
-from hora.ops import SequenceCounter, ReduceOp
+from hora.ops import ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import fastest_codec
@@ -46,69 +45,71 @@ from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]
 
-# Numbers the optimizers of this process, for each process set in the order in which the script
-# makes them, the same on all its ranks, so that two optimizers (of a GAN, say) may have parameters
-# of the same name.
-_made = SequenceCounter()
-_stepping = SequenceCounter()  # … and in the order in which they first step
+# Numbers the optimizers of each process set in order of construction, which is the same on all
+# ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
+_constructed = SequenceCounter()
+_verified = SequenceCounter()  # … and in the order in which they first step
 
 
 class DistributedOptimizer(WrappedOptimizer):
     """Wraps an optimizer so that ``step`` uses gradients reduced over all ranks.
 
+    Every rank must take part in every step. The first step verifies that all ranks have the same
+    parameters under the same names. Parameters that all ranks replace, add or remove in
+    ``param_groups`` are tracked from the next step on.
+
+    A parameter that requires grad but has no gradient on this rank contributes zeros, because
+    another rank may have used it. It has a gradient afterwards, so weight decay applies to it, as
+    in Horovod.
+
+    CUDA gradients are submitted in the order of the stream that computed them; ``step`` and
+    ``synchronize`` make the current stream wait for them, not the host. Not thread-safe.
+
     Args:
-        optimizer: any optimizer; its state is kept.
-        named_parameters: (name, parameter) pairs, such as ``model.named_parameters()``; they must
-            name every parameter of the optimizer, and appear in error messages. Without them,
-            parameters are called by group and position. The names must agree on all ranks.
-        compression: ``Compression.fp16`` or ``bf16`` halve what travels; ``.grad`` keeps its dtype.
-            Codecs such as ``hvd.Int8()`` and ``hvd.TopK(share=0.01)`` are for slow networks. A dict
-            has codecs, or None, by regular expression: the first that is found in a name decides.
-            "auto" finds out in the first step whether a codec saves time between the hosts.
-        backward_passes_per_step: gradients are accumulated locally (summed, not divided) over so
-            many backward passes before they are reduced.
-        op: Average (default), Sum, Min, Max or Product; Adasum combines the ranks' updates instead
-            of their gradients: see ``hora.torch.optimizer.adasum``.
-        gradient_predivide_factor: splits the division of Average: gradients are divided by it
-            before the sum and by size / factor after it, against overflow in 16-bit sums.
-        num_groups: the old word for ``groups``.
-        groups: reduce gradients in groups, each as one operation that starts when its last gradient
-            is there: a number of groups of neighbours, or lists of parameters (others go alone).
-        sparse_as_dense: reduce sparse gradients as dense ones, instead of gathering their rows.
-        process_set: the ranks that train together; elsewhere ``step`` is the wrapped optimizer's.
-        gradient_as_bucket_view: gradients lie in memory that all ranks of the set see, and are
-            reduced there without a copy; the memory stays for as long as the optimizer does.
-            Making the optimizer is then collective. Gradients on a GPU stay where they are.
-        step_in_backward: steps on parts of the parameters while the backward pass still runs, and
-            frees their gradients: see ``hora.torch.optimizer.in_backward``.
-        overlap: whether another thread reduces gradients during the backward pass (True) or this
-            one does when ``step`` or ``synchronize`` is called; by default, the former where there
-            are more cores than ranks and their threads. Ranks may differ.
-        algorithm: what ranks combine, when and with whom: a ``Strategy``, such as ``LocalSGD(…)``,
-            ``Gossip(…)`` or one of the script's own; by default ``AllReduce()``.
-        pruned: a model. What the masks of torch.nn.utils.prune leave out of its parameters is not
-            sent, whenever they come; ranks must have the same masks.
+        optimizer: The optimizer to wrap. Its state is kept.
+        named_parameters: (name, parameter) pairs that cover all parameters of the optimizer, such
+            as ``model.named_parameters()``. The names must be the same on all ranks and appear in
+            error messages. By default, parameters are named by group and index.
+        compression: ``Compression.fp16`` or ``bf16`` halve the bytes sent; ``.grad`` keeps its
+            dtype. Codecs such as ``hvd.Int8()`` and ``hvd.TopK(share=0.01)`` are for slow networks.
+            A dict maps regular expressions to a codec or None; the first one found in a parameter's
+            name applies. "auto" measures in the first step whether a codec saves time across hosts.
+        backward_passes_per_step: Number of backward passes whose gradients are accumulated locally
+            (summed, not averaged) before they are reduced.
+        op: Average (default), Sum, Min, Max or Product. Adasum combines the ranks' parameter
+            updates instead of their gradients; see ``hora.torch.optimizer.adasum``.
+        gradient_predivide_factor: With Average, gradients are divided by this factor before the sum
+            and by size / factor after it, which avoids overflow in 16-bit sums.
+        num_groups: Deprecated; use ``groups``.
+        groups: A number of groups of consecutive parameters, or lists of parameters. Each group is
+            reduced as one operation once its last gradient is ready; others are reduced separately.
+        sparse_as_dense: Reduce sparse gradients as dense tensors instead of gathering their rows.
+        process_set: The ranks that train together. On other ranks, ``step`` is local.
+        gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
+            without a copy. The memory lives as long as the optimizer, and the constructor becomes a
+            collective call. CUDA gradients are not moved.
+        step_in_backward: Update buckets of parameters during the backward pass and free their
+            gradients; see ``hora.torch.optimizer.in_backward``.
+        overlap: True reduces gradients on a background thread during the backward pass; False
+            reduces them in ``step`` or ``synchronize``. The default is True for CUDA parameters and
+            on hosts with more cores than ranks and their threads. May differ between ranks.
+        algorithm: The ``Strategy`` that synchronizes the ranks, such as ``LocalSGD(...)``,
+            ``Gossip(...)`` or a user-defined one. The default is ``AllReduce()``.
+        pruned: A model that is or will be pruned with ``torch.nn.utils.prune``. Gradients of pruned
+            elements are not sent. All ranks must have the same masks.
 
-    Every rank must take part in every step; the first one finds out whether all ranks mean the same
-    parameters by the same names. What the script exchanges, adds or removes in ``param_groups``, on
-    every rank alike, is followed from the next step on. A parameter that requires grad but got none
-    on this rank contributes zeros and has a gradient afterwards, as another rank may have used it;
-    so a weight decay touches it, as in Horovod. ``step`` with a closure reduces the gradients after
-    each call of the closure and averages the loss that it returns, because optimizers such as LBFGS
-    decide by the loss, and all ranks must decide alike. Not thread-safe, as any optimizer.
-
-    Gradients on a GPU are submitted in the order of the stream that computed them, and ``step`` and
-    ``synchronize`` make the current stream wait for them, not the host.
+    Raises:
+        UsageError: An argument is invalid, or the options cannot be combined.
     """
 
     _settings: OptimizerSettings
-    _chosen: Strategy  # as it was described; what works is a copy:
-    _strategy: Strategy
+    _chosen: Strategy  # as passed by the caller; never attached
+    _strategy: Strategy  # the attached copy
     _reducer: GradientReducer
     _is_member: bool
-    _synchronizes: bool
-    _was_synchronized: bool  # by the script, since the last step
-    _compared_in: int  # the group where all ranks had the same parameters, by _stepping.forgotten
+    _step_reduces: bool
+    _was_synchronized: bool  # synchronize() was called since the last step
+    _verified_in: int  # the reset_count at which the ranks' parameters were last verified
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
         self,
@@ -151,7 +152,7 @@ class DistributedOptimizer(WrappedOptimizer):
             names = given_names(parameters, named_parameters)
         self._build(names, settings, strategy)
         self._reducer.name_now()
-        self._reducer.place()
+        self._reducer.allocate_views()
 
     def _chosen_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
@@ -162,56 +163,56 @@ class DistributedOptimizer(WrappedOptimizer):
         self._settings = settings
         self._chosen = strategy
         self._strategy = copy.copy(strategy)
-        self._synchronizes = True
+        self._step_reduces = True
         self._was_synchronized = False
-        self._compared_in = -1
-        members = settings.process_set
-        terms, forms = settings.terms(), settings.forms(names)
-        self._is_member = terms.process_set == 0 or members.included()
-        listens = type(strategy).grad_ready is not Strategy.grad_ready
+        self._verified_in = -1
+        process_set = settings.process_set
+        op_options, encoding = settings.op_options(), settings.encoding(names)
+        self._is_member = op_options.process_set == 0 or process_set.included()
+        has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         self._reducer = GradientReducer(
-            lambda: f"DistributedOptimizer.{_made.next(terms.process_set)}.",
-            terms,
-            forms,
-            CompressionErrors(members, forms.sent),
+            lambda: f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
+            op_options,
+            encoding,
+            CompressionErrors(process_set, encoding.sent),
             checked_passes(settings.passes),
-            active=self._is_member and (strategy.reduces_gradients or listens),
+            active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
-            place=partial(place_gradients, process_set=members) if settings.views else None,
-            listener=self._strategy.grad_ready if listens else None,
+            allocate=partial(place_gradients, process_set=process_set) if settings.views else None,
+            listener=self._strategy.grad_ready if has_listener else None,
         )
-        # A rank that never looks up a row has no gradient that would tell that it is sparse.
+        # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
         sparse_dim = int(isinstance(self._inner, torch.optim.SparseAdam))
         for name, parameter in zip(names, parameters_of(self._inner), strict=True):
             self._reducer.add(name, parameter, sparse_dim)
         self._reducer.group(settings.groups)
         self._strategy.attach(self._inner, self._reducer, settings)
-        self._reducer.watch()
+        self._reducer.register_hooks()
 
     @property
     def compression(self) -> Compressing:
-        """How gradients travel; of "auto", what it was found to be in the first step."""
-        asked = self._settings.compression
-        return self._reducer.codec if asked == "auto" else asked
+        """The ``compression`` argument; for "auto", the codec selected in the first step."""
+        requested = self._settings.compression
+        return self._reducer.codec if requested == "auto" else requested
 
     @property
     def backward_passes_per_step(self) -> int:
-        """How many backward passes make a gradient."""
+        """The number of backward passes that are accumulated before a reduction."""
         return self._settings.passes
 
     @property
     def op(self) -> int:
-        """How gradients are reduced."""
+        """The reduction operator."""
         return self._settings.op
 
     @property
     def gradient_predivide_factor(self) -> float:
-        """Of the division of Average, what is done before the sum."""
+        """The factor by which gradients are divided before they are summed."""
         return self._settings.predivide
 
     @property
     def sparse_as_dense(self) -> bool:
-        """Whether sparse gradients travel as dense ones."""
+        """Whether sparse gradients are reduced as dense tensors."""
         return self._settings.sparse_as_dense
 
     @property
@@ -221,91 +222,91 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @property
     def _parameter_names(self) -> dict[torch.Tensor, str]:
-        """Names by parameter, under Horovod's name for them."""
+        """The name of each parameter. Horovod's optimizer has the same attribute."""
         return dict(zip(parameters_of(self._inner), self._names(), strict=True))
 
     def _names(self) -> list[str]:
-        """Of the wrapped optimizer's parameters, in their order there."""
-        self._follow()
+        """Returns the parameter names in the order of ``param_groups``."""
+        self._sync_param_groups()
         names = self._reducer.names_by_parameter
         return [names[parameter] for parameter in parameters_of(self._inner)]
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        # Fused optimizers take GradScaler's scale and inf check as attributes; set on this object,
-        # the wrapped one would never see them. So GradScaler unscales the reduced gradients itself.
-        # Where they are each rank's own, every rank has to step, and is told here what was found.
-        self._need_gradients("GradScaler")  # which asks for this before it steps
+        # GradScaler reads this before each step. If True, it sets grad_scale and found_inf on this
+        # wrapper, where a fused optimizer would not see them, so GradScaler must unscale reduced
+        # gradients itself. With local gradients, step() must run on every rank even after overflow.
+        self._require_gradients("GradScaler")
         if self._strategy.reduces_gradients:
-            self._reducer.errors.follow_scaler()
+            self._reducer.feedback.find_scaler()
         return not self._strategy.reduces_gradients
 
     def _before_gradients_are_read(self) -> None:
-        # Whoever asks for the parameters between backward() and step() is after the gradients
-        # (GradScaler to unscale them, a loop to clip them), so those are waited for first.
+        # Code that reads param_groups between backward() and step(), such as GradScaler or a
+        # clipping loop, expects reduced gradients.
         reducer = self._attributes.get("_reducer")
         if reducer is not None and reducer.pending and not self._strategy.frees_gradients:
             self._finish()
 
     def _finish(self) -> None:
-        """Blocks until the gradients are those of all ranks, which mean the same by their names."""
-        self._follow()
+        """Blocks until the gradients are reduced. The first call verifies the parameters."""
+        self._sync_param_groups()
         reducer = self._reducer
-        is_new = self._compared_in != _stepping.reset_count and not reducer.is_reduced
+        is_new = self._verified_in != _verified.reset_count and not reducer.is_reduced
         is_first = is_new and self._is_member and self.process_set.size() != 1
         if is_first:
-            self._compared_in = _stepping.reset_count
-            name = f"DistributedOptimizer.{_stepping.next(self._settings.terms().process_set)}"
+            self._verified_in = _verified.reset_count
+            name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
             parameters = reducer.named_parameters(), reducer.parameters_of_all()
             with ended_if_lost(reducer):
                 refuse_others(name, *parameters, self.process_set)
         finish_gradients(reducer, self._settings.op)
-        if is_first and self._settings.compression == "auto":  # nothing is under way
-            reducer.use(fastest_codec(self._settings.terms()))
+        if is_first and self._settings.compression == "auto":  # nothing is in flight
+            reducer.set_codec(fastest_codec(self._settings.op_options()))
 
-    def _follow(self) -> None:
-        """Takes in what the script has exchanged, added or removed inside the wrapped optimizer."""
-        places, new = exchange_parameters(self._reducer, self._inner)
-        if places:
-            self._strategy.parameters_exchanged(places)
+    def _sync_param_groups(self) -> None:
+        """Tracks parameters that were replaced, added or removed in the wrapped optimizer."""
+        replaced, new = exchange_parameters(self._reducer, self._inner)
+        if replaced:
+            self._strategy.parameters_exchanged(replaced)
         if new:
-            self._add([f"added.{len(self._reducer.names) + i}" for i in range(len(new))], new)
+            self._add_parameters(
+                [f"added.{len(self._reducer.names) + i}" for i in range(len(new))], new
+            )
 
-    def _add(self, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
+    def _add_parameters(self, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         before = len(self._reducer.names)
         for name, parameter in zip(names, parameters, strict=True):
             self._reducer.add(name, parameter)
         self._strategy.parameters_added(range(before, before + len(names)))
-        self._reducer.watch()
+        self._reducer.register_hooks()
 
-    def _need_gradients(self, what: str) -> None:
+    def _require_gradients(self, feature: str) -> None:
         if self._strategy.frees_gradients:
             raise UsageError(
-                f"{what} needs all gradients between backward() and step(), but with "
-                f"{self._strategy.frees_gradients} they have been used and freed by then: leave "
-                "that option out"
+                f"{feature} needs all gradients between backward() and step(), but with "
+                f"{self._strategy.frees_gradients} they have been used and freed by then. Remove "
+                "that option"
             )
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Adds parameters, on every rank alike; they are called by group and position."""
-        self._follow()
+        """Adds a parameter group, named by group and index. Call it on every rank."""
+        self._sync_param_groups()
         before = len(parameters_of(self._inner))
         self._inner.add_param_group(param_group)
         names = default_names(self._inner)[before:]
-        taken = set(self._reducer.names)
-        names = [f"added.{name}" if name in taken else name for name in names]
-        self._add(names, parameters_of(self._inner)[before:])
-
-    # --- the training loop -------------------------------------------------------------------
+        used_names = set(self._reducer.names)
+        names = [f"added.{name}" if name in used_names else name for name in names]
+        self._add_parameters(names, parameters_of(self._inner)[before:])
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clears the gradients. Raises ``UsageError`` while they are being reduced."""
         if self._reducer.pending:
             if self._reducer.is_shared:
                 raise UsageError(
-                    "zero_grad() was called while gradients wait to be reduced, because their "
-                    "parameters belong to two distributed optimizers, and every backward pass is "
-                    "for both: make one optimizer with both kinds of settings (parameter groups)"
+                    "zero_grad() was called while gradients wait to be reduced: their parameters "
+                    "belong to two distributed optimizers, and every backward pass feeds both. Use "
+                    "one optimizer with two parameter groups"
                 )
             raise UsageError(
                 "zero_grad() was called after backward() but before step() or synchronize(), while "
@@ -314,48 +315,54 @@ class DistributedOptimizer(WrappedOptimizer):
                 "apply gradients that are only half computed. In a GAN, freeze the other network's "
                 "parameters (requires_grad_(False)) meanwhile"
             )
-        self._follow()
-        self._reducer.watch()
+        self._sync_param_groups()
+        self._reducer.register_hooks()
         self._inner.zero_grad(set_to_none=set_to_none)
 
     def synchronize(self) -> None:
-        """Blocks until the gradients of all ranks are reduced into ``.grad``."""
-        self._need_gradients("synchronize()")
+        """Blocks until ``.grad`` holds the gradients reduced over all ranks."""
+        self._require_gradients("synchronize()")
         self._finish()
         self._was_synchronized = True
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
-        """Within it, ``step`` takes the gradients as they are; for after ``synchronize()``."""
-        self._need_gradients("skip_synchronize()")
-        return self._skipping()
+        """Returns a context in which ``step`` does not reduce. Use it after ``synchronize()``."""
+        self._require_gradients("skip_synchronize()")
+        return self._skip_reduction()
 
     @contextmanager
-    def _skipping(self) -> Iterator[None]:
-        self._synchronizes = False
+    def _skip_reduction(self) -> Iterator[None]:
+        self._step_reduces = False
         try:
             yield
         finally:
-            self._synchronizes = True
+            self._step_reduces = True
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """Within it, backward passes add to this rank's gradients and send nothing.
+        """Returns a context in which backward passes only accumulate local gradients.
 
-        The next backward pass outside, or ``step()``, reduces the sum, as with DDP's ``no_sync``.
+        The next backward pass outside it, or ``step()``, reduces the sum, as in DDP's ``no_sync``.
         """
         return self._reducer.accumulating_only()
 
     def step(self, closure: Callable[[], Any] | None = None, *more: Any, **options: Any) -> Any:
-        """Lets the wrapped optimizer step, with what all ranks have learnt.
+        """Waits for the reduced gradients and runs the wrapped optimizer's step.
 
-        ``more`` and ``options`` are the wrapped optimizer's own.
+        Args:
+            closure: Recomputes the loss. The gradients are reduced and the loss is averaged after
+                each call, so that optimizers such as LBFGS make the same decisions on all ranks.
+            *more: Passed to the wrapped optimizer's ``step``, as are other keyword arguments.
+
+        Returns:
+            The result of the wrapped optimizer's ``step``.
         """
         if closure is not None:
-            self._need_gradients("step(closure)")
+            self._require_gradients("step(closure)")
         if more or options:
-            self._need_gradients(f"step({', '.join([*map(repr, more), *options])})")
+            self._require_gradients(f"step({', '.join([*map(repr, more), *options])})")
         step = partial(self._step_alone, more, options)
         if not self._strategy.reduces_gradients:
-            self._unscale()  # before ranks combine what has a scale of its own on each
+            self._unscale()  # each rank has its own loss scale
             if closure is None or not self._strategy.takes_gradients:
                 return self._step_together(step, closure)
             loss = torch.enable_grad()(closure)()
@@ -364,15 +371,15 @@ class DistributedOptimizer(WrappedOptimizer):
         if closure is None:
             self._reduce_for_step()
             return self._step_together(step, None)
-        self._before_gradients_are_read()  # some look at them before they call the closure
+        self._before_gradients_are_read()  # some optimizers read them before the closure runs
         try:
-            return self._step_together(step, partial(self._reduced, closure))
+            return self._step_together(step, partial(self._run_closure, closure))
         finally:
             self._reducer.start_next_step()
 
     def _reduce_for_step(self) -> None:
-        is_settled = self._was_synchronized and self._reducer.is_reduced
-        if self._synchronizes:
+        already_reduced = self._was_synchronized and self._reducer.is_reduced
+        if self._step_reduces:
             self._finish()
         elif self._reducer.pending:
             raise UsageError(
@@ -381,20 +388,20 @@ class DistributedOptimizer(WrappedOptimizer):
             )
         self._was_synchronized = False
         self._reducer.refuse_overrun()
-        if is_settled and self._synchronizes:
+        if already_reduced and self._step_reduces:
             warnings.warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
-                "optimizer.synchronize(): the gradients are used as they are now; write "
-                "'with optimizer.skip_synchronize(): optimizer.step()' to say so",
+                "optimizer.synchronize(): the gradients are used as they are. To silence this "
+                "warning, write 'with optimizer.skip_synchronize(): optimizer.step()'",
                 stacklevel=3,
             )
         self._reducer.start_next_step()
 
-    def _reduced(self, closure: Callable[[], Any]) -> Any:
-        """Calls the closure; the loss and the gradients are then those of all ranks."""
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        """Calls the closure, reduces the gradients and returns the averaged loss."""
         self._reducer.start_next_step()
         loss = closure()
-        if self._synchronizes:
+        if self._step_reduces:
             self._finish()
         return (
             agreed_loss(loss, self._reducer.weight, self.process_set) if self._is_member else loss
@@ -403,9 +410,9 @@ class DistributedOptimizer(WrappedOptimizer):
     def _step_together(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
         if not self._is_member:
             return step(closure)
-        steps = self._before_step()
+        should_step = self._before_step()
         try:
-            result = step(closure) if steps else None
+            result = step(closure) if should_step else None
             self._strategy.after_step()
         except BaseException:
             self._strategy.undo_step()
@@ -415,37 +422,39 @@ class DistributedOptimizer(WrappedOptimizer):
     def _before_step(self) -> bool:
         if self._strategy.reduces_gradients:
             return self._strategy.before_step()
-        self._follow()
+        self._sync_param_groups()
         try:
-            steps = self._strategy.before_step()
+            should_step = self._strategy.before_step()
         finally:
-            self._finish()  # the strategy has reduced what it wanted to
+            self._finish()  # waits for the reductions that the strategy started
         self._reducer.refuse_overrun()
         self._reducer.start_next_step()
-        return steps
+        return should_step
 
     def set_weight(self, weight: float) -> None:
-        """Lets this rank count so much in the average, Σ wᵢgᵢ / Σ wᵢ, until it is called again.
+        """Sets this rank's weight wᵢ in the average Σ wᵢgᵢ / Σ wᵢ, until the next call.
 
-        ``weight`` is the number of samples or tokens behind the gradient that ``step()`` will find;
-        0: none, and the others go on as though this rank were not there. Call it on every rank,
-        before the (last) backward pass. What makes no sense, ``step()`` raises on all ranks.
+        Call it on every rank, before the last backward pass of a step. If a weight is negative or
+        not finite, or all weights are 0, ``step()`` raises ``UsageError`` on all ranks.
+
+        Args:
+            weight: The number of samples or tokens behind this rank's gradient; 0 if it has none.
         """
         self._strategy.set_weight(weight)
 
     def flush(self) -> None:
-        """Leaves all ranks with the same parameters, also where a step does not.
+        """Makes the parameters identical on all ranks, for strategies whose steps do not.
 
-        Where gradients travel compressed, the ranks also share out what is yet to be sent of them:
-        after it, the ``state_dict`` of one rank is enough for any number of ranks.
+        With compression, also averages the error-feedback residuals, so that the ``state_dict`` of
+        one rank can resume training on any number of ranks. Collective.
         """
         if self._is_member:
-            self._follow()
+            self._sync_param_groups()
             self._strategy.flush()
-            self._reducer.errors.share()
+            self._reducer.feedback.average()
 
     def fill_in_gradients(self) -> None:
-        """Gives parameters that require grad and have none a gradient of zeros."""
+        """Sets ``.grad`` to zeros for parameters that require grad and have no gradient."""
         self._reducer.fill_in()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
@@ -453,26 +462,27 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.set_passes(checked_passes(passes))
         self._settings = self._settings._replace(passes=passes)
 
-    # --- copies ------------------------------------------------------------------------------
-
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's ``state_dict``, and as "hvd" what the strategy has learnt.
+        """Returns the wrapped optimizer's ``state_dict`` with up to two additional keys.
 
-        As "hvd_errors", what compression has yet to send.
+        "hvd" holds the strategy's state, and "hvd_errors" this rank's error-feedback residuals.
         """
-        self._follow()
-        more = {"hvd": self._strategy.state_dict(), "hvd_errors": self._reducer.errors.state_dict()}
+        self._sync_param_groups()
+        more = {
+            "hvd": self._strategy.state_dict(),
+            "hvd_errors": self._reducer.feedback.state_dict(),
+        }
         return super().state_dict() | {name: state for name, state in more.items() if state}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads into the wrapped optimizer and the strategy."""
-        self._follow()
+        """Loads the state of the wrapped optimizer, the strategy and the error feedback."""
+        self._sync_param_groups()
         super().load_state_dict(state_dict)
         if "hvd" in state_dict:
             self._strategy.load_state_dict(state_dict["hvd"])
         elif self._strategy.state_dict():
             self._strategy.begin_anew(self._chosen, self._settings)
-        self._reducer.errors.load_state_dict(state_dict.get("hvd_errors", {}))
+        self._reducer.feedback.load_state_dict(state_dict.get("hvd_errors", {}))
 
     def __getstate__(self) -> dict[str, Any]:
         return {
@@ -481,20 +491,20 @@ class DistributedOptimizer(WrappedOptimizer):
             "settings": tuple(self._settings),
             "strategy": self._chosen,
             "learnt": self._strategy.state_dict(),
-            "errors": self._reducer.errors.state_dict(),
+            "errors": self._reducer.feedback.state_dict(),
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # Hooks are made anew. The copy numbers itself when it first reduces, so that copies which
-        # never do (a checkpoint that only rank 0 makes) leave the numbers in step.
+        # The copy gets new hooks. It takes a sequence number at its first reduction, so that a copy
+        # that only one rank makes (for a checkpoint) leaves the counters equal on all ranks.
         self._hold(state["optimizer"])
         settings = OptimizerSettings(*state["settings"])
-        # Release 0.1 told the strategy by the operator and the class.
+        # Pickles of release 0.1 have no strategy; it follows from the operator and the class.
         strategy = state.get("strategy") or self._chosen_strategy(settings.op)
         self._build(state["names"], settings, strategy)
         if state.get("learnt"):
             self._strategy.load_state_dict(state["learnt"])
-        self._reducer.errors.load_state_dict(state.get("errors", {}))
+        self._reducer.feedback.load_state_dict(state.get("errors", {}))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._inner!r}, {type(self._strategy).__name__})"

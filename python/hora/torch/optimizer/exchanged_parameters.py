@@ -17,7 +17,7 @@ def exchange_parameters(
 
     Returns these places, and the new parameters for which there was none.
     """
-    if reducer.holds(optimizer.param_groups):
+    if reducer.matches(optimizer.param_groups):
         return [], []
     before, now = reducer.parameters, parameters_of(optimizer)
     known, wanted = set(map(id, before)), set(map(id, now))
@@ -25,7 +25,7 @@ def exchange_parameters(
     places = []
     for place, parameter in enumerate(before):
         if id(parameter) not in wanted and (new or parameter.requires_grad):
-            reducer.exchange(place, new.pop(0) if new else torch.empty(0))
+            reducer.replace(place, new.pop(0) if new else torch.empty(0))
             places.append(place)
-    reducer.watch()
+    reducer.register_hooks()
     return places, new

@@ -1,4 +1,4 @@
-"""Steps while the backward pass still runs, so that gradients need not be kept."""
+"""The strategy that updates parameters during the backward pass, to free gradients early."""
 
 from __future__ import annotations
 
@@ -18,24 +18,23 @@ from hora.torch.optimizer.strategy import Strategy
 
 __all__ = ["InBackward"]
 
-_BUCKET_BYTES = 4 << 20  # large enough to be worth an operation, small against a model
+_BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
 
 
 class InBackward(Strategy):
-    """What ``DistributedOptimizer(..., step_in_backward=True)`` does.
+    """The strategy behind ``DistributedOptimizer(..., step_in_backward=True)``.
 
-    Parameters form buckets of some MiB, from the last one to the first. When the gradients of a
-    bucket are there, they are reduced; when the bucket after it is on its way, the wrapped
-    optimizer steps on the first one's parameters, and their gradients are freed. So about two
-    buckets of gradients exist at a time. ``step()`` does the rest. With
-    ``backward_passes_per_step=n`` all that happens in the last of n backward passes.
+    Parameters form buckets of a few MiB, in reverse order. A bucket is reduced once its gradients
+    are ready. When the next bucket is in flight, the wrapped optimizer updates the previous one and
+    its gradients are freed, so about two buckets of gradients exist at a time. ``step()`` handles
+    the rest. With ``backward_passes_per_step=n``, this happens in the last backward pass.
 
-    All ranks submit the buckets in the same order, and wait for one only when they have submitted
-    the next; so a rank that waits in a hook waits for ranks that can go on.
+    All ranks submit the buckets in the same order and wait for a bucket only after submitting the
+    next one, so waiting in a hook cannot deadlock.
 
-    Any optimizer will do whose step treats each parameter by itself. What looks at all gradients
-    between ``backward()`` and ``step()`` cannot work: clipping by a norm, ``GradScaler``, closures,
-    ``synchronize()``. A backward pass that fails midway leaves a part of the parameters stepped.
+    The optimizer must update each parameter independently. Clipping by norm, ``GradScaler``,
+    closures and ``synchronize()`` need all gradients at once and do not work. If a backward pass
+    fails midway, some parameters have already been updated.
     """
 
     frees_gradients = "step_in_backward=True"
@@ -47,11 +46,11 @@ class InBackward(Strategy):
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Forms the buckets."""
+        """Assigns the parameters to buckets."""
         if settings.groups or settings.views:
             raise UsageError(
-                "step_in_backward=True frees gradients bucket by bucket; it goes neither with "
-                "groups nor with gradient_as_bucket_view"
+                "step_in_backward=True frees gradients bucket by bucket and cannot be combined "
+                "with groups or gradient_as_bucket_view"
             )
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError("step_in_backward=True does not work with LBFGS, which needs closures")
@@ -61,92 +60,94 @@ class InBackward(Strategy):
         self._options_before: list[dict[str, Any]] | None = None
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted
-        self._under_way: deque[Group] = deque()
-        self._add(_buckets(parameters_of(optimizer)))
+        self._in_flight: deque[Group] = deque()
+        self._add_buckets(_buckets(parameters_of(optimizer)))
 
     def parameters_added(self, indices: range) -> None:
-        """Makes them a bucket of their own."""
-        self._add([indices])
+        """Adds one bucket for the new parameters."""
+        self._add_buckets([indices])
 
     def parameters_exchanged(self, indices: Sequence[int]) -> None:
-        """Looks at all buckets again: those that are done lack the new parameters' gradients."""
+        """Restarts at the first bucket: finished buckets lack the new parameters' gradients."""
         self._next = 0
 
     def grad_ready(self, name: str, parameter: torch.Tensor) -> None:
-        """Submits the buckets whose turn has come, and steps on all but the last of them."""
-        number = self._bucket_of[name]
-        if self.reducer.completes(self._buckets[number]):
-            self._complete.add(number)
-            while self._next < len(self._buckets) and self._may_begin(self._next):
-                self._begin_next()
+        """Submits the ready buckets in order, and updates all but the last of them."""
+        index = self._bucket_of[name]
+        if self.reducer.completes(self._buckets[index]):
+            self._complete.add(index)
+            while self._next < len(self._buckets) and self._is_ready(self._next):
+                self._submit_next()
 
     def before_step(self) -> bool:
-        """Steps on the parameters that the backward pass has left; the others are done."""
-        if self.reducer.is_reduced:  # … and a gradient was refused then
+        """Updates the parameters that the backward pass has not updated."""
+        if self.reducer.is_reduced:  # a gradient was rejected, which ended the step
             return False
         try:
             while self._next < len(self._buckets):
-                self._begin_next()
-            while self._under_way:
-                self._end(self._under_way.popleft())
+                self._submit_next()
+            while self._in_flight:
+                self._finish_bucket(self._in_flight.popleft())
         finally:
-            self._start_anew()
+            self._reset()
             self._options_before = None
         return False
 
-    def _add(self, buckets: Sequence[Sequence[int]]) -> None:
+    def _add_buckets(self, buckets: Sequence[Sequence[int]]) -> None:
         for bucket in self.reducer.group(buckets):
-            self._bucket_of.update({slot.name: len(self._buckets) for slot in bucket.slots})
+            self._bucket_of.update({state.name: len(self._buckets) for state in bucket.states})
             self._buckets.append(bucket)
 
-    def _may_begin(self, number: int) -> bool:
-        slots = self._buckets[number].slots
-        return number in self._complete or not any(slot.parameter.requires_grad for slot in slots)
+    def _is_ready(self, index: int) -> bool:
+        states = self._buckets[index].states
+        return index in self._complete or not any(state.parameter.requires_grad for state in states)
 
-    def _begin_next(self) -> None:
+    def _submit_next(self) -> None:
         bucket = self._buckets[self._next]
         self._next += 1
         try:
             self.reducer.submit_group(bucket)
         except HoraError:
-            if not self.reducer.pending:  # the ranks' group is gone, and with it every operation
-                self._start_anew()
+            if not self.reducer.pending:  # the group has failed, and all operations with it
+                self._reset()
             raise
-        self._under_way.append(bucket)
-        while len(self._under_way) > 1:
-            self._end(self._under_way.popleft())
+        self._in_flight.append(bucket)
+        while len(self._in_flight) > 1:
+            self._finish_bucket(self._in_flight.popleft())
 
-    def _end(self, bucket: Group) -> None:
-        parameters = [each for each in self.reducer.end_group(bucket) if each.grad is not None]
+    def _finish_bucket(self, bucket: Group) -> None:
+        parameters = [
+            parameter for parameter in self.reducer.end_group(bucket) if parameter.grad is not None
+        ]
         if parameters:
             self._step_on(parameters)
         for parameter in parameters:
             parameter.grad = None
 
-    def _start_anew(self) -> None:
+    def _reset(self) -> None:
         self._complete.clear()
-        self._under_way.clear()
+        self._in_flight.clear()
         self._next = 0
 
     def _step_on(self, parameters: list[torch.Tensor]) -> None:
-        """Lets the wrapped optimizer step as though it had no other parameters."""
+        """Runs the wrapped optimizer's step on these parameters only."""
         optimizer = self.optimizer
         groups = optimizer.param_groups
         if self._options_before is None:
             self._options_before = [_options(group) for group in groups]
-        chosen = {id(parameter) for parameter in parameters}
+        selected = {id(parameter) for parameter in parameters}
         all_parameters = [group["params"] for group in groups]
         try:
             for group, options in zip(groups, self._options_before, strict=True):
-                # Some optimizers count steps in their groups: each bucket is to see the same count.
+                # Some optimizers count steps in the group; every bucket must see the same count.
                 group.update(options)
-                group["params"] = [p for p in group["params"] if id(p) in chosen]
+                group["params"] = [p for p in group["params"] if id(p) in selected]
             optimizer.param_groups = [group for group in groups if group["params"]]
             optimizer.step()
         finally:
             optimizer.param_groups = groups
-            for group, known in zip(groups, all_parameters, strict=True):
-                group["params"] = known
+            for group, params in zip(groups, all_parameters, strict=True):
+                group["params"] = params
 
 
 def _options(group: dict[str, Any]) -> dict[str, Any]:
@@ -154,7 +155,7 @@ def _options(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def _buckets(parameters: Sequence[torch.Tensor]) -> list[list[int]]:
-    """Neighbours from the last to the first, by index; a bucket is closed once it is full."""
+    """Returns buckets of consecutive parameter indices, from the last to the first."""
     buckets: list[list[int]] = [[]]
     filled = 0
     for index in reversed(range(len(parameters))):

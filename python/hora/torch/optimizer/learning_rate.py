@@ -1,4 +1,4 @@
-"""The learning rate for a batch that has grown with the number of ranks.
+"""Learning-rate scaling and warmup for a global batch that grows with the number of ranks.
 
 Goyal et al., "Accurate, Large Minibatch SGD", 2017 (arXiv:1706.02677): multiply the learning rate
 by the factor by which the global batch grew, and reach it gradually over the first epochs.
@@ -17,15 +17,15 @@ __all__ = ["scale_lr", "warmup"]
 
 
 def scale_lr(lr: float, mode: str = "linear", factor: float | None = None) -> float:
-    """The learning rate for ``factor`` times the batch.
+    """Returns the learning rate for a batch that is ``factor`` times as large.
 
     Args:
-        lr: what suits the batch of one rank.
-        mode: "linear" multiplies by the factor (SGD), "sqrt" by its root (often used with Adam).
-        factor: how much larger the global batch is; None means ``hvd.size()``. With
-            ``backward_passes_per_step=n``, ``n * hvd.size()``.
+        lr: The learning rate for the batch of one rank.
+        mode: "linear" multiplies by the factor (for SGD), "sqrt" by its square root (for Adam).
+        factor: Global batch size divided by the batch size of one rank; ``hvd.size()`` by default.
+            With ``backward_passes_per_step=n``, pass ``n * hvd.size()``.
     """
-    return lr * _growth(mode, factor)
+    return lr * _lr_multiplier(mode, factor)
 
 
 def warmup(
@@ -35,7 +35,7 @@ def warmup(
     mode: str = "linear",
     factor: float | None = None,
 ) -> torch.optim.lr_scheduler.LinearLR:
-    """A scheduler that leads from the learning rate of one rank to the scaled one.
+    """Returns a scheduler that raises the learning rate linearly to its scaled value.
 
         optimizer = torch.optim.SGD(model.parameters(), lr=hvd.scale_lr(0.1))
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
@@ -45,25 +45,30 @@ def warmup(
             optimizer.step()
             schedule.step()
 
-    The optimizer's learning rate is the scaled one; the schedule starts at the fraction of it that
-    ``scale_lr`` multiplied by, and rises in a line over ``epochs * steps_per_epoch`` calls of
-    ``step()`` (so with ``steps_per_epoch=1`` call that once an epoch). It can be chained with other
-    schedulers of ``torch.optim.lr_scheduler``.
+    Create the optimizer with the scaled learning rate; the schedule starts at the unscaled one. It
+    can be chained with other schedulers of ``torch.optim.lr_scheduler``.
+
+    Args:
+        optimizer: The optimizer whose learning rate is scheduled.
+        epochs: The length of the warmup.
+        steps_per_epoch: The number of calls of the scheduler's ``step()`` in an epoch.
+        mode: The mode that was passed to ``scale_lr``.
+        factor: The factor that was passed to ``scale_lr``.
     """
     steps = round(epochs * steps_per_epoch)
     if steps < 0:
-        raise UsageError(f"a warm-up of {epochs} epochs of {steps_per_epoch} steps has no length")
-    start = 1.0 / _growth(mode, factor)
-    # LinearLR takes at least one step, and factors up to 1 only.
+        raise UsageError(f"warmup: negative length, {epochs} epochs of {steps_per_epoch} steps")
+    start = 1.0 / _lr_multiplier(mode, factor)
+    # LinearLR requires at least one step and a factor of at most 1.
     return torch.optim.lr_scheduler.LinearLR(
         optimizer, start_factor=min(start, 1.0) if steps else 1.0, total_iters=max(steps, 1)
     )
 
 
-def _growth(mode: str, factor: float | None) -> float:
+def _lr_multiplier(mode: str, factor: float | None) -> float:
     growth = runtime.size() if factor is None else factor
     if not growth > 0:
-        raise UsageError(f"factor={factor!r} is not a number above 0")
+        raise UsageError(f"factor={factor!r} must be a positive number")
     if mode == "linear":
         return float(growth)
     if mode == "sqrt":

@@ -1,4 +1,4 @@
-"""What a distributed optimizer was asked for."""
+"""The options of a ``DistributedOptimizer``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["OptimizerSettings", "checked_passes"]
 
 
 class OptimizerSettings(NamedTuple):
-    """Plain values, from which a copy of the optimizer is built."""
+    """The constructor's options. They are pickled as a tuple, so new fields go at the end."""
 
     compression: Compressing
     passes: int
@@ -31,13 +31,13 @@ class OptimizerSettings(NamedTuple):
     overlap: bool | None = None
     pruned: torch.nn.Module | None = None
 
-    def terms(self) -> Options:
-        """On what ranks must agree for each gradient; ``UsageError`` for what cannot work."""
+    def op_options(self) -> Options:
+        """Returns the allreduce options for gradients. Raises ``UsageError`` if invalid."""
         predivide = self.predivide
         if not (isinstance(predivide, (int, float)) and predivide > 0):
-            raise UsageError(f"gradient_predivide_factor={predivide!r} is not a number above 0")
+            raise UsageError(f"gradient_predivide_factor={predivide!r} must be a positive number")
         if predivide != 1.0 and self.op != ReduceOp.AVERAGE:
-            raise UsageError("gradient_predivide_factor splits the division of op=Average only")
+            raise UsageError("gradient_predivide_factor requires op=Average")
         return Options(
             ALLREDUCE,
             reduce_op=self.op,
@@ -48,13 +48,13 @@ class OptimizerSettings(NamedTuple):
 
     @property
     def is_compressed(self) -> bool:
-        """Whether numbers are to travel in another form, whatever "auto" may find."""
+        """Whether compression was requested explicitly; False for "auto"."""
         return self.compression not in (None, Compression.none, "auto")
 
-    def forms(self, names: Collection[str]) -> GradientForms:
-        """How gradients of parameters with these names travel."""
+    def encoding(self, names: Collection[str]) -> GradientForms:
+        """Returns the encoding for the gradients of the parameters with these names."""
         return GradientForms(
-            self.terms(),
+            self.op_options(),
             self.compression,
             self.sparse_as_dense,
             self.process_set,
@@ -64,7 +64,7 @@ class OptimizerSettings(NamedTuple):
 
 
 def checked_passes(passes: int) -> int:
-    """``backward_passes_per_step``, if it is one."""
+    """Returns ``passes``. Raises ``UsageError`` unless it is a positive integer."""
     if not isinstance(passes, int) or passes < 1:
-        raise UsageError(f"backward_passes_per_step={passes!r} is not a whole number above 0")
+        raise UsageError(f"backward_passes_per_step={passes!r} must be a positive integer")
     return passes

@@ -1,4 +1,4 @@
-"""What the parameters of an optimizer are called, so that ranks meet and errors can be read."""
+"""Parameter names, which match gradients across ranks and appear in error messages."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ __all__ = ["default_names", "given_names", "parameters_of"]
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """All parameters, group after group."""
+    """Returns all parameters in the order of ``param_groups``."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def default_names(optimizer: torch.optim.Optimizer) -> list[str]:
-    """Those that the optimizer was given itself, else group and position."""
+    """Returns the optimizer's own ``param_names`` if it has any, else "group0.param0" etc."""
     names = []
     for number, group in enumerate(optimizer.param_groups):
-        known = group.get("param_names")
+        param_names = group.get("param_names")
         for index in range(len(group["params"])):
-            names.append(known[index] if known else f"group{number}.param{index}")
+            names.append(param_names[index] if param_names else f"group{number}.param{index}")
     return names
 
 
 def given_names(
     parameters: list[torch.Tensor], named_parameters: Iterable[tuple[str, torch.Tensor]]
 ) -> list[str]:
-    """The parameters' names according to (name, parameter) pairs; ``UsageError`` if one has none.
+    """Returns the name of each parameter. Raises ``UsageError`` if ``named_parameters`` lacks one.
 
-    Pairs of other parameters are allowed: an optimizer may hold a part of a model.
+    Extra pairs are allowed, because an optimizer may hold only a part of a model.
     """
     pairs = list(named_parameters)
     for pair in pairs:
@@ -46,9 +46,13 @@ def given_names(
                 "named_parameters takes (name, parameter) pairs, such as model.named_parameters(), "
                 f"not {type(pair).__name__}"
             )
-    twice = sorted(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)
-    if twice:
-        raise UsageError(f"named_parameters has these names more than once: {', '.join(twice)}")
+    duplicates = sorted(
+        name for name, count in Counter(name for name, _ in pairs).items() if count > 1
+    )
+    if duplicates:
+        raise UsageError(
+            f"named_parameters has these names more than once: {', '.join(duplicates)}"
+        )
     name_of = {id(parameter): name for name, parameter in pairs}
     unnamed = [tuple(p.shape) for p in parameters if id(p) not in name_of]
     if unnamed:

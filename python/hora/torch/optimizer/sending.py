@@ -17,50 +17,57 @@ __all__ = ["Sending"]
 
 
 class Sending:
-    """Decides it for the slots of one reducer, which may add others. One thread at a time."""
+    """Decides when a reducer submits its gradients and how it scales them. Not thread-safe."""
 
     def __init__(
         self,
-        slots: Sequence[Slot],
-        terms: Options,
-        errors: CompressionErrors,
+        states: Sequence[Slot],
+        op_options: Options,
+        feedback: CompressionErrors,
         overlaps: bool | None,
     ) -> None:
-        self._slots, self.terms, self._errors, self._overlaps = slots, terms, errors, overlaps
-        self._of_step: list[float | None] = []
+        self._states, self.op_options, self._feedback, self._overlaps = (
+            states,
+            op_options,
+            feedback,
+            overlaps,
+        )
+        self._step_factor: list[float | None] = []
 
     def starts_early(self, weight: float | None) -> bool:
-        """Whether gradients are submitted by the hooks.
+        """Returns whether the hooks submit gradients during the backward pass.
 
-        Another thread then reduces them while the backward pass goes on. Where every core computes,
-        that thread would take its core from the backward pass, and the caches too; what waits for
-        step() costs less there, as one crossing into the engine submits all.
+        A background thread then reduces them. If all cores are busy, that thread would compete with
+        the backward pass for cores and caches, and one submission of all in step() is cheaper.
         """
-        if weight is not None and self._needs_unit():
-            return False  # no hook may wait for the weights of other ranks
+        if weight is not None and self._needs_normalization():
+            return False  # a hook must not wait for the other ranks' weights
         if self._overlaps is not None or not _core.is_initialized():
             return bool(self._overlaps)
-        if any(slot.parameter.is_cuda for slot in self._slots):
-            return True  # the backward pass leaves the cores alone
+        if any(state.parameter.is_cuda for state in self._states):
+            return True  # the backward pass leaves the CPU cores idle
         ranks = _core.topology().local_size
         return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
 
     def factor(self, prefix: str, weight: float | None) -> float | None:
-        """What tensors of this weight are to be multiplied by. It may wait for the other ranks."""
-        if not self._needs_unit():
+        """Returns the factor for tensors of this weight, or None. May wait for other ranks."""
+        if not self._needs_normalization():
             return weight
-        mean = 1.0 if weight is None else mean_weight(prefix, weight, self.terms)
-        self._errors.adapt(mean)
+        mean = 1.0 if weight is None else mean_weight(prefix, weight, self.op_options)
+        self._feedback.rescale(mean)
         return None if weight is None else weight / mean
 
     def factor_of_step(self, prefix: str, weight: float | None) -> float | None:
-        """The same, once for all gradients until ``end_step``."""
-        self._of_step = self._of_step or [self.factor(prefix, weight)]
-        return self._of_step[0]
+        """Returns ``factor``, computed once until ``end_step``."""
+        self._step_factor = self._step_factor or [self.factor(prefix, weight)]
+        return self._step_factor[0]
 
     def end_step(self) -> None:
-        """The next gradients may have another weight, or scale."""
-        self._of_step = []
+        """Drops the cached factor: the next step may have another weight or loss scale."""
+        self._step_factor = []
 
-    def _needs_unit(self) -> bool:
-        return any(one.forms.are_lossy or one.parameter.dtype == torch.half for one in self._slots)
+    def _needs_normalization(self) -> bool:
+        return any(
+            state.encoding.are_lossy or state.parameter.dtype == torch.half
+            for state in self._states
+        )

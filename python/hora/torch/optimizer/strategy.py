@@ -1,4 +1,4 @@
-"""How ranks learn from each other, as the optimizer sees it: the place for another algorithm."""
+"""The interface for algorithms that keep the ranks' models synchronized."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ __all__ = ["AllReduce", "Strategy", "refuse_gradient_options"]
 
 
 class Strategy:
-    """What a ``DistributedOptimizer`` asks, and when. This one lets each rank learn alone.
+    """Base class of synchronization algorithms. By itself, it lets each rank train independently.
 
-    An algorithm is a subclass that overrides what it needs, and an object of it is passed as
-    ``DistributedOptimizer(algorithm=…)``. The simplest local SGD, whole:
+    A subclass overrides the hooks that it needs, and an instance is passed as
+    ``DistributedOptimizer(algorithm=...)``. This is a complete local SGD:
 
         class Averaging(hvd.Strategy):
             def __init__(self, every):
@@ -39,25 +39,25 @@ class Strategy:
             def load_state_dict(self, state):
                 self.steps = state["steps"]
 
-    In each step the optimizer calls ``grad_ready`` during the backward pass, and then, within its
-    ``step()``, ``before_step``, the wrapped optimizer's step, and ``after_step``. All ranks of the
-    process set call alike, and must start their operations in the same order or under names; other
-    ranks never call. What the constructor sets is the strategy's description: the optimizer works
-    with a copy of it, and a pickled optimizer is built from it anew.
+    In each step, the optimizer calls ``grad_ready`` during the backward pass. Its ``step()`` then
+    calls ``before_step``, the wrapped optimizer's step, and ``after_step``. These hooks run only on
+    ranks of the process set, which must name their collectives or start them in the same order. The
+    optimizer attaches a shallow copy of the instance, and pickles the original and ``state_dict``.
 
     Attributes:
-        reduces_gradients: ``.grad`` is to hold what all ranks computed, before the step and after
-            ``synchronize()``. The optimizer sees to it.
-        takes_gradients: otherwise, this rank's own gradients are used before the step or after it,
-            so a closure is called before.
-        frees_gradients: the option to blame when a script needs all gradients between
-            ``backward()`` and ``step()``, because this strategy has used and freed them by then.
-        trains_apart: after a step, ranks have parameters of their own, or a wrapped optimizer's
-            state. When others fail, a rank of an elastic job then goes on with what it had.
-        own: what of ``state_dict`` is this rank's alone, so that one that joins begins without it.
-        optimizer: the wrapped optimizer.
-        reducer: combines tensors over the ranks, in the way that the script has asked for: op,
-            compression, process set. It knows the parameters' names.
+        reduces_gradients: If True, the optimizer reduces ``.grad`` over the ranks before the step
+            and in ``synchronize()``.
+        takes_gradients: If True, ``before_step`` or ``after_step`` reads the local gradients, so a
+            closure is called before them. Ignored with ``reduces_gradients``.
+        frees_gradients: If not empty, the strategy frees gradients before ``step()``. The value is
+            the option that errors name when a feature needs all gradients.
+        trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
+            the surviving ranks of an elastic job keep their own.
+        own: The keys of ``state_dict`` that are local to a rank. A joining rank starts without
+            them.
+        optimizer: The wrapped optimizer.
+        reducer: Reduces tensors with the optimizer's op, compression and process set (``combine``),
+            and knows the parameters' names (``named_parameters``).
     """
 
     reduces_gradients = False
@@ -74,67 +74,68 @@ class Strategy:
         reducer: GradientReducer,
         settings: OptimizerSettings,
     ) -> None:
-        """Begins to work with an optimizer; ``UsageError`` for settings that make no sense here."""
+        """Binds the strategy to an optimizer. Raises ``UsageError`` for unsupported settings."""
         del settings
         self.optimizer = optimizer
         self.reducer = reducer
 
     def parameters_added(self, indices: range) -> None:
-        """The optimizer has got more parameters, at these places among all of them."""
+        """Handles new parameters, at these indices of ``reducer.parameters``."""
 
     def parameters_exchanged(self, indices: Sequence[int]) -> None:
-        """Other parameters have taken these places, and the names there."""
+        """Handles the replacement of the parameters at these indices, whose names are kept."""
 
     def grad_ready(self, name: str, parameter: torch.Tensor) -> None:
-        """The last backward pass of a step has made this gradient, which is this rank's own.
+        """Handles a local gradient that the last backward pass of a step has just computed.
 
-        Called on autograd's threads, one at a time, and only if a subclass overrides it. A rank
-        that does not use a parameter gets no call for it.
+        Called on autograd's threads, one at a time, and only if a subclass overrides it. It is not
+        called for parameters that this rank did not use.
         """
 
     def before_step(self) -> bool:
-        """The gradients are complete, unless a closure is to make them.
+        """Runs when the gradients are complete, unless a closure is still to compute them.
 
-        Returns whether the wrapped optimizer is to step on them.
+        Returns:
+            Whether to run the wrapped optimizer's step.
         """
         return True
 
     def after_step(self) -> None:
-        """The wrapped optimizer has stepped, or was not to."""
+        """Runs after the wrapped optimizer's step, even if ``before_step`` skipped that."""
 
     def undo_step(self) -> None:
-        """The wrapped optimizer's step or ``after_step`` has raised, which the script will see."""
+        """Cleans up when the wrapped step or ``after_step`` raises. The exception propagates."""
 
     def set_weight(self, weight: float) -> None:
-        """This rank is to count so much in averages from now on; 0: it has no data."""
+        """Sets this rank's weight in subsequent averages; 0 means that it has no data."""
         self.reducer.set_weight(weight)
 
     def flush(self) -> None:
-        """Leaves all ranks with the same parameters, where they are not the same after a step."""
+        """Makes the parameters identical on all ranks, if a step does not."""
 
     def state_dict(self) -> dict[str, Any]:
-        """What it has learnt itself: plain data and tensors, saved with the optimizer's state."""
+        """Returns the strategy's state, as plain data and tensors, to save with the optimizer."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes up what ``state_dict`` gave, instead of what was learnt since."""
+        """Replaces the strategy's state with a result of ``state_dict``."""
 
     def begin_anew(self, description: Strategy, settings: OptimizerSettings) -> None:
-        """Forgets all that it has learnt."""
+        """Resets the strategy to ``description``, the instance originally passed, and reattaches."""
         vars(self).update(vars(copy.copy(description)))
         self.attach(self.optimizer, self.reducer, settings)
 
 
 class AllReduce(Strategy):
-    """All ranks step with the same gradients, those of all of them."""
+    """The default strategy: all ranks step with the same reduced gradients."""
 
     reduces_gradients = True
     trains_apart = False
 
 
 def refuse_gradient_options(settings: OptimizerSettings, why: str) -> None:
-    """For strategies that send no gradients."""
+    """Raises ``UsageError``, prefixed with ``why``, for options that apply only to gradients."""
     if settings.groups or settings.sparse_as_dense or settings.views:
         raise UsageError(
-            f"{why}; groups, sparse_as_dense and gradient_as_bucket_view are about gradients"
+            f"{why}; groups, sparse_as_dense and gradient_as_bucket_view are not supported"
         )

@@ -1,4 +1,4 @@
-"""Whether all ranks mean the same parameters by the same names, before they average them."""
+"""The check that all ranks have the same parameters under the same names."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 
 __all__ = ["ended_if_lost", "refuse_others"]
 
-_MOST_MARKS = 1 << 17  # of more parameters, the values are not looked at: that takes seconds
-# Of a digest; the squares of such numbers, of all ranks, add up in 64 bits.
-_NUMBERS, _BYTES = 4, 3
+_MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
+# A digest is split into integers so small that the sum of their squares fits in 64 bits.
+_DIGEST_PARTS, _PART_BYTES = 4, 3
 
-_HOW_TO_MEND = (
+_REMEDY = (
     "make the same optimizers from the same parameters in the same order on every rank (a Python "
     "set has another order in each process), or name them: "
     "named_parameters=model.named_parameters()"
@@ -34,9 +34,9 @@ _HOW_TO_MEND = (
 
 @contextmanager
 def ended_if_lost(reducer: GradientReducer) -> Iterator[None]:
-    """Where another rank fails meanwhile, no gradient stays under way.
+    """Completes all pending reductions if a peer fails in this context.
 
-    Otherwise whoever looks at the optimizer next, to restore it, would wait for them, and fail.
+    Otherwise the code that restores the optimizer would wait for them and fail again.
     """
     try:
         yield
@@ -47,53 +47,59 @@ def ended_if_lost(reducer: GradientReducer) -> Iterator[None]:
 
 
 def refuse_others(
-    meeting: str,
+    op_name: str,
     parameters: Sequence[tuple[str, torch.Tensor]],
-    everything: Sequence[torch.Tensor],
+    all_parameters: Sequence[torch.Tensor],
     process_set: ProcessSet,
 ) -> None:
     """Raises ``MismatchError`` on every rank unless all have the same parameters. Collective.
 
-    Names and shapes must be the same. Parameters of the same shape in another order have the same
-    default names, and are told by their values: where those of this optimizer, or ``everything``
-    that a rank trains, are the same on all ranks, as after a broadcast, each must be under the same
-    name. Only those that are equal in every value, such as biases of zeros, cannot be told apart
-    without names.
+    Names, shapes and dtypes must match. Default names do not reveal reordered parameters of equal
+    shape, so values are compared too: if ``parameters`` or ``all_parameters`` (those of all
+    optimizers) hold the same set of values on all ranks, as after a broadcast, each value must have
+    the same name everywhere. Parameters with identical values, such as zero biases, can only be
+    distinguished by name.
     """
-    mine = sorted((f"{name} {_form(parameter)}", id(parameter)) for name, parameter in parameters)
-    texts = [text for text, _ in mine]
+    local = sorted(
+        (f"{name} {_shape_and_dtype(parameter)}", id(parameter)) for name, parameter in parameters
+    )
+    texts = [text for text, _ in local]
     lists = [texts]
-    for known in ([parameter for _, parameter in parameters], everything):
-        marks = _marks(known) if len(known) <= _MOST_MARKS else {}
-        lists += [[marks.get(one, "") for _, one in mine], sorted(marks.values())]
-    same_forms, *same = _are_same(meeting, lists, process_set)
-    if not same_forms:
-        difference = _difference(meeting, texts, process_set)
-        raise MismatchError(f"the ranks' optimizers differ: {difference}; {_HOW_TO_MEND}")
+    for candidates in ([parameter for _, parameter in parameters], all_parameters):
+        fingerprints = _fingerprints(candidates) if len(candidates) <= _MAX_FINGERPRINTS else {}
+        lists += [[fingerprints.get(key, "") for _, key in local], sorted(fingerprints.values())]
+    same_shapes, *same = _are_same(op_name, lists, process_set)
+    if not same_shapes:
+        difference = _describe_difference(op_name, texts, process_set)
+        raise MismatchError(f"the ranks' optimizers differ: {difference}; {_REMEDY}")
     if any(values and not order for order, values in zip(same[::2], same[1::2], strict=True)):
         raise MismatchError(
             "the ranks' optimizers have the same parameters in another order, so that gradients of "
-            f"different ones would be averaged; {_HOW_TO_MEND}"
+            f"different ones would be averaged; {_REMEDY}"
         )
 
 
-def _form(parameter: torch.Tensor) -> str:
+def _shape_and_dtype(parameter: torch.Tensor) -> str:
     shape = "lazy" if is_lazy(parameter) else tuple(parameter.shape)
     return f"{shape} {str(parameter.dtype).removeprefix('torch.')}"
 
 
-def _marks(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
-    """By ``id``, what tells parameters of the same shape apart: how they begin.
+def _fingerprints(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
+    """Returns a fingerprint of each parameter by ``id``: its first values.
 
-    Where several begin alike, a digest of all of their values.
+    If several parameters start with the same values, a digest of all values is appended.
     """
-    marks = {id(parameter): _beginning(parameter) for parameter in parameters}
-    kinds = {one: (marks[id(one)], one.dtype, one.shape) for one in parameters if marks[id(one)]}
+    fingerprints = {id(parameter): _first_values(parameter) for parameter in parameters}
+    kinds = {
+        key: (fingerprints[id(key)], key.dtype, key.shape)
+        for key in parameters
+        if fingerprints[id(key)]
+    }
     count = Counter(kinds.values())
     for parameter, kind in kinds.items():
         if count[kind] > 1:
-            marks[id(parameter)] += _digest(parameter)
-    return marks
+            fingerprints[id(parameter)] += _digest(parameter)
+    return fingerprints
 
 
 def _digest(parameter: torch.Tensor) -> str:
@@ -102,7 +108,7 @@ def _digest(parameter: torch.Tensor) -> str:
     return blake2b((c_char * size).from_address(values.data_ptr()), digest_size=8).hexdigest()
 
 
-def _beginning(parameter: torch.Tensor) -> str:
+def _first_values(parameter: torch.Tensor) -> str:
     values = parameter.detach()
     if type(values) is not torch.Tensor or is_lazy(parameter) or values.numel() == 0:
         return ""
@@ -112,45 +118,51 @@ def _beginning(parameter: torch.Tensor) -> str:
 
 
 def _are_same(
-    meeting: str, lists: Iterable[Iterable[str]], process_set: ProcessSet
+    op_name: str, lists: Iterable[Iterable[str]], process_set: ProcessSet
 ) -> tuple[bool, ...]:
-    """Whether each list is the same on all ranks; those that have joined have no say.
+    """Returns whether each list is the same on all ranks, ignoring ranks that called ``join()``.
 
-    One sum tells: n numbers are equal if the sum of their squares, times n, is their sum squared.
+    One allreduce suffices: n numbers are equal if n times their sum of squares is their sum
+    squared.
     """
     numbers: list[int] = []
     for texts in lists:
-        digest = blake2b("\n".join(texts).encode(), digest_size=_NUMBERS * _BYTES).digest()
+        digest = blake2b(
+            "\n".join(texts).encode(), digest_size=_DIGEST_PARTS * _PART_BYTES
+        ).digest()
         numbers += [
-            int.from_bytes(digest[at : at + _BYTES], "big") for at in range(0, len(digest), _BYTES)
+            int.from_bytes(digest[start : start + _PART_BYTES], "big")
+            for start in range(0, len(digest), _PART_BYTES)
         ]
-    mine = [1, *numbers, *(number * number for number in numbers)]
+    local = [1, *numbers, *(number * number for number in numbers)]
     total = allreduce(
-        torch.tensor(mine, dtype=torch.int64, device="cpu"),
-        name=meeting,
+        torch.tensor(local, dtype=torch.int64, device="cpu"),
+        name=op_name,
         op=ReduceOp.SUM,
         process_set=process_set,
     ).tolist()
     ranks, sums, squares = total[0], total[1 : len(numbers) + 1], total[len(numbers) + 1 :]
     equal = [ranks * square == total * total for total, square in zip(sums, squares, strict=True)]
-    return tuple(all(equal[at : at + _NUMBERS]) for at in range(0, len(equal), _NUMBERS))
+    return tuple(
+        all(equal[start : start + _DIGEST_PARTS]) for start in range(0, len(equal), _DIGEST_PARTS)
+    )
 
 
-def _difference(meeting: str, texts: list[str], process_set: ProcessSet) -> str:
-    """The first thing in which a rank differs from the first one."""
-    mine = bytearray(json.dumps(texts).encode() + b"\n")
+def _describe_difference(op_name: str, texts: list[str], process_set: ProcessSet) -> str:
+    """Describes the first difference between a rank's parameters and the first rank's."""
+    local = bytearray(json.dumps(texts).encode() + b"\n")
     gathered = allgather(
-        torch.frombuffer(mine, dtype=torch.uint8), name=f"{meeting}.names", process_set=process_set
+        torch.frombuffer(local, dtype=torch.uint8), name=f"{op_name}.names", process_set=process_set
     )
     lists = [json.loads(line) for line in bytes(gathered.tolist()).splitlines()]
     ranks = list(process_set.ranks)
     for rank, other in zip(ranks, lists, strict=True):
         if other == lists[0]:
             continue
-        here = [text for text in other if text not in set(lists[0])][:3]
-        there = [text for text in lists[0] if text not in set(other)][:3]
+        only_other = [text for text in other if text not in set(lists[0])][:3]
+        only_first = [text for text in lists[0] if text not in set(other)][:3]
         return (
-            f"rank {rank} has {', '.join(here) or 'nothing'} where rank {ranks[0]} has "
-            f"{', '.join(there) or 'nothing'}"
+            f"rank {rank} has {', '.join(only_other) or 'nothing'} where rank {ranks[0]} has "
+            f"{', '.join(only_first) or 'nothing'}"
         )
-    return "in what only some of them have"
+    return "some parameters exist on only some ranks"

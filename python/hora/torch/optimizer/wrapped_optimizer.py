@@ -1,8 +1,8 @@
-"""An optimizer that holds another one and is it, as far as anybody can see.
+"""A transparent proxy for a PyTorch optimizer.
 
-Attributes that a script sets reach the one that works with them; ``isinstance`` takes it for one
-of the wrapped optimizer's class; and the name of its ``__class__`` has Horovod's module in it, by
-which libraries tell what has been wrapped already.
+Attribute writes reach the wrapped optimizer, and ``isinstance`` accepts the proxy for that
+optimizer's class. ``__class__`` reports Horovod's module, which libraries check to avoid wrapping
+an optimizer twice.
 """
 
 from __future__ import annotations
@@ -21,51 +21,51 @@ from hora.torch.optimizer.parameter_names import parameters_of
 __all__ = ["WrappedOptimizer"]
 
 
-# What PyTorch's GradScaler sets on an optimizer for one step; see DistributedOptimizer.
-_FOR_ONE_STEP = frozenset({"found_inf", "grad_scale"})
+# Attributes that GradScaler sets on an optimizer for one step; see DistributedOptimizer.
+_GRAD_SCALER_ATTRIBUTES = frozenset({"found_inf", "grad_scale"})
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
-    """Owns an optimizer; ``state``, ``param_groups`` and ``defaults`` are that one's own objects.
+    """Owns an optimizer and shares its ``state``, ``param_groups`` and ``defaults`` objects.
 
-    So schedulers, checkpoints and whatever else changes them work on either of the two. What a
-    subclass declares in its body is this object's own; other attributes are the wrapped one's.
+    Schedulers and checkpoints therefore work on either object. Attributes annotated in a subclass's
+    body are stored on the proxy; all others are forwarded to the wrapped optimizer.
     """
 
     _inner: torch.optim.Optimizer
-    _own: ClassVar[frozenset[str]] = _FOR_ONE_STEP
+    _own: ClassVar[frozenset[str]] = _GRAD_SCALER_ATTRIBUTES
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         cls._own |= frozenset(inspect.get_annotations(cls))
 
     def _hold(self, optimizer: torch.optim.Optimizer) -> None:
-        # Optimizer.__init__ is left out on purpose: it would make a second state beside the wrapped
-        # one. What it sets up (hooks, names for the profiler) is found by __getattr__.
+        # Optimizer.__init__ is skipped because it would create a second state. __getattr__ finds
+        # what it sets up (hooks, profiler names) on the wrapped optimizer.
         if isinstance(optimizer, WrappedOptimizer):
-            raise UsageError("this optimizer is distributed already; wrap it only once")
+            raise UsageError("the optimizer is already distributed; wrap it only once")
         if not isinstance(optimizer, torch.optim.Optimizer):
-            raise UsageError(f"a torch optimizer is needed, not {type(optimizer).__name__}")
+            raise UsageError(f"expected a torch optimizer, not {type(optimizer).__name__}")
         self._inner = optimizer
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         inner = self._attributes.get("_inner")
-        return type(self) if inner is None else _class_seen(type(inner))  # type: ignore[arg-type]
+        return type(self) if inner is None else _apparent_class(type(inner))  # type: ignore[arg-type]
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
-        """The wrapped optimizer's: libraries copy it to make another object that is one, too."""
+        """The wrapped optimizer's attributes, which libraries copy to build their own wrappers."""
         inner = self._attributes.get("_inner")
         return self._attributes if inner is None else inner.__dict__
 
     @property
     def _attributes(self) -> dict[str, Any]:
-        """This object's own."""
+        """The proxy's own attributes."""
         return super().__dict__
 
     def __reduce_ex__(self, _protocol: Any) -> tuple[Any, ...]:
-        # The default one takes __class__ for the class.
+        # The default implementation would pickle __class__ instead of the real type.
         return _new, (type(self),), self.__getstate__()
 
     @property
@@ -97,18 +97,18 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._inner.defaults = value
 
     def _before_gradients_are_read(self) -> None:
-        """For whoever has something to complete by then."""
+        """Lets a subclass complete pending reductions before a caller can read gradients."""
 
     def __getattr__(self, name: str) -> Any:
         if name in ("_inner", "_reducer") or name.startswith("__"):
             raise AttributeError(name)  # not built yet, as during unpickling
         value = getattr(self._inner, name)
         if callable(value) and not name.startswith("_"):
-            self._before_gradients_are_read()  # first_step() of sharpness-aware minimisation, say
+            self._before_gradients_are_read()  # for example, first_step() of SAM
         return value
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name in self._own or self._is_own(name):  # the first in every step, without a call
+        if name in self._own or self._is_own(name):  # the set lookup is the fast path
             object.__setattr__(self, name, value)
         else:
             setattr(self._inner, name, value)
@@ -124,7 +124,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return known or "_inner" not in self._attributes
 
     def _unscale(self) -> None:
-        """Does what GradScaler leaves to an optimizer that supports scaling."""
+        """Unscales the gradients, which GradScaler leaves to optimizers that support scaling."""
         scale = self._attributes.get("grad_scale")
         if scale is not None:
             for parameter in parameters_of(self._inner):
@@ -137,23 +137,23 @@ class WrappedOptimizer(torch.optim.Optimizer):
         overflow = self._attributes.get("found_inf")  # see DistributedOptimizer
         if overflow is not None and overflow.item():
             return None
-        given = () if closure is None and not more else (closure, *more)
-        return self._inner.step(*given, **options)
+        args = () if closure is None and not more else (closure, *more)
+        return self._inner.step(*args, **options)
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's ``state_dict``."""
+        """Returns the wrapped optimizer's ``state_dict``."""
         return self._inner.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads into the wrapped optimizer."""
+        """Loads the wrapped optimizer's state."""
         self._inner.load_state_dict(state_dict)
 
 
 def _new(kind: type[WrappedOptimizer]) -> WrappedOptimizer:
-    """What pickles of a wrapped optimizer begin with; its state comes next."""
+    """Creates an empty instance for unpickling. Pickles refer to this function by name."""
     return kind.__new__(kind)
 
 
 @cache
-def _class_seen(inner: type[torch.optim.Optimizer]) -> type:
+def _apparent_class(inner: type[torch.optim.Optimizer]) -> type:
     return type(inner.__name__, (inner,), {"__module__": "horovod.torch.optimizer"})

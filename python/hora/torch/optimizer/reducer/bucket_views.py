@@ -1,4 +1,4 @@
-"""Memory that the gradients of one optimizer share, and that all ranks see."""
+"""Gradient storage in symmetric memory, for ``gradient_as_bucket_view``."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from hora.torch.optimizer.reducer.parameter_state import Slot
 
 __all__ = ["place_gradients"]
 
-_ALIGNMENT_BYTES = 64  # a cache line: two ranks never write the same one
+_ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same one
 
 
 def place_gradients(
-    slots: Sequence[Slot], process_set: ProcessSet
+    states: Sequence[Slot], process_set: ProcessSet
 ) -> list[tuple[Slot, torch.Tensor]]:
-    """A view into symmetric memory for the gradient of each parameter, of its shape and dtype.
+    """Returns a view into symmetric memory for each parameter's gradient.
 
-    Collective: all ranks of the set call it for the same parameters in the same order. There is one
-    allocation for each dtype. The last parameter comes first, because its gradient does, too.
-    Raises what ``symmetric_empty`` raises.
+    Collective: all ranks of the set pass the same parameters in the same order. There is one
+    allocation per dtype, laid out in reverse parameter order because gradients arrive in that
+    order. Raises the errors of ``symmetric_empty``.
     """
     by_dtype: dict[torch.dtype, list[Slot]] = {}
-    for slot in reversed(slots):
-        by_dtype.setdefault(slot.parameter.dtype, []).append(slot)
-    placed: list[tuple[Slot, torch.Tensor]] = []
-    for dtype, alike in by_dtype.items():
+    for state in reversed(states):
+        by_dtype.setdefault(state.parameter.dtype, []).append(state)
+    views: list[tuple[Slot, torch.Tensor]] = []
+    for dtype, same_dtype in by_dtype.items():
         offsets = [0]  # in elements
-        for slot in alike:
-            offsets.append(_aligned(offsets[-1] + slot.parameter.numel(), dtype))
+        for state in same_dtype:
+            offsets.append(_aligned(offsets[-1] + state.parameter.numel(), dtype))
         memory = symmetric_empty(offsets[-1], dtype=dtype, process_set=process_set)
-        for slot, offset in zip(alike, offsets, strict=False):  # the last offset is the end
-            # Not memory[…]: slices of a tensor share a version, and each gradient needs its own.
-            shape = slot.parameter.shape
-            own = torch.empty(0, dtype=dtype, device="cpu")
-            own.set_(memory.untyped_storage(), offset, (shape.numel(),), (1,))
-            placed.append((slot, own.view(shape)))
-    return placed
+        for state, offset in zip(same_dtype, offsets, strict=False):  # the last offset is the end
+            # Slices of a tensor would share a version counter; each gradient needs its own.
+            shape = state.parameter.shape
+            view = torch.empty(0, dtype=dtype, device="cpu")
+            view.set_(memory.untyped_storage(), offset, (shape.numel(),), (1,))
+            views.append((state, view.view(shape)))
+    return views
 
 
 def _aligned(elements: int, dtype: torch.dtype) -> int:

@@ -1,4 +1,4 @@
-"""The forms in which gradients travel: as they are, compressed, made dense, or as sparse rows."""
+"""Gradient encodings: plain, compressed, pruned, densified, or sparse rows."""
 
 from __future__ import annotations
 
@@ -17,32 +17,30 @@ from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.pruning_masks import Masks
+from hora.torch.optimizer.reducer.pruning_masks import Kept, Masks
 
 __all__ = ["Compressing", "GradientForms", "Restore"]
 
-# What ``compression=`` takes.
+# The type of the ``compression`` argument.
 Compressing = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
 
-# Turns what came back into the gradient; called once, after the operation is done.
+# Decodes the result into the gradient. Called once, after the operation has completed.
 Restore = Callable[[], torch.Tensor]
 
 
 class GradientForms:
-    """Knows how the gradients of one optimizer are to travel, or ``of`` one parameter.
+    """Encodes the gradients of one optimizer, or of one parameter. Not thread-safe.
 
-    One thread at a time.
-
-    Sparse gradients are gathered, never compressed: each rank sends the rows that it has, and adds
-    up those of all ranks, in the same order everywhere. Average and Sum only.
+    Sparse gradients are gathered and never compressed: each rank sends its rows and sums the rows
+    of all ranks in the same order. They support only Average and Sum.
 
     Attributes:
-        sent: how many gradients went as they are before a codec was used, by operation.
+        sent: The number of gradients sent uncompressed during a codec's warmup, by operation name.
     """
 
     def __init__(
         self,
-        terms: Options,
+        op_options: Options,
         compression: Compressing = None,
         sparse_as_dense: bool = False,
         process_set: ProcessSet = global_process_set,
@@ -52,9 +50,9 @@ class GradientForms:
     ) -> None:
         self.sent: Counter[str] = Counter()
         codec = compression if isinstance(compression, Codec) else None
-        self._coding = CodecPolicy(terms, codec, self.sent)
+        self._policy = CodecPolicy(op_options, codec, self.sent)
         self._masks = None if pruned is None else Masks(pruned)
-        self._parameter: torch.Tensor | None = None  # whose gradients they are, if of one only
+        self._parameter: torch.Tensor | None = None  # set by for_parameter()
         self._by_name = None
         if isinstance(compression, Mapping):
             self._by_name = CodecsByName(compression, names)
@@ -65,67 +63,70 @@ class GradientForms:
                 raise UsageError(
                     f"compression={compression!r} has no method {method}; use Compression.none, "
                     "Compression.fp16, Compression.bf16, a subclass of Compressor, a codec such as "
-                    'hvd.Int8(), codecs by regular expressions for names, or "auto"'
+                    'hvd.Int8(), a dict of codecs by regular expression, or "auto"'
                 )
-        self._terms = terms
+        self._op_options = op_options
         self._compression = None if compression is Compression.none else compression
         self._sparse_as_dense = sparse_as_dense
         self._process_set = process_set
 
-    def of(self, name: str, parameter: torch.Tensor) -> GradientForms:
-        """Those of the gradients of one parameter."""
+    def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientForms:
+        """Returns the encoding for one parameter's gradients."""
         if self._by_name is None and self._masks is None:
             return self
-        own = copy.copy(self)
-        own._parameter = parameter
+        encoding = copy.copy(self)
+        encoding._parameter = parameter
         if self._by_name is not None:
-            own._coding = CodecPolicy(self._terms, self._by_name.of(name), self.sent)
-        return own
+            encoding._policy = CodecPolicy(self._op_options, self._by_name.of(name), self.sent)
+        return encoding
 
-    def use(self, codec: Codec | None) -> None:
-        """Lets them travel by another one, on all ranks from the same gradient on."""
-        self._coding.use(codec)
+    def set_codec(self, codec: Codec | None) -> None:
+        """Switches the codec. All ranks must switch before the same gradient."""
+        self._policy.set_codec(codec)
 
     @property
     def codec(self) -> Codec | None:
-        """By which they travel, if by any."""
-        return self._coding.codec
+        """The codec, or None."""
+        return self._policy.codec
 
     @property
     def are_plain(self) -> bool:
-        """Whether a dense gradient is reduced as it is."""
+        """Whether dense gradients are reduced without any transformation."""
         return not self.are_lossy and self._masks is None
 
     @property
+    def is_pruned(self) -> bool:
+        """Whether the parameter has a pruning mask."""
+        return self._unpruned() is not None
+
+    @property
     def are_lossy(self) -> bool:
-        """Whether numbers travel in fewer bits."""
+        """Whether values are sent with reduced precision."""
         return self._compression is not None or self.codec is not None
 
     def terms_of(self, name: str, payloads: Sequence[torch.Tensor]) -> Options:
-        """On what ranks agree for these gradients, which travel under one name."""
-        return self._coding.terms(name, payloads)
+        """Returns the allreduce options for the tensors of one operation."""
+        return self._policy.options_for(name, payloads)
 
     def goes_as_rows(self, gradient: torch.Tensor) -> bool:
-        """Whether the gradient is gathered as sparse rows, which is no allreduce."""
+        """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
         return gradient.is_sparse and not self._sparse_as_dense
 
     def start(self, name: str, gradient: torch.Tensor) -> tuple[Handle[Any], Restore | None]:
-        """Starts the reduction of a gradient by itself, which leaves ``Restore`` to be done."""
+        """Starts the reduction of one gradient. The caller runs ``Restore`` after waiting."""
         if self.goes_as_rows(gradient):
-            # Entries for the same row are added up first, so that fewer travel.
-            handle = start_sparse(name, gradient.coalesce(), self._terms, self._process_set)
+            # Coalescing merges duplicate rows, so that fewer are sent.
+            handle = start_sparse(name, gradient.coalesce(), self._op_options, self._process_set)
             return handle, handle.wait
         payloads, restore = self.pack(gradient)
         return start_group_in_place(name, payloads, self.terms_of(name, payloads)), restore
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
-        """What an allreduce in place is to work on; no ``Restore`` if that is the gradient."""
+        """Returns the tensors to allreduce in place and their ``Restore``; None if not needed."""
         payload, context = gradient.to_dense() if gradient.is_sparse else gradient, None
-        kept = None
-        if self._masks is not None and self._parameter is not None:
-            kept = self._masks.of(self._parameter)
-        if kept is not None:
-            payload = kept.taken_from(payload)
+        unpruned = self._unpruned()
+        if unpruned is not None:
+            payload = unpruned.select(payload)
         if self._compression is not None:
             payload, context = self._compression.compress(payload)
         if payload is gradient:
@@ -135,12 +136,17 @@ class GradientForms:
             result = payload
             if self._compression is not None:
                 result = self._compression.decompress(payload, context)
-            if kept is not None:
-                result = kept.put_back(result)
-            if gradient.is_sparse:  # an optimizer for sparse gradients takes no others
+            if unpruned is not None:
+                result = unpruned.scatter(result)
+            if gradient.is_sparse:  # sparse optimizers reject dense gradients
                 sparse: torch.Tensor = result.to_sparse(gradient.sparse_dim())
                 return sparse
             with torch.no_grad():
                 return gradient.copy_(result)
 
-        return [payload] if kept is None else [kept.mark, payload], restore
+        return [payload] if unpruned is None else [unpruned.fingerprint, payload], restore
+
+    def _unpruned(self) -> Kept | None:
+        if self._masks is None or self._parameter is None:
+            return None
+        return self._masks.get(self._parameter)

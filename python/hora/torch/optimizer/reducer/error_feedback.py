@@ -1,4 +1,4 @@
-"""What compression has yet to send of an optimizer's gradients, as a part of checkpoints."""
+"""Checkpointing and rescaling of the residuals that lossy codecs accumulate."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from hora.torch.operations.codec_policy import LossScale, scale_residuals
 
 __all__ = ["CompressionErrors"]
 
-_MOST_CALLERS = 6  # trainers put objects of their own between a scaler and its optimizer
+_MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
 
 
 class CompressionErrors:
-    """The errors of all ranks together are what is missing from the sums so far.
+    """The error-feedback residuals of one optimizer: the gradient parts not yet sent.
 
-    The engine keeps them under the names of the operations, which an optimizer has from its first
-    step on. How many gradients went uncompressed at first, ``sent``, is also part of the state.
+    The engine stores them by operation name; an optimizer has its names from the first step on.
+    ``sent``, the count of uncompressed warmup gradients, is also part of the state.
     """
 
     def __init__(self, process_set: ProcessSet, sent: Counter[str]) -> None:
@@ -33,87 +33,87 @@ class CompressionErrors:
         self._sent = sent
         self._prefix: str | None = None
         self._loaded: dict[str, Any] = {}
-        self._has_sent = False  # gradients that may leave errors
+        self._has_sent = False  # gradients that can leave residuals
         self._scale: LossScale | None = None
-        self._is_relative = True  # or, as in older checkpoints, multiplied by the mean weight
+        self._is_relative = True  # False for older checkpoints, scaled by the mean weight
 
-    def begin(self, prefix: str) -> None:
-        """Operations have names that begin so from now on."""
+    def set_prefix(self, prefix: str) -> None:
+        """Sets the prefix of the operation names and passes loaded residuals to the engine."""
         self._prefix = prefix
         loaded, self._loaded = self._loaded, {}
         if loaded:
-            share = loaded["ranks"] / self._process_set.size()
-            for name, errors in loaded["errors"].items():
-                for place, error in enumerate(errors):
-                    self._put(name, place, error * share)
+            fraction = loaded["ranks"] / self._process_set.size()
+            for name, residuals in loaded["errors"].items():
+                for index, residual in enumerate(residuals):
+                    self._store(name, index, residual * fraction)
             for name, count in loaded.get("sent", {}).items():
                 self._sent[f"{prefix}{name}"] = count
 
-    def follow_scaler(self) -> None:
-        """Finds the GradScaler among the callers: it does not tell optimizers its next scale."""
+    def find_scaler(self) -> None:
+        """Finds the GradScaler on the call stack; it does not pass its next scale to optimizers."""
         if self._scale is not None or not self._has_sent:
             return
-        for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MOST_CALLERS):
+        for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MAX_STACK_DEPTH):
             if isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
                 self._scale = LossScale(scaler, id_of(self._process_set), str(self._prefix))
                 return
 
-    def adapt(self, mean_weight: float) -> None:
-        """Gives them the unit of the gradients that are about to be sent."""
+    def rescale(self, mean_weight: float) -> None:
+        """Rescales the residuals to match the gradients that are about to be sent."""
         self._has_sent = True
         if self._scale is not None:
-            self._scale.follow()
+            self._scale.update()
         if not self._is_relative:
             self._is_relative = True
             scale_residuals(id_of(self._process_set), str(self._prefix), 1 / mean_weight)
 
-    def share(self) -> None:
-        """Gives every rank as much as the others; what is missing in all stays the same.
+    def average(self) -> None:
+        """Averages the residuals over the ranks, which preserves their sum. Collective.
 
-        So the checkpoint of one rank is enough for any number of them. Collective.
+        One rank's checkpoint can then resume training on any number of ranks.
         """
-        for name, place, error in self._all():
-            self._put(name, place, allreduce(error, process_set=self._process_set))
+        for name, index, residual in self._residuals():
+            self._store(name, index, allreduce(residual, process_set=self._process_set))
 
-    def forget(self, name: str) -> None:
-        """Another parameter has this name from now on."""
-        for known, place, error in self._all(name):
-            if known == name:
-                self._put(name, place, torch.zeros_like(error))
+    def clear(self, name: str) -> None:
+        """Zeroes the residuals of one operation, whose parameter was replaced."""
+        for op_name, index, residual in self._residuals(name):
+            if op_name == name:
+                self._store(name, index, torch.zeros_like(residual))
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's; nothing where gradients go uncompressed."""
+        """Returns this rank's residuals; empty without compression."""
         if self._scale is not None and _core.is_initialized():
-            self._scale.follow()
-        errors: dict[str, list[torch.Tensor]] = {}
-        for name, _, error in self._all():
-            errors.setdefault(name, []).append(error)
-        if not errors and not self._sent:
+            self._scale.update()
+        residuals: dict[str, list[torch.Tensor]] = {}
+        for name, _, residual in self._residuals():
+            residuals.setdefault(name, []).append(residual)
+        if not residuals and not self._sent:
             return {}
         sent = {name.removeprefix(self._prefix or ""): n for name, n in self._sent.items()}
-        ranks = self._process_set.size() if errors else 1
-        return {"ranks": ranks, "errors": errors, "sent": sent, "relative": self._is_relative}
+        ranks = self._process_set.size() if residuals else 1
+        return {"ranks": ranks, "errors": residuals, "sent": sent, "relative": self._is_relative}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes up what ``state_dict`` gave on any rank, after ``share``."""
-        for name, place, error in self._all():
-            self._put(name, place, torch.zeros_like(error))
+        """Loads a ``state_dict``, which may be another rank's if taken after ``average``."""
+        for name, index, residual in self._residuals():
+            self._store(name, index, torch.zeros_like(residual))
         self._sent.clear()
         self._loaded, self._scale = state, None
         self._is_relative = state.get("relative", not state)
         if self._prefix is not None:
-            self.begin(self._prefix)
+            self.set_prefix(self._prefix)
 
-    def _all(self, beginning: str = "") -> Iterator[tuple[str, int, torch.Tensor]]:
+    def _residuals(self, name_prefix: str = "") -> Iterator[tuple[str, int, torch.Tensor]]:
         if self._prefix is None or not _core.is_initialized() or not self._process_set.included():
             return
-        number = id_of(self._process_set)
-        for name, place, values in _core.compression_errors(number, self._prefix + beginning):
-            error = torch.empty(0)  # an operation may have tensors without numbers
+        set_id = id_of(self._process_set)
+        for name, index, values in _core.compression_errors(set_id, self._prefix + name_prefix):
+            residual = torch.empty(0)  # frombuffer rejects empty buffers
             if values:
-                error = torch.frombuffer(bytearray(values), dtype=torch.float32)
-            yield name.removeprefix(self._prefix), place, error
+                residual = torch.frombuffer(bytearray(values), dtype=torch.float32)
+            yield name.removeprefix(self._prefix), index, residual
 
-    def _put(self, name: str, place: int, error: torch.Tensor) -> None:
-        values, full_name = error.contiguous().numpy(), f"{self._prefix}{name}"
-        _core.set_compression_errors(id_of(self._process_set), full_name, place, values)
+    def _store(self, name: str, index: int, residual: torch.Tensor) -> None:
+        values, full_name = residual.contiguous().numpy(), f"{self._prefix}{name}"
+        _core.set_compression_errors(id_of(self._process_set), full_name, index, values)

@@ -1,4 +1,4 @@
-"""Which gradients are reduced together, as one operation."""
+"""Parsing of the ``groups`` argument: gradients that are reduced as one operation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Groups = int | Sequence[Sequence[torch.Tensor]] | None
 
 
 def chosen_groups(groups: Groups, num_groups: int) -> Groups:
-    """``groups``, or what the deprecated ``num_groups`` says where there is none."""
+    """Returns ``groups``, or the deprecated ``num_groups`` if ``groups`` is None."""
     if not num_groups:
         return groups
     warnings.warn(
@@ -27,20 +27,20 @@ def chosen_groups(groups: Groups, num_groups: int) -> Groups:
 
 
 def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[int]]:
-    """The groups of two or more parameters, as positions in ``parameters``.
+    """Returns the groups of two or more parameters, as indices into ``parameters``.
 
-    A number shares the parameters that require grad out to so many groups of neighbours, whose
-    sizes differ by at most one. Of lists, parameters in none are left to themselves.
+    An integer splits the parameters that require grad into that many consecutive groups, whose
+    sizes differ by at most one. With lists, unlisted parameters are reduced separately.
     """
     if groups is None:
         return []
     if isinstance(groups, int) and not isinstance(groups, bool):
-        return _shared_out(groups, parameters)
+        return _split_evenly(groups, parameters)
     position = {id(parameter): index for index, parameter in enumerate(parameters)}
     seen: set[int] = set()
-    found: list[list[int]] = []
+    result: list[list[int]] = []
     for number, group in enumerate(_checked_lists(groups)):
-        found.append([])
+        result.append([])
         for member in group:
             if not isinstance(member, torch.Tensor):
                 raise UsageError(
@@ -49,8 +49,8 @@ def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[i
             index = position.get(id(member))
             if index is None:
                 raise UsageError(
-                    f"groups[{number}] holds a tensor of shape {tuple(member.shape)} that is no "
-                    "parameter of the optimizer"
+                    f"groups[{number}] holds a tensor of shape {tuple(member.shape)} that is not "
+                    "a parameter of the optimizer"
                 )
             if index in seen:
                 raise UsageError(
@@ -58,8 +58,8 @@ def group_indices(groups: Groups, parameters: list[torch.Tensor]) -> list[list[i
                     "be reduced with one group"
                 )
             seen.add(index)
-            found[-1].append(index)
-    return [group for group in found if len(group) > 1]
+            result[-1].append(index)
+    return [group for group in result if len(group) > 1]
 
 
 def _checked_lists(groups: object) -> list[list[object]]:
@@ -67,7 +67,7 @@ def _checked_lists(groups: object) -> list[list[object]]:
         lists = [list(group) for group in groups]  # type: ignore[attr-defined]
     except TypeError:
         raise UsageError(
-            f"groups={groups!r} is neither a whole number above 0 nor a list of lists of parameters"
+            f"groups={groups!r} must be a positive integer or a list of lists of parameters"
         ) from None
     if isinstance(groups, (str, torch.Tensor)) or any(
         isinstance(group, (str, torch.Tensor))
@@ -77,15 +77,15 @@ def _checked_lists(groups: object) -> list[list[object]]:
     return lists
 
 
-def _shared_out(count: int, parameters: list[torch.Tensor]) -> list[list[int]]:
+def _split_evenly(count: int, parameters: list[torch.Tensor]) -> list[list[int]]:
     if count < 1:
-        raise UsageError(f"groups={count} is not a whole number above 0")
-    learning = [index for index, p in enumerate(parameters) if p.requires_grad]
-    share, more = divmod(len(learning), count)
-    found, start = [], 0
+        raise UsageError(f"groups={count} must be a positive integer")
+    trainable = [index for index, p in enumerate(parameters) if p.requires_grad]
+    size, remainder = divmod(len(trainable), count)
+    result, start = [], 0
     for number in range(count):
-        end = start + share + (number < more)
+        end = start + size + (number < remainder)
         if end - start > 1:
-            found.append(learning[start:end])
+            result.append(trainable[start:end])
         start = end
-    return found
+    return result

@@ -1,4 +1,4 @@
-"""What the reducer of gradients knows of each parameter, besides how far its gradient is."""
+"""The reducer's state for each parameter and each group of parameters."""
 
 from __future__ import annotations
 
@@ -14,43 +14,48 @@ __all__ = ["Group", "Slot", "counted_apart"]
 
 
 class Slot:
-    """One parameter. How far its gradient is the engine's collector knows, by ``index``."""
+    """One parameter. The C++ collector tracks its gradient's progress under ``index``."""
 
-    __slots__ = ("forms", "group", "index", "name", "parameter", "sparse_dim")
+    __slots__ = ("encoding", "group", "index", "name", "parameter", "sparse_dim")
 
     def __init__(
-        self, index: int, name: str, parameter: torch.Tensor, sparse_dim: int, forms: GradientForms
+        self,
+        index: int,
+        name: str,
+        parameter: torch.Tensor,
+        sparse_dim: int,
+        encoding: GradientForms,
     ) -> None:
-        self.index = index  # in the order in which they were added
+        self.index = index
         self.name = name
         self.parameter = parameter
-        self.sparse_dim = sparse_dim  # of its gradients, as far as is known; 0 when dense
-        self.forms = forms  # in which its gradients travel
+        self.sparse_dim = sparse_dim  # of its gradients; 0 if dense or not yet known
+        self.encoding = encoding
         self.group: Group | None = None
 
     @property
     def can_train(self) -> bool:
-        """Whether the parameter requires grad, and has memory."""
+        """Whether the parameter requires grad and is materialized."""
         return self.parameter.requires_grad and not is_lazy(self.parameter)
 
     def gradient_to_reduce(self, view: torch.Tensor | None) -> torch.Tensor:
-        """The gradient, of zeros where this rank has none: another rank may have one.
+        """Returns the gradient, creating zeros if this rank has none; another rank may have one.
 
-        ``view`` is where a dense one is to lie, if that matters.
+        ``view``, if given, is the storage for dense zeros.
         """
         gradient = self.parameter.grad
         if gradient is None:
             if is_lazy(self.parameter):
                 raise UsageError(
-                    f"'{self.name}' is a lazy parameter, without memory yet: run one forward pass "
-                    "before the first step"
+                    f"'{self.name}' is a lazy parameter that is not materialized yet. Run one "
+                    "forward pass before the first step"
                 )
             gradient = self.parameter.grad = self._zeros(view)
             return gradient
         if gradient.requires_grad:
             raise UsageError(
-                f"the gradient of '{self.name}' has a graph of its own, from "
-                "backward(create_graph=True), and only values can be reduced: compute gradients "
+                f"the gradient of '{self.name}' has an autograd graph from "
+                "backward(create_graph=True), but only values can be reduced. Compute gradients "
                 "that are to be differentiated by torch.autograd.grad(loss, parameters, "
                 "create_graph=True), and call backward() on the final loss without create_graph"
             )
@@ -58,12 +63,14 @@ class Slot:
         return gradient
 
     def put_into(self, view: torch.Tensor) -> None:
-        """Moves a dense gradient, of whatever strides, to where it is to lie; leaves others."""
+        """Moves a dense CPU gradient with any strides into ``view``. Ignores other gradients."""
         gradient = self.parameter.grad
         if gradient is None or gradient is view:
             return
-        odd = gradient.requires_grad or gradient.layout is not torch.strided or not gradient.is_cpu
-        if not odd and gradient.dtype == view.dtype:
+        is_unsupported = (
+            gradient.requires_grad or gradient.layout is not torch.strided or not gradient.is_cpu
+        )
+        if not is_unsupported and gradient.dtype == view.dtype:
             with torch.no_grad():
                 self.parameter.grad = view.copy_(gradient)
 
@@ -82,46 +89,46 @@ class Slot:
 
 
 class Group:
-    """Parameters whose gradients are one operation, started when the last of them is there."""
+    """Parameters whose gradients are reduced as one operation, once the last one is ready."""
 
-    __slots__ = ("_awaited", "slots")
+    __slots__ = ("_remaining", "states")
 
-    def __init__(self, slots: list[Slot]) -> None:
-        self.slots = slots
-        self._awaited = 0
-        for slot in slots:
-            slot.group = self
+    def __init__(self, states: list[Slot]) -> None:
+        self.states = states
+        self._remaining = 0
+        for state in states:
+            state.group = self
         self.count_anew()
 
     @property
     def name(self) -> str:
-        """That of its first parameter, and how many there are."""
-        more = f" and {len(self.slots) - 1} more" if len(self.slots) > 1 else ""
-        return f"{self.slots[0].name}{more}"
+        """The first parameter's name and the number of others."""
+        more = f" and {len(self.states) - 1} more" if len(self.states) > 1 else ""
+        return f"{self.states[0].name}{more}"
 
     def is_complete(self, passes_left: Callable[[int], int]) -> bool:
-        """Counts one more gradient; whether all are there that will come.
+        """Counts one more ready gradient and returns whether the group is complete.
 
-        ``passes_left`` tells for the index of a slot how many backward passes it still takes.
+        ``passes_left`` returns the remaining backward passes for a parameter index.
         """
-        self._awaited -= 1
-        if self._awaited > 0:
+        self._remaining -= 1
+        if self._remaining > 0:
             return False
-        # Any parameter may have been frozen or thawed since the count began: only now look at all.
-        self._awaited = sum(
-            slot.parameter.requires_grad and passes_left(slot.index) > 0 for slot in self.slots
+        # Recount, because parameters may have been frozen or unfrozen since the reset.
+        self._remaining = sum(
+            state.parameter.requires_grad and passes_left(state.index) > 0 for state in self.states
         )
-        return self._awaited == 0
+        return self._remaining == 0
 
     def count_anew(self) -> None:
-        """Makes ready for the next step."""
-        self._awaited = sum(slot.parameter.requires_grad for slot in self.slots)
+        """Resets the count for the next step."""
+        self._remaining = sum(state.parameter.requires_grad for state in self.states)
 
 
 def counted_apart(gradient: torch.Tensor) -> torch.Tensor:
-    """The same values, as a tensor whose changes are not counted as those of others.
+    """Returns an alias of the gradient that does not share its version counter.
 
-    Gradients of parameters that a model has stacked lie in one memory, and count together: one that
-    the engine has changed would make the others look as if somebody had.
+    Gradients of stacked parameters share storage and a version counter. Reducing one in place would
+    otherwise make the others look modified.
     """
     return gradient if gradient.is_sparse else gradient.data

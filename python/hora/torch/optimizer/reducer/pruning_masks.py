@@ -1,4 +1,4 @@
-"""What torch.nn.utils.prune has left of a model's parameters: only that has to travel."""
+"""Masks of ``torch.nn.utils.prune``, used to send only the unpruned part of a gradient."""
 
 from __future__ import annotations
 
@@ -12,59 +12,59 @@ __all__ = ["Kept", "Masks"]
 
 
 class Kept(NamedTuple):
-    """The places of a parameter that are not pruned."""
+    """The elements of a parameter that are not pruned."""
 
-    places: torch.Tensor  # of booleans
-    # Has no numbers, but a shape that only these places have: as ranks compare the shapes of what
-    # they send, it goes before what is taken from there.
-    mark: torch.Tensor
+    mask: torch.Tensor  # boolean
+    # An empty tensor whose shape is a hash of the mask. It is sent before the values, so that the
+    # engine's shape check detects ranks with different masks.
+    fingerprint: torch.Tensor
 
-    def taken_from(self, gradient: torch.Tensor) -> torch.Tensor:
-        """What is there, in as many dimensions, since codecs leave vectors alone."""
-        return gradient[self.places].view([1] * (gradient.dim() - 1) + [-1])
+    def select(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Returns the unpruned values. Keeps the dimension count, because codecs skip vectors."""
+        return gradient[self.mask].view([1] * (gradient.dim() - 1) + [-1])
 
-    def put_back(self, values: torch.Tensor) -> torch.Tensor:
-        """The same among zeros."""
-        return values.new_zeros(self.places.shape).masked_scatter_(self.places, values)
+    def scatter(self, values: torch.Tensor) -> torch.Tensor:
+        """Returns a tensor with ``values`` at the unpruned elements and zeros elsewhere."""
+        return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
 
 
 class Masks:
-    """Knows the masks of a model's parameters as they are now: any step may bring others."""
+    """Looks up the current masks of a model's parameters, which may change in any step."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._places: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}  # by parameter
-        # What was made of the last mask of a parameter, and of which version.
-        self._made: dict[torch.Tensor, tuple[torch.Tensor, int, Kept]] = {}
+        self._owners: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}  # by parameter
+        # By parameter: the last mask, its version, and the indices derived from it.
+        self._cache: dict[torch.Tensor, tuple[torch.Tensor, int, Kept]] = {}
 
-    def of(self, parameter: torch.Tensor) -> Kept | None:
-        """None where nothing is pruned, and where several modules have the parameter."""
-        if parameter not in self._places:
-            self._look()
-        places = self._places.setdefault(parameter, [])
-        if len(places) != 1:
+    def get(self, parameter: torch.Tensor) -> Kept | None:
+        """Returns None if the parameter is not pruned or belongs to several modules."""
+        if parameter not in self._owners:
+            self._find_owners()
+        owners = self._owners.setdefault(parameter, [])
+        if len(owners) != 1:
             return None
-        ((module, name),) = places
+        ((module, name),) = owners
         mask = module._buffers.get(f"{name}_mask")
         if mask is None or module._parameters.get(f"{name}_orig") is not parameter:
             return None
-        known, version, kept = self._made.get(parameter, (None, 0, None))
-        if kept is None or known is not mask or version != mask._version:
-            kept = _kept(mask, parameter)
-            self._made[parameter] = mask, mask._version, kept
-        return kept
+        cached_mask, version, unpruned = self._cache.get(parameter, (None, 0, None))
+        if unpruned is None or cached_mask is not mask or version != mask._version:
+            unpruned = _unpruned_indices(mask, parameter)
+            self._cache[parameter] = mask, mask._version, unpruned
+        return unpruned
 
-    def _look(self) -> None:
+    def _find_owners(self) -> None:
         found: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}
         for module in self._model.modules():
             for name, parameter in module._parameters.items():
                 if parameter is not None:
                     found.setdefault(parameter, []).append((module, name.removesuffix("_orig")))
-        self._places |= found
+        self._owners |= found
 
 
-def _kept(mask: torch.Tensor, parameter: torch.Tensor) -> Kept:
-    places = mask.detach() != 0
-    digest = blake2b(places.cpu().contiguous().numpy().data, digest_size=7).digest()
+def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> Kept:
+    mask = mask.detach() != 0
+    digest = blake2b(mask.cpu().contiguous().numpy().data, digest_size=7).digest()
     shape = 0, int.from_bytes(digest, "big")
-    return Kept(places, parameter.detach().new_empty(shape))
+    return Kept(mask, parameter.detach().new_empty(shape))

@@ -1,4 +1,4 @@
-"""Reduces gradients over the ranks while the backward pass that makes them still runs."""
+"""The gradient hooks of an optimizer and the reductions that they start."""
 
 from __future__ import annotations
 
@@ -39,240 +39,248 @@ from hora.torch.optimizer.weak_method import WeakMethod
 
 __all__ = ["GradientReducer"]
 
-# Is told the name and the parameter of a gradient that is there, on one of autograd's threads.
+# Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
 
-# Makes memory for the gradients of some parameters; place_gradients() for a process set.
-Placing = Callable[[Sequence[Slot]], list[tuple[Slot, torch.Tensor]]]
+# Allocates gradient views for some parameters: allocate_views() bound to a process set.
+ViewAllocator = Callable[[Sequence[Slot]], list[tuple[Slot, torch.Tensor]]]
 
 
 class GradientReducer:
-    """Owns the hooks on the parameters' gradients and the reductions that these start.
+    """Owns the parameters' gradient hooks and the reductions in flight.
 
-    A gradient that autograd has accumulated ``passes`` times is to be reduced, in place: at once
-    where ``overlaps`` says so, else when ``finish`` is called, which also submits what is still
-    missing (zeros where this rank has no gradient, because another rank may have one) and waits for
-    all. Hooks run on autograd's threads, everything else on the caller's; backward passes of one
-    model do not overlap. The hooks go when the reducer goes. One that is not ``active`` has none
-    and reduces nothing.
+    A gradient is reduced in place after autograd has accumulated it ``passes`` times: immediately
+    if ``SendPolicy`` overlaps, otherwise in ``finish``. ``finish`` also submits zeros for missing
+    gradients, which another rank may have, and waits for all. Hooks run on autograd's threads and
+    everything else on the caller's; backward passes of one model must not overlap. The hooks are
+    removed when the reducer is destroyed. An inactive reducer has no hooks and reduces nothing.
 
-    The hooks are C++ (``_core.GradientCollector``), and so is the way of a gradient that is reduced
-    as it is: Python only sees those that are sparse, compressed, grouped, missing or otherwise odd.
+    The hooks are C++ (``_core.GradientCollector``) and submit plain dense gradients directly.
+    Python handles the rest: sparse, compressed, grouped and missing gradients, among others.
 
-    Where there is a ``listener``, that is told of every gradient instead, at once, and submits
-    groups of them itself; ``finish`` then only waits.
+    A ``listener`` receives every ready gradient and submits groups itself; ``finish`` only waits.
 
     Attributes:
-        holds: tells whether the parameters are those of some ``param_groups``, in their order.
-        weight: how much this rank counts in averages; None as long as all count alike.
+        matches: Returns whether some ``param_groups`` hold exactly these parameters, in order.
+        weight: This rank's weight in averages; None while all ranks count equally.
     """
 
-    _living: ClassVar[weakref.WeakSet[GradientReducer]] = weakref.WeakSet()
+    _instances: ClassVar[weakref.WeakSet[GradientReducer]] = weakref.WeakSet()
 
     def __init__(
         self,
         next_prefix: Callable[[], str],
-        terms: Options,
-        forms: GradientForms,
-        errors: CompressionErrors,
+        op_options: Options,
+        encoding: GradientForms,
+        feedback: CompressionErrors,
         passes: int,
         *,
         active: bool = True,
         overlaps: bool | None = None,
-        place: Placing | None = None,
+        allocate: ViewAllocator | None = None,
         listener: Listener | None = None,
     ) -> None:
         self._next_prefix = next_prefix
         self._prefix = ""
-        self._is_named = False  # there is a prefix, and the slots' keys have it
-        self._forms = forms
-        self.errors = errors
+        self._is_named = False  # the prefix is assigned, and the collector has the keys
+        self._encoding = encoding
+        self.feedback = feedback
         self._active = active
-        self._place = place
+        self._allocate = allocate
         self._listener = None if listener is None else WeakMethod(listener)
         self.weight: float | None = None
-        self._unplaced: list[Slot] = []  # whose gradients have no memory to lie in yet
-        self._slots: list[Slot] = []
-        self._sending = Sending(self._slots, terms, errors, overlaps)
-        self._unwatched: list[Slot] = []  # frozen so far, or without memory
+        self._without_view: list[Slot] = []  # whose gradient views are not allocated yet
+        self._states: list[Slot] = []
+        self._send_policy = Sending(self._states, op_options, feedback, overlaps)
+        self._without_hook: list[Slot] = []  # frozen or lazy so far
         self._groups: list[Group] = []
-        self._overrun: set[str] = set()  # gradients that hold a backward pass too many …
-        self._atoned: set[str] = set()  # … in a step before: the next gradient is another one
-        # Weak, so that a model does not keep the optimizers that once were wrapped for it.
+        self._overrun: set[str] = set()  # names of gradients that got an extra backward pass
+        # those of an earlier step; a new gradient clears them
+        self._stale_overrun: set[str] = set()
+        # The callbacks are weak, so that a model does not keep its old optimizers alive.
         self._collector = _core.GradientCollector(
-            terms.reduce_op,
-            terms.prescale,
-            terms.postscale,
-            terms.process_set,
+            op_options.reduce_op,
+            op_options.prescale,
+            op_options.postscale,
+            op_options.process_set,
             passes,
             WeakMethod(self._on_ready),
             WeakMethod(self._on_overrun),
             WeakMethod(self._on_foreign),
         )
         self._collector.early = listener is not None
-        self.holds = self._collector.holds
-        self._hooks: dict[int, RemovableHandle] = {}  # by the slot's index
-        weakref.finalize(self, _remove, self._hooks).atexit = False
-        self._living.add(self)
+        self.matches = self._collector.holds
+        self._hooks: dict[int, RemovableHandle] = {}  # by parameter index
+        weakref.finalize(self, _remove_hooks, self._hooks).atexit = False
+        self._instances.add(self)
 
     @property
     def parameters(self) -> list[torch.Tensor]:
         """The parameters, in the order in which they were added."""
-        return [slot.parameter for slot in self._slots]
+        return [state.parameter for state in self._states]
 
     @property
     def names(self) -> list[str]:
-        """Their names."""
-        return [slot.name for slot in self._slots]
+        """The parameters' names, in the same order."""
+        return [state.name for state in self._states]
 
     @property
     def names_by_parameter(self) -> dict[torch.Tensor, str]:
-        """The same, for looking them up."""
-        return {slot.parameter: slot.name for slot in self._slots}
+        """The name of each parameter."""
+        return {state.parameter: state.name for state in self._states}
 
     @classmethod
     def parameters_of_all(cls) -> list[torch.Tensor]:
-        """Those of all reducers that there are in this process."""
-        return [parameter for reducer in cls._living for parameter in reducer.parameters]
+        """Returns the parameters of all reducers in this process."""
+        return [parameter for reducer in cls._instances for parameter in reducer.parameters]
 
     @property
     def is_shared(self) -> bool:
-        """Whether one of the parameters is another reducer's, too."""
-        mine = set(map(id, self.parameters))
-        others = (other for other in self._living if other is not self and other._active)
-        return any(id(parameter) in mine for other in others for parameter in other.parameters)
+        """Whether a parameter also belongs to another active reducer."""
+        ids = set(map(id, self.parameters))
+        others = (other for other in self._instances if other is not self and other._active)
+        return any(id(parameter) in ids for other in others for parameter in other.parameters)
 
     @property
     def pending(self) -> bool:
-        """Whether gradients have come that nobody has waited for."""
+        """Whether gradients are ready or in flight and have not been waited for."""
         return self._collector.has_pending
 
     @property
     def is_reduced(self) -> bool:
-        """Whether the gradients are those of all ranks, and none came since."""
+        """Whether the gradients are reduced and no new gradient has arrived since."""
         return self._collector.reduced
 
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int = 0) -> None:
-        """Takes in a parameter under a name that no other one of this reducer has.
+        """Adds a parameter under a name that is unique in this reducer.
 
-        ``sparse_dim`` is that of its gradients, where that is known before the first one.
+        ``sparse_dim`` is that of its gradients if known in advance; 0 means dense or unknown.
         """
-        slot = Slot(len(self._slots), name, parameter, sparse_dim, self._forms.of(name, parameter))
-        is_direct = slot.forms.are_plain and self._listener is None and self.weight is None
+        state = Slot(
+            len(self._states),
+            name,
+            parameter,
+            sparse_dim,
+            self._encoding.for_parameter(name, parameter),
+        )
+        is_direct = state.encoding.are_plain and self._listener is None and self.weight is None
         self._collector.add(parameter, is_direct and not checks.ENABLED)
         if self._is_named:
-            self._collector.set_key(slot.index, self._key(slot))
-        self._slots.append(slot)
-        self._unwatched.append(slot)
-        if self._place is not None and self._active and sparse_dim == 0:
-            self._unplaced.append(slot)
+            self._collector.set_key(state.index, self._key(state))
+        self._states.append(state)
+        self._without_hook.append(state)
+        if self._allocate is not None and self._active and sparse_dim == 0:
+            self._without_view.append(state)
 
-    def exchange(self, index: int, parameter: torch.Tensor) -> None:
-        """Puts a parameter in the place, and under the name, of another one.
+    def replace(self, index: int, parameter: torch.Tensor) -> None:
+        """Replaces the parameter at ``index`` and keeps its name.
 
-        What ranks have begun with the old one's gradient ends before, on all of them.
+        Pending reductions are completed first, on all ranks.
         """
-        slot = self._slots[index]
+        state = self._states[index]
         if self.pending and self._active:
             self._submit_all()
-            for group in self._groups:  # also those that a listener has not submitted yet
+            for group in self._groups:  # including those that a listener has not submitted yet
                 self.submit_group(group)
                 self.end_group(group)
             self._collector.wait()
-            self._reclaimed([index])
+            self._complete([index])
         if index in self._hooks:
             self._hooks.pop(index).remove()
-            self._unwatched.append(slot)
-        self.errors.forget(slot.group.name if slot.group else slot.name)
-        slot.parameter, slot.forms = parameter, self._forms.of(slot.name, parameter)
+            self._without_hook.append(state)
+        self.feedback.clear(state.group.name if state.group else state.name)
+        state.parameter, state.encoding = (
+            parameter,
+            self._encoding.for_parameter(state.name, parameter),
+        )
         self._collector.exchange(index, parameter)
-        if self._place is not None and self._active and slot not in self._unplaced:
-            self._unplaced.append(slot)
+        if self._allocate is not None and self._active and state not in self._without_view:
+            self._without_view.append(state)
 
     def group(self, groups: Iterable[Sequence[int]]) -> list[Group]:
-        """Says which parameters, by the order of ``add``, are reduced as one operation.
+        """Declares groups of parameter indices that are each reduced as one operation.
 
-        Those that travel by another codec are another group.
+        A group whose parameters use different codecs is split. Returns the resulting groups.
         """
         added: list[Group] = []
         for indices in groups:
             by_codec: dict[Codec | None, list[Slot]] = {}
-            for slot in (self._slots[index] for index in indices):
-                by_codec.setdefault(slot.forms.codec, []).append(slot)
+            for state in (self._states[index] for index in indices):
+                by_codec.setdefault(state.encoding.codec, []).append(state)
             added += map(Group, by_codec.values())
         for group in added:
-            for slot in group.slots:
-                self._collector.set_direct(slot.index, False)
+            for state in group.states:
+                self._collector.set_direct(state.index, False)
         self._groups += added
         return added
 
-    def watch(self) -> None:
-        """Hooks the parameters that require grad and have no hook yet; some are thawed late."""
-        if not (self._active and self._unwatched):
+    def register_hooks(self) -> None:
+        """Hooks the trainable parameters that have no hook yet, such as newly unfrozen ones."""
+        if not (self._active and self._without_hook):
             return
-        waiting, self._unwatched = self._unwatched, []
-        for slot in waiting:
-            if not slot.can_train:
-                self._unwatched.append(slot)
+        candidates, self._without_hook = self._without_hook, []
+        for state in candidates:
+            if not state.can_train:
+                self._without_hook.append(state)
                 continue
-            register = slot.parameter.register_post_accumulate_grad_hook
-            hook = self._collector.hook(slot.index)
-            self._hooks[slot.index] = register(hook)  # type: ignore[no-untyped-call]
+            register = state.parameter.register_post_accumulate_grad_hook
+            hook = self._collector.hook(state.index)
+            self._hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
 
     def name_now(self) -> None:
-        """Settles the prefix of the names, which otherwise waits for the first submission."""
+        """Assigns the prefix of the operation names, which otherwise happens at first use."""
         if not self._is_named:
             self._prefix = self._next_prefix()
-            for slot in self._slots:
-                self._collector.set_key(slot.index, self._key(slot))
+            for state in self._states:
+                self._collector.set_key(state.index, self._key(state))
             self._is_named = True
-            self.errors.begin(self._prefix)
-            self._choose_start()
+            self.feedback.set_prefix(self._prefix)
+            self._update_overlap()
 
-    def place(self) -> None:
-        """Gives the gradients their memory, where there is to be some; collective if there is."""
-        # Ranks see each other's memory on the CPU only.
-        ready = [slot for slot in self._unplaced if slot.can_train and slot.parameter.is_cpu]
-        self._unplaced = [slot for slot in self._unplaced if not slot.parameter.is_cuda]
-        if self._place is None or not ready:
+    def allocate_views(self) -> None:
+        """Allocates the missing gradient views, if views are enabled. Collective in that case."""
+        # Symmetric memory is CPU memory.
+        ready = [
+            state for state in self._without_view if state.can_train and state.parameter.is_cpu
+        ]
+        self._without_view = [state for state in self._without_view if not state.parameter.is_cuda]
+        if self._allocate is None or not ready:
             return
-        for slot, view in self._place(ready):
-            self._collector.set_view(slot.index, view)
-            self._unplaced.remove(slot)
+        for state, view in self._allocate(ready):
+            self._collector.set_view(state.index, view)
+            self._without_view.remove(state)
 
     def set_passes(self, passes: int) -> None:
-        """Changes how many backward passes make a gradient; takes effect at once."""
+        """Sets the number of backward passes per reduction, effective immediately."""
         if self.pending:
             raise UsageError("backward_passes_per_step cannot change between backward() and step()")
         self._collector.set_passes(passes)
-        self._forget()
+        self._reset()
 
     def set_weight(self, weight: float) -> None:
-        """Changes ``weight``; what makes no sense is refused on all ranks, when they average."""
-        if self._forms.terms_of("", []).reduce_op != ReduceOp.AVERAGE:
-            raise UsageError("set_weight() is for op=Average: other operators have no weights")
+        """Sets ``weight``. An invalid value raises on all ranks during the next average."""
+        if self._encoding.terms_of("", []).reduce_op != ReduceOp.AVERAGE:
+            raise UsageError("set_weight() requires op=Average")
         if self.pending:
-            raise UsageError(
-                "set_weight() comes before the backward pass, not between it and step()"
-            )
+            raise UsageError("set_weight() must be called before the backward pass, not after it")
         before, self.weight = self.weight, float(weight)
         if before is None:
-            self._see_all()
+            self._disable_direct_path()
 
     @property
     def codec(self) -> Codec | None:
-        """By which all gradients travel, if all do by one."""
-        return self._forms.codec
+        """The codec of all gradients; None if there is none or it depends on the parameter."""
+        return self._encoding.codec
 
-    def use(self, codec: Codec | None) -> None:
-        """Lets all gradients travel by it, from the next step on."""
-        self._forms.use(codec)
+    def set_codec(self, codec: Codec | None) -> None:
+        """Sets the codec of all gradients, from the next step on."""
+        self._encoding.set_codec(codec)
         if codec is not None:
-            self._see_all()
+            self._disable_direct_path()
 
     @contextmanager
     def accumulating_only(self) -> Iterator[None]:
-        """Within it, backward passes add to the local gradients and start nothing."""
+        """Returns a context in which backward passes accumulate gradients and submit nothing."""
         collector = self._collector
         before, collector.accumulates_only = collector.accumulates_only, True
         try:
@@ -281,43 +289,43 @@ class GradientReducer:
             collector.accumulates_only = before
 
     def finish(self) -> None:
-        """Blocks until every gradient is reduced; a second call before new gradients does nothing.
+        """Blocks until all gradients are reduced. Does nothing if they already are.
 
         Raises the first error, after all reductions have ended.
         """
         collector = self._collector
         if collector.reduced or not self._active:
             return
-        self.watch()
+        self.register_hooks()
         self.name_now()
-        if self._unplaced:
-            self.place()
+        if self._without_view:
+            self.allocate_views()
         if not (self._listener or self._groups or self._overrun) and collector.reduce_all():
             return
         try:
             self._submit_all()
-            if self._atoned:
-                self._overrun -= self._atoned
+            if self._stale_overrun:
+                self._overrun -= self._stale_overrun
         finally:
             self._wait()
         collector.reduced = True
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
-        """All parameters that require grad, each under the name by which ranks meet for it."""
+        """Returns the parameters that require grad, each with the name of its operation."""
         self.name_now()
         return [
-            (self._key(slot), slot.parameter)
-            for slot in self._slots
-            if slot.parameter.requires_grad
+            (self._key(state), state.parameter)
+            for state in self._states
+            if state.parameter.requires_grad
         ]
 
     def combine(
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
     ) -> None:
-        """Reduces named tensors over the ranks, in place, the way gradients are; blocks.
+        """Reduces named tensors in place with the options of the gradients. Blocks.
 
-        Each is started before the next one is asked for. ``weight`` is this rank's in an average,
-        if that is not ``self.weight``.
+        Each reduction starts before the next tensor is taken from the iterable. ``weight``
+        overrides ``self.weight``.
         """
         self.start_combining(tensors, weight)()
 
@@ -325,181 +333,187 @@ class GradientReducer:
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None,
         exact: bool = False,
     ) -> Callable[[], None]:  # fmt: skip
-        """The same; what it returns waits for the end, once. ``exact``: without compression."""
+        """Starts ``combine``; call the result once to wait. ``exact`` disables compression."""
         self.name_now()
-        weight = self._sending.factor(self._prefix, self.weight if weight is None else weight)
+        weight = self._send_policy.factor(self._prefix, self.weight if weight is None else weight)
         if exact:
-            return start_each(tensors, lambda _: GradientForms(self._sending.terms), weight)
-        forms = {self._key(slot): slot.forms for slot in self._slots}
-        return start_each(tensors, lambda name: forms.get(name, self._forms), weight)
+            return start_each(
+                tensors, lambda _: GradientForms(self._send_policy.op_options), weight
+            )
+        encodings = {self._key(state): state.encoding for state in self._states}
+        return start_each(tensors, lambda name: encodings.get(name, self._encoding), weight)
 
     def completes(self, group: Group) -> bool:
-        """Counts one more gradient of the group; whether all are there that will come."""
+        """Counts one more ready gradient and returns whether the group is complete."""
         return group.is_complete(self._collector.passes_left)
 
     def submit_group(self, group: Group) -> None:
-        """Starts the reduction of a group's gradients, of zeros where there is none yet."""
+        """Starts the reduction of a group, with zeros for missing gradients."""
         self.name_now()
         dense = []
-        for slot in group.slots:
-            if not self._is_missing(slot):
+        for state in group.states:
+            if not self._is_missing(state):
                 continue
-            gradient = slot.gradient_to_reduce(self._collector.view(slot.index))
-            if slot.forms.goes_as_rows(gradient):
-                self._submit(slot)  # a gathering is no part of an allreduce
+            gradient = state.gradient_to_reduce(self._collector.view(state.index))
+            if state.encoding.goes_as_rows(gradient):
+                self._submit(state)  # sparse rows are gathered separately
             else:
-                dense.append((slot, gradient))
+                dense.append((state, gradient))
         if not dense:
             return
         gradients = [counted_apart(gradient) for _, gradient in dense]
         try:
             key = f"{self._prefix}{group.name}"
-            forms = [slot.forms for slot, _ in dense]
-            factor = self._sending.factor_of_step(self._prefix, self.weight)
-            handle, restores = start_together(key, gradients, forms, factor)
+            encodings = [state.encoding for state, _ in dense]
+            factor = self._send_policy.factor_of_step(self._prefix, self.weight)
+            handle, restores = start_together(key, gradients, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
-            self._forget()
+            self._reset()
             raise
-        for (slot, gradient), restore in zip(dense, restores, strict=True):
-            self._collector.expect(slot.index, gradient, (handle, restore))
+        for (state, gradient), restore in zip(dense, restores, strict=True):
+            self._collector.expect(state.index, gradient, (handle, restore))
 
     def end_group(self, group: Group) -> list[torch.Tensor]:
-        """Blocks until a group is reduced; the parameters whose gradients were."""
-        indices = [slot.index for slot in group.slots if self._collector.is_under_way(slot.index)]
-        problems = self._reclaimed(indices)
-        if problems:
-            raise problems[0]
-        return [self._slots[index].parameter for index in indices]
+        """Blocks until a group is reduced and returns the parameters that took part."""
+        indices = [
+            state.index for state in group.states if self._collector.is_under_way(state.index)
+        ]
+        errors = self._complete(indices)
+        if errors:
+            raise errors[0]
+        return [self._states[index].parameter for index in indices]
 
     def fill_in(self) -> None:
-        """Gives zeros to the parameters that ``finish`` would give zeros to."""
-        for slot in self._slots if self._active else ():
-            missing = slot.parameter.grad is None and self._is_missing(slot)
-            if missing and not is_lazy(slot.parameter):
-                slot.gradient_to_reduce(self._collector.view(slot.index))
+        """Sets missing gradients to zeros, as ``finish`` would."""
+        for state in self._states if self._active else ():
+            missing = state.parameter.grad is None and self._is_missing(state)
+            if missing and not is_lazy(state.parameter):
+                state.gradient_to_reduce(self._collector.view(state.index))
 
     def start_next_step(self) -> None:
-        """Says that the gradients have been used: ``finish`` will have work to do again."""
+        """Marks the gradients as consumed, so that the next ``finish`` reduces again."""
         self._collector.reduced = False
 
     def refuse_overrun(self) -> None:
-        """Raises ``UsageError`` if a gradient is spoilt by a backward pass that came too soon."""
+        """Raises ``UsageError`` if an extra backward pass has corrupted a gradient."""
         if self._overrun:
             raise spoilt(min(self._overrun), self._collector.passes)
 
-    def _see_all(self) -> None:
-        """No gradient goes to the engine without Python from now on."""
-        for slot in self._slots:
-            self._collector.set_direct(slot.index, False)
-        self._choose_start()
+    def _disable_direct_path(self) -> None:
+        """Routes all gradients through Python from now on."""
+        for state in self._states:
+            self._collector.set_direct(state.index, False)
+        self._update_overlap()
 
-    def _choose_start(self) -> None:
+    def _update_overlap(self) -> None:
         if self._is_named and self._listener is None:
-            self._collector.early = self._sending.starts_early(self.weight)
+            self._collector.early = self._send_policy.starts_early(self.weight)
 
-    def _key(self, slot: Slot) -> str:
-        """The name under which ranks meet."""
-        return f"{self._prefix}{slot.name}"
+    def _key(self, state: Slot) -> str:
+        """Returns the operation name of a parameter's gradient."""
+        return f"{self._prefix}{state.name}"
 
-    def _is_missing(self, slot: Slot) -> bool:
-        """Whether this step needs a reduction that has not been started."""
-        return slot.parameter.requires_grad and not self._collector.is_under_way(slot.index)
+    def _is_missing(self, state: Slot) -> bool:
+        """Returns whether this step still has to start the parameter's reduction."""
+        return state.parameter.requires_grad and not self._collector.is_under_way(state.index)
 
     def _on_overrun(self, index: int) -> None:
-        slot = self._slots[index]
-        self._overrun.add(slot.name)
-        self._atoned.discard(slot.name)
-        raise too_often(slot.name, self._collector.passes, self.is_shared)
+        state = self._states[index]
+        self._overrun.add(state.name)
+        self._stale_overrun.discard(state.name)
+        raise too_often(state.name, self._collector.passes, self.is_shared)
 
     def _on_ready(self, index: int) -> None:
-        slot = self._slots[index]
+        state = self._states[index]
         try:
             if self._listener is not None:
-                self._listener(slot.name, slot.parameter)
-            elif slot.group is None:
-                self._submit(slot)
-            elif self.completes(slot.group):
-                self.submit_group(slot.group)
+                self._listener(state.name, state.parameter)
+            elif state.group is None:
+                self._submit(state)
+            elif self.completes(state.group):
+                self.submit_group(state.group)
         except HoraError:
             self._start_over()
             raise
 
     def _on_foreign(self, index: int) -> None:
         if (view := self._collector.view(index)) is not None:
-            self._slots[index].put_into(view)
+            self._states[index].put_into(view)
 
     def _submit_all(self) -> None:
-        if self._listener is None and self._collector.submit() != len(self._slots):
+        if self._listener is None and self._collector.submit() != len(self._states):
             self._submit_missing()
 
     def _submit_missing(self) -> None:
         for group in self._groups:
             self.submit_group(group)
-        for slot in self._slots:
-            if self._is_missing(slot):
-                self._submit(slot)
+        for state in self._states:
+            if self._is_missing(state):
+                self._submit(state)
 
-    def _submit(self, slot: Slot) -> None:
+    def _submit(self, state: Slot) -> None:
         self.name_now()
         try:
-            gradient = slot.gradient_to_reduce(self._collector.view(slot.index))
-            factor = self._sending.factor_of_step(self._prefix, self.weight)
-            reduction = start_one(self._key(slot), counted_apart(gradient), slot.forms, factor)
+            gradient = state.gradient_to_reduce(self._collector.view(state.index))
+            factor = self._send_policy.factor_of_step(self._prefix, self.weight)
+            reduction = start_one(self._key(state), counted_apart(gradient), state.encoding, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
-            self._forget()  # the group is gone, and with it every operation: leave nothing pending
+            self._reset()  # the group has failed, and all operations with it
             raise
-        self._collector.expect(slot.index, gradient, reduction)
+        self._collector.expect(state.index, gradient, reduction)
 
     def _wait(self) -> None:
         self._collector.wait()
-        problems = []
+        errors = []
         for index, error in self._collector.troubles():
-            problems += self._told(index, error or self._theft(index))
+            errors += self._errors_to_report(index, error or self._modified_error(index))
         self._collector.mark_changed()
-        problems += self._reclaimed(None)
-        self._forget()
-        if problems:
-            raise problems[0]
+        errors += self._complete(None)
+        self._reset()
+        if errors:
+            raise errors[0]
 
-    def _reclaimed(self, indices: Sequence[int] | None) -> list[HoraError]:
-        """Ends reductions that Python has started, puts their results in place; what went wrong."""
-        problems = []
-        for index, is_ours, (handle, restore) in self._collector.reclaim(indices):
+    def _complete(self, indices: Sequence[int] | None) -> list[HoraError]:
+        """Completes the reductions that Python started, decodes them and returns the errors."""
+        errors = []
+        for index, is_unmodified, (handle, restore) in self._collector.reclaim(indices):
             try:
                 handle.wait()
-                if not is_ours:
-                    raise self._theft(index)
+                if not is_unmodified:
+                    raise self._modified_error(index)
                 if restore is not None and (restored := restore()).is_sparse:
-                    self._slots[index].parameter.grad = restored  # others are where they were
-            except HoraError as problem:
-                problems += self._told(index, problem)
-        return problems
+                    self._states[index].parameter.grad = restored  # dense results are in place
+            except HoraError as error:
+                errors += self._errors_to_report(index, error)
+        return errors
 
-    def _theft(self, index: int) -> UsageError:
-        slot = self._slots[index]
-        return changed(slot.name, slot.parameter, self._hooks.get(index), self.is_shared)
+    def _modified_error(self, index: int) -> UsageError:
+        state = self._states[index]
+        return changed(state.name, state.parameter, self._hooks.get(index), self.is_shared)
 
-    def _told(self, index: int, problem: HoraError) -> list[HoraError]:
-        # Of a gradient that came too soon the hook has told.
-        known = isinstance(problem, UsageError) and self._slots[index].name in self._overrun
-        if isinstance(problem, MismatchError):
-            problem = explained(problem)
-        return [] if known else [problem]
+    def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
+        # The hook has already raised an error for an extra backward pass.
+        state = self._states[index]
+        is_reported = isinstance(error, UsageError) and state.name in self._overrun
+        if isinstance(error, MismatchError):
+            members = state.group.states if state.group else [state]
+            error = explained(error, [member.encoding for member in members])
+        return [] if is_reported else [error]
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._collector.forget()
-        self._sending.end_step()
-        self._atoned = set(self._overrun)
+        self._send_policy.end_step()
+        self._stale_overrun = set(self._overrun)
         for group in self._groups:
             group.count_anew()
 
     def _start_over(self) -> None:
-        """Lets the gradients that are not under way be computed anew."""
+        """Discards the gradients that are not in flight, so that they can be recomputed."""
         self._collector.start_over()
         for group in self._groups:
             group.count_anew()
 
 
-def _remove(hooks: Mapping[int, RemovableHandle]) -> None:
+def _remove_hooks(hooks: Mapping[int, RemovableHandle]) -> None:
     for hook in hooks.values():
         hook.remove()

@@ -1,4 +1,4 @@
-"""What to tell people of a gradient that came too often, or changed while it was reduced."""
+"""Diagnosis of gradients that were computed too often or modified during their reduction."""
 
 from __future__ import annotations
 
@@ -10,56 +10,55 @@ from torch.utils.hooks import RemovableHandle
 
 from hora.errors import UsageError
 
-__all__ = ["changed", "spoilt", "too_often"]
+__all__ = ["corrupted_gradient_error", "extra_backward_error", "modified_gradient_error"]
 
-_SHARED = (
-    "it belongs to two distributed optimizers, and every backward pass is for both: make one "
-    "optimizer with both kinds of settings (parameter groups), or delete the first before you make "
-    "the second"
+_SHARED_CAUSE = (
+    "it belongs to two distributed optimizers, and every backward pass feeds both. Use one "
+    "optimizer with two parameter groups, or delete the first before creating the second"
 )
 
 
-def too_often(name: str, passes: int, is_shared: bool) -> UsageError:
-    """For a gradient that came before its time: what may have brought it, and what to do.
+def extra_backward_error(name: str, passes: int, is_shared: bool) -> UsageError:
+    """Returns the error for an extra backward pass, with its likely cause.
 
-    ``is_shared``: another distributed optimizer has the same parameter.
+    ``is_shared`` says whether another distributed optimizer has the same parameter.
     """
     return UsageError(
         f"the gradient of '{name}' was computed more than backward_passes_per_step={passes} times "
-        f"since the last step(): {_why_too_often(passes, is_shared)}"
+        f"since the last step(): {_extra_backward_cause(passes, is_shared)}"
     )
 
 
-def spoilt(name: str, passes: int) -> UsageError:
-    """For a step that would use such a gradient."""
+def corrupted_gradient_error(name: str, passes: int) -> UsageError:
+    """Returns the error for a step that would use a gradient with an extra backward pass."""
     return UsageError(
         f"the gradient of '{name}' holds a backward pass beyond backward_passes_per_step={passes}, "
-        "added while it was being reduced: call synchronize() and zero_grad(), and compute the "
-        "gradients anew"
+        "added while it was being reduced. Call synchronize() and zero_grad(), and recompute the "
+        "gradients"
     )
 
 
-def changed(
+def modified_gradient_error(
     name: str, parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool
 ) -> UsageError:
-    """For a gradient that was written to meanwhile: who may have done so, and what to do.
+    """Returns the error for a gradient modified in flight, with its likely cause.
 
-    ``hook`` is hora's own on it; ``is_shared`` as for ``too_often``.
+    ``hook`` is the reducer's hook on the parameter.
     """
     return UsageError(
         f"the gradient of '{name}' was changed between backward() and step(), while it was being "
-        f"reduced: {_why_changed(parameter, hook, is_shared)}"
+        f"reduced: {_modification_cause(parameter, hook, is_shared)}"
     )
 
 
-def _why_too_often(passes: int, is_shared: bool) -> str:
+def _extra_backward_cause(passes: int, is_shared: bool) -> str:
     if _in_reentrant_checkpoint():
         return (
             "a layer that is used more than once in checkpoint(…, use_reentrant=True) gets a "
             "gradient each time: pass use_reentrant=False"
         )
     if is_shared:
-        return _SHARED
+        return _SHARED_CAUSE
     return (
         "call step() (or synchronize()) in between, set backward_passes_per_step to the number of "
         f"backward passes ({passes} now), or put all but the last into optimizer.no_sync(). An "
@@ -69,16 +68,18 @@ def _why_too_often(passes: int, is_shared: bool) -> str:
     )
 
 
-def _why_changed(parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool) -> str:
+def _modification_cause(
+    parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool
+) -> str:
     if is_shared:
-        return _SHARED
+        return _SHARED_CAUSE
     if _is_in_ddp(parameter):
         return (
-            "the model is in DistributedDataParallel, which reduces gradients itself: leave out "
+            "the model is in DistributedDataParallel, which reduces gradients itself. Use only "
             "one of the two"
         )
-    later = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
-    if hook is not None and later[-1:] not in ([], [hook.id]):
+    hook_ids = list(getattr(parameter, "_post_accumulate_grad_hooks", None) or ())
+    if hook is not None and hook_ids[-1:] not in ([], [hook.id]):
         return (
             "a hook that was registered after the optimizer was made runs after the gradient has "
             "been taken: register hooks before you call DistributedOptimizer"
@@ -101,5 +102,5 @@ def _in_reentrant_checkpoint() -> bool:
 
 def _is_in_ddp(parameter: torch.Tensor) -> bool:
     ddp = torch.nn.parallel.DistributedDataParallel
-    models: list[torch.nn.Module] = [one for one in gc.get_objects() if type(one) is ddp]
-    return any(parameter is own for model in models for own in model.parameters())
+    models: list[torch.nn.Module] = [model for model in gc.get_objects() if type(model) is ddp]
+    return any(parameter is other for model in models for other in model.parameters())

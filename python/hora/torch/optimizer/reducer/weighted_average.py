@@ -1,10 +1,8 @@
-"""Averages in which ranks count differently: Σ wᵢgᵢ / Σ wᵢ.
+"""Weighted averages of gradients: Σ wᵢgᵢ / Σ wᵢ.
 
-The weights travel in the operation that they are for, as one more tensor with a number for each
-rank. So they need no meeting of their own, everybody sees whose weight makes no sense, and a rank
-that has none is refused at once, because it brings fewer tensors than the others.
-
-Only where the size of the numbers matters do they meet before, too: see ``mean_weight``.
+The weights are sent in the gradient's own operation, as an extra tensor with one element per rank.
+They need no separate collective, every rank sees which weight is invalid, and a rank without a
+weight causes a tensor-count mismatch at once. Only ``mean_weight`` exchanges them in advance.
 """
 
 from __future__ import annotations
@@ -34,102 +32,106 @@ __all__ = [
     "start_together",
 ]
 
-# An operation under way, and what is to be done for each of its tensors after it.
+# An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
 
 
 def start_together(
     name: str,
     tensors: Sequence[torch.Tensor],
-    forms: Sequence[GradientForms],
+    encodings: Sequence[GradientForms],
     weight: float | None,
 ) -> Started:
-    """Starts the reduction of dense tensors, in place and as one operation.
+    """Starts the in-place reduction of dense tensors as one operation.
 
-    They have ``forms`` of their own, and one codec.
+    Each tensor has its own encoding, but all use the same codec.
     """
     if weight is not None:
         for tensor in tensors:
             multiply(tensor, weight)
-    packed = [each.pack(tensor) for each, tensor in zip(forms, tensors, strict=True)]
-    payloads = [payload for some, _ in packed for payload in some]
+    packed = [each.pack(tensor) for each, tensor in zip(encodings, tensors, strict=True)]
+    payloads = [payload for parts, _ in packed for payload in parts]
     restores = [restore for _, restore in packed]
-    terms, plain = forms[0].terms_of(name, payloads), forms[0].terms_of(name, [])
+    op_options, plain = encodings[0].terms_of(name, payloads), encodings[0].terms_of(name, [])
     if weight is None:
-        return start_group_in_place(name, payloads, terms), restores
+        return start_group_in_place(name, payloads, op_options), restores
     weights = _Weights(weight, plain)
-    travelling = weights.tensor.to(payloads[0].device)
-    if terms is plain:
-        handle = start_group_in_place(name, [*payloads, travelling], terms)
-        arrived = handle
-    else:  # compressed, which weights do not bear: in the operation they leave an empty place
-        handle = start_group_in_place(name, [*payloads, travelling[:0]], terms)
-        arrived = start_group_in_place(f"{name} (weights)", [travelling], plain)
+    sent_weights = weights.tensor.to(payloads[0].device)
+    if op_options is plain:
+        handle = start_group_in_place(name, [*payloads, sent_weights], op_options)
+        weights_handle = handle
+    else:  # weights must be exact: send them separately, and keep an empty placeholder
+        handle = start_group_in_place(name, [*payloads, sent_weights[:0]], op_options)
+        weights_handle = start_group_in_place(f"{name} (weights)", [sent_weights], plain)
 
-    def finished(tensor: torch.Tensor, restore: Restore | None) -> Restore:
+    def with_division(tensor: torch.Tensor, restore: Restore | None) -> Restore:
         def finish() -> torch.Tensor:
-            arrived.wait()
-            return weights.divide(tensor if restore is None else restore(), travelling)
+            weights_handle.wait()
+            return weights.divide(tensor if restore is None else restore(), sent_weights)
 
         return finish
 
-    return handle, [finished(*pair) for pair in zip(tensors, restores, strict=True)]
+    return handle, [with_division(*pair) for pair in zip(tensors, restores, strict=True)]
 
 
 def start_one(
-    name: str, tensor: torch.Tensor, forms: GradientForms, weight: float | None
+    name: str, tensor: torch.Tensor, encoding: GradientForms, weight: float | None
 ) -> tuple[Handle[Any], Restore | None]:
-    """The same for a tensor by itself, which may be sparse."""
+    """Starts the reduction of one tensor, which may be sparse."""
     if weight is None:
-        return forms.start(name, tensor)
-    if not forms.goes_as_rows(tensor):
-        handle, (restore,) = start_together(name, [tensor], [forms], weight)
+        return encoding.start(name, tensor)
+    if not encoding.goes_as_rows(tensor):
+        handle, (restore,) = start_together(name, [tensor], [encoding], weight)
         return handle, restore
-    weights = _Weights(weight, forms.terms_of("", []))
-    handle, gathered = forms.start(name, weights.below(tensor))
-    assert gathered is not None  # rows come back as another tensor
-    return handle, lambda: weights.taken_from(gathered())
+    weights = _Weights(weight, encoding.terms_of("", []))
+    handle, gathered = encoding.start(name, weights.append_rows(tensor))
+    assert gathered is not None  # gathered rows are returned in a new tensor
+    return handle, lambda: weights.strip_rows(gathered())
 
 
 def start_each(
     tensors: Iterable[tuple[str, torch.Tensor]],
-    forms_of: Callable[[str], GradientForms],
+    encoding_of: Callable[[str], GradientForms],
     weight: float | None,
 ) -> Callable[[], None]:
-    """The same for named tensors, in place; what it returns waits for the end of all, once."""
-    under_way: list[tuple[Handle[Any], Restore | None]] = []
+    """Starts in-place reductions of named tensors. Call the result once to wait for all."""
+    in_flight: list[tuple[Handle[Any], Restore | None]] = []
+    encodings: list[GradientForms] = []
 
     def finish() -> None:
         try:
-            wait_all(handle for handle, _ in under_way)
-        except MismatchError as problem:
-            raise explained(problem) from None
-        for _, restore in under_way:
+            wait_all(handle for handle, _ in in_flight)
+        except MismatchError as error:
+            raise explained(error, encodings) from None
+        for _, restore in in_flight:
             if restore is not None:
                 restore()
 
     try:
         for name, tensor in tensors:
-            under_way.append(start_one(name, tensor.detach(), forms_of(name), weight))
-    except BaseException:  # the engine works in the tensors' memory: nobody else may before it ends
-        wait_all(handle for handle, _ in under_way)
+            encodings.append(encoding_of(name))
+            in_flight.append(start_one(name, tensor.detach(), encodings[-1], weight))
+    except BaseException:  # the engine writes to the tensors until their operations complete
+        wait_all(handle for handle, _ in in_flight)
         raise
     return finish
 
 
-def mean_weight(prefix: str, weight: float, terms: Options) -> float:
-    """That of all ranks, which this waits for. Raises UsageError on all for what makes no sense.
+def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
+    """Returns the mean weight of all ranks. Collective; raises UsageError for invalid weights.
 
-    Divided by it, weights keep gradients as large as they are. So they fit into 16 bits, and what a
-    codec holds back counts the same in a step with more samples or fewer.
+    Dividing weights by their mean preserves the magnitude of gradients. They then fit in 16 bits,
+    and a codec's residual has the same scale in steps with different numbers of samples.
     """
-    weights = _Weights(weight, terms)
-    start_group_in_place(f"{prefix}set_weight()", [weights.tensor], terms, blocking=True).wait()
+    weights = _Weights(weight, op_options)
+    start_group_in_place(
+        f"{prefix}set_weight()", [weights.tensor], op_options, blocking=True
+    ).wait()
     return weights.mean(weights.tensor)
 
 
 def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
-    """The mean of the ranks' losses, detached, in the form it came: tensor, number or None."""
+    """Returns the detached mean of the ranks' losses as a tensor, number or None, like ``loss``."""
     if loss is None:
         return None
     if not isinstance(loss, torch.Tensor):
@@ -145,61 +147,64 @@ def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any
     return (total / weights).to(loss.dtype)
 
 
-def explained(problem: MismatchError) -> MismatchError:
-    """Returns the error with a hint if different weights or pruning masks can have caused it."""
-    if problem.reason is ErrorReason.SHAPE_MISMATCH:
+def explained(error: MismatchError, encodings: Iterable[GradientForms]) -> MismatchError:
+    """Adds a hint if weights or the pruning masks of ``encodings`` can explain the mismatch."""
+    if error.reason is ErrorReason.SHAPE_MISMATCH and any(each.is_pruned for each in encodings):
         hint = (
-            "If the model is pruned, the shapes encode its masks, and the ranks have pruned this "
-            "parameter in different ways. Call broadcast_parameters(model) after each pruning"
+            "These shapes encode pruning masks: the ranks have pruned this parameter in different "
+            "ways. Call broadcast_parameters(model) after each pruning"
         )
-    elif problem.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
+    elif error.reason is ErrorReason.TENSOR_COUNT_MISMATCH:
         hint = (
             "If the optimizers are the same, some ranks have called set_weight() and others have "
             "not: call it on every rank. The same goes for pruning"
         )
     else:
-        return problem
-    return MismatchError(f"{problem} {hint}", reason=problem.reason, ranks=problem.ranks)
+        return error
+    return MismatchError(f"{error} {hint}", reason=error.reason, ranks=error.ranks)
 
 
 class _Weights:
-    """Those of all ranks, in the order of the process set; until they have met, this rank's."""
+    """A tensor with one weight per rank of the set; only this rank's is set before reduction."""
 
-    def __init__(self, weight: float, terms: Options) -> None:
-        self._ranks = _core.process_sets()[terms.process_set]
-        self._place = self._ranks.index(_core.topology().rank)
+    def __init__(self, weight: float, op_options: Options) -> None:
+        self._ranks = _core.process_sets()[op_options.process_set]
+        self._index = self._ranks.index(_core.topology().rank)
         self._weight = weight
         self.tensor = torch.zeros(len(self._ranks), dtype=torch.float32, device="cpu")
-        self.tensor[self._place] = weight
+        self.tensor[self._index] = weight
 
     def divide(self, total: torch.Tensor, averages: torch.Tensor) -> torch.Tensor:
-        """Makes an average of weighted tensors the weighted average."""
+        """Converts the average of weighted tensors into the weighted average, in place."""
         with torch.no_grad():
             return total.div_(self.mean(averages))
 
     def mean(self, averages: torch.Tensor) -> float:
-        """Of the weights that have met."""
+        """Returns the mean weight, given the reduced tensor.
+
+        Raises UsageError if one is invalid.
+        """
         weights: list[float] = averages.tolist()
         if min(weights) >= 0 and 0 < sum(weights) < math.inf:
             return sum(weights)
-        wrong = [
+        invalid = [
             f"that of rank {rank} is {weight * len(weights):g}"
             for rank, weight in zip(self._ranks, weights, strict=True)
             if not 0 <= weight < math.inf
         ]
         raise UsageError(
-            f"set_weight() takes a number from 0 on, but {', '.join(wrong)}"
-            if wrong
+            f"set_weight() takes a finite number of at least 0, but {', '.join(invalid)}"
+            if invalid
             else "the weights of all ranks are 0: at least one needs data in each step"
         )
 
-    def below(self, gradient: torch.Tensor) -> torch.Tensor:
-        """A sparse gradient with a row more for each rank, of which each fills its own."""
+    def append_rows(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Returns the weighted sparse gradient with one extra row per rank, for its weight."""
         gradient = gradient.coalesce()
         indices, values = gradient.indices(), gradient.values()
         multiply(values, self._weight)
         index = indices.new_zeros((len(indices), 1))
-        index[0] = len(gradient) + self._place
+        index[0] = len(gradient) + self._index
         return torch.sparse_coo_tensor(
             torch.cat([indices, index], dim=1),
             torch.cat([values, values.new_full((1, *values.shape[1:]), self._weight)]),
@@ -208,8 +213,8 @@ class _Weights:
             is_coalesced=True,
         )
 
-    def taken_from(self, gradient: torch.Tensor) -> torch.Tensor:
-        """The weighted average, without those rows, which are the last."""
+    def strip_rows(self, gradient: torch.Tensor) -> torch.Tensor:
+        """Returns the weighted average from a gathered gradient, without the weight rows."""
         count = len(self._ranks)
         indices, values = gradient.indices(), gradient.values()
         return torch.sparse_coo_tensor(
@@ -222,9 +227,9 @@ class _Weights:
 
 
 def multiply(tensor: torch.Tensor, weight: float) -> None:
-    """In place."""
+    """Multiplies in place."""
     with torch.no_grad():
         if weight == 0:
-            tensor.zero_()  # also where the loss of no data was no number
+            tensor.zero_()  # also clears NaN, which the loss of an empty batch can be
         elif weight != 1:
             tensor.mul_(weight)
