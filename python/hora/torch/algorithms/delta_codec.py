@@ -8,10 +8,10 @@ from hora import _core
 from hora.codecs import BF16, FP16, Codec, Int4, Int8
 from hora.errors import UsageError
 
-__all__ = ["Link", "refuse_unfit"]
+__all__ = ["DeltaCodec", "check_delta_codec"]
 
 
-def refuse_unfit(compression: object) -> None:
+def check_delta_codec(compression: object) -> None:
     """Raises UsageError unless the codec is precise enough for the deltas to converge to zero."""
     if not isinstance(compression, (BF16, FP16, Int8, Int4)):
         raise UsageError(
@@ -20,7 +20,7 @@ def refuse_unfit(compression: object) -> None:
         )
 
 
-class Link:
+class DeltaCodec:
     """One end of a channel between two ranks. Without a codec, vectors are sent unchanged.
 
     Both ends hold the same estimate of the sender's vector. The sender quantizes the difference

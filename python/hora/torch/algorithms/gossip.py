@@ -10,11 +10,11 @@ import torch
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import rank_in_set
-from hora.torch.algorithms.delta_codec import refuse_unfit
-from hora.torch.algorithms.neighbor_exchange import Neighbours
+from hora.torch.algorithms.delta_codec import check_delta_codec
+from hora.torch.algorithms.neighbor_exchange import NeighborExchange
 from hora.torch.algorithms.topologies import Topology, chosen_topology
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
-from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import start_each
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
@@ -63,11 +63,11 @@ class Gossip(Strategy):
         if settings.op != ReduceOp.AVERAGE:
             raise UsageError("Gossip averages parameters and requires op=Average")
         if settings.is_compressed:
-            refuse_unfit(settings.compression)
+            check_delta_codec(settings.compression)
         super().attach(optimizer, reducer, settings)
-        self._exact = GradientForms(settings.op_options())
+        self._exact = GradientEncoding(settings.op_options())
         self._process_set = settings.process_set
-        self._exchange = Neighbours(settings.process_set)
+        self._exchange = NeighborExchange(settings.process_set)
         self._steps = self._rounds = 0
         self._mixing: list[torch.Tensor] = []  # the parameters of the round in flight
         self._flat = torch.empty(0)

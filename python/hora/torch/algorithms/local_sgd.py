@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from hora.errors import HoraError, UsageError
-from hora.torch.algorithms.synced_parameters import Exchange, MakeOptimizer, SharedParameters
+from hora.torch.algorithms.synced_parameters import Exchange, MakeOptimizer, SyncedParameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
@@ -79,7 +79,7 @@ class LocalSGD(Strategy):
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._steps = 0
-        self._synced = SharedParameters(reducer, self.outer)
+        self._synced = SyncedParameters(reducer, self.outer)
         self._weights = [0.0] * self.fragments  # summed since each fragment's last exchange
         self._in_flight: deque[tuple[int, Exchange]] = deque()  # each with its final step
 

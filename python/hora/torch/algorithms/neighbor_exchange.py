@@ -15,9 +15,9 @@ from hora.config.env_vars import seconds_of
 from hora.errors import MismatchError, StallError, WaitTimeoutError
 from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
-from hora.torch.algorithms.delta_codec import Link
+from hora.torch.algorithms.delta_codec import DeltaCodec
 
-__all__ = ["Neighbours"]
+__all__ = ["NeighborExchange"]
 
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
 _tags = SequenceCounter()
@@ -31,7 +31,7 @@ class _Incoming(NamedTuple):
     handles: list[_core.Handle]
 
 
-class Neighbours:
+class NeighborExchange:
     """Averages this rank's flattened parameters with those of its neighbors, one round at a time.
 
     Push-sum preserves the global mean when a rank sends more weight than it receives: a scalar
@@ -47,8 +47,8 @@ class Neighbours:
 
     def reset(self) -> None:
         """Resets the state. All ranks must have the same parameters."""
-        self._send_channels: dict[int, Link] = {}
-        self._receive_channels: dict[int, Link] = {}
+        self._send_channels: dict[int, DeltaCodec] = {}
+        self._receive_channels: dict[int, DeltaCodec] = {}
         self._push_sum_weight = 1.0
         self._average: torch.Tensor | None = None  # of the last round; None if the weight is 1
 
@@ -80,7 +80,7 @@ class Neighbours:
             header = torch.tensor(
                 [number, weight, self._push_sum_weight], dtype=torch.float64, device="cpu"
             )
-            channel = self._send_channels.setdefault(to, Link(self._codec_for(codec, to)))
+            channel = self._send_channels.setdefault(to, DeltaCodec(self._codec_for(codec, to)))
             message = channel.encode(self._sent)
             for tensor in (header, message):
                 self._outgoing.append((to, _core.send(tensor, to, self._tag, set_id)))
@@ -89,7 +89,7 @@ class Neighbours:
         for source, weight in receive.items():
             header = torch.empty(3, dtype=torch.float64, device="cpu")
             channel = self._receive_channels.setdefault(
-                source, Link(self._codec_for(codec, source))
+                source, DeltaCodec(self._codec_for(codec, source))
             )
             tensors = header, channel.buffer_for(values)
             handles = [_core.receive(tensor, source, self._tag, set_id) for tensor in tensors]

@@ -19,20 +19,20 @@ from hora.membership.secret_file import read_secret
 from hora.membership.store import endpoint, resolve, split_endpoint
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, rank_in_set
-from hora.torch.algorithms.server_update_rules import ADDING, Rule
+from hora.torch.algorithms.server_update_rules import ADD_RULE, Rule
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["Change", "Learnt", "ServedParameters", "agreed", "on_host", "server_addresses"]
+__all__ = ["ParameterDelta", "ServerState", "ParameterClient", "agreed", "to_server_tensor", "server_addresses"]
 
 _SERVERS = "HORA_SERVERS"
 
 # The server-side optimizer state by parameter name: the update count and the moments.
-Learnt = dict[str, tuple[int, list[torch.Tensor]]]
+ServerState = dict[str, tuple[int, list[torch.Tensor]]]
 
 
-class Change(NamedTuple):
+class ParameterDelta(NamedTuple):
     """One parameter's push. ``before`` and ``push`` are results of ``to_server_tensor``."""
 
     parameter: torch.Tensor
@@ -41,7 +41,7 @@ class Change(NamedTuple):
     rule: Rule
 
 
-class ServedParameters:
+class ParameterClient:
     """Owns the connections. Construction is collective and starts a new group on the servers.
 
     The servers initialize the group from ``server_state`` and the parameters of the first rank to
@@ -56,14 +56,14 @@ class ServedParameters:
         *,
         staleness: float,
         damp: bool,
-        server_state: Learnt,
-        encoding: GradientForms,
+        server_state: ServerState,
+        encoding: GradientEncoding,
     ) -> None:
         path = os.environ.get(SECRET_FILE)
         if not path:
             raise UsageError(f"{SECRET_FILE} is not set. Set it to the file with the servers' key")
         secret = read_secret(Path(path))
-        group = agreed(random.SystemRandom().getrandbits(62), process_set)
+        group = allreduce_max(random.SystemRandom().getrandbits(62), process_set)
         timeout_s = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
             [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
@@ -73,14 +73,14 @@ class ServedParameters:
         self._reducer = reducer
         self._initial_state = server_state
         self._encoding = encoding
-        self._encodings: dict[str, GradientForms] = {}  # by name
+        self._encodings: dict[str, GradientEncoding] = {}  # by name
 
     @property
     def staleness(self) -> int:
         """The largest number of steps by which this rank has led the slowest one."""
         return self._client.staleness
 
-    def exchange(self, step: int, weight: float, deltas: Sequence[Change]) -> None:
+    def exchange(self, step: int, weight: float, deltas: Sequence[ParameterDelta]) -> None:
         """Pushes one step's deltas and replaces the parameters with the servers' values."""
         names = self._names()
         tensors, codecs = [], []
@@ -94,12 +94,12 @@ class ServedParameters:
         for delta in deltas:
             delta.parameter.detach().copy_(delta.before)
 
-    def _codec_of(self, name: str, delta: Change) -> tuple[int, bool, bool, float]:
+    def _codec_of(self, name: str, delta: ParameterDelta) -> tuple[int, bool, bool, float]:
         """Returns the engine's compression options for this push."""
         if name not in self._encodings:
             self._encodings[name] = self._encoding.for_parameter(name, delta.parameter)
         pushed = [] if delta.push is None else [delta.push]
-        return self._encodings[name].terms_of(name, pushed).compression
+        return self._encodings[name].options_for(name, pushed).compression
 
     def pause(self) -> None:
         """Stops other ranks from waiting for this one until its next push."""
@@ -107,22 +107,22 @@ class ServedParameters:
 
     def read(self) -> None:
         """Replaces the parameters with the servers' current values."""
-        values = {parameter: on_host(parameter) for parameter in self._names()}
+        values = {parameter: to_server_tensor(parameter) for parameter in self._names()}
         self._read(values, 0)
         for parameter, value in values.items():
             parameter.detach().copy_(value)
 
-    def read_state(self, moments: int) -> Learnt:
+    def read_state(self, moments: int) -> ServerState:
         """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
         if moments == 0:
             return {}
-        return self._read({p: on_host(p).clone() for p in self._names()}, moments)
+        return self._read({p: to_server_tensor(p).clone() for p in self._names()}, moments)
 
-    def _read(self, values: dict[torch.Tensor, torch.Tensor], moments: int) -> Learnt:
+    def _read(self, values: dict[torch.Tensor, torch.Tensor], moments: int) -> ServerState:
         names = self._names()
         buffers = [[torch.zeros_like(value) for _ in range(moments)] for value in values.values()]
         tensors = [
-            (names[parameter], value, None, ADDING, buffer, 0)
+            (names[parameter], value, None, ADD_RULE, buffer, 0)
             for (parameter, value), buffer in zip(values.items(), buffers, strict=True)
         ]
         updates = self._client.read(tensors)
@@ -134,7 +134,7 @@ class ServedParameters:
         return {parameter: name for parameter, name in names.items() if parameter.requires_grad}
 
 
-def on_host(tensor: torch.Tensor) -> torch.Tensor:
+def to_server_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the tensor as contiguous float32 on the CPU, without a copy if possible."""
     if not tensor.is_floating_point() or tensor.element_size() > 4:
         raise UsageError(f"parameter servers store float32; {tensor.dtype} would lose precision")
@@ -142,7 +142,7 @@ def on_host(tensor: torch.Tensor) -> torch.Tensor:
     return dense.to(device="cpu", dtype=torch.float32).contiguous()
 
 
-def agreed(number: int, process_set: ProcessSet) -> int:
+def allreduce_max(number: int, process_set: ProcessSet) -> int:
     """Returns the maximum of ``number`` over the ranks. Also serves as a barrier."""
     numbers = torch.tensor([number], dtype=torch.int64, device="cpu")
     return int(allreduce(numbers, op=ReduceOp.MAX, process_set=process_set))

@@ -11,14 +11,14 @@ from hora import _core
 from hora.errors import UsageError
 from hora.ops import SequenceCounter
 from hora.torch.algorithms.parameter_client import (
-    Change,
-    Learnt,
-    ServedParameters,
-    agreed,
-    on_host,
+    ParameterDelta,
+    ServerState,
+    ParameterClient,
+    allreduce_max,
+    to_server_tensor,
     server_addresses,
 )
-from hora.torch.algorithms.server_update_rules import ADDING, refuse_settings, rules_of
+from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_settings, rules_of
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
@@ -73,14 +73,14 @@ class ParameterServer(Strategy):
         settings: OptimizerSettings,
     ) -> None:
         """Validates the settings and initializes the state."""
-        refuse_settings(settings)
+        check_server_settings(settings)
         super().attach(optimizer, reducer, settings)
         self._process_set = settings.process_set
         self._encoding = settings.encoding(reducer.names)
         self._steps = 0
-        self._client: ServedParameters | None = None
+        self._client: ParameterClient | None = None
         self._reset_count = -1
-        self._server_state: Learnt = {}  # loaded, and not yet sent to the servers
+        self._server_state: ServerState = {}  # loaded, and not yet sent to the servers
         self._before: dict[torch.Tensor, torch.Tensor] = {}  # before this step, for push="delta"
 
     def parameters_exchanged(self, _: Sequence[int]) -> None:
@@ -92,8 +92,8 @@ class ParameterServer(Strategy):
         if self._client is None or self._reset_count != _groups.reset_count:
             self._server_state = self._current_server_state()
             self._reset_count = _groups.reset_count
-            self._steps = agreed(self._steps, self._process_set)
-            self._client = ServedParameters(
+            self._steps = allreduce_max(self._steps, self._process_set)
+            self._client = ParameterClient(
                 server_addresses(self.servers), self.reducer, self._process_set,
                 staleness=self.staleness, damp=self.damp, server_state=self._server_state,
                 encoding=self._encoding,
@@ -101,7 +101,7 @@ class ParameterServer(Strategy):
         if self.push == "grad":
             return False
         trained = [parameter for _, parameter in self.reducer.named_parameters()]
-        self._before = {parameter: on_host(parameter).clone() for parameter in trained}
+        self._before = {parameter: to_server_tensor(parameter).clone() for parameter in trained}
         return self.reducer.weight != 0
 
     def after_step(self) -> None:
@@ -115,13 +115,13 @@ class ParameterServer(Strategy):
         self._steps += 1
         self._before = {}
 
-    def _deltas(self) -> list[Change]:
-        return [Change(p, old, on_host(p) - old, ADDING) for p, old in self._before.items()]
+    def _deltas(self) -> list[ParameterDelta]:
+        return [ParameterDelta(p, old, to_server_tensor(p) - old, ADD_RULE) for p, old in self._before.items()]
 
-    def _gradients(self) -> list[Change]:
+    def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
         return [
-            Change(p, on_host(p), None if p.grad is None else on_host(p.grad), rules[p])
+            ParameterDelta(p, to_server_tensor(p), None if p.grad is None else to_server_tensor(p.grad), rules[p])
             for _, p in self.reducer.named_parameters()
         ]
 
@@ -129,9 +129,9 @@ class ParameterServer(Strategy):
         """Loads the servers' parameters on all ranks and aligns their step counts."""
         if self._client:
             self._client.pause()
-            self._steps = agreed(self._steps, self._process_set)  # also waits for all pushes
+            self._steps = allreduce_max(self._steps, self._process_set)  # also waits for all pushes
             self._client.read()
-            agreed(0, self._process_set)  # waits for all reads
+            allreduce_max(0, self._process_set)  # waits for all reads
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the step count and the servers' optimizer state."""
@@ -141,8 +141,8 @@ class ParameterServer(Strategy):
         """Reinitializes the servers at the next step, with this state and the local parameters."""
         self._steps, self._server_state, self._client = state["steps"], state["learnt"], None
 
-    def _current_server_state(self) -> Learnt:
+    def _current_server_state(self) -> ServerState:
         if self._client is None:
             return self._server_state
-        rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADDING]
+        rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADD_RULE]
         return self._client.read_state(max(map(_core.moments_of, rules)))

@@ -13,14 +13,14 @@ from hora.ops import ReduceOp
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.strategy import refuse_gradient_options
 
-__all__ = ["ADDING", "Rule", "refuse_settings", "rules_of"]
+__all__ = ["ADD_RULE", "Rule", "check_server_settings", "rules_of"]
 
 Rule = tuple[int, float, float, float, float, float]  # see _core.ParameterClient
 
-ADDING: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # adds the push to the parameter
+ADD_RULE: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # adds the push to the parameter
 
 
-def refuse_settings(settings: OptimizerSettings) -> None:
+def check_server_settings(settings: OptimizerSettings) -> None:
     """Raises UsageError for settings that parameter servers do not support."""
     refuse_gradient_options(settings, "ParameterServer sends each parameter by itself")
     if settings.op != ReduceOp.AVERAGE:

@@ -13,7 +13,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["Exchange", "MakeOptimizer", "SharedParameters"]
+__all__ = ["Exchange", "MakeOptimizer", "SyncedParameters"]
 
 MakeOptimizer = Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer]
 
@@ -34,7 +34,7 @@ class Exchange(NamedTuple):
     updates: list[_Update]
 
 
-class SharedParameters:
+class SyncedParameters:
     """Owns the synchronized copy of the parameters and the outer optimizer that updates it.
 
     With rank i's parameters xᵢ and the copy x̄, an exchange averages Δᵢ = x̄ − xᵢ. The mean is

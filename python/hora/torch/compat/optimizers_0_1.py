@@ -18,13 +18,13 @@ class _MatchesByStrategy(type):
     def __instancecheck__(cls, instance: object) -> bool:
         if not isinstance(instance, DistributedOptimizer):
             return False
-        return isinstance(instance._chosen, cls._strategy_type)
+        return isinstance(instance._strategy_spec, cls._strategy_type)
 
 
 class _FixedStrategyOptimizer(DistributedOptimizer, metaclass=_MatchesByStrategy):
     _strategy_type = Strategy
 
-    def _chosen_strategy(
+    def _select_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
     ) -> Strategy:
         return self._strategy_type()

@@ -29,7 +29,7 @@ from hora.elastic import run
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
 from hora.torch.elastic.disk_checkpoint import StateFiles
-from hora.torch.elastic.replication import inherited, mirrored, of_this_rank
+from hora.torch.elastic.replication import adopt_replicas, replicate_state, match_state_to_rank
 from hora.torch.elastic.shards import Shards
 from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out
 from hora.torch.elastic.snapshot import Snapshot
@@ -254,7 +254,7 @@ class TorchState(ObjectState):
         if self._is_collective and self._is_rank_local():
             own[_RANK] = runtime.rank()
             if self._is_replicated:
-                own[_REPLICAS] = mirrored(self._rank_local_entries(own))
+                own[_REPLICAS] = replicate_state(self._rank_local_entries(own))
         self._write(number, own)
         if self._checkpoint is not None and runtime.rank() == 0:
             self._checkpoint.maybe_write(self._commits, data)
@@ -411,8 +411,8 @@ class TorchState(ObjectState):
         own = self._read_last_complete() if self._has_local_state else {}
         if self._is_resumed and self._is_rank_local():
             if self._is_replicated:
-                own = inherited(own.get(_REPLICAS)) | own
-            own = of_this_rank(self._rank_local_entries(own), own.get(_RANK, -1))
+                own = adopt_replicas(own.get(_REPLICAS)) | own
+            own = match_state_to_rank(self._rank_local_entries(own), own.get(_RANK, -1))
         super()._broadcast_from(root)
         for name in self._stateful:
             value = getattr(self, name)

@@ -9,7 +9,7 @@ import torch
 
 from hora import _core
 
-__all__ = ["MappedMemory", "aligned", "put_away"]
+__all__ = ["MappedMemory", "aligned", "copy_nontemporal"]
 
 _ALIGNMENT = 64
 _NONTEMPORAL_MIN_BYTES = 1 << 16
@@ -20,7 +20,7 @@ def aligned(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
-def put_away(destination: torch.Tensor, tensor: torch.Tensor) -> None:
+def copy_nontemporal(destination: torch.Tensor, tensor: torch.Tensor) -> None:
     """Copies a tensor to memory that will not be read soon, bypassing the caches if large."""
     if destination.nbytes < _NONTEMPORAL_MIN_BYTES or not _core.copy_past_caches(
         destination, tensor

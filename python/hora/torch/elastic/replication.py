@@ -12,12 +12,12 @@ from hora.torch.objects import allgather_object
 from hora.torch.operations.gather_scatter import alltoall
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["inherited", "mirrored", "of_this_rank"]
+__all__ = ["inherited", "mirrored", "match_state_to_rank"]
 
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
-def mirrored(own: Mapping[str, Any]) -> dict[str, Any]:
+def replicate_state(own: Mapping[str, Any]) -> dict[str, Any]:
     """Sends this rank's state to the next host and returns the replicas received. Collective."""
     local_ranks = allgather_object(runtime.local_rank(), "hora.mirror.hosts", allow_pickle=False)
     target = keeper_of(runtime.rank(), local_ranks)
@@ -25,7 +25,7 @@ def mirrored(own: Mapping[str, Any]) -> dict[str, Any]:
     return {"rank": runtime.rank(), "of": _exchange(sent)}
 
 
-def inherited(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
+def adopt_replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
     """Assigns the replicas of lost ranks to ranks that have no state. Collective.
 
     ``replicas`` is the result of ``replicate_state`` at the commit being resumed, or None if this
@@ -49,7 +49,7 @@ def inherited(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
     return _unpack(*received.values()) if received else {}
 
 
-def of_this_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
+def match_state_to_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
     """Returns the state last held under this rank number; ``own`` if any is missing. Collective.
 
     New processes get the highest ranks and the others shift down, but data shards and neighbors

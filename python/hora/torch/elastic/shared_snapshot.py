@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hora.torch.elastic.mapped_memory import MappedMemory, aligned, put_away
+from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
 __all__ = ["HostCopies", "StateKey", "put_back", "take_out"]
 
@@ -54,7 +54,7 @@ class HostCopies:
         entry = rank * _ENTRY.size
         _ENTRY.pack_into(memory.bytes, entry, *_INVALID_ENTRY)
         for name, rows, destination in plan.parts:
-            put_away(destination, tensors[name] if rows is None else tensors[name][rows])
+            copy_nontemporal(destination, tensors[name] if rows is None else tensors[name][rows])
         _ENTRY.pack_into(memory.bytes, entry, *key, plan.layout)
 
     def read(self, key: StateKey, specs: _Specs) -> dict[str, torch.Tensor] | None:

@@ -10,7 +10,7 @@ import os
 import struct
 from typing import Any
 
-from hora.torch.elastic.mapped_memory import MappedMemory, aligned, put_away
+from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 from hora.torch.serialization import decode, encode, fill
 
 __all__ = ["Snapshot"]
@@ -54,7 +54,7 @@ class Snapshot:
         self._memory.bytes[start : start + len(structure)] = structure
         position = start + aligned(len(structure))
         for tensor, tensor_size in zip(tensors, sizes, strict=True):
-            put_away(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
+            copy_nontemporal(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
             position += tensor_size
         other = 1 - current
         _RECORD.pack_into(

@@ -31,16 +31,16 @@ from hora.torch.operations.validation import resolve_op
 from hora.torch.optimizer.chosen_strategy import chosen_strategy
 from hora.torch.optimizer.exchanged_parameters import exchange_parameters
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
-from hora.torch.optimizer.parameter_names import default_names, given_names, parameters_of
-from hora.torch.optimizer.reducer.bucket_views import place_gradients
-from hora.torch.optimizer.reducer.encoding import Compressing
-from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
-from hora.torch.optimizer.reducer.groups import Groups, chosen_groups, group_indices
+from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
+from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
+from hora.torch.optimizer.reducer.encoding import CompressionOption
+from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.groups import Groups, resolve_groups, group_indices
 from hora.torch.optimizer.reducer.reducer import GradientReducer
-from hora.torch.optimizer.reducer.weighted_average import agreed_loss
+from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.strategy import Strategy
 from hora.torch.optimizer.timed_finish import finish_gradients
-from hora.torch.optimizer.verify_parameters import ended_if_lost, refuse_others
+from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, refuse_others
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]
@@ -103,7 +103,7 @@ class DistributedOptimizer(WrappedOptimizer):
     """
 
     _settings: OptimizerSettings
-    _chosen: Strategy  # as passed by the caller; never attached
+    _strategy_spec: Strategy  # as passed by the caller; never attached
     _strategy: Strategy  # the attached copy
     _reducer: GradientReducer
     _is_member: bool
@@ -115,7 +115,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[tuple[str, torch.Tensor]] | None = None,
-        compression: Compressing = Compression.none,
+        compression: CompressionOption = Compression.none,
         backward_passes_per_step: int = 1,
         op: int = ReduceOp.AVERAGE,
         gradient_predivide_factor: float = 1.0,
@@ -131,15 +131,15 @@ class DistributedOptimizer(WrappedOptimizer):
         pruned: torch.nn.Module | None = None,
     ) -> None:
         op = resolve_op(op)
-        strategy = self._chosen_strategy(op, step_in_backward, algorithm)
-        self._hold(optimizer)
+        strategy = self._select_strategy(op, step_in_backward, algorithm)
+        self._wrap(optimizer)
         parameters = parameters_of(optimizer)
         settings = OptimizerSettings(
             compression,
             backward_passes_per_step,
             op,
             gradient_predivide_factor,
-            group_indices(chosen_groups(groups, num_groups), parameters),
+            group_indices(resolve_groups(groups, num_groups), parameters),
             sparse_as_dense,
             process_set,
             gradient_as_bucket_view,
@@ -149,19 +149,19 @@ class DistributedOptimizer(WrappedOptimizer):
         if named_parameters is None:
             names = default_names(optimizer)
         else:
-            names = given_names(parameters, named_parameters)
+            names = names_from_pairs(parameters, named_parameters)
         self._build(names, settings, strategy)
-        self._reducer.name_now()
+        self._reducer.assign_names()
         self._reducer.allocate_views()
 
-    def _chosen_strategy(
+    def _select_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
     ) -> Strategy:
         return chosen_strategy(op, step_in_backward, algorithm)
 
     def _build(self, names: list[str], settings: OptimizerSettings, strategy: Strategy) -> None:
         self._settings = settings
-        self._chosen = strategy
+        self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
         self._step_reduces = True
         self._was_synchronized = False
@@ -174,11 +174,11 @@ class DistributedOptimizer(WrappedOptimizer):
             lambda: f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
             op_options,
             encoding,
-            CompressionErrors(process_set, encoding.sent),
+            ErrorFeedback(process_set, encoding.sent),
             checked_passes(settings.passes),
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
-            allocate=partial(place_gradients, process_set=process_set) if settings.views else None,
+            allocate=partial(allocate_gradient_views, process_set=process_set) if settings.views else None,
             listener=self._strategy.grad_ready if has_listener else None,
         )
         # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
@@ -190,7 +190,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.register_hooks()
 
     @property
-    def compression(self) -> Compressing:
+    def compression(self) -> CompressionOption:
         """The ``compression`` argument; for "auto", the codec selected in the first step."""
         requested = self._settings.compression
         return self._reducer.codec if requested == "auto" else requested
@@ -257,8 +257,8 @@ class DistributedOptimizer(WrappedOptimizer):
         if is_first:
             self._verified_in = _verified.reset_count
             name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
-            parameters = reducer.named_parameters(), reducer.parameters_of_all()
-            with ended_if_lost(reducer):
+            parameters = reducer.named_parameters(), reducer.all_parameters()
+            with drain_on_peer_failure(reducer):
                 refuse_others(name, *parameters, self.process_set)
         finish_gradients(reducer, self._settings.op)
         if is_first and self._settings.compression == "auto":  # nothing is in flight
@@ -360,20 +360,20 @@ class DistributedOptimizer(WrappedOptimizer):
             self._require_gradients("step(closure)")
         if more or options:
             self._require_gradients(f"step({', '.join([*map(repr, more), *options])})")
-        step = partial(self._step_alone, more, options)
+        step = partial(self._step_wrapped, more, options)
         if not self._strategy.reduces_gradients:
             self._unscale()  # each rank has its own loss scale
             if closure is None or not self._strategy.takes_gradients:
-                return self._step_together(step, closure)
+                return self._step_with_strategy(step, closure)
             loss = torch.enable_grad()(closure)()
-            self._step_together(step, None)
+            self._step_with_strategy(step, None)
             return loss
         if closure is None:
             self._reduce_for_step()
-            return self._step_together(step, None)
+            return self._step_with_strategy(step, None)
         self._before_gradients_are_read()  # some optimizers read them before the closure runs
         try:
-            return self._step_together(step, partial(self._run_closure, closure))
+            return self._step_with_strategy(step, partial(self._run_closure, closure))
         finally:
             self._reducer.start_next_step()
 
@@ -387,7 +387,7 @@ class DistributedOptimizer(WrappedOptimizer):
                 "optimizer.synchronize() before"
             )
         self._was_synchronized = False
-        self._reducer.refuse_overrun()
+        self._reducer.check_overrun()
         if already_reduced and self._step_reduces:
             warnings.warn(
                 "optimizer.step() called without optimizer.skip_synchronize() context after "
@@ -404,10 +404,10 @@ class DistributedOptimizer(WrappedOptimizer):
         if self._step_reduces:
             self._finish()
         return (
-            agreed_loss(loss, self._reducer.weight, self.process_set) if self._is_member else loss
+            averaged_loss(loss, self._reducer.weight, self.process_set) if self._is_member else loss
         )
 
-    def _step_together(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+    def _step_with_strategy(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
         if not self._is_member:
             return step(closure)
         should_step = self._before_step()
@@ -427,7 +427,7 @@ class DistributedOptimizer(WrappedOptimizer):
             should_step = self._strategy.before_step()
         finally:
             self._finish()  # waits for the reductions that the strategy started
-        self._reducer.refuse_overrun()
+        self._reducer.check_overrun()
         self._reducer.start_next_step()
         return should_step
 
@@ -481,7 +481,7 @@ class DistributedOptimizer(WrappedOptimizer):
         if "hvd" in state_dict:
             self._strategy.load_state_dict(state_dict["hvd"])
         elif self._strategy.state_dict():
-            self._strategy.begin_anew(self._chosen, self._settings)
+            self._strategy.begin_anew(self._strategy_spec, self._settings)
         self._reducer.feedback.load_state_dict(state_dict.get("hvd_errors", {}))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -489,7 +489,7 @@ class DistributedOptimizer(WrappedOptimizer):
             "optimizer": self._inner,
             "names": self._names(),
             "settings": tuple(self._settings),
-            "strategy": self._chosen,
+            "strategy": self._strategy_spec,
             "learnt": self._strategy.state_dict(),
             "errors": self._reducer.feedback.state_dict(),
         }
@@ -497,10 +497,10 @@ class DistributedOptimizer(WrappedOptimizer):
     def __setstate__(self, state: dict[str, Any]) -> None:
         # The copy gets new hooks. It takes a sequence number at its first reduction, so that a copy
         # that only one rank makes (for a checkpoint) leaves the counters equal on all ranks.
-        self._hold(state["optimizer"])
+        self._wrap(state["optimizer"])
         settings = OptimizerSettings(*state["settings"])
         # Pickles of release 0.1 have no strategy; it follows from the operator and the class.
-        strategy = state.get("strategy") or self._chosen_strategy(settings.op)
+        strategy = state.get("strategy") or self._select_strategy(settings.op)
         self._build(state["names"], settings, strategy)
         if state.get("learnt"):
             self._strategy.load_state_dict(state["learnt"])

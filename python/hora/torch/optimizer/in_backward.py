@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from hora.errors import HoraError, UsageError
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer.reducer.parameter_state import Group
+from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
@@ -55,12 +55,12 @@ class InBackward(Strategy):
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UsageError("step_in_backward=True does not work with LBFGS, which needs closures")
         super().attach(optimizer, reducer, settings)
-        self._buckets: list[Group] = []
+        self._buckets: list[GradientGroup] = []
         self._bucket_of: dict[str, int] = {}  # by the parameter's name
         self._options_before: list[dict[str, Any]] | None = None
         self._complete: set[int] = set()  # buckets that have all their gradients
         self._next = 0  # the first bucket that has not been submitted
-        self._in_flight: deque[Group] = deque()
+        self._in_flight: deque[GradientGroup] = deque()
         self._add_buckets(_buckets(parameters_of(optimizer)))
 
     def parameters_added(self, indices: range) -> None:
@@ -115,7 +115,7 @@ class InBackward(Strategy):
         while len(self._in_flight) > 1:
             self._finish_bucket(self._in_flight.popleft())
 
-    def _finish_bucket(self, bucket: Group) -> None:
+    def _finish_bucket(self, bucket: GradientGroup) -> None:
         parameters = [
             parameter for parameter in self.reducer.end_group(bucket) if parameter.grad is not None
         ]

@@ -12,7 +12,7 @@ from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet
 from hora.torch.compression import Compression
 from hora.torch.operations.validation import ALLREDUCE, Options
-from hora.torch.optimizer.reducer.encoding import Compressing, GradientForms
+from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
 __all__ = ["OptimizerSettings", "checked_passes"]
 
@@ -20,7 +20,7 @@ __all__ = ["OptimizerSettings", "checked_passes"]
 class OptimizerSettings(NamedTuple):
     """The constructor's options. They are pickled as a tuple, so new fields go at the end."""
 
-    compression: Compressing
+    compression: CompressionOption
     passes: int
     op: int
     predivide: float
@@ -51,9 +51,9 @@ class OptimizerSettings(NamedTuple):
         """Whether compression was requested explicitly; False for "auto"."""
         return self.compression not in (None, Compression.none, "auto")
 
-    def encoding(self, names: Collection[str]) -> GradientForms:
+    def encoding(self, names: Collection[str]) -> GradientEncoding:
         """Returns the encoding for the gradients of the parameters with these names."""
-        return GradientForms(
+        return GradientEncoding(
             self.op_options(),
             self.compression,
             self.sparse_as_dense,

@@ -9,7 +9,7 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["default_names", "given_names", "parameters_of"]
+__all__ = ["default_names", "names_from_pairs", "parameters_of"]
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -27,7 +27,7 @@ def default_names(optimizer: torch.optim.Optimizer) -> list[str]:
     return names
 
 
-def given_names(
+def names_from_pairs(
     parameters: list[torch.Tensor], named_parameters: Iterable[tuple[str, torch.Tensor]]
 ) -> list[str]:
     """Returns the name of each parameter. Raises ``UsageError`` if ``named_parameters`` lacks one.

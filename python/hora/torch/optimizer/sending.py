@@ -9,21 +9,21 @@ import torch
 
 from hora import _core
 from hora.torch.operations.submission import Options
-from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
-from hora.torch.optimizer.reducer.parameter_state import Slot
+from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.parameter_state import ParameterState
 from hora.torch.optimizer.reducer.weighted_average import mean_weight
 
-__all__ = ["Sending"]
+__all__ = ["SendPolicy"]
 
 
-class Sending:
+class SendPolicy:
     """Decides when a reducer submits its gradients and how it scales them. Not thread-safe."""
 
     def __init__(
         self,
-        states: Sequence[Slot],
+        states: Sequence[ParameterState],
         op_options: Options,
-        feedback: CompressionErrors,
+        feedback: ErrorFeedback,
         overlaps: bool | None,
     ) -> None:
         self._states, self.op_options, self._feedback, self._overlaps = (
@@ -34,7 +34,7 @@ class Sending:
         )
         self._step_factor: list[float | None] = []
 
-    def starts_early(self, weight: float | None) -> bool:
+    def should_overlap(self, weight: float | None) -> bool:
         """Returns whether the hooks submit gradients during the backward pass.
 
         A background thread then reduces them. If all cores are busy, that thread would compete with
@@ -57,7 +57,7 @@ class Sending:
         self._feedback.rescale(mean)
         return None if weight is None else weight / mean
 
-    def factor_of_step(self, prefix: str, weight: float | None) -> float | None:
+    def step_factor(self, prefix: str, weight: float | None) -> float | None:
         """Returns ``factor``, computed once until ``end_step``."""
         self._step_factor = self._step_factor or [self.factor(prefix, weight)]
         return self._step_factor[0]
@@ -68,6 +68,6 @@ class Sending:
 
     def _needs_normalization(self) -> bool:
         return any(
-            state.encoding.are_lossy or state.parameter.dtype == torch.half
+            state.encoding.is_lossy or state.parameter.dtype == torch.half
             for state in self._states
         )

@@ -19,7 +19,7 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["ended_if_lost", "refuse_others"]
+__all__ = ["drain_on_peer_failure", "refuse_others"]
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
@@ -33,7 +33,7 @@ _REMEDY = (
 
 
 @contextmanager
-def ended_if_lost(reducer: GradientReducer) -> Iterator[None]:
+def drain_on_peer_failure(reducer: GradientReducer) -> Iterator[None]:
     """Completes all pending reductions if a peer fails in this context.
 
     Otherwise the code that restores the optimizer would wait for them and fail again.

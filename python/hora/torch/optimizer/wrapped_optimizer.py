@@ -39,7 +39,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         super().__init_subclass__()
         cls._own |= frozenset(inspect.get_annotations(cls))
 
-    def _hold(self, optimizer: torch.optim.Optimizer) -> None:
+    def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
         # Optimizer.__init__ is skipped because it would create a second state. __getattr__ finds
         # what it sets up (hooks, profiler names) on the wrapped optimizer.
         if isinstance(optimizer, WrappedOptimizer):
@@ -131,7 +131,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 if parameter.grad is not None:
                     parameter.grad.div_(scale)
 
-    def _step_alone(
+    def _step_wrapped(
         self, more: tuple[Any, ...], options: dict[str, Any], closure: Callable[[], Any] | None
     ) -> Any:
         overflow = self._attributes.get("found_inf")  # see DistributedOptimizer

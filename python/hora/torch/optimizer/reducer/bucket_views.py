@@ -8,26 +8,26 @@ import torch
 
 from hora.process_sets import ProcessSet
 from hora.torch.operations.symmetric_memory import symmetric_empty
-from hora.torch.optimizer.reducer.parameter_state import Slot
+from hora.torch.optimizer.reducer.parameter_state import ParameterState
 
-__all__ = ["place_gradients"]
+__all__ = ["allocate_gradient_views"]
 
 _ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same one
 
 
-def place_gradients(
-    states: Sequence[Slot], process_set: ProcessSet
-) -> list[tuple[Slot, torch.Tensor]]:
+def allocate_gradient_views(
+    states: Sequence[ParameterState], process_set: ProcessSet
+) -> list[tuple[ParameterState, torch.Tensor]]:
     """Returns a view into symmetric memory for each parameter's gradient.
 
     Collective: all ranks of the set pass the same parameters in the same order. There is one
     allocation per dtype, laid out in reverse parameter order because gradients arrive in that
     order. Raises the errors of ``symmetric_empty``.
     """
-    by_dtype: dict[torch.dtype, list[Slot]] = {}
+    by_dtype: dict[torch.dtype, list[ParameterState]] = {}
     for state in reversed(states):
         by_dtype.setdefault(state.parameter.dtype, []).append(state)
-    views: list[tuple[Slot, torch.Tensor]] = []
+    views: list[tuple[ParameterState, torch.Tensor]] = []
     for dtype, same_dtype in by_dtype.items():
         offsets = [0]  # in elements
         for state in same_dtype:

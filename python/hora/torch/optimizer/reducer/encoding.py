@@ -17,18 +17,18 @@ from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.pruning_masks import Kept, Masks
+from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices, PruningMasks
 
-__all__ = ["Compressing", "GradientForms", "Restore"]
+__all__ = ["CompressionOption", "GradientEncoding", "Restore"]
 
 # The type of the ``compression`` argument.
-Compressing = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
+CompressionOption = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
 
 # Decodes the result into the gradient. Called once, after the operation has completed.
 Restore = Callable[[], torch.Tensor]
 
 
-class GradientForms:
+class GradientEncoding:
     """Encodes the gradients of one optimizer, or of one parameter. Not thread-safe.
 
     Sparse gradients are gathered and never compressed: each rank sends its rows and sums the rows
@@ -41,7 +41,7 @@ class GradientForms:
     def __init__(
         self,
         op_options: Options,
-        compression: Compressing = None,
+        compression: CompressionOption = None,
         sparse_as_dense: bool = False,
         process_set: ProcessSet = global_process_set,
         *,
@@ -51,7 +51,7 @@ class GradientForms:
         self.sent: Counter[str] = Counter()
         codec = compression if isinstance(compression, Codec) else None
         self._policy = CodecPolicy(op_options, codec, self.sent)
-        self._masks = None if pruned is None else Masks(pruned)
+        self._masks = None if pruned is None else PruningMasks(pruned)
         self._parameter: torch.Tensor | None = None  # set by for_parameter()
         self._by_name = None
         if isinstance(compression, Mapping):
@@ -70,7 +70,7 @@ class GradientForms:
         self._sparse_as_dense = sparse_as_dense
         self._process_set = process_set
 
-    def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientForms:
+    def for_parameter(self, name: str, parameter: torch.Tensor) -> GradientEncoding:
         """Returns the encoding for one parameter's gradients."""
         if self._by_name is None and self._masks is None:
             return self
@@ -90,9 +90,9 @@ class GradientForms:
         return self._policy.codec
 
     @property
-    def are_plain(self) -> bool:
+    def is_plain(self) -> bool:
         """Whether dense gradients are reduced without any transformation."""
-        return not self.are_lossy and self._masks is None
+        return not self.is_lossy and self._masks is None
 
     @property
     def is_pruned(self) -> bool:
@@ -100,26 +100,26 @@ class GradientForms:
         return self._unpruned() is not None
 
     @property
-    def are_lossy(self) -> bool:
+    def is_lossy(self) -> bool:
         """Whether values are sent with reduced precision."""
         return self._compression is not None or self.codec is not None
 
-    def terms_of(self, name: str, payloads: Sequence[torch.Tensor]) -> Options:
+    def options_for(self, name: str, payloads: Sequence[torch.Tensor]) -> Options:
         """Returns the allreduce options for the tensors of one operation."""
         return self._policy.options_for(name, payloads)
 
-    def goes_as_rows(self, gradient: torch.Tensor) -> bool:
+    def is_gathered(self, gradient: torch.Tensor) -> bool:
         """Returns whether the gradient is gathered as sparse rows instead of allreduced."""
         return gradient.is_sparse and not self._sparse_as_dense
 
     def start(self, name: str, gradient: torch.Tensor) -> tuple[Handle[Any], Restore | None]:
         """Starts the reduction of one gradient. The caller runs ``Restore`` after waiting."""
-        if self.goes_as_rows(gradient):
+        if self.is_gathered(gradient):
             # Coalescing merges duplicate rows, so that fewer are sent.
             handle = start_sparse(name, gradient.coalesce(), self._op_options, self._process_set)
             return handle, handle.wait
         payloads, restore = self.pack(gradient)
-        return start_group_in_place(name, payloads, self.terms_of(name, payloads)), restore
+        return start_group_in_place(name, payloads, self.options_for(name, payloads)), restore
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
         """Returns the tensors to allreduce in place and their ``Restore``; None if not needed."""
@@ -146,7 +146,7 @@ class GradientForms:
 
         return [payload] if unpruned is None else [unpruned.fingerprint, payload], restore
 
-    def _unpruned(self) -> Kept | None:
+    def _unpruned(self) -> UnprunedIndices | None:
         if self._masks is None or self._parameter is None:
             return None
         return self._masks.get(self._parameter)

@@ -16,12 +16,12 @@ from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 
-__all__ = ["CompressionErrors"]
+__all__ = ["ErrorFeedback"]
 
 _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
 
 
-class CompressionErrors:
+class ErrorFeedback:
     """The error-feedback residuals of one optimizer: the gradient parts not yet sent.
 
     The engine stores them by operation name; an optimizer has its names from the first step on.

@@ -9,12 +9,12 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["Groups", "chosen_groups", "group_indices"]
+__all__ = ["Groups", "resolve_groups", "group_indices"]
 
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
 
 
-def chosen_groups(groups: Groups, num_groups: int) -> Groups:
+def resolve_groups(groups: Groups, num_groups: int) -> Groups:
     """Returns ``groups``, or the deprecated ``num_groups`` if ``groups`` is None."""
     if not num_groups:
         return groups

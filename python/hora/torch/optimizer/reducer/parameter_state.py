@@ -8,12 +8,12 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from hora.errors import UsageError
-from hora.torch.optimizer.reducer.encoding import GradientForms
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
-__all__ = ["Group", "Slot", "counted_apart"]
+__all__ = ["GradientGroup", "ParameterState", "with_own_version_counter"]
 
 
-class Slot:
+class ParameterState:
     """One parameter. The C++ collector tracks its gradient's progress under ``index``."""
 
     __slots__ = ("encoding", "group", "index", "name", "parameter", "sparse_dim")
@@ -24,14 +24,14 @@ class Slot:
         name: str,
         parameter: torch.Tensor,
         sparse_dim: int,
-        encoding: GradientForms,
+        encoding: GradientEncoding,
     ) -> None:
         self.index = index
         self.name = name
         self.parameter = parameter
         self.sparse_dim = sparse_dim  # of its gradients; 0 if dense or not yet known
         self.encoding = encoding
-        self.group: Group | None = None
+        self.group: GradientGroup | None = None
 
     @property
     def can_train(self) -> bool:
@@ -62,7 +62,7 @@ class Slot:
         self.sparse_dim = gradient.sparse_dim() if gradient.is_sparse else 0
         return gradient
 
-    def put_into(self, view: torch.Tensor) -> None:
+    def move_into(self, view: torch.Tensor) -> None:
         """Moves a dense CPU gradient with any strides into ``view``. Ignores other gradients."""
         gradient = self.parameter.grad
         if gradient is None or gradient is view:
@@ -88,17 +88,17 @@ class Slot:
         )
 
 
-class Group:
+class GradientGroup:
     """Parameters whose gradients are reduced as one operation, once the last one is ready."""
 
     __slots__ = ("_remaining", "states")
 
-    def __init__(self, states: list[Slot]) -> None:
+    def __init__(self, states: list[ParameterState]) -> None:
         self.states = states
         self._remaining = 0
         for state in states:
             state.group = self
-        self.count_anew()
+        self.reset_count_()
 
     @property
     def name(self) -> str:
@@ -120,12 +120,12 @@ class Group:
         )
         return self._remaining == 0
 
-    def count_anew(self) -> None:
+    def reset_count_(self) -> None:
         """Resets the count for the next step."""
         self._remaining = sum(state.parameter.requires_grad for state in self.states)
 
 
-def counted_apart(gradient: torch.Tensor) -> torch.Tensor:
+def with_own_version_counter(gradient: torch.Tensor) -> torch.Tensor:
     """Returns an alias of the gradient that does not share its version counter.
 
     Gradients of stacked parameters share storage and a version counter. Reducing one in place would

@@ -8,10 +8,10 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-__all__ = ["Kept", "Masks"]
+__all__ = ["UnprunedIndices", "PruningMasks"]
 
 
-class Kept(NamedTuple):
+class UnprunedIndices(NamedTuple):
     """The elements of a parameter that are not pruned."""
 
     mask: torch.Tensor  # boolean
@@ -28,16 +28,16 @@ class Kept(NamedTuple):
         return values.new_zeros(self.mask.shape).masked_scatter_(self.mask, values)
 
 
-class Masks:
+class PruningMasks:
     """Looks up the current masks of a model's parameters, which may change in any step."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._owners: dict[torch.Tensor, list[tuple[nn.Module, str]]] = {}  # by parameter
         # By parameter: the last mask, its version, and the indices derived from it.
-        self._cache: dict[torch.Tensor, tuple[torch.Tensor, int, Kept]] = {}
+        self._cache: dict[torch.Tensor, tuple[torch.Tensor, int, UnprunedIndices]] = {}
 
-    def get(self, parameter: torch.Tensor) -> Kept | None:
+    def get(self, parameter: torch.Tensor) -> UnprunedIndices | None:
         """Returns None if the parameter is not pruned or belongs to several modules."""
         if parameter not in self._owners:
             self._find_owners()
@@ -63,8 +63,8 @@ class Masks:
         self._owners |= found
 
 
-def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> Kept:
+def _unpruned_indices(mask: torch.Tensor, parameter: torch.Tensor) -> UnprunedIndices:
     mask = mask.detach() != 0
     digest = blake2b(mask.cpu().contiguous().numpy().data, digest_size=7).digest()
     shape = 0, int.from_bytes(digest, "big")
-    return Kept(mask, parameter.detach().new_empty(shape))
+    return UnprunedIndices(mask, parameter.detach().new_empty(shape))

@@ -24,17 +24,17 @@ from hora.errors import (
 from hora.ops import ReduceOp
 from hora.torch.operations import race_check as checks
 from hora.torch.operations.submission import Options
-from hora.torch.optimizer.reducer.encoding import GradientForms
-from hora.torch.optimizer.reducer.error_feedback import CompressionErrors
-from hora.torch.optimizer.reducer.parameter_state import Group, Slot, counted_apart
-from hora.torch.optimizer.reducer.usage_errors import changed, spoilt, too_often
+from hora.torch.optimizer.reducer.encoding import GradientEncoding
+from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
+from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState, with_own_version_counter
+from hora.torch.optimizer.reducer.usage_errors import changed, corrupted_gradient_error, extra_backward_error
 from hora.torch.optimizer.reducer.weighted_average import (
-    explained,
+    add_mismatch_hint,
     start_each,
     start_one,
-    start_together,
+    start_group,
 )
-from hora.torch.optimizer.sending import Sending
+from hora.torch.optimizer.sending import SendPolicy
 from hora.torch.optimizer.weak_method import WeakMethod
 
 __all__ = ["GradientReducer"]
@@ -43,7 +43,7 @@ __all__ = ["GradientReducer"]
 Listener = Callable[[str, torch.Tensor], None]
 
 # Allocates gradient views for some parameters: allocate_views() bound to a process set.
-ViewAllocator = Callable[[Sequence[Slot]], list[tuple[Slot, torch.Tensor]]]
+ViewAllocator = Callable[[Sequence[ParameterState]], list[tuple[ParameterState, torch.Tensor]]]
 
 
 class GradientReducer:
@@ -71,8 +71,8 @@ class GradientReducer:
         self,
         next_prefix: Callable[[], str],
         op_options: Options,
-        encoding: GradientForms,
-        feedback: CompressionErrors,
+        encoding: GradientEncoding,
+        feedback: ErrorFeedback,
         passes: int,
         *,
         active: bool = True,
@@ -89,11 +89,11 @@ class GradientReducer:
         self._allocate = allocate
         self._listener = None if listener is None else WeakMethod(listener)
         self.weight: float | None = None
-        self._without_view: list[Slot] = []  # whose gradient views are not allocated yet
-        self._states: list[Slot] = []
-        self._send_policy = Sending(self._states, op_options, feedback, overlaps)
-        self._without_hook: list[Slot] = []  # frozen or lazy so far
-        self._groups: list[Group] = []
+        self._without_view: list[ParameterState] = []  # whose gradient views are not allocated yet
+        self._states: list[ParameterState] = []
+        self._send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
+        self._without_hook: list[ParameterState] = []  # frozen or lazy so far
+        self._groups: list[GradientGroup] = []
         self._overrun: set[str] = set()  # names of gradients that got an extra backward pass
         # those of an earlier step; a new gradient clears them
         self._stale_overrun: set[str] = set()
@@ -130,7 +130,7 @@ class GradientReducer:
         return {state.parameter: state.name for state in self._states}
 
     @classmethod
-    def parameters_of_all(cls) -> list[torch.Tensor]:
+    def all_parameters(cls) -> list[torch.Tensor]:
         """Returns the parameters of all reducers in this process."""
         return [parameter for reducer in cls._instances for parameter in reducer.parameters]
 
@@ -156,14 +156,14 @@ class GradientReducer:
 
         ``sparse_dim`` is that of its gradients if known in advance; 0 means dense or unknown.
         """
-        state = Slot(
+        state = ParameterState(
             len(self._states),
             name,
             parameter,
             sparse_dim,
             self._encoding.for_parameter(name, parameter),
         )
-        is_direct = state.encoding.are_plain and self._listener is None and self.weight is None
+        is_direct = state.encoding.is_plain and self._listener is None and self.weight is None
         self._collector.add(parameter, is_direct and not checks.ENABLED)
         if self._is_named:
             self._collector.set_key(state.index, self._key(state))
@@ -197,17 +197,17 @@ class GradientReducer:
         if self._allocate is not None and self._active and state not in self._without_view:
             self._without_view.append(state)
 
-    def group(self, groups: Iterable[Sequence[int]]) -> list[Group]:
+    def group(self, groups: Iterable[Sequence[int]]) -> list[GradientGroup]:
         """Declares groups of parameter indices that are each reduced as one operation.
 
         A group whose parameters use different codecs is split. Returns the resulting groups.
         """
-        added: list[Group] = []
+        added: list[GradientGroup] = []
         for indices in groups:
-            by_codec: dict[Codec | None, list[Slot]] = {}
+            by_codec: dict[Codec | None, list[ParameterState]] = {}
             for state in (self._states[index] for index in indices):
                 by_codec.setdefault(state.encoding.codec, []).append(state)
-            added += map(Group, by_codec.values())
+            added += map(GradientGroup, by_codec.values())
         for group in added:
             for state in group.states:
                 self._collector.set_direct(state.index, False)
@@ -227,7 +227,7 @@ class GradientReducer:
             hook = self._collector.hook(state.index)
             self._hooks[state.index] = register(hook)  # type: ignore[no-untyped-call]
 
-    def name_now(self) -> None:
+    def assign_names(self) -> None:
         """Assigns the prefix of the operation names, which otherwise happens at first use."""
         if not self._is_named:
             self._prefix = self._next_prefix()
@@ -259,7 +259,7 @@ class GradientReducer:
 
     def set_weight(self, weight: float) -> None:
         """Sets ``weight``. An invalid value raises on all ranks during the next average."""
-        if self._encoding.terms_of("", []).reduce_op != ReduceOp.AVERAGE:
+        if self._encoding.options_for("", []).reduce_op != ReduceOp.AVERAGE:
             raise UsageError("set_weight() requires op=Average")
         if self.pending:
             raise UsageError("set_weight() must be called before the backward pass, not after it")
@@ -297,7 +297,7 @@ class GradientReducer:
         if collector.reduced or not self._active:
             return
         self.register_hooks()
-        self.name_now()
+        self.assign_names()
         if self._without_view:
             self.allocate_views()
         if not (self._listener or self._groups or self._overrun) and collector.reduce_all():
@@ -312,7 +312,7 @@ class GradientReducer:
 
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
-        self.name_now()
+        self.assign_names()
         return [
             (self._key(state), state.parameter)
             for state in self._states
@@ -334,46 +334,46 @@ class GradientReducer:
         exact: bool = False,
     ) -> Callable[[], None]:  # fmt: skip
         """Starts ``combine``; call the result once to wait. ``exact`` disables compression."""
-        self.name_now()
+        self.assign_names()
         weight = self._send_policy.factor(self._prefix, self.weight if weight is None else weight)
         if exact:
             return start_each(
-                tensors, lambda _: GradientForms(self._send_policy.op_options), weight
+                tensors, lambda _: GradientEncoding(self._send_policy.op_options), weight
             )
         encodings = {self._key(state): state.encoding for state in self._states}
         return start_each(tensors, lambda name: encodings.get(name, self._encoding), weight)
 
-    def completes(self, group: Group) -> bool:
+    def completes(self, group: GradientGroup) -> bool:
         """Counts one more ready gradient and returns whether the group is complete."""
         return group.is_complete(self._collector.passes_left)
 
-    def submit_group(self, group: Group) -> None:
+    def submit_group(self, group: GradientGroup) -> None:
         """Starts the reduction of a group, with zeros for missing gradients."""
-        self.name_now()
+        self.assign_names()
         dense = []
         for state in group.states:
             if not self._is_missing(state):
                 continue
             gradient = state.gradient_to_reduce(self._collector.view(state.index))
-            if state.encoding.goes_as_rows(gradient):
+            if state.encoding.is_gathered(gradient):
                 self._submit(state)  # sparse rows are gathered separately
             else:
                 dense.append((state, gradient))
         if not dense:
             return
-        gradients = [counted_apart(gradient) for _, gradient in dense]
+        gradients = [with_own_version_counter(gradient) for _, gradient in dense]
         try:
             key = f"{self._prefix}{group.name}"
             encodings = [state.encoding for state, _ in dense]
-            factor = self._send_policy.factor_of_step(self._prefix, self.weight)
-            handle, restores = start_together(key, gradients, encodings, factor)
+            factor = self._send_policy.step_factor(self._prefix, self.weight)
+            handle, restores = start_group(key, gradients, encodings, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()
             raise
         for (state, gradient), restore in zip(dense, restores, strict=True):
             self._collector.expect(state.index, gradient, (handle, restore))
 
-    def end_group(self, group: Group) -> list[torch.Tensor]:
+    def end_group(self, group: GradientGroup) -> list[torch.Tensor]:
         """Blocks until a group is reduced and returns the parameters that took part."""
         indices = [
             state.index for state in group.states if self._collector.is_under_way(state.index)
@@ -394,10 +394,10 @@ class GradientReducer:
         """Marks the gradients as consumed, so that the next ``finish`` reduces again."""
         self._collector.reduced = False
 
-    def refuse_overrun(self) -> None:
+    def check_overrun(self) -> None:
         """Raises ``UsageError`` if an extra backward pass has corrupted a gradient."""
         if self._overrun:
-            raise spoilt(min(self._overrun), self._collector.passes)
+            raise corrupted_gradient_error(min(self._overrun), self._collector.passes)
 
     def _disable_direct_path(self) -> None:
         """Routes all gradients through Python from now on."""
@@ -407,13 +407,13 @@ class GradientReducer:
 
     def _update_overlap(self) -> None:
         if self._is_named and self._listener is None:
-            self._collector.early = self._send_policy.starts_early(self.weight)
+            self._collector.early = self._send_policy.should_overlap(self.weight)
 
-    def _key(self, state: Slot) -> str:
+    def _key(self, state: ParameterState) -> str:
         """Returns the operation name of a parameter's gradient."""
         return f"{self._prefix}{state.name}"
 
-    def _is_missing(self, state: Slot) -> bool:
+    def _is_missing(self, state: ParameterState) -> bool:
         """Returns whether this step still has to start the parameter's reduction."""
         return state.parameter.requires_grad and not self._collector.is_under_way(state.index)
 
@@ -421,7 +421,7 @@ class GradientReducer:
         state = self._states[index]
         self._overrun.add(state.name)
         self._stale_overrun.discard(state.name)
-        raise too_often(state.name, self._collector.passes, self.is_shared)
+        raise extra_backward_error(state.name, self._collector.passes, self.is_shared)
 
     def _on_ready(self, index: int) -> None:
         state = self._states[index]
@@ -438,7 +438,7 @@ class GradientReducer:
 
     def _on_foreign(self, index: int) -> None:
         if (view := self._collector.view(index)) is not None:
-            self._states[index].put_into(view)
+            self._states[index].move_into(view)
 
     def _submit_all(self) -> None:
         if self._listener is None and self._collector.submit() != len(self._states):
@@ -451,12 +451,12 @@ class GradientReducer:
             if self._is_missing(state):
                 self._submit(state)
 
-    def _submit(self, state: Slot) -> None:
-        self.name_now()
+    def _submit(self, state: ParameterState) -> None:
+        self.assign_names()
         try:
             gradient = state.gradient_to_reduce(self._collector.view(state.index))
-            factor = self._send_policy.factor_of_step(self._prefix, self.weight)
-            reduction = start_one(self._key(state), counted_apart(gradient), state.encoding, factor)
+            factor = self._send_policy.step_factor(self._prefix, self.weight)
+            reduction = start_one(self._key(state), with_own_version_counter(gradient), state.encoding, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the group has failed, and all operations with it
             raise
@@ -497,7 +497,7 @@ class GradientReducer:
         is_reported = isinstance(error, UsageError) and state.name in self._overrun
         if isinstance(error, MismatchError):
             members = state.group.states if state.group else [state]
-            error = explained(error, [member.encoding for member in members])
+            error = add_mismatch_hint(error, [member.encoding for member in members])
         return [] if is_reported else [error]
 
     def _reset(self) -> None:
@@ -505,13 +505,13 @@ class GradientReducer:
         self._send_policy.end_step()
         self._stale_overrun = set(self._overrun)
         for group in self._groups:
-            group.count_anew()
+            group.reset_count_()
 
     def _start_over(self) -> None:
         """Discards the gradients that are not in flight, so that they can be recomputed."""
         self._collector.start_over()
         for group in self._groups:
-            group.count_anew()
+            group.reset_count_()
 
 
 def _remove_hooks(hooks: Mapping[int, RemovableHandle]) -> None:

@@ -19,27 +19,27 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.encoding import GradientForms, Restore
+from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 
 __all__ = [
     "Started",
-    "agreed_loss",
+    "averaged_loss",
     "explained",
     "mean_weight",
     "multiply",
     "start_each",
     "start_one",
-    "start_together",
+    "start_group",
 ]
 
 # An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
 
 
-def start_together(
+def start_group(
     name: str,
     tensors: Sequence[torch.Tensor],
-    encodings: Sequence[GradientForms],
+    encodings: Sequence[GradientEncoding],
     weight: float | None,
 ) -> Started:
     """Starts the in-place reduction of dense tensors as one operation.
@@ -52,7 +52,7 @@ def start_together(
     packed = [each.pack(tensor) for each, tensor in zip(encodings, tensors, strict=True)]
     payloads = [payload for parts, _ in packed for payload in parts]
     restores = [restore for _, restore in packed]
-    op_options, plain = encodings[0].terms_of(name, payloads), encodings[0].terms_of(name, [])
+    op_options, plain = encodings[0].options_for(name, payloads), encodings[0].options_for(name, [])
     if weight is None:
         return start_group_in_place(name, payloads, op_options), restores
     weights = _Weights(weight, plain)
@@ -75,15 +75,15 @@ def start_together(
 
 
 def start_one(
-    name: str, tensor: torch.Tensor, encoding: GradientForms, weight: float | None
+    name: str, tensor: torch.Tensor, encoding: GradientEncoding, weight: float | None
 ) -> tuple[Handle[Any], Restore | None]:
     """Starts the reduction of one tensor, which may be sparse."""
     if weight is None:
         return encoding.start(name, tensor)
-    if not encoding.goes_as_rows(tensor):
-        handle, (restore,) = start_together(name, [tensor], [encoding], weight)
+    if not encoding.is_gathered(tensor):
+        handle, (restore,) = start_group(name, [tensor], [encoding], weight)
         return handle, restore
-    weights = _Weights(weight, encoding.terms_of("", []))
+    weights = _Weights(weight, encoding.options_for("", []))
     handle, gathered = encoding.start(name, weights.append_rows(tensor))
     assert gathered is not None  # gathered rows are returned in a new tensor
     return handle, lambda: weights.strip_rows(gathered())
@@ -91,18 +91,18 @@ def start_one(
 
 def start_each(
     tensors: Iterable[tuple[str, torch.Tensor]],
-    encoding_of: Callable[[str], GradientForms],
+    encoding_of: Callable[[str], GradientEncoding],
     weight: float | None,
 ) -> Callable[[], None]:
     """Starts in-place reductions of named tensors. Call the result once to wait for all."""
     in_flight: list[tuple[Handle[Any], Restore | None]] = []
-    encodings: list[GradientForms] = []
+    encodings: list[GradientEncoding] = []
 
     def finish() -> None:
         try:
             wait_all(handle for handle, _ in in_flight)
         except MismatchError as error:
-            raise explained(error, encodings) from None
+            raise add_mismatch_hint(error, encodings) from None
         for _, restore in in_flight:
             if restore is not None:
                 restore()
@@ -130,13 +130,13 @@ def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
     return weights.mean(weights.tensor)
 
 
-def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
+def averaged_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any:
     """Returns the detached mean of the ranks' losses as a tensor, number or None, like ``loss``."""
     if loss is None:
         return None
     if not isinstance(loss, torch.Tensor):
         number = torch.tensor(float(loss), dtype=torch.float64, device="cpu")
-        return float(agreed_loss(number, weight, process_set))
+        return float(averaged_loss(number, weight, process_set))
     if weight is None:
         return allreduce(loss.detach(), process_set=process_set)
     wide = loss.detach().to(torch.promote_types(loss.dtype, torch.float32))
@@ -147,7 +147,7 @@ def agreed_loss(loss: Any, weight: float | None, process_set: ProcessSet) -> Any
     return (total / weights).to(loss.dtype)
 
 
-def explained(error: MismatchError, encodings: Iterable[GradientForms]) -> MismatchError:
+def add_mismatch_hint(error: MismatchError, encodings: Iterable[GradientEncoding]) -> MismatchError:
     """Adds a hint if weights or the pruning masks of ``encodings`` can explain the mismatch."""
     if error.reason is ErrorReason.SHAPE_MISMATCH and any(each.is_pruned for each in encodings):
         hint = (
