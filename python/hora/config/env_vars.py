@@ -45,12 +45,12 @@ __all__ = [
     "horovod_parser",
     "suggest_variable",
     "misspelt",
-    "seconds_of",
+    "get_seconds",
     "senseless",
     "settle",
     "settled",
     "size",
-    "value_of",
+    "get_value",
 ]
 
 
@@ -132,12 +132,12 @@ def first_invalid_variable(environ: Mapping[str, str]) -> str:
     return ""
 
 
-def seconds_of(name: str, environ: Mapping[str, str]) -> float:
-    """Returns ``value_of`` a duration variable, in seconds."""
-    return float(value_of(name, environ))
+def get_seconds(name: str, environ: Mapping[str, str]) -> float:
+    """Returns ``get_value`` a duration variable, in seconds."""
+    return float(get_value(name, environ))
 
 
-def value_of(name: str, environ: Mapping[str, str]) -> str:
+def get_value(name: str, environ: Mapping[str, str]) -> str:
     """Returns a variable's value, or its default if unset or invalid (which ``init`` reports)."""
     variable = VARIABLES[name]
     try:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hora.config.env_vars import unknown_variable_warnings, seconds_of, normalize_env, normalized_env
+from hora.config.env_vars import unknown_variable_warnings, get_seconds, normalize_env, normalized_env
 from hora.errors import HoraError, UsageError
 from hora.launch.external_launcher import (
     ExecCommand,
@@ -97,13 +97,13 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     elastic = elastic_spec(args, placement.size)
     settings.pop(ELASTIC_TIMEOUT, None)
     if elastic:  # it also tells the ranks that others may join
-        settings[ELASTIC_TIMEOUT] = f"{seconds_of(ELASTIC_TIMEOUT, environ):g}"
+        settings[ELASTIC_TIMEOUT] = f"{get_seconds(ELASTIC_TIMEOUT, environ):g}"
         if elastic.min_size == placement.size and "HORA_SPARES" not in environ:
             settings["HORA_SPARES"] = "1"  # all others wait while a new process imports torch
     spec = JobSpec(
         placement, command, settings, style, float(args.grace_period), args.verbose, notes,
         horovod=args.horovod, where=where, elastic=elastic, servers=int(args.servers or 0),
-        adoption_timeout_s=seconds_of(ELASTIC_TIMEOUT, environ) if args.adopt else None,
+        adoption_timeout_s=get_seconds(ELASTIC_TIMEOUT, environ) if args.adopt else None,
     )  # fmt: skip
     if not args.dry_run:
         return spec

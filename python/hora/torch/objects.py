@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hora import runtime
-from hora.config.env_vars import value_of
+from hora.config.env_vars import get_value
 from hora.errors import UsageError
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 from hora.torch.operations.allreduces import allreduce
@@ -198,7 +198,7 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
 
 
 def _may_pickle(allowed: bool | None) -> bool:
-    return value_of("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
+    return get_value("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
 
 
 def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:

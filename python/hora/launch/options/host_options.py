@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.config.parsers import expanded_path, seconds, int_in_range
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
@@ -140,7 +140,7 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     if args.slurm:
         hosts = allocated_hosts(os.environ, split_option_value("--slurm-options", args.slurm_options))
     elif script:
-        timeout_s = seconds_of(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
+        timeout_s = get_seconds(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
         hosts = script.wait_for(int(args.min_size or args.size or 1), timeout_s)
     else:
         hosts = read_hosts(args.hosts, args.hostfile)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
@@ -115,4 +115,4 @@ class JobSpec:
     @property
     def start_timeout_s(self) -> float:
         """How long ranks wait for each other."""
-        return seconds_of("HORA_START_TIMEOUT_SECONDS", {**os.environ, **self.settings})
+        return get_seconds("HORA_START_TIMEOUT_SECONDS", {**os.environ, **self.settings})

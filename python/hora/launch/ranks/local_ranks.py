@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.errors import HoraError
 from hora.launch.options.gpu_slices import gpu_environments
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
@@ -96,7 +96,7 @@ class LocalRanks:
         self._start, self._started = start, started
         self._spares = Spares(command, env)
         if ELASTIC_TIMEOUT in env:
-            self._standstill = StoppedRankDetector(seconds_of("HORA_HEARTBEAT_SECONDS", env))
+            self._standstill = StoppedRankDetector(get_seconds("HORA_HEARTBEAT_SECONDS", env))
         self._notice = PeerNotice(point, placement.size, env)
         _allow_open_files(64 + 7 * len(ranks))
         with point.closing():

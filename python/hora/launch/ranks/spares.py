@@ -15,7 +15,7 @@ import socket
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from hora.config.env_vars import value_of
+from hora.config.env_vars import get_value
 from hora.launch.ranks.environment import rank_environment
 from hora.launch.ranks.rank_process import RankProcess, open_process
 from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, PreloadModules, send_message
@@ -32,7 +32,7 @@ class Spares:
     def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
         self._command = command
         self._env = env
-        self._count = int(value_of("HORA_SPARES", env))
+        self._count = int(get_value("HORA_SPARES", env))
         self._waiting: list[Spare] = []
 
     def prepare(self, rank: RankProcess, said: PreloadModules) -> None:

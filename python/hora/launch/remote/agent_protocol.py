@@ -21,7 +21,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 
 SERVERS_FLAG = "--servers"  # said to an agent that will have parameter servers
 SRUN_FLAG = "--by-srun"
@@ -44,7 +44,7 @@ def heartbeat_timeout(environ: Mapping[str, str]) -> float:
 
     Ten times what ranks wait for another host; the default for a value that they will refuse.
     """
-    return _HEARTBEATS * seconds_of("HORA_HEARTBEAT_SECONDS", environ)
+    return _HEARTBEATS * get_seconds("HORA_HEARTBEAT_SECONDS", environ)
 
 
 def short_heartbeat_timeout(heartbeat_timeout_s: float) -> float:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.errors import HoraError
 from hora.launch.elastic.discovery import Discovery
 from hora.launch.elastic.generations import Generation, Generations, soonest
@@ -71,7 +71,7 @@ class HostsCrew:
         min_size = spec.elastic.min_size if spec.elastic else None
         self._generations = Generations(spec.placement, self, min_size, spec.start_timeout_s)
         self._discovery = self._discover(spec)
-        self._absences = Absences(seconds_of(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
+        self._absences = Absences(get_seconds(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
         self._notice: PeerNotice | None = None  # for a group that has formed anew
         self._has_started = self._is_killing = False
 

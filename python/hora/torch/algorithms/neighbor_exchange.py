@@ -11,7 +11,7 @@ import torch
 
 from hora import _core
 from hora.codecs import Codec
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.errors import MismatchError, StallError, WaitTimeoutError
 from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
@@ -137,7 +137,7 @@ class NeighborExchange:
         return None if codec is None or (is_local and not codec.inside_hosts) else codec
 
     def _wait(self, handle: _core.Handle, peer: int, action: str) -> None:
-        timeout_s = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
+        timeout_s = get_seconds("HORA_STALL_ABORT_SECONDS", os.environ)
         try:
             handle.wait(timeout_s or None)
         except WaitTimeoutError:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from hora import _core
-from hora.config.env_vars import seconds_of
+from hora.config.env_vars import get_seconds
 from hora.errors import UsageError
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
@@ -64,7 +64,7 @@ class ParameterClient:
             raise UsageError(f"{SECRET_FILE} is not set. Set it to the file with the servers' key")
         secret = read_secret(Path(path))
         group = allreduce_max(random.SystemRandom().getrandbits(62), process_set)
-        timeout_s = seconds_of("HORA_STALL_ABORT_SECONDS", os.environ)
+        timeout_s = get_seconds("HORA_STALL_ABORT_SECONDS", os.environ)
         self._client = _core.ParameterClient(
             [endpoint(resolve(host), port) for host, port in map(split_endpoint, addresses)],
             secret.job_id, bytes.fromhex(secret.key), _core.topology().rank,

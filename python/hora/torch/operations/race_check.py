@@ -15,12 +15,12 @@ from weakref import WeakSet
 import torch
 
 from hora import _core, runtime
-from hora.config.env_vars import value_of
+from hora.config.env_vars import get_value
 from hora.errors import HoraError, UsageError
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER, Options, op_label
 
-ENABLED = value_of("HORA_CHECK_TENSORS", os.environ) == "1"
+ENABLED = get_value("HORA_CHECK_TENSORS", os.environ) == "1"
 
 
 class _BorrowedTensor:
