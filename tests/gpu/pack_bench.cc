@@ -140,8 +140,9 @@ int main() {
     return 0;
   }
   try {
-    const hora::DeviceProperties facts = hora::Value((*gpu)->GetProperties(0));
-    fmt::print("{{\"gpu\": \"{}\", \"runtime\": \"{}\"}}\n", facts.name, (*gpu)->description());
+    const hora::DeviceProperties properties = hora::Value((*gpu)->GetProperties(0));
+    fmt::print("{{\"gpu\": \"{}\", \"runtime\": \"{}\"}}\n", properties.name,
+               (*gpu)->description());
     hora::Bench(*gpu).Run();
   } catch (const std::exception& error) {
     std::fprintf(stderr, "pack_bench: %s\n", error.what());

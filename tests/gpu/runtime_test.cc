@@ -39,12 +39,12 @@ using GpuRuntimeTest = GpuTest;
 
 TEST_F(GpuRuntimeTest, KnowsItsDevices) {
   for (int device = 0; device < gpu_->device_count(); ++device) {
-    const auto facts = gpu_->GetProperties(device);
-    ASSERT_TRUE(facts) << facts.error().message();
-    EXPECT_FALSE(facts->name.empty());
-    EXPECT_EQ(facts->uuid.size(), std::strlen("GPU-12345678-1234-1234-1234-123456789012"));
-    EXPECT_GE(facts->compute_major, 8);
-    EXPECT_GT(facts->memory_bytes, 1u << 30);
+    const auto properties = gpu_->GetProperties(device);
+    ASSERT_TRUE(properties) << properties.error().message();
+    EXPECT_FALSE(properties->name.empty());
+    EXPECT_EQ(properties->uuid.size(), std::strlen("GPU-12345678-1234-1234-1234-123456789012"));
+    EXPECT_GE(properties->compute_major, 8);
+    EXPECT_GT(properties->memory_bytes, 1u << 30);
   }
   const auto none = gpu_->GetProperties(gpu_->device_count());
   ASSERT_FALSE(none);

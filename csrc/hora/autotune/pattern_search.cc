@@ -10,7 +10,7 @@ namespace {
 
 constexpr std::size_t kStartScores = 3;
 constexpr std::size_t kDuelScores = 5;
-constexpr std::size_t kDuelLosses = 5;  // that a winner may have: one spoilt score
+constexpr std::size_t kDuelLosses = 5;  // pairs that a winner may lose: one outlier
 
 std::array<std::uint64_t, 4> AsArray(const Tuning& tuning) {
   return {tuning.chunk_bytes, tuning.small_allreduce_bytes, tuning.fusion_threshold_bytes,
@@ -24,7 +24,7 @@ Tuning FromArray(const std::array<std::uint64_t, 4>& values) {
           .urgent_bytes = values[3]};
 }
 
-// Powers of two from `low` to `high`, and where the search starts.
+// Returns the powers of two from `low` to `high`, plus `start`, sorted.
 std::vector<std::uint64_t> Grid(std::uint64_t low, std::uint64_t high, std::uint64_t start) {
   std::vector<std::uint64_t> values = {start};
   for (std::uint64_t value = low; value <= high; value *= 2) values.push_back(value);
@@ -39,11 +39,11 @@ double Median(std::vector<double> scores) {
   return *middle;
 }
 
-// Pairs of one score each in which the first list's is not the higher one.
-std::size_t Losses(const std::vector<double>& ours, const std::vector<double>& theirs) {
+// Counts the pairs (a, b) from the two lists in which a is not greater than b.
+std::size_t Losses(const std::vector<double>& first, const std::vector<double>& second) {
   std::size_t losses = 0;
-  for (const double a : ours) {
-    for (const double b : theirs) losses += a > b ? 0 : 1;
+  for (const double a : first) {
+    for (const double b : second) losses += a > b ? 0 : 1;
   }
   return losses;
 }
@@ -74,7 +74,7 @@ void PatternSearch::ReportScore(double score) {
     latest_.push_back(score);
     if (latest_.size() > kDuelScores) latest_.erase(latest_.begin());
   }
-  // The check's scores are kept in reserve.
+  // Reserve enough samples for the final check.
   const bool spent = samples_left_ <= static_cast<int>(2 * kDuelScores);
   if (phase_ == Phase::kCheck) {
     Check(score);
@@ -92,8 +92,8 @@ void PatternSearch::ReportScore(double score) {
 }
 
 void PatternSearch::TryNextCandidate() {
-  of_best_.clear();
-  of_candidate_.clear();
+  best_scores_.clear();
+  candidate_scores_.clear();
   if (!FindCandidate()) {
     CheckAgainstStart();
     return;
@@ -127,21 +127,21 @@ void PatternSearch::Advance() {
 }
 
 void PatternSearch::Duel(double score) {
-  (next_ == candidate_ ? of_candidate_ : of_best_).push_back(score);
-  if (Losses(of_candidate_, of_best_) > kDuelLosses) {
+  (next_ == candidate_ ? candidate_scores_ : best_scores_).push_back(score);
+  if (Losses(candidate_scores_, best_scores_) > kDuelLosses) {
     Advance();
     TryNextCandidate();
-  } else if (of_best_.size() == kDuelScores) {
+  } else if (best_scores_.size() == kDuelScores) {
     Accept();
   } else {
-    next_ = of_best_.size() < of_candidate_.size() ? best_ : candidate_;
+    next_ = best_scores_.size() < candidate_scores_.size() ? best_ : candidate_;
   }
 }
 
 void PatternSearch::Accept() {
   best_ = candidate_;
-  latest_ = of_candidate_;
-  failures_ = 0;  // and on in the same direction
+  latest_ = candidate_scores_;
+  failures_ = 0;  // continue in the same direction
   TryNextCandidate();
 }
 
@@ -151,24 +151,24 @@ void PatternSearch::CheckAgainstStart() {
     return;
   }
   phase_ = Phase::kCheck;
-  of_best_.clear();
-  of_candidate_.clear();
+  best_scores_.clear();
+  candidate_scores_.clear();
   candidate_ = start_;
   next_ = start_;
 }
 
 void PatternSearch::Check(double score) {
-  (next_ == start_ ? of_candidate_ : of_best_).push_back(score);
-  if (of_best_.size() == kDuelScores) {
-    const bool better = Losses(of_best_, of_candidate_) <= kDuelLosses;
-    Settle(better ? best_ : start_, better ? of_best_ : of_candidate_);
+  (next_ == start_ ? candidate_scores_ : best_scores_).push_back(score);
+  if (best_scores_.size() == kDuelScores) {
+    const bool better = Losses(best_scores_, candidate_scores_) <= kDuelLosses;
+    Settle(better ? best_ : start_, better ? best_scores_ : candidate_scores_);
   } else {
-    next_ = of_best_.size() < of_candidate_.size() ? best_ : start_;
+    next_ = best_scores_.size() < candidate_scores_.size() ? best_ : start_;
   }
 }
 
-void PatternSearch::Settle(const Tuning& on, Scores scores) {
-  best_ = on;
+void PatternSearch::Settle(const Tuning& tuning, Scores scores) {
+  best_ = tuning;
   latest_ = std::move(scores);
   next_ = best_;
   phase_ = Phase::kSettled;

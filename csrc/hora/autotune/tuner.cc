@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-// A new tuning holds from some later agreement on, and the first one with it finds cold memory.
+// A new tuning takes effect a few agreements later, and its first step runs with cold memory.
 constexpr int kStepsToSkip = 3;
 
 Tuning WithWholeWindows(Tuning tuning, std::uint64_t window_bytes) {
@@ -52,21 +52,21 @@ void Tuner::Step(std::uint64_t bytes, TimePoint began, TimePoint ended) {
     --steps_to_skip_;
     return;
   }
-  const Moved step{.bytes = static_cast<double>(bytes),
-                   .seconds = std::chrono::duration<double>(
-                                  std::max<TimePoint::duration>(ended - began, Duration(1)))
-                                  .count()};
-  Moved& alike = by_size_[static_cast<std::size_t>(std::bit_width(bytes))];
-  for (Moved* sum : {&alike, &sample_.moved}) {
+  const Totals step{.bytes = static_cast<double>(bytes),
+                    .seconds = std::chrono::duration<double>(
+                                   std::max<TimePoint::duration>(ended - began, Duration(1)))
+                                   .count()};
+  Totals& size_class = by_size_[static_cast<std::size_t>(std::bit_width(bytes))];
+  for (Totals* sum : {&size_class, &sample_.totals}) {
     sum->bytes += step.bytes;
     sum->seconds += step.seconds;
   }
-  sample_.usual_seconds += step.bytes * alike.seconds / alike.bytes;
+  sample_.expected_seconds += step.bytes * size_class.seconds / size_class.bytes;
   if (++sample_.steps == options_.steps_per_sample) EndSample();
 }
 
 void Tuner::EndSample() {
-  const double score = sample_.usual_seconds / sample_.moved.seconds;
+  const double score = sample_.expected_seconds / sample_.totals.seconds;
   if (warmup_left_ > 0) {
     --warmup_left_;
     LogSample("warmup", score);
@@ -83,10 +83,10 @@ void Tuner::EndSample() {
 }
 
 void Tuner::LogSample(const char* phase, double score) {
-  const auto [steps, moved, usual_seconds] = std::exchange(sample_, {});
-  const double speed = steps == 0 ? 0 : moved.bytes / moved.seconds / 1e9;
+  const auto [steps, totals, expected_seconds] = std::exchange(sample_, {});
+  const double speed = steps == 0 ? 0 : totals.bytes / totals.seconds / 1e9;
   fmt::format_to(std::back_inserter(log_), "{},{},{:.6f},{:.0f},{:.4f},{:.4f},{},{},{},{}\n",
-                 ++samples_, phase, moved.seconds, moved.bytes, speed, score,
+                 ++samples_, phase, totals.seconds, totals.bytes, speed, score,
                  current_.fusion_threshold_bytes, current_.chunk_bytes,
                  current_.small_allreduce_bytes, current_.urgent_bytes);
 }

@@ -1,4 +1,4 @@
-// Searches for the tuning with which this job moves most bytes a second.
+// The autotuner: searches for the tuning that maximizes the job's throughput.
 #pragma once
 
 #include <array>
@@ -15,51 +15,52 @@ namespace hora {
 
 struct TunerOptions {
   Tuning start;
-  std::uint64_t window_bytes = 0;           // the largest chunk
+  std::uint64_t window_bytes = 0;         // the largest chunk
   std::uint64_t min_chunk_bytes = 16384;  // the smallest one to try
   int warmup_samples = 3;
   int steps_per_sample = 10;
   int max_samples = 60;
 };
 
-// Turns what the engine did into samples, and samples into the next tuning to try, until the search
-// has settled. Then the tuning stays, and Step costs nothing.
+// Aggregates the engine's steps into samples and chooses the next tuning to try. Once the search
+// has
+// settled, the tuning is fixed and Step does nothing.
 //
-// A sample's score is how fast bytes moved in the time in which operations were executed, relative
-// to the mean speed of all steps of about the same size (by powers of two): large steps are faster
-// than small ones whatever the tuning, and no two samples have the same mix of them.
+// A sample's score is its throughput during execution, relative to the mean throughput of all steps
+// in the same power-of-two size class. Large steps are faster than small ones under any tuning, and
+// the mix of sizes differs between samples.
 //
-// A chunk costs a meeting of all ranks, and more so when they share cores: the caller bounds what
-// is tried, for a sample with chunks that are far too small would hold up the job.
+// Every chunk synchronizes all ranks, which is slow when they share cores. The caller bounds the
+// chunk size from below, because a sample with tiny chunks would stall the job.
 //
-// Pure: holds no thread, clock or file; one thread at a time. Only the root of the global set has
-// one; what it decides reaches all ranks in the stream of decisions.
+// Uses no thread, clock or file. Not thread-safe. Only the root of the global set has a tuner; new
+// tunings reach the other ranks with an agreement.
 class Tuner {
  public:
   explicit Tuner(TunerOptions options);
 
-  // An agreement's operations, `bytes` in all, were executed from `began` to `ended`. Only this
-  // time counts: while a rank loads data or computes, and nothing is executed, no tuning is slow.
+  // Records that one agreement's operations, `bytes` in total, ran from `began` to `ended`. Time
+  // between steps, in which ranks load data or compute, does not affect the score.
   void Step(std::uint64_t bytes, TimePoint began, TimePoint ended);
 
-  // The tuning to go on with, when it is another one than before.
+  // Returns the new tuning if it has changed since the last call.
   std::optional<Tuning> TakeTuning();
 
-  // Lines of comma-separated values since the last call, a header first.
+  // Returns the CSV lines logged since the last call. The first call includes the header.
   std::string TakeLog();
 
   bool settled() const { return search_.settled(); }
   const Tuning& best() const { return search_.best(); }
 
  private:
-  struct Moved {
+  struct Totals {
     double bytes = 0;
     double seconds = 0;
   };
   struct Sample {
     int steps = 0;
-    Moved moved;
-    double usual_seconds = 0;  // that such steps take in the mean
+    Totals totals;
+    double expected_seconds = 0;  // mean time of steps of these sizes
   };
 
   void EndSample();
@@ -73,7 +74,7 @@ class Tuner {
   int samples_ = 0;  // in the log
   int steps_to_skip_ = 0;
   Sample sample_;
-  std::array<Moved, 65> by_size_;  // all steps of sizes with so many bits
+  std::array<Totals, 65> by_size_;  // totals of all steps, by the bit width of their size
   std::string log_;
 };
 

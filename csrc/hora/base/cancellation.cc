@@ -6,27 +6,27 @@
 namespace hora {
 namespace {
 
-constexpr Duration kBetweenQuestions = std::chrono::milliseconds(100);
+constexpr Duration kCheckInterval = std::chrono::milliseconds(100);
 
-thread_local CancellationScope* whom_to_ask = nullptr;
+thread_local CancellationScope* current_scope = nullptr;
 
 }  // namespace
 
-CancellationScope::CancellationScope(std::function<Status()> ask) : ask_(std::move(ask)) {
-  whom_to_ask = this;
+CancellationScope::CancellationScope(std::function<Status()> check) : check_(std::move(check)) {
+  current_scope = this;
 }
 
-CancellationScope::~CancellationScope() { whom_to_ask = nullptr; }
+CancellationScope::~CancellationScope() { current_scope = nullptr; }
 
 Status CheckCancelled() {
-  if (whom_to_ask == nullptr) return Status::Ok();
-  Status& answer = whom_to_ask->answer_;
-  if (answer.ok()) answer = whom_to_ask->ask_();
-  return answer;
+  if (current_scope == nullptr) return Status::Ok();
+  Status& status = current_scope->status_;
+  if (status.ok()) status = current_scope->check_();
+  return status;
 }
 
 TimePoint NextCancellationCheck(TimePoint deadline) {
-  return whom_to_ask == nullptr ? deadline : std::min(deadline, Now() + kBetweenQuestions);
+  return current_scope == nullptr ? deadline : std::min(deadline, Now() + kCheckInterval);
 }
 
 }  // namespace hora

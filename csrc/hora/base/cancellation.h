@@ -1,4 +1,4 @@
-// Calling away a thread that waits for other ranks, as Ctrl-C does with Python's main thread.
+// Cancellation of blocking waits, for example on Ctrl-C.
 #pragma once
 
 #include <functional>
@@ -8,11 +8,11 @@
 
 namespace hora {
 
-// While it lives, this thread asks now and then, wherever it may wait for long. From the first
-// answer on that is not ok, such waits end, and that answer is why. One at a time on a thread.
+// Installs a cancellation check for this thread. Blocking waits call the check periodically; once
+// it has returned an error, they all return that error. Scopes must not be nested.
 class CancellationScope {
  public:
-  explicit CancellationScope(std::function<Status()> ask);
+  explicit CancellationScope(std::function<Status()> check);
   ~CancellationScope();
   CancellationScope(const CancellationScope&) = delete;
   CancellationScope& operator=(const CancellationScope&) = delete;
@@ -20,11 +20,14 @@ class CancellationScope {
  private:
   friend Status CheckCancelled();
 
-  const std::function<Status()> ask_;
-  Status answer_;
+  const std::function<Status()> check_;
+  Status status_;
 };
 
-Status CheckCancelled();                    // ok on a thread that nobody calls away
-TimePoint NextCancellationCheck(TimePoint deadline);  // until when this thread may sleep before it asks again
+// Runs this thread's cancellation check. Returns OK if the thread has none.
+Status CheckCancelled();
+
+// Returns the time until which this thread may sleep before its next check; at most `deadline`.
+TimePoint NextCancellationCheck(TimePoint deadline);
 
 }  // namespace hora

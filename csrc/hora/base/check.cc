@@ -4,9 +4,9 @@
 
 namespace hora {
 
-void InvariantFailed(std::string_view what, std::source_location where) {
+void InvariantFailed(std::string_view message, std::source_location where) {
   throw InvariantError(
-      fmt::format("broken invariant: {} ({}:{})", what, where.file_name(), where.line()));
+      fmt::format("broken invariant: {} ({}:{})", message, where.file_name(), where.line()));
 }
 
 }  // namespace hora

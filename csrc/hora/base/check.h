@@ -1,6 +1,5 @@
-// Invariants. A broken one throws InvariantError, which the engine catches at the top of its
-// progress function and turns into a failed engine: every open handle gets the error, the process
-// lives on.
+// Invariant checks. A failed check throws InvariantError. The engine catches it in its progress
+// function and fails every open handle with the error; the process is not aborted.
 #pragma once
 
 #include <source_location>
@@ -14,12 +13,12 @@ class InvariantError : public std::logic_error {
   using std::logic_error::logic_error;
 };
 
-[[noreturn]] void InvariantFailed(std::string_view what, std::source_location where);
+[[noreturn]] void InvariantFailed(std::string_view message, std::source_location where);
 
-inline void Check(bool holds, std::string_view what,
+inline void Check(bool condition, std::string_view message,
                   std::source_location where = std::source_location::current()) {
-  if (!holds) [[unlikely]]
-    InvariantFailed(what, where);
+  if (!condition) [[unlikely]]
+    InvariantFailed(message, where);
 }
 
 }  // namespace hora

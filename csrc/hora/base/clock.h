@@ -1,4 +1,4 @@
-// Monotonic time behind a seam, so that time-outs and stalls are tested without waiting.
+// A monotonic clock interface, so that tests can trigger timeouts and stalls without waiting.
 #pragma once
 
 #include <atomic>
@@ -12,7 +12,7 @@ using Duration = std::chrono::nanoseconds;
 class Clock {
  public:
   virtual ~Clock() = default;
-  virtual TimePoint Now() const = 0;  // any thread
+  virtual TimePoint Now() const = 0;  // thread-safe
 };
 
 class SteadyClock final : public Clock {
@@ -23,7 +23,7 @@ class SteadyClock final : public Clock {
 
 inline TimePoint Now() { return SteadyClock::Instance().Now(); }
 
-// Moves only when told to. Any thread may read, one thread advances.
+// A clock for tests that moves only on Advance(). Any thread may read it; one thread advances it.
 class ManualClock final : public Clock {
  public:
   TimePoint Now() const override { return TimePoint(Duration(now_ns_.load())); }

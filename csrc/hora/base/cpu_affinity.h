@@ -1,4 +1,4 @@
-// Which core a thread is on, and how it leaves one that somebody else needs.
+// Querying and changing the CPU core of the calling thread.
 #pragma once
 
 #include <functional>
@@ -6,11 +6,12 @@
 
 namespace hora {
 
-int CurrentCore();  // -1: the system does not say
+int CurrentCore();  // -1 if unknown
 
-// Moves the calling thread to the first core that it may run on and that is not `taken`, and
-// returns it; nothing where there is none. From there the system may move it on as before. Costs
-// some microseconds.
+// Migrates the calling thread to the first core in its affinity mask that is not `taken`. Returns
+// that core, or nullopt if there is none. The mask is restored afterwards, so the scheduler may
+// move
+// the thread again. Takes a few microseconds.
 std::optional<int> MoveToCore(const std::function<bool(int)>& taken);
 
 }  // namespace hora

@@ -1,5 +1,5 @@
-// fmt's own code, compiled once. Its headers alone would have it compiled in each file that
-// formats, and Debian's library is a shared one, which a wheel must not need.
+// Compiles the fmt library once. Header-only mode would compile it in every file, and Debian ships
+// only a shared library, which a wheel must not depend on.
 #include "hora/base/format.h"
 
 #include <fmt/format-inl.h>

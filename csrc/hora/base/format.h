@@ -1,6 +1,6 @@
-// fmt, and the one way to make a Status from a format string.
+// String formatting with fmt, and construction of a Status from a format string.
 //
-// fmt/core.h declares what is in format.cc; fmt/format.h would make each file compile it again.
+// Includes only fmt/core.h; fmt/format.h would make every file recompile what format.cc defines.
 #pragma once
 
 #include <fmt/core.h>
@@ -25,7 +25,7 @@ Status Error(const Status& cause, fmt::format_string<Args...> format, Args&&... 
   return cause.WithMessage(fmt::format(format, std::forward<Args>(args)...));
 }
 
-// "1, 2, 3"
+// Joins the items with `separator`: "1, 2, 3".
 template <class Range>
 std::string StrJoin(const Range& items, std::string_view separator = ", ") {
   std::string text;

@@ -1,4 +1,4 @@
-// Sizes, rounded.
+// Size constants and integer rounding.
 #pragma once
 
 #include <cstddef>

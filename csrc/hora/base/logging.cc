@@ -36,7 +36,7 @@ void Log(LogLevel level, int rank, std::string_view message) {
   const std::string_view name = kNames[static_cast<std::size_t>(level)];
   const std::string line = rank < 0 ? fmt::format("hora {}: {}\n", name, message)
                                     : fmt::format("hora[rank {}] {}: {}\n", rank, name, message);
-  // A closed stderr must not end training (nor does SIGPIPE, which Python ignores).
+  // Ignore errors: a closed stderr must not end training. Python already ignores SIGPIPE.
   [[maybe_unused]] const ssize_t written = write(STDERR_FILENO, line.data(), line.size());
 }
 

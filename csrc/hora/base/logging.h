@@ -1,4 +1,4 @@
-// Log lines to stderr: "hora[rank 1] warning: …". Level from HORA_LOG_LEVEL (default warning).
+// Logging to stderr, as in "hora[rank 1] warning: ...". HORA_LOG_LEVEL sets the level.
 #pragma once
 
 #include <cstdint>
@@ -11,12 +11,12 @@ enum class LogLevel : std::uint8_t { kTrace, kDebug, kInfo, kWarning, kError, kO
 
 std::optional<LogLevel> ParseLogLevel(std::string_view name);
 
-// Process-wide threshold; any thread.
+// The level applies to the whole process. Thread-safe.
 void SetLogLevel(LogLevel level);
 bool LogEnabled(LogLevel level);
 
-// One write(2) per line, so that lines of several ranks never interleave. `rank` < 0: not known
-// yet.
+// Writes the line with a single write(2), so that the lines of different ranks never interleave.
+// Pass a negative `rank` if the rank is not known yet.
 void Log(LogLevel level, int rank, std::string_view message);
 
 }  // namespace hora

@@ -1,3 +1,4 @@
+// Cryptographically secure random numbers.
 #pragma once
 
 #include <sys/random.h>
@@ -8,11 +9,11 @@
 
 namespace hora {
 
-// What nobody can guess, from the kernel. std::random_device would tie wheels, which have C++'s
-// library inside, to the newest glibc.
+// Returns random bits from the kernel. std::random_device would make wheels, which link libstdc++
+// statically, depend on the newest glibc.
 inline std::uint64_t SecureRandom() {
   std::uint64_t number = 0;
-  Check(getrandom(&number, sizeof(number), 0) == sizeof(number), "the system has no random bytes");
+  Check(getrandom(&number, sizeof(number), 0) == sizeof(number), "getrandom must succeed");
   return number;
 }
 

@@ -24,7 +24,7 @@ RankSet RankSet::Of(std::initializer_list<int> ranks) {
 }
 
 RankSet RankSet::AllOf(int size) {
-  Check(size >= 0, "a set of ranks has no negative size");
+  Check(size >= 0, "the size of a rank set must not be negative");
   RankSet set;
   set.words_.assign(WordOf(size), ~std::uint64_t{0});
   if (size % kBits != 0) set.words_.push_back(MaskOf(size) - 1);
@@ -39,7 +39,7 @@ RankSet RankSet::FromWords(std::vector<std::uint64_t> words) {
 }
 
 void RankSet::Add(int rank) {
-  Check(rank >= 0, "a rank is not negative");
+  Check(rank >= 0, "a rank must not be negative");
   if (WordOf(rank) >= words_.size()) words_.resize(WordOf(rank) + 1);
   words_[WordOf(rank)] |= MaskOf(rank);
 }

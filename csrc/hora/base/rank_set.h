@@ -8,7 +8,7 @@
 
 namespace hora {
 
-// A value type. Ranks are ≥ 0; memory is one bit per rank up to the largest member.
+// A value type. Ranks must not be negative. Uses one bit per rank up to the largest member.
 class RankSet {
  public:
   RankSet() = default;

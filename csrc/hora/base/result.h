@@ -1,4 +1,4 @@
-// Result<T>: a T, or the Status that says why there is none.
+// Result<T>: either a T or an error Status.
 #pragma once
 
 #include <tl/expected.hpp>
@@ -12,7 +12,7 @@ namespace hora {
 template <class T>
 using Result = tl::expected<T, Status>;
 
-// `return Fail(Error(StatusCode::kResource, "…"))` from a function that returns Result<T>.
+// Converts an error to any Result<T>: `return Fail(Error(StatusCode::kResource, "..."));`
 inline tl::unexpected<Status> Fail(Status status) {
   return tl::unexpected<Status>(std::move(status));
 }

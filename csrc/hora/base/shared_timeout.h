@@ -1,4 +1,4 @@
-// How long to wait for other ranks.
+// A timeout that can be changed while the job runs.
 #pragma once
 
 #include <atomic>
@@ -9,8 +9,7 @@
 
 namespace hora {
 
-// A length of time that may change while the job runs: copies share it, and whoever begins to wait
-// asks anew. Any thread.
+// Copies share one value, and every wait reads the value when it starts. Thread-safe.
 class SharedTimeout {
  public:
   template <class Count, class Unit>
@@ -28,8 +27,8 @@ class SharedTimeout {
   std::shared_ptr<std::atomic<Duration::rep>> limit_;
 };
 
-inline bool operator==(const SharedTimeout& one, const SharedTimeout& other) {
-  return Duration(one) == Duration(other);
+inline bool operator==(const SharedTimeout& a, const SharedTimeout& b) {
+  return Duration(a) == Duration(b);
 }
 
 }  // namespace hora

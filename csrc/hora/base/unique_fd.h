@@ -1,3 +1,4 @@
+// RAII ownership of a file descriptor.
 #pragma once
 
 #include <unistd.h>
@@ -6,7 +7,7 @@
 
 namespace hora {
 
-// Owns one descriptor. Moves, never copies.
+// Closes the descriptor on destruction. Move-only.
 class UniqueFd {
  public:
   UniqueFd() = default;

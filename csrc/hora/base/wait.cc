@@ -14,7 +14,7 @@
 namespace hora {
 
 WaitPolicy WaitPolicy::For(int ranks_on_host, int usable_cores) {
-  // A spinning rank would hold the core that the rank it waits for needs.
+  // A spinning rank could occupy the core of the rank that it is waiting for.
   if (ranks_on_host > usable_cores) return {.spins = 0};
   return {.yield_for = kLongYield};
 }
@@ -31,7 +31,7 @@ void YieldCore() { sched_yield(); }
 // Not FUTEX_PRIVATE: the words live in memory shared between processes.
 WakeReason FutexWait(std::atomic<std::uint32_t>& word, std::uint32_t expected, TimePoint deadline) {
   static_assert(sizeof(word) == sizeof(std::uint32_t));
-  // The kernel rejects negative times; they are deadlines that have passed.
+  // The kernel rejects negative times, so clamp them. Such a deadline has passed anyway.
   const Duration since_boot = std::max(deadline.time_since_epoch(), Duration::zero());
   const timespec until{.tv_sec = since_boot.count() / 1'000'000'000,
                        .tv_nsec = since_boot.count() % 1'000'000'000};

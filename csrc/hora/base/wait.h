@@ -1,8 +1,8 @@
-// Waiting without a timer: spin → yield → futex, always with a deadline.
+// Wait primitives: spin, then yield, then sleep on a futex until a deadline.
 //
-// Costs that shape it (2-core virtual machine): a hand-over between two spinning cores is 0.05 µs,
-// sched_yield on a shared core 1.1 µs, a futex wake across cores 12–22 µs. Pure spinning collapses
-// when ranks outnumber cores, so the policy depends on both.
+// On a 2-core virtual machine, a handoff between two spinning cores takes 0.05 µs, sched_yield on a
+// shared core 1.1 µs, and a futex wake across cores 12-22 µs. Spinning becomes very slow when ranks
+// outnumber cores, so the policy depends on both counts.
 #pragma once
 
 #include <atomic>
@@ -16,8 +16,9 @@ struct WaitPolicy {
   int spins = 2000;                                     // rounds of `pause` before yielding
   Duration yield_for = std::chrono::microseconds(100);  // then sched_yield for this long
 
-  // Whoever sleeps is late for the next step, so that its peers sleep, too. Where nobody else needs
-  // the core, or the steps go over a network, it pays to yield for so long.
+  // A rank that sleeps is late for the next step, which makes its peers sleep too. Yielding for
+  // this
+  // long is faster if the core is not shared, or if the steps cross a network.
   static constexpr Duration kLongYield = std::chrono::milliseconds(1);
 
   static WaitPolicy For(int ranks_on_host, int usable_cores);
@@ -25,7 +26,7 @@ struct WaitPolicy {
 
 int UsableCores();  // cores this process may run on (affinity mask)
 
-// One `pause`/`yield` instruction.
+// Executes one `pause` (x86) or `yield` (Arm) instruction.
 inline void CpuRelax() {
 #if defined(__x86_64__)
   __builtin_ia32_pause();
@@ -34,7 +35,8 @@ inline void CpuRelax() {
 #endif
 }
 
-enum class WakeReason : std::uint8_t { kWoken, kDeadline, kInterrupted };  // kInterrupted: a signal
+// interrupted by a signal
+enum class WakeReason : std::uint8_t { kWoken, kDeadline, kInterrupted };
 
 // Sleeps while *word == expected, until woken or the deadline. Works across processes.
 WakeReason FutexWait(std::atomic<std::uint32_t>& word, std::uint32_t expected, TimePoint deadline);
@@ -42,30 +44,33 @@ void FutexWakeAll(std::atomic<std::uint32_t>& word);
 
 void YieldCore();
 
-// The turns of a thread that yields while it waits. One thread.
+// The yield phase of one wait. Not thread-safe.
 class YieldBackoff {
  public:
-  YieldBackoff(const WaitPolicy& policy, TimePoint now) : end_(now + policy.yield_for), last_(now) {}
+  YieldBackoff(const WaitPolicy& policy, TimePoint now)
+      : end_(now + policy.yield_for), last_(now) {}
 
-  // Yields; false, without, when it is time to sleep: the patience has ended, or the last turn took
-  // so long that somebody computes on this core. That thread would get the core again at every
-  // yield, for a whole time slice, while a sleeper gets it as soon as it is woken.
+  // Yields the core and returns true. Returns false without yielding if the caller should sleep:
+  // the yield phase is over, or the last yield took so long that a compute-bound thread must share
+  // this core. Every yield would give that thread a whole time slice, whereas a sleeping thread
+  // gets
+  // the core back as soon as it is woken.
   bool Take(TimePoint now) {
-    if (now >= end_ || now - last_ > kLongTurn) return false;
+    if (now >= end_ || now - last_ > kSlowYield) return false;
     last_ = now;
     YieldCore();
     return true;
   }
 
  private:
-  static constexpr Duration kLongTurn = std::chrono::microseconds(400);
+  static constexpr Duration kSlowYield = std::chrono::microseconds(400);
 
   TimePoint end_;
   TimePoint last_;
 };
 
-// Spins, then yields, until `ready()`; false when the policy's patience ends first, the deadline
-// comes, or somebody else needs the core. Never sleeps.
+// Spins, then yields, until `ready()` is true. Returns false if the yield phase ends first, the
+// deadline passes or another thread needs the core. Never sleeps.
 template <class Ready>
 bool SpinUntil(const WaitPolicy& policy, Ready&& ready, TimePoint deadline = TimePoint::max()) {
   for (int i = 0; i < policy.spins; ++i) {
@@ -73,9 +78,9 @@ bool SpinUntil(const WaitPolicy& policy, Ready&& ready, TimePoint deadline = Tim
     CpuRelax();
   }
   TimePoint now = Now();
-  for (YieldBackoff turns(policy, now); now < deadline; now = Now()) {
+  for (YieldBackoff backoff(policy, now); now < deadline; now = Now()) {
     if (ready()) return true;
-    if (!turns.Take(now)) break;
+    if (!backoff.Take(now)) break;
   }
   return ready();
 }

@@ -1,24 +1,24 @@
-// Calls of libraries that have nothing to do with what others capture into graphs.
+// RAII guard that isolates library calls from CUDA graph captures.
 #pragma once
 
 #include "hora/cuda/device_runtime.h"
 
 namespace hora {
 
-// While it lives, this thread may allocate and ask for events through any library, whoever captures
-// a graph meanwhile: without it the driver refuses, and the capture fails as well. The runtime's
-// own calls need none. Of one thread, on its stack; nothing blocks or fails. `runtime` outlives it.
+// Sets relaxed capture mode on this thread, so that libraries may allocate and query events while
+// any thread captures a graph. Otherwise the driver fails both the call and the capture. Calls of
+// DeviceRuntime need no guard. Never blocks or fails. `runtime` must outlive the guard.
 class CaptureModeGuard {
  public:
   explicit CaptureModeGuard(DeviceRuntime& runtime)
-      : runtime_(runtime), before_(runtime.ExchangeCaptureMode(CaptureMode::kRelaxed)) {}
-  ~CaptureModeGuard() { runtime_.ExchangeCaptureMode(before_); }
+      : runtime_(runtime), previous_(runtime.ExchangeCaptureMode(CaptureMode::kRelaxed)) {}
+  ~CaptureModeGuard() { runtime_.ExchangeCaptureMode(previous_); }
   CaptureModeGuard(const CaptureModeGuard&) = delete;
   CaptureModeGuard& operator=(const CaptureModeGuard&) = delete;
 
  private:
   DeviceRuntime& runtime_;
-  const CaptureMode before_;
+  const CaptureMode previous_;
 };
 
 }  // namespace hora

@@ -1,5 +1,5 @@
-/* What hora_cuda.so offers: CUDA's runtime and hora's kernels behind a C interface, so that the
-   core links nothing of CUDA and one wheel serves machines with and without it. Exports
+/* The C interface of hora_cuda.so, which holds the CUDA runtime and hora's kernels. The core does
+   not link against CUDA, so one wheel serves machines with and without it. The plugin exports only
    `hora_cuda_get`. */
 #pragma once
 
@@ -13,8 +13,8 @@ extern "C" {
 #define HORA_CUDA_ABI 2u
 
 typedef struct hora_cuda_error {
-  char text[512]; /* always terminated after a failed call */
-  int32_t lost;   /* the device cannot be used by this process any more */
+  char text[512]; /* NUL-terminated after a failed call */
+  int32_t lost;   /* sticky error: this process cannot use the device again */
 } hora_cuda_error;
 
 typedef struct hora_cuda_properties {
@@ -30,7 +30,7 @@ typedef struct hora_cuda_segment {
   uint64_t elements;
 } hora_cuda_segment;
 
-/* ElementCopy of device_runtime.h; dtypes are hora's DType. */
+/* Mirrors ElementCopy in device_runtime.h. `from` and `to` are DType values. */
 typedef struct hora_cuda_element {
   uint8_t from, to;
   int32_t divisor;
@@ -44,11 +44,12 @@ typedef struct hora_cuda_blocks {
   uint32_t block;
 } hora_cuda_blocks;
 
-/* All functions return 0, or not 0 with a text. Streams and events are CUDA's own. */
+/* Functions return 0 on success, and otherwise fill in the error. Streams and events are
+   cudaStream_t and cudaEvent_t. */
 typedef struct hora_cuda {
   uint32_t abi;
   int (*describe)(char* text, size_t bytes, int32_t* devices, hora_cuda_error*);
-  int (*facts)(int32_t device, hora_cuda_properties*, hora_cuda_error*);
+  int (*get_properties)(int32_t device, hora_cuda_properties*, hora_cuda_error*);
   int (*make_current)(int32_t device, hora_cuda_error*);
   int (*current)(int32_t* device, hora_cuda_error*); /* -1: the thread has none */
 
@@ -59,7 +60,7 @@ typedef struct hora_cuda {
   int (*record)(void* event, void* stream, hora_cuda_error*);
   int (*wait)(void* stream, void* event, hora_cuda_error*);
   int (*is_capturing)(void* stream, int32_t* capturing, hora_cuda_error*); /* into a graph */
-  /* Of the calling thread, cudaStreamCaptureMode; `mode` is the one before afterwards. */
+  /* Swaps the calling thread's cudaStreamCaptureMode with `*mode`. */
   void (*exchange_capture_mode)(int32_t* mode);
   int (*is_done)(void* event, int32_t* done, hora_cuda_error*);
 
@@ -69,7 +70,7 @@ typedef struct hora_cuda {
   void (*free_pinned)(void* memory);
 
   int (*copy)(void* to, const void* from, size_t bytes, void* stream, hora_cuda_error*);
-  int (*copy_many)(const hora_cuda_segment*, size_t pieces, const hora_cuda_element*, void* stream,
+  int (*copy_many)(const hora_cuda_segment*, size_t count, const hora_cuda_element*, void* stream,
                    hora_cuda_error*);
   int (*fill)(void* to, const void* element, size_t element_bytes, uint64_t count, void* stream,
               hora_cuda_error*);

@@ -21,8 +21,7 @@ static_assert(sizeof(SegmentCopy) == sizeof(hora_cuda_segment) &&
               offsetof(SegmentCopy, to) == offsetof(hora_cuda_segment, to) &&
               offsetof(SegmentCopy, elements) == offsetof(hora_cuda_segment, elements));
 
-// The C functions as a DeviceRuntime. Owns nothing; any thread. Only Await blocks, and allocations
-// do as CUDA does.
+// Adapts the plugin's C functions. Owns nothing. Thread-safe. Only Await and allocations block.
 class CudaRuntime final : public DeviceRuntime {
  public:
   CudaRuntime(const hora_cuda& functions, std::string description, int devices)
@@ -32,15 +31,16 @@ class CudaRuntime final : public DeviceRuntime {
   int device_count() const override { return devices_; }
 
   Result<DeviceProperties> GetProperties(int device) override {
-    hora_cuda_properties facts{};
-    Status status =
-        Call([&](hora_cuda_error* error) { return functions_.facts(device, &facts, error); });
+    hora_cuda_properties properties{};
+    Status status = Call([&](hora_cuda_error* error) {
+      return functions_.get_properties(device, &properties, error);
+    });
     if (!status.ok()) return Fail(std::move(status));
-    return DeviceProperties{.name = facts.name,
-                       .uuid = facts.uuid,
-                       .compute_major = facts.compute_major,
-                       .compute_minor = facts.compute_minor,
-                       .memory_bytes = facts.memory_bytes};
+    return DeviceProperties{.name = properties.name,
+                            .uuid = properties.uuid,
+                            .compute_major = properties.compute_major,
+                            .compute_minor = properties.compute_minor,
+                            .memory_bytes = properties.memory_bytes};
   }
 
   Status MakeCurrent(int device) override {
@@ -107,21 +107,22 @@ class CudaRuntime final : public DeviceRuntime {
     return done != 0;
   }
 
-  // CUDA's own wait has no deadline.
+  // Polls, because cudaEventSynchronize has no deadline.
   Status Await(DeviceEvent event, TimePoint deadline) override {
     const Clock& clock = SteadyClock::Instance();
-    const TimePoint patient_from = clock.Now() + microseconds(100);
+    const TimePoint sleep_after = clock.Now() + microseconds(100);
     while (true) {
       const Result<bool> done = IsDone(event);
       if (!done) return done.error();
       if (*done) return Status::Ok();
       const TimePoint now = clock.Now();
       if (now >= deadline) {
-        return Error(StatusCode::kTimeout,
-                     "the GPU has not come to an event within the time that it was given: "
-                     "what was put on its stream before takes longer, or waits for another rank");
+        return Error(
+            StatusCode::kTimeout,
+            "timed out waiting for a GPU event: earlier work on its stream is still running, "
+            "or is waiting for another rank");
       }
-      if (now < patient_from) {
+      if (now < sleep_after) {
         YieldCore();
       } else {
         std::this_thread::sleep_for(microseconds(20));
@@ -134,7 +135,7 @@ class CudaRuntime final : public DeviceRuntime {
     Status status = Call([&](hora_cuda_error* error) {
       return functions_.allocate_device(device, bytes, &memory, error);
     });
-    if (!status.ok()) return Fail(Of(std::move(status), bytes));
+    if (!status.ok()) return Fail(WithSize(std::move(status), bytes));
     return static_cast<std::byte*>(memory);
   }
   void FreeDevice(std::byte* memory) noexcept override { functions_.free_device(memory); }
@@ -143,7 +144,7 @@ class CudaRuntime final : public DeviceRuntime {
     void* memory = nullptr;
     Status status = Call(
         [&](hora_cuda_error* error) { return functions_.allocate_pinned(bytes, &memory, error); });
-    if (!status.ok()) return Fail(Of(std::move(status), bytes));
+    if (!status.ok()) return Fail(WithSize(std::move(status), bytes));
     return static_cast<std::byte*>(memory);
   }
   void FreePinned(std::byte* memory) noexcept override { functions_.free_pinned(memory); }
@@ -155,15 +156,15 @@ class CudaRuntime final : public DeviceRuntime {
     });
   }
 
-  Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
+  Status CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
                   DeviceStream stream) override {
-    const hora_cuda_element what{.from = static_cast<std::uint8_t>(element.from),
-                                 .to = static_cast<std::uint8_t>(element.to),
-                                 .divisor = element.divisor,
-                                 .scale = element.scale};
-    const auto* const list = reinterpret_cast<const hora_cuda_segment*>(pieces.data());
+    const hora_cuda_element c_element{.from = static_cast<std::uint8_t>(element.from),
+                                      .to = static_cast<std::uint8_t>(element.to),
+                                      .divisor = element.divisor,
+                                      .scale = element.scale};
+    const auto* const list = reinterpret_cast<const hora_cuda_segment*>(segments.data());
     return Call([&](hora_cuda_error* error) {
-      return functions_.copy_many(list, pieces.size(), &what, stream.native, error);
+      return functions_.copy_many(list, segments.size(), &c_element, stream.native, error);
     });
   }
 
@@ -177,15 +178,15 @@ class CudaRuntime final : public DeviceRuntime {
  private:
   template <class Function>
   static Status Call(Function&& function) {
-    hora_cuda_error error;  // a text on success is nobody's business
+    hora_cuda_error error;  // uninitialized: read only after a failure
     if (function(&error) == 0) return Status::Ok();
     if (error.lost == 0) return Error(StatusCode::kResource, "CUDA: {}", error.text);
     return Error(StatusCode::kInternal,
-                 "CUDA: {}; this process cannot use the device any more, start it again",
+                 "CUDA: {}; this process cannot use the device any more. Restart the process",
                  error.text);
   }
 
-  static Status Of(Status status, std::size_t bytes) {
+  static Status WithSize(Status status, std::size_t bytes) {
     return status.WithMessage(fmt::format("{} ({} bytes)", status.message(), bytes));
   }
 
@@ -197,10 +198,10 @@ class CudaRuntime final : public DeviceRuntime {
 }  // namespace
 
 Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* functions,
-                                                     const std::string& where) {
+                                                       const std::string& where) {
   if (functions == nullptr || functions->abi != HORA_CUDA_ABI) {
     return Fail(Error(StatusCode::kResource,
-                      "GPUs cannot be used: {} is of another version of hora; install hora again",
+                      "GPUs cannot be used: {} is from another version of hora. Reinstall hora",
                       where));
   }
   char text[256] = "";
@@ -208,13 +209,13 @@ Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* function
   hora_cuda_error error{};
   if (functions->describe(text, sizeof(text), &devices, &error) != 0) {
     return Fail(Error(StatusCode::kResource,
-                      "GPUs cannot be used: {} ({}); `nvidia-smi` shows what the driver says",
+                      "GPUs cannot be used: {} ({}). Check the driver with `nvidia-smi`",
                       error.text, text));
   }
   if (devices == 0) {
     return Fail(Error(StatusCode::kResource,
-                      "GPUs cannot be used: there is none for this process ({}); "
-                      "CUDA_VISIBLE_DEVICES may hide them",
+                      "GPUs cannot be used: no device is visible to this process ({}). Check "
+                      "CUDA_VISIBLE_DEVICES",
                       text));
   }
   return std::make_shared<CudaRuntime>(*functions, text, devices);
@@ -224,10 +225,11 @@ Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory) {
   const std::filesystem::path path = std::filesystem::path(directory) / "hora_cuda.so";
   std::error_code missing;
   if (!std::filesystem::exists(path, missing)) {
-    return Fail(Error(StatusCode::kResource,
-                      "GPUs cannot be used: there is no {}: hora was built without nvcc; install "
-                      "CUDA's toolkit 12.8 or newer and then hora again",
-                      path.string()));
+    return Fail(
+        Error(StatusCode::kResource,
+              "GPUs cannot be used: {} does not exist: hora was built without nvcc. Install "
+              "CUDA Toolkit 12.8 or newer, then reinstall hora",
+              path.string()));
   }
   void* const library = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr) {

@@ -1,4 +1,4 @@
-// CUDA, through a plugin that is opened when it is wanted.
+// The DeviceRuntime for CUDA, backed by a plugin that is loaded on demand.
 #pragma once
 
 #include <memory>
@@ -10,14 +10,14 @@
 
 namespace hora {
 
-// The runtime of hora_cuda.so in `directory`; the plugin stays open for the life of the process.
-// kResource says what is missing and what to do: the plugin (built without nvcc), a driver, a
-// device.
+// Loads hora_cuda.so from `directory` and never unloads it. Returns kResource, with a remedy, if
+// the
+// plugin (built only with nvcc), the driver or a device is missing.
 Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory);
 
-// The runtime that is made of `functions`, which live as long as the process; null: there are none.
-// `where`: the file that they are from, for messages.
+// Wraps a plugin's function table, which must stay valid until exit. A null table is an error.
+// `where` is the plugin's path, for error messages.
 Result<std::shared_ptr<DeviceRuntime>> MakeCudaRuntime(const hora_cuda* functions,
-                                                     const std::string& where);
+                                                       const std::string& where);
 
 }  // namespace hora

@@ -3,19 +3,19 @@
 namespace hora {
 
 DeviceGuard::DeviceGuard(DeviceRuntime& runtime, int device) : runtime_(runtime) {
-  const Result<int> now = runtime.Current();
-  if (!now) {
-    status_ = now.error();
+  const Result<int> current = runtime.Current();
+  if (!current) {
+    status_ = current.error();
     return;
   }
-  if (*now == device) return;
+  if (*current == device) return;
   status_ = runtime.MakeCurrent(device);
-  if (status_.ok()) before_ = *now;
+  if (status_.ok()) previous_ = *current;
 }
 
 DeviceGuard::~DeviceGuard() {
-  // What fails here fails again where the thread uses its device.
-  if (before_ >= 0) static_cast<void>(runtime_.MakeCurrent(before_));
+  // Ignore errors: they recur when the thread next uses its device.
+  if (previous_ >= 0) static_cast<void>(runtime_.MakeCurrent(previous_));
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// The device that libraries find current to the calling thread.
+// RAII guard for the calling thread's current device.
 #pragma once
 
 #include "hora/base/status.h"
@@ -6,10 +6,10 @@
 
 namespace hora {
 
-// While it lives, `device` is the calling thread's current one, for libraries that look at it
-// (NCCL); afterwards the thread has the one that it had. Asks before it changes anything, which
-// costs less than to change. A thread that has used no device keeps this one: to go back, there
-// would have to be one. Of one thread, on its stack; nothing blocks. `runtime` outlives it.
+// Makes `device` current for libraries that depend on it (NCCL), and restores the previous device
+// on
+// destruction. A thread that had no device keeps this one. Switches only if the device differs,
+// because a query is cheaper than a switch. Never blocks. `runtime` must outlive the guard.
 class DeviceGuard {
  public:
   DeviceGuard(DeviceRuntime& runtime, int device);
@@ -17,11 +17,11 @@ class DeviceGuard {
   DeviceGuard(const DeviceGuard&) = delete;
   DeviceGuard& operator=(const DeviceGuard&) = delete;
 
-  const Status& status() const { return status_; }  // not OK: it is not current
+  const Status& status() const { return status_; }  // an error if the device could not be set
 
  private:
   DeviceRuntime& runtime_;
-  int before_ = -1;  // to go back to; -1: nothing to do
+  int previous_ = -1;  // device to restore; -1: none
   Status status_;
 };
 

@@ -54,7 +54,7 @@ Result<EventPool::Lease> EventPool::Take() {
     if (!created) return Fail(created.error());
     event = *created;
     const std::lock_guard lock(mutex_);
-    free_.reserve(++created_);  // so that giving back never allocates
+    free_.reserve(++created_);  // so that returning an event never allocates
   }
   return Lease(new DeviceEvent(event), [pool = shared_from_this()](const DeviceEvent* lease) {
     const std::lock_guard lock(pool->mutex_);
@@ -67,73 +67,75 @@ Result<EventPool::Lease> EventPool::Take() {
 
 namespace {
 
-constexpr std::size_t kSmallestPinned = 4096;
-// Beyond it the next power of two would not be a size of anything.
-constexpr std::size_t kLargestPinned = std::size_t{1} << 62;
+constexpr std::size_t kMinPinnedBytes = 4096;
+// Above this size, rounding up to a power of two would overflow.
+constexpr std::size_t kMaxPinnedBytes = std::size_t{1} << 62;
 
 }  // namespace
 
 PinnedPool::PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t kept_bytes)
-    : runtime_(std::move(runtime)), most_kept_(kept_bytes) {}
+    : runtime_(std::move(runtime)), max_cached_bytes_(kept_bytes) {}
 
-PinnedPool::~PinnedPool() { DropFree(); }
+PinnedPool::~PinnedPool() { EmptyCache(); }
 
 Result<PinnedPool::Buffer> PinnedPool::Take(std::size_t bytes) {
-  if (bytes > kLargestPinned) {
-    return Fail(Error(StatusCode::kResource, "{} bytes of pinned memory are more than any host has",
-                      bytes));
+  if (bytes > kMaxPinnedBytes) {
+    return Fail(Error(StatusCode::kResource,
+                      "out of memory: cannot allocate {} bytes of pinned memory", bytes));
   }
-  const std::size_t size = std::bit_ceil(std::max(bytes, kSmallestPinned));
+  const std::size_t size = std::bit_ceil(std::max(bytes, kMinPinnedBytes));
   {
     const std::lock_guard lock(mutex_);
     if (const auto found = free_.find(size); found != free_.end()) {
-      kept_ -= size;
-      return Buffer(free_.extract(found).mapped(), Return{shared_from_this(), size});
+      cached_bytes_ -= size;
+      return Buffer(free_.extract(found).mapped(), Deleter{shared_from_this(), size});
     }
   }
   Result<std::byte*> memory = runtime_->AllocatePinned(size);
-  if (!memory) {  // what is kept in other sizes may be what is missing
-    DropFree();
+  if (!memory) {  // cached buffers of other sizes may hold the memory
+    EmptyCache();
     memory = runtime_->AllocatePinned(size);
   }
   if (!memory) return Fail(memory.error());
-  return Buffer(*memory, Return{shared_from_this(), size});
+  return Buffer(*memory, Deleter{shared_from_this(), size});
 }
 
-void PinnedPool::Return::operator()(std::byte* memory) const noexcept { pool->Keep(memory, bytes); }
+void PinnedPool::Deleter::operator()(std::byte* memory) const noexcept {
+  pool->Release(memory, bytes);
+}
 
-void PinnedPool::Keep(std::byte* memory, std::size_t bytes) noexcept {
+void PinnedPool::Release(std::byte* memory, std::size_t bytes) noexcept {
   try {
     const std::lock_guard lock(mutex_);
-    if (bytes <= most_kept_ - kept_) {
+    if (bytes <= max_cached_bytes_ - cached_bytes_) {
       free_.emplace(bytes, memory);
-      kept_ += bytes;
+      cached_bytes_ += bytes;
       return;
     }
-  } catch (const std::bad_alloc&) {  // then it is not kept
+  } catch (const std::bad_alloc&) {  // free the buffer instead
   }
   runtime_->FreePinned(memory);
 }
 
-void PinnedPool::DropFree() noexcept {
+void PinnedPool::EmptyCache() noexcept {
   std::multimap<std::size_t, std::byte*> dropped;
   {
     const std::lock_guard lock(mutex_);
     dropped.swap(free_);
-    kept_ = 0;
+    cached_bytes_ = 0;
   }
   for (const auto& [bytes, memory] : dropped) runtime_->FreePinned(memory);
 }
 
 std::size_t PinnedPool::kept_bytes() const {
   const std::lock_guard lock(mutex_);
-  return kept_;
+  return cached_bytes_;
 }
 
 // --- DeviceBuffer --------------------------------------------------------------------------------
 
 DeviceMemorySource DeviceMemorySource::FromRuntime(std::shared_ptr<DeviceRuntime> runtime,
-                                                 int device) {
+                                                   int device) {
   DeviceRuntime* const owned = runtime.get();
   return {
       .allocate = [owned,
@@ -158,21 +160,24 @@ Result<std::span<std::byte>> DeviceBuffer::Reserve(std::size_t bytes) {
   return std::span(data_, bytes);
 }
 
-// A lost device is not short of memory: no second question then.
-Result<std::byte*> DeviceBuffer::Grow(std::size_t wanted, std::size_t& got) {
-  got = std::max(wanted, 2 * bytes_);
-  Result<std::byte*> memory = source_.allocate(got);
-  const auto is_short = [&] { return !memory && memory.error().code() == StatusCode::kResource; };
-  if (is_short() && got != wanted) memory = source_.allocate(got = wanted);
-  if (is_short() && reclaim_memory_) {
+// Retries only when out of memory, not when the device is lost.
+Result<std::byte*> DeviceBuffer::Grow(std::size_t requested, std::size_t& allocated) {
+  allocated = std::max(requested, 2 * bytes_);
+  Result<std::byte*> memory = source_.allocate(allocated);
+  const auto out_of_memory = [&] {
+    return !memory && memory.error().code() == StatusCode::kResource;
+  };
+  if (out_of_memory() && allocated != requested) memory = source_.allocate(allocated = requested);
+  if (out_of_memory() && reclaim_memory_) {
     reclaim_memory_();
-    memory = source_.allocate(wanted);
+    memory = source_.allocate(requested);
   }
-  if (!is_short()) return memory;
-  return Fail(Error(StatusCode::kResource,
-                    "cuda:{} has no {} bytes for what operations pass through: {}. Leave more of "
-                    "its memory free, or make batches smaller: HORA_FUSION_THRESHOLD_BYTES",
-                    device_, wanted, memory.error().message()));
+  if (!out_of_memory()) return memory;
+  return Fail(
+      Error(StatusCode::kResource,
+            "out of memory: cannot allocate {1} bytes on cuda:{0} for the fusion buffer: {2}. Free "
+            "GPU memory or lower HORA_FUSION_THRESHOLD_BYTES",
+            device_, requested, memory.error().message()));
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Owners of what a DeviceRuntime hands out.
+// RAII owners and pools for device streams, events and memory.
 #pragma once
 
 #include <cstddef>
@@ -10,11 +10,12 @@
 #include <utility>
 #include <vector>
 
+#include "hora/base/thread_annotations.h"
 #include "hora/cuda/device_runtime.h"
 
 namespace hora {
 
-// One stream with the runtime that it is of; movable, any thread.
+// Owns a stream and keeps its runtime alive. Move-only and thread-safe.
 class OwnedStream {
  public:
   static Result<OwnedStream> Create(std::shared_ptr<DeviceRuntime> runtime, int device,
@@ -32,14 +33,14 @@ class OwnedStream {
   DeviceStream stream_;
 };
 
-// Events of one device, used again and again: creating one costs more than recording it. Any
-// thread. A lease may outlive the pool's owner.
+// Recycles the events of one device, because creating an event costs more than recording it.
+// Thread-safe. Leases keep the pool alive.
 class EventPool : public std::enable_shared_from_this<EventPool> {
  public:
   EventPool(std::shared_ptr<DeviceRuntime> runtime, int device);
-  ~EventPool();  // once all leases are back
+  ~EventPool();
 
-  // Null where there was an error. Copies share the event; the last one gives it back.
+  // Copies of a lease share the event; the last copy returns it to the pool.
   using Lease = std::shared_ptr<const DeviceEvent>;
   Result<Lease> Take();
 
@@ -47,75 +48,77 @@ class EventPool : public std::enable_shared_from_this<EventPool> {
   const std::shared_ptr<DeviceRuntime> runtime_;
   const int device_;
   std::mutex mutex_;
-  std::vector<DeviceEvent> free_;  // mutex_
-  std::size_t created_ = 0;        // mutex_
+  std::vector<DeviceEvent> free_ HORA_GUARDED_BY(mutex_);
+  std::size_t created_ HORA_GUARDED_BY(mutex_) = 0;
 };
 
-// Pinned memory by powers of two, kept up to `kept_bytes` and given out again: pinning costs a
-// millisecond per megabyte. Any thread. A piece may outlive the pool's owner. What is kept is let
-// go of where memory is short.
+// Caches up to `kept_bytes` of pinned memory in power-of-two sizes, because pinning costs about a
+// millisecond per megabyte. Empties the cache if an allocation fails. Thread-safe. Buffers keep the
+// pool alive.
 class PinnedPool : public std::enable_shared_from_this<PinnedPool> {
  public:
   PinnedPool(std::shared_ptr<DeviceRuntime> runtime, std::size_t kept_bytes);
   ~PinnedPool();
 
-  struct Return {
+  struct Deleter {
     std::shared_ptr<PinnedPool> pool;
     std::size_t bytes = 0;
     void operator()(std::byte* memory) const noexcept;
   };
-  using Buffer = std::unique_ptr<std::byte, Return>;  // 64-byte aligned at least
+  using Buffer = std::unique_ptr<std::byte, Deleter>;  // 64-byte aligned at least
   Result<Buffer> Take(std::size_t bytes);
 
-  std::size_t kept_bytes() const;  // free, not given out
+  std::size_t kept_bytes() const;  // cached, not in use
 
  private:
-  void Keep(std::byte* memory, std::size_t bytes) noexcept;
-  void DropFree() noexcept;
+  void Release(std::byte* memory, std::size_t bytes) noexcept;
+  void EmptyCache() noexcept;
 
   const std::shared_ptr<DeviceRuntime> runtime_;
-  const std::size_t most_kept_;
+  const std::size_t max_cached_bytes_;
   mutable std::mutex mutex_;
-  std::multimap<std::size_t, std::byte*> free_;  // mutex_
-  std::size_t kept_ = 0;                         // mutex_
+  std::multimap<std::size_t, std::byte*> free_ HORA_GUARDED_BY(mutex_);
+  std::size_t cached_bytes_ HORA_GUARDED_BY(mutex_) = 0;
 };
 
-// Where memory of one device comes from. `free` may be called when all else has gone.
+// An allocator for one device. `free` must work even after all other objects are destroyed.
 struct DeviceMemorySource {
-  std::function<Result<std::byte*>(std::size_t bytes)> allocate;  // kResource: there is too little
+  std::function<Result<std::byte*>(std::size_t bytes)> allocate;  // kResource: out of memory
   std::function<void(std::byte*)> free;
 
   static DeviceMemorySource FromRuntime(std::shared_ptr<DeviceRuntime> runtime, int device);
 };
 
-// Asks others in this process to give back memory of the device that they keep and do not use: it
-// may wait for the device, and fail in silence.
+// Asks other allocators in this process to release cached device memory. May wait for the device,
+// and may fail silently.
 using ReclaimMemory = std::function<void()>;
 
-// Device memory that grows to what was asked of it and stays; one thread at a time. Nothing waits
-// for the device: what was outgrown stays until the end, since freeing it would wait for all
-// streams. Sizes double, so that is at most as much again. Where memory is short, it grows to what
-// was asked and no further, and `reclaim_memory` is called before anything fails; it may be empty.
+// A device buffer that only grows. Not thread-safe. Never waits for the device: freeing would
+// synchronize all streams, so outgrown allocations are kept until destruction. The size doubles, so
+// they total at most the current size. When memory is short, the buffer grows to exactly the
+// requested size, and calls the optional `reclaim_memory` before it fails.
 class DeviceBuffer {
  public:
   DeviceBuffer(DeviceMemorySource source, int device, ReclaimMemory reclaim_memory = {})
       : source_(std::move(source)), device_(device), reclaim_memory_(std::move(reclaim_memory)) {}
-  DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device, ReclaimMemory reclaim_memory = {})
+  DeviceBuffer(std::shared_ptr<DeviceRuntime> runtime, int device,
+               ReclaimMemory reclaim_memory = {})
       : DeviceBuffer(DeviceMemorySource::FromRuntime(std::move(runtime), device), device,
                      std::move(reclaim_memory)) {}
-  ~DeviceBuffer();  // what uses it is finished
+  ~DeviceBuffer();  // all work that uses the buffer must have finished
   DeviceBuffer(const DeviceBuffer&) = delete;
   DeviceBuffer& operator=(const DeviceBuffer&) = delete;
 
-  // `bytes` of it. When it grows it moves, and what was in it stays behind: streams that use the
-  // old place go on doing so. kResource says how much was wanted, where, and what takes less; all
-  // is as before then.
+  // Returns the first `bytes` of the buffer. Growing moves the buffer without copying its contents;
+  // enqueued work keeps using the old allocation. If out of memory, returns kResource and leaves
+  // the
+  // buffer unchanged.
   Result<std::span<std::byte>> Reserve(std::size_t bytes);
-  // All there is of it at the present place: what Reserve gives is the beginning.
+  // Returns the whole current allocation.
   std::span<std::byte> whole() const { return {data_, bytes_}; }
 
  private:
-  Result<std::byte*> Grow(std::size_t wanted, std::size_t& got);
+  Result<std::byte*> Grow(std::size_t requested, std::size_t& allocated);
 
   const DeviceMemorySource source_;
   const int device_;

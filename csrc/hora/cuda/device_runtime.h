@@ -1,4 +1,4 @@
-// A GPU's driver, as far as collectives need one.
+// The interface to a GPU runtime: devices, streams, events, memory and copies.
 #pragma once
 
 #include <cstddef>
@@ -13,8 +13,7 @@
 
 namespace hora {
 
-// Things of a runtime, which alone knows what they are (cudaStream_t, cudaEvent_t). Whoever creates
-// one destroys it.
+// Opaque handles (cudaStream_t, cudaEvent_t). The creator must destroy them.
 struct DeviceStream {
   void* native = nullptr;  // null: the device's default stream
   friend bool operator==(const DeviceStream&, const DeviceStream&) = default;
@@ -24,35 +23,36 @@ struct DeviceEvent {
   friend bool operator==(const DeviceEvent&, const DeviceEvent&) = default;
 };
 
-// What a thread's calls have to do with streams that are captured into graphs: which captures they
-// respect, and break where they may not be made meanwhile (allocating, asking for events).
-// As CUDA's; kGlobal where nobody has said anything.
+// Mirrors cudaStreamCaptureMode. Unsafe calls, such as allocations and event queries, fail and
+// invalidate a graph capture if they conflict with it. A thread's mode, kGlobal by default, selects
+// the captures that they conflict with.
 enum class CaptureMode : std::int32_t {
-  kGlobal = 0,       // own ones, and those that others have begun so
-  kThreadLocal = 1,  // own ones
+  kGlobal = 0,       // this thread's captures, and other threads' global-mode captures
+  kThreadLocal = 1,  // only this thread's captures
   kRelaxed = 2       // none
 };
 
 struct DeviceProperties {
   std::string name;  // "NVIDIA H200"
-  std::string uuid;  // of the device, or of its MIG slice: equal in all processes that share it
+  std::string uuid;  // of the device or its MIG slice; the same in every process
   int compute_major = 0, compute_minor = 0;
   std::uint64_t memory_bytes = 0;
 };
 
-// One of the copies of a batch: `elements` of them, dense on both sides. `from` may be `to` where
-// both types are as large; else no piece overlaps what another one writes. Any alignment; 16 bytes
-// at once where both addresses leave the same remainder.
+// One contiguous copy in a batch. `from` may equal `to` if both dtypes have the same size;
+// otherwise
+// no segment may overlap the destination of another. Any alignment works, and the copy uses 16-byte
+// vectors if both addresses are congruent modulo 16.
 struct SegmentCopy {
   const std::byte* from = nullptr;
   std::byte* to = nullptr;
   std::uint64_t elements = 0;
 };
 
-// What happens to each element on its way. Without a cast: what a reduction of one source does with
-// this prescale, and with this divisor where it averages (kernels/reduce/reduce.h); bytes are
-// copied, of any dtype, when both are 1. With one, among float16, bfloat16, float32 and float64:
-// cast(from · scale / divisor), computed in fp32, or fp64 where either side is.
+// The transformation of each copied element. Without a cast, it equals a single-source reduction
+// (kernels/reduce/reduce.h) with this prescale and divisor; if both are 1, any dtype is copied
+// bytewise. A cast, among float16, bfloat16, float32 and float64, yields
+// cast(from * scale / divisor), computed in fp32, or in fp64 if either dtype is float64.
 struct ElementCopy {
   DType from = DType::kFloat32;
   DType to = DType::kFloat32;
@@ -60,11 +60,11 @@ struct ElementCopy {
   int divisor = 1;
 };
 
-// All of one kind of device in this process. Any thread may call anything; streams and events of
-// one device may be used together, whatever thread made them. Nothing blocks but Await and what
-// allocates; what is put on a stream happens after what is on it already. A failure names the
-// device and what the driver says; kInternal where the device is lost. Nothing but what is put on a
-// stream has to do with graphs that anybody captures meanwhile.
+// Represents all devices of one kind in this process. Thread-safe; the streams and events of a
+// device
+// may be used from any thread. Only Await and allocations block. Work on a stream runs in order. An
+// error names the device and quotes the driver, and is kInternal if the device is lost. Only calls
+// that enqueue work on a stream interact with graph captures.
 class DeviceRuntime {
  public:
   virtual ~DeviceRuntime() = default;
@@ -72,40 +72,40 @@ class DeviceRuntime {
   virtual std::string description() const = 0;  // "CUDA 13.0, driver 13.0"
   virtual int device_count() const = 0;
   virtual Result<DeviceProperties> GetProperties(int device) = 0;
-  // Of the calling thread, for libraries that look at it: see DeviceGuard, which gives it back.
+  // Set and get the calling thread's device. Prefer DeviceGuard, which restores the previous one.
   virtual Status MakeCurrent(int device) = 0;
   virtual Result<int> Current() = 0;  // -1: the thread has used none yet
 
-  // `urgent`: before others where the device can.
+  // An `urgent` stream has high priority, if the device supports priorities.
   virtual Result<DeviceStream> CreateStream(int device, bool urgent) = 0;
-  virtual void Destroy(DeviceStream stream) noexcept = 0;  // what is on it is finished
+  virtual void Destroy(DeviceStream stream) noexcept = 0;  // enqueued work still completes
   virtual Result<DeviceEvent> CreateEvent(int device) = 0;
   virtual void Destroy(DeviceEvent event) noexcept = 0;
 
   virtual Status Record(DeviceEvent event, DeviceStream stream) = 0;
-  virtual Status Wait(DeviceStream stream, DeviceEvent event) = 0;  // the stream, not the caller
-  // Whether what is put on the stream becomes part of a graph, and does not happen. Nobody can wait
-  // for its events then, and it can wait for none from outside.
+  virtual Status Wait(DeviceStream stream, DeviceEvent event) = 0;  // does not block the caller
+  // Returns whether work on the stream is being captured into a graph instead of executed. Events
+  // cannot synchronize such a stream with anything outside the capture.
   virtual Result<bool> IsCapturing(DeviceStream stream) = 0;
-  // Of the calling thread, for libraries that are called on it: see CaptureModeGuard. The one before.
+  // Sets the calling thread's mode and returns the previous one. See CaptureModeGuard.
   virtual CaptureMode ExchangeCaptureMode(CaptureMode mode) noexcept = 0;
   virtual Result<bool> IsDone(DeviceEvent event) = 0;
-  // Blocks the caller: kTimeout at the deadline.
+  // Blocks until the event completes. Returns kTimeout at the deadline.
   virtual Status Await(DeviceEvent event, TimePoint deadline) = 0;
 
-  // Pinned: memory of the host that a device reads and writes by itself.
+  // Pinned memory is page-locked host memory that a device can access directly.
   virtual Result<std::byte*> AllocateDevice(int device, std::size_t bytes) = 0;
   virtual void FreeDevice(std::byte* memory) noexcept = 0;
   virtual Result<std::byte*> AllocatePinned(std::size_t bytes) = 0;
   virtual void FreePinned(std::byte* memory) noexcept = 0;
 
-  // Either side may be of the host; `from` and `to` must live until the stream is past it.
+  // Either side may be host memory. Both must stay valid until the stream has run the copy.
   virtual Status Copy(std::byte* to, const std::byte* from, std::size_t bytes,
                       DeviceStream stream) = 0;
-  // Hundreds of pieces per launch; all of device memory (or pinned). `pieces` may go at once.
-  virtual Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
+  // Copies hundreds of device or pinned segments per launch. The list may be freed on return.
+  virtual Status CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
                           DeviceStream stream) = 0;
-  // `count` times `element`, of 1, 2, 4, 8 or 16 bytes.
+  // Writes `count` copies of `element`, which has 1, 2, 4, 8 or 16 bytes.
   virtual Status Fill(std::byte* to, std::span<const std::byte> element, std::uint64_t count,
                       DeviceStream stream) = 0;
 };

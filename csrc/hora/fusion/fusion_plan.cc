@@ -12,15 +12,14 @@ namespace {
 
 using Members = std::span<const Batch::Member>;
 
-// How many numbers Batch::bytes_per_rank has.
+// Returns the length of Batch::bytes_per_rank.
 std::size_t ByteCounts(OpKind kind, int size) {
   if (kind == OpKind::kAlltoall) return 0;
   const bool by_rank = kind == OpKind::kAllgather || kind == OpKind::kReducescatter;
   return by_rank ? static_cast<std::size_t>(size) : 1;
 }
 
-// Calls add(rank, bytes) for what each rank has of one tensor; with rank 0 for all of them where
-// they do not differ.
+// Calls add(rank, bytes) for each rank's part of one tensor, or once with rank 0 if all are equal.
 template <class Add>
 void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&& add) {
   const OpParams& params = response.params;
@@ -42,7 +41,7 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   const std::size_t tensors = params.tensor_count();
   const bool gathers = params.kind == OpKind::kAllgather;
   Check(!gathers || response.first_dims.size() == static_cast<std::size_t>(size) * tensors,
-        "an agreed allgather states the rows of every rank");
+        "an allgather response must have the rows of every rank");
   for (int rank = 0; rank < size; ++rank) {
     const std::int64_t rows =
         gathers ? response.first_dims[static_cast<std::size_t>(rank) * tensors + tensor]
@@ -51,11 +50,11 @@ void ForEachCount(const Response& response, std::uint32_t tensor, int size, Add&
   }
 }
 
-bool StaysAlone(OpKind kind) {
+bool NeverFuses(OpKind kind) {
   return kind == OpKind::kBarrier || kind == OpKind::kJoin || kind == OpKind::kAlltoall;
 }
 
-// Plans one agreement's worth of responses.
+// Plans the responses of one agreement.
 class Planner {
  public:
   Planner(std::span<const SharedResponse> agreed, int size, std::size_t threshold_bytes)
@@ -66,8 +65,8 @@ class Planner {
       const OpParams& params = agreed_[i]->params;
       if (!agreed_[i]->error.ok()) continue;
       if (params.rest.empty()) {
-        const Batch::Member alone{i, 0};
-        Place({&alone, 1});
+        const Batch::Member member{i, 0};
+        Place({&member, 1});
       } else {
         PlaceGroup(i);
       }
@@ -86,7 +85,7 @@ class Planner {
     return *agreed_[member.response];
   }
 
-  // The tensors of each dtype are one unit, in the order of their first ones.
+  // Places the group's tensors of each dtype as one unit, in order of first appearance.
   void PlaceGroup(std::uint32_t response) {
     const OpParams& params = agreed_[response]->params;
     const auto tensors = static_cast<std::uint32_t>(params.tensor_count());
@@ -102,12 +101,11 @@ class Planner {
     }
   }
 
-  // Whether the unit may travel in this batch. A broadcast moves bytes and does not care what they
-  // mean.
+  // Returns whether the unit may join `batch`. A broadcast copies bytes, so it ignores the dtype.
   bool Fusable(const Batch& batch, const Batch::Member& first) const {
     const OpParams& a = batch.params;
     const OpParams& b = ResponseOf(first).params;
-    return a.kind == b.kind && !StaysAlone(a.kind) &&
+    return a.kind == b.kind && !NeverFuses(a.kind) &&
            (a.dtype == b.dtype_of(first.tensor) || a.kind == OpKind::kBroadcast) &&
            a.reduce_op == b.reduce_op && a.root_rank == b.root_rank && a.prescale == b.prescale &&
            a.postscale == b.postscale && a.compression == b.compression && a.device == b.device &&
@@ -120,27 +118,27 @@ class Planner {
       ForEachCount(ResponseOf(member), member.tensor, size_,
                    [&](int, std::uint64_t count) { bytes += count; });
     }
-    OpenBatch* like_this = nullptr;
+    OpenBatch* matching = nullptr;
     for (OpenBatch& batch : open_) {
-      if (Fusable(plan_[batch.index], unit.front())) like_this = &batch;
+      if (Fusable(plan_[batch.index], unit.front())) matching = &batch;
     }
-    if (like_this != nullptr && bytes <= threshold_bytes_ - like_this->bytes) {
-      Append(plan_[like_this->index], unit);
-      like_this->bytes += bytes;
+    if (matching != nullptr && bytes <= threshold_bytes_ - matching->bytes) {
+      Append(plan_[matching->index], unit);
+      matching->bytes += bytes;
       return;
     }
-    Append(Begin(unit.front()), unit);
-    // One that fills a batch by itself leaves the open one open.
-    if (bytes >= threshold_bytes_ || StaysAlone(plan_.back().params.kind)) return;
+    Append(StartBatch(unit.front()), unit);
+    // A unit that fills a batch by itself does not close the open batch.
+    if (bytes >= threshold_bytes_ || NeverFuses(plan_.back().params.kind)) return;
     const OpenBatch opened{plan_.size() - 1, bytes};
-    if (like_this != nullptr) {
-      *like_this = opened;
+    if (matching != nullptr) {
+      *matching = opened;
     } else {
       open_.push_back(opened);
     }
   }
 
-  Batch& Begin(const Batch::Member& first) {
+  Batch& StartBatch(const Batch::Member& first) {
     const OpParams& params = ResponseOf(first).params;
     Batch& batch = plan_.emplace_back();
     batch.params = {.kind = params.kind,
@@ -169,7 +167,7 @@ class Planner {
   const std::size_t threshold_bytes_;
   std::vector<Batch> plan_;
   std::vector<OpenBatch> open_;      // few: one per distinct set of parameters
-  std::vector<Batch::Member> unit_;  // of a group
+  std::vector<Batch::Member> unit_;  // scratch space for PlaceGroup
 };
 
 }  // namespace
@@ -180,9 +178,9 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size) {
   return {rank * share + std::min<std::int64_t>(rank, longer), share + (rank < longer ? 1 : 0)};
 }
 
-// Next fit: each kind of batch has one that is open, and it closes for good when a unit no longer
-// fits. So members of a batch stay close together in the agreed order, and what was agreed early
-// completes early. The limit counts the bytes of all ranks.
+// Next-fit packing: each set of parameters has one open batch, which closes when a unit does not
+// fit. Members of a batch are thus close together in the agreed order, and operations that were
+// agreed early complete early. The threshold counts the bytes of all ranks.
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes) {
   return Planner(agreed, size, threshold_bytes).Plan();

@@ -1,4 +1,4 @@
-// Which agreed tensors travel together: a pure function of agreed data, so it never travels itself.
+// Tensor fusion. The plan is a pure function of agreed responses, so each rank computes it locally.
 #pragma once
 
 #include <cstddef>
@@ -19,36 +19,37 @@ struct Batch {
     friend bool operator==(const Member&, const Member&) = default;
   };
 
-  OpParams params;              // of its first member; shape and rest mean nothing
+  OpParams params;              // of the first member; `shape` and `rest` are unused
   std::vector<Member> members;  // ascending
-  // allgather: totals per rank. reducescatter: what each rank receives. alltoall: empty, known only
-  // when it runs. Otherwise one entry, the total.
+  // Allgather: the bytes that each rank sends. Reducescatter: the bytes that each rank receives.
+  // Alltoall: empty, because the sizes are known only at execution. Otherwise one entry, the total.
   std::vector<std::uint64_t> bytes_per_rank;
 };
 
-// Rows [first, first + count) of a reducescatter over `rows` rows that `rank` of `size` receives:
-// the first rows % size ranks get one more.
+// The rows [first, first + count) that a rank receives from a reducescatter. The first
+// `rows % size` ranks get one extra row.
 struct RowRange {
   std::int64_t first = 0;
   std::int64_t count = 0;
 };
 RowRange RowsOfRank(std::int64_t rows, int rank, int size);
 
-// Responses with an error are left out. Members of a batch agree in everything but the shape (for
-// broadcast, the dtype may differ too) and in who is absent; a batch is at most `threshold_bytes`,
-// unless it has one member or one group, whose tensors of one dtype are never torn apart; barriers,
-// joins and alltoalls stay alone. Batches are ordered by their first member. 0 turns fusion off.
+// Groups tensors into batches, ordered by their first member. Skips responses with an error.
+//
+// The members of a batch have the same absent ranks and the same parameters, except for the shape
+// and, in a broadcast, the dtype. A batch holds at most `threshold_bytes` (0 disables fusion), but
+// a
+// tensor, or a group's tensors of one dtype, is never split. Barrier, join and alltoall never fuse.
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 
-// The plan of what was agreed last, kept because a training step agrees on the same again and
-// again: a repeated sequence is recognised by its responses, which are shared and never change, and
-// plans nothing. One thread at a time.
+// Caches the last plan, because every training step agrees on the same operations. Responses are
+// shared and immutable, so comparing pointers detects a repeat. Not thread-safe.
 class FusionPlan {
  public:
   explicit FusionPlan(int size) : size_(size) {}
 
-  // What PlanFusion says; until the next call.
+  // Returns the result of PlanFusion, valid until the next call.
   std::span<const Batch> For(std::span<const SharedResponse> agreed, std::size_t threshold_bytes);
 
  private:

@@ -9,16 +9,16 @@ namespace {
 
 using Segments = std::vector<std::span<std::byte>>;
 
-// Hands out a tensor's memory piece by piece, in rows.
+// Returns consecutive row ranges of a tensor.
 class RowCursor {
  public:
   RowCursor(std::span<std::byte> memory, std::size_t row_bytes)
       : memory_(memory), row_bytes_(row_bytes) {}
 
   std::span<std::byte> Next(std::int64_t rows) {
-    Check(rows >= 0, "a piece of a tensor has no negative number of rows");
+    Check(rows >= 0, "a row count must not be negative");
     const std::size_t bytes = static_cast<std::size_t>(rows) * row_bytes_;
-    Check(bytes <= memory_.size() - offset_, "a tensor holds the rows of all ranks");
+    Check(bytes <= memory_.size() - offset_, "a tensor must hold the rows of all ranks");
     return memory_.subspan(std::exchange(offset_, offset_ + bytes), bytes);
   }
 
@@ -39,7 +39,7 @@ std::vector<ByteStream> StreamsOver(std::vector<Segments> segments) {
   return streams;
 }
 
-// One stream over the member's input or output memory.
+// Returns one stream over the inputs or the outputs of all members.
 std::vector<ByteStream> OneStream(std::span<const MemberBuffers> buffers,
                                   TensorView MemberBuffers::*view) {
   Segments segments;
@@ -50,7 +50,7 @@ std::vector<ByteStream> OneStream(std::span<const MemberBuffers> buffers,
   return streams;
 }
 
-// A stream per rank, over rows_of(response, tensor, rank) consecutive rows of each member's memory.
+// Returns one stream per rank, over rows_of(response, tensor, rank) rows of each member.
 template <class RowsOf>
 std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers,
@@ -71,8 +71,8 @@ std::vector<ByteStream> StreamPerRank(const Batch& batch, std::span<const Shared
 }
 
 void CheckBuffers(const Batch& batch, std::span<const MemberBuffers> buffers) {
-  Check(batch.params.kind != OpKind::kAlltoall, "an alltoall's rows are known when it runs");
-  Check(batch.members.size() == buffers.size(), "a batch has one pair of buffers per member");
+  Check(batch.params.kind != OpKind::kAlltoall, "an alltoall must use SplitByRows");
+  Check(batch.members.size() == buffers.size(), "a batch must have one pair of buffers per member");
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// A batch's tensors as the streams that a collective reads and writes.
+// Builds the byte streams through which a collective reads and writes a batch's tensors.
 #pragma once
 
 #include <span>
@@ -26,7 +26,7 @@ std::vector<ByteStream> InputStreams(const Batch& batch, std::span<const SharedR
 std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers, int size);
 
-// alltoall of one tensor: consecutive pieces of `view`, piece i of rows[i] rows.
+// Splits an alltoall tensor into consecutive streams; stream i has rows[i] rows.
 std::vector<ByteStream> SplitByRows(const TensorView& view, std::span<const std::int64_t> rows);
 
 }  // namespace hora

@@ -11,7 +11,7 @@ namespace hora {
 namespace {
 
 #if defined(__x86_64__)
-// __builtin_cpu_supports of clang 14 does not know it.
+// clang 14's __builtin_cpu_supports does not accept "f16c".
 bool HasF16c() {
   unsigned a = 0;
   unsigned b = 0;
@@ -51,7 +51,7 @@ CpuLevel DetectedCpuLevel() {
 CpuLevel ActiveCpuLevel() { return Active().load(std::memory_order_relaxed); }
 
 void SetCpuLevel(CpuLevel level) {
-  // The levels are ordered, but each architecture knows some of them only.
+  // The levels are ordered, but each architecture supports only some of them.
 #if defined(__x86_64__)
   if (level == CpuLevel::kNeon) level = CpuLevel::kScalar;
 #endif

@@ -1,3 +1,4 @@
+// Runtime detection of the CPU's SIMD instruction set.
 #pragma once
 
 #include <cstdint>
@@ -7,12 +8,11 @@ namespace hora {
 
 enum class CpuLevel : std::uint8_t { kScalar, kNeon, kAvx2, kAvx512 };
 
-// The best level that this CPU and this build have.
+// Returns the highest level that both this CPU and this build support.
 CpuLevel DetectedCpuLevel();
 
-// The level in use (initially the detected one). Lowering it is for tests and benchmarks:
-// process-wide, takes effect on the next kernel call. Asking for more than the CPU has keeps the
-// detected level.
+// The level in use, initially the detected one. Tests and benchmarks may lower it for the whole
+// process, starting with the next kernel call. A higher level is clamped to the detected one.
 CpuLevel ActiveCpuLevel();
 void SetCpuLevel(CpuLevel level);
 

@@ -19,7 +19,7 @@
 namespace hora {
 namespace {
 
-// Polynomials over GF(2), bit 31 is the coefficient of x^0, modulo this one without its x^32.
+// The generator polynomial over GF(2), without its x^32 term. Bit 31 is the coefficient of x^0.
 constexpr std::uint32_t kPolynomial = 0x82f63b78;
 
 constexpr std::uint32_t TimesX(std::uint32_t a) {
@@ -43,7 +43,7 @@ constexpr std::uint32_t PowerOfX(std::size_t exponent) {
   return power;
 }
 
-// Entry [k][b]: what byte b of a register becomes when k more bytes have passed after it.
+// Slicing-by-8: entry [k][b] is the contribution of byte b when k more bytes follow it.
 using SliceTable = std::array<std::array<std::uint32_t, 256>, 8>;
 
 constexpr SliceTable MakeSlices() {
@@ -67,7 +67,7 @@ std::uint64_t LoadWord(const std::byte* from) {
   return word;
 }
 
-// Both twins work on the register itself, which the checksum is the inverse of.
+// The implementations update the CRC register, which is the bitwise complement of the checksum.
 std::uint32_t ByTables(std::uint32_t state, std::span<const std::byte> bytes) {
   for (; bytes.size() >= 8; bytes = bytes.subspan(8)) {
     const std::uint64_t word = LoadWord(bytes.data()) ^ state;
@@ -82,8 +82,9 @@ std::uint32_t ByTables(std::uint32_t state, std::span<const std::byte> bytes) {
 
 #if defined(HORA_CRC_TARGET)
 
-// The instruction takes a new word every cycle, but three cycles to tell: three thirds of a block
-// are done side by side, then each is moved to the end of the next by a table for its length.
+// The CRC instruction has a latency of three cycles and a throughput of one per cycle. The thirds
+// of
+// a block are therefore processed in parallel, and combined with a shift table for their length.
 constexpr std::size_t kLongThird = 4096;
 constexpr std::size_t kShortThird = 256;
 
@@ -168,21 +169,22 @@ std::uint32_t ByInstruction(std::uint32_t state, std::span<const std::byte> byte
 
 #endif
 
-// A block is a polynomial; modulo the other one, it may be moved to the end of the next block and
-// added to that: a third of the time of the instruction, which sees the last block only.
+// Folding: carry-less multiplication shifts a block, modulo the generator, onto the next block.
+// Only
+// the last block needs the CRC instruction, which makes this about three times as fast.
 constexpr std::size_t kFoldBytes = 256;
-constexpr std::size_t kWorthFolding = 4 * kFoldBytes;
+constexpr std::size_t kMinFoldingBytes = 4 * kFoldBytes;
 
 #if defined(HORA_FOLD_TARGET)
 
-// What the halves of 16 bytes are multiplied by. Bit 63 of a half is x^0, as bit 31 is above. The
-// product of two words is one power short of where it is read: hence the exponents.
+// The factors for the two halves of 16 bytes. Bit 63 of a half is the coefficient of x^0. A
+// carry-less product of reflected words is shifted by one bit, which the exponents compensate for.
 constexpr std::uint64_t kFoldFirst = std::uint64_t{PowerOfX(8 * kFoldBytes + 63)} << 32;
 constexpr std::uint64_t kFoldSecond = std::uint64_t{PowerOfX(8 * kFoldBytes - 1)} << 32;
 
 bool UseFolding() {
-  static const bool has_product = __builtin_cpu_supports("vpclmulqdq");
-  return has_product && ActiveCpuLevel() == CpuLevel::kAvx512;
+  static const bool has_clmul = __builtin_cpu_supports("vpclmulqdq");
+  return has_clmul && ActiveCpuLevel() == CpuLevel::kAvx512;
 }
 
 HORA_FOLD_TARGET inline __m512i LoadBlock(const std::byte* from) {
@@ -195,7 +197,7 @@ HORA_FOLD_TARGET inline __m512i Folded(__m512i block, __m512i factors, __m512i n
   return _mm512_ternarylogic_epi64(first, second, next, 0x96);
 }
 
-// Takes whole blocks from `bytes` and leaves one in `last` that has the same checksum from zero on.
+// Consumes all whole blocks of `bytes`, and folds them and `state` into the equivalent `last`.
 HORA_FOLD_TARGET void Fold(std::uint32_t state, std::span<const std::byte>& bytes,
                            std::span<std::byte, kFoldBytes> last) {
   const auto one = static_cast<long long>(kFoldFirst);
@@ -240,7 +242,7 @@ std::uint32_t ByFolding(std::uint32_t state, std::span<const std::byte> bytes) {
 
 std::uint32_t Crc32c(std::span<const std::byte> bytes, std::uint32_t previous) {
   const std::uint32_t state = ~previous;
-  if (bytes.size() >= kWorthFolding && UseFolding()) return ~ByFolding(state, bytes);
+  if (bytes.size() >= kMinFoldingBytes && UseFolding()) return ~ByFolding(state, bytes);
   return ~(UseInstruction() ? ByInstruction(state, bytes) : ByTables(state, bytes));
 }
 

@@ -1,4 +1,4 @@
-// CRC-32C (Castagnoli), as iSCSI (RFC 3720) and ext4 use it: finds accidents, not attacks.
+// CRC-32C (Castagnoli), as in iSCSI (RFC 3720) and ext4. Detects corruption, not tampering.
 #pragma once
 
 #include <cstddef>
@@ -7,7 +7,7 @@
 
 namespace hora {
 
-// Of `bytes`; with `previous`, the checksum of what went before, of all of it together. Any thread.
+// Returns the checksum of `bytes`. To extend a checksum, pass it as `previous`. Thread-safe.
 std::uint32_t Crc32c(std::span<const std::byte> bytes, std::uint32_t previous = 0);
 
 }  // namespace hora

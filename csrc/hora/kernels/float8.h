@@ -1,4 +1,4 @@
-// The four 8-bit float formats of PyTorch to and from fp32, one value at a time.
+// Scalar conversions between fp32 and PyTorch's four 8-bit float formats.
 #pragma once
 
 #include <array>
@@ -7,24 +7,24 @@
 
 namespace hora {
 
-// How a format reads its bits, and what becomes of values beyond its largest.
+// The bit layout and overflow behavior of a format.
 struct Float8Format {
   int mantissa_bits;
   int bias;
-  std::uint8_t largest;   // finite
-  std::uint8_t overflow;  // instead of anything larger
-  std::uint8_t nan;       // the canonical one
-  bool signed_zero;       // else the bits of -0 are the only NaN
+  std::uint8_t largest;   // largest finite value
+  std::uint8_t overflow;  // result for larger values
+  std::uint8_t nan;       // canonical NaN
+  bool signed_zero;       // if false, the bit pattern of -0 is the only NaN
 };
 
-// "fn": finite, no infinity, so values that are too large become the largest. "uz": unsigned zero.
-// As PyTorch casts.
+// "fn" formats have no infinity, and "uz" formats no negative zero. Overflow matches PyTorch's
+// casts.
 inline constexpr Float8Format kE4M3FN{3, 7, 0x7E, 0x7E, 0x7F, true};
 inline constexpr Float8Format kE4M3FNUZ{3, 8, 0x7F, 0x80, 0x80, false};
 inline constexpr Float8Format kE5M2{2, 15, 0x7B, 0x7C, 0x7F, true};
 inline constexpr Float8Format kE5M2FNUZ{2, 16, 0x7F, 0x80, 0x80, false};
 
-// 2^exponent as a float; exponent in that of normal floats.
+// Returns 2^exponent, which must be a normal float.
 constexpr float PowerOfTwo(int exponent) {
   return std::bit_cast<float>(static_cast<std::uint32_t>(exponent + 127) << 23);
 }
@@ -54,7 +54,7 @@ constexpr std::array<float, 256> Float8Values(const Float8Format& format) {
   return values;
 }
 
-// To nearest even.
+// Rounds to nearest even.
 constexpr std::uint8_t NarrowToFloat8(const Float8Format& format, float value) {
   const auto bits = std::bit_cast<std::uint32_t>(value);
   const std::uint32_t magnitude = bits & 0x7FFFFFFFu;
@@ -66,7 +66,7 @@ constexpr std::uint8_t NarrowToFloat8(const Float8Format& format, float value) {
     const std::uint32_t odd = magnitude >> dropped & 1u;
     rounded = (magnitude - rebias + (1u << (dropped - 1)) - 1u + odd) >> dropped;
   } else {
-    // Subnormal: the sum's last bit is worth that of the result, so the addition rounds.
+    // Subnormal: the sum has the same ulp as the result, so the addition rounds.
     const float shifter = PowerOfTwo(1 - format.bias - format.mantissa_bits + 23);
     const float sum = std::bit_cast<float>(magnitude) + shifter;
     rounded = std::bit_cast<std::uint32_t>(sum) - std::bit_cast<std::uint32_t>(shifter);

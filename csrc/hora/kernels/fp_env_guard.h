@@ -1,4 +1,4 @@
-// The same arithmetic on every rank, whatever a program has set for its threads.
+// RAII guard for the default floating-point environment.
 #pragma once
 
 #include <cstdint>
@@ -9,15 +9,15 @@
 
 namespace hora {
 
-// While it lives, this thread rounds to nearest and keeps the smallest numbers, which
-// torch.set_flush_denormal(True) turns into zeros: on one rank alone that would change bits.
+// Makes this thread round to nearest and preserve subnormals. Otherwise, calling
+// torch.set_flush_denormal(True) on one rank would make its results differ from the others'.
 class FpEnvGuard {
  public:
-  FpEnvGuard() noexcept : before_(Read()) {
-    if ((before_ & kOdd) != 0) Write(before_ & ~kOdd);
+  FpEnvGuard() noexcept : previous_(Read()) {
+    if ((previous_ & kNonDefaultBits) != 0) Write(previous_ & ~kNonDefaultBits);
   }
   ~FpEnvGuard() {
-    if ((before_ & kOdd) != 0) Write(before_);
+    if ((previous_ & kNonDefaultBits) != 0) Write(previous_);
   }
   FpEnvGuard(const FpEnvGuard&) = delete;
   FpEnvGuard& operator=(const FpEnvGuard&) = delete;
@@ -25,13 +25,13 @@ class FpEnvGuard {
  private:
 #if defined(__x86_64__)
   using Control = std::uint32_t;
-  // Denormal operands and results are zero; the direction of rounding.
-  static constexpr Control kOdd = 1u << 6 | 1u << 15 | 3u << 13;
+  // The MXCSR bits for denormals-are-zero, flush-to-zero and the rounding mode.
+  static constexpr Control kNonDefaultBits = 1u << 6 | 1u << 15 | 3u << 13;
   static Control Read() noexcept { return _mm_getcsr(); }
   static void Write(Control control) noexcept { _mm_setcsr(control); }
 #elif defined(__aarch64__)
   using Control = std::uint64_t;
-  static constexpr Control kOdd = 1u << 24 | 1u << 19 | 3u << 22;
+  static constexpr Control kNonDefaultBits = 1u << 24 | 1u << 19 | 3u << 22;
   static Control Read() noexcept {
     Control control = 0;
     asm volatile("mrs %0, fpcr" : "=r"(control));
@@ -40,12 +40,12 @@ class FpEnvGuard {
   static void Write(Control control) noexcept { asm volatile("msr fpcr, %0" : : "r"(control)); }
 #else
   using Control = int;
-  static constexpr Control kOdd = 0;
+  static constexpr Control kNonDefaultBits = 0;
   static Control Read() noexcept { return 0; }
   static void Write(Control) noexcept {}
 #endif
 
-  const Control before_;
+  const Control previous_;
 };
 
 }  // namespace hora

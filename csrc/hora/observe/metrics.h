@@ -11,7 +11,7 @@
 
 namespace hora {
 
-// Any thread may read; each counter is exact, the set of them is not a consistent snapshot.
+// Thread-safe. Each counter is exact, but Values() is not an atomic snapshot of all counters.
 class Metrics final : public Observer {
  public:
   void OnSubmit(const OpLabel& label, std::uint64_t bytes) override;
@@ -20,7 +20,7 @@ class Metrics final : public Observer {
   void OnInPlace(const OpLabel& label, std::uint64_t bytes) override;
   void OnComplete(const OpLabel& label, const Status& status) override;
 
-  // Name and value, in a fixed order.
+  // Returns (name, value) pairs in a fixed order.
   std::vector<std::pair<std::string_view, std::uint64_t>> Values() const;
 
  private:

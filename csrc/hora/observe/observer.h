@@ -1,5 +1,4 @@
-// What the engine tells whoever watches it: the seam for metrics, the flight recorder and
-// timelines.
+// The interface through which the engine reports events to metrics, flight recorder and timeline.
 #pragma once
 
 #include <cstdint>
@@ -10,24 +9,23 @@
 
 namespace hora {
 
-// Which operation an event is about. Operations of one process set meet by name.
+// Identifies the operation of an event. Within a process set, operations are matched by name.
 struct OpLabel {
   int process_set = 0;
   OpKind kind = OpKind::kAllreduce;
   std::string_view name;
-  bool bulk = false;  // of a batch: on the bulk lane
+  bool bulk = false;  // batch events: the batch runs on the bulk lane
 };
 
-// Called by whatever threads run the lanes of the process sets, so it must be quick; nothing may
-// block or throw.
+// Called on any thread that runs a lane. Implementations must be fast, and must not block or throw.
 class Observer {
  public:
   virtual ~Observer() = default;
   virtual void OnSubmit(const OpLabel&, std::uint64_t /*bytes*/) {}
   virtual void OnAgreed(const OpLabel&) {}
-  // `label` is the first member's; one batch of a process set and lane at a time.
+  // `label` is that of the first member. Each lane of a process set runs one batch at a time.
   virtual void OnBatchBegin(const OpLabel&, std::size_t /*members*/, std::uint64_t /*bytes*/) {}
-  // So much of the present batch was reduced where it lay, in symmetric memory.
+  // Reports the bytes of the current batch that were reduced in place in symmetric memory.
   virtual void OnInPlace(const OpLabel&, std::uint64_t /*bytes*/) {}
   virtual void OnBatchEnd(const OpLabel&, const Status&) {}
   virtual void OnComplete(const OpLabel&, const Status&) {}

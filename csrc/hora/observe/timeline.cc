@@ -15,8 +15,7 @@
 namespace hora {
 namespace {
 
-// How old an event may be before it is in the file.
-constexpr Duration kPatience = std::chrono::milliseconds(20);
+constexpr Duration kFlushInterval = std::chrono::milliseconds(20);
 
 WallClockAnchor AnchorNow(const Clock& clock) {
   using std::chrono::system_clock;
@@ -31,7 +30,7 @@ struct Timeline::File {
   std::string path;
   int descriptor = -1;
   TimelineFormat format;
-  Status status;  // the first thing that went wrong
+  Status status;  // the first write error
 
   File(std::string file_path, int fd, TimelineFormat text)
       : path(std::move(file_path)), descriptor(fd), format(std::move(text)) {}
@@ -60,7 +59,7 @@ Timeline::~Timeline() {
 
 Status Timeline::Start(const std::string& path, bool mark_cycles) {
   const std::lock_guard lock(control_mutex_);
-  const Status completed = Complete();  // first: it may be the same file
+  const Status completed = FinishFile();  // first, because `path` may be the same file
   const int descriptor = open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
   if (descriptor < 0) {
     return Error(StatusCode::kResource, "the timeline '{}' cannot be written: {}", path,
@@ -71,11 +70,11 @@ Status Timeline::Start(const std::string& path, bool mark_cycles) {
   queue_.Open();
   try {
     writer_ = std::thread([this] { Write(*file_); });
-  } catch (const std::system_error& failure) {  // nobody writes: there is no file, either
+  } catch (const std::system_error& failure) {
     queue_.Close();
     file_ = nullptr;
-    return Error(StatusCode::kResource, "the timeline '{}' has no thread to write it: {}", path,
-                 failure.what());
+    return Error(StatusCode::kResource, "the timeline '{}' cannot start its writer thread: {}",
+                 path, failure.what());
   }
   on_.store(true, std::memory_order_relaxed);
   return completed;
@@ -86,10 +85,10 @@ Status Timeline::Stop() {
   if (file_ == nullptr) {
     return Error(StatusCode::kInvalidArgument, "no timeline is being written; start one first");
   }
-  return Complete();
+  return FinishFile();
 }
 
-Status Timeline::Complete() {
+Status Timeline::FinishFile() {
   if (file_ == nullptr) return Status::Ok();
   on_.store(false, std::memory_order_relaxed);
   queue_.Close();
@@ -106,7 +105,7 @@ void Timeline::Write(File& file) {
   while (more) {
     text.clear();
     batch.Clear();
-    more = queue_.Take(batch, kPatience);
+    more = queue_.Take(batch, kFlushInterval);
     file.format.Append(batch, text);
     file.Write(text);
   }

@@ -1,4 +1,4 @@
-// What happened to each operation on this rank and when, as a Chrome trace (Perfetto reads it).
+// Records this rank's operations as a Chrome trace, which Perfetto can open.
 #pragma once
 
 #include <atomic>
@@ -9,31 +9,33 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/observe/observer.h"
 #include "hora/observe/timeline_queue.h"
 
 namespace hora {
 
-// Off until Start; while it is off an event costs one relaxed load. While it is on, events go
-// through a bounded queue to a writer thread, so that the progress contexts never wait for a disk;
-// what does not fit is dropped, and the file says how much that was. What happened more than a few
-// hundredths of a second ago is in the file, so a trace of a process that was killed is readable.
-// Start and Stop: any thread, any time.
+// Off until Start; an event then costs one relaxed load. While the timeline is on, events pass
+// through a bounded queue to a writer thread, so the engine never waits for the disk. Events that
+// do not fit are dropped and counted in the file. The writer flushes every 20 ms, so the trace of a
+// killed process is readable. Thread-safe.
 class Timeline final : public Observer {
  public:
-  // `clock` outlives the timeline.
+  // `clock` must outlive the timeline.
   explicit Timeline(int rank, const Clock& clock = SteadyClock::Instance());
-  ~Timeline() override;  // Stop
+  ~Timeline() override;  // calls Stop
   Timeline(const Timeline&) = delete;
   Timeline& operator=(const Timeline&) = delete;
 
-  // One that is being written is completed first, as by Stop. kResource when a file cannot be
-  // written, or when no thread can be started that writes it. Timestamps are microseconds since the
-  // epoch of the wall clock, so that the files of several ranks can be merged. `mark_cycles`: with
-  // an instant for every agreement. Overwrites `path`.
+  // Finishes any current trace and starts a new one, overwriting `path`. Returns kResource if a
+  // file
+  // cannot be written or the writer thread cannot be started. Timestamps are microseconds since the
+  // Unix epoch, so the files of several ranks can be merged. `mark_cycles` adds an instant event
+  // for
+  // every agreement.
   Status Start(const std::string& path, bool mark_cycles);
-  // Blocks until the file is complete. kInvalidArgument when none is being written, kResource when
-  // something could not be written.
+  // Blocks until the file is complete. Returns kInvalidArgument if the timeline is off, and
+  // kResource if a write failed.
   Status Stop();
   bool on() const { return on_.load(std::memory_order_relaxed); }
 
@@ -47,17 +49,17 @@ class Timeline final : public Observer {
   struct File;
 
   void Record(TraceEvent event, const OpLabel& label, const Status* status);
-  void Write(File& file);  // the writer thread's life
-  Status Complete();       // the file that is being written, if there is one; control_mutex_ held
+  void Write(File& file);  // body of the writer thread
+  Status FinishFile();     // finishes the current file, if any; requires control_mutex_
 
   const int rank_;
   const Clock& clock_;
   std::atomic<bool> on_{false};
   TraceQueue queue_;
 
-  std::mutex control_mutex_;  // guards what follows; held while Start and Stop run
-  std::unique_ptr<File> file_;
-  std::thread writer_;  // uses *file_ until it is joined
+  std::mutex control_mutex_;  // held for the duration of Start and Stop
+  std::unique_ptr<File> file_ HORA_GUARDED_BY(control_mutex_);
+  std::thread writer_ HORA_GUARDED_BY(control_mutex_);  // uses *file_ until it is joined
 };
 
 }  // namespace hora

@@ -9,15 +9,15 @@
 namespace hora {
 namespace {
 
-std::string Upper(std::string_view word) {
-  std::string upper(word);
+std::string Upper(std::string_view text) {
+  std::string upper(text);
   std::transform(upper.begin(), upper.end(), upper.begin(), [](char c) {
     return c >= 'a' && c <= 'z' ? static_cast<char>(c - 'a' + 'A') : c;
   });
   return upper;
 }
 
-// "allreduce.grad.w"; the names that operations without one get begin with their kind already.
+// Returns a label such as "allreduce.grad.w". Generated names already start with the kind.
 std::string TrackLabel(const TraceEvent& event, std::string_view name) {
   const std::string kind(ToString(event.op));
   const std::string set =
@@ -31,7 +31,7 @@ std::string ErrorArgs(std::string_view error) {
   return fmt::format(R"({{"error":"{}"}})", JsonEscaped(error));
 }
 
-// The length of the UTF-8 sequence at the start of `text`, 0 when it is none.
+// Returns the length of the UTF-8 sequence at the start of `text`, or 0 if it is invalid.
 std::size_t SequenceLength(std::string_view text) {
   const auto byte = [&](std::size_t i) { return static_cast<unsigned char>(text[i]); };
   const unsigned char lead = byte(0);
@@ -44,7 +44,7 @@ std::size_t SequenceLength(std::string_view text) {
   for (std::size_t i = 1; i < length; ++i) {
     if ((byte(i) & 0xC0) != 0x80) return 0;
   }
-  // Too long for what they say, or halves of a surrogate pair, or above U+10FFFF.
+  // Reject overlong encodings, surrogates and code points above U+10FFFF.
   if (lead == 0xE0 && byte(1) < 0xA0) return 0;
   if (lead == 0xED && byte(1) > 0x9F) return 0;
   if (lead == 0xF0 && byte(1) < 0x90) return 0;
@@ -52,9 +52,9 @@ std::size_t SequenceLength(std::string_view text) {
   return length;
 }
 
-std::string InSet(const TraceEvent& event, std::string_view what) {
-  if (event.process_set == 0) return std::string(what);
-  return fmt::format("process set {}: {}", event.process_set, what);
+std::string WithSetPrefix(const TraceEvent& event, std::string_view label) {
+  if (event.process_set == 0) return std::string(label);
+  return fmt::format("process set {}: {}", event.process_set, label);
 }
 
 }  // namespace
@@ -129,7 +129,7 @@ void TimelineFormat::Write(const TraceEvent& event, std::string_view name, std::
   }
 }
 
-// The operations of one agreement are told one after the other, before the first of its batches.
+// The operations of one agreement are reported consecutively, before its first batch.
 void TimelineFormat::WriteCycle(const TraceEvent& event, Set& set, std::string& out) {
   if (std::exchange(set.agreeing, true)) return;
   out += Head('i', "CYCLE_START", set.batches.id, event.time);
@@ -175,8 +175,8 @@ TimelineFormat::Track& TimelineFormat::TrackOf(const TraceEvent& event, std::str
   TrackKey key(event.process_set, event.op, name);
   auto found = tracks_.find(key);
   if (found == tracks_.end()) {
-    const Track fresh = NewTrack(TrackLabel(event, name), out);
-    found = tracks_.emplace(std::move(key), fresh).first;
+    const Track track = NewTrack(TrackLabel(event, name), out);
+    found = tracks_.emplace(std::move(key), track).first;
   }
   return found->second;
 }
@@ -184,7 +184,7 @@ TimelineFormat::Track& TimelineFormat::TrackOf(const TraceEvent& event, std::str
 TimelineFormat::Set& TimelineFormat::SetOf(const TraceEvent& event, std::string& out) {
   auto found = sets_.find(event.process_set);
   if (found == sets_.end()) {
-    Set set{.batches = NewTrack(InSet(event, "batches"), out), .bulk_batches = {}};
+    Set set{.batches = NewTrack(WithSetPrefix(event, "batches"), out), .bulk_batches = {}};
     found = sets_.emplace(event.process_set, set).first;
   }
   return found->second;
@@ -193,7 +193,8 @@ TimelineFormat::Set& TimelineFormat::SetOf(const TraceEvent& event, std::string&
 TimelineFormat::Track& TimelineFormat::BatchesOf(const TraceEvent& event, Set& set,
                                                  std::string& out) {
   if (!event.bulk) return set.batches;
-  if (set.bulk_batches.id == 0) set.bulk_batches = NewTrack(InSet(event, "bulk batches"), out);
+  if (set.bulk_batches.id == 0)
+    set.bulk_batches = NewTrack(WithSetPrefix(event, "bulk batches"), out);
   return set.bulk_batches;
 }
 

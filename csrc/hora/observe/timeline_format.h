@@ -1,4 +1,4 @@
-// Events as the text of a Chrome trace.
+// Formats trace events as Chrome trace JSON.
 #pragma once
 
 #include <cstdint>
@@ -12,24 +12,25 @@
 
 namespace hora {
 
-// The wall clock at a moment of the monotonic one. Taken once a file, so that times never go back.
+// Relates the monotonic clock to the wall clock. Taken once per file, so timestamps never decrease.
 struct WallClockAnchor {
   TimePoint moment;
   std::int64_t since_epoch_ns = 0;
 };
 
-// One process per rank, one track per tensor with the phases of its operations, one track of
-// batches per process set and lane. Whatever events are missing (the trace began in the middle, or
-// some were dropped), a phase never ends that did not begin, and one ends before the next begins.
+// Each rank is a process, with one track per tensor for the phases of its operations and one track
+// of batches per process set and lane. Begin and end events stay balanced even if events are
+// missing
+// because the trace started late or the queue dropped some.
 //
-// Pure text; one thread at a time. Remembers every name that it has seen.
+// Performs no I/O. Not thread-safe. Keeps every tensor name that it has seen.
 class TimelineFormat {
  public:
   TimelineFormat(int rank, bool mark_cycles, WallClockAnchor anchor);
 
-  void Begin(std::string& out);  // "[" and who this is
+  void Begin(std::string& out);  // "[" and the process metadata
   void Append(const TraceBatch& batch, std::string& out);
-  void End(std::string& out);  // "]": strict JSON from here on
+  void End(std::string& out);  // "]", which makes the file strict JSON
 
  private:
   enum class Phase : std::uint8_t { kNone, kNegotiating, kRunning };
@@ -40,7 +41,7 @@ class TimelineFormat {
   };
   struct Set {
     Track batches;
-    Track bulk_batches;     // no id: there were none yet
+    Track bulk_batches;     // id 0 until the first bulk batch
     bool agreeing = false;  // the last event was an operation of the current agreement
   };
   using TrackKey = std::tuple<std::int32_t, OpKind, std::string>;
@@ -66,7 +67,7 @@ class TimelineFormat {
   std::map<std::int32_t, Set> sets_;
 };
 
-// `text` as the inside of a JSON string; bytes that are not UTF-8 become U+FFFD.
+// Escapes `text` for use in a JSON string. Replaces invalid UTF-8 with U+FFFD.
 std::string JsonEscaped(std::string_view text);
 
 }  // namespace hora

@@ -33,7 +33,7 @@ void TraceQueue::Push(TraceEvent event, std::string_view name, std::string_view 
     ++batch_.dropped;
     return;
   }
-  event.time = clock.Now();  // here, so that the times of all threads ascend
+  event.time = clock.Now();  // under the lock, so that times ascend across threads
   event.name_size = static_cast<std::uint32_t>(name.size());
   event.error_size = static_cast<std::uint32_t>(error.size());
   batch_.events.push_back(event);

@@ -1,4 +1,4 @@
-// Events on their way from the progress contexts to the writer of a timeline.
+// The queue of trace events between the engine's threads and the timeline's writer thread.
 #pragma once
 
 #include <condition_variable>
@@ -9,13 +9,14 @@
 #include <vector>
 
 #include "hora/base/clock.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/tensor/op_kind.h"
 
 namespace hora {
 
 enum class TracePoint : std::uint8_t { kSubmit, kAgreed, kBatchBegin, kBatchEnd, kComplete };
 
-// Followed, in the batch's text, by the operation's name and by its error.
+// The operation's name and error message are stored consecutively in TraceBatch::text.
 struct TraceEvent {
   TracePoint point = TracePoint::kSubmit;
   OpKind op = OpKind::kAllreduce;
@@ -25,39 +26,39 @@ struct TraceEvent {
   std::uint64_t bytes = 0;
   std::uint32_t members = 0;  // kBatchBegin
   std::uint32_t name_size = 0;
-  std::uint32_t error_size = 0;  // 0: it went well
+  std::uint32_t error_size = 0;  // 0: success
 };
 
 struct TraceBatch {
-  std::vector<TraceEvent> events;  // in the order of their times
+  std::vector<TraceEvent> events;  // in time order
   std::string text;
-  std::uint64_t dropped = 0;  // that did not fit since the last batch
+  std::uint64_t dropped = 0;  // events dropped since the last batch
 
   void Clear();
 };
 
-// Bounded. Push: any thread; a short lock, and no allocation once both buffers have grown. Open,
-// Close and Take: the timeline's own threads.
+// A bounded, double-buffered queue. Any thread may Push, which holds a lock briefly and does not
+// allocate once both buffers have grown. Only the timeline calls Open, Close and Take.
 class TraceQueue {
  public:
   static constexpr std::size_t kMaxEvents = 1 << 16;
   static constexpr std::size_t kMaxText = 4 << 20;
 
   void Open();
-  void Close();  // Take returns false once everything was taken
+  void Close();  // Take returns false once the queue is drained
 
-  // Stamps the event. Does nothing while closed.
+  // Timestamps and enqueues the event. Does nothing if the queue is closed.
   void Push(TraceEvent event, std::string_view name, std::string_view error, const Clock& clock);
 
-  // Waits for `timeout`, or until the queue is half full or closed, then swaps everything that is
-  // there into the empty `batch`. Nobody signals in between, so that Push makes no system call.
+  // Waits until `timeout` expires or the queue is half full or closed, then swaps the contents into
+  // the empty `batch`. Push signals only at half full, so it normally makes no system call.
   bool Take(TraceBatch& batch, Duration timeout);
 
  private:
   std::mutex mutex_;
   std::condition_variable half_full_or_closed_;
-  bool open_ = false;
-  TraceBatch batch_;
+  bool open_ HORA_GUARDED_BY(mutex_) = false;
+  TraceBatch batch_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora

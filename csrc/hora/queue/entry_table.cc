@@ -6,20 +6,20 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kFewestBuckets = 64;
+constexpr std::size_t kMinBuckets = 64;
 
 std::size_t HashOf(std::string_view name) { return std::hash<std::string_view>{}(name); }
 
 }  // namespace
 
-EntryTable::EntryTable() : buckets_(kFewestBuckets) {}
+EntryTable::EntryTable() : buckets_(kMinBuckets) {}
 
 TensorEntry* EntryTable::Insert(TensorEntry&& entry) {
   const std::size_t hash = HashOf(entry.request.name);
   for (const Node* node = BucketOf(hash); node != nullptr; node = node->next) {
     if (node->hash == hash && node->request.name == entry.request.name) return nullptr;
   }
-  if (size_ == buckets_.size()) Widen();
+  if (size_ == buckets_.size()) Grow();
   Node* node = TakeNode();
   static_cast<TensorEntry&>(*node) = std::move(entry);
   node->hash = hash;
@@ -36,7 +36,7 @@ TensorEntry* EntryTable::Find(std::string_view name) {
   return nullptr;
 }
 
-// The strings and lists of the entry stay until its place is used again.
+// The entry's strings and vectors are not freed until the node is reused.
 void EntryTable::Erase(TensorEntry* entry) {
   Node* const node = static_cast<Node*>(entry);
   Node** link = &BucketOf(node->hash);
@@ -58,9 +58,9 @@ EntryTable::Node* EntryTable::TakeNode() {
   return std::exchange(free_, free_->next);
 }
 
-void EntryTable::Widen() {
-  const std::vector<Node*> before = std::exchange(buckets_, std::vector<Node*>(2 * size_));
-  for (Node* node : before) {
+void EntryTable::Grow() {
+  const std::vector<Node*> old_buckets = std::exchange(buckets_, std::vector<Node*>(2 * size_));
+  for (Node* node : old_buckets) {
     while (node != nullptr) {
       Node* const next = node->next;
       node->next = std::exchange(BucketOf(node->hash), node);

@@ -1,4 +1,4 @@
-// The entries of a queue by name.
+// A hash table of TensorEntry by name.
 #pragma once
 
 #include <cstddef>
@@ -10,17 +10,17 @@
 
 namespace hora {
 
-// Owns the entries and keeps their memory for the next ones: once as many have been pending as ever
-// will be, nothing is allocated. Entries never move. One thread at a time; nothing fails.
+// Owns the entries and recycles their memory, so the steady state does not allocate. Entries have
+// stable addresses. Not thread-safe.
 class EntryTable {
  public:
   EntryTable();
 
-  // Null, and `entry` is as it was, when its name is taken.
+  // Returns null and leaves `entry` unchanged if its name is already in the table.
   TensorEntry* Insert(TensorEntry&& entry);
   TensorEntry* Find(std::string_view name);
   void Erase(TensorEntry* entry);
-  void Clear();  // their memory stays as well
+  void Clear();  // keeps the memory for reuse
 
   std::size_t size() const { return size_; }
 
@@ -34,16 +34,16 @@ class EntryTable {
  private:
   struct Node : TensorEntry {
     std::size_t hash = 0;
-    Node* next = nullptr;  // in its bucket, or free
+    Node* next = nullptr;  // in the bucket or in the free list
   };
 
   Node*& BucketOf(std::size_t hash) { return buckets_[hash & (buckets_.size() - 1)]; }
   Node* TakeNode();
-  void Widen();
+  void Grow();
 
   std::deque<Node> nodes_;
   Node* free_ = nullptr;
-  std::vector<Node*> buckets_;  // a power of two, at least as many as entries
+  std::vector<Node*> buckets_;  // size is a power of two and at least size_
   std::size_t size_ = 0;
 };
 

@@ -7,7 +7,7 @@
 namespace hora {
 
 void Handle::Complete(Status status, Outcome outcome) {
-  Check(!done(), "a handle completes once");
+  Check(!done(), "a handle must complete only once");
   status_ = std::move(status);
   outcome_ = std::move(outcome);
   done_.store(true);

@@ -1,4 +1,4 @@
-// The promise that a submitted operation will complete, exactly once.
+// The handle of a submitted operation, which completes exactly once.
 #pragma once
 
 #include <atomic>
@@ -17,17 +17,17 @@
 
 namespace hora {
 
-// The bytes of an allgather or alltoall, in rank order, allocated when their number was known; on
-// the host or on a device.
+// The output of an allgather or alltoall, in rank order, in host or device memory. Allocated once
+// its size is known.
 class Gathered {
  public:
-  // 64-byte aligned; large ones come from `memory` and go back to it.
+  // Allocates 64-byte aligned host memory from the pool `memory`.
   Gathered(std::vector<std::int64_t> rows_by_rank, std::size_t bytes,
            const std::shared_ptr<OutputPool>& memory)
       : rows_by_rank_(std::move(rows_by_rank)),
         size_(bytes),
         on_host_(OutputPool::Allocate(memory, bytes)) {}
-  // `memory` of the device has at least that many bytes.
+  // Uses device `memory`, which must hold at least `bytes`.
   Gathered(std::vector<std::int64_t> rows_by_rank, std::size_t bytes, Device device,
            std::shared_ptr<std::byte> memory)
       : rows_by_rank_(std::move(rows_by_rank)),
@@ -50,17 +50,17 @@ class Gathered {
   std::shared_ptr<std::byte> on_device_;
 };
 
-// What there is of an operation once its handle is done.
+// The results of a completed operation.
 struct Outcome {
   std::vector<std::shared_ptr<Gathered>> gathered;  // allgather, alltoall: one per tensor
   int last_joined = -1;                             // join: the global rank that joined last
-  int source = -1;  // a message: whom it went to or came from, as a place in the set
-  // Of tensors on a device: what reads the results there, or changes the operands, comes after it,
-  // also where the operation has failed on its way. Null: the device has nothing of it.
+  int source = -1;                                  // point-to-point: the group rank of the peer
+  // Device work that reads the outputs or modifies the inputs must wait for this event, even if the
+  // operation failed. Null if no work was enqueued on the device.
   EventPool::Lease on_device;
 };
 
-// Any thread may look; the engine completes. The results are only valid once done().
+// The engine completes a handle, and any thread may poll it. Results are valid only once done().
 class Handle {
  public:
   explicit Handle(std::string name) : name_(std::move(name)) {}
@@ -72,11 +72,11 @@ class Handle {
   const std::vector<std::shared_ptr<Gathered>>& gathered() const { return outcome_.gathered; }
   int last_joined() const { return outcome_.last_joined; }
 
-  // Whether it is expected to take the bulk lane: a hint for who waits. Set before it is submitted.
+  // A hint for waiters that the operation is expected on the bulk lane. Set before submission.
   bool is_bulk() const { return is_bulk_; }
   void set_bulk(bool is_bulk) { is_bulk_ = is_bulk; }
 
-  // A second completion is a broken invariant.
+  // Must be called exactly once.
   void Complete(Status status, Outcome outcome = {});
 
  private:

@@ -1,3 +1,4 @@
+// A submitted operation with its tensors and its handle.
 #pragma once
 
 #include <cstdint>
@@ -14,23 +15,24 @@ namespace hora {
 
 // One tensor of a submission.
 struct TensorPair {
-  TensorView input;  // data is null for barrier and join, and for broadcast on other ranks
-  // Data is null for barrier and join. Allgather and alltoall need none, but use one that fits what
-  // comes: their Gathered then has no bytes.
+  TensorView input;  // data is null for barrier, join, and broadcast on non-root ranks
+  // Data is null for barrier and join. Optional for allgather and alltoall: if the result fits, it
+  // is
+  // written here and their Gathered is empty.
   TensorView output;
 };
 
-// One submission. The submitter keeps the memory behind the views alive until the handle is done;
-// memory of a device until that is past Outcome::on_device.
+// The submitter must keep the tensors alive until the handle is done, and device tensors until the
+// device has reached Outcome::on_device.
 struct TensorEntry {
   Request request;
   TensorView input;  // of the first tensor, as in TensorPair
   TensorView output;
-  std::vector<TensorPair> rest;      // of a group: its tensors after the first
+  std::vector<TensorPair> rest;      // the remaining tensors of a group
   std::vector<std::int64_t> splits;  // alltoall: rows for each rank of the set
-  EventPool::Lease ready;  // tensors on a device: what the work comes after; null is nothing
+  EventPool::Lease ready;            // device work waits for this event; may be null
   std::shared_ptr<Handle> handle;
-  TimePoint since{};  // when it was submitted, to some milliseconds; the queue writes it
+  TimePoint since{};  // submission time, accurate to a few milliseconds; set by the queue
 };
 
 }  // namespace hora

@@ -19,9 +19,10 @@ std::size_t BytesOf(const TensorEntry& entry) {
   return bytes;
 }
 
-// Of the steady clock, for people who ask what takes so long: as of the last timer interrupt, which
-// costs a fraction of the exact time.
-TimePoint RoughlyNow() {
+// Returns the steady clock as of the last timer interrupt. This is much cheaper than the exact
+// time,
+// and accurate enough for diagnostics.
+TimePoint CoarseNow() {
   timespec now{};
   clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
   return TimePoint(std::chrono::seconds(now.tv_sec) + std::chrono::nanoseconds(now.tv_nsec));
@@ -31,7 +32,7 @@ TimePoint RoughlyNow() {
 
 Status TensorQueue::Push(TensorEntry&& entry) {
   const std::size_t bytes = BytesOf(entry);
-  const TimePoint now = RoughlyNow();
+  const TimePoint now = CoarseNow();
   const std::lock_guard lock(mutex_);
   if (!closed_.ok()) return closed_;
   const Request& request = entry.request;
@@ -75,7 +76,7 @@ TensorEntry* TensorQueue::Find(std::string_view name) {
   return entries_.Find(name);
 }
 
-std::shared_ptr<Handle> TensorQueue::End(TensorEntry* entry) {
+std::shared_ptr<Handle> TensorQueue::RemoveLocked(TensorEntry* entry) {
   if (entry->request.params.kind == OpKind::kJoin) joined_ = false;
   std::shared_ptr<Handle> handle = std::move(entry->handle);
   entries_.Erase(entry);
@@ -84,16 +85,16 @@ std::shared_ptr<Handle> TensorQueue::End(TensorEntry* entry) {
 
 std::shared_ptr<Handle> TensorQueue::Remove(TensorEntry* entry) {
   const std::lock_guard lock(mutex_);
-  std::shared_ptr<Handle> handle = End(entry);
+  std::shared_ptr<Handle> handle = RemoveLocked(entry);
   pending_count_.store(entries_.size());
   return handle;
 }
 
 void TensorQueue::Remove(std::span<TensorEntry* const> entries,
                          std::vector<std::shared_ptr<Handle>>& handles) {
-  handles.reserve(handles.size() + entries.size());  // no handle is lost for want of memory
+  handles.reserve(handles.size() + entries.size());  // so that bad_alloc cannot lose a handle
   const std::lock_guard lock(mutex_);
-  for (TensorEntry* const entry : entries) handles.push_back(End(entry));
+  for (TensorEntry* const entry : entries) handles.push_back(RemoveLocked(entry));
   pending_count_.store(entries_.size());
 }
 

@@ -10,54 +10,55 @@ namespace {
 
 namespace fs = std::filesystem;
 
-// What one version of the interface calls things.
-struct GroupFiles {
+// The file and field names of one cgroup version.
+struct CgroupFiles {
   std::string_view limit;
   std::string_view used;
   std::string_view active_cache;
   std::string_view inactive_cache;
 };
-constexpr GroupFiles kFirst = {"memory.limit_in_bytes", "memory.usage_in_bytes",
-                               "total_active_file", "total_inactive_file"};
-constexpr GroupFiles kSecond = {"memory.max", "memory.current", "active_file", "inactive_file"};
+constexpr CgroupFiles kCgroupV1 = {"memory.limit_in_bytes", "memory.usage_in_bytes",
+                                   "total_active_file", "total_inactive_file"};
+constexpr CgroupFiles kCgroupV2 = {"memory.max", "memory.current", "active_file", "inactive_file"};
 
-// The number after `label` in a file of lines "label number …".
-std::size_t FieldOf(const fs::path& path, std::string_view label) {
+// Returns the number after `label` in a file of "label number ..." lines, or 0.
+std::size_t ReadField(const fs::path& path, std::string_view label) {
   std::ifstream file(path);
-  for (std::string word, rest; file >> word; std::getline(file, rest)) {
+  for (std::string key, rest; file >> key; std::getline(file, rest)) {
     std::size_t number = 0;
-    if (word == label && file >> number) return number;
+    if (key == label && file >> number) return number;
   }
   return 0;
 }
 
-// Page cache counts as used, but gives way.
-std::size_t LeftIn(const fs::path& group, const GroupFiles& files) {
+// Returns the headroom of one cgroup. Page cache is reclaimable, so it counts as free.
+std::size_t Headroom(const fs::path& group, const CgroupFiles& files) {
   std::size_t limit = 0;
   std::size_t used = 0;
   if (!(std::ifstream(group / files.limit) >> limit)) return kNoMemoryLimit;  // also for "max"
   if (!(std::ifstream(group / files.used) >> used)) return kNoMemoryLimit;
   const fs::path details = group / "memory.stat";
-  used -=
-      std::min(used, FieldOf(details, files.active_cache) + FieldOf(details, files.inactive_cache));
+  used -= std::min(
+      used, ReadField(details, files.active_cache) + ReadField(details, files.inactive_cache));
   return limit - std::min(limit, used);
 }
 
-// In `group`, as the kernel names it, and above. A container may see none but its own, at the top.
-std::size_t LeftFrom(const fs::path& top, std::string_view group, const GroupFiles& files) {
-  std::size_t left = LeftIn(top, files);
+// Includes the ancestors of `group`. A container may see only its own cgroup, mounted at `top`.
+std::size_t HeadroomWithAncestors(const fs::path& top, std::string_view group,
+                                  const CgroupFiles& files) {
+  std::size_t headroom = Headroom(top, files);
   fs::path folder = top;
   for (const fs::path& part : fs::path(group).relative_path()) {
     folder /= part;
-    left = std::min(left, LeftIn(folder, files));
+    headroom = std::min(headroom, Headroom(folder, files));
   }
-  return left;
+  return headroom;
 }
 
-// Lines "number:controllers:path"; the second version has number 0 and no controllers.
-std::size_t LeftInGroups(const fs::path& root) {
+// /proc/self/cgroup has lines "id:controllers:path"; cgroup v2 has id 0 and no controllers.
+std::size_t ProcessHeadroom(const fs::path& root) {
   const fs::path mounted = root / "sys/fs/cgroup";
-  std::size_t left = kNoMemoryLimit;
+  std::size_t headroom = kNoMemoryLimit;
   std::ifstream groups(root / "proc/self/cgroup");
   for (std::string line; std::getline(groups, line);) {
     const std::size_t first = line.find(':');
@@ -65,19 +66,20 @@ std::size_t LeftInGroups(const fs::path& root) {
     if (second == std::string::npos) continue;
     const std::string controllers = "," + line.substr(first + 1, second - first - 1) + ",";
     const std::string_view group = std::string_view(line).substr(second + 1);
-    if (controllers == ",,") left = std::min(left, LeftFrom(mounted, group, kSecond));
+    if (controllers == ",,")
+      headroom = std::min(headroom, HeadroomWithAncestors(mounted, group, kCgroupV2));
     if (controllers.find(",memory,") != std::string::npos) {
-      left = std::min(left, LeftFrom(mounted / "memory", group, kFirst));
+      headroom = std::min(headroom, HeadroomWithAncestors(mounted / "memory", group, kCgroupV1));
     }
   }
-  return left;
+  return headroom;
 }
 
 }  // namespace
 
 std::size_t AvailableMemory(const fs::path& root) {
-  const std::size_t free_kib = FieldOf(root / "proc/meminfo", "MemAvailable:");
-  return std::min(free_kib != 0 ? free_kib << 10 : kNoMemoryLimit, LeftInGroups(root));
+  const std::size_t free_kib = ReadField(root / "proc/meminfo", "MemAvailable:");
+  return std::min(free_kib != 0 ? free_kib << 10 : kNoMemoryLimit, ProcessHeadroom(root));
 }
 
 }  // namespace hora

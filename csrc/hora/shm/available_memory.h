@@ -1,4 +1,4 @@
-// How much memory this process may still take.
+// The amount of memory that this process can still allocate.
 #pragma once
 
 #include <cstddef>
@@ -9,9 +9,10 @@ namespace hora {
 
 inline constexpr std::size_t kNoMemoryLimit = std::numeric_limits<std::size_t>::max();
 
-// Beyond this the kernel would answer a reservation by killing a process, not by an error. What the
-// machine has free, and what is left in this process's control group and in each one above it, of
-// both versions of their interface. `root` is another folder in tests only.
+// Returns the minimum of the host's available memory and the headroom of this process's cgroup and
+// its ancestors (cgroup v1 and v2). Reserving more would trigger the OOM killer instead of an
+// error.
+// Only tests override `root`.
 std::size_t AvailableMemory(const std::filesystem::path& root = "/");
 
 }  // namespace hora

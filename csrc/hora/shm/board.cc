@@ -21,10 +21,10 @@ constexpr std::size_t kPage = 4096;
 constexpr int kMaxSize = 1 << 16;
 constexpr std::size_t kMaxWindowBytes = std::size_t{1} << 40;
 
-// How long a reader of the cause waits for a rank that is in the middle of writing it.
-constexpr auto kRecordPatience = std::chrono::milliseconds(500);
+// How long a reader waits for a rank that is still writing the abort cause.
+constexpr auto kRecordTimeout = std::chrono::milliseconds(500);
 
-// The abort word: a phase, and the rank it is about in the upper half.
+// The abort word holds a Phase in its lower half and the origin rank in its upper half.
 enum Phase : std::uint32_t { kRunning = 0, kRecording = 1, kRecorded = 2 };
 
 constexpr std::uint64_t AbortWord(int origin, Phase phase) {
@@ -49,12 +49,12 @@ std::size_t MessageRingBytes(std::size_t ranks) {
 
 Status CheckOptions(const BoardOptions& options) {
   if (options.size < 1 || options.size > kMaxSize) {
-    return Error(StatusCode::kInvalidArgument, "a board for {} ranks; allowed are 1 to {}",
+    return Error(StatusCode::kInvalidArgument, "board: invalid size of {} ranks; expected 1 to {}",
                  options.size, kMaxSize);
   }
   if (options.window_bytes == 0 || options.window_bytes > kMaxWindowBytes) {
     return Error(StatusCode::kInvalidArgument,
-                 "windows of {} bytes (HORA_WINDOW_BYTES); allowed are 1 to {}",
+                 "board: invalid window size of {} bytes (HORA_WINDOW_BYTES); expected 1 to {}",
                  options.window_bytes, kMaxWindowBytes);
   }
   return Status::Ok();
@@ -62,7 +62,7 @@ Status CheckOptions(const BoardOptions& options) {
 
 }  // namespace
 
-// The first page. Plain fields are written before the descriptor leaves the creator.
+// The first page. The creator writes the non-atomic fields before it shares the descriptor.
 struct Board::Header {
   std::uint64_t magic;
   std::uint32_t layout_version;
@@ -70,12 +70,12 @@ struct Board::Header {
   std::uint64_t window_bytes;
   std::uint64_t total_bytes;
   std::uint64_t generation;
-  std::int32_t cores;  // of the host: ranks that are bound to one each do not share it
+  std::int32_t cores;  // online cores of the host, regardless of any rank's affinity mask
   alignas(64) std::atomic<std::uint64_t> abort_word;
   StatusRecord cause;  // written in kRecording, read in kRecorded
 };
 
-// Where everything is, as offsets from the start of the segment.
+// Offsets from the start of the segment.
 struct Board::Layout {
   explicit Layout(const BoardOptions& options) {
     const auto ranks = static_cast<std::size_t>(options.size);
@@ -115,7 +115,7 @@ Result<std::shared_ptr<Board>> Board::Create(const BoardOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
   Result<Segment> segment = Segment::Create(Layout(options).total);
   if (!segment) return Fail(std::move(segment.error()));
-  return Begin(std::move(*segment), options);
+  return Initialize(std::move(*segment), options);
 }
 
 Result<std::shared_ptr<Board>> Board::CreateWithin(const Board& host, std::size_t offset,
@@ -123,12 +123,12 @@ Result<std::shared_ptr<Board>> Board::CreateWithin(const Board& host, std::size_
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
   Result<Segment> part = Segment::CreatePart(host.fd(), offset, Layout(options).total);
   if (!part) return Fail(std::move(part.error()));
-  return Begin(std::move(*part), options);
+  return Initialize(std::move(*part), options);
 }
 
-std::shared_ptr<Board> Board::Begin(Segment segment, const BoardOptions& options) {
+std::shared_ptr<Board> Board::Initialize(Segment segment, const BoardOptions& options) {
   std::shared_ptr<Board> board(new Board(std::move(segment), options));
-  // Everything else starts as the zero bytes of fresh memory.
+  // All other state starts out as zeros.
   Header& header = *board->header_;
   header.magic = kMagic;
   header.layout_version = kLayoutVersion;
@@ -143,7 +143,7 @@ std::shared_ptr<Board> Board::Begin(Segment segment, const BoardOptions& options
 Result<std::shared_ptr<Board>> Board::Attach(int fd, const BoardOptions& expected) {
   Result<Segment> segment = Segment::Attach(fd);
   if (!segment) return Fail(std::move(segment.error()));
-  return Recognise(std::move(*segment), expected);
+  return Validate(std::move(*segment), expected);
 }
 
 Result<std::shared_ptr<Board>> Board::AttachWithin(const Board& host, std::size_t offset,
@@ -151,10 +151,10 @@ Result<std::shared_ptr<Board>> Board::AttachWithin(const Board& host, std::size_
   if (Status status = CheckOptions(expected); !status.ok()) return Fail(std::move(status));
   Result<Segment> part = Segment::AttachPart(host.fd(), offset, Layout(expected).total);
   if (!part) return Fail(std::move(part.error()));
-  return Recognise(std::move(*part), expected);
+  return Validate(std::move(*part), expected);
 }
 
-Result<std::shared_ptr<Board>> Board::Recognise(Segment segment, const BoardOptions& expected) {
+Result<std::shared_ptr<Board>> Board::Validate(Segment segment, const BoardOptions& expected) {
   if (Status status = CheckOptions(expected); !status.ok()) return Fail(std::move(status));
   const std::size_t total = Layout(expected).total;
   const std::size_t mapped = segment.bytes().size();
@@ -165,19 +165,19 @@ Result<std::shared_ptr<Board>> Board::Recognise(Segment segment, const BoardOpti
   if (header.magic != kMagic || header.layout_version != kLayoutVersion) {
     return Fail(
         Error(StatusCode::kInternal,
-              "the segment is not a board of layout {} (magic {:#x}, layout {}): are all ranks "
-              "of the same hora version?",
+              "the segment is not a board of layout {} (magic {:#x}, layout {}). Check that all "
+              "ranks use the same hora version",
               kLayoutVersion, header.magic, header.layout_version));
   }
-  // What follows the board belongs to the process sets.
+  // The mapping may be larger: the boards of process sets follow this one.
   if (header.size != expected.size || header.window_bytes != expected.window_bytes ||
       header.generation != expected.generation || header.total_bytes != total || mapped < total) {
-    return Fail(
-        Error(StatusCode::kInternal,
-              "the board is of {} ranks, windows of {} bytes, generation {}, {} bytes in all "
-              "({} mapped); expected {}, {}, {}, {}",
-              header.size, header.window_bytes, header.generation, header.total_bytes, mapped,
-              expected.size, expected.window_bytes, expected.generation, total));
+    return Fail(Error(
+        StatusCode::kInternal,
+        "board mismatch: found {} ranks, windows of {} bytes, generation {}, {} bytes in total "
+        "({} mapped); expected {}, {}, {}, {}",
+        header.size, header.window_bytes, header.generation, header.total_bytes, mapped,
+        expected.size, expected.window_bytes, expected.generation, total));
   }
   return std::shared_ptr<Board>(new Board(std::move(segment), expected));
 }
@@ -193,8 +193,8 @@ std::size_t Board::BytesFor(const BoardOptions& options) {
 std::size_t Board::window_bytes(Lane lane) const { return WindowBytes(options_, lane); }
 
 std::span<std::byte> Board::window(Lane lane, int rank, int index) const {
-  Check(rank >= 0 && rank < options_.size, "a rank of this board");
-  Check(index >= 0 && index < kWindowsPerRank, "a window of the rank");
+  Check(rank >= 0 && rank < options_.size, "the rank must be on this board");
+  Check(index >= 0 && index < kWindowsPerRank, "the window index must be in range");
   const auto number = static_cast<std::size_t>(rank) * kWindowsPerRank + index;
   std::byte* const first = windows_[static_cast<int>(lane)];
   return {first + number * WindowStride(options_, lane), WindowBytes(options_, lane)};
@@ -205,7 +205,7 @@ ByteRing Board::UpRing(int rank) const { return Ring(2 * static_cast<std::size_t
 ByteRing Board::DownRing(int rank) const { return Ring(2 * static_cast<std::size_t>(rank) + 1); }
 
 ByteRing Board::Ring(std::size_t index) const {
-  Check(index < 2 * static_cast<std::size_t>(options_.size), "a rank of this board");
+  Check(index < 2 * static_cast<std::size_t>(options_.size), "the rank must be on this board");
   return ByteRing(ring_states_[index],
                   {ring_bytes_ + index * kControlRingBytes, kControlRingBytes});
 }
@@ -213,7 +213,7 @@ ByteRing Board::Ring(std::size_t index) const {
 ByteRing Board::MessageRing(int from, int to) const {
   const auto ranks = static_cast<std::size_t>(options_.size);
   const auto sender = static_cast<std::size_t>(from), receiver = static_cast<std::size_t>(to);
-  Check(sender < ranks && receiver < ranks, "ranks of this board");
+  Check(sender < ranks && receiver < ranks, "both ranks must be on this board");
   const std::size_t index = sender * ranks + receiver, bytes = MessageRingBytes(ranks);
   return ByteRing(ring_states_[2 * ranks + index], {message_bytes_ + index * bytes, bytes});
 }
@@ -224,7 +224,7 @@ void Board::Abort(int origin, const Status& cause) {
     header_->cause = StatusRecord::From(cause);
     header_->abort_word.store(AbortWord(origin, kRecorded));
   }
-  // Also when another cause was first: whoever recorded it may have died before waking the others.
+  // Wake even if a cause was already recorded: its writer may have died before waking the others.
   for (int rank = 0; rank < options_.size; ++rank) flags_[rank].doorbell.Wake();
 }
 
@@ -240,7 +240,7 @@ int Board::abort_origin() const {
 Status Board::abort_status() const {
   std::uint64_t word = header_->abort_word.load();
   if (PhaseOf(word) == kRunning) return Status::Ok();
-  const TimePoint end = SteadyClock::Instance().Now() + kRecordPatience;
+  const TimePoint end = SteadyClock::Instance().Now() + kRecordTimeout;
   while (PhaseOf(word) == kRecording && SteadyClock::Instance().Now() < end) {
     YieldCore();
     word = header_->abort_word.load();
@@ -249,7 +249,7 @@ Status Board::abort_status() const {
     return Error(
         StatusCode::kPeerFailed,
         "the group was aborted because of rank {}, but the cause was not written: the rank "
-        "that noticed it died as well",
+        "that detected the failure also died",
         OriginOf(word));
   }
   return header_->cause.ToStatus();

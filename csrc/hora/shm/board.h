@@ -1,4 +1,4 @@
-// The board: all that the ranks of one host share, in one segment.
+// The board: the shared-memory segment of one host, with the flags, rings and windows of its ranks.
 #pragma once
 
 #include <atomic>
@@ -15,37 +15,37 @@
 
 namespace hora {
 
-// Ways for data that do not wait for each other: each has its own windows, flags and lines.
+// An independently ordered data path. Each lane has its own windows and flags.
 enum class Lane : std::uint8_t {
-  kUrgent,  // negotiated; small, or of a high priority
-  kBulk,    // negotiated; everything else
+  kUrgent,  // small or high-priority operations
+  kBulk,    // all other operations
 };
 inline constexpr int kLaneCount = 2;
 
 inline constexpr int kWindowsPerRank = 4;  // on each lane
 inline constexpr std::size_t kMaxUrgentWindowBytes = 64u << 10;
 inline constexpr std::size_t kControlRingBytes = 64u << 10;
-// Each two ranks have a ring each way, of so many bytes in all for each rank.
+// Every ordered pair of ranks has a point-to-point ring. This is the total size of a rank's rings.
 inline constexpr std::size_t kMessageBytesPerRank = 512u << 10;
 
-// A few bytes and the number that says whose turn they are, in one cache line.
+// A small payload and its sequence number in one cache line.
 struct alignas(64) InlineLine {
   std::atomic<std::uint64_t> sequence;
   std::byte payload[56];
 };
 
-// Each flag has a cache line of its own: one rank writes it, all others poll it.
+// One rank writes these flags and all others poll them, so each counter has its own cache line.
 struct LaneFlags {
-  // Steps for which this rank's window is filled, and for which its slice is reduced everywhere.
+  // Counts of the steps for which this rank has filled its window, and has reduced its slice.
   alignas(64) std::atomic<std::uint64_t> copied;
-  std::atomic<std::int32_t> core;  // where this rank works on the lane, and one; 0: it has not yet
+  std::atomic<std::int32_t> core;  // 1 + the core that runs this lane; 0: unknown
   alignas(64) std::atomic<std::uint64_t> reduced;
   InlineLine lines[2];
 };
 
 struct RankFlags {
   Doorbell doorbell;
-  std::atomic<std::int32_t> claimed_core;  // by SpreadAcrossCores, and one; 0: none yet
+  std::atomic<std::int32_t> claimed_core;  // 1 + the core claimed by SpreadAcrossCores; 0: none
   LaneFlags lanes[kLaneCount];
 
   LaneFlags& lane(Lane which) { return lanes[static_cast<int>(which)]; }
@@ -53,24 +53,26 @@ struct RankFlags {
 
 struct BoardOptions {
   int size = 1;                           // ranks on this host
-  std::size_t window_bytes = 256u << 10;  // those of the urgent lane may be smaller
-  std::uint64_t generation = 0;  // of the job's membership; a board is never reused for another
+  std::size_t window_bytes = 256u << 10;  // the urgent lane's windows may be smaller
+  std::uint64_t generation = 0;           // membership generation; each has its own board
 };
 
-// Owns the segment. Any thread may call the const members, Abort and RingAll; who writes which flag
-// or ring is the business of control/ and collectives/. Offsets are fixed by size and window_bytes.
-// Only Await blocks. A rank or index out of range breaks an invariant (InvariantError).
+// Owns the segment, whose layout depends only on size and window_bytes. Const methods and Abort are
+// thread-safe; control/ and collectives/ define which rank writes each flag and ring. Only Await
+// blocks. An out-of-range rank or index throws InvariantError.
 class Board {
  public:
-  // kInvalidArgument for sizes that make no sense, kResource when the memory is not there.
+  // Returns kInvalidArgument for invalid sizes, and kResource if out of memory.
   static Result<std::shared_ptr<Board>> Create(const BoardOptions& options);
   // Takes ownership of `fd`. Checks magic, version, sizes and generation before anything else.
   static Result<std::shared_ptr<Board>> Attach(int fd, const BoardOptions& expected);
 
-  // The board of a process set, in memory that is added to `host`'s segment at `offset`, a multiple
-  // of the page size. One rank of the set creates it; the others attach once it has. The memory
-  // stays until the last process is gone; FreeWithin gives it back before, when no rank uses it any
-  // more. Such a board outlives `host`; it has no descriptor.
+  // Create or attach a process set's board at the page-aligned `offset` of `host`'s segment. One
+  // rank
+  // creates the board, and the others attach afterwards. The memory is freed when the last process
+  // exits, or earlier by FreeWithin once no rank uses it. Such a board may outlive `host` and has
+  // no
+  // descriptor.
   static Result<std::shared_ptr<Board>> CreateWithin(const Board& host, std::size_t offset,
                                                      const BoardOptions& options);
   static Result<std::shared_ptr<Board>> AttachWithin(const Board& host, std::size_t offset,
@@ -81,23 +83,23 @@ class Board {
   int size() const { return options_.size; }
   std::size_t window_bytes() const { return options_.window_bytes; }
   std::uint64_t generation() const { return options_.generation; }
-  // Whether ranks outnumber the cores of the host: the same answer for all.
+  // Returns whether the host has more ranks than cores. The result is the same on all ranks.
   bool is_oversubscribed() const;
   int fd() const { return segment_.fd(); }
 
   RankFlags& flags(int rank) const {
-    Check(rank >= 0 && rank < options_.size, "a rank of this board");
+    Check(rank >= 0 && rank < options_.size, "the rank must be on this board");
     return flags_[rank];
   }
   std::size_t window_bytes(Lane lane) const;
-  // The rank's windows: kWindowsPerRank pieces of fusion buffer that every rank reads and writes.
+  // Returns one of a rank's windows: staging buffers that all ranks access (not MPI windows).
   std::span<std::byte> window(Lane lane, int rank, int index) const;
   ByteRing UpRing(int rank) const;    // from `rank` to its parent in the control tree
   ByteRing DownRing(int rank) const;  // from the parent to `rank`
   ByteRing MessageRing(int from, int to) const;
 
-  // Ends the group: the first cause wins, every rank is woken, every wait returns it. A text that
-  // is longer than the board has room for (512 bytes) is cut.
+  // Aborts the group and wakes every rank. All waits return the first recorded cause, with its
+  // message truncated to 512 bytes.
   void Abort(int origin, const Status& cause);
   bool aborted() const;
   Status abort_status() const;  // OK unless aborted
@@ -105,15 +107,15 @@ class Board {
 
   void RingAll(int except_rank, bool urgent) const;
 
-  // Waits (spin → yield → futex on `self`'s doorbell) until ready(), the abort of the group (its
-  // status) or the deadline (kTimeout with an empty message). A signal does not end it.
+  // Spins, yields, then sleeps on `self`'s doorbell until ready() is true. Returns the abort status
+  // if the group aborts, or kTimeout with an empty message at the deadline. Ignores signals.
   template <class Ready>
   Status Await(int self, const WaitPolicy& policy, TimePoint deadline, Ready&& ready) const {
-    const auto over = [&] { return ready() || aborted(); };
-    if (!SpinUntil(policy, over, deadline)) {
+    const auto done = [&] { return ready() || aborted(); };
+    if (!SpinUntil(policy, done, deadline)) {
       Doorbell& bell = flags(self).doorbell;
-      while (!over()) {
-        if (bell.SleepUnless(over, Sleep::kWaiting, deadline) == WakeReason::kDeadline && !over()) {
+      while (!done()) {
+        if (bell.SleepUnless(done, Sleep::kWaiting, deadline) == WakeReason::kDeadline && !done()) {
           return Status(StatusCode::kTimeout, "");
         }
       }
@@ -125,15 +127,15 @@ class Board {
   struct Header;
   struct Layout;
   Board(Segment segment, const BoardOptions& options);
-  static std::shared_ptr<Board> Begin(Segment segment, const BoardOptions& options);
-  static Result<std::shared_ptr<Board>> Recognise(Segment segment, const BoardOptions& expected);
+  static std::shared_ptr<Board> Initialize(Segment segment, const BoardOptions& options);
+  static Result<std::shared_ptr<Board>> Validate(Segment segment, const BoardOptions& expected);
   ByteRing Ring(std::size_t index) const;
 
   Segment segment_;
   BoardOptions options_;
   Header* header_;
   RankFlags* flags_;            // by rank
-  ByteRingState* ring_states_;  // up and down ring of rank 0, of rank 1, …; then for messages
+  ByteRingState* ring_states_;  // up and down ring of each rank, then the p2p rings
   std::byte* ring_bytes_;
   std::byte* message_bytes_;        // by sender, then by receiver
   std::byte* windows_[kLaneCount];  // of each lane, by rank

@@ -7,10 +7,10 @@ namespace hora {
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
 
-// False when the ring is broken.
+// Returns false if the ring is corrupt.
 bool ByteRing::LoadPositions() {
   if (broken_) return false;
-  // One of the two is this side's own, so reading them one after the other is consistent.
+  // This side is the only writer of one position, so two separate loads are consistent.
   const std::uint64_t read = state_->read.load();
   const std::uint64_t written = state_->written.load();
   if (written < written_ || read < read_ || written < read || written - read > storage_.size()) {
@@ -22,7 +22,7 @@ bool ByteRing::LoadPositions() {
   return true;
 }
 
-// The reader's position lies in another core's cache: to look at it costs both sides a miss.
+// Avoids loading the reader's position, which would cost both cores a cache miss.
 bool ByteRing::IsKnownToFit(std::size_t bytes) const {
   return !broken_ && written_ != 0 && written_ == state_->written.load() &&
          written_ - read_ + bytes <= storage_.size();
@@ -37,34 +37,34 @@ void ByteRing::CopyIn(std::uint64_t position, std::span<const std::byte> from) {
 
 std::size_t ByteRing::Write(std::span<const std::byte> head, std::span<const std::byte> body) {
   if (!IsKnownToFit(head.size() + body.size()) && !LoadPositions()) return 0;
-  const std::size_t room = storage_.size() - (written_ - read_);
-  const std::size_t from_head = std::min(room, head.size());
-  const std::size_t from_body = std::min(room - from_head, body.size());
-  const std::size_t taken = from_head + from_body;
-  if (taken == 0) return 0;
+  const std::size_t free_bytes = storage_.size() - (written_ - read_);
+  const std::size_t from_head = std::min(free_bytes, head.size());
+  const std::size_t from_body = std::min(free_bytes - from_head, body.size());
+  const std::size_t count = from_head + from_body;
+  if (count == 0) return 0;
   CopyIn(written_, head.first(from_head));
   CopyIn(written_ + from_head, body.first(from_body));
-  written_ += taken;
-  state_->written.store(written_);  // seq_cst: the doorbell's protocol
-  return taken;
+  written_ += count;
+  state_->written.store(written_);  // seq_cst, as Doorbell requires
+  return count;
 }
 
 std::size_t ByteRing::Read(std::span<std::byte> to) {
   writer_may_wait_ = false;
   if (!LoadPositions()) return 0;
-  const std::size_t given = std::min<std::size_t>(written_ - read_, to.size());
-  if (given == 0) return 0;
+  const std::size_t count = std::min<std::size_t>(written_ - read_, to.size());
+  if (count == 0) return 0;
   const std::size_t offset = read_ & (storage_.size() - 1);
-  const std::size_t first = std::min(given, storage_.size() - offset);
+  const std::size_t first = std::min(count, storage_.size() - offset);
   std::copy_n(storage_.begin() + offset, first, to.begin());
-  std::copy_n(storage_.begin(), given - first, to.begin() + first);
+  std::copy_n(storage_.begin(), count - first, to.begin() + first);
   const std::uint64_t read_before = read_;
-  read_ += given;
+  read_ += count;
   state_->read.store(read_);
-  // A writer that filled the ring before it could see this store may have gone to sleep; one that
-  // fills it later sees the room. Both sides are seq_cst, so one of the two always holds.
+  // A writer that filled the ring before it saw this store may be asleep; a later writer sees the
+  // free space. Both sides use seq_cst, so one of the two cases always applies.
   writer_may_wait_ = state_->written.load() - read_before >= storage_.size();
-  return given;
+  return count;
 }
 
 }  // namespace hora

@@ -9,29 +9,30 @@
 
 namespace hora {
 
-// The shared part; zero bytes are its initial state. Positions only grow (64-bit, never wrap).
+// The shared state, initially all zeros. The 64-bit positions only increase and never wrap.
 struct ByteRingState {
   alignas(64) std::atomic<std::uint64_t> written;
   std::atomic<std::uint32_t> closed;  // by the writer
   alignas(64) std::atomic<std::uint64_t> read;
 };
 
-// A view of one ring. One process (one thread at a time) calls Write, another one calls Read; any
-// thread may ask empty() and full(). Nothing blocks and nothing wakes the other side: that is the
-// caller's doorbell to ring.
-// Positions come from shared memory and are checked: a peer that breaks them makes `broken()` true,
-// after which nothing is moved any more.
+// A view of one ring. One process calls Write and another calls Read, each from one thread at a
+// time; any thread may call empty() and full(). No call blocks or wakes the peer: the caller must
+// ring the peer's doorbell.
+//
+// Positions read from shared memory are validated. If the peer corrupts them, broken() becomes true
+// and no more bytes are transferred.
 class ByteRing {
  public:
   // `storage.size()` is a power of two.
   ByteRing(ByteRingState& state, std::span<std::byte> storage)
       : state_(&state), storage_(storage) {}
 
-  // Bytes taken, of `head` first and then of `body`, published by one store: 0 when full.
+  // Writes as much of `head` and then `body` as fits, published with one store. Returns the count.
   std::size_t Write(std::span<const std::byte> head, std::span<const std::byte> body = {});
-  std::size_t Read(std::span<std::byte> to);  // bytes given: 0 when empty
+  std::size_t Read(std::span<std::byte> to);  // returns the count; 0 if empty
 
-  // Who finds bytes reads them next: the first lines of them begin their way to this core.
+  // Prefetches the first cache lines of any data, because the caller usually reads them next.
   bool empty() const {
     const std::uint64_t read = state_->read.load();
     const std::uint64_t written = state_->written.load();
@@ -44,11 +45,11 @@ class ByteRing {
   bool full() const { return state_->written.load() - state_->read.load() >= storage_.size(); }
   bool broken() const { return broken_; }
 
-  // The writer will write no more. Whoever sees that, and then an empty ring, has read everything.
+  // Marks the end of the stream. A reader that sees closed() and then empty() has read everything.
   void Close() { state_->closed.store(1); }
   bool closed() const { return state_->closed.load() != 0; }
 
-  // After Read: the writer may have found the ring full and be asleep, so it has to be rung.
+  // True after a Read if the writer may be asleep on a full ring. The caller must then wake it.
   bool writer_may_wait() const { return writer_may_wait_; }
 
  private:
@@ -58,7 +59,7 @@ class ByteRing {
 
   ByteRingState* state_;
   std::span<std::byte> storage_;
-  std::uint64_t written_ = 0;  // as last seen: positions that go back are broken
+  std::uint64_t written_ = 0;  // last seen positions; they must never decrease
   std::uint64_t read_ = 0;
   bool writer_may_wait_ = false;
   bool broken_ = false;

@@ -1,4 +1,4 @@
-// How one rank gets another one's attention: nothing when it already looks, a futex when it sleeps.
+// Notification between ranks: free while the receiver polls, a futex wake while it sleeps.
 #pragma once
 
 #include <atomic>
@@ -8,36 +8,37 @@
 
 namespace hora {
 
-// How deeply a thread of the owner sleeps.
+// Determines which calls of Ring() wake a sleeping thread.
 enum class Sleep : std::uint8_t {
-  kWaiting,  // waits for a peer: any ring wakes it
-  kBackup,   // would look after the rank: rings wake it when nobody else attends
-  kIdle,     // has nothing to wait for: only urgent rings wake it
+  kWaiting,  // waiting for a peer: woken by every ring
+  kBackup,   // standby: woken by urgent rings, and by any ring if no thread polls
+  kIdle,     // no pending work: woken only by urgent rings
 };
 
-// Lives in shared memory, one per rank; zero bytes are its initial state. Only the owner rank's
-// threads sleep on it; every rank may ring it.
+// One per rank, in shared memory, initially all zeros. Only the owner rank's threads sleep on a
+// doorbell; any rank may ring it.
 //
-// Lost wake-ups are ruled out by order, not by a lock: whoever publishes something stores it with
-// seq_cst before Ring(); whoever sleeps registers (seq_cst) before it looks a last time.
+// Memory ordering prevents lost wakeups without a lock: a producer publishes with a seq_cst store
+// before Ring(), and a sleeper registers with seq_cst before it checks its condition a last time.
 class alignas(64) Doorbell {
  public:
-  // Costs three loads of one cache line when nobody needs waking.
+  // Costs three loads from one cache line if no thread needs to be woken.
   void Ring(bool urgent) {
     const bool wake = sleepers(Sleep::kWaiting) != 0 ||
                       (sleepers(Sleep::kBackup) != 0 && (urgent || pollers_.load() == 0)) ||
                       (urgent && sleepers(Sleep::kIdle) != 0);
     if (!wake) return;
-    // A thread that was woken counts as a sleeper until it gets a core, which can take hundreds of
-    // rings. Noted afterwards, so that nobody relies on a rank that is stopped in between.
+    // A woken thread counts as a sleeper until it is scheduled, which can take hundreds of rings,
+    // so
+    // skip repeated wakes. Record the wake afterwards, in case this rank is stopped in between.
     const std::uint64_t sleeps = sleeps_.load();
     if (sleeps == sleeps_ended_.load()) return;
     Wake();
     sleeps_ended_.store(sleeps);
   }
 
-  // While a thread of the owner attends, it promises to look at everything again before it ends, so
-  // that ordinary rings need not wake the owner's backup.
+  // A polling thread of the owner must check for work once more before it stops. Non-urgent rings
+  // therefore need not wake the owner's kBackup thread.
   void BeginPolling() { pollers_.fetch_add(1); }
   void EndPolling() { pollers_.fetch_sub(1); }
   bool is_polled() const { return pollers_.load() != 0; }
@@ -54,21 +55,21 @@ class alignas(64) Doorbell {
     return reason;
   }
 
-  // Wakes every sleeping thread of the owner, however deep.
+  // Wakes all sleeping threads of the owner, in any Sleep state.
   void Wake() {
     rings_.fetch_add(1);
     FutexWakeAll(rings_);
   }
 
   std::uint32_t sleepers(Sleep depth) const { return sleepers_[static_cast<int>(depth)].load(); }
-  std::uint32_t wakes() const { return rings_.load(); }  // calls of the kernel so far
+  std::uint32_t wakes() const { return rings_.load(); }  // number of futex wake calls
 
  private:
   std::atomic<std::uint32_t> rings_{0};
   std::atomic<std::uint32_t> sleepers_[3]{};
-  std::atomic<std::uint64_t> sleeps_{0};        // that have begun
-  std::atomic<std::uint64_t> sleeps_ended_{0};  // the first so many need no other ring
-  // Changes with every operation; in a line of its own, it costs those who ring nothing.
+  std::atomic<std::uint64_t> sleeps_{0};        // number of sleeps started
+  std::atomic<std::uint64_t> sleeps_ended_{0};  // this many sleeps have already been woken
+  // Changes with every operation, so it has its own cache line to keep Ring() cheap.
   alignas(64) std::atomic<std::uint32_t> pollers_{0};
 };
 

@@ -19,15 +19,15 @@
 namespace hora {
 namespace {
 
-// A signal undoes the fallocate(2) that it interrupts; pieces keep the progress made before it.
-constexpr std::size_t kReservePiece = 16u << 20;
-// Larger mappings are left to be touched on use: mapping them takes longer than it saves.
+// A signal undoes the fallocate(2) that it interrupts, so reserve in chunks to keep the progress.
+constexpr std::size_t kReserveChunkBytes = 16u << 20;
+// Larger mappings are faulted in on use, because prefaulting them costs more than it saves.
 constexpr std::size_t kPopulateLimit = 64u << 20;
 
-constexpr auto kLargestOffset = static_cast<std::size_t>(std::numeric_limits<off_t>::max());
+constexpr auto kMaxOffset = static_cast<std::size_t>(std::numeric_limits<off_t>::max());
 
-// Beyond this a reservation ends the process by SIGXFSZ.
-std::size_t LargestFile() {
+// Returns RLIMIT_FSIZE. A reservation beyond it would kill the process with SIGXFSZ.
+std::size_t MaxFileSize() {
   rlimit limit{};
   if (getrlimit(RLIMIT_FSIZE, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY) {
     return kNoMemoryLimit;
@@ -37,45 +37,45 @@ std::size_t LargestFile() {
 
 Status Allocate(int fd, std::size_t offset, std::size_t bytes) {
   for (std::size_t done = 0; done < bytes;) {
-    const std::size_t piece = std::min(kReservePiece, bytes - done);
+    const std::size_t chunk = std::min(kReserveChunkBytes, bytes - done);
     const int error =
-        posix_fallocate(fd, static_cast<off_t>(offset + done), static_cast<off_t>(piece));
+        posix_fallocate(fd, static_cast<off_t>(offset + done), static_cast<off_t>(chunk));
     if (error == EINTR) continue;
     if (error != 0) {
-      return Error(
-          StatusCode::kResource,
-          "shared memory: need {:.1f} MiB, got {:.1f} MiB: {}; free memory or ask for less "
-          "(HORA_WINDOW_BYTES for the windows)",
-          static_cast<double>(bytes) / kMiB, static_cast<double>(done) / kMiB,
-          std::strerror(error));
+      return Error(StatusCode::kResource,
+                   "shared memory: need {:.1f} MiB, got {:.1f} MiB: {}. Free memory or lower "
+                   "HORA_WINDOW_BYTES",
+                   static_cast<double>(bytes) / kMiB, static_cast<double>(done) / kMiB,
+                   std::strerror(error));
     }
-    done += piece;
+    done += chunk;
   }
   return Status::Ok();
 }
 
-// The file reaches so far; what lies there takes memory once it is touched.
+// Grows the memfd to at least `end` bytes without reserving memory.
 Status Extend(int fd, std::size_t end) {
-  struct stat about {};
-  const bool reaches = fstat(fd, &about) == 0 && about.st_size >= static_cast<off_t>(end);
-  if (reaches || ftruncate(fd, static_cast<off_t>(end)) == 0) return Status::Ok();
-  return Error(StatusCode::kResource, "shared memory: {} bytes: {}", end, std::strerror(errno));
+  struct stat info {};
+  const bool large_enough = fstat(fd, &info) == 0 && info.st_size >= static_cast<off_t>(end);
+  if (large_enough || ftruncate(fd, static_cast<off_t>(end)) == 0) return Status::Ok();
+  return Error(StatusCode::kResource, "shared memory: cannot grow to {} bytes: {}", end,
+               std::strerror(errno));
 }
 
-// Addresses that are free and lie to huge pages as `offset` does; should another thread take them,
-// small pages will do.
-void* PlaceForHugePages(std::size_t offset, std::size_t bytes) {
-  const std::size_t room = bytes + kHugePage;
-  void* const found = mmap(nullptr, room, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+// Returns a free address that is congruent to `offset` modulo the huge page size. If another thread
+// maps the address first, the caller's mapping falls back to small pages.
+void* FindHugePageAddress(std::size_t offset, std::size_t bytes) {
+  const std::size_t padded = bytes + kHugePage;
+  void* const found = mmap(nullptr, padded, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (found == MAP_FAILED) return nullptr;
-  munmap(found, room);
+  munmap(found, padded);
   const auto address = reinterpret_cast<std::uintptr_t>(found);
   return static_cast<std::byte*>(found) + (offset - address) % kHugePage;
 }
 
-Result<std::span<std::byte>> MapAt(void* place, int fd, std::size_t offset, std::size_t bytes) {
+Result<std::span<std::byte>> MapAt(void* address, int fd, std::size_t offset, std::size_t bytes) {
   void* const start =
-      mmap(place, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, static_cast<off_t>(offset));
+      mmap(address, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, static_cast<off_t>(offset));
   if (start == MAP_FAILED) {
     return Fail(Error(StatusCode::kResource, "shared memory: cannot map {} bytes: {}", bytes,
                       std::strerror(errno)));
@@ -83,35 +83,35 @@ Result<std::span<std::byte>> MapAt(void* place, int fd, std::size_t offset, std:
   return std::span<std::byte>(static_cast<std::byte*>(start), bytes);
 }
 
-// Touched now, which saves the page faults of the first collective.
+// Maps the whole memfd and prefaults it, which speeds up the first collective.
 Result<std::span<std::byte>> Map(int fd, std::size_t bytes) {
   Result<std::span<std::byte>> mapped = MapAt(nullptr, fd, 0, bytes);
   if (mapped && bytes <= kPopulateLimit) Segment::Populate(*mapped);
   return mapped;
 }
 
-// The size of a memfd that cannot shrink while it is mapped.
+// Returns the size of a memfd, or an error unless it is sealed against shrinking.
 Result<std::size_t> SealedSize(int fd) {
   const int seals = fcntl(fd, F_GET_SEALS);
-  struct stat about {};
-  if (seals < 0 || fstat(fd, &about) != 0) {
+  struct stat info {};
+  if (seals < 0 || fstat(fd, &info) != 0) {
     return Fail(Error(StatusCode::kInternal, "shared memory: descriptor {} is not a memfd: {}", fd,
                       std::strerror(errno)));
   }
-  if ((seals & F_SEAL_SHRINK) == 0 || about.st_size <= 0) {
-    return Fail(
-        Error(StatusCode::kInternal,
-              "shared memory: a segment of {} bytes that is {} against shrinking is refused",
-              about.st_size, (seals & F_SEAL_SHRINK) != 0 ? "sealed" : "not sealed"));
+  if ((seals & F_SEAL_SHRINK) == 0 || info.st_size <= 0) {
+    return Fail(Error(StatusCode::kInternal,
+                      "shared memory: invalid segment of {} bytes that is {} against shrinking",
+                      info.st_size, (seals & F_SEAL_SHRINK) != 0 ? "sealed" : "not sealed"));
   }
-  return static_cast<std::size_t>(about.st_size);
+  return static_cast<std::size_t>(info.st_size);
 }
 
 }  // namespace
 
 Result<Segment> Segment::Create(std::size_t bytes) {
-  if (bytes == 0 || bytes > kLargestOffset) {
-    return Fail(Error(StatusCode::kInvalidArgument, "shared memory of {} bytes", bytes));
+  if (bytes == 0 || bytes > kMaxOffset) {
+    return Fail(
+        Error(StatusCode::kInvalidArgument, "shared memory: invalid size of {} bytes", bytes));
   }
   const int fd = memfd_create("hora", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (fd < 0) {
@@ -143,9 +143,9 @@ Result<Segment> Segment::Attach(int fd) {
 }
 
 Result<Segment> Segment::CreatePart(int fd, std::size_t offset, std::size_t bytes) {
-  if (bytes == 0 || bytes > kLargestOffset || offset > kLargestOffset - bytes) {
-    return Fail(
-        Error(StatusCode::kInvalidArgument, "shared memory of {} bytes from {}", bytes, offset));
+  if (bytes == 0 || bytes > kMaxOffset || offset > kMaxOffset - bytes) {
+    return Fail(Error(StatusCode::kInvalidArgument,
+                      "shared memory: invalid range of {} bytes at offset {}", bytes, offset));
   }
   Status status = CheckCapacity(offset, bytes);
   if (status.ok()) status = Extend(fd, offset + bytes);
@@ -158,7 +158,7 @@ Result<Segment> Segment::AttachPart(int fd, std::size_t offset, std::size_t byte
   if (!size) return Fail(size.error());
   if (bytes == 0 || bytes > *size || offset > *size - bytes) {
     return Fail(Error(StatusCode::kInternal,
-                      "shared memory: {} bytes from {} lie beyond the {} bytes that there are",
+                      "shared memory: {} bytes at offset {} exceed the segment size of {} bytes",
                       bytes, offset, *size));
   }
   Result<std::span<std::byte>> mapped = MapAt(nullptr, fd, offset, bytes);
@@ -170,15 +170,15 @@ Status Segment::CheckCapacity(std::size_t offset, std::size_t bytes) {
   if (const std::size_t available = AvailableMemory(); bytes > available) {
     return Error(
         StatusCode::kResource,
-        "shared memory: need {:.1f} MiB, have {:.1f} MiB; free memory, raise the container's "
-        "limit, or ask for less (HORA_WINDOW_BYTES for the windows)",
+        "shared memory: need {:.1f} MiB, have {:.1f} MiB: out of memory. Free memory, raise the "
+        "container's limit, or lower HORA_WINDOW_BYTES",
         static_cast<double>(bytes) / kMiB, static_cast<double>(available) / kMiB);
   }
-  if (const std::size_t largest = LargestFile(); bytes > largest || offset > largest - bytes) {
+  if (const std::size_t limit = MaxFileSize(); bytes > limit || offset > limit - bytes) {
     return Error(
         StatusCode::kResource,
         "shared memory: need {} bytes, but the file size limit is {}; raise it (ulimit -f)",
-        offset + bytes, largest);
+        offset + bytes, limit);
   }
   return Status::Ok();
 }
@@ -186,7 +186,7 @@ Status Segment::CheckCapacity(std::size_t offset, std::size_t bytes) {
 Result<Segment> Segment::MapPart(int fd, std::size_t offset, std::size_t bytes) {
   const bool large = bytes >= kHugePage;
   Result<std::span<std::byte>> mapped =
-      MapAt(large ? PlaceForHugePages(offset, bytes) : nullptr, fd, offset, bytes);
+      MapAt(large ? FindHugePageAddress(offset, bytes) : nullptr, fd, offset, bytes);
   if (!mapped) return Fail(std::move(mapped.error()));
   if (large) madvise(mapped->data(), bytes, MADV_HUGEPAGE);
   return Segment(-1, *mapped);
@@ -203,7 +203,7 @@ void Segment::Populate([[maybe_unused]] std::span<std::byte> bytes) {
 }
 
 void Segment::FreePart(int fd, std::size_t offset, std::size_t bytes) {
-  // It can only fail for memory that is not there, which is free already.
+  // Fails only if the range does not exist, in which case it is already free.
   [[maybe_unused]] const int result =
       fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, static_cast<off_t>(offset),
                 static_cast<off_t>(bytes));

@@ -1,4 +1,4 @@
-// Anonymous shared memory: nothing in /dev/shm to leave behind, whatever kills the process.
+// Anonymous shared memory (memfd). A killed process leaves nothing behind in /dev/shm.
 #pragma once
 
 #include <cstddef>
@@ -8,39 +8,38 @@
 
 namespace hora {
 
-// Owns one mapping and, unless it is a part, the descriptor (memfd, close-on-exec) behind it.
-// Moves, never copies. Any thread.
+// Owns a mapping and, unless it is a part, the close-on-exec memfd behind it. A part maps a range
+// of
+// another segment's memfd. Move-only and thread-safe.
 class Segment {
  public:
-  // Memory is reserved now (kResource with needed and available bytes), so that no later touch can
-  // end in SIGBUS; sealed against shrinking, but it may grow.
+  // Reserves the memory up front, so that no later access raises SIGBUS. Returns kResource with the
+  // needed and available sizes otherwise. The memfd can grow but is sealed against shrinking.
   static Result<Segment> Create(std::size_t bytes);
-  // Maps a descriptor received from another process and takes ownership of it. Refuses one that is
-  // not sealed against shrinking.
+  // Takes ownership of a memfd from another process and maps it. Rejects an unsealed memfd.
   static Result<Segment> Attach(int fd);
 
-  // Part of the memory behind `fd`, which stays the caller's; a part has no descriptor (-1) and
-  // outlives it. `offset` is a multiple of the page size. CreatePart finds out whether there is
-  // room for the bytes, which are zero and take memory once they are touched, and lets the whole
-  // grow where it ends before them. AttachPart refuses what lies beyond the end.
+  // Map a part. The caller keeps ownership of `fd` and may close it; the part's fd() is -1.
+  // `offset`
+  // must be page-aligned. CreatePart checks the available memory and grows the memfd if needed; the
+  // pages are zero and are allocated on first access. AttachPart rejects a range beyond the end.
   static Result<Segment> CreatePart(int fd, std::size_t offset, std::size_t bytes);
   static Result<Segment> AttachPart(int fd, std::size_t offset, std::size_t bytes);
-  // For a part that several processes fill together. CheckCapacity: whether so much memory is there to
-  // be reserved. ReservePart: makes sure of it, and lets the memory grow; what is there stays as it
-  // is. MapPart: maps what is there and what will be, where it suits huge pages, and asks for
-  // these; touching what nobody has reserved may end in SIGBUS.
+  // Returns kResource unless `bytes` of memory can be reserved at `offset`.
   static Status CheckCapacity(std::size_t offset, std::size_t bytes);
+  // Reserves a range and grows the memfd if needed. Existing contents are preserved.
   static Status ReservePart(int fd, std::size_t offset, std::size_t bytes);
+  // Maps a part that several processes reserve together, aligned for huge pages and with a request
+  // for them. Accessing a range that no process has reserved yet may raise SIGBUS.
   static Result<Segment> MapPart(int fd, std::size_t offset, std::size_t bytes);
-  // Gives the memory of a part back; whoever still has it mapped reads zeros.
+  // Releases the memory of a part. Remaining mappings read zeros.
   static void FreePart(int fd, std::size_t offset, std::size_t bytes);
 
   Segment(Segment&& other) noexcept;
   Segment& operator=(Segment&& other) noexcept;
   ~Segment();
 
-  // Spares whole pages of a mapping the faults of their first touch. A hint: older kernels ignore
-  // it.
+  // Prefaults whole pages of a mapping. Older kernels ignore this hint.
   static void Populate(std::span<std::byte> bytes);
 
   std::span<std::byte> bytes() const { return bytes_; }

@@ -14,8 +14,8 @@
 namespace hora {
 namespace {
 
-// Offsets of a set's regions. They are not used again: nobody can say when the last rank is past
-// the region that was there. The file is sparse, so this costs nothing.
+// The offset range of one set. Offsets are never reused, because no rank knows when the last rank
+// has released a region. The memfd is sparse, so unused offsets cost nothing.
 constexpr std::size_t kOffsetsPerSet = std::size_t{1} << 42;
 constexpr int kMaxSet = (1 << 20) - 2;
 
@@ -47,14 +47,15 @@ SymmetricMemory::SymmetricMemory(std::shared_ptr<SymmetricHeap> heap, Segment se
 }
 
 SymmetricMemory::~SymmetricMemory() {
-  if (getpid() != owner_) return;  // only unmaps; the heap's locks may be held for ever here
-  heap_->Forget(*this);
+  if (getpid() != owner_) return;  // forked child: the heap's locks may be held forever
+  heap_->Unregister(*this);
   if (header().users.fetch_sub(1) > 1) return;
   Segment::FreePart(heap_->fd_, offset_, segment_.bytes().size());
 }
 
-// Touched by its owner before it is reserved: so it lies near the owner's core, and in huge pages
-// where the system has them for shared memory.
+// Prefaulting before the reservation allocates the slice on this rank's NUMA node, and in huge
+// pages
+// if the system enables them for shared memory.
 Status SymmetricMemory::AllocateSlice() {
   const std::size_t begin = static_cast<std::size_t>(heap_->rank()) * stride_;
   Segment::Populate({first_slice() + begin, stride_});
@@ -82,15 +83,15 @@ SymmetricHeap::~SymmetricHeap() { close(fd_); }
 Result<std::shared_ptr<SymmetricHeap>> SymmetricHeap::Create(int fd, int set, int rank, int size) {
   if (set > kMaxSet) {
     return Fail(Error(StatusCode::kResource,
-                      "process set {} has no place for symmetric memory; sets up to {} have", set,
-                      kMaxSet));
+                      "symmetric memory: process set {} exceeds the largest supported set id {}",
+                      set, kMaxSet));
   }
-  const int own = fcntl(fd, F_DUPFD_CLOEXEC, 0);
-  if (own < 0) {
-    return Fail(Error(StatusCode::kResource, "symmetric memory: cannot keep a descriptor: {}",
+  const int duplicate = fcntl(fd, F_DUPFD_CLOEXEC, 0);
+  if (duplicate < 0) {
+    return Fail(Error(StatusCode::kResource, "symmetric memory: cannot duplicate a descriptor: {}",
                       std::strerror(errno)));
   }
-  return std::shared_ptr<SymmetricHeap>(new SymmetricHeap(own, set, rank, size));
+  return std::shared_ptr<SymmetricHeap>(new SymmetricHeap(duplicate, set, rank, size));
 }
 
 std::size_t SymmetricHeap::StrideFor(std::size_t bytes) const {
@@ -98,10 +99,11 @@ std::size_t SymmetricHeap::StrideFor(std::size_t bytes) const {
 }
 
 Status SymmetricHeap::CheckCapacity(std::size_t bytes) const {
-  const std::size_t most = kOffsetsPerSet / static_cast<std::size_t>(size_) / 2;
-  if (bytes > most) {
-    return Error(StatusCode::kResource, "{} bytes for each rank; of {} ranks, each can have {}",
-                 bytes, size_, most);
+  const std::size_t limit = kOffsetsPerSet / static_cast<std::size_t>(size_) / 2;
+  if (bytes > limit) {
+    return Error(StatusCode::kResource,
+                 "{} bytes per rank are too many; with {} ranks, the limit is {}", bytes, size_,
+                 limit);
   }
   const std::size_t all = StrideFor(bytes) * static_cast<std::size_t>(size_) + PageBytes();
   return Segment::CheckCapacity((static_cast<std::size_t>(set_) + 1) * kOffsetsPerSet, all);
@@ -115,16 +117,17 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricHeap::Map(std::size_t bytes) {
   std::unique_lock next(next_mutex_);
   const std::size_t offset = RoundUp(next_offset_, bytes < kHugePage ? PageBytes() : kHugePage);
   if (offset > end - std::min(end, total)) {
-    return Fail(Error(StatusCode::kResource,
-                      "all {} bytes of addresses for symmetric memory are used up; allocate less "
-                      "often and keep what was allocated",
-                      kOffsetsPerSet));
+    return Fail(
+        Error(StatusCode::kResource,
+              "symmetric memory: all {} bytes of address space are used up. Reuse allocations "
+              "instead of allocating repeatedly",
+              kOffsetsPerSet));
   }
   const std::uint64_t number = next_number_++;
   next_offset_ = offset + total;
   next.unlock();
 
-  // The header first: with it, the memory is long enough for all that comes before it.
+  // Reserving the header first grows the memfd to cover all slices.
   Status reserved = Segment::ReservePart(fd_, offset + slices, PageBytes());
   if (!reserved.ok()) return Fail(std::move(reserved));
   Result<Segment> segment = Segment::MapPart(fd_, offset, total);
@@ -139,7 +142,7 @@ Result<std::shared_ptr<SymmetricMemory>> SymmetricHeap::Map(std::size_t bytes) {
   return region;
 }
 
-void SymmetricHeap::Forget(const SymmetricMemory& region) {
+void SymmetricHeap::Unregister(const SymmetricMemory& region) {
   const std::unique_lock lock(regions_mutex_);
   std::erase(regions_, &region);
 }

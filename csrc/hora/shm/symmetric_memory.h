@@ -1,4 +1,5 @@
-// Memory that every rank of a process set sees: equal slices, one per rank, all mapped by each.
+// Symmetric memory: one equal slice per rank of a process set, with all slices mapped by every
+// rank.
 #pragma once
 
 #include <sys/types.h>
@@ -13,31 +14,34 @@
 #include <vector>
 
 #include "hora/base/result.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/shm/segment.h"
 
 namespace hora {
 
 class SymmetricHeap;
 
-// One region as one of its ranks has mapped it. Allocated together, dropped by each rank when it
-// likes: the memory goes back to the system with the last one. It outlives the job that it came
-// from. In the child of a fork it stays readable and writable, and the child's end changes nothing.
-// Any thread.
+// One rank's mapping of a region. Ranks allocate a region collectively and release it
+// independently;
+// the last release frees the memory. A region may outlive its job. A forked child can read and
+// write
+// the region, and the child's exit does not affect it. Thread-safe.
 class SymmetricMemory {
  public:
   ~SymmetricMemory();
   SymmetricMemory(const SymmetricMemory&) = delete;
   SymmetricMemory& operator=(const SymmetricMemory&) = delete;
 
-  std::uint64_t number() const { return number_; }  // the same on all ranks, used once per heap
-  std::span<std::byte> slice() const;               // this rank's; zeros at first
-  // Rank r's slice begins r · stride() after the first; at least at a page, so that an offset has
-  // the same alignment in every slice of every rank.
+  std::uint64_t number() const { return number_; }  // same on all ranks; unique within the heap
+  std::span<std::byte> slice() const;               // this rank's slice; initially zeros
+  // Rank r's slice starts at first_slice() + r * stride(). Slices are page-aligned, so an offset
+  // has
+  // the same alignment in every slice on every rank.
   std::byte* first_slice() const { return segment_.bytes().data(); }
   std::size_t stride() const { return stride_; }
 
-  // Makes this rank's slice (kResource when memory is short), and, once all have made theirs, maps
-  // the others'. Nothing may touch a slice before. Block while memory is touched.
+  // Call AllocateSlice (kResource if out of memory), then MapPeerSlices once all ranks have
+  // allocated. No slice may be accessed earlier. Both calls block while they prefault pages.
   Status AllocateSlice();
   void MapPeerSlices() { Segment::Populate(segment_.bytes()); }
 
@@ -52,18 +56,18 @@ class SymmetricMemory {
   const std::shared_ptr<SymmetricHeap> heap_;
   const Segment segment_;
   const std::uint64_t number_;
-  const std::size_t offset_;  // in the descriptor's memory
+  const std::size_t offset_;  // within the memfd
   const std::size_t stride_;
-  const std::size_t bytes_;  // asked for
-  const pid_t owner_;        // the process that counts as a user
+  const std::size_t bytes_;  // requested size of a slice
+  const pid_t owner_;        // the process that holds the reference; not a forked child
 };
 
-// Where a process set's regions come from, as one of its ranks sees it: parts of the memory behind
-// the host's descriptor, far beyond the boards, in a range of offsets that belongs to this set
-// alone. Owns a descriptor. Any thread.
+// One rank's view of the allocator for a process set's regions. Regions are parts of the host's
+// memfd, in an offset range beyond the boards that is exclusive to the set. Owns a duplicate of the
+// descriptor. Thread-safe.
 class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
  public:
-  // `fd` stays the caller's. kResource when no descriptor is left.
+  // The caller keeps ownership of `fd`. Returns kResource if it cannot be duplicated.
   static Result<std::shared_ptr<SymmetricHeap>> Create(int fd, int set, int rank, int size);
   ~SymmetricHeap();
   SymmetricHeap(const SymmetricHeap&) = delete;
@@ -72,31 +76,34 @@ class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
   int rank() const { return rank_; }
   int size() const { return size_; }
 
-  // Whether there is room for a region of `bytes` per rank, before anybody has made it.
+  // Checks that a region of `bytes` per rank fits. Call it before any rank allocates the region.
   Status CheckCapacity(std::size_t bytes) const;
-  // This rank's view of the next region; every rank calls it alike, then AllocateSlice. Should one
-  // fail, all drop the region, but not before each has said how it went.
+  // Maps the next region. Every rank must call Map with the same size, then AllocateSlice. If a
+  // rank
+  // fails, all ranks release the region, but only after every rank has reported its result.
   Result<std::shared_ptr<SymmetricMemory>> Map(std::size_t bytes);
 
-  // The region in whose slice of this rank [data, data + bytes) lies; null: in none. Valid while
-  // the caller knows that memory to be in use.
+  // Returns the region whose local slice contains [data, data + bytes), or null. The pointer is
+  // valid
+  // as long as that memory is in use.
   const SymmetricMemory* Find(const std::byte* data, std::size_t bytes) const;
 
  private:
   friend class SymmetricMemory;
   SymmetricHeap(int fd, int set, int rank, int size);
   std::size_t StrideFor(std::size_t bytes) const;
-  void Forget(const SymmetricMemory& region);
+  void Unregister(const SymmetricMemory& region);
 
   const int fd_;
   const int set_;
   const int rank_;
   const int size_;
   std::mutex next_mutex_;
-  std::uint64_t next_number_ = 1;  // next_mutex_
-  std::size_t next_offset_;        // next_mutex_; equal on all ranks
+  std::uint64_t next_number_ HORA_GUARDED_BY(next_mutex_) = 1;
+  std::size_t next_offset_ HORA_GUARDED_BY(next_mutex_);  // same on all ranks
   mutable std::shared_mutex regions_mutex_;
-  std::vector<const SymmetricMemory*> regions_;  // regions_mutex_; by address of this rank's slice
+  // Sorted by the address of the local slice.
+  std::vector<const SymmetricMemory*> regions_ HORA_GUARDED_BY(regions_mutex_);
 };
 
 }  // namespace hora

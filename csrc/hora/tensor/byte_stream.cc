@@ -15,30 +15,30 @@ ByteStream::ByteStream(std::vector<std::span<std::byte>> segments)
 
 void ByteStream::Gather(std::size_t offset, std::span<std::byte> to) {
   std::byte* into = to.data();
-  ForEachSegment(offset, to.size(), [&into](std::span<const std::byte> piece) {
-    std::memcpy(into, piece.data(), piece.size());
-    into += piece.size();
+  ForEachSegment(offset, to.size(), [&into](std::span<const std::byte> segment) {
+    std::memcpy(into, segment.data(), segment.size());
+    into += segment.size();
   });
 }
 
 void ByteStream::Scatter(std::size_t offset, std::span<const std::byte> from) {
   const std::byte* next = from.data();
-  ForEachSegment(offset, from.size(), [&next](std::span<std::byte> piece) {
-    std::memcpy(piece.data(), next, piece.size());
-    next += piece.size();
+  ForEachSegment(offset, from.size(), [&next](std::span<std::byte> segment) {
+    std::memcpy(segment.data(), next, segment.size());
+    next += segment.size();
   });
 }
 
 std::span<std::byte> ByteStream::FirstSegment(std::size_t offset, std::size_t count) {
   Seek(offset);
-  const auto piece = Current().subspan(offset - segment_begin_);
-  return piece.first(std::min(count, piece.size()));
+  const auto segment = Current().subspan(offset - segment_begin_);
+  return segment.first(std::min(count, segment.size()));
 }
 
-// From where the cursor stands, in either direction: a pipeline that looks one chunk ahead steps
-// back and forth between neighbours.
+// Searches from the cursor in either direction, because a pipeline that looks one chunk ahead moves
+// back and forth between neighboring segments.
 void ByteStream::Seek(std::size_t offset) {
-  Check(offset < size_, "a range begins inside its stream");
+  Check(offset < size_, "a range must begin inside the stream");
   while (offset < segment_begin_) segment_begin_ -= segments_[--segment_].size();
   while (segment_ + 1 < segments_.size() && offset >= segment_begin_ + Current().size()) {
     AdvanceSegment();
@@ -46,7 +46,7 @@ void ByteStream::Seek(std::size_t offset) {
 }
 
 void ByteStream::AdvanceSegment() {
-  Check(segment_ + 1 < segments_.size(), "a range ends inside its stream");
+  Check(segment_ + 1 < segments_.size(), "a range must end inside the stream");
   segment_begin_ += Current().size();
   ++segment_;
 }

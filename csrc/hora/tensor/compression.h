@@ -1,4 +1,4 @@
-// How the numbers of a reduction travel between ranks, where that is not as they are stored.
+// Options for compressing the operands of a reduction while they are sent between ranks.
 #pragma once
 
 #include <cstdint>
@@ -12,18 +12,18 @@ enum class Codec : std::uint8_t {
   kNone,
   kBFloat16,
   kFloat16,
-  kInt8,    // a scale for each 256
-  kInt4,    // a scale for each 64
-  kOneBit,  // signs, and a mean magnitude for each 128
-  kTopK,    // the largest numbers only
+  kInt8,    // one scale per 256 elements
+  kInt4,    // one scale per 64 elements
+  kOneBit,  // signs, and one mean magnitude per 128 elements
+  kTopK,    // only the elements of largest magnitude
 };
 inline constexpr int kCodecCount = 7;
 
 struct Compression {
   Codec codec = Codec::kNone;
-  bool feedback = false;      // what is lost is added to the next tensor of the same name
-  bool inside_hosts = false;  // also between ranks of one host, which gains nothing but a try
-  float share = 0.0f;         // kTopK: of the numbers, the part that travels; up to 0.5
+  bool feedback = false;      // add the residual to the next tensor of the same name
+  bool inside_hosts = false;  // also compress within a host; useful only for experiments
+  float share = 0.0f;         // kTopK: the fraction of elements that is sent, in (0, 0.5]
 
   bool is_on() const { return codec != Codec::kNone; }
 
@@ -32,10 +32,10 @@ struct Compression {
 
 std::string ToString(const Compression& compression);  // "none", "int8 with feedback", …
 
-// Whether the values are among those that are told apart above.
+// Returns whether the codec is known and `share` is valid for it.
 bool IsValid(const Compression& compression);
 
-// The types that all codecs take: float16, bfloat16, float32.
+// Returns whether the codecs support `dtype`: float16, bfloat16 and float32.
 bool IsCompressible(DType dtype);
 
 }  // namespace hora

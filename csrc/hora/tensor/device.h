@@ -1,3 +1,4 @@
+// Identifies the device that holds a tensor.
 #pragma once
 
 #include <cstdint>
@@ -9,7 +10,7 @@ enum class DeviceType : std::uint8_t { kCpu = 0, kCuda = 1 };
 
 struct Device {
   DeviceType type = DeviceType::kCpu;
-  std::int16_t index = 0;  // of a GPU on its host; 0 for the CPU
+  std::int16_t index = 0;  // GPU index on its host; 0 for the CPU
 
   std::string ToString() const;  // "cpu", "cuda:1"
 

@@ -12,7 +12,7 @@ struct Traits {
   std::size_t bytes = 0;
 };
 
-// By value of DType.
+// Indexed by DType.
 constexpr std::array<Traits, kDTypeCount> kTraits = {{
     {"uint8", 1},
     {"int8", 1},
@@ -39,7 +39,7 @@ constexpr std::array<Traits, kDTypeCount> kTraits = {{
 
 const Traits& TraitsOf(DType dtype) {
   const auto index = static_cast<std::size_t>(dtype);
-  Check(index < kTraits.size(), "a dtype is one of those that dtype.h lists");
+  Check(index < kTraits.size(), "the dtype must be valid");
   return kTraits[index];
 }
 

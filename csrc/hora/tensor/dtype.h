@@ -1,4 +1,4 @@
-// Element types that hora moves; the arithmetic subset that it reduces.
+// Tensor element types.
 #pragma once
 
 #include <cstddef>
@@ -7,7 +7,7 @@
 
 namespace hora {
 
-// Values travel on the wire: append, never renumber.
+// The values are part of the wire format: append, never renumber.
 enum class DType : std::uint8_t {
   kUInt8 = 0,
   kInt8,
@@ -36,6 +36,6 @@ inline constexpr int kDTypeCount = 21;
 std::size_t SizeOf(DType dtype);         // bytes per element
 std::string_view ToString(DType dtype);  // PyTorch's spelling: "float32", "bfloat16", "int64"
 bool IsFloatingPoint(DType dtype);       // fp16, bf16, fp32, fp64
-bool IsReducible(DType dtype);           // ordinary numbers and bool; reduce_op.h asks by operation
+bool IsReducible(DType dtype);           // integers, fp16 to fp64, bool; see also reduce_op.h
 
 }  // namespace hora

@@ -1,8 +1,7 @@
-// IEEE binary16 and bfloat16 to and from float, one value at a time; the scalar twin of the SIMD
-// paths. Inline, so that loops over them become SIMD as well.
+// Scalar conversions between float and IEEE binary16 or bfloat16. They match the SIMD kernels, and
+// are inline so that loops over them are vectorized.
 //
-// Neither direction computes with subnormal floats, so that a thread that flushes them to zero
-// converts like any other.
+// No conversion computes with subnormal floats, so flush-to-zero mode does not change the results.
 #pragma once
 
 #include <bit>
@@ -14,8 +13,8 @@ namespace half_detail {
 inline constexpr std::uint32_t kFloatSign = 0x80000000u;
 inline constexpr std::uint32_t kFloatInfinity = 0x7F800000u;
 inline constexpr std::uint32_t kFloatQuietBit = 0x00400000u;
-inline constexpr std::uint32_t kExponentShift = (127u - 15u)
-                                                << 23;  // between the two exponent biases
+// The difference between the exponent biases of float and binary16.
+inline constexpr std::uint32_t kExponentShift = (127u - 15u) << 23;
 
 }  // namespace half_detail
 
@@ -32,7 +31,7 @@ constexpr float HalfToFloat(std::uint16_t half) {
   return std::bit_cast<float>(sign | bits);
 }
 
-// To nearest even; what is too large becomes infinity.
+// Rounds to nearest even. Overflows to infinity.
 constexpr std::uint16_t FloatToHalf(float value) {
   const auto bits = std::bit_cast<std::uint32_t>(value);
   const std::uint32_t magnitude = bits & ~half_detail::kFloatSign;
@@ -42,8 +41,8 @@ constexpr std::uint16_t FloatToHalf(float value) {
   } else if (magnitude >= 0x477FF000u) {  // 65520: half way between the largest half and 2^16
     half = 0x7C00u;
   } else if (magnitude < 0x38800000u) {
-    // Below 2^-14 the result is subnormal. The last bit of a float in [0.5, 1) is worth 2^-24, as
-    // that of a subnormal half: the addition rounds where the result needs it.
+    // Below 2^-14 the result is subnormal. The ulp of a float in [0.5, 1) is 2^-24, the same as
+    // that of a subnormal half, so adding 0.5 rounds at the right bit.
     const float shifted = std::bit_cast<float>(magnitude) + 0.5f;
     half = std::bit_cast<std::uint32_t>(shifted) - std::bit_cast<std::uint32_t>(0.5f);
   } else {
@@ -57,7 +56,7 @@ constexpr float BFloat16ToFloat(std::uint16_t bits) {
   return std::bit_cast<float>(static_cast<std::uint32_t>(bits) << 16);
 }
 
-// To nearest even; a NaN stays one.
+// Rounds to nearest even. Preserves NaN.
 constexpr std::uint16_t FloatToBFloat16(float value) {
   const auto bits = std::bit_cast<std::uint32_t>(value);
   if ((bits & ~half_detail::kFloatSign) > half_detail::kFloatInfinity) {

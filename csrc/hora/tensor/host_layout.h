@@ -1,4 +1,4 @@
-// Which ranks of a group are on which host.
+// The assignment of a group's ranks to hosts.
 #pragma once
 
 #include <algorithm>
@@ -8,8 +8,8 @@
 
 namespace hora {
 
-// The ranks of a group are numbered host by host: host 0 has the first, host 1 the next. A value
-// type; at least one host, no host without ranks.
+// Ranks are numbered consecutively, host by host. There is at least one host, and every host has at
+// least one rank. A value type.
 class HostLayout {
  public:
   HostLayout() : HostLayout({1}) {}
@@ -18,7 +18,7 @@ class HostLayout {
   int hosts() const { return static_cast<int>(sizes_.size()); }
   int size() const { return std::accumulate(sizes_.begin(), sizes_.end(), 0); }
   int size_of(int host) const { return sizes_[static_cast<std::size_t>(host)]; }
-  // The first rank of a host, which leads it.
+  // Returns the first rank of a host, which is the host's leader.
   int first_of(int host) const { return std::accumulate(sizes_.begin(), sizes_.begin() + host, 0); }
   int host_of(int rank) const {
     int host = 0;
@@ -31,13 +31,13 @@ class HostLayout {
     std::iota(ranks.begin(), ranks.end(), first_of(host));
     return ranks;
   }
-  // A column: the ranks with this local rank, by host; each host has one.
+  // Returns a column: the rank with this local rank on every host. Requires local < columns().
   std::vector<int> column_of(int local) const {
     std::vector<int> column;
     for (int host = 0; host < hosts(); ++host) column.push_back(first_of(host) + local);
     return column;
   }
-  // As many as the smallest host has ranks: all of them can move data between hosts side by side.
+  // Returns the size of the smallest host. Columns can transfer data between hosts in parallel.
   int columns() const { return *std::min_element(sizes_.begin(), sizes_.end()); }
 
   friend bool operator==(const HostLayout&, const HostLayout&) = default;

@@ -1,3 +1,4 @@
+// The kinds of collective operation.
 #pragma once
 
 #include <cstdint>
@@ -5,7 +6,7 @@
 
 namespace hora {
 
-// Values travel on the wire: append, never renumber.
+// The values are part of the wire format: append, never renumber.
 enum class OpKind : std::uint8_t {
   kAllreduce = 0,
   kAllgather,

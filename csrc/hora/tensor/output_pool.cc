@@ -12,10 +12,10 @@ namespace hora {
 namespace {
 
 constexpr std::size_t kPage = 4096;
-constexpr std::size_t kMaxPieces = 256;
-constexpr std::size_t kAlwaysMappedBytes = 32u << 20;  // by malloc, which uses smaller ones again
+constexpr std::size_t kMaxMappings = 256;
+constexpr std::size_t kAlwaysMappedBytes = 32u << 20;  // malloc reuses smaller blocks
 
-// Huge pages where the kernel gives them on demand: five hundred faults become one.
+// Maps anonymous memory and requests huge pages, each of which replaces 512 page faults.
 std::byte* Map(std::size_t bytes) {
   const std::size_t slack = bytes >= kHugePage ? kHugePage : 0;
   void* const begin =
@@ -27,40 +27,40 @@ std::byte* Map(std::size_t bytes) {
   std::byte* const data = static_cast<std::byte*>(begin) + before;
   if (before > 0) munmap(begin, before);
   if (before < slack) munmap(data + bytes, slack - before);
-  madvise(data, bytes, MADV_HUGEPAGE);  // a wish
+  madvise(data, bytes, MADV_HUGEPAGE);  // only a hint
   return data;
 }
 
 }  // namespace
 
-void AdviseHugePages(std::span<std::byte> fresh) {
-  if (fresh.size() < kAlwaysMappedBytes) return;
-  const auto at = reinterpret_cast<std::uintptr_t>(fresh.data());
-  fresh = fresh.subspan(RoundUp(at, kHugePage) - at);
-  madvise(fresh.data(), fresh.size() / kHugePage * kHugePage, MADV_HUGEPAGE);
+void AdviseHugePages(std::span<std::byte> output) {
+  if (output.size() < kAlwaysMappedBytes) return;
+  const auto at = reinterpret_cast<std::uintptr_t>(output.data());
+  output = output.subspan(RoundUp(at, kHugePage) - at);
+  madvise(output.data(), output.size() / kHugePage * kHugePage, MADV_HUGEPAGE);
 }
 
 OutputPool::OutputPool(std::size_t limit_bytes) : limit_bytes_(limit_bytes) {
-  kept_.reserve(std::min(limit_bytes / kMinKeptBytes, kMaxPieces));
+  cached_.reserve(std::min(limit_bytes / kMinKeptBytes, kMaxMappings));
 }
 
 OutputPool::~OutputPool() {
-  for (const Kept& piece : kept_) munmap(piece.data, piece.bytes);
+  for (const Mapping& mapping : cached_) munmap(mapping.data, mapping.bytes);
 }
 
-OutputPool::Buffer OutputPool::Allocate(const std::shared_ptr<OutputPool>& home,
-                                           std::size_t bytes) {
-  if (bytes < kMinKeptBytes || home == nullptr || home->limit_bytes_ == 0) {
+OutputPool::Buffer OutputPool::Allocate(const std::shared_ptr<OutputPool>& pool,
+                                        std::size_t bytes) {
+  if (bytes < kMinKeptBytes || pool == nullptr || pool->limit_bytes_ == 0) {
     auto* const data = static_cast<std::byte*>(
         ::operator new[](std::max<std::size_t>(bytes, 1), std::align_val_t{kAlignment}));
     return Buffer(data);
   }
-  Kept piece = home->Take(bytes);
-  if (piece.data == nullptr) {
-    piece.bytes = RoundUp(bytes, kPage);
-    piece.data = Map(piece.bytes);
+  Mapping mapping = pool->Take(bytes);
+  if (mapping.data == nullptr) {
+    mapping.bytes = RoundUp(bytes, kPage);
+    mapping.data = Map(mapping.bytes);
   }
-  return Buffer(piece.data, PoolDeleter{.home = home, .mapped_bytes = piece.bytes});
+  return Buffer(mapping.data, PoolDeleter{.pool = pool, .mapped_bytes = mapping.bytes});
 }
 
 void OutputPool::PoolDeleter::operator()(std::byte* data) const noexcept {
@@ -68,45 +68,47 @@ void OutputPool::PoolDeleter::operator()(std::byte* data) const noexcept {
     ::operator delete[](data, std::align_val_t{kAlignment});
     return;
   }
-  const std::shared_ptr<OutputPool> keeper = home.lock();
-  if (keeper == nullptr || !keeper->Keep({data, mapped_bytes})) munmap(data, mapped_bytes);
+  const std::shared_ptr<OutputPool> owner = pool.lock();
+  if (owner == nullptr || !owner->TryCache({data, mapped_bytes})) munmap(data, mapped_bytes);
 }
 
 std::size_t OutputPool::kept_bytes() const {
   const std::lock_guard lock(mutex_);
-  return kept_bytes_;
+  return cached_bytes_;
 }
 
-// The smallest piece that is large enough, unless more than a quarter of the result would be
-// wasted; of equals the youngest, which is most likely to be in a cache.
-OutputPool::Kept OutputPool::Take(std::size_t bytes) noexcept {
+// Removes and returns the smallest cached mapping that fits and wastes at most a quarter of
+// `bytes`.
+// Ties go to the newest mapping, which is most likely to be in a CPU cache.
+OutputPool::Mapping OutputPool::Take(std::size_t bytes) noexcept {
   const std::unique_lock lock(mutex_, std::try_to_lock);
   if (!lock.owns_lock()) return {};
-  auto best = kept_.end();
-  for (auto piece = kept_.begin(); piece != kept_.end(); ++piece) {
-    const bool fits = piece->bytes >= bytes && piece->bytes - bytes <= bytes / 4 + kPage;
-    if (fits && (best == kept_.end() || piece->bytes <= best->bytes)) best = piece;
+  auto best = cached_.end();
+  for (auto mapping = cached_.begin(); mapping != cached_.end(); ++mapping) {
+    const bool fits = mapping->bytes >= bytes && mapping->bytes - bytes <= bytes / 4 + kPage;
+    if (fits && (best == cached_.end() || mapping->bytes <= best->bytes)) best = mapping;
   }
-  if (best == kept_.end()) return {};
-  const Kept found = *best;
-  kept_.erase(best);
-  kept_bytes_ -= found.bytes;
+  if (best == cached_.end()) return {};
+  const Mapping found = *best;
+  cached_.erase(best);
+  cached_bytes_ -= found.bytes;
   return found;
 }
 
-bool OutputPool::Keep(Kept piece) noexcept {
+bool OutputPool::TryCache(Mapping mapping) noexcept {
   const std::unique_lock lock(mutex_, std::try_to_lock);
-  if (!lock.owns_lock() || piece.bytes > limit_bytes_ || kept_.capacity() == 0) return false;
-  while (kept_bytes_ + piece.bytes > limit_bytes_ || kept_.size() == kept_.capacity()) DropOldest();
-  kept_.push_back(piece);
-  kept_bytes_ += piece.bytes;
+  if (!lock.owns_lock() || mapping.bytes > limit_bytes_ || cached_.capacity() == 0) return false;
+  while (cached_bytes_ + mapping.bytes > limit_bytes_ || cached_.size() == cached_.capacity())
+    EvictOldest();
+  cached_.push_back(mapping);
+  cached_bytes_ += mapping.bytes;
   return true;
 }
 
-void OutputPool::DropOldest() noexcept {
-  munmap(kept_.front().data, kept_.front().bytes);
-  kept_bytes_ -= kept_.front().bytes;
-  kept_.erase(kept_.begin());
+void OutputPool::EvictOldest() noexcept {
+  munmap(cached_.front().data, cached_.front().bytes);
+  cached_bytes_ -= cached_.front().bytes;
+  cached_.erase(cached_.begin());
 }
 
 }  // namespace hora

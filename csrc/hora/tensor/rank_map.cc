@@ -6,15 +6,15 @@ namespace hora {
 
 RankSet RankMap::Of(const RankSet& ranks) const {
   if (is_global()) return ranks;
-  RankSet named;
-  for (const int rank : ranks.ranks()) named.Add(Of(rank));
-  return named;
+  RankSet global;
+  for (const int rank : ranks.ranks()) global.Add(Of(rank));
+  return global;
 }
 
-RankMap RankMap::Subset(const std::vector<int>& places) const {
-  std::vector<int> named;
-  for (const int place : places) named.push_back(Of(place));
-  return RankMap(std::move(named));
+RankMap RankMap::Subset(const std::vector<int>& group_ranks) const {
+  std::vector<int> global;
+  for (const int rank : group_ranks) global.push_back(Of(rank));
+  return RankMap(std::move(global));
 }
 
 int RankMap::GroupRankOf(int global_rank) const {

@@ -1,4 +1,4 @@
-// What the ranks of a process set are called: each by its number in the whole job.
+// The mapping between the group ranks of a process set and global ranks.
 #pragma once
 
 #include <string>
@@ -9,20 +9,21 @@
 
 namespace hora {
 
-// Engines number the ranks of a process set 0, 1, …; people know them by their global rank, so
-// every text passes through here. Without a list (the global set) both are the same. A value type.
+// The engine numbers the ranks of a process set from 0, but messages to users must show global
+// ranks. A default-constructed map is the identity, for the global set. A value type.
 class RankMap {
  public:
   RankMap() = default;
   explicit RankMap(std::vector<int> global_ranks) : global_(std::move(global_ranks)) {}
 
+  // Converts group ranks to global ranks.
   int Of(int rank) const {
     return global_.empty() ? rank : global_[static_cast<std::size_t>(rank)];
   }
   RankSet Of(const RankSet& ranks) const;
-  RankMap Subset(const std::vector<int>& places) const;  // of the ranks there, in that order
-  // The place of a global rank; -1 when it is not in the set. In the global set every number is its
-  // own place, also those that no rank has.
+  // Returns the map of a subgroup that consists of `group_ranks`, in that order.
+  RankMap Subset(const std::vector<int>& group_ranks) const;
+  // Returns -1 if the rank is not in the set. The identity map does not check the range.
   int GroupRankOf(int global_rank) const;
   bool is_global() const { return global_.empty(); }
   const std::vector<int>& global_ranks() const { return global_; }

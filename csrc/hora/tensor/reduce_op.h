@@ -1,3 +1,4 @@
+// Reduction operators.
 #pragma once
 
 #include <cstdint>
@@ -7,11 +8,11 @@
 
 namespace hora {
 
-// Horovod's numbering, so that its constants mean the same here.
+// The values match Horovod's constants.
 enum class ReduceOp : std::uint8_t {
   kAverage = 0,
   kSum = 1,
-  kAdasum = 2,  // not element by element: the kernels do not know it
+  kAdasum = 2,  // not element-wise, so not implemented in kernels/
   kMin = 3,
   kMax = 4,
   kProduct = 5,
@@ -19,9 +20,9 @@ enum class ReduceOp : std::uint8_t {
 
 std::string_view ToString(ReduceOp op);  // "average", "sum", …
 
-// Whether tensors of this dtype may be operands of this reduction. Truths have no average; complex
-// numbers have no order, so they are only added; Adasum needs floating-point numbers of 16 bits or
-// more; float8_e8m0fnu and complex32 are moved, never reduced.
+// Returns whether `op` supports `dtype`. bool has no average, complex types have only sum and
+// average, and Adasum needs floats of at least 16 bits. float8_e8m0fnu and complex32 cannot be
+// reduced.
 bool IsReducible(DType dtype, ReduceOp op);
 
 }  // namespace hora

@@ -1,3 +1,4 @@
+// Tensor shapes.
 #pragma once
 
 #include <algorithm>
@@ -15,8 +16,8 @@
 
 namespace hora {
 
-// Dimensions of a dense, row-major tensor. Rank 0 is a scalar with one element. Copies allocate
-// nothing: a submission is copied from stage to stage.
+// The dimensions of a dense, row-major tensor. Rank 0 is a scalar with one element. Copying never
+// allocates, because a submission is copied between the engine's stages.
 class Shape {
  public:
   Shape() = default;
@@ -27,10 +28,10 @@ class Shape {
   int rank() const { return static_cast<int>(rank_); }
   std::int64_t dim(int axis) const { return dims()[static_cast<std::size_t>(axis)]; }
   std::span<const std::int64_t> dims() const {
-    return {rank_ <= kInline ? few_.data() : many_.get(), rank_};
+    return {rank_ <= kInline ? inline_dims_.data() : heap_dims_.get(), rank_};
   }
-  std::int64_t num_elements() const {  // 64-bit; dims must be ≥ 0
-    Check(elements_ >= 0, "the number of elements of a tensor fits in 63 bits");
+  std::int64_t num_elements() const {  // requires non-negative dims
+    Check(elements_ >= 0, "the number of elements must fit in 63 bits");
     return elements_;
   }
 
@@ -42,16 +43,17 @@ class Shape {
   friend bool operator==(const Shape& a, const Shape& b) {
     if (a.rank_ != b.rank_) return false;
     if (a.rank_ > kInline) return std::ranges::equal(a.dims(), b.dims());
-    return std::equal(a.few_.begin(), a.few_.end(), b.few_.begin(), std::equal_to<>());
+    return std::equal(a.inline_dims_.begin(), a.inline_dims_.end(), b.inline_dims_.begin(),
+                      std::equal_to<>());
   }
 
  private:
   static constexpr std::size_t kInline = 4;
 
   std::size_t rank_ = 0;
-  std::int64_t elements_ = 1;                   // -1: there is no such number
-  std::array<std::int64_t, kInline> few_{};     // the dimensions, else 0, when there are so few …
-  std::shared_ptr<const std::int64_t[]> many_;  // … and otherwise all of them
+  std::int64_t elements_ = 1;                        // -1: overflow or a negative dim
+  std::array<std::int64_t, kInline> inline_dims_{};  // zero-padded; used if rank_ <= kInline
+  std::shared_ptr<const std::int64_t[]> heap_dims_;  // used otherwise
 };
 
 }  // namespace hora

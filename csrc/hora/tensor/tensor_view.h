@@ -1,3 +1,4 @@
+// A non-owning view of a dense, row-major tensor.
 #pragma once
 
 #include <cstddef>
@@ -9,8 +10,7 @@
 
 namespace hora {
 
-// A dense row-major tensor owned by somebody else, who keeps it alive and unmoved while the view is
-// used.
+// The owner must keep the memory alive and at the same address while the view is in use.
 struct TensorView {
   std::byte* data = nullptr;
   DType dtype = DType::kUInt8;

@@ -1,4 +1,4 @@
-// Everything that travels along the edges of the control tree.
+// The messages of the control tree. "Up" is toward the root, and "down" is away from it.
 #pragma once
 
 #include <cstdint>
@@ -16,41 +16,41 @@
 
 namespace hora {
 
-// Slots of the response cache, as a trimmed bit set.
-using SlotSet = RankSet;  // the same thing: a bit per small non-negative number
+// A set of response cache slots.
+using SlotSet = RankSet;
 
-// Up: my whole subtree has submitted these.
+// Up: all ranks of the sender's subtree have submitted these operations.
 struct Readiness {
   std::uint64_t agreements_seen = 0;     // how many agreements the sender had applied
-  SlotSet cached;                        // repeats of cached responses: one bit each
-  std::vector<SubtreeRequest> requests;  // the rest
+  SlotSet cached;                        // operations with a cached response
+  std::vector<SubtreeRequest> requests;  // all other operations
 
   friend bool operator==(const Readiness&, const Readiness&) = default;
 };
 
-// Down: the next things to do, in this order: `cached` ascending, then `responses`.
+// Down: the operations to run next. `cached` runs first, in ascending order, then `responses`.
 struct Agreement {
   std::uint64_t sequence = 0;  // 1, 2, 3, …
   SlotSet cached;
   std::vector<Response> responses;
-  std::optional<Tuning> tuning;  // in force from the operations of this agreement on
+  std::optional<Tuning> tuning;  // takes effect with this agreement
 
   friend bool operator==(const Agreement&, const Agreement&) = default;
 };
 
-// Up, at once: `ranks` have submitted `name` and wait for it; too long for their taste, or asked by
-// a probe.
+// Up, without batching: `ranks` have submitted `name` and are waiting for it. Sent when the wait
+// exceeds the stall threshold, or in reply to a probe.
 struct StallReport {
   std::string name;
   OpKind kind = OpKind::kAllreduce;
   RankSet ranks;
-  std::uint32_t waited_ms = 0;  // the longest of them
-  std::uint32_t probe = 0;      // that this answers; 0: none
+  std::uint32_t waited_ms = 0;  // longest wait among `ranks`
+  std::uint32_t probe = 0;      // the probe that this replies to; 0: none
 
   friend bool operator==(const StallReport&, const StallReport&) = default;
 };
 
-// Down: whoever has submitted `name` says so by a StallReport.
+// Down: every rank that has submitted `name` must reply with a StallReport.
 struct StallProbe {
   std::string name;
   std::uint32_t probe = 0;  // 1, 2, 3, …
@@ -58,7 +58,7 @@ struct StallProbe {
   friend bool operator==(const StallProbe&, const StallProbe&) = default;
 };
 
-// Down: the verdict, logged by every rank.
+// Down: the result of a stall probe, which every rank logs.
 struct StallSummary {
   std::string name;
   OpKind kind = OpKind::kAllreduce;
@@ -69,23 +69,23 @@ struct StallSummary {
   friend bool operator==(const StallSummary&, const StallSummary&) = default;
 };
 
-// Up, at once: `rank` has no more data; what is requested from now on may leave it out. Until all
-// have joined, allreduces go on without it; the response of the join itself ends that.
+// Up, without batching: `rank` has no more data. Later allreduces run without that rank until all
+// ranks have joined and the join's own response arrives.
 struct Joined {
   std::int32_t rank = 0;
 
   friend bool operator==(const Joined&, const Joined&) = default;
 };
 
-// Up to the root, which puts it into the stream of decisions that comes down: `rank` has shut down,
-// nothing that follows can be agreed any more.
+// Up to the root, then down in order with the agreements: `rank` has shut down, so no later
+// operation can be agreed.
 struct Leave {
   std::int32_t rank = 0;
 
   friend bool operator==(const Leave&, const Leave&) = default;
 };
 
-// Both ways: the engine of `origin` failed closed; every rank does the same with this status.
+// Both directions: the engine of `origin` has failed. Every rank fails with the same status.
 struct Abort {
   std::int32_t origin = 0;
   Status status;

@@ -13,10 +13,9 @@ namespace {
 template <class T>
 using Vector = flatbuffers::Vector<T>;
 
-// Copies verified tables into values and checks what the verifier cannot: ranges and lengths. The
-// verifier lets several fields point at the same bytes; the budget, as large as the frame, stops a
-// small frame from unfolding into a large message. Remembers the first error; what is read after it
-// is empty and of no interest.
+// Copies verified tables into values, and checks the ranges and lengths that the verifier cannot.
+// The verifier lets several fields share bytes, so a budget of the frame's size keeps a small frame
+// from expanding into a large message. Remembers the first error; values read after it are empty.
 class Reader {
  public:
   explicit Reader(std::size_t frame_bytes) : budget_(frame_bytes) {}
@@ -71,10 +70,11 @@ class Reader {
     RequestVariant to{
         .params = Params(*from.scalars(), from.shape(), from.rest(), from.compression()),
         .ranks = Set(from.ranks(), "ranks")};
-    if (!Spend(from.first_dims(), "first_dims", kMaxRows)) return to;
+    if (!Consume(from.first_dims(), "first_dims", kMaxRows)) return to;
     to.first_dims.reserve(from.first_dims()->size());
-    for (const wire::RankRows* own : *from.first_dims()) {
-      to.first_dims.push_back({Rank(own->rank(), "first_dims"), Extent(own->rows(), "first_dims")});
+    for (const wire::RankRows* entry : *from.first_dims()) {
+      to.first_dims.push_back(
+          {Rank(entry->rank(), "first_dims"), Extent(entry->rows(), "first_dims")});
     }
     return to;
   }
@@ -145,7 +145,7 @@ class Reader {
   template <class From, class To>
   void ReadAll(const Vector<flatbuffers::Offset<From>>* from, std::vector<To>& to,
                std::size_t max_size = kMaxFrameBytes) {
-    if (!Spend(from, "list", max_size)) return;
+    if (!Consume(from, "list", max_size)) return;
     to.reserve(from->size());
     for (const From* item : *from) {
       if (!status_.ok()) return;
@@ -178,27 +178,27 @@ class Reader {
   std::vector<std::int64_t> Extents(const Vector<std::int64_t>* from, const char* field,
                                     std::size_t max_size) {
     std::vector<std::int64_t> to;
-    if (!Spend(from, field, max_size)) return to;
+    if (!Consume(from, field, max_size)) return to;
     to.reserve(from->size());
     for (const std::int64_t extent : *from) to.push_back(Extent(extent, field));
     return to;
   }
 
   RankSet Set(const Vector<std::uint64_t>* from, const char* field) {
-    if (!Spend(from, field, kMaxSetWords)) return {};
+    if (!Consume(from, field, kMaxSetWords)) return {};
     return RankSet::FromWords({from->begin(), from->end()});
   }
 
   std::string Name(const flatbuffers::String* from) { return Text(from, "name", kMaxNameBytes); }
 
   std::string Text(const flatbuffers::String* from, const char* field, std::size_t max_size) {
-    return Spend(from, field, max_size) ? from->str() : std::string();
+    return Consume(from, field, max_size) ? from->str() : std::string();
   }
 
-  // True when there is something to copy and it may be copied. The verifier has checked that it
-  // lies inside the frame, but not that its elements are aligned.
+  // Charges `items` to the budget. Returns false if they are absent or invalid. The verifier checks
+  // that they are inside the frame, but not that they are aligned.
   template <class T>
-  bool Spend(const Vector<T>* items, const char* field, std::size_t max_size) {
+  bool Consume(const Vector<T>* items, const char* field, std::size_t max_size) {
     using Element = std::remove_pointer_t<T>;
     if (items == nullptr || !status_.ok()) return false;
     const std::size_t bytes = std::size_t{items->size()} * sizeof(Element);
@@ -214,9 +214,9 @@ class Reader {
     return status_.ok();
   }
 
-  void Fail(std::string_view field, std::string_view problem) {
+  void Fail(std::string_view field, std::string_view fault) {
     if (status_.ok())
-      status_ = Error(StatusCode::kInternal, "malformed frame: {} {}", field, problem);
+      status_ = Error(StatusCode::kInternal, "malformed frame: {} {}", field, fault);
   }
 
   std::size_t budget_;
@@ -263,7 +263,7 @@ Result<ControlMessage> Decode(std::span<const std::byte> frame) {
   const auto* bytes = reinterpret_cast<const std::uint8_t*>(frame.data());
   flatbuffers::Verifier::Options options;
   options.max_depth = 8;
-  // A table takes at least four bytes, and as many to be referred to; more tables share bytes.
+  // A table and its reference take at least 8 bytes, so more tables than this must share bytes.
   options.max_tables = static_cast<flatbuffers::uoffset_t>(frame.size() / 8 + 1);
   flatbuffers::Verifier verifier(bytes, frame.size(), options);
   if (!wire::VerifyFrameBuffer(verifier)) {

@@ -15,14 +15,14 @@ template <class T>
 using Items = Offset<flatbuffers::Vector<T>>;
 
 constexpr std::size_t kInitialBytes = 1024;
-constexpr std::size_t kKeptBytes = 1u << 20;  // a builder that grew beyond it is given back
+constexpr std::size_t kMaxRetainedBytes = 1u << 20;  // a larger builder is freed after use
 
 Offset<wire::TensorSpec> Write(FlatBufferBuilder& to, const TensorSpec& tensor);
 Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& variant);
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request);
 Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response);
 
-// A set without members is an absent field: no byte travels for it.
+// An empty set is omitted and takes no bytes.
 Items<std::uint64_t> Words(FlatBufferBuilder& to, const RankSet& set) {
   return set.empty() ? 0 : to.CreateVector(set.words());
 }
@@ -38,9 +38,9 @@ wire::OpScalars Scalars(const OpParams& params) {
       params.device.index, params.root_rank, params.priority, params.prescale, params.postscale);
 }
 
-wire::Compression Write(const Compression& how) {
-  return wire::Compression(static_cast<std::uint8_t>(how.codec), how.feedback, how.inside_hosts,
-                           how.share);
+wire::Compression Write(const Compression& compression) {
+  return wire::Compression(static_cast<std::uint8_t>(compression.codec), compression.feedback,
+                           compression.inside_hosts, compression.share);
 }
 
 Offset<wire::Status> Write(FlatBufferBuilder& to, const Status& status) {
@@ -51,7 +51,7 @@ Offset<wire::Status> Write(FlatBufferBuilder& to, const Status& status) {
                             static_cast<std::uint8_t>(status.reason()), ranks);
 }
 
-// Stops early once the frame is too large: Encode refuses it, and the builder cannot grow further.
+// Stops once the frame is too large, which bounds the builder's growth. Encode then fails.
 template <class T>
 auto WriteAll(FlatBufferBuilder& to, const std::vector<T>& items) {
   std::vector<decltype(Write(to, items.front()))> offsets;
@@ -81,7 +81,8 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
   if (!variant.first_dims.empty()) {
     wire::RankRows* rows = nullptr;
     first_dims = to.CreateUninitializedVectorOfStructs(variant.first_dims.size(), &rows);
-    for (const RankRows& own : variant.first_dims) *rows++ = wire::RankRows(own.rank, own.rows);
+    for (const RankRows& entry : variant.first_dims)
+      *rows++ = wire::RankRows(entry.rank, entry.rows);
   }
   const auto rest = Rest(to, variant.params);
   return wire::CreateRequestVariant(to, &scalars, shape, ranks, first_dims, rest,
@@ -182,7 +183,7 @@ Status Encode(const ControlMessage& message, std::vector<std::byte>& frame) {
     const auto* bytes = reinterpret_cast<const std::byte*>(builder.GetBufferPointer());
     frame.assign(bytes, bytes + size);
   }
-  if (size > kKeptBytes) builder.Reset();
+  if (size > kMaxRetainedBytes) builder.Reset();
   if (size > kMaxFrameBytes) {
     return Error(StatusCode::kResource,
                  "a control message of {} bytes or more exceeds the limit of {}", size,

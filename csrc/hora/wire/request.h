@@ -1,4 +1,4 @@
-// What one rank, or a subtree of ranks that agree, asks for.
+// Requests for operations, from one rank or merged over a subtree of the control tree.
 #pragma once
 
 #include <cstdint>
@@ -23,30 +23,30 @@ struct TensorSpec {
   friend bool operator==(const TensorSpec&, const TensorSpec&) = default;
 };
 
-// Every join has this name, and nothing else has it: a rank has joined or it has not.
+// The reserved name of every join, so a rank has at most one pending join.
 inline constexpr std::string_view kJoinName = "join.noname";
 
-// Everything that ranks must agree on. For allgather and alltoall the first dimension may differ,
-// so there shapes hold 0 in its place: an allgather's rows are negotiated (first_dims below), an
-// alltoall's splits are exchanged when it runs, because they change with every call.
+// The parameters that must match on all ranks. The first dimension of an allgather or alltoall may
+// differ, so their shapes store 0 there. Allgather rows are negotiated (Request::first_dims);
+// alltoall splits change with every call and are exchanged at execution.
 //
-// A grouped operation (allreduce, allgather, reducescatter) is one request for several tensors, so
-// they are agreed on, cached and completed as one.
+// A grouped allreduce, allgather or reducescatter is one request for several tensors, which are
+// negotiated, cached and completed together.
 struct OpParams {
   OpKind kind = OpKind::kAllreduce;
   DType dtype = DType::kFloat32;
   ReduceOp reduce_op = ReduceOp::kSum;  // allreduce, reducescatter
-  // broadcast: the root's place in the process set. join, in a response: who joined last.
+  // Broadcast: the group rank of the root. Response to a join: the rank that joined last.
   std::int32_t root_rank = -1;
-  // Of what is agreed at the same time, the highest runs first; above 0 it overtakes bulk
-  // operations under way. 0 for barrier and join.
+  // Within an agreement, higher priorities run first. A priority above 0 preempts bulk operations
+  // in flight. Always 0 for barrier and join.
   std::int32_t priority = 0;
   double prescale = 1.0;  // allreduce, reducescatter
   double postscale = 1.0;
   Compression compression;  // allreduce
   Device device;
   Shape shape;
-  std::vector<TensorSpec> rest;  // of a group: its tensors after the first
+  std::vector<TensorSpec> rest;  // the remaining tensors of a group
 
   std::size_t tensor_count() const { return 1 + rest.size(); }
   DType dtype_of(std::size_t tensor) const { return tensor == 0 ? dtype : rest[tensor - 1].dtype; }
@@ -74,7 +74,7 @@ struct RankRows {
   friend bool operator==(const RankRows&, const RankRows&) = default;
 };
 
-// The ranks that asked for `name` with the same parameters.
+// The ranks that submitted an operation with the same parameters.
 struct RequestVariant {
   OpParams params;
   RankSet ranks;
@@ -84,8 +84,9 @@ struct RequestVariant {
   friend bool operator==(const RequestVariant&, const RequestVariant&) = default;
 };
 
-// What a whole subtree asks for under one name; more than one variant is a mismatch, which the root
-// turns into an error for every rank.
+// The merged requests of a subtree for one name. More than one variant is a mismatch, which the
+// root
+// reports as an error to every rank.
 struct SubtreeRequest {
   std::string name;
   std::vector<RequestVariant> variants;

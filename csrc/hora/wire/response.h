@@ -1,4 +1,4 @@
-// What all ranks have agreed to do with one tensor.
+// The result of negotiating one operation, identical on all ranks.
 #pragma once
 
 #include <cstdint>
@@ -12,25 +12,25 @@
 
 namespace hora {
 
-// Carries everything that execution needs, so that the fusion plan and the backend choice are pure
-// functions of it. When `error` is set, the handle of `name` gets it on every rank and nothing
-// runs.
+// Holds everything that execution needs, so the fusion plan and the choice of backend are pure
+// functions of responses. If `error` is set, nothing runs and the handle fails on every rank.
 struct Response {
   std::string name;
   OpParams params;
-  // allgather: for every rank in turn its rows of each tensor (rank · tensor_count + tensor).
+  // Allgather: the row counts, indexed by rank * tensor_count + tensor.
   std::vector<std::int64_t> first_dims;
-  // Ranks that have joined and did not ask for it. In an allreduce they contribute nothing; an
-  // error of another kind is none of their business. What such a rank has pending under this name
-  // came too late and belongs to the next response of the name.
+  // Ranks that have joined and did not submit the operation. They contribute nothing to an
+  // allreduce,
+  // and ignore the error for any other kind. If such a rank has a pending request of this name, the
+  // request came too late and belongs to the next response.
   RankSet absent;
   Status error;
 
   friend bool operator==(const Response&, const Response&) = default;
 };
 
-// Responses never change once they are agreed, so the cache, the plan and the execution share one
-// object, and a repeated tensor costs no copy of its name and shape.
+// Responses are immutable, so the cache, the fusion plan and the executor share one object. A
+// repeated operation does not copy its name and shape.
 using SharedResponse = std::shared_ptr<const Response>;
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Control messages to bytes and back (FlatBuffers, schema in control.fbs, verified before reading).
+// Serialization of control messages with FlatBuffers. The schema is control.fbs.
 #pragma once
 
 #include <cstddef>
@@ -11,12 +11,12 @@
 
 namespace hora {
 
-// Replaces the contents of `frame`; reusing one buffer avoids an allocation per message. kResource:
-// the message would be larger than kMaxFrameBytes. Any thread; each keeps a builder of its own.
+// Overwrites `frame`; reuse one buffer to avoid an allocation per message. Returns kResource if the
+// frame would exceed kMaxFrameBytes. Thread-safe.
 Status Encode(const ControlMessage& message, std::vector<std::byte>& frame);
 
-// Bounded: allocates no more than a small multiple of frame.size(); any input gives a message or
-// kInternal naming the field that is wrong. Any thread.
+// Verifies and parses untrusted bytes. Returns kInternal, naming the invalid field, if the frame is
+// malformed. Allocates at most a small multiple of frame.size(). Thread-safe.
 Result<ControlMessage> Decode(std::span<const std::byte> frame);
 
 }  // namespace hora

@@ -1,23 +1,24 @@
+// Settings that must be the same on all ranks.
 #pragma once
 
 #include <cstdint>
 
 namespace hora {
 
-// What may change while a job runs: the root puts new values into the stream of decisions, so that
-// all ranks change at the same operation.
+// Settings that may change while the job runs. The root sends new values with an agreement, so all
+// ranks switch at the same operation.
 struct Tuning {
   std::uint64_t fusion_threshold_bytes = 0;
-  std::uint64_t chunk_bytes = 0;            // of one step through the shared windows
-  std::uint64_t small_allreduce_bytes = 0;  // up to here every rank reduces everything
-  std::uint64_t urgent_bytes = 0;           // up to here an operation overtakes larger ones
+  std::uint64_t chunk_bytes = 0;            // bytes per step through the shared windows
+  std::uint64_t small_allreduce_bytes = 0;  // up to this size, every rank reduces all data
+  std::uint64_t urgent_bytes = 0;           // up to this size, an operation preempts larger ones
 
   friend bool operator==(const Tuning&, const Tuning&) = default;
 };
 
-// Settings that must be the same on every rank: rank 0's values travel when the group forms.
+// Rank 0 sends these values to all ranks during rendezvous.
 struct Tunables {
-  Tuning tuning;  // to begin with
+  Tuning tuning;  // initial values
   std::uint64_t window_bytes = 0;
   std::uint32_t cache_capacity = 0;
   std::int32_t tree_fan_out = 0;

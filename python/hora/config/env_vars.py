@@ -16,14 +16,14 @@ from hora.config.parsers import (
     STALL_CHECKS_DISABLED,
     ValueParser,
     did_you_mean,
+    expanded_path,
+    int_in_range,
     modules,
     one_of,
     output_file,
-    expanded_path,
     seconds,
     seconds_or_never,
     switch,
-    int_in_range,
 )
 from hora.errors import HoraError, UsageError
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
@@ -33,24 +33,24 @@ from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     DEFAULT_ROUTE_TARGET,
     INTERFACES,
-    parse_interfaces,
     choose_address,
     configured_interfaces,
+    parse_interfaces,
 )
 
 __all__ = [
     "TOPICS",
     "VARIABLES",
     "Variable",
-    "horovod_parser",
-    "suggest_variable",
-    "misspelt",
     "get_seconds",
+    "get_value",
+    "horovod_parser",
+    "misspelt",
     "senseless",
     "settle",
     "settled",
     "size",
-    "get_value",
+    "suggest_variable",
 ]
 
 
@@ -91,7 +91,9 @@ class Variable(NamedTuple):
     values: str
     meaning: str
     read: ValueParser  # raises ValueError for an invalid value
-    check_on_host: ValueParser = _accept_any  # raises ValueError if this host lacks the file, folder or interface
+    check_on_host: ValueParser = (
+        _accept_any  # raises ValueError if this host lacks the file, folder or interface
+    )
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 
@@ -133,7 +135,7 @@ def first_invalid_variable(environ: Mapping[str, str]) -> str:
 
 
 def get_seconds(name: str, environ: Mapping[str, str]) -> float:
-    """Returns ``get_value`` a duration variable, in seconds."""
+    """Returns the value of a duration variable, in seconds."""
     return float(get_value(name, environ))
 
 
@@ -204,7 +206,9 @@ def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int
             raise ValueError(f"{text!r} is not a multiple of {step}")
         return value
 
-    values = f"bytes, {format_size(low)} to {format_size(high)}" + (f", in steps of {format_size(step)}" if low else "")
+    values = f"bytes, {format_size(low)} to {format_size(high)}" + (
+        f", in steps of {format_size(step)}" if low else ""
+    )
     spec = IntegerSpec(default, low, high, step)
     return Variable(name, format_size(default), values, meaning, parse, spec=spec)
 

@@ -110,7 +110,7 @@ TEST(CopyTable, FindsThePieceOfEachBlock) {
   EXPECT_EQ(piece, static_cast<std::uint32_t>(kLargeTableCapacity));
   ASSERT_EQ(table->blocks, piece_of.size());
   for (std::uint32_t block = 0; block < table->blocks; ++block) {
-    ASSERT_EQ(table->PieceAt(block), piece_of[block]);
+    ASSERT_EQ(table->SegmentAt(block), piece_of[block]);
   }
 }
 
@@ -118,7 +118,7 @@ TEST(CopyTable, TakesNoMoreBlocksThanAGridHas) {
   CopyTable<kSmallTableCapacity> table;
   EXPECT_TRUE(table.Add(nullptr, nullptr, 1, 0x7FFFFFFF));
   EXPECT_FALSE(table.Add(nullptr, nullptr, 1, 1));
-  EXPECT_EQ(table.pieces, 1u);
+  EXPECT_EQ(table.segments, 1u);
 }
 
 template <class Lanes, int bits, std::uint32_t block>
@@ -129,14 +129,14 @@ void CheckLanes() {
       for (std::uint32_t t = 0; t < kThreadsPerBlock; ++t) {
         const QuantizeLane lane = Lanes::At(elements, b, t);
         if (lane.count == 0) {
-          ASSERT_FALSE(lane.leads);
+          ASSERT_FALSE(lane.writes_scale);
           continue;
         }
         ASSERT_EQ(lane.first, covered);
         const std::uint64_t of = lane.first / block, inside = lane.first % block;
         ASSERT_EQ(lane.scale, of * (2 + block * bits / 8));
         ASSERT_EQ(lane.payload, lane.scale + 2 + inside * bits / 8);
-        ASSERT_EQ(lane.leads, inside == 0);
+        ASSERT_EQ(lane.writes_scale, inside == 0);
         covered += lane.count;
       }
     }

@@ -41,9 +41,10 @@ hora_cuda Functions() {
     *devices = answers.devices;
     return Answer(error);
   };
-  table.facts = [](std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
-    std::snprintf(facts->name, sizeof(facts->name), "fake %d", device);
-    facts->compute_major = 9;
+  table.get_properties = [](std::int32_t device, hora_cuda_properties* properties,
+                            hora_cuda_error* error) {
+    std::snprintf(properties->name, sizeof(properties->name), "fake %d", device);
+    properties->compute_major = 9;
     return Answer(error);
   };
   table.make_current = [](std::int32_t device, hora_cuda_error* error) {

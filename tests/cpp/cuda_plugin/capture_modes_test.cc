@@ -149,9 +149,9 @@ TEST_F(CaptureModes, NothingThatOthersCaptureIsBroken) {
   void *stream = nullptr, *event = nullptr, *memory = nullptr, *pinned = nullptr;
   std::int32_t answer = 0;
   char text[64];
-  hora_cuda_properties facts{};
+  hora_cuda_properties properties{};
   EXPECT_EQ(plugin_.describe(text, sizeof(text), &answer, &error_), 0);
-  EXPECT_EQ(plugin_.facts(0, &facts, &error_), 0);
+  EXPECT_EQ(plugin_.get_properties(0, &properties, &error_), 0);
   EXPECT_EQ(plugin_.make_current(0, &error_), 0);
   EXPECT_EQ(plugin_.create_stream(0, 1, &stream, &error_), 0);
   EXPECT_EQ(plugin_.create_event(0, &event, &error_), 0);

@@ -39,15 +39,15 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return 0;
 }
 
-int GetProperties(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
+int GetProperties(std::int32_t device, hora_cuda_properties* properties, hora_cuda_error* error) {
   return Answer(Devices().GetProperties(device), error, [&](const DeviceProperties& found) {
-    std::snprintf(facts->name, sizeof(facts->name), "%s", found.name.c_str());
+    std::snprintf(properties->name, sizeof(properties->name), "%s", found.name.c_str());
     const char* board = std::getenv("SIMULATED_BOARD");
-    std::snprintf(facts->uuid, sizeof(facts->uuid), "%s%s", found.uuid.c_str(),
+    std::snprintf(properties->uuid, sizeof(properties->uuid), "%s%s", found.uuid.c_str(),
                   board == nullptr ? "" : board);
-    facts->compute_major = found.compute_major;
-    facts->compute_minor = found.compute_minor;
-    facts->memory_bytes = found.memory_bytes;
+    properties->compute_major = found.compute_major;
+    properties->compute_minor = found.compute_minor;
+    properties->memory_bytes = found.memory_bytes;
   });
 }
 
@@ -130,7 +130,7 @@ int Quantize(const void*, void*, std::uint64_t, const hora_cuda_blocks*, void*,
 
 constexpr hora_cuda kTable{.abi = HORA_CUDA_ABI,
                            .describe = &Describe,
-                           .facts = &GetProperties,
+                           .get_properties = &GetProperties,
                            .make_current = &MakeCurrent,
                            .current = &Current,
                            .create_stream = &CreateStream,

@@ -1,4 +1,4 @@
-// Batches of copies: a launch carries its table of pieces as its argument.
+// Batched copy kernels. Each launch passes its table of segments as a kernel argument.
 #include <cuda_runtime_api.h>
 
 #include <algorithm>
@@ -26,54 +26,55 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
 }
 
 struct Batch {
-  std::span<const hora_cuda_segment> pieces;
-  std::uint64_t units;  // of what kernels count, in an element
+  std::span<const hora_cuda_segment> segments;
+  std::uint64_t units;  // kernel-level units (bytes or components) per element
   cudaStream_t stream;
 };
 
-// As many launches as the pieces need. `arguments`: the kernel's, after the table.
+// Launches `kernel` once per full table. `arguments` are the kernel arguments after the table.
 template <class Split, int capacity, class... Arguments>
 cudaError_t Launch(const Batch& batch, const void* kernel, const Arguments*... arguments) {
   CopyTable<capacity> table;
-  const auto send = [&] {
-    if (table.pieces == 0) return cudaSuccess;
+  const auto flush = [&] {
+    if (table.segments == 0) return cudaSuccess;
     void* all[] = {&table, const_cast<Arguments*>(arguments)...};
     const cudaError_t code =
         cudaLaunchKernel(kernel, dim3(table.blocks), dim3(kThreadsPerBlock), all, 0, batch.stream);
-    table.pieces = 0;
+    table.segments = 0;
     table.blocks = 0;
     return code;
   };
-  for (const hora_cuda_segment& piece : batch.pieces) {
-    const std::uint64_t count = piece.elements * batch.units;
+  for (const hora_cuda_segment& segment : batch.segments) {
+    const std::uint64_t count = segment.elements * batch.units;
     if (count == 0) continue;
-    const auto* const from = static_cast<const std::byte*>(piece.from);
-    auto* const to = static_cast<std::byte*>(piece.to);
+    const auto* const from = static_cast<const std::byte*>(segment.from);
+    auto* const to = static_cast<std::byte*>(segment.to);
     const std::uint64_t blocks = BlocksOf(Split::Of(from, to, count), Split::kPerBlock);
     if (table.Add(from, to, count, blocks)) continue;
-    if (const cudaError_t code = send(); code != cudaSuccess) return code;
-    if (!table.Add(from, to, count, blocks)) return cudaErrorInvalidValue;  // beyond any memory
+    if (const cudaError_t code = flush(); code != cudaSuccess) return code;
+    if (!table.Add(from, to, count, blocks)) return cudaErrorInvalidValue;  // impossibly large
   }
-  return send();
+  return flush();
 }
 
 cudaError_t CopyBytes(const Batch& batch) {
-  if (batch.pieces.size() <= kSmallTableCapacity) {
-    return Launch<ByteSplit, kSmallTableCapacity>(batch,
-                                         reinterpret_cast<const void*>(&CopyKernel<kSmallTableCapacity>));
+  if (batch.segments.size() <= kSmallTableCapacity) {
+    return Launch<ByteSplit, kSmallTableCapacity>(
+        batch, reinterpret_cast<const void*>(&CopyKernel<kSmallTableCapacity>));
   }
-  return Launch<ByteSplit, kLargeTableCapacity>(batch,
-                                        reinterpret_cast<const void*>(&CopyKernel<kLargeTableCapacity>));
+  return Launch<ByteSplit, kLargeTableCapacity>(
+      batch, reinterpret_cast<const void*>(&CopyKernel<kLargeTableCapacity>));
 }
 
 template <class Operation>
 cudaError_t Transform(const Batch& batch, const hora_cuda_element& element) {
   const Operation operation(element.scale, element.divisor);
   return Launch<ElementSplit<Operation>, kLargeTableCapacity>(
-      batch, reinterpret_cast<const void*>(&TransformKernel<Operation, kLargeTableCapacity>), &operation);
+      batch, reinterpret_cast<const void*>(&TransformKernel<Operation, kLargeTableCapacity>),
+      &operation);
 }
 
-// --- Which kernel --------------------------------------------------------------------------------
+// --- Kernel selection ----------------------------------------------------------------------------
 
 template <class From>
 cudaError_t CastFrom(const Batch& batch, const hora_cuda_element& element) {
@@ -98,7 +99,7 @@ cudaError_t CastFrom(const Batch& batch, const hora_cuda_element& element) {
   }
 }
 
-// Of one type that is no ordinary float.
+// Scales integers, complex numbers and 8-bit floats, without a cast.
 cudaError_t Scale(const Batch& batch, const hora_cuda_element& element) {
   switch (static_cast<DType>(element.from)) {
     case DType::kUInt8:
@@ -118,9 +119,9 @@ cudaError_t Scale(const Batch& batch, const hora_cuda_element& element) {
     case DType::kInt64:
       return Transform<ScaleInteger<std::int64_t>>(batch, element);
     case DType::kComplex64:
-      return Transform<ScaleElement<Float32Element>>({batch.pieces, 2, batch.stream}, element);
+      return Transform<ScaleElement<Float32Element>>({batch.segments, 2, batch.stream}, element);
     case DType::kComplex128:
-      return Transform<ScaleElement<Float64Element>>({batch.pieces, 2, batch.stream}, element);
+      return Transform<ScaleElement<Float64Element>>({batch.segments, 2, batch.stream}, element);
     case DType::kFloat8E4M3FN:
       return Transform<ScaleElement<Float8Element<kE4M3FN>>>(batch, element);
     case DType::kFloat8E4M3FNUZ:
@@ -149,7 +150,7 @@ cudaError_t Convert(const Batch& batch, const hora_cuda_element& element) {
   }
 }
 
-// The plugin links nothing of ours, so it knows the sizes itself.
+// Duplicates SizeOf, because the plugin does not link against hora's core.
 std::uint64_t BytesOf(DType dtype) {
   switch (dtype) {
     case DType::kUInt16:
@@ -176,20 +177,20 @@ std::uint64_t BytesOf(DType dtype) {
 
 }  // namespace
 
-int CopyMany(const hora_cuda_segment* pieces, std::size_t count, const hora_cuda_element* element,
+int CopyMany(const hora_cuda_segment* segments, std::size_t count, const hora_cuda_element* element,
              void* stream, hora_cuda_error* error) {
   if (std::max(element->from, element->to) >= kDTypeCount || element->divisor < 1) {
-    return ReportInvalidArgument("copies are of elements that hora knows, divided by 1 or more", error);
+    return ReportInvalidArgument("batched copy: invalid dtype, or a divisor below 1", error);
   }
-  const ContextGuard on = ContextGuard::OfStream(stream);
-  Batch batch{{pieces, count}, 1, static_cast<cudaStream_t>(stream)};
+  const ContextGuard guard = ContextGuard::OfStream(stream);
+  Batch batch{{segments, count}, 1, static_cast<cudaStream_t>(stream)};
   const auto from = static_cast<DType>(element->from);
   const bool scaled = element->scale != 1.0 || element->divisor != 1;
   if (element->from == element->to && (!scaled || from == DType::kBool)) {
     batch.units = BytesOf(from);
-    return ReportCudaError(CopyBytes(batch), "copy pieces", error);
+    return ReportCudaError(CopyBytes(batch), "batched copy", error);
   }
-  return ReportCudaError(Convert(batch, *element), "copy pieces with a cast or a scale", error);
+  return ReportCudaError(Convert(batch, *element), "batched copy with a cast or a scale", error);
 }
 
 }  // namespace hora

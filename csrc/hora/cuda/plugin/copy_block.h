@@ -1,5 +1,4 @@
-// What each thread of a block does in a batch of copies. Runs on a GPU, and thread by thread in
-// tests on a CPU.
+// Per-thread code of the batched copy kernels. Tests run it on the CPU, one thread at a time.
 #pragma once
 
 #include <cstddef>
@@ -21,7 +20,7 @@ struct alignas(16) Word16 {
   std::uint32_t x, y, z, w;
 };
 
-// What one thread works at: its number in the block, and the block's piece and part of that.
+// The work of one thread: its block's segment and range, and its index in the block.
 struct ThreadPart {
   const std::byte* from;
   std::byte* to;
@@ -46,7 +45,7 @@ HORA_DEVICE void CopyWords(const ThreadPart& part) {
   for (; at < part.range.last; at += kStep) to[at] = from[at];
 }
 
-// A piece of bytes, see SplitBytes.
+// Copies this thread's part of a segment that was split by SplitBytes.
 HORA_DEVICE inline void CopyPart(const ThreadPart& part) {
   const SegmentSplit& split = part.split;
   if (part.range.has_head && part.thread < split.head) {
@@ -74,7 +73,7 @@ HORA_DEVICE inline void CopyPart(const ThreadPart& part) {
   }
 }
 
-// One element at any address.
+// Loads one element from a possibly unaligned address.
 template <class T>
 HORA_DEVICE T LoadElement(const std::byte* from) {
   if (reinterpret_cast<std::uintptr_t>(from) % sizeof(T) == 0) {
@@ -103,7 +102,7 @@ HORA_DEVICE void TransformElement(const Operation& operation, const ThreadPart& 
                    part.to + at * sizeof(To));
 }
 
-// As many elements as make 16 bytes of the smaller type.
+// A vector of as many elements as fill 16 bytes in the smaller of the two types.
 template <class Operation>
 struct TransformVector {
   using From = typename Operation::From;
@@ -154,7 +153,7 @@ HORA_DEVICE void TransformVectors(const Operation& operation, const ThreadPart& 
   for (; at < part.range.last; at += kStep) to[at] = Vector::Apply(operation, from[at]);
 }
 
-// A piece of elements, see SplitElements.
+// Transforms this thread's part of a segment that was split by SplitElements.
 template <class Operation>
 HORA_DEVICE void TransformPart(const Operation& operation, const ThreadPart& part) {
   const SegmentSplit& split = part.split;
@@ -172,15 +171,14 @@ HORA_DEVICE void TransformPart(const Operation& operation, const ThreadPart& par
   }
 }
 
-// What block `block` of a launch has of the batch, and thread `thread` of that. `Split` knows how
-// pieces are cut: of SplitBytes or SplitElements.
+// Returns the work of one thread in a launch. `Split` is ByteSplit or ElementSplit.
 template <class Split, int capacity>
 HORA_DEVICE ThreadPart PartOf(const CopyTable<capacity>& table, std::uint32_t block,
                               std::uint32_t thread) {
-  const std::uint32_t piece = table.PieceAt(block);
-  ThreadPart part{table.from[piece], table.to[piece], {}, {}, thread};
-  part.split = Split::Of(part.from, part.to, table.elements[piece]);
-  part.range = RangeOf(part.split, Split::kPerBlock, block - table.first_block[piece]);
+  const std::uint32_t segment = table.SegmentAt(block);
+  ThreadPart part{table.from[segment], table.to[segment], {}, {}, thread};
+  part.split = Split::Of(part.from, part.to, table.elements[segment]);
+  part.range = RangeOf(part.split, Split::kPerBlock, block - table.first_block[segment]);
   return part;
 }
 

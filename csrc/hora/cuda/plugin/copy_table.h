@@ -1,5 +1,5 @@
-// How a batch of copies is cut into thread blocks: constant expressions, so that a GPU and tests on
-// a CPU run the same lines.
+// Partitions a batch of copies into thread blocks. All functions are constexpr, so the GPU and the
+// CPU tests run the same code.
 #pragma once
 
 #include <cstddef>
@@ -8,12 +8,11 @@
 namespace hora {
 
 inline constexpr int kThreadsPerBlock = 256;
-inline constexpr std::uint32_t kVectorBytes =
-    16;  // what a thread loads and stores at once, at most
+inline constexpr std::uint32_t kVectorBytes = 16;  // widest load or store of a thread
 inline constexpr std::uint32_t kVectorsInFlight = 4;
 
-// The elements of a piece in order: `head` one by one, then vectors of `width` elements at
-// addresses that are multiples of a vector's bytes on both sides, then `tail` one by one.
+// A segment consists of `head` single elements, then `vectors` vectors of `width` elements that are
+// aligned in both source and destination, then `tail` single elements.
 struct SegmentSplit {
   std::uint64_t vectors = 0;
   std::uint32_t head = 0;
@@ -27,17 +26,18 @@ constexpr SegmentSplit SplitAt(std::uint32_t head, std::uint32_t width, std::uin
   return {rest / width, head, width, static_cast<std::uint32_t>(rest % width)};
 }
 
-// Bytes that are copied as they are: by the widest type that both addresses can have at once.
+// Splits a plain byte copy, with the widest vector to which both addresses can be aligned.
 constexpr SegmentSplit SplitBytes(std::uintptr_t from, std::uintptr_t to, std::uint64_t bytes) {
   const std::uintptr_t differ = (from ^ to) | kVectorBytes;
   const auto width = static_cast<std::uint32_t>(differ & (~differ + 1));
   return SplitAt(static_cast<std::uint32_t>((~to + 1) & (width - 1)), width, bytes);
 }
 
-// Elements of two sizes: a vector is 16 bytes of the smaller ones, and several times that of the
-// others. Where the addresses do not allow it, everything goes one by one.
-constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uint32_t from_bytes, std::uintptr_t to,
-                                   std::uint32_t to_bytes, std::uint64_t elements) {
+// Splits a converting copy. A vector is 16 bytes of the smaller type, and a multiple of that in the
+// larger type. If the addresses cannot both be aligned, the width is 1.
+constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uint32_t from_bytes,
+                                     std::uintptr_t to, std::uint32_t to_bytes,
+                                     std::uint64_t elements) {
   const bool narrows = to_bytes < from_bytes;
   const std::uint32_t small = narrows ? to_bytes : from_bytes;
   const std::uint32_t large = narrows ? from_bytes : to_bytes;
@@ -49,8 +49,8 @@ constexpr SegmentSplit SplitElements(std::uintptr_t from, std::uint32_t from_byt
   return SplitAt(head, kVectorBytes / small, elements);
 }
 
-// Vectors that a thread has in flight: together 64 bytes of the larger elements, where they are not
-// larger than that already.
+// Returns the number of vectors that a thread loads at once: 64 bytes of the larger type, or one
+// vector if that is already larger.
 constexpr std::uint32_t VectorsInFlight(std::uint32_t from_bytes, std::uint32_t to_bytes) {
   const std::uint32_t small = from_bytes < to_bytes ? from_bytes : to_bytes;
   const std::uint32_t large = from_bytes < to_bytes ? to_bytes : from_bytes;
@@ -58,21 +58,21 @@ constexpr std::uint32_t VectorsInFlight(std::uint32_t from_bytes, std::uint32_t 
   return vectors == 0 ? 1 : vectors;
 }
 
-// What one thread block does: large enough that finding its piece costs little, small enough that
-// the last blocks do not keep a device waiting.
+// Returns the work per thread block: large enough to amortize the search for its segment, and small
+// enough that the last blocks do not leave the device idle.
 constexpr std::uint32_t ElementsPerBlock(std::uint32_t from_bytes, std::uint32_t to_bytes) {
   const std::uint32_t small = from_bytes < to_bytes ? from_bytes : to_bytes;
   return kThreadsPerBlock * VectorsInFlight(from_bytes, to_bytes) * (kVectorBytes / small);
 }
 
-// A piece has at least one block: the first one does the head, the last one the tail.
+// Every segment has at least one block. The first block copies the head, and the last the tail.
 constexpr std::uint64_t BlocksOf(const SegmentSplit& split, std::uint32_t elements_per_block) {
   const std::uint64_t vectors_per_block = elements_per_block / split.width;
   const std::uint64_t blocks = (split.vectors + vectors_per_block - 1) / vectors_per_block;
   return blocks == 0 ? 1 : blocks;
 }
 
-// The vectors of a piece that its `block`-th block moves, and whether it has the ends.
+// The vectors [first, last) that one block copies, and whether it also copies the head or tail.
 struct BlockRange {
   std::uint64_t first = 0, last = 0;
   bool has_head = false, has_tail = false;
@@ -86,34 +86,34 @@ constexpr BlockRange RangeOf(const SegmentSplit& split, std::uint32_t elements_p
   return {first, ends ? split.vectors : first + vectors_per_block, block == 0, ends};
 }
 
-// What a launch is told, as the kernel's argument: no memory to manage, nothing to wait for. Fields
-// side by side, so that a search reads only what it compares.
+// The segments of one launch. Passed as a kernel argument, the table needs no device allocation or
+// synchronization. It is a struct of arrays, so the search reads only `first_block`.
 template <int capacity>
 struct CopyTable {
   const std::byte* from[capacity];
   std::byte* to[capacity];
   std::uint64_t elements[capacity];
   std::uint32_t first_block[capacity];
-  std::uint32_t pieces = 0;
+  std::uint32_t segments = 0;
   std::uint32_t blocks = 0;
 
-  // False where it has no room left.
+  // Returns false if the table or the grid is full.
   constexpr bool Add(const std::byte* source, std::byte* destination, std::uint64_t count,
-                     std::uint64_t piece_blocks) {
-    constexpr std::uint64_t kMostBlocks = 0x7FFFFFFF;  // a grid's first dimension
-    if (pieces == capacity || piece_blocks > kMostBlocks - blocks) return false;
-    from[pieces] = source;
-    to[pieces] = destination;
-    elements[pieces] = count;
-    first_block[pieces] = blocks;
-    ++pieces;
-    blocks += static_cast<std::uint32_t>(piece_blocks);
+                     std::uint64_t segment_blocks) {
+    constexpr std::uint64_t kMaxBlocks = 0x7FFFFFFF;  // a grid's first dimension
+    if (segments == capacity || segment_blocks > kMaxBlocks - blocks) return false;
+    from[segments] = source;
+    to[segments] = destination;
+    elements[segments] = count;
+    first_block[segments] = blocks;
+    ++segments;
+    blocks += static_cast<std::uint32_t>(segment_blocks);
     return true;
   }
 
-  // The piece that block number `block` < blocks works at.
-  constexpr std::uint32_t PieceAt(std::uint32_t block) const {
-    std::uint32_t low = 0, high = pieces;
+  // Returns the index of the segment that `block` works on. Requires block < blocks.
+  constexpr std::uint32_t SegmentAt(std::uint32_t block) const {
+    std::uint32_t low = 0, high = segments;
     while (high - low > 1) {
       const std::uint32_t middle = (low + high) / 2;
       if (first_block[middle] <= block) {
@@ -126,8 +126,8 @@ struct CopyTable {
   }
 };
 
-// 32,764 bytes are what a launch takes. The small one is for the few pieces that most launches
-// have: arguments are copied whole.
+// Kernel arguments are limited to 32,764 bytes and are copied in full, so the common launches with
+// few segments use the small table.
 inline constexpr int kLargeTableCapacity = 1024;
 inline constexpr int kSmallTableCapacity = 64;
 static_assert(sizeof(CopyTable<kLargeTableCapacity>) + 64 <= 32764);

@@ -7,8 +7,8 @@
 namespace hora {
 namespace {
 
-// Of the driver: the runtime cannot say that a thread has no context, nor give one back without
-// making it; and it tells a stream's device only where the driver is for CUDA 12.8.
+// Driver API entry points. The runtime API cannot detect a thread without a context, cannot restore
+// a context without creating it, and reports a stream's device only with a CUDA 12.8 driver.
 struct Contexts {
   int (*current)(void**) = nullptr;
   int (*make_current)(void*) = nullptr;
@@ -41,7 +41,7 @@ void* CurrentContext() {
   return context;
 }
 
-std::atomic<int> default_device{-1};  // the first one that was asked for
+std::atomic<int> default_device{-1};  // the first device requested
 
 }  // namespace
 
@@ -49,12 +49,12 @@ ContextGuard::ContextGuard(int device, void* stream) {
   if (device >= 0) {
     int none = -1;
     default_device.compare_exchange_strong(none, device);
-    Choose(device);
+    SetDevice(device);
     return;
   }
   if (CurrentContext() == nullptr) {
-    const int usual = default_device.load();
-    if (usual >= 0) error_ = cudaSetDevice(usual);
+    const int first = default_device.load();
+    if (first >= 0) error_ = cudaSetDevice(first);
   }
   const Contexts& contexts = DriverContexts();
   void* context = nullptr;
@@ -62,7 +62,7 @@ ContextGuard::ContextGuard(int device, void* stream) {
       contexts.of_stream(stream, &context) != 0 || context == CurrentContext()) {
     return;
   }
-  before_ = CurrentContext();
+  previous_ = CurrentContext();
   contexts.make_current(context);
 }
 
@@ -73,15 +73,15 @@ int ContextGuard::Current() {
   return CurrentContext() != nullptr && cudaGetDevice(&device) == cudaSuccess ? device : -1;
 }
 
-void ContextGuard::Choose(int device) {
+void ContextGuard::SetDevice(int device) {
   void* const context = CurrentContext();
   if (Current() == device) return;
   error_ = cudaSetDevice(device);
-  before_ = context;
+  previous_ = context;
 }
 
 ContextGuard::~ContextGuard() {
-  if (before_ != nullptr) DriverContexts().make_current(before_);
+  if (previous_ != nullptr) DriverContexts().make_current(previous_);
 }
 
 }  // namespace hora

@@ -1,37 +1,36 @@
-// The device that the calling thread's calls are for.
+// RAII guard that selects the CUDA context for the plugin's calls.
 #pragma once
 
 namespace hora {
 
-// CUDA makes a context, hundreds of megabytes, on whatever device is current to a thread that calls
-// it: device 0 where nobody has chosen, of every process. So each call of ours is inside a scope
-// that chooses first. A thread without a context keeps the device for good; one that has another
-// gets it back at the end. Any thread.
+// A CUDA call creates a context, hundreds of megabytes, on the thread's current device, which is
+// device 0 by default in every process. Every plugin call therefore selects its device first. A
+// thread that had no context keeps the device; otherwise the previous context is restored.
 class ContextGuard {
  public:
   static ContextGuard Of(int device) { return {device, nullptr}; }
-  // Kernels start on their stream's device only. The default stream is that of the first device
-  // that was asked for, whichever the caller has made current: a process works on one.
+  // Kernels launch only on their stream's device. A process uses one device, so the default stream
+  // is that of the first device requested, regardless of the caller's current device.
   static ContextGuard OfStream(void* stream) {
     return stream == nullptr ? ContextGuard(DefaultDevice(), nullptr) : ContextGuard(-1, stream);
   }
-  // One that this process uses.
+  // Selects any device that this process already uses.
   static ContextGuard Any() { return {-1, nullptr}; }
   ~ContextGuard();
   ContextGuard(const ContextGuard&) = delete;
   ContextGuard& operator=(const ContextGuard&) = delete;
 
-  // The calling thread's device; -1: it has no context, and is not given one.
+  // Returns the calling thread's device, or -1 if it has no context. Never creates a context.
   static int Current();
 
   int error() const { return error_; }  // a cudaError_t
 
  private:
   ContextGuard(int device, void* stream);
-  static int DefaultDevice();  // -1: none was asked for
-  void Choose(int device);
+  static int DefaultDevice();  // the first device requested; -1: none
+  void SetDevice(int device);
 
-  void* before_ = nullptr;  // the context to go back to; null: none
+  void* previous_ = nullptr;  // context to restore; null: none
   int error_ = 0;
 };
 

@@ -1,4 +1,4 @@
-// Arithmetic on elements as they pass: the same on a GPU and, in tests, on a CPU.
+// Element conversions of the copy kernels, shared by the GPU and the CPU tests.
 #pragma once
 
 #include <bit>
@@ -17,8 +17,8 @@
 
 namespace hora {
 
-// Each element type: what is stored, what it is widened to, and back, rounding to nearest even.
-// NaNs become the canonical one.
+// Each element type defines its storage type, its compute type and the conversions between them.
+// Narrow rounds to nearest even and returns the canonical NaN for any NaN.
 struct Float16Element {
   using Stored = std::uint16_t;
   using Wide = float;
@@ -81,7 +81,7 @@ struct Float8Element {
   static constexpr Stored Narrow(float value) { return NarrowToFloat8(format, value); }
 };
 
-// --- What a kernel does to each element ----------------------------------------------------------
+// --- Element-wise operations ---------------------------------------------------------------------
 
 template <class FromElement, class ToElement>
 struct CastElement {
@@ -99,7 +99,7 @@ struct CastElement {
   }
 };
 
-// A reduction of one source: two roundings, as kernels/reduce/reduce.h has them.
+// Equals a single-source reduction in kernels/reduce/reduce.h, including its two roundings.
 template <class Element>
 struct ScaleElement {
   using From = typename Element::Stored;
@@ -114,8 +114,7 @@ struct ScaleElement {
   }
 };
 
-// x · scale in fp64, truncated, at the nearest end of the range where it leaves it, NaN as 0; then
-// the exact quotient.
+// Computes x * scale in fp64, truncated and saturated (NaN becomes 0), then divides as an integer.
 template <class T>
 struct ScaleInteger {
   using From = T;
@@ -133,7 +132,7 @@ struct ScaleInteger {
  private:
   static constexpr T Scaled(double product) {
     using Limits = std::numeric_limits<T>;
-    // The first double above the range; unlike max() of 64-bit types it is one.
+    // The first value above the range. Unlike max() of a 64-bit type, it is exact as a double.
     constexpr double kEnd = 2.0 * static_cast<double>(std::uint64_t{1} << (Limits::digits - 1));
     if (product != product) return 0;
     if (product >= kEnd) return Limits::max();

@@ -1,3 +1,4 @@
+// The kernel that fills memory with copies of one element.
 #include <cuda_runtime_api.h>
 
 #include <bit>
@@ -20,13 +21,13 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
 int Fill(void* to, const void* element, std::size_t element_bytes, std::uint64_t count,
          void* stream, hora_cuda_error* error) {
   if (!std::has_single_bit(element_bytes) || element_bytes > kVectorBytes) {
-    return ReportInvalidArgument("memory is filled with elements of 1, 2, 4, 8 or 16 bytes", error);
+    return ReportInvalidArgument("fill: the element must have 1, 2, 4, 8 or 16 bytes", error);
   }
   const std::uint64_t bytes = count * element_bytes;
   if (bytes == 0) return 0;
   auto* const memory = static_cast<std::byte*>(to);
   const FillPattern pattern = PatternOf(memory, element, element_bytes);
-  const ContextGuard on = ContextGuard::OfStream(stream);
+  const ContextGuard guard = ContextGuard::OfStream(stream);
   void* arguments[] = {const_cast<std::byte**>(&memory), const_cast<std::uint64_t*>(&bytes),
                        const_cast<FillPattern*>(&pattern)};
   const cudaError_t code =

@@ -1,5 +1,4 @@
-// What each thread does where memory is filled with one element. Runs on a GPU, and thread by
-// thread in tests on a CPU.
+// Per-thread code of the fill kernel. Tests run it on the CPU, one thread at a time.
 #pragma once
 
 #include <cstddef>
@@ -10,8 +9,7 @@
 
 namespace hora {
 
-// The element again and again: as it begins at the memory's address, and at the first multiple of
-// 16 after that.
+// The repeated element, as seen from the start address and from the first 16-byte boundary.
 struct FillPattern {
   std::byte unaligned[kVectorBytes];
   Word16 aligned;

@@ -1,4 +1,4 @@
-// kernels/codec/quantize.h on a GPU, with the same bits.
+// GPU kernels for kernels/codec/quantize.h. The results are bitwise identical to the CPU's.
 #include <cuda_runtime_api.h>
 
 #include <cstring>
@@ -21,12 +21,12 @@ constexpr float kLargest<Float16Element> = 65504.0f;
 template <>
 constexpr float kLargest<BFloat16Element> = 0x1.FEp127f;
 
-constexpr int kMost = static_cast<int>(kElementsPerLane);
+constexpr int kLaneSize = static_cast<int>(kElementsPerLane);
 
 // Loops over a lane's elements have a constant count, so that they stay in registers.
 template <class Stored>
 struct LaneElements {
-  Stored at[kMost];
+  Stored at[kLaneSize];
 };
 
 template <class Stored>
@@ -40,7 +40,7 @@ __device__ LaneElements<Stored> LoadLane(const std::byte* from, std::uint32_t co
     std::memcpy(&elements, words, sizeof(elements));
   } else {
     HORA_UNROLL
-    for (int i = 0; i < kMost; ++i) {
+    for (int i = 0; i < kLaneSize; ++i) {
       if (i < static_cast<int>(count)) {
         elements.at[i] = LoadElement<Stored>(from + i * sizeof(Stored));
       }
@@ -60,17 +60,18 @@ __device__ void StoreLane(const LaneElements<Stored>& elements, std::byte* to,
     for (int i = 0; i < kWords; ++i) reinterpret_cast<Word16*>(to)[i] = words[i];
   } else {
     HORA_UNROLL
-    for (int i = 0; i < kMost; ++i) {
+    for (int i = 0; i < kLaneSize; ++i) {
       if (i < static_cast<int>(count)) StoreElement(elements.at[i], to + i * sizeof(Stored));
     }
   }
 }
 
-// A lane's integers, the first in the lowest bits, as its bytes are in memory. Scales of 2 bytes
-// stand between the blocks, so 2 bytes at once is what there is.
+// Stores a lane's packed integers in little-endian order. The 2-byte scales between blocks limit
+// the
+// alignment, so the widest store is 2 bytes.
 template <int bits>
 __device__ void StoreIntegers(std::uint64_t integers, std::byte* to, std::uint32_t count) {
-  constexpr int kBytes = kMost * bits / 8;
+  constexpr int kBytes = kLaneSize * bits / 8;
   const bool whole = count == kElementsPerLane;
   if (whole && reinterpret_cast<std::uintptr_t>(to) % 2 == 0) {
     HORA_UNROLL
@@ -88,7 +89,7 @@ __device__ void StoreIntegers(std::uint64_t integers, std::byte* to, std::uint32
 
 template <int bits>
 __device__ std::uint64_t LoadIntegers(const std::byte* from, std::uint32_t count) {
-  constexpr int kBytes = kMost * bits / 8;
+  constexpr int kBytes = kLaneSize * bits / 8;
   std::uint64_t integers = 0;
   if (count == kElementsPerLane && reinterpret_cast<std::uintptr_t>(from) % 2 == 0) {
     HORA_UNROLL
@@ -106,7 +107,7 @@ __device__ std::uint64_t LoadIntegers(const std::byte* from, std::uint32_t count
   return integers;
 }
 
-// Every lane of the warp comes here: those behind the end have nothing to bring.
+// Lanes past the end must not return early, because the whole warp takes part in the shuffle.
 template <class Element, int bits, std::uint32_t block>
 __global__ void __launch_bounds__(kThreadsPerBlock)
     QuantizeKernel(const std::byte* from, std::byte* to, std::uint64_t elements) {
@@ -115,10 +116,10 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
   const QuantizeLane lane = Lanes::At(elements, blockIdx.x, threadIdx.x);
   const LaneElements<Stored> stored =
       LoadLane<Stored>(from + lane.first * sizeof(Stored), lane.count);
-  float values[kMost];
+  float values[kLaneSize];
   std::uint32_t largest = 0;
   HORA_UNROLL
-  for (int i = 0; i < kMost; ++i) {
+  for (int i = 0; i < kLaneSize; ++i) {
     values[i] = Element::Widen(stored.at[i]);
     largest = max(largest, MagnitudeBits(values[i]));
   }
@@ -127,10 +128,10 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
     largest = max(largest, __shfl_xor_sync(0xFFFFFFFFu, largest, static_cast<int>(distance)));
   }
   const std::uint16_t scale = ScaleOf(largest, bits);
-  if (lane.leads) StoreElement(scale, to + lane.scale);
+  if (lane.writes_scale) StoreElement(scale, to + lane.scale);
   std::uint64_t integers = 0;
   HORA_UNROLL
-  for (int i = 0; i < kMost; ++i) {
+  for (int i = 0; i < kLaneSize; ++i) {
     constexpr std::uint64_t kMask = (1u << bits) - 1;
     const int value = QuantizedValue(values[i], scale, bits);
     integers |= (static_cast<std::uint64_t>(value) & kMask) << bits * i;
@@ -148,7 +149,7 @@ __global__ void __launch_bounds__(kThreadsPerBlock)
   const std::uint64_t integers = LoadIntegers<bits>(from + lane.payload, lane.count);
   LaneElements<Stored> results;
   HORA_UNROLL
-  for (int i = 0; i < kMost; ++i) {
+  for (int i = 0; i < kLaneSize; ++i) {
     const auto top = static_cast<std::int8_t>(integers >> bits * i << (8 - bits));
     const float value = DequantizedValue(top >> (8 - bits), scale, kLargest<Element>);
     results.at[i] = Element::Narrow(value);
@@ -165,53 +166,54 @@ struct Call {
 };
 
 template <class Element, int bits, std::uint32_t block>
-cudaError_t Launch(Call call, bool back) {
+cudaError_t Launch(Call call, bool dequantize) {
   const std::uint64_t grid = QuantizeLanes<bits, block>::Blocks(call.elements);
   if (grid == 0) return cudaSuccess;
-  if (grid > 0x7FFFFFFF) return cudaErrorInvalidValue;  // beyond any memory
+  if (grid > 0x7FFFFFFF) return cudaErrorInvalidValue;  // impossibly large
   const void* const kernel =
-      back ? reinterpret_cast<const void*>(&DequantizeKernel<Element, bits, block>)
-           : reinterpret_cast<const void*>(&QuantizeKernel<Element, bits, block>);
+      dequantize ? reinterpret_cast<const void*>(&DequantizeKernel<Element, bits, block>)
+                 : reinterpret_cast<const void*>(&QuantizeKernel<Element, bits, block>);
   void* arguments[] = {&call.from, &call.to, &call.elements};
   return cudaLaunchKernel(kernel, dim3(static_cast<unsigned>(grid)), dim3(kThreadsPerBlock),
                           arguments, 0, static_cast<cudaStream_t>(call.stream));
 }
 
 template <int bits, std::uint32_t block>
-cudaError_t LaunchOf(const Call& call, bool back) {
+cudaError_t LaunchOf(const Call& call, bool dequantize) {
   switch (static_cast<DType>(call.blocks.dtype)) {
     case DType::kFloat16:
-      return Launch<Float16Element, bits, block>(call, back);
+      return Launch<Float16Element, bits, block>(call, dequantize);
     case DType::kBFloat16:
-      return Launch<BFloat16Element, bits, block>(call, back);
+      return Launch<BFloat16Element, bits, block>(call, dequantize);
     case DType::kFloat32:
-      return Launch<Float32Element, bits, block>(call, back);
+      return Launch<Float32Element, bits, block>(call, dequantize);
     default:
       return cudaErrorNotSupported;
   }
 }
 
-int Run(const Call& call, bool back, const char* what, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::OfStream(call.stream);
+int Run(const Call& call, bool dequantize, const char* what, hora_cuda_error* error) {
+  const ContextGuard guard = ContextGuard::OfStream(call.stream);
   if (call.blocks.bits == 8 && call.blocks.block == 256) {
-    return ReportCudaError(LaunchOf<8, 256>(call, back), what, error);
+    return ReportCudaError(LaunchOf<8, 256>(call, dequantize), what, error);
   }
   if (call.blocks.bits == 4 && call.blocks.block == 64) {
-    return ReportCudaError(LaunchOf<4, 64>(call, back), what, error);
+    return ReportCudaError(LaunchOf<4, 64>(call, dequantize), what, error);
   }
-  return ReportInvalidArgument("there are blocks of 256 elements of 8 bits, and of 64 of 4 bits", error);
+  return ReportInvalidArgument("quantize: blocks must have 256 elements of 8 bits, or 64 of 4 bits",
+                               error);
 }
 
 }  // namespace
 
 int Quantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
              void* stream, hora_cuda_error* error) {
-  return Run({from, to, elements, *blocks, stream}, false, "quantise", error);
+  return Run({from, to, elements, *blocks, stream}, false, "quantize", error);
 }
 
 int Dequantize(const void* from, void* to, std::uint64_t elements, const hora_cuda_blocks* blocks,
                void* stream, hora_cuda_error* error) {
-  return Run({from, to, elements, *blocks, stream}, true, "dequantise", error);
+  return Run({from, to, elements, *blocks, stream}, true, "dequantize", error);
 }
 
 }  // namespace hora

@@ -1,5 +1,5 @@
-// Where the lanes of a warp find what they quantise: eight elements each, side by side, so that a
-// block of 256 is a warp's and one of 64 a quarter's.
+// Index math of the quantization kernels. Each warp lane handles eight consecutive elements, so a
+// block of 256 elements takes one warp and a block of 64 a quarter of a warp.
 #pragma once
 
 #include <cstddef>
@@ -13,20 +13,20 @@ inline constexpr std::uint32_t kElementsPerLane = 8;
 
 // One lane's elements and where its block is stored, see kernels/codec/quantize.h.
 struct QuantizeLane {
-  std::uint64_t first;    // element
-  std::uint32_t count;    // of them, 0 to 8: fewer at the end
-  std::uint64_t scale;    // byte of the block's scale
-  std::uint64_t payload;  // byte of this lane's integers
-  bool leads;             // writes the scale
+  std::uint64_t first;    // index of the first element
+  std::uint32_t count;    // 8, or fewer at the end of the tensor
+  std::uint64_t scale;    // byte offset of the block's scale
+  std::uint64_t payload;  // byte offset of this lane's integers
+  bool writes_scale;
 };
 
 template <int bits, std::uint32_t block>
 struct QuantizeLanes {
   static constexpr std::uint32_t kLanes = block / kElementsPerLane;  // of one block
   static constexpr std::uint32_t kStoredBytes = 2 + block * bits / 8;
-  static_assert(kLanes <= 32 && 32 % kLanes == 0, "a block does not cross warps");
+  static_assert(kLanes <= 32 && 32 % kLanes == 0, "a block must not cross warps");
 
-  // Thread blocks for so many elements.
+  // Returns the number of thread blocks for `elements`.
   static constexpr std::uint64_t Blocks(std::uint64_t elements) {
     constexpr std::uint64_t kPerBlock = kThreadsPerBlock * kElementsPerLane;
     return (elements + kPerBlock - 1) / kPerBlock;

@@ -1,5 +1,4 @@
-// Devices, streams, events and memory: CUDA's runtime as it is, with errors that say what and
-// where.
+// The plugin's function table: thin wrappers of the CUDA runtime that add context to errors.
 #include <cuda_runtime_api.h>
 
 #include <algorithm>
@@ -8,13 +7,14 @@
 #include <mutex>
 #include <vector>
 
+#include "hora/base/thread_annotations.h"
 #include "hora/cuda/plugin/device_guard.h"
 #include "hora/cuda/plugin/entry_points.h"
 
 namespace hora {
 namespace {
 
-// After these, every call of this process on the device fails.
+// Returns whether the error is sticky: every later call of this process on the device fails.
 bool IsLost(cudaError_t code) {
   switch (code) {
     case cudaErrorIllegalAddress:
@@ -39,9 +39,10 @@ bool IsLost(cudaError_t code) {
   }
 }
 
-// While some thread captures a graph, calls that could disturb it are refused to all, and the
-// capture fails: allocations, and whatever asks or may wait for the device. Ours have nothing to do
-// with it. Calls that put something on a stream, or only make something, are never refused.
+// While any thread captures a graph, allocations, queries and waits fail on all threads and
+// invalidate the capture. The plugin's calls are unrelated to the capture, so they use relaxed
+// mode.
+// Calls that only enqueue work or create an object need no guard.
 class RelaxedCaptureGuard {
  public:
   RelaxedCaptureGuard() { cudaThreadExchangeStreamCaptureMode(&mode_); }
@@ -67,26 +68,27 @@ int Describe(char* text, std::size_t bytes, std::int32_t* devices, hora_cuda_err
   return ReportCudaError(code, "count the devices", error);
 }
 
-int GetProperties(std::int32_t device, hora_cuda_properties* facts, hora_cuda_error* error) {
+int GetProperties(std::int32_t device, hora_cuda_properties* properties, hora_cuda_error* error) {
   cudaDeviceProp found{};
   const cudaError_t code = cudaGetDeviceProperties(&found, device);
-  if (code != cudaSuccess) return ReportCudaError(code, "ask what a device is", error);
-  std::snprintf(facts->name, sizeof(facts->name), "%s", found.name);
-  std::size_t at = static_cast<std::size_t>(std::snprintf(facts->uuid, sizeof(facts->uuid), "GPU"));
+  if (code != cudaSuccess) return ReportCudaError(code, "get the device properties", error);
+  std::snprintf(properties->name, sizeof(properties->name), "%s", found.name);
+  std::size_t at =
+      static_cast<std::size_t>(std::snprintf(properties->uuid, sizeof(properties->uuid), "GPU"));
   for (int i = 0; i < 16; ++i) {  // 8-4-4-4-12 digits
     const bool starts_group = i == 0 || i == 4 || i == 6 || i == 8 || i == 10;
-    at += static_cast<std::size_t>(
-        std::snprintf(facts->uuid + at, sizeof(facts->uuid) - at, starts_group ? "-%02x" : "%02x",
-                      static_cast<unsigned>(static_cast<unsigned char>(found.uuid.bytes[i]))));
+    at += static_cast<std::size_t>(std::snprintf(
+        properties->uuid + at, sizeof(properties->uuid) - at, starts_group ? "-%02x" : "%02x",
+        static_cast<unsigned>(static_cast<unsigned char>(found.uuid.bytes[i]))));
   }
-  facts->compute_major = found.major;
-  facts->compute_minor = found.minor;
-  facts->memory_bytes = found.totalGlobalMem;
+  properties->compute_major = found.major;
+  properties->compute_minor = found.minor;
+  properties->memory_bytes = found.totalGlobalMem;
   return 0;
 }
 
 int MakeCurrent(std::int32_t device, hora_cuda_error* error) {
-  ContextGuard::Of(device);  // so that it is known as one that this process uses
+  ContextGuard::Of(device);  // records the device as one that this process uses
   return ReportCudaError(cudaSetDevice(device), "make a device current", error);
 }
 
@@ -97,15 +99,15 @@ int Current(std::int32_t* device, hora_cuda_error*) {
 
 // --- Streams and events --------------------------------------------------------------------------
 
-// Streams are never destroyed, but used again: PyTorch's allocator keeps memory in the order of a
-// stream on which it made a result, and comes back to that stream when it empties its cache.
+// Streams are reused and never destroyed. PyTorch's caching allocator ties memory to the stream on
+// which an output was allocated, and accesses that stream when it empties its cache.
 class StreamPool {
  public:
-  // Null: there is none of this kind, so make one.
+  // Returns a free stream of this kind, or null.
   void* Take(std::int32_t device, bool urgent) {
     const std::lock_guard lock(mutex_);
-    const auto found = std::find_if(streams_.begin(), streams_.end(), [&](const Stream& one) {
-      return one.is_free && one.device == device && one.urgent == urgent;
+    const auto found = std::find_if(streams_.begin(), streams_.end(), [&](const Stream& stream) {
+      return stream.is_free && stream.device == device && stream.urgent == urgent;
     });
     if (found == streams_.end()) return nullptr;
     found->is_free = false;
@@ -115,9 +117,9 @@ class StreamPool {
     const std::lock_guard lock(mutex_);
     streams_.push_back({native, device, urgent, false});
   }
-  void PoolDeleter(void* native) {
+  void Release(void* native) {
     const std::lock_guard lock(mutex_);
-    for (Stream& one : streams_) one.is_free = one.is_free || one.native == native;
+    for (Stream& stream : streams_) stream.is_free = stream.is_free || stream.native == native;
   }
 
  private:
@@ -128,19 +130,19 @@ class StreamPool {
     bool is_free;
   };
   std::mutex mutex_;
-  std::vector<Stream> streams_;
+  std::vector<Stream> streams_ HORA_GUARDED_BY(mutex_);
 };
 
 StreamPool& GlobalStreamPool() {
-  static auto* const streams = new StreamPool();  // lives to the end of the process
+  static auto* const streams = new StreamPool();  // never destroyed
   return *streams;
 }
 
 int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_cuda_error* error) {
   *stream = GlobalStreamPool().Take(device, urgent != 0);
   if (*stream != nullptr) return 0;
-  const ContextGuard on = ContextGuard::Of(device);
-  auto code = static_cast<cudaError_t>(on.error());
+  const ContextGuard guard = ContextGuard::Of(device);
+  auto code = static_cast<cudaError_t>(guard.error());
   int least = 0, greatest = 0;
   if (code == cudaSuccess) code = cudaDeviceGetStreamPriorityRange(&least, &greatest);
   cudaStream_t created = nullptr;
@@ -154,12 +156,12 @@ int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_c
 }
 
 void DestroyStream(void* stream) {
-  if (stream != nullptr) GlobalStreamPool().PoolDeleter(stream);
+  if (stream != nullptr) GlobalStreamPool().Release(stream);
 }
 
 int CreateEvent(std::int32_t device, void** event, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::Of(device);
-  auto code = static_cast<cudaError_t>(on.error());
+  const ContextGuard guard = ContextGuard::Of(device);
+  auto code = static_cast<cudaError_t>(guard.error());
   cudaEvent_t created = nullptr;
   if (code == cudaSuccess) code = cudaEventCreateWithFlags(&created, cudaEventDisableTiming);
   *event = created;
@@ -168,83 +170,86 @@ int CreateEvent(std::int32_t device, void** event, hora_cuda_error* error) {
 
 void DestroyEvent(void* event) {
   if (event == nullptr) return;
-  const ContextGuard on = ContextGuard::Any();
+  const ContextGuard guard = ContextGuard::Any();
   cudaEventDestroy(static_cast<cudaEvent_t>(event));
 }
 
 int Record(void* event, void* stream, hora_cuda_error* error) {
-  const ContextGuard on = stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
-  return ReportCudaError(cudaEventRecord(static_cast<cudaEvent_t>(event), static_cast<cudaStream_t>(stream)),
-                "record an event", error);
+  const ContextGuard guard =
+      stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
+  return ReportCudaError(
+      cudaEventRecord(static_cast<cudaEvent_t>(event), static_cast<cudaStream_t>(stream)),
+      "record an event", error);
 }
 
 int Wait(void* stream, void* event, hora_cuda_error* error) {
-  const ContextGuard on = stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
+  const ContextGuard guard =
+      stream == nullptr ? ContextGuard::OfStream(stream) : ContextGuard::Any();
   return ReportCudaError(
       cudaStreamWaitEvent(static_cast<cudaStream_t>(stream), static_cast<cudaEvent_t>(event), 0),
-      "let a stream wait for an event", error);
+      "make a stream wait for an event", error);
 }
 
 int IsCapturing(void* stream, std::int32_t* capturing, hora_cuda_error* error) {
   *capturing = 0;
-  // CUDA captures no default stream, and while others capture, the question alone is an error.
+  // The default stream is never captured, and querying it during another capture is an error.
   if (stream == nullptr || stream == cudaStreamLegacy) return 0;
-  const ContextGuard on = ContextGuard::Any();
+  const ContextGuard guard = ContextGuard::Any();
   cudaStreamCaptureStatus status = cudaStreamCaptureStatusNone;
   const cudaError_t code = cudaStreamIsCapturing(static_cast<cudaStream_t>(stream), &status);
   *capturing = status != cudaStreamCaptureStatusNone;
-  return ReportCudaError(code, "ask whether a stream is captured", error);
+  return ReportCudaError(code, "query the capture status of a stream", error);
 }
 
 void ExchangeCaptureMode(std::int32_t* mode) {
-  const ContextGuard on = ContextGuard::Any();
+  const ContextGuard guard = ContextGuard::Any();
   auto exchanged = static_cast<cudaStreamCaptureMode>(*mode);
   cudaThreadExchangeStreamCaptureMode(&exchanged);
   *mode = static_cast<std::int32_t>(exchanged);
 }
 
 int IsDone(void* event, std::int32_t* done, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::Any();
-  const RelaxedCaptureGuard beside;
+  const ContextGuard guard = ContextGuard::Any();
+  const RelaxedCaptureGuard relaxed;
   const cudaError_t code = cudaEventQuery(static_cast<cudaEvent_t>(event));
   *done = code == cudaSuccess;
   if (code == cudaErrorNotReady) return 0;
-  return ReportCudaError(code, "ask whether an event has come", error);
+  return ReportCudaError(code, "query an event", error);
 }
 
 // --- Memory --------------------------------------------------------------------------------------
 
 int AllocateDevice(std::int32_t device, std::size_t bytes, void** memory, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::Of(device);
-  const RelaxedCaptureGuard beside;
-  auto code = static_cast<cudaError_t>(on.error());
+  const ContextGuard guard = ContextGuard::Of(device);
+  const RelaxedCaptureGuard relaxed;
+  auto code = static_cast<cudaError_t>(guard.error());
   *memory = nullptr;
   if (code == cudaSuccess) code = cudaMalloc(memory, bytes);
-  return ReportCudaError(code, "allocate memory of the device", error);
+  return ReportCudaError(code, "allocate device memory", error);
 }
 
 void FreeDevice(void* memory) {
-  const ContextGuard on = ContextGuard::Any();
-  const RelaxedCaptureGuard beside;
+  const ContextGuard guard = ContextGuard::Any();
+  const RelaxedCaptureGuard relaxed;
   cudaFree(memory);
 }
 
 int AllocatePinned(std::size_t bytes, void** memory, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::Any();
-  const RelaxedCaptureGuard beside;
+  const ContextGuard guard = ContextGuard::Any();
+  const RelaxedCaptureGuard relaxed;
   *memory = nullptr;
-  return ReportCudaError(cudaHostAlloc(memory, bytes, cudaHostAllocPortable), "pin memory of the host",
-                error);
+  return ReportCudaError(cudaHostAlloc(memory, bytes, cudaHostAllocPortable),
+                         "allocate pinned memory", error);
 }
 
 void FreePinned(void* memory) {
-  const ContextGuard on = ContextGuard::Any();
-  const RelaxedCaptureGuard beside;
+  const ContextGuard guard = ContextGuard::Any();
+  const RelaxedCaptureGuard relaxed;
   cudaFreeHost(memory);
 }
 
 int Copy(void* to, const void* from, std::size_t bytes, void* stream, hora_cuda_error* error) {
-  const ContextGuard on = ContextGuard::OfStream(stream);
+  const ContextGuard guard = ContextGuard::OfStream(stream);
   return ReportCudaError(
       cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, static_cast<cudaStream_t>(stream)),
       "copy", error);
@@ -253,7 +258,7 @@ int Copy(void* to, const void* from, std::size_t bytes, void* stream, hora_cuda_
 constexpr hora_cuda kTable{
     .abi = HORA_CUDA_ABI,
     .describe = &Describe,
-    .facts = &GetProperties,
+    .get_properties = &GetProperties,
     .make_current = &MakeCurrent,
     .current = &Current,
     .create_stream = &CreateStream,
@@ -279,15 +284,15 @@ constexpr hora_cuda kTable{
 }  // namespace
 
 int ReportCudaError(int code, const char* what, hora_cuda_error* error) {
-  const auto answer = static_cast<cudaError_t>(code);
-  if (answer == cudaSuccess) return 0;
+  const auto cuda_code = static_cast<cudaError_t>(code);
+  if (cuda_code == cudaSuccess) return 0;
   int device = -1;
   if (cudaGetDevice(&device) != cudaSuccess) device = -1;
   char where[32] = "";
   if (device >= 0) std::snprintf(where, sizeof(where), " (device %d)", device);
-  std::snprintf(error->text, sizeof(error->text), "%s: %s: %s%s", what, cudaGetErrorName(answer),
-                cudaGetErrorString(answer), where);
-  error->lost = IsLost(answer);
+  std::snprintf(error->text, sizeof(error->text), "%s: %s: %s%s", what, cudaGetErrorName(cuda_code),
+                cudaGetErrorString(cuda_code), where);
+  error->lost = IsLost(cuda_code);
   return code;
 }
 

@@ -30,7 +30,7 @@ std::uint16_t BitsAt(const std::byte* from) {
 
 void PutBits(std::uint16_t bits, std::byte* to) { std::memcpy(to, &bits, sizeof(bits)); }
 
-// Of `count` 16-bit floats, each `stride` bytes after the one before.
+// Checks `count` 16-bit floats that are `stride` bytes apart.
 bool AllFinite(const std::byte* from, std::size_t count, std::size_t stride,
                std::uint16_t exponent) {
   bool finite = true;
@@ -44,7 +44,7 @@ const QuantizedFormat& FormatOf(Codec codec) {
   return codec == Codec::kInt8 ? kInt8Blocks : kInt4Blocks;
 }
 
-// --- One bit: for each block its mean magnitude, a bfloat16, and its signs -----------------------
+// --- kOneBit: each block stores a bfloat16 magnitude and its signs -------------------------------
 
 std::size_t SignBytes(std::size_t elements) {
   const std::size_t rest = elements % kSignBlock;
@@ -69,11 +69,10 @@ HORA_TARGET_CLONES void PutSigns(std::span<const float> block, std::byte* __rest
   to[whole] = static_cast<std::byte>(signs);
 }
 
-// The mean magnitude loses least in one step. But it shortens the block, so that with feedback the
-// errors pile up and come late: then the root of the mean square, which keeps the length, is
-// better.
+// The mean magnitude minimizes the error of one step, but shrinks the block's norm, so with error
+// feedback the residual accumulates. The root mean square preserves the norm and is used then.
 HORA_TARGET_CLONES float MagnitudeOfSigns(std::span<const float> block, bool feedback) {
-  constexpr std::size_t kSums = 16;  // side by side
+  constexpr std::size_t kSums = 16;  // independent accumulators, for vectorization
   std::array<double, kSums> sums{};
   const auto term = [=](double value) { return feedback ? value * value : std::fabs(value); };
   const std::size_t whole = block.size() / kSums * kSums;
@@ -86,21 +85,21 @@ HORA_TARGET_CLONES float MagnitudeOfSigns(std::span<const float> block, bool fee
   return static_cast<float>(feedback ? std::sqrt(mean) : mean);
 }
 
-void EncodeSigns(const Compression& how, std::span<const float> values, std::byte* to) {
+void EncodeSigns(const Compression& compression, std::span<const float> values, std::byte* to) {
   for (std::size_t begin = 0; begin < values.size(); begin += kSignBlock) {
     const auto block = values.subspan(begin, std::min(kSignBlock, values.size() - begin));
-    const float mean = MagnitudeOfSigns(block, how.feedback);
-    const bool is_nothing =
-        std::ranges::all_of(block, [](float one) { return std::fabs(one) < 0x1p-100f; });
-    PutBits(!std::isfinite(mean) ? kQuantizedNan : is_nothing ? 0 : FloatToBFloat16(mean), to);
+    const float mean = MagnitudeOfSigns(block, compression.feedback);
+    const bool is_negligible =
+        std::ranges::all_of(block, [](float value) { return std::fabs(value) < 0x1p-100f; });
+    PutBits(!std::isfinite(mean) ? kQuantizedNan : is_negligible ? 0 : FloatToBFloat16(mean), to);
     to += 2;
     PutSigns(block, to);
     to += (block.size() + 7) / 8;
   }
 }
 
-HORA_TARGET_CLONES void TakeSigns(const std::byte* __restrict from, float magnitude,
-                           std::span<float> block) {
+HORA_TARGET_CLONES void ExpandSigns(const std::byte* __restrict from, float magnitude,
+                                    std::span<float> block) {
   float* __restrict const to = block.data();
   const auto bits = std::bit_cast<std::uint32_t>(magnitude);
   const auto signed_by = [&](std::size_t byte, std::size_t bit) {
@@ -118,26 +117,27 @@ void DecodeSigns(const std::byte* from, std::span<float> values) {
     const auto block = values.subspan(begin, std::min(kSignBlock, values.size() - begin));
     const float mean = BFloat16ToFloat(BitsAt(from));
     from += 2;
-    TakeSigns(from, mean, block);
+    ExpandSigns(from, mean, block);
     from += (block.size() + 7) / 8;
   }
 }
 
 static_assert(kChunkElements <= kMaxTopKElements);
 
-std::size_t Kept(const Compression& how, std::size_t elements) {
-  const double wanted = std::ceil(static_cast<double>(how.share) * static_cast<double>(elements));
+std::size_t TopKCount(const Compression& compression, std::size_t elements) {
+  const double wanted =
+      std::ceil(static_cast<double>(compression.share) * static_cast<double>(elements));
   return std::min(elements, static_cast<std::size_t>(wanted));
 }
 
 template <auto narrow>
 HORA_TARGET_CLONES void EncodeEach(const float* __restrict from, std::byte* __restrict to,
-                            std::size_t count) {
+                                   std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) PutBits(narrow(from[i]), to + 2 * i);
 }
 template <auto widen>
 HORA_TARGET_CLONES void DecodeEach(const std::byte* __restrict from, float* __restrict to,
-                            std::size_t count) {
+                                   std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) to[i] = widen(BitsAt(from + 2 * i));
 }
 
@@ -147,8 +147,8 @@ HORA_TARGET_CLONES void Multiply(std::span<float> values, float factor) {
 
 }  // namespace
 
-std::size_t EncodedBytes(const Compression& how, std::size_t elements) {
-  switch (how.codec) {
+std::size_t EncodedBytes(const Compression& compression, std::size_t elements) {
+  switch (compression.codec) {
     case Codec::kNone:
       return 4 * elements;
     case Codec::kBFloat16:
@@ -156,18 +156,18 @@ std::size_t EncodedBytes(const Compression& how, std::size_t elements) {
       return 2 * elements;
     case Codec::kInt8:
     case Codec::kInt4:
-      return QuantizedBytes(FormatOf(how.codec), elements);
+      return QuantizedBytes(FormatOf(compression.codec), elements);
     case Codec::kOneBit:
       return SignBytes(elements);
     case Codec::kTopK:
-      return TopKBytes(Kept(how, elements), elements);
+      return TopKBytes(TopKCount(compression, elements), elements);
   }
   return 0;
 }
 
-void Encode(const Compression& how, std::span<const float> chunk, std::byte* to) {
-  Check(chunk.size() <= kChunkElements, "a chunk has no more elements");
-  switch (how.codec) {
+void Encode(const Compression& compression, std::span<const float> chunk, std::byte* to) {
+  Check(chunk.size() <= kChunkElements, "a chunk must not exceed kChunkElements");
+  switch (compression.codec) {
     case Codec::kNone:
       return StoreFloats(DType::kFloat32, chunk, to);
     case Codec::kBFloat16:
@@ -176,17 +176,17 @@ void Encode(const Compression& how, std::span<const float> chunk, std::byte* to)
       return EncodeEach<FloatToHalf>(chunk.data(), to, chunk.size());
     case Codec::kInt8:
     case Codec::kInt4:
-      return Quantize(FormatOf(how.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
+      return Quantize(FormatOf(compression.codec), DType::kFloat32, std::as_bytes(chunk).data(), to,
                       chunk.size());
     case Codec::kOneBit:
-      return EncodeSigns(how, chunk, to);
+      return EncodeSigns(compression, chunk, to);
     case Codec::kTopK:
-      return EncodeTopK(Kept(how, chunk.size()), chunk, to);
+      return EncodeTopK(TopKCount(compression, chunk.size()), chunk, to);
   }
 }
 
-bool Decode(const Compression& how, const std::byte* from, std::span<float> chunk) {
-  switch (how.codec) {
+bool Decode(const Compression& compression, const std::byte* from, std::span<float> chunk) {
+  switch (compression.codec) {
     case Codec::kNone:
       LoadFloats(DType::kFloat32, from, 1.0f, chunk);
       break;
@@ -198,21 +198,21 @@ bool Decode(const Compression& how, const std::byte* from, std::span<float> chun
       break;
     case Codec::kInt8:
     case Codec::kInt4:
-      Dequantize(FormatOf(how.codec), DType::kFloat32, from, std::as_writable_bytes(chunk).data(),
-                 chunk.size());
+      Dequantize(FormatOf(compression.codec), DType::kFloat32, from,
+                 std::as_writable_bytes(chunk).data(), chunk.size());
       break;
     case Codec::kOneBit:
       DecodeSigns(from, chunk);
       break;
     case Codec::kTopK:
-      return DecodeTopK(Kept(how, chunk.size()), from, chunk);
+      return DecodeTopK(TopKCount(compression, chunk.size()), from, chunk);
   }
   return true;
 }
 
-bool IsFinite(const Compression& how, const std::byte* from, std::size_t elements) {
+bool IsFinite(const Compression& compression, const std::byte* from, std::size_t elements) {
   const auto blocks = [&](std::size_t block) { return (elements + block - 1) / block; };
-  switch (how.codec) {
+  switch (compression.codec) {
     case Codec::kNone:
       break;
     case Codec::kBFloat16:
@@ -221,14 +221,14 @@ bool IsFinite(const Compression& how, const std::byte* from, std::size_t element
       return AllFinite(from, elements, 2, kExponentOfHalf);
     case Codec::kInt8:
     case Codec::kInt4: {
-      const QuantizedFormat& format = FormatOf(how.codec);
+      const QuantizedFormat& format = FormatOf(compression.codec);
       return AllFinite(from, blocks(format.block), QuantizedBytes(format, format.block),
                        kExponentOfBFloat16);
     }
     case Codec::kOneBit:
       return AllFinite(from, blocks(kSignBlock), SignBytes(kSignBlock), kExponentOfBFloat16);
     case Codec::kTopK:
-      return AllFinite(from, Kept(how, elements), 2, kExponentOfBFloat16);
+      return AllFinite(from, TopKCount(compression, elements), 2, kExponentOfBFloat16);
   }
   return true;
 }
@@ -245,7 +245,7 @@ void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<floa
       DecodeEach<BFloat16ToFloat>(from, to.data(), to.size());
       break;
     default:
-      Check(false, "only compressible types are read as floats");
+      Check(false, "LoadFloats requires a compressible dtype");
   }
   if (factor == 1.0f) return;
   Multiply(to, factor);
@@ -258,12 +258,12 @@ HORA_TARGET_CLONES void Add(std::span<const float> values, std::span<float> sum)
 }
 
 HORA_TARGET_CLONES void StoreResidual(std::span<const float> wanted, std::span<const float> sent,
-                          std::span<float> lost) {
+                                      std::span<float> residual) {
   const float* const all = wanted.data();
-  const float* __restrict const gone = sent.data();
-  float* const to = lost.data();  // may be the same
-  for (std::size_t i = 0; i < lost.size(); ++i) {
-    const float difference = all[i] - gone[i];
+  const float* __restrict const decoded = sent.data();
+  float* const to = residual.data();  // may alias `wanted`
+  for (std::size_t i = 0; i < residual.size(); ++i) {
+    const float difference = all[i] - decoded[i];
     to[i] = std::fabs(difference) < 0x1p-100f ? 0.0f : difference;
   }
 }
@@ -278,7 +278,7 @@ void StoreFloats(DType dtype, std::span<const float> from, std::byte* to) {
     case DType::kBFloat16:
       return EncodeEach<FloatToBFloat16>(from.data(), to, from.size());
     default:
-      Check(false, "only compressible types are made of floats");
+      Check(false, "StoreFloats requires a compressible dtype");
   }
 }
 

@@ -1,4 +1,4 @@
-// Floats encoded as tensor/compression.h names it, chunk by chunk.
+// Encodes and decodes chunks of floats with the codecs of tensor/compression.h.
 #pragma once
 
 #include <cstddef>
@@ -9,28 +9,30 @@
 
 namespace hora {
 
-// A chunk is encoded by itself. All chunks of a tensor but the last have so many elements.
+// Chunks are encoded independently. Every chunk of a tensor but the last has this many elements.
 inline constexpr std::size_t kChunkElements = 4096;
 
-// Bytes of a chunk of `elements`; with all codecs a function of their number alone.
-std::size_t EncodedBytes(const Compression& how, std::size_t elements);
+// Returns the encoded size of a chunk, which never depends on the values.
+std::size_t EncodedBytes(const Compression& compression, std::size_t elements);
 
-// A block with an infinity or a NaN comes back as NaNs, and as what it was from the 16-bit codecs
-// and kTopK. Blocks whose numbers are all below 2^-100 are zeros. Neither allocates.
-void Encode(const Compression& how, std::span<const float> chunk, std::byte* to);
-// False: Encode makes no such bytes.
-bool Decode(const Compression& how, const std::byte* from, std::span<float> chunk);
+// The 16-bit codecs and kTopK preserve infinities and NaNs. With the other codecs, a block that has
+// one decodes as NaNs, and a block of values below 2^-100 as zeros. Neither function allocates.
+void Encode(const Compression& compression, std::span<const float> chunk, std::byte* to);
+// Returns false if the input is malformed.
+bool Decode(const Compression& compression, const std::byte* from, std::span<float> chunk);
 
-// Whether a chunk of `elements` has neither infinities nor NaNs, without decoding it.
-bool IsFinite(const Compression& how, const std::byte* from, std::size_t elements);
+// Returns whether an encoded chunk has no infinities or NaNs, without decoding it.
+bool IsFinite(const Compression& compression, const std::byte* from, std::size_t elements);
 
-// Numbers of a compressible type as floats, times `factor`; and back, to nearest even.
+// Convert a compressible dtype to floats multiplied by `factor`, and back (to nearest even).
 void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<float> to);
 void StoreFloats(DType dtype, std::span<const float> from, std::byte* to);
 
-// Element by element, of equal numbers: sum += values; lost = wanted - sent, where that is not too
-// small for anybody to miss it (subnormal numbers would never end).
+// Computes sum += values. The spans must have the same size.
 void Add(std::span<const float> values, std::span<float> sum);
-void StoreResidual(std::span<const float> wanted, std::span<const float> sent, std::span<float> lost);
+// Computes residual = wanted - sent. Flushes tiny differences to zero, because subnormal residuals
+// would persist forever. The spans must have the same size.
+void StoreResidual(std::span<const float> wanted, std::span<const float> sent,
+                   std::span<float> residual);
 
 }  // namespace hora

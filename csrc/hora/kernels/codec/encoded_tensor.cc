@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-// Calls visit(first, count) for each chunk until one returns false, and says whether none did.
+// Calls visit(first, count) for each chunk. Stops and returns false if a call returns false.
 template <class Visit>
 bool ForEachChunk(std::size_t elements, Visit&& visit) {
   for (std::size_t first = 0; first < elements; first += kChunkElements) {
@@ -19,37 +19,37 @@ bool ForEachChunk(std::size_t elements, Visit&& visit) {
 
 }  // namespace
 
-std::size_t EncodedTensorBytes(const Compression& how, std::size_t elements) {
-  return elements / kChunkElements * EncodedBytes(how, kChunkElements) +
-         EncodedBytes(how, elements % kChunkElements);
+std::size_t EncodedTensorBytes(const Compression& compression, std::size_t elements) {
+  return elements / kChunkElements * EncodedBytes(compression, kChunkElements) +
+         EncodedBytes(compression, elements % kChunkElements);
 }
 
-void EncodeTensor(const Compression& how, std::span<const float> values, std::span<float> lost,
-                  std::byte* to) {
+void EncodeTensor(const Compression& compression, std::span<const float> values,
+                  std::span<float> residual, std::byte* to) {
   std::array<float, kChunkElements> sent;  // NOLINT(*-member-init): written below
   ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
     const std::span<const float> chunk = values.subspan(first, count);
-    if (lost.empty()) {
-      Encode(how, chunk, to);
+    if (residual.empty()) {
+      Encode(compression, chunk, to);
     } else {
-      const std::span<float> wanted = lost.subspan(first, count);
+      const std::span<float> wanted = residual.subspan(first, count);
       Add(chunk, wanted);
-      Encode(how, wanted, to);
-      Decode(how, to, std::span(sent).first(count));
+      Encode(compression, wanted, to);
+      Decode(compression, to, std::span(sent).first(count));
       StoreResidual(wanted, std::span(sent).first(count), wanted);
     }
-    to += EncodedBytes(how, count);
+    to += EncodedBytes(compression, count);
     return true;
   });
 }
 
-bool DecodeTensor(const Compression& how, std::span<const std::byte> from,
+bool DecodeTensor(const Compression& compression, std::span<const std::byte> from,
                   std::span<float> values) {
-  if (from.size() != EncodedTensorBytes(how, values.size())) return false;
+  if (from.size() != EncodedTensorBytes(compression, values.size())) return false;
   return ForEachChunk(values.size(), [&](std::size_t first, std::size_t count) {
-    const std::span<const std::byte> chunk = from.first(EncodedBytes(how, count));
+    const std::span<const std::byte> chunk = from.first(EncodedBytes(compression, count));
     from = from.subspan(chunk.size());
-    return Decode(how, chunk.data(), values.subspan(first, count));
+    return Decode(compression, chunk.data(), values.subspan(first, count));
   });
 }
 

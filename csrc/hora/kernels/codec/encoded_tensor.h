@@ -1,4 +1,4 @@
-// All numbers of a tensor encoded, chunk after chunk.
+// Encodes and decodes a whole tensor as a sequence of chunks.
 #pragma once
 
 #include <cstddef>
@@ -8,15 +8,17 @@
 
 namespace hora {
 
-// A function of the number of elements alone.
-std::size_t EncodedTensorBytes(const Compression& how, std::size_t elements);
+// Returns the encoded size, which never depends on the values.
+std::size_t EncodedTensorBytes(const Compression& compression, std::size_t elements);
 
-// `lost` has as many numbers as `values`, or none: what it holds is sent with them, and what is
-// lost now is left there.
-void EncodeTensor(const Compression& how, std::span<const float> values, std::span<float> lost,
-                  std::byte* to);
+// For error feedback, `residual` has the size of `values`: it is added to the values before
+// encoding
+// and receives the new encoding error. Pass an empty span to disable error feedback.
+void EncodeTensor(const Compression& compression, std::span<const float> values,
+                  std::span<float> residual, std::byte* to);
 
-// False where the bytes are none that EncodeTensor makes of so many values, whoever sent them.
-bool DecodeTensor(const Compression& how, std::span<const std::byte> from, std::span<float> values);
+// Returns false if `from` is not a valid encoding of values.size() elements. Safe on any input.
+bool DecodeTensor(const Compression& compression, std::span<const std::byte> from,
+                  std::span<float> values);
 
 }  // namespace hora

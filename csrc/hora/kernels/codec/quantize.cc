@@ -48,10 +48,10 @@ std::size_t PayloadBytes(const QuantizedFormat& format, std::size_t elements) {
   return format.bits == 8 ? elements : (elements + 1) / 2;
 }
 
-// A block is so short that it pays to know its length, `known`, where that is not 0.
+// `known` is the block length as a compile-time constant, which speeds up the short loops, or 0.
 template <class Element, int bits, std::size_t known>
 HORA_TARGET_CLONES void QuantizeBlock(const std::byte* __restrict from, std::byte* __restrict to,
-                               std::size_t elements) {
+                                      std::size_t elements) {
   if (known != 0) elements = known;
   std::uint32_t largest = 0;
   for (std::size_t i = 0; i < elements; ++i) {
@@ -66,12 +66,13 @@ HORA_TARGET_CLONES void QuantizeBlock(const std::byte* __restrict from, std::byt
   if constexpr (bits == 8) {
     for (std::size_t i = 0; i < elements; ++i) to[i] = static_cast<std::byte>(value(i));
   } else {
-    // Apart from each other, so that both loops become SIMD.
-    std::array<std::uint8_t, kLargestBlock + 1> each;  // NOLINT(*-member-init): written next
-    for (std::size_t i = 0; i < elements; ++i) each[i] = static_cast<std::uint8_t>(value(i) & 0xFu);
-    each[elements] = 0;
+    // Two separate loops, so that both are vectorized.
+    std::array<std::uint8_t, kLargestBlock + 1> unpacked;  // NOLINT(*-member-init): written next
+    for (std::size_t i = 0; i < elements; ++i)
+      unpacked[i] = static_cast<std::uint8_t>(value(i) & 0xFu);
+    unpacked[elements] = 0;
     for (std::size_t i = 0; i < (elements + 1) / 2; ++i) {
-      to[i] = static_cast<std::byte>(each[2 * i] | each[2 * i + 1] << 4);
+      to[i] = static_cast<std::byte>(unpacked[2 * i] | unpacked[2 * i + 1] << 4);
     }
   }
 }
@@ -88,29 +89,29 @@ template <class Element, int bits, class Value>
   if constexpr (bits == 8) {
     for (std::size_t i = 0; i < elements; ++i) put(i, std::to_integer<unsigned>(from[i]));
   } else {
-    std::array<std::uint8_t, kLargestBlock + 1> each;  // NOLINT(*-member-init): written next
+    std::array<std::uint8_t, kLargestBlock + 1> unpacked;  // NOLINT(*-member-init): written next
     for (std::size_t i = 0; i < (elements + 1) / 2; ++i) {
       const auto both = std::to_integer<std::uint8_t>(from[i]);
-      each[2 * i] = static_cast<std::uint8_t>(both << 4);
-      each[2 * i + 1] = both;
+      unpacked[2 * i] = static_cast<std::uint8_t>(both << 4);
+      unpacked[2 * i + 1] = both;
     }
-    for (std::size_t i = 0; i < elements; ++i) put(i, each[i]);
+    for (std::size_t i = 0; i < elements; ++i) put(i, unpacked[i]);
   }
 }
 
 template <class Element, int bits, std::size_t known>
 HORA_TARGET_CLONES void DequantizeBlock(const std::byte* __restrict from, std::byte* __restrict to,
-                                 std::size_t elements) {
+                                        std::size_t elements) {
   if (known != 0) elements = known;
   std::uint16_t scale = 0;
   std::memcpy(&scale, from, sizeof(scale));
   const float factor = ScaleValue(scale);
-  if (std::fabs(factor) <= Element::kLargest / 128) {  // no value has to be limited
+  if (std::fabs(factor) <= Element::kLargest / 128) {  // no value can overflow
     Expand<Element, bits>(from + sizeof(scale), to, elements,
-                          [=](int each) { return static_cast<float>(each) * factor; });
+                          [=](int unpacked) { return static_cast<float>(unpacked) * factor; });
   } else {
-    Expand<Element, bits>(from + sizeof(scale), to, elements, [=](int each) {
-      return DequantizedValue(each, scale, Element::kLargest);
+    Expand<Element, bits>(from + sizeof(scale), to, elements, [=](int unpacked) {
+      return DequantizedValue(unpacked, scale, Element::kLargest);
     });
   }
 }
@@ -136,8 +137,9 @@ Kernels Of(int bits) {
 Kernels KernelsOf(const QuantizedFormat& format, DType dtype, std::size_t elements) {
   Check((format.bits == 8 || format.bits == 4) && format.block > 0 && format.block % 2 == 0 &&
             format.block <= kLargestBlock,
-        "quantised blocks are of 8 or 4 bits, of whole bytes, and not too large");
-  const std::size_t block = elements % format.block == 0 ? format.block : 0;  // of all of them
+        "a quantized block must have 8 or 4 bits and an even length of at most 256");
+  // 0: the last is shorter
+  const std::size_t block = elements % format.block == 0 ? format.block : 0;
   switch (dtype) {
     case DType::kFloat32:
       if (format.bits == 8 && block == kInt8Blocks.block)
@@ -150,7 +152,7 @@ Kernels KernelsOf(const QuantizedFormat& format, DType dtype, std::size_t elemen
     case DType::kBFloat16:
       return Of<BFloat16>(format.bits);
     default:
-      InvariantFailed("float32, float16 and bfloat16 are quantised",
+      InvariantFailed("quantization requires float32, float16 or bfloat16",
                       std::source_location::current());
   }
 }

@@ -1,4 +1,4 @@
-// Floats as small integers with a scale per block: what compressed gradients are made of.
+// Block-wise quantization of floats to 8-bit or 4-bit integers, for gradient compression.
 #pragma once
 
 #include <cstddef>
@@ -7,9 +7,10 @@
 
 namespace hora {
 
-// Blocks of so many elements, each stored as its scale s (bfloat16, 2 bytes) and then its integers
-// q of `bits` each, 4-bit ones two per byte, the first in the low half. The last block is as short
-// as its elements need. Little-endian, without gaps, at any address.
+// Each block of `block` elements is stored as a bfloat16 scale s, followed by one integer q of
+// `bits`
+// bits per element. 4-bit integers are packed two per byte, low half first. The last block may be
+// shorter. The format is little-endian, unpadded and needs no alignment.
 struct QuantizedFormat {
   int bits;
   std::size_t block;
@@ -17,12 +18,11 @@ struct QuantizedFormat {
 inline constexpr QuantizedFormat kInt8Blocks{8, 256};
 inline constexpr QuantizedFormat kInt4Blocks{4, 64};
 
-// s = max|v| / m with m = 127 or 7, rounded to bfloat16; q = v / s to nearest even, within ±m; v is
-// q · s again, at most s / 2 away from what it was. Blocks whose largest value is below 2^-100 are
-// zeros with scale 0; a block with an infinity or a NaN has scale NaN, and becomes NaNs. Nothing
-// becomes an infinity: q · s beyond the type's largest number is that number.
-// float16, bfloat16 and float32 only, any alignment; bits do not depend on the CPU, a GPU's are the
-// same.
+// s = max|v| / m, rounded to bfloat16, where m is 127 or 7. q = v / s, rounded to nearest even and
+// clamped to [-m, m]. Dequantization returns q * s, within s / 2 of v, and saturates at the dtype's
+// largest finite value. A block of values below 2^-100 gets scale 0 and decodes as zeros. A block
+// with an infinity or NaN gets scale NaN and decodes as NaNs.
+// Supports float16, bfloat16 and float32. Results are bitwise identical on all CPUs and GPUs.
 std::size_t QuantizedBytes(const QuantizedFormat& format, std::size_t elements);
 void Quantize(const QuantizedFormat& format, DType dtype, const std::byte* from, std::byte* to,
               std::size_t elements);

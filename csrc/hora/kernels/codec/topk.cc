@@ -16,7 +16,7 @@ namespace {
 
 static_assert(std::endian::native == std::endian::little);
 
-// The gaps of one chunk, to be written or read from the first one on.
+// Writes or reads the Rice-coded gaps of one chunk sequentially.
 class GapCode {
  public:
   static std::size_t Bytes(std::size_t kept, std::size_t elements) {
@@ -59,28 +59,28 @@ class GapCode {
 
   const std::size_t lower_;
   const std::size_t size_;
-  std::size_t at_ = 0;                                         // in bits
-  std::array<std::uint32_t, kMaxTopKElements / 16> words_{};  // 1.25 bits for each are needed
+  std::size_t at_ = 0;                                        // in bits
+  std::array<std::uint32_t, kMaxTopKElements / 16> words_{};  // at most 1.25 bits per element
 };
 
-// Signed, as more processors compare many of these at once.
+// Signed, because more CPUs have SIMD comparisons for signed integers.
 using Magnitude = std::int32_t;
 Magnitude MagnitudeOf(float value) { return static_cast<Magnitude>(MagnitudeBits(value)); }
 
-// A magnitude that exactly `kept` of them reach; where equal ones prevent that, the `kept`th
-// largest. To count for each bit is faster than to sort: no branch goes wrong.
+// Returns a threshold that exactly `kept` magnitudes reach or, with ties, the `kept`th largest.
+// Counting once per bit is faster than sorting, because it has no mispredicted branches.
 HORA_TARGET_CLONES Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept) {
   Magnitude found = 0;
   for (Magnitude bit = 1 << 30; bit != 0; bit >>= 1) {
     std::uint32_t reaching = 0;
-    for (const Magnitude each : all) reaching += each >= (found | bit) ? 1 : 0;
+    for (const Magnitude magnitude : all) reaching += magnitude >= (found | bit) ? 1 : 0;
     if (reaching >= kept) found |= bit;
     if (reaching == kept) break;
   }
   return found;
 }
 
-// A magnitude that `kept` values reach, and few more: the threshold among the largest of groups.
+// Returns a threshold that `kept` or slightly more values reach, computed from group maxima.
 HORA_TARGET_CLONES Magnitude RoughThreshold(std::span<const float> values, std::size_t kept) {
   const std::size_t groups = std::min(values.size(), (2 * kept / 64 + 1) * 64);
   std::array<Magnitude, kMaxTopKElements> largest;  // NOLINT(*-member-init): written next
@@ -94,28 +94,29 @@ HORA_TARGET_CLONES Magnitude RoughThreshold(std::span<const float> values, std::
   return Threshold(std::span(largest).first(groups), kept);
 }
 
-// Those that may be among the largest, in their order.
+// The values that may be in the top k, in index order.
 struct Candidates {
   std::size_t count = 0;
   std::array<Magnitude, kMaxTopKElements> magnitudes;
-  std::array<std::uint16_t, kMaxTopKElements> places;
+  std::array<std::uint16_t, kMaxTopKElements> indices;
 };
 
-HORA_TARGET_CLONES void FindCandidates(std::span<const float> values, Magnitude least, Candidates& found) {
+HORA_TARGET_CLONES void FindCandidates(std::span<const float> values, Magnitude threshold,
+                                       Candidates& found) {
   std::array<std::uint8_t, kMaxTopKElements + 64> reaches;  // NOLINT(*-member-init): written next
-  for (std::size_t i = 0; i < values.size(); ++i) reaches[i] = MagnitudeOf(values[i]) >= least;
+  for (std::size_t i = 0; i < values.size(); ++i) reaches[i] = MagnitudeOf(values[i]) >= threshold;
   std::fill_n(&reaches[values.size()], 64, 0);
   for (std::size_t begin = 0; begin < values.size(); begin += 64) {
     std::uint64_t bits = 0;
     for (std::size_t i = 0; i < 64; i += 8) {
       std::uint64_t eight = 0;
       std::memcpy(&eight, &reaches[begin + i], sizeof(eight));
-      bits |= eight * 0x0102040810204080u >> 56 << i;  // a bit of each byte
+      bits |= eight * 0x0102040810204080u >> 56 << i;  // packs one bit from each byte
     }
     for (; bits != 0; bits &= bits - 1) {
-      const std::size_t place = begin + static_cast<std::size_t>(std::countr_zero(bits));
-      found.magnitudes[found.count] = MagnitudeOf(values[place]);
-      found.places[found.count++] = static_cast<std::uint16_t>(place);
+      const std::size_t index = begin + static_cast<std::size_t>(std::countr_zero(bits));
+      found.magnitudes[found.count] = MagnitudeOf(values[index]);
+      found.indices[found.count++] = static_cast<std::uint16_t>(index);
     }
   }
 }
@@ -131,17 +132,18 @@ void EncodeTopK(std::size_t kept, std::span<const float> values, std::byte* to) 
   Candidates found;  // NOLINT(*-member-init): written next
   FindCandidates(values, RoughThreshold(values, kept), found);
   const auto magnitudes = std::span(found.magnitudes).first(found.count);
-  const Magnitude least = Threshold(magnitudes, kept);
-  auto equal = static_cast<std::ptrdiff_t>(kept) -
-               std::ranges::count_if(magnitudes, [&](Magnitude each) { return each > least; });
+  const Magnitude threshold = Threshold(magnitudes, kept);
+  auto equal =
+      static_cast<std::ptrdiff_t>(kept) -
+      std::ranges::count_if(magnitudes, [&](Magnitude magnitude) { return magnitude > threshold; });
   GapCode gaps(kept, values.size());
   for (std::size_t i = 0, next = 0; i < found.count; ++i) {
-    if (magnitudes[i] < least || (magnitudes[i] == least && --equal < 0)) continue;
-    const std::uint16_t value = FloatToBFloat16(values[found.places[i]]);
+    if (magnitudes[i] < threshold || (magnitudes[i] == threshold && --equal < 0)) continue;
+    const std::uint16_t value = FloatToBFloat16(values[found.indices[i]]);
     std::memcpy(to, &value, sizeof(value));
     to += sizeof(value);
-    gaps.Put(found.places[i] - next);
-    next = found.places[i] + 1u;
+    gaps.Put(found.indices[i] - next);
+    next = found.indices[i] + 1u;
   }
   std::ranges::copy(gaps.bytes(), to);
 }

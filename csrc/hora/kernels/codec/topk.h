@@ -1,8 +1,9 @@
-// The largest few of some floats, and their places, in few bytes: the codec kTopK.
+// The top-k codec: keeps the values of largest magnitude and their indices.
 //
-// First come the values, as bfloat16. Then come the gaps between their places, in Rice's code: as
-// many zeros as the upper bits of a gap say, a one, and its lower bits. All gaps together have a
-// known limit, and so has their code: 8.6 bits for a place where one number of a hundred is kept.
+// The encoding holds the values as bfloat16, then the gaps between their indices in a Rice code:
+// the
+// upper bits of a gap in unary (zeros, then a one), followed by its lower bits. The sum of the gaps
+// is bounded, so the size is fixed: 8.6 bits per index if 1% of the values is kept.
 #pragma once
 
 #include <cstddef>
@@ -14,10 +15,10 @@ inline constexpr std::size_t kMaxTopKElements = 4096;
 
 std::size_t TopKBytes(std::size_t kept, std::size_t elements);
 
-// Keeps by magnitude, and of equal ones the first. NaNs are the largest. Does not allocate.
+// Ties go to the lower index, and NaN counts as the largest magnitude. Does not allocate.
 void EncodeTopK(std::size_t kept, std::span<const float> values, std::byte* to);
 
-// All other values become 0. False: a place lies outside, or is missing.
+// Sets all other values to 0. Returns false if an index is missing or out of range.
 bool DecodeTopK(std::size_t kept, const std::byte* from, std::span<float> values);
 
 }  // namespace hora

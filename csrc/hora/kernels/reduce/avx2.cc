@@ -1,3 +1,4 @@
+// The reduce kernels for AVX2.
 #include <immintrin.h>
 
 #include "hora/kernels/reduce/kernels.h"

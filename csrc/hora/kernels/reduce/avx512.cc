@@ -1,3 +1,4 @@
+// The reduce kernels for AVX-512.
 #include <immintrin.h>
 
 #include "hora/kernels/reduce/kernels.h"
@@ -7,7 +8,7 @@ namespace {
 
 struct Avx512 {
   static constexpr std::size_t kVectorBytes = 64;
-  // The forms without a mask make gcc 12 warn of a value that is undefined on purpose.
+  // The unmasked intrinsics make gcc 12 warn about an intentionally undefined value.
   static constexpr __mmask16 kAll = 0xFFFF;
 
   [[gnu::always_inline]] static Pack<float, 16> WidenHalf(Pack<std::uint16_t, 16> x) {

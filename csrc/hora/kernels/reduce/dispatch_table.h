@@ -1,8 +1,8 @@
-// How reduce.cc reaches the kernels: a table of functions per instruction set. Internal to
-// kernels/.
+// The tables of reduce kernels, one per instruction set. Internal to kernels/.
 //
-// No inline code in here: variants compiled for different CPUs include it, and a linker that keeps
-// one copy of an inline function may keep the one that the running CPU lacks.
+// Do not add inline functions. Files compiled for different CPUs include this header, and the
+// linker
+// could keep a copy that uses instructions the running CPU lacks.
 #pragma once
 
 #include <cstddef>
@@ -18,12 +18,12 @@ struct ReduceCall {
   std::byte* const* destinations;
   std::size_t destination_count;
   std::size_t count;  // elements
-  // Factors of floats: each operand, and the result (with the division of an average in it).
+  // For floats: the factors of each operand and of the result. postscale includes the divisor.
   double prescale;
   double postscale;
 };
 
-// kSum serves averages too.
+// Averages use kSum.
 enum class Combine : std::uint8_t { kSum, kMin, kMax, kProduct };
 inline constexpr int kCombineCount = 4;
 inline constexpr int kReducibleCount = static_cast<int>(DType::kBool) + 1;
@@ -37,14 +37,14 @@ struct ReduceTable {
   ReduceRow by_dtype[kReducibleCount];
 };
 
-// Integers ignore the factors of a call, bool besides has "or" for sum and "and" for product.
-// Only the tables that fit the architecture exist; calling a kernel needs a CPU of its level.
+// Integer kernels ignore the scale factors. For bool, sum is "or" and product is "and". Only the
+// tables of the target architecture are defined, and the CPU must support a table's level.
 const ReduceTable& ScalarReduceTable();
 const ReduceTable& NeonReduceTable();
 const ReduceTable& Avx2ReduceTable();
 const ReduceTable& Avx512ReduceTable();
 
-// Integers that are scaled or averaged, for any CPU: rare, and bound by fp64 conversions.
+// Portable code for scaled or averaged integers, which are rare and bound by fp64 conversions.
 struct IntegerScale {
   double prescale;
   double postscale;
@@ -53,7 +53,7 @@ struct IntegerScale {
 void ReduceScaledIntegers(DType dtype, Combine combine, const IntegerScale& scale,
                           const ReduceCall& call);
 
-// 8-bit floats, for any CPU: rare too.
+// Portable code for 8-bit floats, which are also rare.
 void ReduceFloat8(DType dtype, Combine combine, const ReduceCall& call);
 
 }  // namespace hora

@@ -1,5 +1,5 @@
-// How the elements of a tensor are stored, and the type that they are combined in: the reading and
-// writing end of reduce_kernels.h, under the same rules (see there).
+// Loads and stores of the reduce kernels, which convert between storage and compute types. The
+// linkage rules in kernels.h apply here too.
 #pragma once
 
 #include <cstddef>
@@ -10,18 +10,18 @@ namespace hora {
 
 template <class T, int lanes>
 struct PackOf {
-  typedef T Type __attribute__((vector_size(lanes * sizeof(T))));  // NOLINT: `using` cannot say it
+  typedef T Type __attribute__((vector_size(lanes * sizeof(T))));  // NOLINT: needs typedef
 };
 template <class T>
 struct PackOf<T, 1> {
   using Type = T;
 };
-// A register of `lanes` values; a plain T when there is one.
+// A register of `lanes` values, or a plain T if `lanes` is 1.
 template <class T, int lanes>
 using Pack = typename PackOf<T, lanes>::Type;
 
-// Read and Write move one register of stored elements from and to memory. It holds two registers of
-// values where elements are half as wide; in which order does not matter, they never meet.
+// Read and Write transfer one register of stored elements. 16-bit elements expand to two registers
+// of floats. Their order does not matter, because the reduction is element-wise.
 template <class Simd>
 struct ReduceElements {
   template <class T>
@@ -75,7 +75,7 @@ struct ReduceElements {
   struct BFloat16 {
     using Stored = std::uint16_t;
     using Value = float;
-    // Where a float has the bits of a bfloat16.
+    // The bits of a float that form a bfloat16.
     static constexpr std::uint32_t kUpper = 0xFFFF0000u;
 
     template <class Register>
@@ -85,7 +85,7 @@ struct ReduceElements {
         __builtin_memcpy(&stored, from, sizeof(stored));
         x[0] = __builtin_bit_cast(float, static_cast<std::uint32_t>(stored) << 16);
       } else {
-        Bits<Register> stored;  // two elements in 32 bits: no lane changes its place
+        Bits<Register> stored;  // two elements per 32-bit lane, which avoids shuffles
         __builtin_memcpy(&stored, from, sizeof(stored));
         x[0] = __builtin_bit_cast(Register, stored << 16);
         x[1] = __builtin_bit_cast(Register, stored & kUpper);
@@ -97,7 +97,7 @@ struct ReduceElements {
         const auto stored = static_cast<std::uint16_t>(Rounded(x[0]) >> 16);
         __builtin_memcpy(to, &stored, sizeof(stored));
       } else {
-        // Both registers at once: the halves that stay, and those that decide how they are rounded.
+        // Round both registers at once: `upper` has the kept halves, and `lower` the dropped ones.
         using Halves = Pack<std::uint16_t, static_cast<int>(sizeof(Register) / 2)>;
         const auto a = __builtin_bit_cast(Bits<Register>, x[0]);
         const auto b = __builtin_bit_cast(Bits<Register>, x[1]);
@@ -112,14 +112,14 @@ struct ReduceElements {
     template <class Register>
     using Bits = Pack<std::uint32_t, static_cast<int>(sizeof(Register) / sizeof(float))>;
 
-    // To nearest even, in the upper half. The canonical NaN survives it, no other NaN gets here.
+    // Rounds to nearest even into the upper half. Preserves the canonical NaN, the only NaN here.
     [[gnu::always_inline]] static std::uint32_t Rounded(float x) {
       const auto bits = __builtin_bit_cast(std::uint32_t, x);
       return bits + 0x7FFFu + (bits >> 16 & 1u);
     }
   };
 
-  // Registers of values that one register of stored elements becomes.
+  // The number of compute registers per register of stored elements.
   template <class Element, class Register>
   static constexpr int kParts = std::is_same_v<Register, typename Element::Value>
                                     ? 1

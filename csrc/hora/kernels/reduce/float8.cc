@@ -1,3 +1,4 @@
+// Reduction of 8-bit floats.
 #include "hora/kernels/float8.h"
 
 #include <algorithm>
@@ -25,8 +26,8 @@ float Combined(float a, float b) {
   }
 }
 
-// A block of values stays in the cache while source after source is combined into it. All sources
-// are read before the first destination is written, which may be one of them.
+// Works in blocks, so that the accumulators stay in cache across sources. Reads all sources before
+// it writes, because a destination may alias a source.
 template <const Float8Format& format, Combine combine>
 void Run(const ReduceCall& call) {
   static constexpr std::array<float, 256> kValues = Float8Values(format);
@@ -82,7 +83,7 @@ void ReduceFloat8(DType dtype, Combine combine, const ReduceCall& call) {
     case DType::kFloat8E5M2FNUZ:
       return Run<kE5M2FNUZ>(combine, call);
     default:
-      Check(false, "one of the 8-bit floats");
+      Check(false, "ReduceFloat8 requires an 8-bit float dtype");
   }
 }
 

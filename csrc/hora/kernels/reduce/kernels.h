@@ -1,16 +1,17 @@
 // The reduce kernels, written once in GCC's vector types and instantiated per instruction set.
 //
-// A file reduce_<level>.cc defines a tag type Simd in an anonymous namespace:
-//   kVectorBytes                   register width, or 0 for one element at a time
-//   WidenHalf(x), NarrowToHalf(x)  fp16 bits ↔ float, of one element and of a register of floats
-//   HasNaN(a, b)                   whether there is one in two registers of floats
-// Everything here is a member of a template over that tag. The tag has internal linkage, and so has
-// every instantiation: the linker cannot share code between files built for different CPUs. Keep it
-// so: no function outside of such a template, and no inline function of another header inside.
+// Each instruction set's file, such as avx2.cc, defines a tag type Simd in an anonymous namespace:
+//   kVectorBytes                   register width, or 0 for scalar code
+//   WidenHalf(x), NarrowToHalf(x)  convert one element or one register between fp16 and float
+//   HasNaN(a, b)                   whether either register of floats contains a NaN
+// The tag gives every instantiation internal linkage, so the linker cannot share code between files
+// built for different CPUs. Keep all functions inside templates over the tag, and do not call
+// inline
+// functions of other headers.
 //
-// Why every level gives the same bits: elements never meet, each is combined in the order of the
-// sources by IEEE operations that round alike everywhere, contraction to fma is off, and a NaN
-// result is replaced by one canonical NaN (which NaN an addition returns depends on operand order).
+// All levels give bitwise identical results: each element is combined in source order with IEEE
+// operations, FMA contraction is off, and NaN results are canonicalized (the NaN that an addition
+// returns depends on the operand order).
 #pragma once
 
 #include <cstddef>
@@ -74,7 +75,7 @@ class ReduceKernels {
     if constexpr (combine == Combine::kMin || combine == Combine::kMax) {
       const Register ordered = combine == Combine::kMin ? (a < b ? a : b) : (a > b ? a : b);
       if constexpr (!std::is_floating_point_v<Value>) return ordered;
-      return a != a ? a : ordered;  // the comparison with a NaN `b` has chosen `b` already
+      return a != a ? a : ordered;  // if `b` is NaN, `ordered` is already `b`
     } else if constexpr (std::is_same_v<Register, std::uint16_t>) {
       // Promotion would make it a product of ints, which may overflow.
       return static_cast<Register>(combine == Combine::kSum ? 1u * a + b : 1u * a * b);
@@ -83,7 +84,7 @@ class ReduceKernels {
     }
   }
 
-  // With one NaN for all, so that the bits of a result do not tell who computed it.
+  // Applies postscale and canonicalizes NaN, so that the result does not depend on the CPU.
   template <class Value, class Register, std::size_t parts>
   [[gnu::always_inline]] static void Finish(Register (&x)[parts], double postscale) {
     if constexpr (std::is_floating_point_v<Value>) {
@@ -102,8 +103,8 @@ class ReduceKernels {
 
   // --- Loops -------------------------------------------------------------------------------------
 
-  // `groups` registers of stored elements at byte `offset`: read from every source, combined in
-  // registers, written to every destination. All reads come first: a destination may be a source.
+  // Reduces `groups` registers of stored elements at byte `offset` from all sources into all
+  // destinations. All reads precede the writes, because a destination may alias a source.
   template <class Element, Combine combine, int lanes, int groups>
   [[gnu::always_inline]] static void Block(const ReduceCall& call, std::size_t offset) {
     using Value = typename Element::Value;
@@ -147,8 +148,9 @@ class ReduceKernels {
     }
   }
 
-  // What two ranks, or two hosts, ask for. With their number known, the addresses stay in registers
-  // and a block has no loop. Returns how far it has come.
+  // Fast path for two ranks or two hosts. With constant counts, the addresses stay in registers and
+  // a
+  // block has no inner loop. Returns the number of bytes processed.
   template <class Element, int lanes, std::size_t destinations>
   static std::size_t SumOfTwo(ReduceCall call, std::size_t end) {
     const std::byte* const from[] = {call.sources[0], call.sources[1]};
@@ -167,7 +169,8 @@ class ReduceKernels {
       }
       return at;
     };
-    return call.postscale == 1.0 ? scaled_by(1.0) : scaled_by(call.postscale);  // no loop asks
+    // Branch outside the loop.
+    return call.postscale == 1.0 ? scaled_by(1.0) : scaled_by(call.postscale);
   }
 
   template <class Element, Combine combine>

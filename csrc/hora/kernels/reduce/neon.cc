@@ -1,3 +1,4 @@
+// The reduce kernels for NEON.
 #include <arm_neon.h>
 
 #include "hora/kernels/reduce/kernels.h"
@@ -15,7 +16,7 @@ struct Neon {
     return (Pack<std::uint16_t, 4>)vcvt_f16_f32((float32x4_t)x);
   }
   [[gnu::always_inline]] static bool HasNaN(Pack<float, 4> a, Pack<float, 4> b) {
-    const float largest = vmaxvq_f32(vmaxq_f32((float32x4_t)a, (float32x4_t)b));  // NaN wins
+    const float largest = vmaxvq_f32(vmaxq_f32((float32x4_t)a, (float32x4_t)b));  // keeps NaN
     return largest != largest;
   }
   [[gnu::always_inline]] static float WidenHalf(std::uint16_t x) {

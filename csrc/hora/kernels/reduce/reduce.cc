@@ -40,15 +40,14 @@ Combine CombineOf(ReduceOp op) {
     case ReduceOp::kAdasum:
       break;
   }
-  InvariantFailed("a reduction is one of those that reduce_op.h lists",
-                  std::source_location::current());
+  InvariantFailed("Reduce requires an element-wise operator", std::source_location::current());
 }
 
 bool IsFloat8(DType dtype) {
   return dtype >= DType::kFloat8E4M3FN && dtype <= DType::kFloat8E5M2FNUZ;
 }
 
-// What a complex number is a pair of; other types are themselves.
+// Returns the component type of a complex dtype, and any other dtype unchanged.
 DType ComponentOf(DType dtype) {
   switch (dtype) {
     case DType::kComplex64:
@@ -71,18 +70,18 @@ void Copy(const std::byte* source, std::span<std::byte* const> destinations, std
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
             std::span<std::byte* const> destinations, std::size_t count) {
   const bool average = spec.op == ReduceOp::kAverage;
-  Check(IsReducible(spec.dtype, spec.op), "a reduction has operands that the operation takes");
-  Check(!sources.empty() && spec.divisor >= 1, "a reduction has operands to average");
+  Check(IsReducible(spec.dtype, spec.op), "the reduction operator must support the dtype");
+  Check(!sources.empty() && spec.divisor >= 1, "a reduction needs a source and a positive divisor");
   if (count == 0) return;
 
   const int divisor = average ? spec.divisor : 1;
   const double postscale = spec.postscale / divisor;
-  // For integers also where both factors cancel out: the mean is truncated before it is scaled.
+  // True even if postscale and divisor cancel, because an integer mean is truncated before scaling.
   const bool scaled = spec.prescale != 1.0 || spec.postscale != 1.0 || divisor != 1;
   if (sources.size() == 1 && (!scaled || spec.dtype == DType::kBool)) {
     return Copy(sources[0], destinations, count * SizeOf(spec.dtype));
   }
-  const FpEnvGuard arithmetic;
+  const FpEnvGuard fp_env;
   const Combine combine = CombineOf(spec.op);
   const DType dtype = ComponentOf(spec.dtype);
   const ReduceCall call{.sources = sources.data(),

@@ -1,4 +1,4 @@
-// One element at a time: the reference for every other level, and what an unknown CPU runs.
+// The scalar reduce kernels: the reference for the SIMD levels, and the fallback for other CPUs.
 #include "hora/kernels/reduce/kernels.h"
 #include "hora/tensor/half.h"
 

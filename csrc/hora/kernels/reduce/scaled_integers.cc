@@ -1,3 +1,4 @@
+// Reduction of integers that are scaled or averaged.
 #include <cmath>
 #include <limits>
 #include <type_traits>
@@ -14,13 +15,13 @@ __extension__ using Int128 = __int128;
 template <class T>
 using Wide = std::conditional_t<sizeof(T) < sizeof(std::int64_t), std::int64_t, Int128>;
 
-// x · factor in fp64, truncated towards zero. What does not fit becomes the nearest integer that
-// does, and NaN becomes 0: C++ leaves both undefined. Without a factor, x wraps around.
+// Returns x * factor, computed in fp64 and truncated. Saturates on overflow and maps NaN to 0, both
+// of which are undefined in a C++ cast. If the factor is 1, x wraps around instead.
 template <class T, class From>
 T Scaled(From x, double factor) {
   if (factor == 1.0) return static_cast<T>(x);
   using Limits = std::numeric_limits<T>;
-  // 2^digits is the first value above T's range; unlike max() of 64-bit types it is a double.
+  // 2^digits is the first value above T's range. Unlike a 64-bit max(), it is exact as a double.
   const double end = std::ldexp(1.0, Limits::digits);
   const double product = std::trunc(static_cast<double>(x) * factor);
   if (std::isnan(product)) return 0;
@@ -86,7 +87,7 @@ void ReduceScaledIntegers(DType dtype, Combine combine, const IntegerScale& scal
     case DType::kInt64:
       return Run<std::int64_t>(combine, scale, call);
     default:
-      Check(false, "only integers are scaled as integers");
+      Check(false, "ReduceScaledIntegers requires an integer dtype");
   }
 }
 
