@@ -1,4 +1,4 @@
-"""The C++ engine of this process. Users see it through ``hora.torch``."""
+"""Type stubs for the C++ engine. Private: users call it through ``hora.torch``."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -13,7 +13,7 @@ _H = TypeVar("_H", bound="Handle")
 
 UpdateRule = tuple[int, float, float, float, float, float]  # see ParameterClient
 Tensors = Sequence[tuple[str, Any, Any, UpdateRule, Sequence[Any], int]]
-CodecTerms = tuple[int, bool, bool, float]  # Codec.terms
+CodecTerms = tuple[int, bool, bool, float]  # the parameters of a hora.codecs.Codec
 Codecs = Sequence[CodecTerms]
 
 # OpKind
@@ -25,7 +25,7 @@ ALLTOALL: int
 REDUCESCATTER: int
 JOIN: int
 
-# ReduceOp, with Horovod's numbers
+# ReduceOp, with Horovod's values
 AVERAGE: int
 SUM: int
 ADASUM: int
@@ -36,18 +36,18 @@ PRODUCT: int
 __version__: str
 
 class Options:
-    """What an operation is to do, besides its name and its tensors; it does not change.
+    """The immutable parameters of an operation, other than its name and tensors.
 
-    Raises ``UsageError`` that names the argument and what it should be.
+    Raises ``UsageError`` for an invalid argument.
     """
 
     kind: int
-    reduce_op: int  # of allreduce and reducescatter, as are the factors; given None: the average
-    root_rank: int  # of broadcast: the rank of the whole job
+    reduce_op: int  # allreduce and reducescatter, like the scale factors; None means average
+    root_rank: int  # broadcast; a global rank
     prescale: float
     postscale: float
-    process_set: int  # given as a ProcessSet or as its number
-    splits: list[int] | None  # of alltoall: rows for each rank of the set; None: as many for each
+    process_set: int  # accepts a ProcessSet or its id
+    splits: list[int] | None  # alltoall: rows for each rank of the set; None splits evenly
     priority: int
     compression: CodecTerms
     def __new__(
@@ -66,53 +66,51 @@ class Options:
     ) -> Self: ...
 
 class Handle:
-    """One submitted operation; completes exactly once.
+    """A submitted operation, which completes exactly once.
 
-    ``Handle(other, result)`` is the same operation, with another result; so is an object of a
-    derived class.
+    ``Handle(other, result)`` refers to the same operation with a different result, as does the
+    constructor of a subclass.
     """
 
     name: str
     def __new__(cls, other: Handle, result: Any = None) -> Self: ...
     def done(self) -> bool:
-        """Whether wait() would not block, and a GPU is past the operation, too."""
+        """Returns True if wait() would not block and the GPU has finished the operation too."""
     def poll(self) -> bool: ...
     def completed(self) -> bool:
-        """Whether wait() would not block."""
+        """Returns True if wait() would not block."""
     def __call__(self) -> Any: ...
     def wait(self, timeout: float | None = None) -> Any:
-        """Blocks (working on the engine's behalf) until completed; raises the operation's error.
+        """Blocks until the operation completes and returns its output, or raises its error.
 
-        What the current stream of a GPU gets from then on comes after the operation.
-
-        Returns the result: the output, as it was given or made.
-
-        ``timeout`` in seconds raises ``WaitTimeoutError`` and leaves the operation running.
-        Ctrl-C is honoured. May be called again after completion.
+        The calling thread does the engine's work meanwhile, and the current CUDA stream is made to
+        wait for the operation. After ``timeout`` seconds, raises ``WaitTimeoutError`` and leaves
+        the
+        operation running. Ctrl-C interrupts the wait. May be called again after completion.
         """
     def gathered(self) -> list[Gathered]:
-        """The results of a finished allgather or alltoall, one per tensor."""
+        """Returns the outputs of a finished allgather or alltoall, one per tensor."""
     def last_joined(self) -> int:
-        """The global rank that joined last, of a finished join."""
+        """Returns the global rank that joined last, for a finished join."""
     def source(self) -> int:
-        """The other rank of a finished message, as a place in its set; else -1."""
+        """Returns the peer's group rank for a finished send or receive, else -1."""
 
 class Gathered:
-    """Bytes of all ranks in rank order, owned by C++ until the last tensor over them is gone."""
+    """The bytes of all ranks in rank order, which live as long as any tensor over them."""
 
-    first_dims: list[int]  # rows from every rank of the set; of an alltoall, the received splits
-    nbytes: int  # 0 where they have gone into the output that the operation was given
-    memory: Any  # on a GPU: the tensor that the allocator of set_device_calls gave; else None
+    first_dims: list[int]  # rows from each rank of the set; for an alltoall, the received splits
+    nbytes: int  # 0 if the result was written to the caller's output
+    memory: Any  # on a GPU, the tensor from the allocate callback; else None
     def __dlpack__(self, **kwargs: Any) -> Any:
-        """A one-dimensional uint8 tensor; view it as the dtype that was gathered."""
+        """Exports a 1-D uint8 tensor, which the caller views as the gathered dtype."""
     def __dlpack_device__(self) -> tuple[int, int]: ...
 
 class SymmetricMemory:
-    """This rank's slice of memory that all ranks of a set see; lives as long as tensors over it."""
+    """This rank's slice of memory that all ranks of a set map; lives as long as its tensors."""
 
     nbytes: int
     def __dlpack__(self, **kwargs: Any) -> Any:
-        """A one-dimensional uint8 tensor over the slice."""
+        """Exports the slice as a 1-D uint8 tensor."""
     def __dlpack_device__(self) -> tuple[int, int]: ...
 
 class Topology:
@@ -137,10 +135,10 @@ def init(
     interfaces: list[str] = ...,
     check: Callable[[], None] | None = None,
 ) -> None:
-    """Starts the engine; blocks until all ranks are there, time is up, or ``check()`` raises.
+    """Starts the engine; blocks until all ranks arrive, the timeout expires or ``check()`` raises.
 
-    On one host they meet at ``rendezvous``, where ``listen_fd`` is -1 on every rank but 0; on
-    several hosts at the ``store`` ("ip:port"). A failure leaves the process as before: try again.
+    On one host, ranks connect to the Unix socket ``rendezvous``; ``listen_fd`` is -1 except on
+    rank 0. On several hosts they connect to ``store`` ("ip:port"). A failed call may be retried.
     """
 
 def join_group(
@@ -153,36 +151,36 @@ def join_group(
     interfaces: list[str],
     patience: float,
 ) -> int:
-    """As ``init``, for a group beside the job's, with ranks of its own: the number it has here.
+    """Starts an engine for a standalone group, like ``init``, and returns the group's id.
 
-    ``Options`` take it as a process set. ``patience``, in seconds, is for the others to come, and
-    for them to submit what this rank has submitted.
+    ``Options`` accept the id as a process set. The timeout, in seconds, applies to the rendezvous
+    and to waiting for other ranks to submit an operation.
     """
 
 def set_patience(group: int, seconds: float) -> None:
-    """Changes the patience of such a group, on this rank and for what is submitted from now on.
+    """Sets a standalone group's timeout on this rank, for operations submitted afterwards.
 
     Raises ``NotInitializedError``.
     """
 
 def leave_group(group: int) -> None:
-    """As ``shutdown``, for such a group."""
+    """Shuts down a standalone group, like ``shutdown``."""
 
 def abort_group(group: int, message: str) -> None:
-    """As ``abort``, for such a group. Raises ``NotInitializedError``."""
+    """Aborts a standalone group, like ``abort``. Raises ``NotInitializedError``."""
 
 class StoreServer:
-    """Where the ranks of several hosts meet. Listens on ``address`` ("ip:port", 0: any port)."""
+    """The rendezvous store of a multi-host job, listening on ``address`` ("ip:port", 0 for any)."""
 
     def __init__(self, address: str, job_id: str, key: bytes) -> None: ...
     address: str
     def close(self) -> None:
-        """Whoever waits in the store is told that it is gone."""
+        """Stops the server; ranks that wait in the store get an error."""
 
 class ParameterServer:
-    """Keeps parameters, on a thread of its own. Listens on ``address`` ("ip:port", 0: any port).
+    """A parameter server on its own thread, listening on ``address`` ("ip:port", 0 for any).
 
-    Goes on from ``snapshot``, a file to which it saves every so many seconds and at the end.
+    Resumes from the file ``snapshot``, and saves to it every ``save_every`` seconds and on close.
     """
 
     def __init__(
@@ -192,16 +190,16 @@ class ParameterServer:
     def close(self) -> None: ...
 
 class ParameterClient:
-    """A worker's way to such servers. Connects when it has something to say; one thread at a time.
+    """A worker's client for parameter servers. Connects lazily; not thread-safe.
 
-    ``place`` is the number of the workers' group, which tells it from all others, this one's place
-    among them, and how many they are. ``staleness`` may be infinite.
+    ``membership`` is (unique id of the worker group, this worker's index, number of workers).
+    ``staleness`` may be infinite.
 
-    A tensor is given as (name, values, push, rule, moments, updates), float32 on the CPU. Servers
-    that do not know it begin with its values, moments and number of updates. ``rule`` says how the
-    push counts: 0, 1, 0, 0, 0, 0 for a change of the values; for a gradient, 1 (SGD), 2 (with
-    Nesterov's momentum), 3 (Adam) or 4 (AdamW), and then learning rate, weight decay, momentum or
-    β₁, dampening or β₂, and ε.
+    A tensor is (name, values, push, rule, moments, updates), in float32 on the CPU. A server that
+    does not have it yet initializes it from values, moments and the update count. ``rule`` defines
+    how the push is applied: (0, 1, 0, 0, 0, 0) adds a delta. For a gradient it is 1 (SGD), 2 (SGD
+    with Nesterov momentum), 3 (Adam) or 4 (AdamW), followed by learning rate, weight decay,
+    momentum or β₁, dampening or β₂, and ε.
     """
 
     def __init__(
@@ -216,90 +214,97 @@ class ParameterClient:
         patience: float,
     ) -> None: ...
     def exchange(self, step: int, weight: float, tensors: Tensors, codecs: Codecs = ()) -> None:
-        """Pushes, by codecs if there are any, and waits for the values, which replace these."""
+        """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply."""
     def read(self, tensors: Tensors) -> list[int]:
-        """Gets values and moments as they are now; returns the numbers of updates in them."""
+        """Fetches the current values and moments, and returns their update counts."""
     def rest(self) -> None:
-        """Until this one pushes again, no worker waits for it."""
-    staleness: int  # the most steps that it has been ahead of the slowest
+        """Stops other workers from waiting for this one until its next push."""
+    staleness: int  # the largest lead over the slowest worker so far, in steps
 
 def moments_of(rule: UpdateRule) -> int:
-    """How many numbers of its own a rule keeps for each of a parameter's."""
+    """Returns the number of state values that the rule keeps per parameter element."""
 
 def coded_bytes(codec: CodecTerms, count: int) -> int:
-    """How many bytes a codec makes of so many numbers."""
+    """Returns the encoded size of ``count`` elements."""
 
 def encode(codec: CodecTerms, values: Any, to: Any) -> None:
-    """Fills ``to``, of uint8, with the numbers of a float32 tensor on the CPU."""
+    """Encodes a float32 CPU tensor into the uint8 tensor ``to``."""
 
 def decode(codec: CodecTerms, message: Any, values: Any) -> None:
-    """Does the opposite. Raises ValueError for what ``encode`` makes of no such tensor."""
+    """Decodes ``message`` into ``values``. Raises ValueError for an invalid message."""
 
 def copy_past_caches(to: Any, source: Any) -> bool:
-    """False, with nothing done, unless both tensors are dense, on the CPU and of as many bytes."""
+    """Copies past the CPU cache. Returns False unless both are dense CPU tensors of equal size."""
 
 def checksum(tensors: Sequence[Any]) -> int:
-    """The sum of the CRC-32C of those that are dense and on the CPU."""
+    """Returns the sum of the CRC-32C checksums of the dense CPU tensors."""
 
 def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
-    """A message to another rank of the set, given by its place there.
+    """Starts sending a tensor to the group rank ``to``.
 
-    It meets the ``receive`` with the same tag, in the order of the calls. Raises TypeError for a
-    tensor that the engine cannot work on as it is.
+    Sends match receives with the same tag in call order. Raises TypeError unless the tensor is a
+    dense CPU tensor.
     """
 
 def receive(tensor: Any, source: int, tag: int, process_set: int = 0) -> Handle:
-    """The other end of ``send``; ``source`` -1 takes a message of any rank."""
+    """Starts receiving into a tensor; ``source`` -1 accepts any rank."""
 
 def settings_problem() -> str:
-    """What ``init`` would say of this process's HORA_ variables; "" when they are sound."""
+    """Returns the error that ``init`` would raise for the HORA_ variables, or "" if valid."""
 
 def tell_peers(
-    store: str, rendezvous: str, job_id: str, key: bytes, rank: int, problem: str
+    store: str,
+    rendezvous: str,
+    job_id: str,
+    key: bytes,
+    rank: int,
+    problem: str,
+    exited: bool = False,
 ) -> None:
-    """For a rank that will not join (or -1): those who wait at this place fail with ``problem``.
+    """Makes the ranks that wait at this rendezvous fail with the given message.
 
-    Blocks for a second or two; tells nobody, silently, where nobody can be reached.
+    ``rank`` is the failed rank, or -1, and ``exited`` means that its process exited. Best effort:
+    blocks for up to two seconds and ignores an unreachable endpoint.
     """
 
 def choose_address(wanted: list[str], towards: str) -> str:
-    """The address of this host ("ip:0") on the first of these interfaces and networks that is up.
+    """Returns this host's address ("ip:0") on the first ``wanted`` interface or network that is up.
 
-    Without any, the one from which the kernel speaks to ``towards`` ("ip:port").
+    If ``wanted`` is empty, returns the source address of the route to ``towards`` ("ip:port").
     """
 
 def network_interfaces() -> list[tuple[str, str, int, bool]]:
-    """Name, address, length of the network's prefix, and whether it is up."""
+    """Returns (name, address, prefix length, is up) for each interface."""
 
 def describe_plugin(name: str, directory: str) -> str:
-    """Opens the plugin "gloo" or "mpi" of this folder: its library's version, in words.
+    """Opens the "gloo" or "mpi" plugin in ``directory`` and describes its library and version.
 
-    The library stays open, and a process can open one MPI only (HORA_MPI). Raises ResourceError
-    that says what to install.
+    The library stays loaded, and a process can load only one MPI (HORA_MPI). Raises
+    ``ResourceError``, which names what to install.
     """
 
 def shutdown() -> None:
-    """Leaves the group; open handles get ``ShutDownError``. Does nothing when not initialised."""
+    """Leaves the job; pending handles get ``ShutDownError``. Does nothing if not initialized."""
 
 def abort(message: str) -> None:
-    """Ends the group for all ranks with ``PeerFailedError(message)``: this rank is failing."""
+    """Aborts the job on all ranks with ``PeerFailedError(message)``."""
 
 def failed_rank() -> int:
-    """Whose end, by failure or before its time, has failed operations here; -1: nobody's."""
+    """Returns the rank whose failure or early shutdown made operations fail here, or -1."""
 
 def is_initialized() -> bool: ...
 def topology() -> Topology:
     """Raises ``NotInitializedError``."""
 
 def choose_device(index: int) -> None:
-    """The rank works on this GPU from now on; ``submit`` chooses that of its tensors as well.
+    """Selects this rank's GPU; ``submit`` also selects the GPU of its tensors.
 
-    Raises ``UsageError`` when it works on another one already or there is none of that number, and
-    ``ResourceError`` that says what GPUs need and is missing.
+    Raises ``UsageError`` if another GPU is selected or the index is invalid, and ``ResourceError``
+    if GPU support is missing.
     """
 
 def chosen_device() -> int | None:
-    """The GPU that this rank works on; None as long as nobody has chosen."""
+    """Returns this rank's GPU, or None if none is selected yet."""
 
 def set_device_calls(
     current_stream: Callable[[int], int],
@@ -307,46 +312,46 @@ def set_device_calls(
     record: Callable[[Any], None],
     empty_cache: Callable[[int], None] | None = None,
 ) -> None:
-    """What the engine needs of PyTorch on GPUs.
+    """Registers the PyTorch functions that the engine needs for GPU tensors.
 
-    ``current_stream(device)`` is asked where a tensor's class has no DLPack C exchange API.
-    ``allocate(device, nbytes, stream)`` makes memory for a result, a tensor of uint8 in the order
-    of the stream; it is called on the engine's threads. ``record(tensor)`` says that the current
-    stream, another one than at the submission, uses an operand as well. ``empty_cache(device)``
-    is called on the engine's threads where memory is short: it gives back what was freed and kept.
+    ``current_stream(device)`` is used if a tensor's class has no DLPack C exchange API.
+    ``allocate(device, nbytes, stream)`` returns a stream-ordered uint8 tensor for an output.
+    ``record(tensor)`` records that the current stream, which is not the submitting stream, uses the
+    tensor. ``empty_cache(device)`` frees cached memory when the device is out of memory. Engine
+    threads call ``allocate`` and ``empty_cache``.
     """
 
 def add_process_set(ranks: list[int]) -> int:
-    """Makes a process set of ascending global ranks; returns its id, the same on every rank.
+    """Adds a process set of ascending global ranks and returns its id, equal on all ranks.
 
-    Collective over all ranks, which have made sure that they pass the same ranks; blocks until
-    every member can be spoken to. Ids grow and are not used again.
+    Collective over all ranks; the caller verifies that they pass the same list. Blocks until every
+    member is ready. Ids increase and are never reused.
     """
 
 def remove_process_set(process_set: int) -> None:
-    """Collective over all ranks; members finish first what they have pending in the set."""
+    """Removes a set after its pending operations finish. Collective over all ranks."""
 
 def process_sets() -> dict[int, list[int]]:
-    """Global ranks of every set that exists, by id, those without this rank included."""
+    """Returns the global ranks of every set by id, including sets without this rank."""
 
 def symmetric_memory(process_set: int, nbytes: int, what: str) -> SymmetricMemory | None:
-    """Memory that all ranks of the set see, zeros; None for no bytes, or with one rank.
+    """Allocates zeroed memory that all ranks of the set map; None for zero bytes or one rank.
 
-    Collective over the set, with the same arguments; ``what`` describes them to people. An error is
-    the same on every rank, and the group goes on.
+    Collective over the set, with equal arguments; the last one describes the request in errors. An
+    error is the same on every rank and leaves the set usable.
     """
 
 def compression_errors(process_set: int, prefix: str) -> list[tuple[str, int, bytes]]:
-    """What is yet to come of tensors that were sent compressed: name, place in its group, floats.
+    """Returns (name, index in its group, float32 bytes) of each residual with this name prefix.
 
-    Of those whose name begins so. What all ranks have is to be added up.
+    The total unsent error of a tensor is the sum of its residuals over all ranks.
     """
 
 def set_compression_errors(process_set: int, name: str, tensor: int, values: Any) -> None:
-    """Puts other ones in their place; ``values`` is a buffer of floats."""
+    """Replaces one residual with ``values``, a buffer of float32."""
 
 def flush(process_set: int = 0) -> None:
-    """Says that nothing more will be submitted for now; what has been need not wait for company."""
+    """Skips the batching delay for the operations submitted so far."""
 
 def submit(
     name: str | None,
@@ -357,47 +362,46 @@ def submit(
     will_wait: bool = False,
     /,
 ) -> Any:
-    """Submits an operation; returns its handle, of the class given to ``set_torch_calls``.
+    """Submits an operation and returns its handle, of the class that hora.torch registered.
 
-    Returns None, with nothing done, when the engine cannot work on one of the tensors as it is: the
-    caller prepares it, or says what is wrong (see ``can_read``).
+    Returns None and does nothing if the engine cannot use a tensor as it is (see ``can_read``); the
+    caller then converts the tensor or raises an error.
 
-    Operations without a name meet in the order in which each rank submits them, per kind and
-    process set; there may be 256 of them under way, and the next one waits for the first.
+    Unnamed operations match in submission order, per kind and process set. At most 256 can be in
+    flight; the next one waits for the oldest.
 
-    ``output`` may be ``input``. It is made where it is None; allgather and alltoall have none (see
-    ``Handle.gathered``), nor have barrier and join.
+    ``output`` may be ``input``, and is allocated if it is None. Allgather and alltoall have no
+    output (see ``Handle.gathered``), nor do barrier and join. A reducescatter's output has this
+    rank's rows; the first (rows % size) ranks get one more than the others.
 
-    ``grouped`` says that ``input`` and ``output`` are lists, for an allreduce, allgather or
-    reducescatter: one operation, one handle. ``will_wait`` says that the caller waits next, and so
-    does the work: no other thread is woken for it.
+    With ``grouped``, ``input`` and ``output`` are lists that form one allreduce, allgather or
+    reducescatter with one handle. ``will_wait`` means that the caller waits next and does the work
+    itself, so no other thread is woken.
 
-    Tensors are kept alive until the operation is done. They are all of the CPU or all of one GPU,
-    where the operation comes after what the current stream has got so far; there, they are kept
-    alive until the device is past it.
+    All tensors are on the CPU or on one GPU, where the operation is ordered after the current
+    stream. They are kept alive until the operation has finished, also on the GPU.
 
-    A reducescatter's output has the rows that this rank receives: the first (rows % size) ranks get
-    one more than the others. Raises ``UsageError`` for what cannot work, ``NotInitializedError``.
+    Raises ``UsageError`` for invalid arguments, and ``NotInitializedError``.
     """
 
 def run(name: str | None, input: Any, output: Any, options: Options, /) -> Any:
-    """``submit`` and ``wait`` in one, without a handle: returns the output."""
+    """Submits an operation, waits for it without creating a handle, and returns the output."""
 
 def can_read(tensor: Any) -> bool:
-    """Whether the engine can work on it as it is: dense row-major memory on the CPU or a GPU.
+    """Returns True if the engine can use the tensor as it is: dense, row-major, on CPU or GPU.
 
-    Subclasses of PyTorch's tensors are not read, nor are views that negate or conjugate.
+    Returns False for tensor subclasses and for negative or conjugate views.
     """
 
 def forget_names(process_set: int | None = None) -> None:
-    """Numbers operations without a name from 0 again, in one process set or in all.
+    """Restarts the counters of unnamed operations, in one process set or in all.
 
-    Called on every rank at the same point: when the process joins a group, and after ``join()``,
-    before which some ranks have submitted more than others.
+    Every rank calls this at the same point: when it joins a group, and after ``join()``, before
+    which ranks may have submitted different counts.
     """
 
 def set_tensor_types(*types: type) -> None:
-    """PyTorch's own classes of tensors: torch.Tensor and torch.nn.Parameter."""
+    """Registers PyTorch's tensor classes: torch.Tensor and torch.nn.Parameter."""
 
 def set_torch_calls(
     handle_class: type[Handle],
@@ -406,51 +410,51 @@ def set_torch_calls(
     is_profiling: Callable[[], bool],
     profiled: Callable[[str, str], AbstractContextManager[Any]],
 ) -> None:
-    """What the engine needs of PyTorch and gives to its users.
+    """Registers the handle class and the PyTorch functions that the engine needs.
 
-    ``empty_like`` makes an output; ``mark_changed`` is told of tensors that were written in place;
-    ``profiled(kind, name)`` is asked for a range of the profiler while ``is_profiling()``.
+    ``empty_like`` allocates an output. ``mark_changed`` receives tensors that were written in
+    place. ``profiled(kind, name)`` returns a profiler range, used while ``is_profiling()``.
     """
 
 def metrics() -> dict[str, int]:
-    """Counters since init: submitted, submitted_bytes, agreed, completed, failed, batches, …."""
+    """Returns the counters since init: submitted, agreed, completed, failed, batches, and more."""
 
 def processor() -> dict[str, str]:
-    """What has been chosen for this processor: ``kernels`` and ``copies``."""
+    """Returns the ``kernels``, ``copies`` and ``gathers`` strategies selected for this CPU."""
 
 def pending() -> list[tuple[int, str, str, float]]:
-    """Operations of this rank that are not done: process set, kind, name, age in seconds."""
+    """Returns (process set, kind, name, age in seconds) of each pending operation."""
 
 def tuning() -> dict[str, int]:
-    """In force now: fusion_threshold_bytes, chunk_bytes, small_allreduce_bytes, urgent_bytes."""
+    """Returns the current fusion threshold and the chunk, small allreduce and urgent sizes."""
 
 def set_log_level(level: str) -> None:
-    """One of trace, debug, info, warning, error, off; from now on, on this rank."""
+    """Sets this rank's log level: trace, debug, info, warning, error or off."""
 
 def start_timeline(path: str, mark_cycles: bool = False) -> None:
     """Writes a Chrome trace of this rank's operations to ``path`` until ``stop_timeline``."""
 
 def stop_timeline() -> None:
-    """Completes the file; raises ``UsageError`` when none is being written."""
+    """Finishes the file. Raises ``UsageError`` if no timeline is being written."""
 
 def torch_ops_api() -> int:
-    """Where the table of functions is that ``hora/_torch_ops.so`` calls; valid for ever."""
+    """Returns the permanent address of the function table that ``hora/_torch_ops.so`` calls."""
 
 class GradientCollector:
-    """The gradients of one optimizer on their way to the engine, with no Python in between.
+    """Submits an optimizer's gradients from autograd hooks without running Python code.
 
-    Counts backward passes by its hooks, and submits gradients that are dense and floating, of the
-    CPU or a GPU: each by its hook when ``early``, else all by ``submit``. Of others it tells by
-    ``on_ready(index)`` (when ``early``) and by leaving them out of ``submit``. A gradient beyond
-    ``passes`` goes to ``on_overrun(index)``, which raises; one that cannot be copied into the
-    parameter's view to ``on_foreign(index)``.
+    Counts backward passes and submits dense floating-point gradients on the CPU or a GPU: from
+    each hook if ``early``, else all in ``submit``. Other gradients are left to the caller:
+    ``submit`` skips them, and with ``early`` the hook calls ``on_ready(index)``. More than
+    ``passes`` backward passes call ``on_overrun(index)``, which raises. A gradient that cannot be
+    copied into the parameter's view calls ``on_foreign(index)``.
     """
 
     early: bool
-    reduced: bool  # no gradient has come since the caller set it
-    accumulates_only: bool  # passes are not counted
-    has_pending: bool  # a gradient has come that has not been forgotten
-    passes: int  # how many backward passes make a gradient
+    reduced: bool  # set by the caller; cleared by the next gradient
+    accumulates_only: bool  # backward passes are not counted
+    has_pending: bool  # a gradient has arrived since the last reset
+    passes: int  # backward passes per optimizer step
     def __init__(
         self,
         reduce_op: int,
@@ -463,38 +467,32 @@ class GradientCollector:
         on_foreign: Callable[[int], None],
     ) -> None: ...
     def add(self, parameter: Any, direct: bool) -> None:
-        """``direct``: its gradient may be submitted here, by itself and as it is."""
+        """Adds a parameter; with ``direct``, this class may submit its gradient unmodified."""
     def hook(self, index: int) -> Callable[[Any], None]:
-        """For ``register_post_accumulate_grad_hook``."""
-    def exchange(self, index: int, parameter: Any) -> None: ...  # puts it in the place of another
-    def holds(self, groups: Any) -> bool: ...  # the parameters of these param_groups, in order
+        """Returns the hook for ``register_post_accumulate_grad_hook``."""
+    def exchange(self, index: int, parameter: Any) -> None: ...  # replaces the parameter
+    def holds(self, groups: Any) -> bool: ...  # these param_groups have our parameters, in order
     def set_key(self, index: int, key: str) -> None: ...
     def set_direct(self, index: int, direct: bool) -> None: ...
     def set_view(self, index: int, view: Any) -> None:
-        """From now on gradients of this parameter are moved into ``view``."""
+        """Stores this parameter's gradients in ``view`` from now on."""
     def view(self, index: int) -> Any | None: ...
     def set_passes(self, passes: int) -> None: ...
     def submit(self) -> int:
-        """Submits what has come; returns how many are under way, the caller's included."""
+        """Submits ready gradients; returns the number in flight, including the caller's."""
     def wait(self) -> None:
-        """Blocks until all that was submitted here is completed; Ctrl-C is honoured.
-
-        What the current stream of a GPU gets from then on comes after it.
-        """
+        """Blocks until all submitted operations complete, and makes the current stream wait."""
     def reduce_all(self) -> bool:
-        """``submit``, ``wait`` and ``forget``; False where the caller has to go on with these."""
+        """Submits, waits and resets. Returns False if the caller must finish those steps."""
     def troubles(self) -> list[tuple[int, HoraError | None]]:
-        """Where something is amiss: index, and the error, or None if somebody has changed it."""
-    def mark_changed(self) -> None: ...  # tells autograd of those that were reduced here
+        """Returns (index, error) per failed gradient; the error is None if it was modified."""
+    def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
-        """Says that the caller is reducing this one, and what it will need to end that."""
+        """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""
     def reclaim(self, indices: Sequence[int] | None = None) -> list[tuple[int, bool, Any]]:
-        """Hands back, once, what was expected for these parameters, or all.
-
-        Each with its index, and whether nobody changed the gradient meanwhile.
-        """
+        """Returns (index, is unmodified, reduction) once for each ``expect`` of these or all."""
     def is_under_way(self, index: int) -> bool: ...
     def passes_left(self, index: int) -> int: ...
-    def forget(self) -> None: ...  # all gradients may be computed anew
+    def forget(self) -> None: ...  # resets all gradients for the next step
     def start_over(self) -> None:
-        """Those may that are not under way."""
+        """Resets the gradients that are not in flight."""

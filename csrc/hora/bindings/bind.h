@@ -1,4 +1,4 @@
-// One register function per concept.
+// Functions that register the parts of the `hora._core` module, one per topic.
 #pragma once
 
 #include <pybind11/pybind11.h>

@@ -1,3 +1,4 @@
+// Bindings that select the rank's GPU and install PyTorch's CUDA callbacks.
 #include <pybind11/stl.h>
 
 #include <optional>
@@ -8,7 +9,6 @@
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
-#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -35,7 +35,7 @@ void BindDevice(py::module_& module) {
       [](py::object current_stream, py::object allocate, py::object record,
          py::object empty_cache) {
         GetCudaCallbacks() = {std::move(current_stream), std::move(allocate), std::move(record),
-                           std::move(empty_cache)};
+                              std::move(empty_cache)};
         if (HasEngine()) CurrentEngine()->device().SetAllocator(ResultAllocator(), EmptyCache);
       },
       py::arg("current_stream"), py::arg("allocate"), py::arg("record"),

@@ -1,3 +1,4 @@
+// Bindings for metrics, pending operations, logging and the timeline.
 #include <pybind11/stl.h>
 
 #include <atomic>
@@ -14,7 +15,6 @@
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/gil.h"
-#include "hora/bindings/without_gil.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/collectives/shm/staging_windows.h"
 #include "hora/engine/stall_log.h"
@@ -55,12 +55,12 @@ py::dict TuningValues() {
   return values;
 }
 
-// What has been chosen for this processor.
+// Returns the kernels and copy strategies selected for this CPU.
 py::dict Processor() {
-  const bool by_turns = FasterLineOrder() == LineOrder::kInterleavedPages;
+  const bool interleaved = FasterLineOrder() == LineOrder::kInterleavedPages;
   py::dict chosen;
   chosen["kernels"] = ToString(ActiveCpuLevel());
-  chosen["copies"] = by_turns ? "pages by turns" : "page after page";
+  chosen["copies"] = interleaved ? "pages by turns" : "page after page";
   const bool is_direct = DefaultDirectCopyBytes() == kDirectCopyBytes;
   chosen["gathers"] = is_direct ? "from each other's memory" : "through shared memory";
   return chosen;
@@ -70,7 +70,8 @@ void SetLevel(const std::string& name) {
   const std::optional<LogLevel> level = ParseLogLevel(name);
   if (!level) {
     Raise(Error(StatusCode::kInvalidArgument,
-                "'{}' is no log level; trace, debug, info, warning, error and off are", name));
+                "invalid log level '{}'; expected trace, debug, info, warning, error or off",
+                name));
   }
   SetLogLevel(*level);
 }
@@ -79,25 +80,25 @@ void LogStack(int rank) {
   const GilAcquire python;
   if (!python.ok()) return;
   try {
-    const py::object where =
+    const py::object stack =
         py::module_::import("hora._internal.stack_trace").attr("of_main_thread")();
-    Log(LogLevel::kWarning, rank, where.cast<std::string>());
+    Log(LogLevel::kWarning, rank, stack.cast<std::string>());
   } catch (const std::exception& failure) {
     Log(LogLevel::kDebug, rank, failure.what());
   }
 }
 
-// On a thread of its own: whatever keeps the rank away may keep the GIL, too.
-void LogStackSoon(int rank) {
-  static std::atomic<bool> is_asked{false};
-  if (is_asked.exchange(true)) return;
+// Logs from a new thread, because the code that delays this rank may hold the GIL.
+void LogStackAsync(int rank) {
+  static std::atomic<bool> in_progress{false};
+  if (in_progress.exchange(true)) return;
   try {
     std::thread([rank] {
       LogStack(rank);
-      is_asked.store(false);
+      in_progress.store(false);
     }).detach();
   } catch (const std::system_error&) {
-    is_asked.store(false);
+    in_progress.store(false);
   }
 }
 
@@ -122,7 +123,7 @@ void StopTimeline() {
 }  // namespace
 
 void BindDiagnostics(py::module_& module) {
-  SetStallCallback(&LogStackSoon);
+  SetStallCallback(&LogStackAsync);
   module.def("metrics", &MetricValues);
   module.def("processor", &Processor);
   module.def("pending", &Pending);

@@ -1,3 +1,4 @@
+// Bindings that start, abort and shut down the job's engine and the engines of standalone groups.
 #include <dlfcn.h>
 #include <pybind11/stl.h>
 
@@ -16,8 +17,8 @@
 #include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/ops/bound_handle.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
-#include "hora/bindings/without_gil.h"
 #include "hora/engine/job_config.h"
 #include "hora/membership/job_group.h"
 
@@ -26,39 +27,40 @@ namespace {
 
 namespace py = pybind11;
 
-// Where a rank meets the others, and what it shows them.
-struct Meet {
+// The rendezvous endpoint and this rank's credentials.
+struct RendezvousArgs {
   std::string rendezvous;
   py::bytes key;
   int listen_fd = -1;
   std::string store;
   std::string job_id;
   std::vector<std::string> interfaces;
-  py::handle check;  // raises when they would wait in vain
+  py::handle check;  // called while waiting; raises to cancel the rendezvous
 };
 
-// Plugins are installed beside it.
+// Plugins are installed in this directory.
 std::string DirectoryOfThisModule() {
   Dl_info info;
   if (dladdr(reinterpret_cast<void*>(&DirectoryOfThisModule), &info) == 0) return "";
   return std::filesystem::path(info.dli_fname).parent_path();
 }
 
-// One host's ranks meet at a Unix socket, those of several hosts at a store.
-Result<JobGroup> Form(const Topology& topology, const Config& config, const Meet& meet) {
-  const JobKey key = KeyFrom(meet.key);
-  if (!meet.store.empty()) {
-    JobGroupOptions options = JobGroupOptionsOf(topology, config, meet.store);
-    options.credentials = {.job_id = meet.job_id, .key = key};
-    options.interfaces = meet.interfaces;
+// Ranks of one host rendezvous at a Unix socket, ranks of several hosts at a store.
+Result<JobGroup> FormGroup(const Topology& topology, const Config& config,
+                           const RendezvousArgs& args) {
+  const JobKey key = KeyFrom(args.key);
+  if (!args.store.empty()) {
+    JobGroupOptions options = JobGroupOptionsOf(topology, config, args.store);
+    options.credentials = {.job_id = args.job_id, .key = key};
+    options.interfaces = args.interfaces;
     const GilRelease release;
     return FormJobGroup(options);
   }
   const HostGroupOptions options{.rank = topology.rank,
                                  .size = topology.size,
-                                 .rendezvous = meet.rendezvous,
+                                 .rendezvous = args.rendezvous,
                                  .key = key,
-                                 .listen_fd = meet.listen_fd,
+                                 .listen_fd = args.listen_fd,
                                  .tunables = TunablesOf(config),
                                  .timeout = config.start_timeout};
   const GilRelease release;
@@ -71,8 +73,10 @@ Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-// Blocks until all ranks have met. `timeout`: in place of the configured limits, in seconds.
-Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<double> timeout) {
+// Blocks until the rendezvous completes. The last argument, in seconds, overrides the configured
+// start and stall timeouts.
+Engine::Owner Start(const Topology& topology, const RendezvousArgs& args,
+                    std::optional<double> timeout) {
   Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
   if (config->network.plugin_directory.empty()) {
@@ -80,29 +84,29 @@ Engine::Owner Start(const Topology& topology, const Meet& meet, std::optional<do
   }
   if (timeout) config->stall_abort = config->start_timeout = FromSeconds(*timeout);
   SetLogLevel(config->log_level);
-  const CancellationScope interruptible([&] { return CheckPythonSignals(meet.check); });
-  Result<JobGroup> group = Form(topology, *config, meet);
+  const CancellationScope cancellation([&] { return CheckPythonSignals(args.check); });
+  Result<JobGroup> group = FormGroup(topology, *config, args);
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());
   {
     const GilRelease release;
     engine = Engine::Start(topology, *config, std::move(*group));
   }
-  if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // also in the last moment
+  if (PyErr_Occurred() != nullptr) throw py::error_already_set();  // even if Start succeeded
   if (!engine) Raise(engine.error());
   if (GetCudaCallbacks().allocate) (*engine)->device().SetAllocator(ResultAllocator(), EmptyCache);
   return std::move(*engine);
 }
 
-void Init(const Topology& topology, const Meet& meet) {
-  if (!HasEngine()) InstallEngine(Start(topology, meet, std::nullopt));
+void Init(const Topology& topology, const RendezvousArgs& args) {
+  if (!HasEngine()) InstallEngine(Start(topology, args, std::nullopt));
 }
 
-void Leave(std::shared_ptr<Engine> engine) {
+void ShutDown(std::shared_ptr<Engine> engine) {
   if (engine == nullptr) return;
   {
-    const GilRelease release;  // for results on a GPU, threads of the engine take it
-    // A thread that is stuck in it still uses it.
+    const GilRelease release;  // engine threads take the GIL to allocate GPU outputs
+    // Leak the engine if a stuck thread still uses it.
     if (!engine->Shutdown().ok()) static_cast<void>(new std::shared_ptr<Engine>(engine));
     engine.reset();
   }
@@ -120,13 +124,13 @@ void BindGroups(py::module_& module) {
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces,
          double timeout) {
-        const Meet meet{.rendezvous = std::move(rendezvous),
-                        .key = std::move(key),
-                        .listen_fd = listen_fd,
-                        .store = std::move(store),
-                        .job_id = std::move(job_id),
-                        .interfaces = std::move(interfaces)};
-        return InstallGroup(Start(topology, meet, timeout));
+        const RendezvousArgs args{.rendezvous = std::move(rendezvous),
+                                  .key = std::move(key),
+                                  .listen_fd = listen_fd,
+                                  .store = std::move(store),
+                                  .job_id = std::move(job_id),
+                                  .interfaces = std::move(interfaces)};
+        return InstallGroup(Start(topology, args, timeout));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("patience"));
@@ -137,7 +141,7 @@ void BindGroups(py::module_& module) {
   module.def(
       "leave_group",
       [](int group) {
-        Leave(RemoveGroup(group));
+        ShutDown(RemoveGroup(group));
         ResetAutoNames(group);
       },
       py::arg("group"));
@@ -175,7 +179,7 @@ void BindEngine(py::module_& module) {
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store") = "", py::arg("job_id") = "",
       py::arg("interfaces") = std::vector<std::string>(), py::arg("check") = py::none());
-  module.def("shutdown", [] { Leave(RemoveEngine()); });
+  module.def("shutdown", [] { ShutDown(RemoveEngine()); });
   module.def(
       "abort",
       [](const std::string& message) {

@@ -1,3 +1,4 @@
+// Bindings for GradientCollector and its autograd hook.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 #include <structmember.h>
@@ -15,8 +16,8 @@ namespace {
 
 namespace py = pybind11;
 
-// What autograd calls when it has accumulated a parameter's gradient: hundreds of times in a step,
-// so it is called without tuples, dictionaries or a frame.
+// The hook that autograd calls after accumulating a parameter's gradient. It runs hundreds of times
+// per step, so it uses vectorcall and needs no argument tuple, dictionary or Python frame.
 struct GradientHook {
   PyObject_HEAD vectorcallfunc call;
   std::shared_ptr<GradientCollector> collector;
@@ -67,15 +68,15 @@ py::object MakeHook(std::shared_ptr<GradientCollector> collector, std::size_t in
 std::shared_ptr<GradientCollector> MakeCollector(int reduce_op, double prescale, double postscale,
                                                  int process_set, int passes, py::object on_ready,
                                                  py::object on_overrun, py::object on_foreign) {
-  CollectorOptions options{.process_set = process_set,
+  CollectorOptions options{.op = {.process_set = process_set},
                            .passes = passes,
                            .on_ready = std::move(on_ready),
                            .on_overrun = std::move(on_overrun),
                            .on_foreign = std::move(on_foreign)};
-  options.params.kind = OpKind::kAllreduce;
-  options.params.reduce_op = static_cast<ReduceOp>(reduce_op);
-  options.params.prescale = prescale;
-  options.params.postscale = postscale;
+  options.op.params.kind = OpKind::kAllreduce;
+  options.op.params.reduce_op = static_cast<ReduceOp>(reduce_op);
+  options.op.params.prescale = prescale;
+  options.op.params.postscale = postscale;
   return std::make_shared<GradientCollector>(std::move(options));
 }
 

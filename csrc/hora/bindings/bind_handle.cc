@@ -1,3 +1,4 @@
+// Bindings for `Handle` and for `Gathered`, the output of an allgather or alltoall.
 #include <pybind11/stl.h>
 
 #include <memory>

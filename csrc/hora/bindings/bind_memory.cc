@@ -1,9 +1,10 @@
+// Bindings for non-temporal copies and checksums of CPU tensors.
 #include <optional>
 #include <span>
 
 #include "hora/bindings/bind.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
-#include "hora/bindings/without_gil.h"
 #include "hora/collectives/shm/nontemporal_copy.h"
 #include "hora/kernels/crc32c.h"
 

@@ -1,3 +1,4 @@
+// Bindings for the store server, network interfaces, plugins and reports of init failures.
 #include <pthread.h>
 #include <pybind11/stl.h>
 
@@ -14,8 +15,8 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/report_init_failure.h"
-#include "hora/bindings/without_gil.h"
 #include "hora/collectives/plugin/plugin_backend.h"
 #include "hora/engine/job_config.h"
 #include "hora/membership/store/server.h"
@@ -33,8 +34,8 @@ SocketAddress AddressFrom(const std::string& text) {
   return *address;
 }
 
-// The store of a job; Python's owner may close it before it is collected. The child of a fork
-// neither keeps its sockets open nor ends it.
+// Owns the job's store server. Python may close it before it is garbage collected. A forked child
+// closes its copies of the sockets and leaves the parent's server running.
 class Server {
  public:
   Server(const std::string& address, std::string job_id, const py::bytes& key) {
@@ -46,8 +47,9 @@ class Server {
     if (!server) Raise(server.error());
     server_ = std::move(*server);
     address_ = server_->address().ToString();
-    [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, InChildOfFork);
-    Living().push_back(this);
+    [[maybe_unused]] static const int registered =
+        pthread_atfork(nullptr, nullptr, AfterForkInChild);
+    OpenServers().push_back(this);
   }
   ~Server() { Close(); }
   Server(const Server&) = delete;
@@ -55,24 +57,24 @@ class Server {
 
   const std::string& address() const { return address_; }
   void Close() {
-    std::erase(Living(), this);
+    std::erase(OpenServers(), this);
     const GilRelease release;
     server_.reset();
   }
 
  private:
-  // Those of this process; changed with the GIL held.
-  static std::vector<Server*>& Living() {
-    static auto* living = new std::vector<Server*>();
-    return *living;
+  // The open servers of this process. Guarded by the GIL.
+  static std::vector<Server*>& OpenServers() {
+    static auto* servers = new std::vector<Server*>();
+    return *servers;
   }
 
-  static void InChildOfFork() {
-    for (Server* server : Living()) {
-      // Never destroyed: the thread that its destructor would join is the parent's.
+  static void AfterForkInChild() {
+    for (Server* server : OpenServers()) {
+      // Leak the server: its destructor would join a thread that exists only in the parent.
       server->server_.release()->CloseInForkedChild();
     }
-    Living().clear();
+    OpenServers().clear();
   }
 
   std::unique_ptr<StoreServer> server_;
@@ -112,14 +114,14 @@ JobKey KeyFrom(const py::bytes& bytes) {
   const auto text = static_cast<std::string_view>(bytes);
   KeyBytes key;
   if (text.size() != key.size()) {
-    Raise(Error(StatusCode::kInvalidArgument, "the job key has {} bytes, not {}", text.size(),
-                key.size()));
+    Raise(Error(StatusCode::kInvalidArgument, "invalid job key: got {} bytes, expected {}",
+                text.size(), key.size()));
   }
   std::transform(text.begin(), text.end(), key.begin(),
                  [](char c) { return static_cast<std::byte>(c); });
-  const JobKey kept(key);
+  const JobKey job_key(key);
   explicit_bzero(key.data(), key.size());
-  return kept;
+  return job_key;
 }
 
 void BindNetwork(py::module_& module) {
@@ -135,12 +137,13 @@ void BindNetwork(py::module_& module) {
   module.def(
       "tell_peers",
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
-         const py::bytes& key, int rank, const std::string& problem, bool exited) {
-        const RendezvousEndpoint place{store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
+         const py::bytes& key, int rank, const std::string& message, bool exited) {
+        const RendezvousEndpoint endpoint{
+            store, rendezvous, {.job_id = job_id, .key = KeyFrom(key)}};
         const GilRelease release;
-        ReportInitFailure(place, rank,
-                  Status(StatusCode::kInvalidArgument, problem,
-                         exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
+        ReportInitFailure(endpoint, rank,
+                          Status(StatusCode::kInvalidArgument, message,
+                                 exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
       },
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
       py::arg("problem"), py::arg("exited") = false);

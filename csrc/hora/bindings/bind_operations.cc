@@ -1,3 +1,4 @@
+// Bindings that submit collectives: `submit` and `run`. This is the hot path from Python.
 #include <pybind11/stl.h>
 
 #include <memory>
@@ -10,9 +11,9 @@
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/ops/handle_object.h"
-#include "hora/bindings/ops/make_request.h"
 #include "hora/bindings/ops/operands.h"
 #include "hora/bindings/ops/options_object.h"
+#include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/python/fastcall.h"
 #include "hora/bindings/tensor/tensor_access.h"
@@ -29,35 +30,19 @@ std::string_view TextOf(PyObject* name, OpKind kind) {
   if (text != nullptr) return {text, static_cast<std::size_t>(size)};
   PyErr_Clear();  // lone surrogates
   Raise(Error(StatusCode::kInvalidArgument,
-              "{}: name={} is not a string (None lets operations meet in order)", ToString(kind),
-              static_cast<std::string>(py::repr(name))));
-}
-
-void RaiseIfRefused(const Status& status, OpKind kind, std::string_view name) {
-  if (status.ok()) return;
-  Raise(Error(status, "{} '{}': {}", ToString(kind), name, status.message()));
+              "{}: name={} is not a string (with None, operations match in submission order)",
+              ToString(kind), static_cast<std::string>(py::repr(name))));
 }
 
 std::shared_ptr<ProcessSet> SetOf(const Options& options, py::handle name) {
   Result<std::shared_ptr<ProcessSet>> set = FindSet(options.process_set);
   if (set) return std::move(*set);
-  const std::string called = name.is_none() ? "" : fmt::format(" '{}'", std::string(py::str(name)));
+  const std::string label = name.is_none() ? "" : fmt::format(" '{}'", std::string(py::str(name)));
   Raise(
-      Error(set.error(), "{}{}: {}", ToString(options.params.kind), called, set.error().message()));
+      Error(set.error(), "{}{}: {}", ToString(options.params.kind), label, set.error().message()));
 }
 
-// What orders the operation among the work of PyTorch on the GPU, one event for all of its tensors.
-std::shared_ptr<StreamSync> UseDevice(Engine& engine, const Operands& operands, TensorEntry& entry) {
-  const OpParams& params = entry.request.params;
-  py::handle tensor = operands.input.is_none() ? operands.output : operands.input;
-  if (PyTuple_Check(tensor.ptr())) tensor = PyTuple_GET_ITEM(tensor.ptr(), 0);
-  auto use =
-      StreamSync::Begin(engine.device(), params.device.index, StreamQueryOf(tensor), entry.ready);
-  if (!use) RaiseIfRefused(use.error(), params.kind, entry.request.name);
-  return std::move(*use);
-}
-
-// What Python passes by place.
+// The positional arguments of submit() and run().
 struct Arguments {
   PyObject* name;
   PyObject* input;
@@ -71,7 +56,7 @@ struct Arguments {
 
 Arguments ReadArguments(PyObject* const* args, Py_ssize_t count, bool will_wait) {
   if (count < 4 || count > 6) {
-    throw py::type_error("an operation has a name, an input, an output and options");
+    throw py::type_error("expected the arguments name, input, output and options");
   }
   return {.name = args[0],
           .input = args[1],
@@ -86,8 +71,8 @@ struct Started {
   py::object result;
 };
 
-// The one way from Python into the engine. Null, with nothing done: a tensor has to be prepared.
-// `range` is that of PyTorch's profiler, where it runs.
+// Submits the operation. Returns nullopt and does nothing if Python must first convert a tensor.
+// Opens `range` while the PyTorch profiler records.
 std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>& range) {
   const OpKind kind = call.options.params.kind;
   std::shared_ptr<ProcessSet> set = SetOf(call.options, call.name);
@@ -98,32 +83,28 @@ std::optional<Started> Start(const Arguments& call, std::optional<ProfilerRange>
                                          : ReadOperands(call.input, call.output, *set, entry);
   if (!operands) return std::nullopt;
 
-  std::optional<AutoName> unnamed;
+  std::string_view auto_name_tag;
   if (call.name != Py_None) {
     entry.request.name = TextOf(call.name, kind);
+  } else if (kind == OpKind::kJoin) {
+    entry.request.name = kJoinName;
   } else {
-    entry.request.name =
-        kind == OpKind::kJoin
-            ? kJoinName
-            : unnamed.emplace(*set, call.options.process_set, kind, "noname").text();
+    auto_name_tag = "noname";
   }
-  const TensorView& described = call.input == Py_None ? entry.output : entry.input;
-  RaiseIfRefused(Describe(call.options, *set, described, entry), kind, entry.request.name);
-  std::shared_ptr<StreamSync> device;
-  if (entry.request.params.device.type == DeviceType::kCuda) [[unlikely]] {
-    device = UseDevice(*EngineOf(call.options.process_set), *operands, entry);
-  }
-  if (ProfilerRange::IsRecorded()) [[unlikely]] {
-    range.emplace(fmt::format("{}{}", ToString(kind), call.will_wait ? "" : "_async"),
-                  entry.request.name);
-  }
-  auto handle = std::make_shared<Handle>(entry.request.name);
-  entry.handle = handle;
-  RaiseIfError(set->Submit(std::move(entry), call.will_wait));
-  if (unnamed) unnamed->Keep(handle);
-  return Started{BoundHandle(std::move(set), std::move(handle), std::move(operands->input),
-                             std::move(operands->output), std::move(device)),
-                 std::move(operands->result)};
+  const bool has_input = call.input != Py_None;
+  Result<Submission> submission =
+      SubmitOperation(*set, std::move(entry),
+                      {.options = call.options,
+                       .operand = has_input ? operands->input.ptr() : operands->output.ptr(),
+                       .has_input = has_input,
+                       .will_wait = call.will_wait,
+                       .auto_name_tag = auto_name_tag,
+                       .range = &range});
+  if (!submission) Raise(submission.error());
+  return Started{
+      BoundHandle(std::move(set), std::move(submission->handle), std::move(operands->input),
+                  std::move(operands->output), std::move(submission->stream_sync)),
+      std::move(operands->result)};
 }
 
 PyObject* Submit(PyObject*, PyObject* const* args, Py_ssize_t count) {
@@ -132,7 +113,7 @@ PyObject* Submit(PyObject*, PyObject* const* args, Py_ssize_t count) {
     std::optional<ProfilerRange> range;
     std::optional<Started> started = Start(call, range);
     if (!started) Py_RETURN_NONE;
-    // One range for the operation of a caller that waits next, as in Run.
+    // If the caller waits next, one profiler range covers submission and wait, as in Run.
     if (range && call.will_wait) started->operation.Wait(std::nullopt);
     if (call.is_in_place()) MarkChanged(call.input, call.is_group);
     return MakeHandle(std::move(started->operation), std::move(started->result),
@@ -142,7 +123,7 @@ PyObject* Submit(PyObject*, PyObject* const* args, Py_ssize_t count) {
   });
 }
 
-// Without a handle, which costs as much as its reading does.
+// Avoids the cost of creating a Python handle.
 PyObject* Run(PyObject*, PyObject* const* args, Py_ssize_t count) {
   return Guarded([&]() -> PyObject* {
     const Arguments call = ReadArguments(args, count, /*will_wait=*/true);
@@ -168,8 +149,8 @@ void BindOperations(py::module_& module) {
   AddOptionsType(module);
   static PyMethodDef functions[] = {
       {"submit", AsCFunction(Submit), METH_FASTCALL, "Submits an operation; returns its handle."},
-      {"run", AsCFunction(Run), METH_FASTCALL, "submit() and wait() in one; returns the result."},
-      {"can_read", CanRead, METH_O, "Whether the engine can work on a tensor as it is."},
+      {"run", AsCFunction(Run), METH_FASTCALL, "Submits an operation and waits for its result."},
+      {"can_read", CanRead, METH_O, "Returns True if the engine can use the tensor as it is."},
       {}};
   if (PyModule_AddFunctions(module.ptr(), functions) != 0) throw py::error_already_set();
   module.def("forget_names", &ResetAutoNames, py::arg("process_set") = py::none());
@@ -179,8 +160,9 @@ void BindOperations(py::module_& module) {
       [](py::type handle_class, py::object empty_like, py::object mark_changed,
          py::object is_profiling, py::object profiled) {
         CheckHandleType(handle_class);
-        GetTorchCallbacks() = {std::move(handle_class), std::move(empty_like), std::move(mark_changed),
-                          std::move(is_profiling), std::move(profiled)};
+        GetTorchCallbacks() = {std::move(handle_class), std::move(empty_like),
+                               std::move(mark_changed), std::move(is_profiling),
+                               std::move(profiled)};
       },
       py::arg("handle_class"), py::arg("empty_like"), py::arg("mark_changed"),
       py::arg("is_profiling"), py::arg("profiled"));

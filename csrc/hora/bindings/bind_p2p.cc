@@ -1,3 +1,4 @@
+// Bindings for point-to-point send and receive.
 #include <pybind11/pybind11.h>
 
 #include <cstdint>
@@ -18,32 +19,32 @@ namespace {
 namespace py = pybind11;
 
 template <class Submit>
-py::object Exchange(std::string_view what, const py::object& tensor, int peer, std::int32_t tag,
-                    int process_set, const Submit& submit) {
+py::object SubmitP2p(std::string_view label, const py::object& tensor, int peer, std::int32_t tag,
+                     int process_set, const Submit& submit) {
   TensorView view;
   if (!ReadTensor(tensor, view) || view.device.type != DeviceType::kCpu) {
-    throw py::type_error("a message is a dense tensor of the CPU");
+    throw py::type_error("send and receive require a dense CPU tensor");
   }
   Result<std::shared_ptr<ProcessSet>> set = FindSet(process_set);
   if (!set) Raise(set.error());
-  auto handle = std::make_shared<Handle>(fmt::format("{} {}, tag {}", what, peer, tag));
+  auto handle = std::make_shared<Handle>(fmt::format("{} {}, tag {}", label, peer, tag));
   RaiseIfError(submit(**set, view, handle));
   return MakeHandle(BoundHandle(std::move(*set), std::move(handle), tensor, py::none()), py::none(),
                     /*is_profiled=*/false);
 }
 
 py::object Send(const py::object& tensor, int to, std::int32_t tag, int process_set) {
-  return Exchange("send to rank", tensor, to, tag, process_set,
-                  [&](ProcessSet& set, const TensorView& view, const auto& handle) {
-                    return set.Send(to, tag, {view.data, view.nbytes()}, handle);
-                  });
+  return SubmitP2p("send to rank", tensor, to, tag, process_set,
+                   [&](ProcessSet& set, const TensorView& view, const auto& handle) {
+                     return set.Send(to, tag, {view.data, view.nbytes()}, handle);
+                   });
 }
 
 py::object Receive(const py::object& tensor, int from, std::int32_t tag, int process_set) {
-  return Exchange("receive from rank", tensor, from, tag, process_set,
-                  [&](ProcessSet& set, const TensorView& view, const auto& handle) {
-                    return set.Receive(from, tag, {view.data, view.nbytes()}, handle);
-                  });
+  return SubmitP2p("receive from rank", tensor, from, tag, process_set,
+                   [&](ProcessSet& set, const TensorView& view, const auto& handle) {
+                     return set.Receive(from, tag, {view.data, view.nbytes()}, handle);
+                   });
 }
 
 }  // namespace

@@ -1,3 +1,4 @@
+// Bindings for the parameter server and its client.
 #include <pybind11/stl.h>
 
 #include <algorithm>
@@ -15,8 +16,8 @@
 #include "hora/bindings/job_key.h"
 #include "hora/bindings/ops/options_object.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/tensor_access.h"
-#include "hora/bindings/without_gil.h"
 #include "hora/engine/job_config.h"
 #include "hora/parameter_server/client.h"
 #include "hora/parameter_server/key_sharding.h"
@@ -27,12 +28,13 @@ namespace {
 
 namespace py = pybind11;
 
-// As hora.torch writes them: name, values, push or None, rule, moments, updates.
-using RuleNumbers = std::tuple<std::uint32_t, double, double, double, double, double>;
+// The tuples that hora.torch passes. A tensor is (name, values, push or None, rule, moments,
+// updates).
+using RuleTuple = std::tuple<std::uint32_t, double, double, double, double, double>;
 using TensorTuple =
-    std::tuple<std::string, py::object, py::object, RuleNumbers, std::vector<py::object>, int>;
+    std::tuple<std::string, py::object, py::object, RuleTuple, std::vector<py::object>, int>;
 
-std::optional<SecurityMode> AskedProtection() {
+std::optional<SecurityMode> ConfiguredSecurityMode() {
   const Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
   return DataProtection(*config);
@@ -44,63 +46,61 @@ SocketAddress ServerAddress(const std::string& text) {
   return *address;
 }
 
-UpdateRule RuleOf(const RuleNumbers& numbers) {
-  const auto& [kind, rate, decay, first, second, epsilon] = numbers;
+UpdateRule RuleOf(const RuleTuple& rule_tuple) {
+  const auto& [kind, rate, decay, first, second, epsilon] = rule_tuple;
   return {static_cast<UpdateRule::Kind>(kind), rate, decay, first, second, epsilon};
 }
 
-SharedTensor SharedOf(const TensorTuple& given) {
-  const auto& [name, values, push, numbers, moments, updates] = given;
+SharedTensor ToSharedTensor(const TensorTuple& given) {
+  const auto& [name, values, push, rule_tuple, moments, updates] = given;
   SharedTensor tensor{.name = HashOf(name),
                       .values = FloatsOf(values),
-                      .rule = RuleOf(numbers),
+                      .rule = RuleOf(rule_tuple),
                       .updates = static_cast<std::uint64_t>(updates)};
   if (!push.is_none()) tensor.push = FloatsOf(push);
   for (const py::object& moment : moments) tensor.moments.push_back(FloatsOf(moment));
-  const auto fits = [&](auto numbers_of_one) {
-    return numbers_of_one.size() == tensor.values.size();
-  };
+  const auto fits = [&](auto buffer) { return buffer.size() == tensor.values.size(); };
   if (!(push.is_none() || fits(tensor.push)) || !std::ranges::all_of(tensor.moments, fits)) {
-    throw py::value_error("a push and moments are as long as the values");
+    throw py::value_error("size mismatch: the push and the moments must be as long as the values");
   }
   return tensor;
 }
 
-std::vector<SharedTensor> SharedOf(const std::vector<TensorTuple>& given) {
+std::vector<SharedTensor> ToSharedTensor(const std::vector<TensorTuple>& given) {
   std::vector<SharedTensor> tensors;
-  for (const TensorTuple& one : given) tensors.push_back(SharedOf(one));
+  for (const TensorTuple& one : given) tensors.push_back(ToSharedTensor(one));
   return tensors;
 }
 
 class PyParameterClient {
  public:
   PyParameterClient(const std::vector<std::string>& servers, std::string job_id,
-                     const py::bytes& key, int rank,
-                     const std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>& place,
-                     double staleness, bool damps, double patience_s)
+                    const py::bytes& key, int rank,
+                    const std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>& membership,
+                    double staleness, bool damps, double timeout_s)
       : client_({.servers = AddressesOf(servers),
                  .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                 .security_mode = AskedProtection(),
+                 .security_mode = ConfiguredSecurityMode(),
                  .rank = rank,
-                 .group = {.group = std::get<0>(place),
-                           .worker = std::get<1>(place),
-                           .workers = std::get<2>(place),
-                           .staleness = WholeOf(staleness),
+                 .group = {.group = std::get<0>(membership),
+                           .worker = std::get<1>(membership),
+                           .workers = std::get<2>(membership),
+                           .staleness = SaturateToUint32(staleness),
                            .damps = damps ? 1u : 0u,
-                           .timeout_ms = WholeOf(patience_s * 1000)},
+                           .timeout_ms = SaturateToUint32(timeout_s * 1000)},
                  .interrupted = [] { return CheckPythonSignals({}); }}) {}
 
   void Exchange(std::uint64_t step, double weight, const std::vector<TensorTuple>& given,
                 const std::vector<py::object>& codecs) {
-    std::vector<SharedTensor> tensors = SharedOf(given);
-    if (codecs.size() > tensors.size()) throw py::value_error("each codec is for a tensor");
+    std::vector<SharedTensor> tensors = ToSharedTensor(given);
+    if (codecs.size() > tensors.size()) throw py::value_error("exchange: more codecs than tensors");
     for (std::size_t i = 0; i < codecs.size(); ++i) {
       tensors[i].compression = CompressionOf(codecs[i]);
     }
     Call([&] { return client_.Exchange(step, weight, tensors); });
   }
   std::vector<std::uint64_t> Read(const std::vector<TensorTuple>& given) {
-    std::vector<SharedTensor> tensors = SharedOf(given);
+    std::vector<SharedTensor> tensors = ToSharedTensor(given);
     Call([&] { return client_.Read(tensors); });
     std::vector<std::uint64_t> updates;
     for (const SharedTensor& tensor : tensors) updates.push_back(tensor.updates);
@@ -116,13 +116,13 @@ class PyParameterClient {
   static std::vector<SocketAddress> AddressesOf(const std::vector<std::string>& texts) {
     std::vector<SocketAddress> addresses;
     for (const std::string& text : texts) addresses.push_back(ServerAddress(text));
-    if (addresses.empty()) throw py::value_error("there is at least one server");
+    if (addresses.empty()) throw py::value_error("ParameterClient needs at least one server");
     return addresses;
   }
-  // Infinity and what is near it are the largest.
-  static std::uint32_t WholeOf(double number) {
-    constexpr std::uint32_t kMost = std::numeric_limits<std::uint32_t>::max();
-    return number < kMost ? static_cast<std::uint32_t>(number) : kMost;
+  // Converts to uint32, saturating large values and infinity.
+  static std::uint32_t SaturateToUint32(double number) {
+    constexpr std::uint32_t kMax = std::numeric_limits<std::uint32_t>::max();
+    return number < kMax ? static_cast<std::uint32_t>(number) : kMax;
   }
   static void Call(auto&& call) {
     Status status;
@@ -140,14 +140,14 @@ class PyParameterClient {
 class PyParameterServer {
  public:
   PyParameterServer(const std::string& address, std::string job_id, const py::bytes& key,
-                     std::string snapshot, double save_every_s) {
+                    std::string snapshot, double save_every_s) {
     ParameterServer::Options options{
         .address = ServerAddress(address),
         .credentials = {.job_id = std::move(job_id), .key = KeyFrom(key)},
         .snapshot = std::move(snapshot),
         .save_every =
             std::chrono::duration_cast<Duration>(std::chrono::duration<double>(save_every_s))};
-    options.security_mode = AskedProtection().value_or(DefaultSecurityMode(options.address));
+    options.security_mode = ConfiguredSecurityMode().value_or(DefaultSecurityMode(options.address));
     auto server = ParameterServer::Start(options);
     if (!server) Raise(server.error());
     server_ = std::move(*server);
@@ -171,7 +171,7 @@ class PyParameterServer {
 }  // namespace
 
 void BindParameterServer(py::module_& module) {
-  module.def("moments_of", [](const RuleNumbers& rule) { return RuleOf(rule).moments(); });
+  module.def("moments_of", [](const RuleTuple& rule) { return RuleOf(rule).moments(); });
   py::class_<PyParameterServer>(module, "ParameterServer")
       .def(py::init<const std::string&, std::string, const py::bytes&, std::string, double>(),
            py::arg("address"), py::arg("job_id"), py::arg("key"), py::arg("snapshot") = "",

@@ -1,3 +1,4 @@
+// Bindings that add, remove and flush process sets and access their compression residuals.
 #include <pybind11/stl.h>
 
 #include <cstdint>
@@ -11,7 +12,7 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
-#include "hora/bindings/without_gil.h"
+#include "hora/bindings/python/gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -43,25 +44,24 @@ std::shared_ptr<ProcessSet> Find(int id) {
   return std::move(*set);
 }
 
-py::list CompressionErrors(int id, const std::string& prefix) {
+py::list GetResiduals(int id, const std::string& prefix) {
   py::list all;
   Find(id)->compression_errors().ForEach(
-      [&](const std::string& name, std::uint32_t tensor, std::span<float> errors) {
+      [&](const std::string& name, std::uint32_t tensor, std::span<float> residual) {
         if (!name.starts_with(prefix)) return;
         all.append(py::make_tuple(
             name, tensor,
-            py::bytes(reinterpret_cast<const char*>(errors.data()), errors.size_bytes())));
+            py::bytes(reinterpret_cast<const char*>(residual.data()), residual.size_bytes())));
       });
   return all;
 }
 
-void SetCompressionErrors(int id, const std::string& name, std::uint32_t tensor,
-                          const py::buffer& values) {
+void SetResidual(int id, const std::string& name, std::uint32_t tensor, const py::buffer& values) {
   const py::buffer_info info = values.request();
   const auto bytes = static_cast<std::size_t>(info.size * info.itemsize);
-  const std::span<float> errors =
+  const std::span<float> residual =
       Find(id)->compression_errors().Of(name, tensor, bytes / sizeof(float));
-  std::memcpy(errors.data(), info.ptr, errors.size_bytes());
+  std::memcpy(residual.data(), info.ptr, residual.size_bytes());
 }
 
 }  // namespace
@@ -71,9 +71,9 @@ void BindProcessSets(py::module_& module) {
   module.def("remove_process_set", &Remove, py::arg("process_set"));
   module.def(
       "flush", [](int id) { Find(id)->Flush(); }, py::arg("process_set") = 0);
-  module.def("compression_errors", &CompressionErrors, py::arg("process_set"), py::arg("prefix"));
-  module.def("set_compression_errors", &SetCompressionErrors, py::arg("process_set"),
-             py::arg("name"), py::arg("tensor"), py::arg("values"));
+  module.def("compression_errors", &GetResiduals, py::arg("process_set"), py::arg("prefix"));
+  module.def("set_compression_errors", &SetResidual, py::arg("process_set"), py::arg("name"),
+             py::arg("tensor"), py::arg("values"));
   module.def("process_sets", [] { return CurrentEngine()->RanksOfSets(); });
 }
 

@@ -1,3 +1,4 @@
+// Bindings that allocate symmetric memory and export it through DLPack.
 #include <pybind11/stl.h>
 
 #include <cstddef>
@@ -7,8 +8,8 @@
 #include "hora/bindings/bind.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/dlpack_export.h"
-#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
@@ -16,11 +17,11 @@ namespace {
 namespace py = pybind11;
 
 std::shared_ptr<SymmetricMemory> Allocate(int process_set, std::size_t bytes,
-                                          const std::string& what) {
+                                          const std::string& description) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   Result<std::shared_ptr<SymmetricMemory>> memory = [&] {
     const GilRelease release;
-    return engine->AllocateSymmetric(process_set, bytes, what);
+    return engine->AllocateSymmetric(process_set, bytes, description);
   }();
   if (!memory) Raise(memory.error());
   return std::move(*memory);

@@ -1,9 +1,9 @@
+// Implements HoraEngineApi, the C interface through which torch.ops.hora.* call the engine.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
 #include <cstring>
 #include <memory>
-#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -11,9 +11,8 @@
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
 #include "hora/bindings/engine_registry.h"
-#include "hora/bindings/ops/auto_name.h"
 #include "hora/bindings/ops/bound_handle.h"
-#include "hora/bindings/ops/make_request.h"
+#include "hora/bindings/ops/submit.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/stream_sync.h"
 #include "hora/bindings/tensor/tensor_access.h"
@@ -24,10 +23,10 @@ namespace {
 
 namespace py = pybind11;
 
-// Owns what a HoraResult points to.
+// Owns the memory that a HoraResult points to.
 struct Operation {
-  std::shared_ptr<Handle> handle;     // null: it was not submitted
-  std::shared_ptr<StreamSync> device;  // null: the CPU's
+  std::shared_ptr<Handle> handle;      // null if the submission failed
+  std::shared_ptr<StreamSync> device;  // null for CPU tensors
   std::string error;
 };
 
@@ -66,54 +65,32 @@ void ReadTensors(const HoraCall& call, TensorEntry& entry) {
   }
 }
 
-std::string Refusal(const HoraCall& call, const Status& status) {
-  const std::string name = *call.name == '\0' ? "" : fmt::format(" '{}'", call.name);
-  return fmt::format("{}{}: {}", ToString(static_cast<OpKind>(call.kind)), name, status.message());
-}
-
-// The GIL is held and stays so, but for the wait. Null: `operation` says why not.
+// Returns the process set, or null after setting operation.error. Requires the GIL.
 std::shared_ptr<ProcessSet> Submit(const HoraCall& call, Operation& operation) {
-  const std::shared_ptr<Engine> engine = CurrentEngine();
-  Result<std::shared_ptr<ProcessSet>> set = engine->Find(call.process_set);
+  Result<std::shared_ptr<ProcessSet>> set = CurrentEngine()->Find(call.process_set);
   if (!set) {
     operation.error = set.error().message();
     return nullptr;
   }
   const Options options = OptionsFrom(call);
   TensorEntry entry;
+  entry.request.name = call.name;
   entry.request.params = options.params;
   ReadTensors(call, entry);
-  if (const Status status = Describe(options, **set, entry.input, entry); !status.ok()) {
-    operation.error = Refusal(call, status);
+  const std::string_view tag = *call.name == '\0' ? "compiled" : "";
+  Result<Submission> submission = SubmitOperation(
+      **set, std::move(entry), {.options = options, .will_wait = true, .auto_name_tag = tag});
+  if (!submission) {
+    operation.error = submission.error().message();
     return nullptr;
   }
-  const Device device = entry.request.params.device;
-  if (device.type == DeviceType::kCuda) {
-    auto use =
-        StreamSync::Begin(engine->device(), device.index, StreamQueryOfPyTorch(), entry.ready);
-    if (!use) {
-      operation.error = Refusal(call, use.error());
-      return nullptr;
-    }
-    operation.device = std::move(*use);
-  }
-  std::optional<AutoName> unnamed;
-  if (*call.name == '\0')
-    unnamed.emplace(**set, options.process_set, options.params.kind, "compiled");
-  entry.request.name = unnamed ? unnamed->text() : call.name;
-  auto handle = std::make_shared<Handle>(entry.request.name);
-  entry.handle = handle;
-  if (const Status status = (*set)->Submit(std::move(entry), /*will_wait=*/true); !status.ok()) {
-    operation.error = status.message();
-    return nullptr;
-  }
-  if (unnamed) unnamed->Keep(handle);
-  operation.handle = std::move(handle);
+  operation.handle = std::move(submission->handle);
+  operation.device = std::move(submission->stream_sync);
   return std::move(*set);
 }
 
-// Ends early when a signal's handler raised. The exception cannot pass through LibTorch, so it is
-// told in the error; a Ctrl-C is raised again as soon as Python runs.
+// Returns early if a signal handler raises. The exception cannot propagate through LibTorch, so it
+// becomes the error message; a KeyboardInterrupt is raised again when Python resumes.
 void WaitFor(ProcessSet& set, Operation& operation) {
   const Handle& handle = *operation.handle;
   try {
@@ -136,7 +113,7 @@ void Run(const HoraCall* call, HoraResult* result) {
     if (const std::shared_ptr<ProcessSet> set = Submit(*call, *operation)) {
       WaitFor(*set, *operation);
     }
-  } catch (const std::exception& failure) {  // not initialised
+  } catch (const std::exception& failure) {  // for example, not initialized
     operation->error = failure.what();
   }
   const Handle* const handle = operation->handle.get();
@@ -161,7 +138,7 @@ void Keep(HoraResult* result, void* tensors, void (*drop)(void* tensors)) {
 Status CopyInStream(StreamSync& device, const Gathered& from, void* to) {
   Status status = device.runtime().Copy(static_cast<std::byte*>(to), from.bytes().data(),
                                         from.bytes().size(), device.stream_now());
-  // The memory is given back while the copy may still be to come.
+  // The source may be freed before the copy runs, so record the stream with PyTorch's allocator.
   const py::handle tensor = TensorOf(from.on_device());
   if (tensor) GetCudaCallbacks().record(tensor);
   return status;
@@ -190,7 +167,7 @@ void Release(HoraResult* result) {
   *result = {};
 }
 
-bool FindPlace(std::int32_t process_set, std::int32_t* rank, std::int32_t* size) {
+bool GetRankAndSize(std::int32_t process_set, std::int32_t* rank, std::int32_t* size) {
   const py::gil_scoped_acquire gil;
   if (!HasEngine()) return false;
   const Result<std::shared_ptr<ProcessSet>> set = CurrentEngine()->Find(process_set);
@@ -201,7 +178,7 @@ bool FindPlace(std::int32_t process_set, std::int32_t* rank, std::int32_t* size)
 }
 
 constexpr HoraEngineApi kApi{.version = HORA_ENGINE_API_VERSION,
-                             .place = FindPlace,
+                             .rank_and_size = GetRankAndSize,
                              .run = Run,
                              .keep = Keep,
                              .fetch = Fetch,

@@ -11,8 +11,7 @@
 namespace hora::bindings {
 namespace {
 
-// Never destroyed: at the exit of a forked child there is no thread left that a destructor could
-// join.
+// Never destroyed: in a forked child, the destructor would join threads that do not exist.
 std::shared_ptr<Engine>& Slot() {
   static auto* slot = new std::shared_ptr<Engine>();
   return *slot;
@@ -25,15 +24,15 @@ std::map<int, std::shared_ptr<Engine>>& Groups() {
 
 std::atomic<bool> forked{false};
 
-void InChildOfFork() {
+void AfterForkInChild() {
   if (Slot() == nullptr && Groups().empty()) return;
   forked.store(true);
   if (Slot() != nullptr) Slot()->CloseInForkedChild();
-  for (const auto& [number, engine] : Groups()) engine->CloseInForkedChild();
+  for (const auto& [id, engine] : Groups()) engine->CloseInForkedChild();
 }
 
-void WatchForks() {
-  [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, InChildOfFork);
+void RegisterForkHandler() {
+  [[maybe_unused]] static const int registered = pthread_atfork(nullptr, nullptr, AfterForkInChild);
 }
 
 }  // namespace
@@ -42,34 +41,35 @@ bool HasEngine() { return Slot() != nullptr && !forked.load(); }
 
 const std::shared_ptr<Engine>& CurrentEngine() {
   if (HasEngine()) return Slot();
-  Raise(Status(StatusCode::kNotInitialized,
-               forked.load()
-                   ? "this process was forked after hvd.init(): it knows the numbers of its rank, "
-                     "but only the parent takes part in operations"
-                   : "hora has not been initialised; call hvd.init() first (workers that a rank "
-                     "has started cannot: they know its numbers only)"));
+  Raise(
+      Status(StatusCode::kNotInitialized,
+             forked.load()
+                 ? "this process was forked after hvd.init(): it can query its rank and size, but "
+                   "only the parent can run collectives"
+                 : "hora has not been initialized; call hvd.init() first (a worker process started "
+                   "by a rank cannot call it, and can only query its rank and size)"));
 }
 
 void InstallEngine(std::shared_ptr<Engine> engine) {
-  WatchForks();
+  RegisterForkHandler();
   Slot() = std::move(engine);
 }
 
 std::shared_ptr<Engine> RemoveEngine() {
-  if (forked.load()) return nullptr;  // the parent's, with threads that do not exist here
+  if (forked.load()) return nullptr;  // the engine's threads exist only in the parent
   return std::exchange(Slot(), nullptr);
 }
 
 int InstallGroup(std::shared_ptr<Engine> engine) {
-  WatchForks();
+  RegisterForkHandler();
   static int next = kFirstGroup;
   Groups()[next] = std::move(engine);
   return next++;
 }
 
-std::shared_ptr<Engine> RemoveGroup(int number) {
+std::shared_ptr<Engine> RemoveGroup(int id) {
   if (forked.load()) return nullptr;
-  const auto found = Groups().extract(number);
+  const auto found = Groups().extract(id);
   return found.empty() ? nullptr : found.mapped();
 }
 
@@ -80,8 +80,8 @@ const std::shared_ptr<Engine>& EngineOf(int process_set) {
   Raise(Status(StatusCode::kNotInitialized,
                forked.load() ? "this process was forked after the group had formed; only the "
                                "parent may use it"
-                             : "this process is not in the group: it has left it, or the group has "
-                               "yet to form"));
+                             : "this process is not in the group: it has left the group, or the "
+                               "group has not formed yet"));
 }
 
 Result<std::shared_ptr<ProcessSet>> FindSet(int process_set) {

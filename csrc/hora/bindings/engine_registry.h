@@ -1,4 +1,4 @@
-// The engines of this process, and what happens to them when the process forks.
+// The engines of this process and their handling of fork(). All functions require the GIL.
 #pragma once
 
 #include <memory>
@@ -8,24 +8,23 @@
 
 namespace hora::bindings {
 
-// How often a wait looks whether Python has a signal to handle.
+// The interval at which a blocking wait checks for Python signals.
 inline constexpr Duration kSignalCheckInterval = std::chrono::milliseconds(100);
 
-// All with the GIL held.
 bool HasEngine();
-// Raises NotInitializedError. Copy it before the GIL is released.
+// Raises NotInitializedError. Copy the pointer before releasing the GIL.
 const std::shared_ptr<Engine>& CurrentEngine();
 void InstallEngine(std::shared_ptr<Engine> engine);
-std::shared_ptr<Engine> RemoveEngine();  // null when there is none, or after a fork
+std::shared_ptr<Engine> RemoveEngine();  // null if there is none, or in a forked child
 
-// Groups that have formed beside the job's each have an engine of their own. To Python they are
-// process sets with numbers from here on.
+// A standalone group is formed independently of the job and has its own engine. Python refers to it
+// by a process set id of at least kFirstGroup.
 inline constexpr int kFirstGroup = 1 << 20;
-int InstallGroup(std::shared_ptr<Engine> engine);  // its number
-std::shared_ptr<Engine> RemoveGroup(int number);   // null when there is none, or after a fork
-// In which a process set is, or a group. Raises NotInitializedError. Copy it as CurrentEngine's.
+int InstallGroup(std::shared_ptr<Engine> engine);  // returns the group's id
+std::shared_ptr<Engine> RemoveGroup(int id);       // null if there is none, or in a forked child
+// Returns the engine of a process set or standalone group. Otherwise like CurrentEngine.
 const std::shared_ptr<Engine>& EngineOf(int process_set);
-// The set of that number; kInvalidArgument as Engine::Find.
+// Returns the process set with this id. Fails like Engine::Find.
 Result<std::shared_ptr<ProcessSet>> FindSet(int process_set);
 
 }  // namespace hora::bindings

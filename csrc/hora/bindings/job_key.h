@@ -1,4 +1,4 @@
-// The job's key as Python has it.
+// Conversion of Python bytes to a JobKey.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -7,7 +7,7 @@
 
 namespace hora::bindings {
 
-// Raises unless it has the right length.
+// Raises UsageError if the length is wrong.
 JobKey KeyFrom(const pybind11::bytes& bytes);
 
 }  // namespace hora::bindings

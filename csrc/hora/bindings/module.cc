@@ -1,3 +1,4 @@
+// Entry point of the `hora._core` extension module.
 #include <pybind11/pybind11.h>
 
 #include "hora/bindings/bind.h"

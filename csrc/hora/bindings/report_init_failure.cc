@@ -12,26 +12,28 @@
 namespace hora::bindings {
 namespace {
 
-constexpr Duration kTimeToTell = std::chrono::seconds(1);
+constexpr Duration kReportTimeout = std::chrono::seconds(1);
 
-// The problem may be a variable: then the one that matters here is read by itself.
-SecurityMode ProtectionOfControl() {
+// The failure may be an invalid variable; in that case, read only HORA_CONTROL_PLANE.
+SecurityMode ControlModeFromEnvironment() {
   if (const Result<Config> config = Config::FromEnvironment()) return ControlProtection(*config);
-  const char* const word = std::getenv("HORA_CONTROL_PLANE");
-  return word != nullptr && std::string_view(word) == "mac" ? SecurityMode::kMac : SecurityMode::kTls;
+  const char* const value = std::getenv("HORA_CONTROL_PLANE");
+  return value != nullptr && std::string_view(value) == "mac" ? SecurityMode::kMac
+                                                              : SecurityMode::kTls;
 }
 
 }  // namespace
 
-void ReportInitFailure(const RendezvousEndpoint& place, int rank, const Status& error) {
-  const TimePoint deadline = SteadyClock::Instance().Now() + kTimeToTell;
-  if (!place.store.empty()) {
-    const Result<SocketAddress> address = SocketAddress::Parse(place.store);
+void ReportInitFailure(const RendezvousEndpoint& endpoint, int rank, const Status& error) {
+  const TimePoint deadline = SteadyClock::Instance().Now() + kReportTimeout;
+  if (!endpoint.store.empty()) {
+    const Result<SocketAddress> address = SocketAddress::Parse(endpoint.store);
     if (!address) return;
-    // Who is not there cannot be told, and has nothing to wait for.
-    (void)PublishErrorToStore(*address, rank, place.credentials, ProtectionOfControl(), error, deadline);
-  } else if (!place.rendezvous.empty()) {
-    (void)PublishErrorToHostGroup(place.rendezvous, place.credentials.key, error, deadline);
+    // If the store is unreachable, no rank is waiting there.
+    (void)PublishErrorToStore(*address, rank, endpoint.credentials, ControlModeFromEnvironment(),
+                              error, deadline);
+  } else if (!endpoint.rendezvous.empty()) {
+    (void)PublishErrorToHostGroup(endpoint.rendezvous, endpoint.credentials.key, error, deadline);
   }
 }
 

@@ -1,4 +1,4 @@
-// What the other ranks are told by one that will not join them.
+// Reports an initialization failure to the ranks that wait at the rendezvous.
 #pragma once
 
 #include <string>
@@ -7,16 +7,17 @@
 
 namespace hora::bindings {
 
-// Where the ranks of a job meet: at a store ("ip:port"), or at a Unix socket of this host.
+// A store ("ip:port") or, on a single host, a Unix socket.
 struct RendezvousEndpoint {
   std::string store;
   std::string rendezvous;
   JobCredentials credentials;
 };
 
-// `rank` says so, or somebody else who knows (-1). All who wait there to meet for the first time
-// fail with `problem`. Whoever cannot be reached within a second is not told. Does not touch
-// Python; any thread.
-void ReportInitFailure(const RendezvousEndpoint& place, int rank, const Status& error);
+// Makes the ranks that wait for their first rendezvous at `endpoint` fail with `error`. `rank` is
+// the
+// failed rank, or -1 if the reporter is not a rank. Best effort, with a timeout of one second. Does
+// not use Python; callable from any thread.
+void ReportInitFailure(const RendezvousEndpoint& endpoint, int rank, const Status& error);
 
 }  // namespace hora::bindings

@@ -64,11 +64,11 @@ DType ToDType(ScalarType type) {
       return DType::kFloat8E5M2FNUZ;
     default:
       throw std::runtime_error(
-          fmt::format("hora cannot move tensors of {}", torch::headeronly::toString(type)));
+          fmt::format("hora does not support tensors of {}", torch::headeronly::toString(type)));
   }
 }
 
-// The caller keeps the tensor.
+// The view borrows from `tensor`.
 HoraTensor View(const Tensor& tensor) {
   return {.data = tensor.data_ptr(),
           .dtype = static_cast<std::int32_t>(ToDType(tensor.scalar_type())),
@@ -84,7 +84,7 @@ std::vector<HoraTensor> Views(const std::vector<Tensor>& tensors) {
   return views;
 }
 
-// One call of the engine, and everything that must outlive it.
+// One engine call and the memory that must outlive it.
 class Call {
  public:
   Call(const OpArgs& args, std::vector<Tensor> inputs, std::vector<Tensor> outputs)
@@ -145,12 +145,13 @@ class Call {
 void Connect(const HoraEngineApi* api) { connected.store(api, std::memory_order_release); }
 
 SetRank RankInSet(std::int64_t process_set) {
-  SetRank place;
-  if (!Api().place(static_cast<std::int32_t>(process_set), &place.rank, &place.size)) {
+  SetRank set_rank;
+  if (!Api().rank_and_size(static_cast<std::int32_t>(process_set), &set_rank.rank,
+                           &set_rank.size)) {
     throw std::runtime_error(
-        fmt::format("this rank is in no process set {} (is hora initialised?)", process_set));
+        fmt::format("this rank is not in process set {}, or hora is not initialized", process_set));
   }
-  return place;
+  return set_rank;
 }
 
 std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
@@ -160,8 +161,7 @@ std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
   return call.TakeOutputs();
 }
 
-Gathered RunGather(const OpArgs& args, const Tensor& input,
-                      std::span<const std::int64_t> splits) {
+Gathered RunGather(const OpArgs& args, const Tensor& input, std::span<const std::int64_t> splits) {
   Call call(args, {input}, {});
   const HoraResult& result = call.Run(splits);
   Gathered gathered;
@@ -180,13 +180,13 @@ Tensor EmptyRows(const Tensor& like, std::int64_t rows) {
 }
 
 Tensor PadRows(const Tensor& dense, std::int64_t rows) {
-  Tensor filled = EmptyRows(dense, rows);
+  Tensor padded = EmptyRows(dense, rows);
   const std::int64_t used = dense.size(0);
-  Tensor begin = torch::stable::narrow(filled, 0, 0, used);
+  Tensor begin = torch::stable::narrow(padded, 0, 0, used);
   torch::stable::copy_(begin, dense);
-  Tensor end = torch::stable::narrow(filled, 0, used, rows - used);
+  Tensor end = torch::stable::narrow(padded, 0, used, rows - used);
   torch::stable::zero_(end);
-  return filled;
+  return padded;
 }
 
 Tensor EmptyDense(const Tensor& like) { return torch::stable::new_empty(like, like.sizes()); }

@@ -1,4 +1,4 @@
-// Operations of this process's engine on tensors of PyTorch.
+// Runs engine operations on LibTorch tensors through HoraEngineApi.
 #pragma once
 
 #include <torch/csrc/stable/tensor.h>
@@ -16,10 +16,10 @@ namespace hora::torch_ops {
 using torch::headeronly::ScalarType;
 using torch::stable::Tensor;
 
-// What operations have in common.
+// The arguments that all operators share.
 struct OpArgs {
   OpKind kind = OpKind::kAllreduce;
-  std::string name;  // empty: "<kind>.compiled.<n>", counted for each kind and process set
+  std::string name;  // empty: "<kind>.compiled.<n>", counted per kind and process set
   std::int64_t process_set = 0;
   std::int64_t reduce_op = 1;
   std::int64_t root_rank = -1;
@@ -27,7 +27,7 @@ struct OpArgs {
   double postscale = 1.0;
 };
 
-// Null disconnects. Not while an operation runs.
+// Sets the engine API; null disconnects. Must not be called while an operation runs.
 void Connect(const HoraEngineApi* api);
 
 struct SetRank {
@@ -35,11 +35,12 @@ struct SetRank {
   std::int32_t size = 1;
 };
 
-// All throw std::runtime_error, which PyTorch turns into RuntimeError, with the engine's message.
-// Inputs may have any strides.
+// The functions below accept inputs with any strides. They throw std::runtime_error with the
+// engine's
+// message, which PyTorch turns into RuntimeError.
 SetRank RankInSet(std::int64_t process_set);
 
-// Blocks until every input is reduced or broadcast into the new tensor in its place.
+// Blocks until each input is reduced or broadcast into the corresponding output.
 std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
                             std::vector<Tensor> outputs);
 
@@ -48,14 +49,14 @@ struct Gathered {
   std::vector<std::int64_t> rows;  // from each rank
 };
 
-// allgather, and alltoall with `splits`.
+// Runs an allgather, or an alltoall with `splits`.
 Gathered RunGather(const OpArgs& args, const Tensor& input,
-                      std::span<const std::int64_t> splits = {});
+                   std::span<const std::int64_t> splits = {});
 
-// An uninitialised row-major tensor like `like`, but with another number of rows.
+// Returns an uninitialized row-major tensor like `like`, with `rows` rows.
 Tensor EmptyRows(const Tensor& like, std::int64_t rows);
 Tensor EmptyDense(const Tensor& like);
-// A copy with rows of zeros at the end, `rows` in all.
+// Returns a copy that is padded with zeros to `rows` rows.
 Tensor PadRows(const Tensor& dense, std::int64_t rows);
 
 }  // namespace hora::torch_ops

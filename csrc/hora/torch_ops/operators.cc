@@ -1,10 +1,11 @@
-// Kernels of torch.ops.hora.*, the same for the CPU and CUDA. Their schemas with tags, how their
-// results look without running (fake kernels) and their gradients are in
-// python/hora/torch/operations/custom_ops.py: the stable ABI takes tags from PyTorch 2.12 on only.
+// Kernels of torch.ops.hora.*, shared by the CPU and CUDA. Their schemas, fake kernels and
+// gradients
+// are in python/hora/torch/operations/custom_ops.py, because the stable ABI supports tags only from
+// PyTorch 2.12.
 //
-// Whatever differs between ranks or jobs and shows in a result's shape or gradient is an argument,
-// so that no two processes can have the same graph and mean different things by it: compilers keep
-// what they have made of a graph, for every process of the host and for the next job.
+// Every value that differs between ranks or jobs and affects an output's shape or gradient is an
+// argument. Compilers cache compiled graphs across processes and jobs, so equal graphs must mean
+// the same computation.
 #include <torch/csrc/stable/library.h>
 #include <torch/csrc/stable/ops.h>
 
@@ -52,7 +53,7 @@ Tensor Broadcast(Tensor input, std::int64_t root_rank, std::string name, std::in
       .front();
 }
 
-// The mean of all ranks' gradients for the root, and zeros for the others.
+// Returns the mean of all ranks' gradients on the root, and zeros on the other ranks.
 Tensor BroadcastGradient(Tensor gradient, std::int64_t root_rank, std::string name,
                          std::int64_t process_set) {
   constexpr auto kAverage = static_cast<std::int64_t>(ReduceOp::kAverage);
@@ -62,11 +63,12 @@ Tensor BroadcastGradient(Tensor gradient, std::int64_t root_rank, std::string na
 }
 
 SetRank CheckSetSize(const OpArgs& args, std::int64_t size) {
-  const SetRank place = RankInSet(args.process_set);
-  if (place.size == size) return place;
-  ThrowError(args, fmt::format("this graph was compiled for {} ranks, and there are {}; compile the "
-                            "model after hvd.init()",
-                            size, place.size));
+  const SetRank set_rank = RankInSet(args.process_set);
+  if (set_rank.size == size) return set_rank;
+  ThrowError(args,
+             fmt::format("this graph was compiled for {} ranks, but there are {}; compile the "
+                         "model after hvd.init()",
+                         size, set_rank.size));
 }
 
 Tensor Allgather(Tensor input, std::int64_t rows, std::int64_t size, std::string name,
@@ -76,11 +78,13 @@ Tensor Allgather(Tensor input, std::int64_t rows, std::int64_t size, std::string
   CheckSetSize(args, size);
   Gathered gathered = RunGather(args, input);
   if (gathered.tensor.size(0) != rows) {
-    ThrowError(args,
-           fmt::format("ranks brought {} rows, and this rank's compiled graph expects {} in all: "
-                       "in a compiled graph every rank must bring the same number of rows. Pad "
-                       "them, or gather outside of the compiled function",
-                       StrJoin(gathered.rows), rows));
+    ThrowError(
+        args,
+        fmt::format(
+            "the ranks contributed {} rows, but this rank's compiled graph expects {} in total. "
+            "In a compiled graph every rank must contribute the same number of rows. Pad "
+            "them, or gather outside of the compiled function",
+            StrJoin(gathered.rows), rows));
   }
   return std::move(gathered.tensor);
 }
@@ -93,35 +97,40 @@ Tensor Reducescatter(Tensor input, std::int64_t rows, std::int64_t size, std::st
                     .reduce_op = op,
                     .prescale = prescale,
                     .postscale = postscale};
-  const SetRank place = CheckSetSize(args, size);
-  const std::int64_t share = (input.size(0) + place.size - 1 - place.rank) / place.size;
-  if (rows != share) {
-    ThrowError(args, fmt::format("of {} rows this rank gets {}, and the compiled graph expects {}",
-                              input.size(0), share, rows));
+  const SetRank set_rank = CheckSetSize(args, size);
+  const std::int64_t expected_rows =
+      (input.size(0) + set_rank.size - 1 - set_rank.rank) / set_rank.size;
+  if (rows != expected_rows) {
+    ThrowError(args,
+               fmt::format("of {} rows this rank receives {}, but the compiled graph expects {}",
+                           input.size(0), expected_rows, rows));
   }
   return RunInto(args, {input}, {EmptyRows(input, rows)}).front();
 }
 
-// `rows` < 0: as many as come. `fill`: zeros follow those that come, as in the gradient of rows
-// that stayed behind because the splits' sum was smaller.
+// A negative `rows` accepts any number of rows. `fill` pads the output with zeros to `rows`, for
+// the
+// gradient of input rows that were not sent because the splits summed to less.
 std::tuple<Tensor, Tensor> Alltoall(Tensor input, Tensor splits, std::int64_t rows, bool fill,
                                     std::string name, std::int64_t process_set) {
   const OpArgs args{.kind = OpKind::kAlltoall, .name = std::move(name), .process_set = process_set};
   if (!splits.is_cpu()) ThrowError(args, "the splits are not on the CPU; pass splits.cpu()");
   const Tensor counts = torch::stable::contiguous(torch::stable::to(splits, ScalarType::Long));
   const auto* first = static_cast<const std::int64_t*>(counts.data_ptr());
-  const std::span<const std::int64_t> to_each(first, static_cast<std::size_t>(counts.numel()));
-  const std::int64_t sent = std::accumulate(to_each.begin(), to_each.end(), std::int64_t{0});
+  const std::span<const std::int64_t> send_splits(first, static_cast<std::size_t>(counts.numel()));
+  const std::int64_t sent =
+      std::accumulate(send_splits.begin(), send_splits.end(), std::int64_t{0});
   if (sent > input.size(0)) {
     ThrowError(args,
-           fmt::format("splits add up to {}, but the tensor has {} rows", sent, input.size(0)));
+               fmt::format("splits add up to {}, but the tensor has {} rows", sent, input.size(0)));
   }
-  Gathered gathered = RunGather(args, torch::stable::narrow(input, 0, 0, sent), to_each);
+  Gathered gathered = RunGather(args, torch::stable::narrow(input, 0, 0, sent), send_splits);
   const std::int64_t received_rows = gathered.tensor.size(0);
   if (fill && received_rows < rows) {
     gathered.tensor = PadRows(gathered.tensor, rows);
   } else if (rows >= 0 && received_rows != rows) {
-    ThrowError(args, fmt::format("{} rows came, and the compiled graph expects {}", received_rows, rows));
+    ThrowError(args, fmt::format("received {} rows, but the compiled graph expects {}",
+                                 received_rows, rows));
   }
   const std::vector<std::int64_t> dims = {static_cast<std::int64_t>(gathered.rows.size())};
   Tensor received = torch::stable::new_empty(counts, dims);
@@ -130,7 +139,7 @@ std::tuple<Tensor, Tensor> Alltoall(Tensor input, Tensor splits, std::int64_t ro
   return {std::move(gathered.tensor), torch::stable::to(received, ScalarType::Int)};
 }
 
-// The engine finds out where the tensors are.
+// The same kernels serve every device; the engine reads the device from the tensors.
 template <class Library>
 void Implement(Library& library) {
   library.impl("allreduce", TORCH_BOX(&Allreduce));

@@ -10,14 +10,14 @@
 namespace hora::bindings {
 
 struct NameRing {
-  struct Place {
+  struct Slot {
     std::string name;
-    std::weak_ptr<Handle> last;  // the operation that had it; the engine holds it until it is done
+    std::weak_ptr<Handle> last;  // the last operation with this name; alive until it is done
   };
-  std::array<Place, 256> places;
+  std::array<Slot, 256> slots;
   std::size_t next = 0;
 
-  std::size_t Following(std::size_t place) const { return (place + 1) % places.size(); }
+  std::size_t After(std::size_t index) const { return (index + 1) % slots.size(); }
 };
 
 namespace {
@@ -28,34 +28,34 @@ auto& Rings() {
   return *rings;
 }
 
-std::shared_ptr<NameRing> RingOf(int process_set, OpKind kind, std::string_view word) {
-  std::shared_ptr<NameRing>& ring = Rings()[{process_set, kind, word}];
+std::shared_ptr<NameRing> RingOf(int process_set, OpKind kind, std::string_view tag) {
+  std::shared_ptr<NameRing>& ring = Rings()[{process_set, kind, tag}];
   if (ring != nullptr) return ring;
   ring = std::make_shared<NameRing>();
-  for (std::size_t i = 0; i < ring->places.size(); ++i) {
-    ring->places[i].name = fmt::format("{}.{}.{}", ToString(kind), word, i);
+  for (std::size_t i = 0; i < ring->slots.size(); ++i) {
+    ring->slots[i].name = fmt::format("{}.{}.{}", ToString(kind), tag, i);
   }
   return ring;
 }
 
 }  // namespace
 
-AutoName::AutoName(ProcessSet& set, int number, OpKind kind, std::string_view word)
-    : ring_(RingOf(number, kind, word)), place_(ring_->next) {
-  ring_->next = ring_->Following(place_);
-  const std::shared_ptr<Handle> last = ring_->places[place_].last.lock();
+AutoName::AutoName(ProcessSet& set, int number, OpKind kind, std::string_view tag)
+    : ring_(RingOf(number, kind, tag)), index_(ring_->next) {
+  ring_->next = ring_->After(index_);
+  const std::shared_ptr<Handle> last = ring_->slots[index_].last.lock();
   if (last != nullptr) WaitUntilDone(set, *last);
 }
 
 AutoName::~AutoName() {
-  if (!is_kept_ && ring_->next == ring_->Following(place_)) ring_->next = place_;
+  if (!is_committed_ && ring_->next == ring_->After(index_)) ring_->next = index_;
 }
 
-const std::string& AutoName::text() const { return ring_->places[place_].name; }
+const std::string& AutoName::text() const { return ring_->slots[index_].name; }
 
-void AutoName::Keep(const std::shared_ptr<Handle>& handle) {
-  ring_->places[place_].last = handle;
-  is_kept_ = true;
+void AutoName::Commit(const std::shared_ptr<Handle>& handle) {
+  ring_->slots[index_].last = handle;
+  is_committed_ = true;
 }
 
 void ResetAutoNames(std::optional<int> process_set) {

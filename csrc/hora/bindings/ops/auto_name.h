@@ -1,4 +1,4 @@
-// Names for operations that the caller did not name.
+// Generated names for unnamed operations.
 #pragma once
 
 #include <memory>
@@ -12,36 +12,36 @@ namespace hora::bindings {
 
 struct NameRing;
 
-// "allreduce.noname.3": the n-th unnamed operation of a kind and process set meets the n-th one of
-// every other rank. The names repeat after 256, because the engine remembers what ranks agreed on
-// by name: a loop over unnamed operations costs one bit of negotiation for each, as with names. Two
-// open operations must not share a name, so whoever comes to one again waits for the operation that
-// had it last: without that back-pressure, the n-th could meet the (n+256)-th.
+// Reserves a name such as "allreduce.noname.3", so that the n-th unnamed operation of a kind and
+// process set matches the n-th one on every other rank. Names repeat after 256, which lets unnamed
+// operations hit the response cache. Two pending operations must not share a name, so reusing one
+// waits for its previous operation; otherwise the n-th could match the (n+256)-th.
 //
-// Guarded by the GIL. Which of two racing threads gets which name is up to them.
+// Requires the GIL. The order among racing threads is unspecified.
 class AutoName {
  public:
-  // `word`, a literal, counts for itself: "noname", or "compiled" for those of compiled graphs. May
-  // block, and release the GIL; raises what a signal handler raised.
-  // `number` is that by which Python knows the set.
-  AutoName(ProcessSet& set, int number, OpKind kind, std::string_view word);
-  // An operation that was refused gives its name back: of that one the other ranks know nothing.
-  // Not once another thread has a later name.
+  // `number` is the id by which Python knows `set`. `tag` is a string literal with its own counter:
+  // "noname", or "compiled" in compiled graphs. May block with the GIL released, and propagates
+  // exceptions from signal handlers.
+  AutoName(ProcessSet& set, int number, OpKind kind, std::string_view tag);
+  // Unless Commit was called, releases the name, because the other ranks never saw the operation.
+  // The name stays used if another thread has already reserved a later one.
   ~AutoName();
   AutoName(const AutoName&) = delete;
   AutoName& operator=(const AutoName&) = delete;
 
   const std::string& text() const;
-  void Keep(const std::shared_ptr<Handle>& handle);  // the operation has been submitted
+  void Commit(const std::shared_ptr<Handle>& handle);  // call after a successful submission
 
  private:
   const std::shared_ptr<NameRing> ring_;
-  const std::size_t place_;
-  bool is_kept_ = false;
+  const std::size_t index_;
+  bool is_committed_ = false;
 };
 
-// Counts from 0 again, in one process set or in all. Every rank does so at the same point: when it
-// joins a group, and after join(), before which some ranks have submitted more than others.
+// Restarts the counters of one process set, or of all. Every rank calls this at the same point:
+// when
+// it joins a group, and after join(), before which ranks may have submitted different counts.
 void ResetAutoNames(std::optional<int> process_set);
 
 }  // namespace hora::bindings

@@ -7,15 +7,15 @@
 #include "hora/base/format.h"
 #include "hora/bindings/engine_registry.h"
 #include "hora/bindings/python/exceptions.h"
+#include "hora/bindings/python/gil.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
-#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
 
-// Tensors of operations that Python no longer looks after; guarded by the GIL, never destroyed.
+// The tensors of an operation whose handle Python has dropped. Guarded by the GIL.
 struct Orphan {
   std::shared_ptr<Handle> handle;
   py::object input;
@@ -28,7 +28,7 @@ std::vector<Orphan>& Orphans() {
   return *orphans;
 }
 
-// PyTorch's allocator must know of the other stream: results may be dropped while that reads them.
+// Calls Tensor.record_stream, because the tensors may be freed while another stream reads them.
 void RecordOnStream(py::handle operand) {
   const py::object& record = GetCudaCallbacks().record;
   if (!record || !operand || operand.is_none()) return;
@@ -39,9 +39,9 @@ void RecordOnStream(py::handle operand) {
   for (const py::handle tensor : operand) record(tensor);
 }
 
-// An operation that was under way when the group was lost has no event, and the device may be at it
-// until the engine has ended, which waits for the device. What was refused never came there.
-bool EndsWithEngine(const Handle& handle) {
+// An operation that was in flight when the group failed has no event, so the GPU may use its memory
+// until the engine shuts down, which waits for the GPU. A rejected operation never reached the GPU.
+bool InUseUntilShutdown(const Handle& handle) {
   if (handle.outcome().on_device != nullptr || !HasEngine()) return false;
   switch (handle.status().code()) {
     case StatusCode::kOk:
@@ -54,9 +54,9 @@ bool EndsWithEngine(const Handle& handle) {
   }
 }
 
-// Whether the device uses none of the operation's memory any more; the handle is done.
-bool IsThrough(const Handle& handle, const StreamSync& device) {
-  return !EndsWithEngine(handle) && device.IsPast(handle.outcome().on_device);
+// Returns true if the GPU no longer uses the operation's memory. The handle must be done.
+bool DeviceIsDone(const Handle& handle, const StreamSync& device) {
+  return !InUseUntilShutdown(handle) && device.IsPast(handle.outcome().on_device);
 }
 
 TimePoint DeadlineAfter(std::optional<double> seconds) {
@@ -84,8 +84,8 @@ bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline) {
 bool UsesOperands(const Handle& handle, const StreamSync* device) {
   if (!handle.done()) return true;
   if (device == nullptr) return false;
-  if (device->is_followed()) return EndsWithEngine(handle);
-  return !IsThrough(handle, *device);
+  if (device->is_followed()) return InUseUntilShutdown(handle);
+  return !DeviceIsDone(handle, *device);
 }
 
 void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> device,
@@ -94,14 +94,14 @@ void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> de
 }
 
 void ReleaseFinishedOrphans() {
-  // Moved out first: dropping a tensor may run Python code that comes back here.
+  // Destroy them last: freeing a tensor may run Python code that re-enters this function.
   std::vector<Orphan> finished;
   auto& orphans = Orphans();
-  bool device_is_busy = false;  // it comes to operations in about their order: one answer will do
+  bool device_is_busy = false;  // the GPU runs roughly in order: stop at the first busy event
   const auto is_open = [&](const Orphan& orphan) {
     if (!orphan.handle->done()) return true;
     if (orphan.device == nullptr) return false;
-    device_is_busy = device_is_busy || !IsThrough(*orphan.handle, *orphan.device);
+    device_is_busy = device_is_busy || !DeviceIsDone(*orphan.handle, *orphan.device);
     return device_is_busy;
   };
   const auto open = std::stable_partition(orphans.begin(), orphans.end(), is_open);
@@ -121,7 +121,7 @@ BoundHandle::BoundHandle(std::shared_ptr<ProcessSet> set, std::shared_ptr<Handle
 
 BoundHandle::~BoundHandle() {
   if (handle_ == nullptr) return;
-  if (handle_->done() && !input_) return;  // let go before
+  if (handle_->done() && !input_) return;  // Wait has released the tensors
   if (!UsesOperands(*handle_, device_.get())) return;
   Orphans().push_back(
       {std::move(handle_), std::move(input_), std::move(output_), std::move(device_)});
@@ -133,7 +133,8 @@ bool BoundHandle::IsDone() const {
 
 void BoundHandle::Wait(std::optional<double> timeout_seconds) {
   if (!handle_->done() && !WaitUntilDone(*set_, *handle_, DeadlineAfter(timeout_seconds))) {
-    Raise(Error(StatusCode::kTimeout, "'{}' was not done within {} s; it goes on, wait again",
+    Raise(Error(StatusCode::kTimeout,
+                "wait for '{}' timed out after {} s; the operation is still pending, wait again",
                 handle_->name(), *timeout_seconds));
   }
   if (device_ != nullptr) FollowOnStream();
@@ -141,20 +142,20 @@ void BoundHandle::Wait(std::optional<double> timeout_seconds) {
   RaiseIfError(handle_->status());
 }
 
-// PyTorch's allocator gives a dropped tensor's memory to what comes next on the stream that it was
-// made for, and for all it knows the tensor is used on the stream of the submission. Once that one
-// comes after the operation, so does whoever gets the memory; before, the tensors stay referenced.
+// PyTorch's allocator assumes that a tensor is used only on the submitting stream, and reuses a
+// freed tensor's memory for later work on that stream. The tensors therefore stay referenced until
+// the submitting stream waits for the operation.
 DeviceEvent BoundHandle::FollowOnStream(DeviceEvent known) {
   if (device_ == nullptr) return {};
   const EventPool::Lease& event = handle_->outcome().on_device;
   const Result<StreamSync::Order> order = device_->Follow(event, known);
   if (!order) Raise(handle_->status().ok() ? order.error() : handle_->status());
-  if (!input_) return event == nullptr ? DeviceEvent{} : *event;  // let go before
+  if (!input_) return event == nullptr ? DeviceEvent{} : *event;  // already released
   if (*order == StreamSync::Order::kElsewhere) {
     RecordOnStream(input_);
     if (!output_.is(input_)) RecordOnStream(output_);
   }
-  if (!device_->is_followed() || EndsWithEngine(*handle_)) {
+  if (!device_->is_followed() || InUseUntilShutdown(*handle_)) {
     Orphans().push_back({handle_, input_, output_, device_});
   }
   return event == nullptr ? DeviceEvent{} : *event;

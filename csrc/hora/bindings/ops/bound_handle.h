@@ -1,4 +1,4 @@
-// An operation as Python holds it: with the tensors that must outlive it.
+// A Handle together with the Python tensors that must outlive its operation.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -12,51 +12,52 @@
 
 namespace hora::bindings {
 
-// Blocks until the host is done with the operation; false: the deadline came first. Raises what a
-// signal handler raised. With the GIL held, which is released meanwhile.
+// Blocks until the handle is done, and returns false if the deadline passes first. Requires the GIL
+// and releases it while blocking. Propagates exceptions from signal handlers.
 bool WaitUntilDone(ProcessSet& set, const Handle& handle, TimePoint deadline = TimePoint::max());
 
-// `input` and `output` are None, a tensor, or a tuple of tensors that nobody can change; `device`
-// is null for tensors of the CPU. A copy is the same operation. All members are called with the GIL
-// held; Wait releases it while it blocks.
+// `input` and `output` are each None, a tensor, or a tuple of tensors. `device` is null for CPU
+// tensors. Copies refer to the same operation. All methods require the GIL; Wait releases it while
+// blocking.
 class BoundHandle {
  public:
   BoundHandle(std::shared_ptr<ProcessSet> set, std::shared_ptr<Handle> handle,
               pybind11::object input, pybind11::object output,
               std::shared_ptr<StreamSync> device = nullptr);
-  ~BoundHandle();  // dropped before it is done, also on the device: the tensors are kept until then
+  ~BoundHandle();  // keeps the tensors alive while the engine or the GPU still uses them
   BoundHandle(const BoundHandle&) = default;
   BoundHandle(BoundHandle&&) = default;
   BoundHandle& operator=(const BoundHandle&) = delete;
 
   const Handle& handle() const { return *handle_; }
-  // Whether Wait would not block, and the device is through with the operation as well.
+  // Returns true if Wait would not block and the GPU has finished the operation too.
   bool IsDone() const;
 
-  // Blocks until the host is done with the operation; what the current stream of a GPU gets from
-  // then on comes after the operation. Raises the operation's error, WaitTimeoutError, or what a
-  // signal handler raised. Then the tensors are let go.
+  // Blocks until the handle is done, makes the current CUDA stream wait for the operation, and
+  // releases the tensors. Raises the operation's error, WaitTimeoutError, or an exception from a
+  // signal handler.
   void Wait(std::optional<double> timeout_seconds);
 
-  // The second half of Wait, for an operation that is done. Null event: one of the CPU. `known`: an
-  // event that the current stream waits for already.
+  // The stream synchronization of Wait, for a handle that is done. Returns the operation's event,
+  // which is null on the CPU. `known` is an event that the current stream already waits for.
   DeviceEvent FollowOnStream(DeviceEvent known = {});
 
  private:
   std::shared_ptr<ProcessSet> set_;
-  std::shared_ptr<Handle> handle_;  // null: moved from
+  std::shared_ptr<Handle> handle_;  // null after a move
   pybind11::object input_;
   pybind11::object output_;
   std::shared_ptr<StreamSync> device_;
 };
 
-// Whether the engine or a device may still use the operands of an operation; `device` is null for
-// those of the CPU. With the GIL held, as for those below.
+// The functions below require the GIL. `device` is null for CPU tensors.
+
+// Returns true if the engine or the GPU may still access the operation's tensors.
 bool UsesOperands(const Handle& handle, const StreamSync* device);
-// Keeps them until that is over.
+// Keeps `operands` alive for as long as UsesOperands is true.
 void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> device,
                   pybind11::object operands);
-// Lets go of what dropped operations have kept, as far as those are done.
+// Releases the tensors of dropped operations that have finished.
 void ReleaseFinishedOrphans();
 
 }  // namespace hora::bindings

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "hora/bindings/engine_registry.h"
+#include "hora/bindings/ops/submit.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
 #include "hora/bindings/tensor/torch_callbacks.h"
@@ -16,7 +17,7 @@ namespace {
 
 namespace py = pybind11;
 
-// Interned once; attributes are then found without hashing.
+// Attribute lookups with an interned name skip hashing.
 PyObject* Name(const char* text) { return PyUnicode_InternFromString(text); }
 
 py::object Attribute(py::handle object, PyObject* name) {
@@ -45,7 +46,7 @@ bool RequiresGrad(py::handle tensor) {
   return Attribute(tensor, kRequiresGrad).ptr() != Py_False;
 }
 
-// The gradient's memory if its values can be reduced there; null where Python has to see to it.
+// Returns the gradient's memory, or nullopt if it cannot be reduced in place without Python.
 std::optional<TensorView> DirectMemory(py::handle gradient) {
   if (RequiresGrad(gradient)) return std::nullopt;
   TensorView memory;
@@ -73,7 +74,7 @@ void GradientCollector::Add(py::object parameter, bool direct) {
 
 void GradientCollector::Exchange(std::size_t index, py::object parameter) {
   Slot& exchanged = slot(index);
-  Move(exchanged, State::kAwaited);
+  SetState(exchanged, State::kNotReady);
   exchanged.passes_left = passes_;
   exchanged.handle.reset();
   exchanged.reduction = {};
@@ -97,13 +98,13 @@ bool GradientCollector::Holds(py::handle groups) const {
 }
 
 void GradientCollector::SetView(std::size_t index, py::object view) {
-  Slot& placed = slot(index);
-  if (!ReadTensor(view, placed.view_memory)) throw py::type_error("a view is a dense tensor");
-  placed.view = std::move(view);
-  viewed_bytes_ += placed.view_memory.nbytes();
-  if (placed.state != State::kNoted || !IsOurs(placed)) return;
-  PutIntoView(index);
-  Note(slot(index));
+  Slot& target = slot(index);
+  if (!ReadTensor(view, target.view_memory)) throw py::type_error("a view must be a dense tensor");
+  target.view = std::move(view);
+  viewed_bytes_ += target.view_memory.nbytes();
+  if (target.state != State::kReady || !IsUnmodified(target)) return;
+  CopyIntoView(index);
+  MarkReady(slot(index));
 }
 
 py::object GradientCollector::ViewOf(std::size_t index) const {
@@ -122,54 +123,54 @@ void GradientCollector::OnGradient(std::size_t index) {
     return;
   }
   reduced = false;
-  if (slot(index).view) PutIntoView(index);
+  if (slot(index).view) CopyIntoView(index);
   Slot& ready = slot(index);  // Python may have added slots meanwhile
   if (accumulates_only || --ready.passes_left > 0) return;
-  if (!Note(ready) || !early) return;
-  const bool may = ready.direct && FindSet();
-  if (!may || !SubmitOne(ready, /*will_wait=*/false)) options_.on_ready(index);
+  if (!MarkReady(ready) || !early) return;
+  const bool can_submit = ready.direct && FindSet();
+  if (!can_submit || !SubmitOne(ready, /*will_wait=*/false)) options_.on_ready(index);
   FlushIfLast();
 }
 
-bool GradientCollector::Note(Slot& slot) {
+bool GradientCollector::MarkReady(Slot& slot) {
   py::object gradient = GradientOf(slot.parameter);
   if (gradient.is_none()) return false;
-  Keep(slot, std::move(gradient));
-  Move(slot, State::kNoted);
+  RecordGradient(slot, std::move(gradient));
+  SetState(slot, State::kReady);
   return true;
 }
 
-void GradientCollector::Keep(Slot& slot, py::object gradient) {
+void GradientCollector::RecordGradient(Slot& slot, py::object gradient) {
   slot.version = VersionOf(gradient);
   slot.gradient = std::move(gradient);
 }
 
-// One copy, while the gradient is still in the cache; then autograd adds to the view.
-void GradientCollector::PutIntoView(std::size_t index) {
-  Slot& placed = slot(index);
-  const py::object gradient = GradientOf(placed.parameter);
-  if (gradient.is(placed.view) || gradient.is_none()) return;
+// Copies once, while the gradient is still in the cache; autograd then accumulates into the view.
+void GradientCollector::CopyIntoView(std::size_t index) {
+  Slot& target = slot(index);
+  const py::object gradient = GradientOf(target.parameter);
+  if (gradient.is(target.view) || gradient.is_none()) return;
   const std::optional<TensorView> memory = DirectMemory(gradient);
-  const TensorView& place = placed.view_memory;
-  if (!memory || memory->device != place.device || memory->dtype != place.dtype ||
-      memory->shape != place.shape) {
+  const TensorView& pos = target.view_memory;
+  if (!memory || memory->device != pos.device || memory->dtype != pos.dtype ||
+      memory->shape != pos.shape) {
     options_.on_foreign(index);
     return;
   }
-  // Where all the others come before it is read again, it would only push them out of the cache.
+  // Bypass the cache if the other gradients would evict this one before it is read again.
   if (viewed_bytes_ >= kNonTemporalMinBytes && !early) {
-    CopyNonTemporal(place.data, memory->data, memory->nbytes());
+    CopyNonTemporal(pos.data, memory->data, memory->nbytes());
   } else {
-    std::memcpy(place.data, memory->data, memory->nbytes());
+    std::memcpy(pos.data, memory->data, memory->nbytes());
   }
-  SetGradient(placed.parameter, placed.view);
+  SetGradient(target.parameter, target.view);
 }
 
-// Finds the process set, which stays the same until Forget. False when there is none.
+// Caches the process set until Forget. Returns false if it does not exist.
 bool GradientCollector::FindSet() {
   if (set_ != nullptr) return true;
   if (!HasEngine()) return false;
-  Result<std::shared_ptr<ProcessSet>> found = CurrentEngine()->Find(options_.process_set);
+  Result<std::shared_ptr<ProcessSet>> found = CurrentEngine()->Find(options_.op.process_set);
   if (found) set_ = std::move(*found);
   return set_ != nullptr;
 }
@@ -180,43 +181,36 @@ bool GradientCollector::SubmitOne(Slot& slot, bool will_wait) {
   if (!memory) return false;
   TensorEntry entry;
   entry.request.name = slot.key;
-  entry.request.params = options_.params;
-  entry.request.params.dtype = memory->dtype;
-  entry.request.params.shape = memory->shape;
-  entry.request.params.device = memory->device;
-  std::shared_ptr<StreamSync> device;
-  if (memory->device.type == DeviceType::kCuda) {
-    auto use = StreamSync::Begin(CurrentEngine()->device(), memory->device.index,
-                                StreamQueryOf(slot.gradient), entry.ready);
-    if (!use) return false;  // Python will find out why
-    device = std::move(*use);
-  }
-  auto handle = std::make_shared<Handle>(slot.key);
-  entry.handle = handle;
+  entry.request.params = options_.op.params;
   entry.input = *memory;
   entry.output = std::move(*memory);
-  if (!set_->Submit(std::move(entry), will_wait).ok()) return false;  // as above
-  slot.handle.emplace(set_, std::move(handle), slot.gradient, py::none(), std::move(device));
-  Move(slot, State::kUnderWay);
+  Result<Submission> submission =
+      SubmitOperation(*set_, std::move(entry),
+                      {.options = options_.op, .operand = slot.gradient, .will_wait = will_wait});
+  if (!submission) return false;  // Python submits the gradient again and raises the error
+  slot.handle.emplace(set_, std::move(submission->handle), slot.gradient, py::none(),
+                      std::move(submission->stream_sync));
+  SetState(slot, State::kInFlight);
   return true;
 }
 
 std::size_t GradientCollector::Submit() {
-  std::size_t under_way = 0;
+  std::size_t in_flight = 0;
   for (Slot& slot : slots_) {
-    // A gradient may have come by other ways than a backward pass.
-    if (slot.state == State::kAwaited && slot.direct && RequiresGrad(slot.parameter)) Note(slot);
-    if (slot.state == State::kNoted) {
-      const bool may = slot.direct && FindSet();
-      if (!may || !SubmitOne(slot, /*will_wait=*/true)) Move(slot, State::kAwaited);
+    // The user may have assigned a gradient without a backward pass.
+    if (slot.state == State::kNotReady && slot.direct && RequiresGrad(slot.parameter))
+      MarkReady(slot);
+    if (slot.state == State::kReady) {
+      const bool can_submit = slot.direct && FindSet();
+      if (!can_submit || !SubmitOne(slot, /*will_wait=*/true)) SetState(slot, State::kNotReady);
     }
-    under_way += slot.state >= State::kUnderWay ? 1 : 0;
+    in_flight += slot.state >= State::kInFlight ? 1 : 0;
   }
-  return under_way;
+  return in_flight;
 }
 
 void GradientCollector::Wait() {
-  DeviceEvent followed;  // gradients that were reduced together have one event
+  DeviceEvent followed;  // gradients of one fused batch share an event
   for (Slot& slot : slots_) {
     if (!slot.handle) continue;
     WaitUntilDone(*set_, slot.handle->handle());
@@ -226,11 +220,11 @@ void GradientCollector::Wait() {
 
 bool GradientCollector::ReduceAll() {
   Submit();
-  const auto is_settled = [](const Slot& slot) {
-    return slot.state == State::kUnderWay ||
-           (slot.state == State::kAwaited && !RequiresGrad(slot.parameter));
+  const auto is_handled = [](const Slot& slot) {
+    return slot.state == State::kInFlight ||
+           (slot.state == State::kNotReady && !RequiresGrad(slot.parameter));
   };
-  if (!std::ranges::all_of(slots_, is_settled)) return false;
+  if (!std::ranges::all_of(slots_, is_handled)) return false;
   Wait();
   if (!Troubles().empty()) return false;
   MarkReduced();
@@ -238,55 +232,55 @@ bool GradientCollector::ReduceAll() {
   return reduced = true;
 }
 
-bool GradientCollector::IsOurs(const Slot& slot) {
+bool GradientCollector::IsUnmodified(const Slot& slot) {
   return GradientOf(slot.parameter).is(slot.gradient) && VersionOf(slot.gradient) == slot.version;
 }
 
 py::list GradientCollector::Troubles() const {
-  py::list troubles;
+  py::list failures;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     const Slot& slot = slots_[index];
-    if (slot.state != State::kUnderWay) continue;
+    if (slot.state != State::kInFlight) continue;
     const Status& status = slot.handle->handle().status();
-    if (!status.ok() || !IsOurs(slot)) {
-      troubles.append(py::make_tuple(index, ExceptionOf(status)));
+    if (!status.ok() || !IsUnmodified(slot)) {
+      failures.append(py::make_tuple(index, ExceptionOf(status)));
     }
   }
-  return troubles;
+  return failures;
 }
 
 void GradientCollector::MarkReduced() const {
   py::list gradients;
   for (const Slot& slot : slots_) {
-    if (slot.state == State::kUnderWay) gradients.append(slot.gradient);
+    if (slot.state == State::kInFlight) gradients.append(slot.gradient);
   }
   MarkChanged(gradients.ptr(), /*is_group=*/true);
 }
 
 void GradientCollector::Expect(std::size_t index, py::object gradient, py::object reduction) {
-  Slot& expecting = slot(index);
-  Keep(expecting, std::move(gradient));
-  expecting.reduction = std::move(reduction);
-  Move(expecting, State::kExpected);
+  Slot& external = slot(index);
+  RecordGradient(external, std::move(gradient));
+  external.reduction = std::move(reduction);
+  SetState(external, State::kExternal);
 }
 
-// All are looked at before any is waited for, which may change others of its group.
+// Checks all gradients before the caller waits for any: a wait may modify others of the same group.
 py::list GradientCollector::Reclaim(const std::optional<std::vector<std::size_t>>& indices) {
   py::list reclaimed;
   const std::size_t count = indices ? indices->size() : slots_.size();
-  for (std::size_t place = 0; place < count; ++place) {
-    const std::size_t index = indices ? (*indices)[place] : place;
-    Slot& expecting = slot(index);
-    if (!expecting.reduction) continue;
-    const bool is_ours = IsOurs(expecting);
-    expecting.gradient = {};
-    reclaimed.append(py::make_tuple(index, is_ours, std::exchange(expecting.reduction, {})));
+  for (std::size_t pos = 0; pos < count; ++pos) {
+    const std::size_t index = indices ? (*indices)[pos] : pos;
+    Slot& external = slot(index);
+    if (!external.reduction) continue;
+    const bool is_unmodified = IsUnmodified(external);
+    external.gradient = {};
+    reclaimed.append(py::make_tuple(index, is_unmodified, std::exchange(external.reduction, {})));
   }
   return reclaimed;
 }
 
 bool GradientCollector::IsUnderWay(std::size_t index) const {
-  return slots_.at(index).state >= State::kUnderWay;
+  return slots_.at(index).state >= State::kInFlight;
 }
 
 void GradientCollector::Forget() {
@@ -296,7 +290,7 @@ void GradientCollector::Forget() {
     slot.handle.reset();
     slot.reduction = {};
     slot.gradient = {};
-    slot.state = State::kAwaited;
+    slot.state = State::kNotReady;
   }
   pending_ = 0;
   set_.reset();
@@ -304,21 +298,21 @@ void GradientCollector::Forget() {
 
 void GradientCollector::StartOver() {
   for (Slot& slot : slots_) {
-    if (slot.state >= State::kUnderWay) continue;
+    if (slot.state >= State::kInFlight) continue;
     slot.passes_left = passes_;
-    Move(slot, State::kAwaited);
+    SetState(slot, State::kNotReady);
   }
 }
 
-void GradientCollector::Move(Slot& slot, State state) {
-  pending_ -= slot.state != State::kAwaited ? 1 : 0;
-  pending_ += state != State::kAwaited ? 1 : 0;
+void GradientCollector::SetState(Slot& slot, State state) {
+  pending_ -= slot.state != State::kNotReady ? 1 : 0;
+  pending_ += state != State::kNotReady ? 1 : 0;
   slot.state = state;
-  if (state == State::kAwaited) slot.gradient = {};
+  if (state == State::kNotReady) slot.gradient = {};
 }
 
-// As many as in the step before: the backward pass has no more of them, so the engine need not wait
-// for company. A wrong guess costs a few microseconds.
+// Guesses that the backward pass is over once it has produced as many gradients as in the previous
+// step, and skips the batching delay. A wrong guess costs a few microseconds.
 void GradientCollector::FlushIfLast() {
   if (pending_ == last_pending_ && set_ != nullptr) set_->Flush();
 }

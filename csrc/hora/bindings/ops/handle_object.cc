@@ -25,7 +25,7 @@ struct HandleObject {
   bool is_profiled;
 };
 
-PyTypeObject* handle_type = nullptr;  // made once, lives as long as the process
+PyTypeObject* handle_type = nullptr;  // created once, never destroyed
 
 HandleObject& Of(PyObject* self) { return *reinterpret_cast<HandleObject*>(self); }
 
@@ -42,8 +42,8 @@ void Destroy(PyObject* self) {
 py::object Make(PyTypeObject* type, BoundHandle&& bound, py::object result, bool is_profiled) {
   PyObject* self = type->tp_alloc(type, 0);
   if (self == nullptr) throw py::error_already_set();
-  // The garbage collector sees nothing of what a handle refers to, so it need not look at handles,
-  // of which there are hundreds in a backward pass; a derived class with members is another matter.
+  // A handle exposes no references to the garbage collector, and a backward pass creates hundreds,
+  // so untrack it unless a subclass has added members.
   if (PyType_IS_GC(type) && type->tp_basicsize == handle_type->tp_basicsize) {
     PyObject_GC_UnTrack(self);
   }
@@ -54,17 +54,17 @@ py::object Make(PyTypeObject* type, BoundHandle&& bound, py::object result, bool
   return py::reinterpret_steal<py::object>(self);
 }
 
-// Handle(other, result): the same operation, with another result.
+// Handle(other, result): the same operation with a different result.
 PyObject* New(PyTypeObject* type, PyObject* args, PyObject* kwargs) {
   return Guarded([&]() -> PyObject* {
     PyObject* other = nullptr;
     PyObject* result = Py_None;
     if (kwargs != nullptr && PyDict_Size(kwargs) != 0) {
-      throw py::type_error("a handle takes no keywords");
+      throw py::type_error("Handle() takes no keyword arguments");
     }
     if (!PyArg_UnpackTuple(args, "Handle", 1, 2, &other, &result)) throw py::error_already_set();
     if (!PyObject_TypeCheck(other, handle_type)) {
-      throw py::type_error("a handle is made by submitting an operation, or of another handle");
+      throw py::type_error("Handle() requires another Handle; submit an operation to create one");
     }
     return Make(type, BoundHandle(Of(other).bound), py::reinterpret_borrow<py::object>(result),
                 Of(other).is_profiled)
@@ -73,23 +73,23 @@ PyObject* New(PyTypeObject* type, PyObject* args, PyObject* kwargs) {
   });
 }
 
-std::optional<double> SharedTimeout(PyObject* timeout) {
+std::optional<double> TimeoutSeconds(PyObject* timeout) {
   if (timeout == nullptr || timeout == Py_None) return std::nullopt;
   const double seconds = PyFloat_AsDouble(timeout);
-  if (PyErr_Occurred() != nullptr) PyErr_Clear();  // and it is -1
+  if (PyErr_Occurred() != nullptr) PyErr_Clear();  // `seconds` is -1
   if (seconds >= 0) return seconds;
   Raise(Error(StatusCode::kInvalidArgument,
               "timeout={} is not a number of seconds, 0 or more (None waits until done)",
               static_cast<std::string>(py::repr(timeout))));
 }
 
-// The only argument, by place or by name; null when there is none.
-PyObject* Timeout(PyObject* const* args, Py_ssize_t count, PyObject* keywords) {
+// Returns the only argument, passed by position or keyword, or null if there is none.
+PyObject* TimeoutArgument(PyObject* const* args, Py_ssize_t count, PyObject* keywords) {
   const Py_ssize_t named = keywords == nullptr ? 0 : PyTuple_GET_SIZE(keywords);
   if (count + named > 1) throw py::type_error("wait() takes at most one argument, timeout");
   if (named == 1 &&
       PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(keywords, 0), "timeout") != 0) {
-    throw py::type_error("wait() takes no argument but timeout");
+    throw py::type_error("wait() takes no keyword argument other than timeout");
   }
   return count + named == 1 ? args[0] : nullptr;
 }
@@ -99,17 +99,17 @@ PyObject* Wait(PyObject* self, PyObject* const* args, Py_ssize_t count, PyObject
     HandleObject& object = Of(self);
     std::optional<ProfilerRange> range;
     if (object.is_profiled) range.emplace("wait", object.bound.handle().name());
-    object.bound.Wait(SharedTimeout(Timeout(args, count, keywords)));
+    object.bound.Wait(TimeoutSeconds(TimeoutArgument(args, count, keywords)));
     return Py_NewRef(object.result);
   });
 }
 
 PyObject* Call(PyObject* self, PyObject* args, PyObject* kwargs) {
   if (PyTuple_GET_SIZE(args) != 0 || (kwargs != nullptr && PyDict_Size(kwargs) != 0)) {
-    PyErr_SetString(PyExc_TypeError, "a handle is called without arguments");
+    PyErr_SetString(PyExc_TypeError, "calling a Handle takes no arguments");
     return nullptr;
   }
-  return PyObject_CallMethod(self, "wait", nullptr);  // that of a derived class
+  return PyObject_CallMethod(self, "wait", nullptr);  // a subclass may override wait()
 }
 
 PyObject* Done(PyObject* self, PyObject*) { return PyBool_FromLong(Of(self).bound.IsDone()); }
@@ -153,16 +153,16 @@ PyObject* LastJoined(PyObject* self, PyObject*) {
 void AddHandleType(py::module_& module) {
   static PyMethodDef methods[] = {
       {"wait", AsCFunction(Wait), METH_FASTCALL | METH_KEYWORDS,
-       "Blocks until done; returns the result, or raises the operation's error."},
-      {"done", Done, METH_NOARGS, "Whether wait() would return, or raise, with all work done."},
-      {"poll", Done, METH_NOARGS, "The same as done()."},
-      {"completed", Completed, METH_NOARGS, "Whether wait() would not block."},
-      {"gathered", GatheredOf, METH_NOARGS, "What a finished allgather or alltoall brought."},
-      {"last_joined", LastJoined, METH_NOARGS, "The rank that joined last, of a finished join."},
-      {"source", Source, METH_NOARGS, "The other rank of a finished message; else -1."},
+       "Blocks until done; returns the result or raises the operation's error."},
+      {"done", Done, METH_NOARGS, "Returns True if the operation has finished, also on the GPU."},
+      {"poll", Done, METH_NOARGS, "Same as done()."},
+      {"completed", Completed, METH_NOARGS, "Returns True if wait() would not block."},
+      {"gathered", GatheredOf, METH_NOARGS, "Returns the outputs of an allgather or alltoall."},
+      {"last_joined", LastJoined, METH_NOARGS, "Returns the last rank to join a finished join."},
+      {"source", Source, METH_NOARGS, "Returns the peer of a finished send or receive, else -1."},
       {}};
   static PyGetSetDef properties[] = {
-      {"name", Name, nullptr, "The name under which ranks meet for this operation.", nullptr}, {}};
+      {"name", Name, nullptr, "The name that matches this operation across ranks.", nullptr}, {}};
   static PyMemberDef members[] = {{"__weaklistoffset__", T_PYSSIZET,
                                    offsetof(HandleObject, weak_references), READONLY, nullptr},
                                   {}};
@@ -186,7 +186,7 @@ void AddHandleType(py::module_& module) {
 
 void CheckHandleType(const py::type& type) {
   if (PyType_IsSubtype(reinterpret_cast<PyTypeObject*>(type.ptr()), handle_type)) return;
-  throw py::type_error("the class of a handle is derived from _core.Handle");
+  throw py::type_error("the handle class must be a subclass of _core.Handle");
 }
 
 py::object MakeHandle(BoundHandle&& bound, py::object result, bool is_profiled) {

@@ -1,5 +1,5 @@
-// `_core.Handle`: an operation and its result, as a type of CPython's own. An object of pybind11
-// costs as much as a small allreduce takes.
+// `_core.Handle`: an operation and its result. Implemented with the CPython API, because creating a
+// pybind11 object takes as long as a small allreduce.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -8,14 +8,14 @@
 
 namespace hora::bindings {
 
-// Makes the type and adds it to the module. Python may derive classes from it, without fields.
+// Creates the type and adds it to the module. Python may subclass it, without adding fields.
 void AddHandleType(pybind11::module_& module);
 
-// Raises TypeError for a class that is no kind of handle.
+// Raises TypeError unless `type` is a subclass of Handle.
 void CheckHandleType(const pybind11::type& type);
 
-// A handle whose wait() returns `result`, of the class that hora.torch has for them, or else
-// `_core.Handle` itself. `is_profiled`: waiting is a range of PyTorch's profiler.
+// Returns a handle whose wait() returns `result`. Its class is the one that hora.torch registered,
+// or else `_core.Handle`. With `is_profiled`, wait() is recorded as a PyTorch profiler range.
 pybind11::object MakeHandle(BoundHandle&& bound, pybind11::object result, bool is_profiled);
 
 }  // namespace hora::bindings

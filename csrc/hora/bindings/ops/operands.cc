@@ -20,8 +20,8 @@ bool IsGroup(py::handle tensors) {
   return PyList_Check(tensors.ptr()) || PyTuple_Check(tensors.ptr());
 }
 
-// hora.torch has the words for what is refused here.
-bool Takes(const OpParams& params, const TensorView& input) {
+// hora.torch produces the error message for inputs that are rejected here.
+bool SupportsInput(const OpParams& params, const TensorView& input) {
   switch (params.kind) {
     case OpKind::kAllreduce:
       return IsReducible(input.dtype, params.reduce_op);
@@ -54,10 +54,11 @@ py::object NewOutput(py::handle input, const Shape& shape, OpKind kind, const Pr
   return py::reinterpret_steal<py::object>(made);
 }
 
-// False: not as it is. An output that is None is made, where the kind has one.
+// Returns false if a tensor is unusable as it is. Allocates a None output if the kind has one.
 bool ReadPair(py::handle input, py::object& output, const ProcessSet& set, const OpParams& params,
               TensorView& input_memory, TensorView& output_memory) {
-  if (!input.is_none() && !(ReadTensor(input, input_memory) && Takes(params, input_memory))) {
+  if (!input.is_none() &&
+      !(ReadTensor(input, input_memory) && SupportsInput(params, input_memory))) {
     return false;
   }
   if (output.is(input)) {
@@ -89,7 +90,8 @@ std::optional<Operands> ReadOperands(py::handle input, py::handle output, const 
 std::optional<Operands> ReadGroup(py::handle input, py::handle output, const ProcessSet& set,
                                   TensorEntry& entry) {
   if (!IsGroup(input) || !(output.is_none() || IsGroup(output))) {
-    throw py::type_error("a group has a list of inputs and, where it has outputs, a list of them");
+    throw py::type_error(
+        "a grouped operation requires a list of inputs, and a list of outputs or None");
   }
   const auto inputs = py::tuple(py::reinterpret_borrow<py::object>(input));
   const std::size_t count = inputs.size();
@@ -97,7 +99,8 @@ std::optional<Operands> ReadGroup(py::handle input, py::handle output, const Pro
                      : output.is_none() ? py::list(count)
                                         : py::list(py::reinterpret_borrow<py::object>(output));
   if (count == 0 || outputs.size() != count) {
-    throw py::type_error(fmt::format("a group of {} inputs and {} outputs", count, outputs.size()));
+    throw py::type_error(
+        fmt::format("invalid group of {} inputs and {} outputs", count, outputs.size()));
   }
   OpParams& params = entry.request.params;
   for (std::size_t i = 0; i < count; ++i) {

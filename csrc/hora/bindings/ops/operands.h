@@ -1,4 +1,4 @@
-// The tensors of one operation, as Python gives them.
+// Reads the Python tensors of an operation into a TensorEntry.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -10,19 +10,19 @@
 
 namespace hora::bindings {
 
-// What an operation works on and keeps alive: None, a tensor, or a tuple of tensors that nobody can
-// change.
+// The objects that an operation keeps alive. Each is None, a tensor, or a tuple of tensors.
 struct Operands {
   pybind11::object input;
   pybind11::object output;
-  pybind11::object result;  // what the caller gets: the output in its own form, or None
+  pybind11::object result;  // returned to the caller: the output as a tensor or list, or None
 };
 
-// Reads them into `entry`, whose parameters have the kind and the operator. An output that is None
-// is made here, where the kind has one. Null: the operation does not take the tensor as it is.
+// Reads the tensors into `entry`, whose kind and reduce op must be set. Allocates the output if it
+// is
+// None and the kind has one. Returns nullopt if the engine cannot use a tensor as it is.
 std::optional<Operands> ReadOperands(pybind11::handle input, pybind11::handle output,
                                      const ProcessSet& set, TensorEntry& entry);
-// The same for lists of tensors. Raises TypeError for those that do not belong together.
+// Like ReadOperands, for lists of tensors. Raises TypeError if the lists do not match.
 std::optional<Operands> ReadGroup(pybind11::handle input, pybind11::handle output,
                                   const ProcessSet& set, TensorEntry& entry);
 

@@ -18,7 +18,7 @@ namespace {
 
 namespace py = pybind11;
 
-// A conversion that fails leaves Python's error behind, which says less than the caller.
+// Clears the Python error of a failed conversion; the caller raises a more specific one.
 template <class Number>
 std::optional<Number> Converted(Number number) {
   if (number != static_cast<Number>(-1) || PyErr_Occurred() == nullptr) return number;
@@ -26,29 +26,29 @@ std::optional<Number> Converted(Number number) {
   return std::nullopt;
 }
 
-// Also of a NumPy number or another with __index__; no float is one.
-bool Take(std::int32_t& to, PyObject* value) {
+// Accepts any object with __index__, such as a NumPy integer, but no float.
+bool FromPython(std::int32_t& to, PyObject* value) {
   const std::optional<long> number = Converted(PyLong_AsLong(value));
   to = static_cast<std::int32_t>(number.value_or(0));
   return number && to == *number;
 }
 
-bool Take(double& to, PyObject* value) {
+bool FromPython(double& to, PyObject* value) {
   const std::optional<double> number = Converted(PyFloat_AsDouble(value));
   to = number.value_or(0);
   return number.has_value();
 }
 
-// None is the average, as in hora.torch.
-bool Take(ReduceOp& to, PyObject* value) {
+// None means average, as in hora.torch.
+bool FromPython(ReduceOp& to, PyObject* value) {
   std::int32_t number = static_cast<std::int32_t>(ReduceOp::kAverage);
-  if (value != Py_None && !Take(number, value)) return false;
+  if (value != Py_None && !FromPython(number, value)) return false;
   to = static_cast<ReduceOp>(number);
   return number >= 0 && number <= static_cast<std::int32_t>(ReduceOp::kProduct);
 }
 
-// What hora.codecs makes: codec, feedback, inside_hosts, share.
-bool Take(Compression& to, PyObject* value) {
+// Parses the tuple (codec, feedback, inside_hosts, share) of hora.codecs.
+bool FromPython(Compression& to, PyObject* value) {
   try {
     const auto [codec, feedback, inside_hosts, share] =
         py::handle(value).cast<std::tuple<std::uint8_t, bool, bool, float>>();
@@ -59,7 +59,7 @@ bool Take(Compression& to, PyObject* value) {
   return IsValid(to);
 }
 
-bool Take(std::optional<std::vector<std::int64_t>>& to, PyObject* value) {
+bool FromPython(std::optional<std::vector<std::int64_t>>& to, PyObject* value) {
   try {
     to = py::handle(value).cast<std::optional<std::vector<std::int64_t>>>();
     return true;
@@ -68,102 +68,104 @@ bool Take(std::optional<std::vector<std::int64_t>>& to, PyObject* value) {
   }
 }
 
-// A ProcessSet, or its number.
-int NumberOfSet(PyObject* value) {
+// Accepts a ProcessSet or its id.
+int ProcessSetId(PyObject* value) {
   static PyObject* const kNumber = PyUnicode_InternFromString("process_set_id");
   std::int32_t number = 0;
-  if (PyLong_Check(value) && Take(number, value)) return number;
+  if (PyLong_Check(value) && FromPython(number, value)) return number;
   const auto found = py::reinterpret_steal<py::object>(PyObject_GetAttr(value, kNumber));
   if (!found) PyErr_Clear();
-  if (found && !found.is_none() && Take(number, found.ptr())) return number;
-  // Says what is wrong.
+  if (found && !found.is_none() && FromPython(number, found.ptr())) return number;
+  // id_of raises a descriptive error.
   return py::module_::import("hora.process_sets").attr("id_of")(py::handle(value)).cast<int>();
 }
 
-PyObject* Give(std::int32_t number) { return PyLong_FromLong(number); }
-PyObject* Give(double number) { return PyFloat_FromDouble(number); }
-PyObject* Give(ReduceOp op) { return PyLong_FromLong(static_cast<long>(op)); }
-PyObject* Give(const Compression& how) {
-  const auto codec = static_cast<std::uint8_t>(how.codec);
-  return py::make_tuple(codec, how.feedback, how.inside_hosts, how.share).release().ptr();
+PyObject* ToPython(std::int32_t number) { return PyLong_FromLong(number); }
+PyObject* ToPython(double number) { return PyFloat_FromDouble(number); }
+PyObject* ToPython(ReduceOp op) { return PyLong_FromLong(static_cast<long>(op)); }
+PyObject* ToPython(const Compression& compression) {
+  const auto codec = static_cast<std::uint8_t>(compression.codec);
+  return py::make_tuple(codec, compression.feedback, compression.inside_hosts, compression.share)
+      .release()
+      .ptr();
 }
-PyObject* Give(const std::optional<std::vector<std::int64_t>>& rows) {
+PyObject* ToPython(const std::optional<std::vector<std::int64_t>>& rows) {
   return py::cast(rows).release().ptr();
 }
 
-// One argument: its name here, its name in hora.torch, and what an error says of a wrong value.
+// A keyword argument of Options, with its name in hora.torch and the message for an invalid value.
 struct Argument {
   const char* name;
   const char* public_name;
-  const char* problem;
-  bool (*take)(Options& options, PyObject* value);  // false: a wrong value
-  PyObject* (*give)(const Options& options);
+  const char* error_text;
+  bool (*set)(Options& options, PyObject* value);  // returns false if the value is invalid
+  PyObject* (*get)(const Options& options);
 };
 
 template <auto Member>
-constexpr Argument OfParams(const char* name, const char* public_name, const char* problem) {
-  return {name, public_name, problem,
-          [](Options& options, PyObject* value) { return Take(options.params.*Member, value); },
-          [](const Options& options) { return Give(options.params.*Member); }};
+constexpr Argument OfParams(const char* name, const char* public_name, const char* error_text) {
+  return {
+      name, public_name, error_text,
+      [](Options& options, PyObject* value) { return FromPython(options.params.*Member, value); },
+      [](const Options& options) { return ToPython(options.params.*Member); }};
 }
 
 constexpr std::array kArguments = {
-    OfParams<&OpParams::reduce_op>("reduce_op", "op",
-                                   "is none of Average, Sum, Adasum, Min, Max and Product"),
-    OfParams<&OpParams::root_rank>("root_rank", "root_rank",
-                                   "is not the number of a rank, from 0 to size() - 1"),
+    OfParams<&OpParams::reduce_op>(
+        "reduce_op", "op", "is invalid; expected Average, Sum, Adasum, Min, Max or Product"),
+    OfParams<&OpParams::root_rank>("root_rank", "root_rank", "is not a rank from 0 to size() - 1"),
     OfParams<&OpParams::prescale>("prescale", "prescale_factor", "is not a number"),
     OfParams<&OpParams::postscale>("postscale", "postscale_factor", "is not a number"),
     Argument{"process_set", "process_set", "",
              [](Options& options, PyObject* value) {
-               options.process_set = NumberOfSet(value);
+               options.process_set = ProcessSetId(value);
                return true;
              },
-             [](const Options& options) { return Give(options.process_set); }},
+             [](const Options& options) { return ToPython(options.process_set); }},
     Argument{"splits", "splits", "is not a list of integers, or None",
-             [](Options& options, PyObject* value) { return Take(options.splits, value); },
-             [](const Options& options) { return Give(options.splits); }},
-    OfParams<&OpParams::priority>("priority", "priority", "is not an integer of 32 bits"),
-    OfParams<&OpParams::compression>("compression", "compression", "is no codec of hora"),
+             [](Options& options, PyObject* value) { return FromPython(options.splits, value); },
+             [](const Options& options) { return ToPython(options.splits); }},
+    OfParams<&OpParams::priority>("priority", "priority", "is not a 32-bit integer"),
+    OfParams<&OpParams::compression>("compression", "compression", "is not a hora codec"),
 };
 
 struct OptionsObject {
   PyObject_HEAD Options options;
 };
 
-PyTypeObject* options_type = nullptr;                   // made once, lives as long as the process
-std::array<PyObject*, kArguments.size()> names_of_all;  // interned, as those in a call are
+PyTypeObject* options_type = nullptr;                     // created once, never destroyed
+std::array<PyObject*, kArguments.size()> argument_names;  // interned, like the keywords of a call
 
 Options& OptionsIn(PyObject* self) { return reinterpret_cast<OptionsObject*>(self)->options; }
 
-[[noreturn]] void RefuseArgument(const Options& options, const Argument& argument,
-                                 PyObject* value) {
-  // Of the operator people are told without the operation.
-  const bool is_operator = &argument == &kArguments.front();
-  const std::string kind = is_operator ? "" : fmt::format("{}: ", ToString(options.params.kind));
+[[noreturn]] void RaiseInvalidArgument(const Options& options, const Argument& argument,
+                                       PyObject* value) {
+  // The message for an invalid reduce op does not name the operation.
+  const bool is_reduce_op = &argument == &kArguments.front();
+  const std::string kind = is_reduce_op ? "" : fmt::format("{}: ", ToString(options.params.kind));
   Raise(Error(StatusCode::kInvalidArgument, "{}{}={} {}", kind, argument.public_name,
-              static_cast<std::string>(py::repr(value)), argument.problem));
+              static_cast<std::string>(py::repr(value)), argument.error_text));
 }
 
-// Callers name arguments in the order of the table, so the next one is mostly where `from` says.
-std::size_t GroupRankOf(PyObject* name, std::size_t from) {
+// Callers usually pass keywords in table order, so the search starts at `from`.
+std::size_t FindArgument(PyObject* name, std::size_t from) {
   for (std::size_t i = from; i < kArguments.size(); ++i) {
-    if (names_of_all[i] == name) return i;
+    if (argument_names[i] == name) return i;
   }
   for (std::size_t i = 0; i < kArguments.size(); ++i) {
-    if (PyUnicode_Compare(names_of_all[i], name) == 0) return i;
+    if (PyUnicode_Compare(argument_names[i], name) == 0) return i;
   }
-  throw py::type_error(
-      fmt::format("an operation has no argument {}", static_cast<std::string>(py::str(name))));
+  throw py::type_error(fmt::format("Options() got an unexpected keyword argument '{}'",
+                                   static_cast<std::string>(py::str(name))));
 }
 
 PyObject* MakeOptions(PyObject* type, PyObject* const* args, std::size_t count,
                       PyObject* keywords) {
   return Guarded([&] {
     std::int32_t kind = 0;
-    if (PyVectorcall_NARGS(count) != 1 || !Take(kind, args[0]) || kind < 0 ||
+    if (PyVectorcall_NARGS(count) != 1 || !FromPython(kind, args[0]) || kind < 0 ||
         kind >= kOpKindCount) {
-      throw py::type_error("Options(kind, …) takes the kind of operation, and the rest by name");
+      throw py::type_error("Options() takes the operation kind as its only positional argument");
     }
     auto* const self_type = reinterpret_cast<PyTypeObject*>(type);
     const auto self = py::reinterpret_steal<py::object>(self_type->tp_alloc(self_type, 0));
@@ -171,11 +173,11 @@ PyObject* MakeOptions(PyObject* type, PyObject* const* args, std::size_t count,
     Options& options = *std::construct_at(&OptionsIn(self.ptr()));
     options.params.kind = static_cast<OpKind>(kind);
     const Py_ssize_t named = keywords == nullptr ? 0 : PyTuple_GET_SIZE(keywords);
-    std::size_t place = 0;
-    for (Py_ssize_t i = 0; i < named; ++i, ++place) {
-      place = GroupRankOf(PyTuple_GET_ITEM(keywords, i), place);
-      const Argument& argument = kArguments[place];
-      if (!argument.take(options, args[1 + i])) RefuseArgument(options, argument, args[1 + i]);
+    std::size_t index = 0;
+    for (Py_ssize_t i = 0; i < named; ++i, ++index) {
+      index = FindArgument(PyTuple_GET_ITEM(keywords, i), index);
+      const Argument& argument = kArguments[index];
+      if (!argument.set(options, args[1 + i])) RaiseInvalidArgument(options, argument, args[1 + i]);
     }
     return Py_NewRef(self.ptr());
   });
@@ -189,7 +191,7 @@ void DestroyOptions(PyObject* self) {
 }
 
 PyObject* GetArgument(PyObject* self, void* argument) {
-  return Guarded([&] { return static_cast<const Argument*>(argument)->give(OptionsIn(self)); });
+  return Guarded([&] { return static_cast<const Argument*>(argument)->get(OptionsIn(self)); });
 }
 
 PyObject* GetKind(PyObject* self, void*) {
@@ -199,11 +201,11 @@ PyObject* GetKind(PyObject* self, void*) {
 }  // namespace
 
 void AddOptionsType(py::module_& module) {
-  static std::array<PyGetSetDef, kArguments.size() + 2> properties{};  // the last one is empty
+  static std::array<PyGetSetDef, kArguments.size() + 2> properties{};  // ends with a sentinel
   properties[0] = {"kind", GetKind, nullptr, nullptr, nullptr};
   for (std::size_t i = 0; i < kArguments.size(); ++i) {
     const Argument& argument = kArguments[i];
-    names_of_all[i] = PyUnicode_InternFromString(argument.name);
+    argument_names[i] = PyUnicode_InternFromString(argument.name);
     properties[i + 1] = {argument.name, GetArgument, nullptr, nullptr,
                          const_cast<Argument*>(&argument)};
   }
@@ -218,7 +220,7 @@ void AddOptionsType(py::module_& module) {
   PyObject* type = PyType_FromSpec(&spec);
   if (type == nullptr) throw py::error_already_set();
   options_type = reinterpret_cast<PyTypeObject*>(type);
-  options_type->tp_vectorcall = MakeOptions;  // needs no tuple and no dictionary of arguments
+  options_type->tp_vectorcall = MakeOptions;  // avoids the argument tuple and dictionary
   module.add_object("Options", type);
 }
 
@@ -227,10 +229,10 @@ const Options& OptionsOf(PyObject* object) {
   throw py::type_error(fmt::format("an operation needs Options, not {}", Py_TYPE(object)->tp_name));
 }
 
-Compression CompressionOf(const py::object& terms) {
-  Compression how;
-  if (!Take(how, terms.ptr())) throw py::value_error("these are the terms of no codec");
-  return how;
+Compression CompressionOf(const py::object& params) {
+  Compression compression;
+  if (!FromPython(compression, params.ptr())) throw py::value_error("invalid codec parameters");
+  return compression;
 }
 
 }  // namespace hora::bindings

@@ -1,4 +1,4 @@
-// `_core.Options`: what an operation is to do, besides its name and its tensors.
+// `_core.Options`: the parameters of an operation other than its name and tensors.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -11,21 +11,21 @@
 
 namespace hora::bindings {
 
-// One value from the functions of hora.torch down to the engine. Python makes it with
-// Options(kind, reduce_op=…, priority=…), and reads the arguments as attributes.
+// Passed unchanged from hora.torch to the engine. Python constructs it with
+// Options(kind, reduce_op=..., priority=...) and reads the arguments back as attributes.
 struct Options {
-  OpParams params;  // but for dtype, device and shapes, which the tensors have
+  OpParams params;  // dtype, device and shapes are unset; they come from the tensors
   int process_set = 0;
-  std::optional<std::vector<std::int64_t>> splits;  // alltoall: rows for each rank; null: evenly
+  std::optional<std::vector<std::int64_t>> splits;  // alltoall rows per rank; nullopt splits evenly
 };
 
-// Makes the type and adds it to the module.
+// Creates the type and adds it to the module.
 void AddOptionsType(pybind11::module_& module);
 
-// Valid as long as the object. Raises TypeError for another one.
+// Returns a reference into `object`. Raises TypeError if it is not an Options.
 const Options& OptionsOf(PyObject* object);
 
-// From Codec.terms of hora.codecs. Raises ValueError for what is no codec.
-Compression CompressionOf(const pybind11::object& terms);
+// Converts the parameter tuple of a hora.codecs.Codec. Raises ValueError if it is invalid.
+Compression CompressionOf(const pybind11::object& params);
 
 }  // namespace hora::bindings

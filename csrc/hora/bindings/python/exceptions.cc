@@ -38,7 +38,7 @@ const char* ExceptionFor(StatusCode code) {
 Status CheckPythonSignals(py::handle check) {
   const py::gil_scoped_acquire gil;
   if (PyErr_CheckSignals() != 0) {
-    return Status(StatusCode::kShutDown, "it was interrupted by a signal");
+    return Status(StatusCode::kShutDown, "interrupted by a signal");
   }
   if (!check || check.is_none()) return Status::Ok();
   const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(check.ptr()));

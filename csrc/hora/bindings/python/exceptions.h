@@ -1,4 +1,4 @@
-// Status to Python exception: the one table.
+// Translation of a Status into a Python exception.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -7,12 +7,12 @@
 
 namespace hora::bindings {
 
-// A signal's handler has raised, or `check()` does, which may be null or None: whoever waits is to
-// end; the exception stays where it is, and Raise throws it. Any thread; takes the GIL.
+// Returns an error if a signal handler or `check()` raises; `check` may be null or None. The Python
+// exception stays set, and Raise throws it. Acquires the GIL; callable from any thread.
 Status CheckPythonSignals(pybind11::handle check);
 
-// Throws the class of hora.errors that belongs to the code, or what CheckPythonSignals has found. The GIL is
-// held.
+// Throws the pending Python exception, or else the hora.errors class for the code. Requires the
+// GIL.
 [[noreturn]] void Raise(const Status& status);
 
 inline void RaiseIfError(const Status& status) {

@@ -1,4 +1,4 @@
-// Functions that Python calls without pybind11 in between, which costs 0.5 µs for ten arguments.
+// Support for functions that bypass pybind11, whose dispatch costs 0.5 µs for ten arguments.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -8,7 +8,7 @@
 
 namespace hora::bindings {
 
-// Runs what a function of Python's C interface consists of; what it throws becomes Python's error.
+// Runs the body of a CPython C function and translates C++ exceptions into Python errors.
 template <class Body>
 PyObject* Guarded(Body&& body) noexcept {
   try {
@@ -25,7 +25,7 @@ PyObject* Guarded(Body&& body) noexcept {
   return nullptr;
 }
 
-// The type that CPython's tables want of functions with other parameters.
+// Casts a function with any signature to the type that PyMethodDef requires.
 template <class Function>
 PyCFunction AsCFunction(Function* function) {
   return reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(function));

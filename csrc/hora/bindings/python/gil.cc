@@ -8,37 +8,37 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/wait.h"
-#include "hora/bindings/without_gil.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
 
-constexpr Duration kPatience = std::chrono::seconds(10);  // with PyTorch's allocator, mostly
+// holders may be in PyTorch's allocator
+constexpr Duration kExitTimeout = std::chrono::seconds(10);
 constexpr std::uint32_t kClosed = 1u << 31;
 
-// How many are inside, and kClosed. No lock, which a fork could leave locked.
+// The number of holders, plus the kClosed bit. Not a mutex, which a fork could leave locked.
 std::atomic<std::uint32_t> gate{0};
 
 void Close(pid_t owner) {
   gate.fetch_or(kClosed);
-  if (getpid() != owner) return;  // those who were inside are in the parent
+  if (getpid() != owner) return;  // in a forked child, the holders do not exist
   const GilRelease release;
-  const TimePoint deadline = SteadyClock::Instance().Now() + kPatience;
-  for (std::uint32_t now = gate.load(); now != kClosed; now = gate.load()) {
+  const TimePoint deadline = SteadyClock::Instance().Now() + kExitTimeout;
+  for (std::uint32_t state = gate.load(); state != kClosed; state = gate.load()) {
     if (SteadyClock::Instance().Now() >= deadline) return;
-    FutexWait(gate, now, deadline);
+    FutexWait(gate, state, deadline);
   }
 }
 
 }  // namespace
 
 GilAcquire::GilAcquire() {
-  std::uint32_t now = gate.load();
+  std::uint32_t state = gate.load();
   do {
-    if ((now & kClosed) != 0) return;
-  } while (!gate.compare_exchange_weak(now, now + 1));
+    if ((state & kClosed) != 0) return;
+  } while (!gate.compare_exchange_weak(state, state + 1));
   gil_.emplace();
 }
 

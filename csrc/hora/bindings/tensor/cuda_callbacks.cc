@@ -14,30 +14,32 @@ namespace {
 
 namespace py = pybind11;
 
-// Lets go of the tensor whose memory somebody of the core has held. Any thread; what is left when
-// the interpreter ends goes with the process.
+// Deleter that releases the tensor behind the memory, from any thread. Leaks it during Python's
+// exit.
 struct DropTensor {
   PyObject* tensor;
   void operator()(std::byte*) const noexcept {
-    if (const GilAcquire inside; inside.ok()) Py_DECREF(tensor);
+    if (const GilAcquire gil; gil.ok()) Py_DECREF(tensor);
   }
 };
 
 Result<std::shared_ptr<std::byte>> AllocateTensor(int device, std::size_t bytes,
                                                   DeviceStream stream) {
-  const auto failed = [&](std::string_view why) {
-    return Fail(Error(StatusCode::kResource, "there are no {} bytes on cuda:{} for a result: {}",
-                      bytes, device, why));
+  const auto failed = [&](std::string_view reason) {
+    return Fail(Error(StatusCode::kResource,
+                      "out of memory: cannot allocate {} bytes on cuda:{} for the output: {}",
+                      bytes, device, reason));
   };
-  const GilAcquire inside;
-  if (!inside.ok()) return failed("Python is ending");
+  const GilAcquire gil;
+  if (!gil.ok()) return failed("Python is shutting down");
   try {
     py::object tensor =
         GetCudaCallbacks().allocate(device, bytes, reinterpret_cast<std::uintptr_t>(stream.native));
     TensorView memory;
-    if (!ReadTensor(tensor, memory) || memory.nbytes() < bytes) return failed("PyTorch gave less");
+    if (!ReadTensor(tensor, memory) || memory.nbytes() < bytes)
+      return failed("PyTorch returned a smaller tensor");
     return std::shared_ptr<std::byte>(memory.data, DropTensor{tensor.release().ptr()});
-  } catch (const std::exception& failure) {  // out of memory, mostly
+  } catch (const std::exception& failure) {  // usually out of memory
     return failed(failure.what());
   }
 }
@@ -45,8 +47,8 @@ Result<std::shared_ptr<std::byte>> AllocateTensor(int device, std::size_t bytes,
 }  // namespace
 
 CudaCallbacks& GetCudaCallbacks() {
-  static auto* calls = new CudaCallbacks();  // never destroyed: there may be no interpreter by then
-  return *calls;
+  static auto* callbacks = new CudaCallbacks();  // never destroyed: Python may be gone by then
+  return *callbacks;
 }
 
 DeviceStream CurrentStream(StreamQuery query, int device) {
@@ -55,27 +57,27 @@ DeviceStream CurrentStream(StreamQuery query, int device) {
     if (query(dlpack::kCuda, device, &stream) != 0) throw py::error_already_set();
     return {stream};
   }
-  const py::object& ask = GetCudaCallbacks().current_stream;
-  if (!ask) {
+  const py::object& current_stream = GetCudaCallbacks().current_stream;
+  if (!current_stream) {
     Raise(Error(StatusCode::kInternal,
-                "nobody has told which stream of cuda:{} is current; import hora.torch", device));
+                "cannot query the current stream of cuda:{}; import hora.torch first", device));
   }
-  return {reinterpret_cast<void*>(ask(device).cast<std::uintptr_t>())};
+  return {reinterpret_cast<void*>(current_stream(device).cast<std::uintptr_t>())};
 }
 
 DeviceContext::Allocate ResultAllocator() { return AllocateTensor; }
 
 void EmptyCache(int device) {
-  const GilAcquire inside;
-  if (!inside.ok()) return;
+  const GilAcquire gil;
+  if (!gil.ok()) return;
   const py::object& empty_cache = GetCudaCallbacks().empty_cache;
   if (!empty_cache || empty_cache.is_none()) return;
   try {
     empty_cache(device);
   } catch (const std::exception& failure) {
     Log(LogLevel::kWarning, -1,
-        fmt::format("PyTorch could not give back memory of cuda:{} that it does not use: {}",
-                    device, failure.what()));
+        fmt::format("PyTorch could not release its cached memory on cuda:{}: {}", device,
+                    failure.what()));
   }
 }
 

@@ -1,4 +1,4 @@
-// What hora.torch tells of PyTorch's streams and memory on GPUs.
+// Callbacks through which the engine uses PyTorch's CUDA streams and allocator.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -12,31 +12,32 @@
 
 namespace hora::bindings {
 
-// Functions that live as long as the process; empty until hora.torch is imported. Guarded by the
-// GIL.
+// Empty until hora.torch is imported, and never destroyed. Guarded by the GIL.
 struct CudaCallbacks {
-  pybind11::object current_stream;  // (device) -> the native stream, as a number
-  pybind11::object allocate;        // (device, bytes, stream) -> a tensor of uint8 of that stream
-  pybind11::object record;          // (tensor): the current stream uses it as well
-  pybind11::object empty_cache;     // (device): gives unused memory back; may be None
+  pybind11::object current_stream;  // (device) -> the native stream as an integer
+  pybind11::object allocate;        // (device, bytes, stream) -> a uint8 tensor on that stream
+  pybind11::object record;          // (tensor): records that the current stream uses it
+  pybind11::object empty_cache;     // (device): frees cached memory; may be None
 };
 
 CudaCallbacks& GetCudaCallbacks();
 
-// The stream of the GPU that the calling thread's PyTorch works on: `query` tells, or if that is
-// null, hora.torch. Raises. GIL held.
+// Returns the calling thread's current stream, from `query` or, if that is null, from hora.torch.
+// Requires the GIL; raises on failure.
 DeviceStream CurrentStream(StreamQuery query, int device);
 
-// Results are tensors of PyTorch, whose allocator then knows of them. Called on the engine's
-// threads, which hold no lock; each takes the GIL for some microseconds. kResource: why there is no
-// memory.
+// Returns an allocator that creates outputs as PyTorch tensors. Engine threads call it without
+// holding
+// locks, and it takes the GIL for a few microseconds. It fails with kResource.
 DeviceContext::Allocate ResultAllocator();
 
-// PyTorch's allocator keeps what was freed; this makes it give that back. Any thread without locks;
-// takes the GIL, may wait for the device, and logs why it could not.
+// Makes PyTorch's allocator release its cached memory, and logs a failure. Takes the GIL and may
+// wait
+// for the device, so the caller must hold no locks.
 void EmptyCache(int device);
 
-// The tensor that ResultAllocator made it of; null: it is of another origin. GIL held.
+// Returns the tensor behind memory from ResultAllocator, or null for other memory. Requires the
+// GIL.
 pybind11::handle TensorOf(const std::shared_ptr<std::byte>& memory);
 
 }  // namespace hora::bindings

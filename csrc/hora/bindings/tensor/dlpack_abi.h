@@ -1,6 +1,6 @@
-// The part of DLPack's C ABI that hora uses: reading a tensor of any PyTorch version in 0.1 µs, and
-// handing out memory as one. Layouts and numbers follow the DLPack 1.3 specification
-// (https://dmlc.github.io/dlpack/latest/c_api.html); nothing here may be reordered.
+// The part of DLPack's C ABI that hora uses to read a tensor in 0.1 µs and to export memory.
+// Layouts and values follow the DLPack 1.3 specification
+// (https://dmlc.github.io/dlpack/latest/c_api.html); do not reorder anything.
 #pragma once
 
 #include <cstdint>
@@ -49,14 +49,14 @@ struct Tensor {
   std::uint64_t byte_offset;
 };
 
-// What a "dltensor" capsule points to; whoever consumes it calls `deleter`.
+// The payload of a "dltensor" capsule. The consumer calls `deleter`.
 struct ManagedTensor {
   Tensor tensor;
   void* context;
   void (*deleter)(ManagedTensor* self);
 };
 
-// What `type(tensor).__dlpack_c_exchange_api__` points to.
+// The payload of `type(tensor).__dlpack_c_exchange_api__`.
 struct ExchangeApi {
   std::uint32_t major;
   std::uint32_t minor;
@@ -64,9 +64,9 @@ struct ExchangeApi {
   void* allocate;
   void* managed_from_object;
   void* managed_to_object;
-  int (*tensor_from_object)(void* object,
-                            Tensor* out);  // borrows; 0, or -1 with a Python error set
-  // Of the calling thread: 0, or -1 with a Python error set. Null: the library has no streams.
+  // Both return 0, or -1 with a Python error set. `out` borrows from `object`.
+  int (*tensor_from_object)(void* object, Tensor* out);
+  // Gets the calling thread's stream. Null if the library has no streams.
   int (*current_work_stream)(std::int32_t device_type, std::int32_t device_index, void** out);
 };
 

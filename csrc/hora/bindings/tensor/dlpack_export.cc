@@ -10,7 +10,7 @@ namespace {
 
 namespace py = pybind11;
 
-// What the capsule's consumer keeps alive.
+// The state that the capsule's consumer keeps alive.
 struct Lease {
   dlpack::ManagedTensor managed;
   std::shared_ptr<const void> owner;
@@ -24,7 +24,7 @@ dlpack::DeviceId IdOf(const Device& device) {
 
 void EndLease(dlpack::ManagedTensor* managed) { delete static_cast<Lease*>(managed->context); }
 
-// A consumer renames the capsule; only one that nobody consumed still owns its lease.
+// A consumer renames the capsule, so only an unconsumed capsule still owns its Lease.
 void DropCapsule(PyObject* capsule) {
   if (!PyCapsule_IsValid(capsule, dlpack::kTensorCapsule)) return;
   auto* managed =
@@ -35,7 +35,7 @@ void DropCapsule(PyObject* capsule) {
 }  // namespace
 
 py::object ExportDLPack(std::shared_ptr<const void> owner, std::span<std::byte> bytes,
-                      const Device& device) {
+                        const Device& device) {
   auto lease = std::make_unique<Lease>();
   lease->owner = std::move(owner);
   lease->shape = static_cast<std::int64_t>(bytes.size());
@@ -51,7 +51,7 @@ py::object ExportDLPack(std::shared_ptr<const void> owner, std::span<std::byte> 
                     .deleter = EndLease};
   PyObject* capsule = PyCapsule_New(&lease->managed, dlpack::kTensorCapsule, DropCapsule);
   if (capsule == nullptr) throw py::error_already_set();
-  lease.release();  // the capsule's now
+  lease.release();  // owned by the capsule
   return py::reinterpret_steal<py::object>(capsule);
 }
 

@@ -1,4 +1,4 @@
-// Memory of the core as a tensor of Python, without a copy.
+// Zero-copy export of engine memory to Python through DLPack.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -11,11 +11,12 @@
 
 namespace hora::bindings {
 
-// What __dlpack__ returns for `bytes` of `device`: a one-dimensional uint8 tensor that keeps
-// `owner` alive, and lets go of it on whatever thread drops the last tensor over it.
+// Implements __dlpack__: returns a capsule with a 1-D uint8 tensor over `bytes`. `owner` is
+// released
+// on whichever thread drops the last tensor over the memory.
 pybind11::object ExportDLPack(std::shared_ptr<const void> owner, std::span<std::byte> bytes,
-                            const Device& device = {});
-// What __dlpack_device__ returns.
+                              const Device& device = {});
+// Implements __dlpack_device__.
 pybind11::tuple DLPackDevice(const Device& device);
 
 }  // namespace hora::bindings

@@ -1,4 +1,4 @@
-// An operation on tensors of a GPU, between the caller's streams and the engine's.
+// Synchronization between the caller's CUDA streams and the engine's stream for one operation.
 #pragma once
 
 #include <memory>
@@ -11,30 +11,30 @@
 
 namespace hora::bindings {
 
-// Knows the stream that was the caller's current one when the operation was submitted, and which
-// one is now. With the GIL held; nothing waits for the device. Raises when PyTorch does.
+// Remembers the stream that was current at submission. All methods require the GIL, never wait for
+// the device, and propagate PyTorch's exceptions.
 class StreamSync {
  public:
-  // The rank works on GPU `index` from now on; the operation is to come after `ready`, which is all
-  // that the caller's current stream has got so far. The errors are those of DeviceContext, and
-  // kInvalidArgument, with nothing done, where that stream is being captured into a graph. Opening
-  // the driver, once in a process, gives up the GIL.
-  static Result<std::shared_ptr<StreamSync>> Begin(DeviceContext& device, int index, StreamQuery query,
-                                                  EventPool::Lease& ready);
+  // Selects GPU `index` for this rank and records `ready`, the event that the operation waits for,
+  // on
+  // the current stream. Fails like DeviceContext, or with kInvalidArgument if the stream is being
+  // captured into a graph. Releases the GIL while it loads the driver, once per process.
+  static Result<std::shared_ptr<StreamSync>> Begin(DeviceContext& device, int index,
+                                                   StreamQuery query, EventPool::Lease& ready);
 
   StreamSync(std::shared_ptr<DeviceRuntime> runtime, int index, StreamQuery query,
-            DeviceStream stream)
+             DeviceStream stream)
       : runtime_(std::move(runtime)), index_(index), query_(query), submitted_on_(stream) {}
 
   enum class Order { kOnSubmitter, kElsewhere };
-  // What the caller's current stream gets from now on comes after `event`; null: after anything.
-  // `known`: that stream already waits for this event, if it is the same. kInvalidArgument, with
-  // nothing done: it is being captured into a graph.
+  // Makes the current stream wait for `event`, unless it is null or equals `known`, which the
+  // stream
+  // already waits for. Fails with kInvalidArgument if the stream is being captured into a graph.
   Result<Order> Follow(const EventPool::Lease& event, DeviceEvent known = {});
-  // Whether the stream of the submission has been made to come after the event.
+  // Returns true once Follow has been called on the submitting stream.
   bool is_followed() const { return is_followed_; }
 
-  // Whether the device has come to the event, or never will.
+  // Returns true if the event has completed or the device has failed.
   bool IsPast(const EventPool::Lease& event) const;
 
   DeviceStream stream_now() const;

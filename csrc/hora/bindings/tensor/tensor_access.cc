@@ -62,7 +62,7 @@ std::optional<DType> ToDType(std::string_view torch_name) {  // "torch.float32"
 }
 
 bool IsDense(const dlpack::Tensor& tensor) {
-  // Nothing to walk over: any strides will do, and from_numpy() gives odd ones.
+  // An empty tensor is dense with any strides; from_numpy() produces unusual ones.
   for (int axis = 0; axis < tensor.ndim; ++axis) {
     if (tensor.shape[axis] == 0) return true;
   }
@@ -106,7 +106,7 @@ bool FromAttributes(py::handle tensor, TensorView& view) {
   return true;
 }
 
-// Null when the type has none (older PyTorch), or one of another major version.
+// Returns null if the type has no exchange API (older PyTorch) of our major version.
 const dlpack::ExchangeApi* FindExchangeApi(py::handle type) {
   const py::object capsule = py::getattr(type, "__dlpack_c_exchange_api__", py::none());
   if (!PyCapsule_IsValid(capsule.ptr(), dlpack::kExchangeCapsule)) return nullptr;
@@ -116,21 +116,21 @@ const dlpack::ExchangeApi* FindExchangeApi(py::handle type) {
   return api != nullptr && api->tensor_from_object != nullptr ? api : nullptr;
 }
 
-// What is known of a class of tensors.
+// Cached properties of a tensor class.
 struct TensorClass {
   PyTypeObject* type = nullptr;
-  const dlpack::ExchangeApi* api = nullptr;  // null: tensors are read by their attributes
-  bool is_pytorchs = false;
-  bool is_derived = false;  // from one of PyTorch's
+  const dlpack::ExchangeApi* api = nullptr;  // null: read tensors through their attributes
+  bool is_pytorch = false;
+  bool is_derived = false;  // a subclass of a PyTorch class
 };
 
-// All of this is guarded by the GIL. Classes live as long as the process here.
+// The state below is guarded by the GIL and never destroyed.
 std::vector<PyTypeObject*>& PyTorchTypes() {
   static auto* types = new std::vector<PyTypeObject*>();
   return *types;
 }
 
-// Tensor and Parameter are all that is usually seen.
+// A small cache: most programs use only Tensor and Parameter.
 std::array<TensorClass, 4> seen_classes;
 
 const TensorClass& ClassOf(py::handle tensor) {
@@ -140,44 +140,44 @@ const TensorClass& ClassOf(py::handle tensor) {
   }
   const dlpack::ExchangeApi* api = FindExchangeApi(reinterpret_cast<PyObject*>(type));
   const std::vector<PyTypeObject*>& types = PyTorchTypes();
-  const bool is_pytorchs = std::find(types.begin(), types.end(), type) != types.end();
+  const bool is_pytorch = std::find(types.begin(), types.end(), type) != types.end();
   const bool is_derived =
-      !is_pytorchs && std::any_of(types.begin(), types.end(), [&](PyTypeObject* base) {
+      !is_pytorch && std::any_of(types.begin(), types.end(), [&](PyTypeObject* base) {
         return PyType_IsSubtype(type, base) != 0;
       });
   static std::size_t next = 0;
-  TensorClass& place = seen_classes[next++ % seen_classes.size()];
+  TensorClass& slot = seen_classes[next++ % seen_classes.size()];
   Py_INCREF(type);
-  const TensorClass before = std::exchange(place, {type, api, is_pytorchs, is_derived});
+  const TensorClass before = std::exchange(slot, {type, api, is_pytorch, is_derived});
   Py_XDECREF(before.type);
-  return place;
+  return slot;
 }
 
-// Methods of PyTorch's tensors, found once: looking one up costs as much as the call.
-struct Questions {
+// Cached because looking up a method costs as much as calling it.
+struct CachedTensorMethods {
   py::object is_neg;
   py::object is_conj;
 };
 
-Questions& Ask() {
-  static auto* questions = new Questions();  // never destroyed, as the classes above
-  return *questions;
+CachedTensorMethods& TensorMethods() {
+  static auto* methods = new CachedTensorMethods();
+  return *methods;
 }
 
-bool Answers(py::handle tensor, const py::object& question) {
-  const auto answer =
-      py::reinterpret_steal<py::object>(PyObject_CallOneArg(question.ptr(), tensor.ptr()));
-  if (!answer) throw py::error_already_set();
-  return answer.ptr() != Py_False;
+bool CallPredicate(py::handle tensor, const py::object& method) {
+  const auto result =
+      py::reinterpret_steal<py::object>(PyObject_CallOneArg(method.ptr(), tensor.ptr()));
+  if (!result) throw py::error_already_set();
+  return result.ptr() != Py_False;
 }
 
-// x.conj().imag is a view whose memory holds the negated values; neither DLPack nor the attributes
-// above say so.
-bool IsAsInMemory(py::handle tensor, DType dtype) {
-  if (Answers(tensor, Ask().is_neg)) return false;
+// Returns false for a view such as x.conj().imag, whose memory holds the negated values. Neither
+// DLPack nor the attributes above reveal that.
+bool StoresPlainValues(py::handle tensor, DType dtype) {
+  if (CallPredicate(tensor, TensorMethods().is_neg)) return false;
   const bool is_complex =
       dtype == DType::kComplex32 || dtype == DType::kComplex64 || dtype == DType::kComplex128;
-  return !is_complex || !Answers(tensor, Ask().is_conj);
+  return !is_complex || !CallPredicate(tensor, TensorMethods().is_conj);
 }
 
 }  // namespace
@@ -185,12 +185,12 @@ bool IsAsInMemory(py::handle tensor, DType dtype) {
 void SetTensorTypes(py::handle types) {
   PyTorchTypes().clear();
   for (const py::handle type : types) {
-    if (!PyType_Check(type.ptr())) throw py::type_error("types of tensors are classes");
+    if (!PyType_Check(type.ptr())) throw py::type_error("set_tensor_types() takes only classes");
     PyTorchTypes().push_back(reinterpret_cast<PyTypeObject*>(type.inc_ref().ptr()));
   }
   for (TensorClass& seen : seen_classes) Py_XDECREF(std::exchange(seen, {}).type);
   const py::handle first = reinterpret_cast<PyObject*>(PyTorchTypes().at(0));
-  Ask() = {first.attr("is_neg"), first.attr("is_conj")};
+  TensorMethods() = {first.attr("is_neg"), first.attr("is_conj")};
 }
 
 bool ReadTensor(py::handle tensor, TensorView& view, bool is_new) try {
@@ -201,15 +201,15 @@ bool ReadTensor(py::handle tensor, TensorView& view, bool is_new) try {
   } else {
     dlpack::Tensor memory{};
     if (known.api->tensor_from_object(tensor.ptr(), &memory) != 0) {
-      PyErr_Clear();  // sparse, quantised, meta, …
+      PyErr_Clear();  // sparse, quantized, meta, ...
       return false;
     }
     if (!FromDLPack(memory, view)) return false;
   }
-  if (view.data == nullptr && view.nbytes() != 0) return false;  // made of other tensors
-  return is_new || !known.is_pytorchs || IsAsInMemory(tensor, view.dtype);
+  if (view.data == nullptr && view.nbytes() != 0) return false;  // a wrapper without storage
+  return is_new || !known.is_pytorch || StoresPlainValues(tensor, view.dtype);
 } catch (const py::error_already_set&) {
-  return false;  // of a sparse layout even is_contiguous() raises
+  return false;  // even is_contiguous() raises for a sparse layout
 } catch (const py::cast_error&) {
   return false;
 }
@@ -229,7 +229,7 @@ StreamQuery StreamQueryOfPyTorch() {
 std::span<std::byte> HostBytesOf(py::handle tensor, DType dtype) {
   TensorView view;
   if (!ReadTensor(tensor, view) || view.device.type != DeviceType::kCpu || view.dtype != dtype) {
-    throw py::type_error(fmt::format("a dense tensor of {} on the CPU is needed", ToString(dtype)));
+    throw py::type_error(fmt::format("expected a dense CPU tensor of {}", ToString(dtype)));
   }
   return view.bytes();
 }

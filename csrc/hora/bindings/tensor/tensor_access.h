@@ -1,4 +1,4 @@
-// A Python tensor as a TensorView, without knowing PyTorch.
+// Reads a Python tensor as a TensorView without depending on PyTorch.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -12,27 +12,27 @@
 
 namespace hora::bindings {
 
-// Reads the tensor's memory into `view` where the engine can work on it as it is: dense and
-// row-major, of a dtype that the core knows, on the CPU or a GPU. False where somebody has to
-// prepare the tensor, or to say what is wrong with it. The one place that knows; raises nothing.
+// Fills `view` and returns true if the engine can use the tensor as it is: dense, row-major, of a
+// known dtype, and on the CPU or a GPU. Otherwise returns false, and the caller must convert the
+// tensor or report the error. Never raises.
 //
-// Reads through DLPack's C exchange API (PyTorch ≥ 2.11), else through attributes as those of
-// torch.Tensor. Borrows: valid while `tensor` is referenced and not resized. `is_new`: it was just
-// made for a result, and so is not asked whether it is a view that negates.
+// Uses DLPack's C exchange API (PyTorch >= 2.11), or else the attributes of torch.Tensor. `view` is
+// valid while `tensor` is alive and not resized. `is_new` skips the check for negative and
+// conjugate views, for an output that was just allocated.
 bool ReadTensor(pybind11::handle tensor, TensorView& view, bool is_new = false);
 
-// The memory of a dense tensor of this type on the CPU. Raises TypeError for another one.
+// Returns the memory of a dense CPU tensor of `dtype`. Raises TypeError for any other tensor.
 std::span<std::byte> HostBytesOf(pybind11::handle tensor, DType dtype);
-std::span<float> FloatsOf(pybind11::handle tensor);  // of kFloat32
+std::span<float> FloatsOf(pybind11::handle tensor);  // the same for kFloat32
 
-// PyTorch's classes of tensors, of which views may negate or conjugate what lies in memory. What is
-// derived from them may mean anything by its memory, and is never read.
+// Registers PyTorch's tensor classes, whose views may negate or conjugate the stored values. Their
+// subclasses may interpret memory in any way, so ReadTensor rejects them.
 void SetTensorTypes(pybind11::handle types);
 
-// What tells which stream of a GPU the calling thread works on: DLPack's current_work_stream of the
-// tensor's class; null where the class has none (before PyTorch 2.11).
+// DLPack's current_work_stream function, which gets the calling thread's stream. Null if the
+// tensor's class has none (before PyTorch 2.11).
 using StreamQuery = int (*)(std::int32_t device_type, std::int32_t device_index, void** stream);
 StreamQuery StreamQueryOf(pybind11::handle tensor);
-StreamQuery StreamQueryOfPyTorch();  // of the first of its classes
+StreamQuery StreamQueryOfPyTorch();  // for the first registered class
 
 }  // namespace hora::bindings

@@ -5,8 +5,8 @@ namespace hora::bindings {
 namespace py = pybind11;
 
 TorchCallbacks& GetTorchCallbacks() {
-  static auto* calls = new TorchCallbacks();  // never destroyed: there may be no interpreter by then
-  return *calls;
+  static auto* callbacks = new TorchCallbacks();  // never destroyed: Python may be gone by then
+  return *callbacks;
 }
 
 void MarkChanged(PyObject* tensors, bool is_group) {
@@ -20,11 +20,11 @@ void MarkChanged(PyObject* tensors, bool is_group) {
 }
 
 bool ProfilerRange::IsRecorded() {
-  PyObject* ask = GetTorchCallbacks().is_profiling.ptr();
-  if (ask == nullptr) return false;
-  const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(ask));
-  if (!answer) throw py::error_already_set();
-  return answer.ptr() != Py_False;
+  PyObject* is_profiling = GetTorchCallbacks().is_profiling.ptr();
+  if (is_profiling == nullptr) return false;
+  const auto result = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(is_profiling));
+  if (!result) throw py::error_already_set();
+  return result.ptr() != Py_False;
 }
 
 ProfilerRange::ProfilerRange(std::string_view kind, std::string_view name) {
@@ -33,11 +33,11 @@ ProfilerRange::ProfilerRange(std::string_view kind, std::string_view name) {
 }
 
 ProfilerRange::~ProfilerRange() {
-  const py::error_scope raised;  // an operation's error may be on its way
+  const py::error_scope raised;  // preserves an exception that is propagating
   try {
     range_.attr("__exit__")(py::none(), py::none(), py::none());
   } catch (py::error_already_set& failure) {
-    failure.discard_as_unraisable("the end of a profiler's range");
+    failure.discard_as_unraisable("exiting a profiler range");
   }
 }
 

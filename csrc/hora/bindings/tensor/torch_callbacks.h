@@ -1,4 +1,4 @@
-// What hora.torch has told of itself and of PyTorch, once; device_calls.h has what GPUs need.
+// Callbacks into PyTorch that hora.torch registers once. See also cuda_callbacks.h.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -7,22 +7,21 @@
 
 namespace hora::bindings {
 
-// Live as long as the process; empty where hora.torch is not imported. Guarded by the GIL.
+// Empty until hora.torch is imported, and never destroyed. Guarded by the GIL.
 struct TorchCallbacks {
-  pybind11::object handle_class;  // of the handles that Python gets
-  pybind11::object empty_like;    // (tensor) -> a new one for the result
-  pybind11::object mark_changed;  // ((tensor, …)): lets autograd know that they have changed
-  pybind11::object is_profiling;  // () -> bool: whether somebody records ranges
-  pybind11::object profiled;      // (kind, name) -> the context that is such a range
+  pybind11::object handle_class;  // the class of the handles returned to Python
+  pybind11::object empty_like;    // (tensor) -> a new output tensor
+  pybind11::object mark_changed;  // (tensors): bumps their autograd version counters
+  pybind11::object is_profiling;  // () -> True while the profiler records
+  pybind11::object profiled;      // (kind, name) -> the context manager of a profiler range
 };
 
 TorchCallbacks& GetTorchCallbacks();
 
-// The engine writes behind autograd's back: tells it of a tensor, or of a sequence of them.
+// Reports an in-place write by the engine to autograd, for a tensor or a sequence of tensors.
 void MarkChanged(PyObject* tensors, bool is_group);
 
-// The range "hora::<kind> <name>" of PyTorch's profiler, while it lives. For where one is recorded,
-// which is asked first.
+// Records the PyTorch profiler range "hora::<kind> <name>" for its scope. Check IsRecorded first.
 class ProfilerRange {
  public:
   ProfilerRange(std::string_view kind, std::string_view name);

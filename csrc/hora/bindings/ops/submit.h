@@ -1,0 +1,41 @@
+// The single entry point from the bindings into the engine.
+#pragma once
+
+#include <pybind11/pybind11.h>
+
+#include <memory>
+#include <optional>
+#include <string_view>
+
+#include "hora/base/result.h"
+#include "hora/bindings/ops/options_object.h"
+#include "hora/bindings/tensor/stream_sync.h"
+#include "hora/bindings/tensor/torch_callbacks.h"
+#include "hora/engine/process_set.h"
+#include "hora/queue/tensor_entry.h"
+
+namespace hora::bindings {
+
+struct SubmitArgs {
+  const Options& options;
+  // The tensor or tuple of tensors whose class is asked for the current CUDA stream. If it is null,
+  // torch.Tensor is asked.
+  pybind11::handle operand;
+  bool has_input = true;           // if false, the output defines dtype, device and shape
+  bool will_wait = false;          // see ProcessSet::Submit
+  std::string_view auto_name_tag;  // if not empty, an AutoName with this tag names the operation
+  std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
+};
+
+struct Submission {
+  std::shared_ptr<Handle> handle;
+  std::shared_ptr<StreamSync> stream_sync;  // null for CPU tensors
+};
+
+// Completes the request in `entry`, orders it after the current CUDA stream, and submits it to
+// `set`. `entry` must hold the tensors, the parameters from the options and, unless it is
+// generated, the name. Nothing is submitted on failure. Requires the GIL, and releases it while a
+// generated name is still in use. Propagates exceptions from signal handlers and PyTorch.
+Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
+
+}  // namespace hora::bindings
