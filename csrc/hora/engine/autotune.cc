@@ -14,10 +14,10 @@
 namespace hora {
 namespace {
 
-// Every chunk takes a meeting of all ranks, which costs microseconds each when they share cores.
-std::uint64_t LeastChunkBytes(int ranks, int cores) {
-  constexpr std::uint64_t kLeast = 16u << 10;
-  return ranks <= cores ? kLeast : kLeast * static_cast<std::uint64_t>(ranks);
+// Each chunk synchronizes all ranks, which costs microseconds per rank when ranks share cores.
+std::uint64_t MinChunkBytes(int ranks, int cores) {
+  constexpr std::uint64_t kMinBytes = 16u << 10;
+  return ranks <= cores ? kMinBytes : kMinBytes * static_cast<std::uint64_t>(ranks);
 }
 
 }  // namespace
@@ -25,7 +25,7 @@ std::uint64_t LeastChunkBytes(int ranks, int cores) {
 Autotune::Autotune(const Config& config, const Tunables& tunables, int ranks)
     : tuner_({.start = tunables.tuning,
               .window_bytes = tunables.window_bytes,
-              .min_chunk_bytes = LeastChunkBytes(ranks, UsableCores()),
+              .min_chunk_bytes = MinChunkBytes(ranks, UsableCores()),
               .warmup_samples = config.autotune.warmup_samples,
               .steps_per_sample = config.autotune.steps_per_sample,
               .max_samples = config.autotune.max_samples}),
@@ -45,7 +45,7 @@ std::optional<Tuning> Autotune::Step(std::uint64_t bytes, TimePoint began, TimeP
   return tuner_.TakeTuning();
 }
 
-// Whole lines at once, so that the file can be read while the job runs.
+// Writes whole lines, so that the file can be read while the job runs.
 void Autotune::Write(const std::string& lines) {
   const char* next = lines.data();
   const char* const end = next + lines.size();
@@ -57,7 +57,7 @@ void Autotune::Write(const std::string& lines) {
   }
   if (log_ >= 0 && next == end) return;
   Log(LogLevel::kWarning, 0,
-      fmt::format("HORA_AUTOTUNE_LOG='{}' cannot be written: {}; the search goes on without a log",
+      fmt::format("HORA_AUTOTUNE_LOG='{}' cannot be written: {}; tuning continues without a log",
                   log_path_, std::strerror(errno)));
   if (log_ >= 0) close(log_);
   log_ = -1;

@@ -1,4 +1,4 @@
-// The search for the best tuning, driven by what the global set executes.
+// Runs the autotuner on the timings of the global process set and writes its log.
 #pragma once
 
 #include <cstdint>
@@ -13,18 +13,18 @@
 
 namespace hora {
 
-// Owns the tuner and its log file (HORA_AUTOTUNE_LOG; none when empty). Used by the root's progress
-// context only. A log that cannot be written is warned about once; the search goes on.
+// Owns the tuner and the HORA_AUTOTUNE_LOG file, if set. Used only by rank 0, under the progress
+// lock. If the log cannot be written, tuning continues after one warning.
 class Autotune {
  public:
-  // `ranks`: of the job, on this host.
+  // `ranks` is the number of the job's ranks on this host.
   Autotune(const Config& config, const Tunables& tunables, int ranks);
   ~Autotune();
   Autotune(const Autotune&) = delete;
   Autotune& operator=(const Autotune&) = delete;
 
-  // An agreement's operations, `bytes` in all, were executed from `began` to `ended`. The tuning to
-  // go on with, when it is another one than before.
+  // Records that the operations of one agreement, `bytes` in total, ran from `began` to `ended`.
+  // Returns the new tuning if it changed.
   std::optional<Tuning> Step(std::uint64_t bytes, TimePoint began, TimePoint ended);
 
  private:

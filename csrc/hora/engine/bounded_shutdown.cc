@@ -5,16 +5,16 @@
 
 namespace hora {
 
-bool ShutdownWithTimeout(const std::function<Status()>& end, int rank, std::string_view what,
-               Duration timeout) {
+bool ShutdownWithTimeout(const std::function<Status()>& shut_down, int rank, std::string_view what,
+                         Duration timeout) {
   const TimePoint deadline = SteadyClock::Instance().Now() + timeout;
   while (true) {
-    const Status status = end();
+    const Status status = shut_down();
     if (status.ok()) return true;
     if (SteadyClock::Instance().Now() < deadline) continue;
     Log(LogLevel::kError, rank,
-        fmt::format("{} stays, with its memory and what it has of the GPU, until the process ends: "
-                    "{}",
+        fmt::format("{} cannot be shut down and keeps its memory and GPU resources until the "
+                    "process exits: {}",
                     what, status.message()));
     return false;
   }

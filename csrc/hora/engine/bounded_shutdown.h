@@ -1,4 +1,4 @@
-// Ends an engine, or one of its process sets, which a thread may still be using.
+// Shutdown, with a timeout, of an engine or process set that a stuck thread may still use.
 #pragma once
 
 #include <functional>
@@ -9,10 +9,10 @@
 
 namespace hora {
 
-// Calls `end` until it succeeds, and returns true. An `end` that fails takes some seconds itself.
-// After `timeout` this function gives up: it logs that `what` stays in memory, and returns false.
-// The caller then must not destroy it, because a thread still works with it.
-bool ShutdownWithTimeout(const std::function<Status()>& end, int rank, std::string_view what,
-               Duration timeout = std::chrono::minutes(1));
+// Retries `shut_down`, which blocks for a few seconds when it fails, and returns true on success.
+// After `timeout`, logs an error about `what` and returns false. The caller must then leak the
+// object, because a thread still uses it.
+bool ShutdownWithTimeout(const std::function<Status()>& shut_down, int rank, std::string_view what,
+                         Duration timeout = std::chrono::minutes(1));
 
 }  // namespace hora

@@ -10,29 +10,29 @@
 namespace hora {
 
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
-                Duration timeout) {
+                     Duration timeout) {
   entry.handle = handle;
   Status status = set.Submit(std::move(entry), /*will_wait=*/true);
   if (!status.ok()) return status;
-  // The stall detector ends this well before; the entry's memory must stay until it has.
+  // The stall detector normally fires first. The entry's memory is in use until the handle is done.
   const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
-    set.Abort(Error(StatusCode::kStalled, "rank {} waited too long in '{}'",
-                    set.names().Of(set.rank()), handle->name()));
+    set.Abort(Error(StatusCode::kStalled, "rank {} timed out in '{}'", set.names().Of(set.rank()),
+                    handle->name()));
   }
   return handle->status();
 }
 
 Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::string& name,
-                                               std::string_view mine, Duration timeout) {
-  std::string said = Shortened(std::string(mine), kMaxMessageBytes);
-  const auto rows = static_cast<std::int64_t>(said.size());
+                                                  std::string_view local, Duration timeout) {
+  std::string payload = Shortened(std::string(local), kMaxMessageBytes);
+  const auto rows = static_cast<std::int64_t>(payload.size());
   TensorEntry entry;
   entry.request = {.name = name,
                    .params = {.kind = OpKind::kAllgather, .dtype = DType::kUInt8, .shape = {0}},
                    .first_dims = {rows}};
-  entry.input = {.data = reinterpret_cast<std::byte*>(said.data()),
+  entry.input = {.data = reinterpret_cast<std::byte*>(payload.data()),
                  .dtype = DType::kUInt8,
                  .device = {},
                  .shape = {rows}};
@@ -49,17 +49,17 @@ Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::st
   return texts;
 }
 
-Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& mine,
-                     Duration timeout) {
+Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& local,
+                       Duration timeout) {
   // One byte for the code, then the text.
-  const std::string said = static_cast<char>(mine.code()) + mine.message();
-  const Result<std::vector<std::string>> all = AllgatherStrings(set, name, said, timeout);
+  const std::string payload = static_cast<char>(local.code()) + local.message();
+  const Result<std::vector<std::string>> all = AllgatherStrings(set, name, payload, timeout);
   if (!all) return all.error();
-  for (std::size_t place = 0; place < all->size(); ++place) {
-    const auto code = static_cast<StatusCode>((*all)[place].front());
+  for (std::size_t rank = 0; rank < all->size(); ++rank) {
+    const auto code = static_cast<StatusCode>((*all)[rank].front());
     if (code == StatusCode::kOk) continue;
-    return Error(code, "rank {}: {}", set.names().Of(static_cast<int>(place)),
-                 (*all)[place].substr(1));
+    return Error(code, "rank {}: {}", set.names().Of(static_cast<int>(rank)),
+                 (*all)[rank].substr(1));
   }
   return Status::Ok();
 }

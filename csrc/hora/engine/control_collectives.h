@@ -1,4 +1,4 @@
-// Words that the ranks of a process set exchange before they act together.
+// Small blocking collectives that the engine itself runs on a process set.
 #pragma once
 
 #include <string>
@@ -10,19 +10,20 @@
 
 namespace hora {
 
-// What every rank of `set` says, by place. Collective, under a name that nothing else has at the
-// time; blocks until all have spoken. kStalled, and the end of the set, when that takes longer than
-// 2 · `timeout`.
+// Returns every rank's string, indexed by group rank. Collective; no other pending operation may
+// have
+// `name`. After 2 * `timeout`, aborts the set and fails with kStalled.
 Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::string& name,
-                                               std::string_view mine, Duration timeout);
+                                                  std::string_view local, Duration timeout);
 
-// All ranks say how it went: the first failure, by place, becomes everybody's status.
-Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& mine,
-                     Duration timeout);
+// Exchanges statuses and returns the error of the lowest failed rank on every rank.
+Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& local,
+                       Duration timeout);
 
-// Submits `entry` with a handle of its own and works until it is done; `what` it refers to must
-// outlive the call only. Blocks, and fails, as AllgatherStrings does.
+// Submits `entry` with `handle` and waits for it. The entry's memory must stay valid only during
+// the
+// call. Times out like AllgatherStrings.
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
-                Duration timeout);
+                     Duration timeout);
 
 }  // namespace hora

@@ -23,11 +23,10 @@ Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
     while (edge.link->Receive(frame_)) {
       Result<ControlMessage> message = Decode(frame_);
       if (!message) {
-        return Error(StatusCode::kInternal,
-                     "rank {} sent a control message that cannot be read: {}",
-                     names_.Of(edge.neighbour), message.error().message());
+        return Error(StatusCode::kInternal, "rank {} sent an invalid control message: {}",
+                     names_.Of(edge.neighbor), message.error().message());
       }
-      negotiator.Receive(edge.neighbour, std::move(*message), now);
+      negotiator.Receive(edge.neighbor, std::move(*message), now);
     }
     if (!edge.link->status().ok()) return edge.link->status();
   }
@@ -35,10 +34,10 @@ Status ControlPlane::Receive(Negotiator& negotiator, TimePoint now) {
 }
 
 Status ControlPlane::Send(std::span<const NegotiatorActions::Outgoing> outgoing) {
-  for (const auto& [neighbour, message, urgent] : outgoing) {
+  for (const auto& [neighbor, message, urgent] : outgoing) {
     const auto edge = std::find_if(edges_.begin(), edges_.end(),
-                                   [to = neighbour](const Edge& e) { return e.neighbour == to; });
-    Check(edge != edges_.end(), "the negotiator speaks to tree neighbours only");
+                                   [to = neighbor](const Edge& e) { return e.neighbor == to; });
+    Check(edge != edges_.end(), "the negotiator sends only to its tree neighbors");
     if (Status status = Encode(message, frame_); !status.ok()) return status;
     if (Status status = edge->link->Send(frame_, urgent); !status.ok()) return status;
   }
@@ -52,11 +51,11 @@ bool ControlPlane::FlushToChildren() {
 }
 
 RankSet ControlPlane::BlockedChildren() {
-  RankSet deaf;
+  RankSet blocked;
   for (Edge& edge : edges_) {
-    if (edge.to_child && !edge.link->Flush()) deaf.Add(names_.Of(edge.neighbour));
+    if (edge.to_child && !edge.link->Flush()) blocked.Add(names_.Of(edge.neighbor));
   }
-  return deaf;
+  return blocked;
 }
 
 bool ControlPlane::Flush() {

@@ -1,4 +1,4 @@
-// The control tree as seen by one rank: bytes on links to messages of the negotiator and back.
+// One rank's links in the control tree. Serializes and deserializes the negotiator's messages.
 #pragma once
 
 #include <cstddef>
@@ -15,30 +15,31 @@
 
 namespace hora {
 
-// Owns the links to the parent and the children. Progress context only; nothing blocks.
+// Owns the links to the parent and the children. Never blocks. Requires the progress lock unless
+// noted.
 class ControlPlane {
  public:
   struct Edge {
-    int neighbour = -1;
+    int neighbor = -1;
     std::unique_ptr<Link> link;
     bool to_child = true;
   };
 
-  // `names` says what errors call the neighbours.
+  // `names` translates neighbors to global ranks for error messages.
   explicit ControlPlane(std::vector<Edge> edges, RankMap names = {})
       : edges_(std::move(edges)), names_(std::move(names)) {}
 
-  // Any thread: true when Receive or Flush has something to do.
+  // Returns true if Receive or Flush has work to do. Thread-safe.
   bool NeedsAttention() const;
-  // Any thread that is about to sleep, so that what arrives from other hosts wakes it.
+  // Called before sleeping, so that a message from another host wakes the thread. Thread-safe.
   void Arm();
 
-  // Feeds everything that has arrived to the negotiator. Not OK: a neighbour sends nonsense.
+  // Passes all received messages to the negotiator. Fails on an invalid message or a broken link.
   Status Receive(Negotiator& negotiator, TimePoint now);
   Status Send(std::span<const NegotiatorActions::Outgoing> outgoing);
-  bool Flush();  // true when nothing is left to send
+  bool Flush();  // returns true if nothing is left to send
   bool FlushToChildren();
-  RankSet BlockedChildren();  // their global ranks: those that take nothing more now
+  RankSet BlockedChildren();  // global ranks of the children whose links are full
 
  private:
   std::vector<Edge> edges_;

@@ -46,16 +46,17 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
       network = std::move(*opened);
       set_topology.network = network->global_set();
     }
-    return Owner(new Engine(topology, config, std::move(host), std::move(network), std::move(set_topology),
-                            std::move(open)));
-  } catch (const std::exception& failure) {  // no memory, no thread
+    return Owner(new Engine(topology, config, std::move(host), std::move(network),
+                            std::move(set_topology), std::move(open)));
+  } catch (const std::exception& failure) {  // out of memory or threads
     return Fail(Error(StatusCode::kResource, "rank {}: the engine cannot start: {}", topology.rank,
-                      failure.what()));
+                      failure.description()));
   }
 }
 
 Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
-               std::unique_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open)
+               std::unique_ptr<JobNetwork> network, SetTopology set_topology,
+               DeviceContext::Open open)
     : topology_(topology),
       config_(config),
       board_(group.board),
@@ -64,7 +65,7 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
       tunables_(group.tunables),
       result_memory_(std::make_shared<OutputPool>(config.data_plane.result_memory_bytes)),
       device_(std::make_shared<DeviceContext>(topology.rank, topology.local_rank,
-                                           config.device.pinned_bytes, std::move(open))),
+                                              config.device.pinned_bytes, std::move(open))),
       timeline_(topology.rank),
       observers_({&metrics_, &timeline_}),
       next_offset_(
@@ -85,11 +86,12 @@ void Engine::Deleter::operator()(Engine* engine) const {
   if (ShutdownWithTimeout(shut_down, engine->topology_.rank, "the engine")) delete engine;
 }
 
-std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int place,
-                                            std::shared_ptr<Board> board, SetTopology set_topology) {
+std::shared_ptr<ProcessSet> Engine::MakeSet(int id, RankMap names, int rank,
+                                            std::shared_ptr<Board> board,
+                                            SetTopology set_topology) {
   return ProcessSet::Make(
       ProcessSetOptions{.id = id,
-                        .rank = place,
+                        .rank = rank,
                         .names = std::move(names),
                         .layout = std::move(set_topology.layout),
                         .board = std::move(board),
@@ -122,7 +124,7 @@ Result<Engine::Entry> Engine::EntryOf(int id) const {
     for (const auto& [each, entry] : sets_)
       ids += fmt::format("{}{}", ids.empty() ? "" : ", ", each);
     return Fail(Error(StatusCode::kInvalidArgument,
-                      "process set {} does not exist; those that do: {}", id, ids));
+                      "process set {} does not exist; existing process sets: {}", id, ids));
   }
   if (found->second.set != nullptr) return found->second;
   return Fail(Error(StatusCode::kInvalidArgument, "rank {} is not in process set {} ({})",
@@ -153,11 +155,11 @@ Status Engine::CheckRanks(const std::vector<int>& ranks) const {
   }
   return Error(
       StatusCode::kInvalidArgument,
-      "a process set of ranks [{}]; needed are ascending ranks between 0 and {}, each once",
+      "invalid process set [{}]: the ranks must be unique, ascending, and between 0 and {}",
       StrJoin(ranks), topology_.size - 1);
 }
 
-// No two boards of a job are taken for each other.
+// The generation includes the id, so that each board of a job is distinguishable.
 BoardOptions Engine::BoardOf(int id, std::size_t size) const {
   return {.size = static_cast<int>(size),
           .window_bytes = board_->window_bytes(),
@@ -166,8 +168,8 @@ BoardOptions Engine::BoardOf(int id, std::size_t size) const {
 
 Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
   if (Status status = CheckRanks(ranks); !status.ok()) return Fail(std::move(status));
-  const std::lock_guard one_at_a_time(change_mutex_);
-  // The place is used once, also when this fails: a rank that is late may still touch it.
+  const std::lock_guard change_lock(change_mutex_);
+  // The offset is never reused, even after a failure, because a slow rank may still access it.
   const int id = next_id_++;
   Entry entry{.ranks = ranks,
               .local_ranks = network_ == nullptr ? ranks : network_->OnThisHost(ranks),
@@ -199,30 +201,31 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
     const std::lock_guard lock(sets_mutex_);
     sets_[id] = std::move(entry);
   }
-  // Whoever failed the job before did not know of this set.
+  // An earlier abort of the job did not reach this set.
   if (added != nullptr && board_->aborted()) added->Abort(board_->abort_status());
   return id;
 }
 
-// This rank's part in a set whose board is there; null when it is not a member.
+// Attaches to the set's existing board and connects to its members. Returns null on a non-member.
 Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry) {
   const RankMap names(entry.ranks);
-  const int place = names.GroupRankOf(topology_.rank);
-  if (place < 0) return nullptr;
+  const int rank = names.GroupRankOf(topology_.rank);
+  if (rank < 0) return nullptr;
   Result<std::shared_ptr<Board>> board =
       Board::AttachWithin(*board_, entry.offset, BoardOf(id, entry.local_ranks.size()));
   if (!board) return Fail(std::move(board.error()));
-  SetTopology set_topology{.layout = HostLayout({static_cast<int>(entry.ranks.size())}), .network = nullptr};
+  SetTopology set_topology{.layout = HostLayout({static_cast<int>(entry.ranks.size())}),
+                           .network = nullptr};
   if (network_ != nullptr) {
     set_topology.layout = network_->LayoutOf(entry.ranks);
-    auto connected = network_->Connect(id, place, names, set_topology.layout);
+    auto connected = network_->Connect(id, rank, names, set_topology.layout);
     if (!connected) return Fail(std::move(connected.error()));
     set_topology.network = std::move(*connected);
   }
   try {
-    return MakeSet(id, names, place, std::move(*board), std::move(set_topology));
-  } catch (const std::exception& failure) {  // no memory, no thread
-    return Fail(Status(StatusCode::kResource, failure.what()));
+    return MakeSet(id, names, rank, std::move(*board), std::move(set_topology));
+  } catch (const std::exception& failure) {  // out of memory or threads
+    return Fail(Status(StatusCode::kResource, failure.description()));
   }
 }
 
@@ -230,7 +233,7 @@ Status Engine::RemoveProcessSet(int id) {
   if (id == 0) {
     return Error(StatusCode::kInvalidArgument, "the global process set (0) cannot be removed");
   }
-  const std::lock_guard one_at_a_time(change_mutex_);
+  const std::lock_guard change_lock(change_mutex_);
   Entry entry;
   {
     const std::lock_guard lock(sets_mutex_);
@@ -240,7 +243,7 @@ Status Engine::RemoveProcessSet(int id) {
     }
     entry = found->second;
   }
-  // A peer may be far behind with what is pending here; if it never comes, that is a stall.
+  // A peer may lag far behind on the pending operations, so allow the full stall timeout.
   const Status left = entry.set != nullptr ? entry.set->Leave(config_.stall_abort) : Status::Ok();
   Status status = SyncStatus("hora.process_set.left", left);
   if (!status.ok()) return status;
@@ -252,17 +255,17 @@ Status Engine::RemoveProcessSet(int id) {
   return Status::Ok();
 }
 
-Status Engine::SyncStatus(const std::string& name, const Status& mine) {
-  return AllgatherStatus(*global_, name, mine, config_.stall_abort);
+Status Engine::SyncStatus(const std::string& name, const Status& local) {
+  return AllgatherStatus(*global_, name, local, config_.stall_abort);
 }
 
 Result<std::shared_ptr<SymmetricMemory>> Engine::AllocateSymmetric(int id, std::size_t bytes,
-                                                                   std::string_view what) {
+                                                                   std::string_view description) {
   const Result<Entry> entry = EntryOf(id);
   if (!entry) return Fail(entry.error());
-  // Hosts share none, and a flat backend would not use it.
+  // Hosts share no memory, and a flat backend would not use it.
   if (network_ != nullptr) return nullptr;
-  return entry->symmetric->Allocate(bytes, what);
+  return entry->symmetric->Allocate(bytes, description);
 }
 
 void Engine::FailAll(const Status& cause) {
@@ -275,7 +278,7 @@ void Engine::Abort(const Status& cause) { FailAll(cause); }
 
 int Engine::failed_rank() const {
   const StatusCode cause = board_->abort_status().code();
-  // In a stall nobody has ended; the text says who is late.
+  // No rank has failed in a stall; Status::ranks() holds the late ranks.
   if (cause != StatusCode::kOk && cause != StatusCode::kStalled) return board_->abort_origin();
   for (const auto& set : Sets()) {
     if (set->shut_down_peer() >= 0) return set->shut_down_peer();

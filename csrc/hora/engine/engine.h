@@ -1,4 +1,4 @@
-// One rank's engine: its process sets, who watches its peers, and what it tells about itself.
+// The engine of one rank: its process sets, liveness monitoring, metrics and timeline.
 #pragma once
 
 #include <cstddef>
@@ -11,6 +11,7 @@
 
 #include "hora/base/config.h"
 #include "hora/base/result.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/engine/autotune.h"
 #include "hora/engine/job_network.h"
 #include "hora/engine/lanes/device_context.h"
@@ -26,19 +27,19 @@
 
 namespace hora {
 
-// Owns everything of one rank. N engines in one process are N ranks. Any thread, unless said
-// otherwise.
+// Owns all state of one rank; N engines in one process are N ranks. Thread-safe unless noted.
 class Engine {
  public:
-  // Shuts it down; where a thread is stuck in it for a minute, it stays until the process ends.
+  // Shuts the engine down and deletes it, or leaks it if a thread stays stuck in it for a minute.
   struct Deleter {
     void operator()(Engine* engine) const;
   };
   using Owner = std::unique_ptr<Engine, Deleter>;
 
-  // `group` comes from FormJobGroup or FormHostGroup; the engine takes it over, also when it fails.
-  // Blocks until the ranks of other hosts that this one speaks to are connected. `open` says how
-  // GPUs are opened; empty: CUDA's plugin.
+  // Takes ownership of `group`, from FormJobGroup or FormHostGroup, even on failure. Blocks until
+  // this
+  // rank is connected to its peers on other hosts. `open` opens the GPU runtime; if empty, the CUDA
+  // plugin is used.
   static Result<Owner> Start(const Topology& topology, const Config& config, JobGroup group,
                              DeviceContext::Open open = {});
   static Result<Owner> Start(const Topology& topology, const Config& config, HostGroup group,
@@ -52,51 +53,53 @@ class Engine {
   DeviceContext& device() { return *device_; }
 
   ProcessSet& global() const { return *global_; }
-  // The set of that id, kInvalidArgument when there is none or this rank is not in it.
+  // Fails with kInvalidArgument if the set does not exist or this rank is not a member.
   Result<std::shared_ptr<ProcessSet>> Find(int id) const;
-  std::vector<std::shared_ptr<ProcessSet>> Sets() const;  // that this rank is in, by id
-  std::map<int, std::vector<int>> RanksOfSets() const;    // all that exist, by id
+  std::vector<std::shared_ptr<ProcessSet>> Sets() const;  // this rank's sets, ordered by id
+  std::map<int, std::vector<int>> RanksOfSets() const;    // all sets, keyed by id
 
-  // Collective over all ranks of the job, in the same order everywhere, with the same ascending
-  // `ranks` (the caller has made sure). Blocks until every member may be spoken to. The set's id;
-  // ids are not used again. A failure, as when there is no memory, is the same on every rank, and
-  // leaves things as they were: it may be tried again.
+  // Adds a process set and returns its id; ids are never reused. Collective over the job: all ranks
+  // must call it in the same order with the same ascending `ranks`, which the caller verifies.
+  // Blocks
+  // until every member is ready. A failure, such as out of memory, is the same on every rank,
+  // changes
+  // nothing, and may be retried.
   Result<int> AddProcessSet(const std::vector<int>& ranks);
-  // Collective as well: first, every member finishes what it has pending in the set.
+  // Collective over the job. Each member first finishes its pending operations in the set.
   Status RemoveProcessSet(int id);
 
-  // Memory of `bytes` that every rank of the set sees; see SymmetricAllocator::Allocate. Null where
-  // the job has several hosts. Collective over the set; kInvalidArgument on a rank not in it.
+  // See SymmetricAllocator::Allocate. Returns null if the job spans several hosts. Collective over
+  // the set; fails with kInvalidArgument on other ranks.
   Result<std::shared_ptr<SymmetricMemory>> AllocateSymmetric(int id, std::size_t bytes,
-                                                             std::string_view what);
+                                                             std::string_view description);
 
-  // How long this rank waits for others from now on, in place of config.stall_abort.
+  // Overrides config.stall_abort, the time that this rank waits for other ranks.
   void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 
-  // Ends the job for everybody: a rank that is about to fail says why.
+  // Aborts the job on all ranks with `cause`.
   void Abort(const Status& cause);
-  // Whose end, by failure or before its time, has failed operations of this rank; -1: nobody's.
+  // Returns the rank whose failure or early shutdown made operations fail here, or -1.
   int failed_rank() const;
 
-  // Leaves every set. Bounded by a few seconds per set even when peers hang, or a GPU. Idempotent;
-  // not concurrent with itself. kStalled: a thread is stuck in an operation; to drop
-  // the engine's last owner would wait for it.
+  // Leaves every set, within a few seconds per set even if a peer or the GPU hangs. Idempotent, but
+  // must not be called concurrently. Fails with kStalled if a thread is stuck in an operation;
+  // destroying the engine would then wait for that thread.
   Status Shutdown();
 
-  // In the child of a fork; see Liveness.
+  // Called in a forked child; see Liveness.
   void CloseInForkedChild() noexcept;
 
  private:
-  // A set that exists.
+  // The record of a process set, kept on members and non-members.
   struct Entry {
     std::vector<int> ranks;
-    std::vector<int> local_ranks;            // those on this host
-    std::size_t offset = 0;           // of their board in the segment
-    std::shared_ptr<ProcessSet> set;  // null: this rank is not in it, as of the next
+    std::vector<int> local_ranks;     // the members on this host
+    std::size_t offset = 0;           // of their board in the shared-memory segment
+    std::shared_ptr<ProcessSet> set;  // null, like `symmetric`, on a non-member
     std::shared_ptr<SymmetricAllocator> symmetric;
   };
 
-  // What a set of several hosts is laid over; of one host, its only one and null.
+  // The hosts that a set spans and its network, which is null in a single-host job.
   struct SetTopology {
     HostLayout layout;
     std::shared_ptr<ProcessSetNetwork> network;
@@ -105,37 +108,38 @@ class Engine {
   Engine(const Topology& topology, const Config& config, HostGroup group,
          std::unique_ptr<JobNetwork> network, SetTopology set_topology, DeviceContext::Open open);
 
-  std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int place,
-                                      std::shared_ptr<Board> board, SetTopology set_topology);
+  std::shared_ptr<ProcessSet> MakeSet(int id, RankMap names, int rank, std::shared_ptr<Board> board,
+                                      SetTopology set_topology);
   std::shared_ptr<SymmetricAllocator> MakeAllocator(std::shared_ptr<ProcessSet> set) const;
   Status CheckRanks(const std::vector<int>& ranks) const;
   BoardOptions BoardOf(int id, std::size_t size) const;
   Result<std::shared_ptr<ProcessSet>> AttachSet(int id, const Entry& entry);
-  Status SyncStatus(const std::string& name, const Status& mine);
-  Result<Entry> EntryOf(int id) const;  // kInvalidArgument as Find
+  Status SyncStatus(const std::string& name, const Status& local);
+  Result<Entry> EntryOf(int id) const;  // fails like Find
   void FailAll(const Status& cause);
 
   const Topology topology_;
   const Config config_;
   const std::shared_ptr<Board> board_;         // of the global set
-  const std::unique_ptr<JobNetwork> network_;  // null: one host
+  const std::unique_ptr<JobNetwork> network_;  // null on a single host
   Liveness liveness_;
   const Tunables tunables_;
   const std::shared_ptr<OutputPool> result_memory_;
   const std::shared_ptr<DeviceContext> device_;
   Metrics metrics_;
   Timeline timeline_;
-  ObserverList observers_;              // the two above
-  std::unique_ptr<Autotune> autotune_;  // rank 0, when asked for
+  ObserverList observers_;              // metrics_ and timeline_
+  std::unique_ptr<Autotune> autotune_;  // only on rank 0, if enabled
 
-  std::mutex change_mutex_;      // held while a set is added or removed, so one at a time
-  int next_id_ = 1;              // equal on all ranks; change_mutex_
-  std::size_t next_offset_ = 0;  // of the next set's board, equal on all ranks; change_mutex_
+  // Serializes adding and removing sets. The two fields are equal on all ranks.
+  std::mutex change_mutex_;
+  int next_id_ HORA_GUARDED_BY(change_mutex_) = 1;
+  std::size_t next_offset_ HORA_GUARDED_BY(change_mutex_) = 0;  // of the next set's board
 
   mutable std::mutex sets_mutex_;
-  std::map<int, Entry> sets_;  // sets_mutex_
+  std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);
   bool is_shut_down_ = false;
-  std::shared_ptr<ProcessSet> global_;  // its threads use all of the above
+  std::shared_ptr<ProcessSet> global_;  // last: its threads use all of the above
 };
 
 }  // namespace hora

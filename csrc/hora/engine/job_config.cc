@@ -21,9 +21,9 @@ SecurityMode ControlProtection(const Config& config) {
 }
 
 std::optional<SecurityMode> DataProtection(const Config& config) {
-  const std::string& asked = config.network.data_plane;
-  if (asked.empty()) return std::nullopt;
-  return asked == "tls" ? SecurityMode::kTls : SecurityMode::kChecksum;
+  const std::string& mode = config.network.data_plane;
+  if (mode.empty()) return std::nullopt;
+  return mode == "tls" ? SecurityMode::kTls : SecurityMode::kChecksum;
 }
 
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,

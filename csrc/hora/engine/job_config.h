@@ -1,4 +1,4 @@
-// From one rank's settings to what all ranks of the job go by.
+// Derives job-wide options from one rank's Config.
 #pragma once
 
 #include <optional>
@@ -12,15 +12,15 @@
 
 namespace hora {
 
-// Rank 0's are sent to the others when the group forms.
+// Rank 0's tunables are sent to all ranks during the rendezvous.
 Tunables TunablesOf(const Config& config);
 
-// How a job over several hosts is formed; `store` is where its ranks meet ("ip:port").
+// Returns the options for forming a multi-host job. `store` is the rendezvous endpoint ("ip:port").
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,
                                   const std::string& store);
-// How connections of the control plane are protected.
+// Returns the security mode of control-plane connections.
 SecurityMode ControlProtection(const Config& config);
-// The same for the data plane; nullopt: nobody has asked for one.
+// Returns the security mode of data-plane connections, or nullopt if none is configured.
 std::optional<SecurityMode> DataProtection(const Config& config);
 
 }  // namespace hora

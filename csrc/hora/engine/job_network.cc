@@ -11,15 +11,19 @@
 namespace hora {
 namespace {
 
-// How what a rank tells the others begins.
-constexpr char kHas = '=', kFails = '!';
+// The first byte of a rank's rendezvous payload.
+constexpr char kOkPrefix = '=', kErrorPrefix = '!';
 
-// The plugin, which is for one family of libraries, on a line of its own; then the library.
-std::string TextOf(const Plugin& plugin) {
+// Returns the plugin's file name, which identifies a library family, a newline, and the library.
+std::string PluginId(const Plugin& plugin) {
   return plugin.path.filename().string() + '\n' + plugin.description;
 }
-std::string_view FamilyOf(std::string_view payloads) { return payloads.substr(0, payloads.find('\n')); }
-std::string_view LibraryOf(std::string_view payloads) { return payloads.substr(payloads.find('\n') + 1); }
+std::string_view FamilyOf(std::string_view payloads) {
+  return payloads.substr(0, payloads.find('\n'));
+}
+std::string_view LibraryOf(std::string_view payloads) {
+  return payloads.substr(payloads.find('\n') + 1);
+}
 
 }  // namespace
 
@@ -28,36 +32,36 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   std::unique_ptr<JobNetwork> network(new JobNetwork(rank, config, std::move(group)));
   Status status;
   if (config.network.library() != "tcp") {
-    // Those who have the library would wait to connect to one who has not, or has another.
+    // Compare libraries first: ranks would wait forever for a peer with a missing or different one.
     status = network->OpenLibrary();
-    status = network->Agree(status, status.ok() ? TextOf(*network->plugin_) : "");
+    status = network->SyncStatus(status, status.ok() ? PluginId(*network->plugin_) : "");
     if (!status.ok()) return Fail(std::move(status));
   }
-  status = network->Agree(network->ConnectAll());
+  status = network->SyncStatus(network->ConnectAll());
   if (!status.ok()) return Fail(std::move(status));
   return network;
 }
 
-// Whoever fails says so in the store, as others wait for it to connect; they look there meanwhile.
+// A rank that fails publishes its error in the store, which the ranks that wait for it poll.
 Status JobNetwork::ConnectAll() {
-  bool is_told = false;
+  bool peer_failed = false;
   group_.network->SetAbortCheck([&] {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     const Result<std::string> payloads = group_.store->Get(FailureKey(), Now());
-    is_told = payloads.has_value();
-    return is_told ? Status(StatusCode::kPeerFailed, *payloads) : Status::Ok();
+    peer_failed = payloads.has_value();
+    return peer_failed ? Status(StatusCode::kPeerFailed, *payloads) : Status::Ok();
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
   group_.network->SetAbortCheck([board = group_.host.board] {  // for process sets
     return board->abort_status();
   });
-  if (status.ok() || is_told) return status;
+  if (status.ok() || peer_failed) return status;
   const std::string& host =
       group_.host_names[static_cast<std::size_t>(group_.layout.host_of(rank_))];
   const std::string text = fmt::format("rank {} on {}: {}", rank_, host, status.message());
-  // Where the store cannot be reached, they wait for the rank in vain.
-  [[maybe_unused]] const Status said =
+  // If the store is unreachable, the other ranks time out instead.
+  [[maybe_unused]] const Status ignored =
       group_.store->Set(FailureKey(), text.substr(0, kMaxStoreValueBytes));
   return status;
 }
@@ -73,30 +77,30 @@ Status JobNetwork::ConnectGlobalSet() {
   return Status::Ok();
 }
 
-// The ranks meet once more. Without it, one that is done early and fails in its own program
-// would be missed as a neighbour by those who still connect. `has`: the TextOf what all need alike.
-Status JobNetwork::Agree(const Status& mine, const std::string& has) {
-  const std::string tells = mine.ok() ? kHas + has : kFails + mine.message();
-  const Result<RendezvousResult> meeting =
-      group_.store->Rendezvous(rank_, group_.layout.size(), tells, Now() + config_.start_timeout);
-  if (!mine.ok()) return mine;
-  if (!meeting) return meeting.error();
-  const std::string& first = meeting->payloads.front();
-  for (std::size_t rank = 0; rank < meeting->payloads.size(); ++rank) {
-    const std::string& payloads = meeting->payloads[rank];
+// A second rendezvous. Without it, a fast rank whose program fails early would disappear while its
+// neighbors are still connecting. `library` is a PluginId that must match on all ranks.
+Status JobNetwork::SyncStatus(const Status& local, const std::string& library) {
+  const std::string payload = local.ok() ? kOkPrefix + library : kErrorPrefix + local.message();
+  const Result<RendezvousResult> result =
+      group_.store->Rendezvous(rank_, group_.layout.size(), payload, Now() + config_.start_timeout);
+  if (!local.ok()) return local;
+  if (!result) return result.error();
+  const std::string& first = result->payloads.front();
+  for (std::size_t rank = 0; rank < result->payloads.size(); ++rank) {
+    const std::string& payloads = result->payloads[rank];
     const std::string& host =
         group_.host_names[static_cast<std::size_t>(group_.layout.host_of(static_cast<int>(rank)))];
-    if (payloads.starts_with(kFails)) {
+    if (payloads.starts_with(kErrorPrefix)) {
       return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
                    payloads.substr(1))
           .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(static_cast<int>(rank)));
     }
     if (FamilyOf(payloads) != FamilyOf(first)) {
-      return Error(
-          StatusCode::kMismatch,
-          "rank {} on {} works with {}, and rank 0 with {}: all ranks need the same library "
-          "(look at HORA_MPI, and at what is installed there)",
-          rank, host, LibraryOf(payloads), LibraryOf(first));
+      return Error(StatusCode::kMismatch,
+                   "library mismatch: rank {} on {} uses {}, but rank 0 uses {}. All ranks need "
+                   "the same library; "
+                   "check HORA_MPI and what is installed on that host",
+                   rank, host, LibraryOf(payloads), LibraryOf(first));
     }
   }
   return Status::Ok();
@@ -109,8 +113,8 @@ Status JobNetwork::OpenLibrary() {
   plugin_ = std::move(*plugin);
   if (rank_ == 0 && group_.layout.hosts() > 1 && plugin_->functions->uses_links == 0) {
     Log(LogLevel::kWarning, rank_,
-        fmt::format("tensors travel between hosts over {} ({}), which hora neither authenticates "
-                    "nor encrypts: use it on a network of your own only, else choose hora's TCP "
+        fmt::format("tensors are sent between hosts over {} ({}), which hora neither authenticates "
+                    "nor encrypts. Use it only on a trusted network, or select hora's TCP backend "
                     "with HORA_BACKEND=tcp (horarun --backend tcp)",
                     library, plugin_->description));
   }
@@ -125,17 +129,17 @@ Status JobNetwork::StartHeartbeats() {
       TreePosition::Of(host, layout.hosts(), group_.host.tunables.tree_fan_out);
   std::vector<int> hosts = position.children;
   if (!position.is_root()) hosts.push_back(position.parent);
-  std::vector<Heartbeats::Neighbor> neighbours;
+  std::vector<Heartbeats::Neighbor> neighbors;
   const TimePoint deadline = Now() + config_.start_timeout;
   for (const int other : hosts) {
     const int rank = layout.first_of(other);
     auto channel = group_.network->Connect(rank, {.kind = ChannelId::Kind::kHeartbeat}, deadline);
     if (!channel) return channel.error();
-    neighbours.push_back(
+    neighbors.push_back(
         {rank, group_.host_names[static_cast<std::size_t>(other)], std::move(*channel)});
   }
-  heartbeats_ = std::make_unique<Heartbeats>(
-      rank_, config_.network.heartbeat, std::move(neighbours), group_.host.board, *group_.network);
+  heartbeats_ = std::make_unique<Heartbeats>(rank_, config_.network.heartbeat, std::move(neighbors),
+                                             group_.host.board, *group_.network);
   return Status::Ok();
 }
 
@@ -153,25 +157,26 @@ HostLayout JobNetwork::LayoutOf(const std::vector<int>& ranks) const {
 
 std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
   const int host = group_.layout.host_of(rank_);
-  std::vector<int> here;
+  std::vector<int> local_ranks;
   for (const int rank : ranks) {
-    if (group_.layout.host_of(rank) == host) here.push_back(rank);
+    if (group_.layout.host_of(rank) == host) local_ranks.push_back(rank);
   }
-  return here;
+  return local_ranks;
 }
 
-Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(int set, int place, const RankMap& names,
-                                                        const HostLayout& layout) const {
+Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(int set, int rank,
+                                                               const RankMap& names,
+                                                               const HostLayout& layout) const {
   auto network = ProcessSetNetwork::Connect(group_,
-                                     {.id = set,
-                                      .rank = place,
-                                      .names = names,
-                                      .layout = layout,
-                                      .tree_fan_out = group_.host.tunables.tree_fan_out,
-                                      .config = config_.network,
-                                      .plugin = plugin_ ? &*plugin_ : nullptr,
-                                      .timeout = config_.stall_abort},
-                                     Now() + config_.start_timeout);
+                                            {.id = set,
+                                             .rank = rank,
+                                             .names = names,
+                                             .layout = layout,
+                                             .tree_fan_out = group_.host.tunables.tree_fan_out,
+                                             .config = config_.network,
+                                             .plugin = plugin_ ? &*plugin_ : nullptr,
+                                             .timeout = config_.stall_abort},
+                                            Now() + config_.start_timeout);
   if (!network) return Fail(std::move(network.error()));
   return std::shared_ptr<ProcessSetNetwork>(std::move(*network));
 }

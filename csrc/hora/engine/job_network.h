@@ -1,4 +1,4 @@
-// What the engine of a job over several hosts has beside its host.
+// The network state of one rank of a multi-host job.
 #pragma once
 
 #include <memory>
@@ -18,30 +18,33 @@
 
 namespace hora {
 
-// Owns the plugin's handle and, in the first rank of a host, the heartbeats; shares network and
-// store. Any thread, unless said otherwise.
+// Owns the plugin handle and, on local rank 0, the heartbeats. Shares the peer network and the
+// store.
+// Thread-safe unless noted.
 class JobNetwork {
  public:
-  // Opens the plugin that the settings ask for, connects the hosts' first ranks and the global set.
-  // Collective over the job: nobody returns before all have connected, and what one rank failed
-  // with all are told. Blocks as long as start_timeout.
+  // Opens the configured plugin, and connects the heartbeats and the global set. Collective over
+  // the
+  // job: returns once all ranks have connected, and one rank's error is reported on all ranks.
+  // Blocks
+  // for at most start_timeout.
   static Result<std::unique_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
 
   const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }
 
-  // The layout of a set of these global ranks: hosts without any are left out.
+  // Returns the layout of a set with these global ranks, omitting hosts without a member.
   HostLayout LayoutOf(const std::vector<int>& ranks) const;
-  // Those of them that are on this rank's host.
+  // Returns the subset of `ranks` that is on this host.
   std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
 
   // Collective over the set.
-  Result<std::shared_ptr<ProcessSetNetwork>> Connect(int set, int place, const RankMap& names,
-                                              const HostLayout& layout) const;
+  Result<std::shared_ptr<ProcessSetNetwork>> Connect(int set, int rank, const RankMap& names,
+                                                     const HostLayout& layout) const;
 
-  void BroadcastAbort();        // the other hosts, why this one's board is aborted
-  void SendShutdown();  // the engine has left
+  void BroadcastAbort();  // sends the board's abort reason to the other hosts
+  void SendShutdown();    // announces a clean shutdown
 
-  // In the child of a fork; async-signal-safe.
+  // Called in a forked child. Async-signal-safe.
   void CloseInForkedChild() noexcept { group_.network->CloseInForkedChild(); }
 
  private:
@@ -52,8 +55,8 @@ class JobNetwork {
   Status ConnectAll();
   Status StartHeartbeats();
   Status ConnectGlobalSet();
-  std::string FailureKey() const;  // in the store: why a rank could not connect
-  Status Agree(const Status& mine, const std::string& has = "");
+  std::string FailureKey() const;  // the store key for a rank's connection error
+  Status SyncStatus(const Status& local, const std::string& library = "");
 
   const int rank_;
   const Config config_;

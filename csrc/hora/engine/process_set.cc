@@ -23,25 +23,26 @@
 namespace hora {
 namespace {
 
-constexpr Duration kLongestSleep = std::chrono::minutes(1);
-// Asynchronous submissions smaller than `bytes` in all do not wake the background thread one by one
-// but gather for so long, unless somebody waits for them before. Where every core has a rank that
-// computes on it, to start early only takes the core from that rank.
-struct Gathering {
+constexpr Duration kMaxSleep = std::chrono::minutes(1);
+// Asynchronous submissions do not wake the background thread one by one. They accumulate for
+// `time`,
+// or until they reach `bytes` or a thread waits. The delay is longer without spare cores, where an
+// early start only takes the core from a computing rank.
+struct BatchingDelay {
   std::size_t bytes;
   Duration time;
 };
-constexpr Gathering GatheringOn(bool spare_cores) {
-  return spare_cores ? Gathering{256u << 10, std::chrono::microseconds(500)}
-                     : Gathering{32u << 20, std::chrono::milliseconds(5)};
+constexpr BatchingDelay BatchingDelayFor(bool spare_cores) {
+  return spare_cores ? BatchingDelay{256u << 10, std::chrono::microseconds(500)}
+                     : BatchingDelay{32u << 20, std::chrono::milliseconds(5)};
 }
 
-// How long a rank sleeps before it looks again at what nobody would wake it for.
-constexpr Duration kNextLook = std::chrono::milliseconds(10);
+// The polling interval for conditions that wake no thread.
+constexpr Duration kPollInterval = std::chrono::milliseconds(10);
 
-constexpr Duration kTimeToLearnWhy = std::chrono::milliseconds(200);
+constexpr Duration kAbortGracePeriod = std::chrono::milliseconds(200);
 
-// Nothing else has this name.
+// Reserved for EnableSymmetricMemory.
 constexpr std::string_view kSymmetricMemoryName = "hora.symmetric_memory";
 
 WaitPolicy PolicyOf(const ProcessSetOptions& options) {
@@ -105,7 +106,7 @@ std::shared_ptr<ProcessSet> ProcessSet::Make(ProcessSetOptions options) {
           }};
 }
 
-// To go on would be a race for the memory that a stuck thread works on.
+// Destroying the set would free memory that a stuck thread still uses.
 ProcessSet::~ProcessSet() {
   if (!Leave().ok()) std::terminate();
 }
@@ -126,12 +127,12 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   options_.observer->OnSubmit({options_.id, request.params.kind, request.name}, bytes);
   entry.handle->set_bulk(WillBeBulk(request.params, bytes, options_.tunables.tuning));
   status = queue_.Push(std::move(entry));
-  // What has closed the queue says by itself where it happened.
+  // The error of a closed queue already names its process set.
   if (status.code() == StatusCode::kInvalidArgument) return InProcessSet(options_.id, status);
   if (!status.ok()) return status;
   const bool will_be_seen =
       will_wait ||
-      (collecting_.load() && queue_.fresh_bytes() < GatheringOn(has_spare_cores_).bytes);
+      (collecting_.load() && queue_.fresh_bytes() < BatchingDelayFor(has_spare_cores_).bytes);
   if (!will_be_seen) bell().Ring(/*urgent=*/true);
   return Status::Ok();
 }
@@ -146,11 +147,11 @@ Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into
   return ScheduleP2pProgress(p2p_.Receive(from, tag, into, std::move(handle)));
 }
 
-// What was not done at once is left to whoever waits next, or else to the background thread, which
-// the other rank can wake once it knows that there is something to look after.
+// Leaves an unfinished transfer to the next waiter or to the background thread. An idle background
+// thread must be woken first, so that it goes into a sleep from which the peer can wake it.
 Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   if (!submitted.ok()) return InProcessSet(options_.id, std::move(submitted));
-  WakeWaiters();  // it may have done the work of other threads
+  WakeWaiters();  // the call may have completed other threads' transfers
   if (p2p_.is_pending() && bell().sleepers(Sleep::kIdle) != 0) bell().Wake();
   return Status::Ok();
 }
@@ -169,7 +170,7 @@ void ProcessSet::Flush() {
 WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   if (handle.done()) return WakeReason::kWoken;
   std::atomic<int>& waiters = handle.is_bulk() ? bulk_waiters_ : urgent_waiters_;
-  const auto can_go_on = [&] {
+  const auto can_proceed = [&] {
     return handle.done() || (HasWork() && !progressing_.load()) ||
            (handle.is_bulk() && bulk_.needs_runner() && is_running());
   };
@@ -178,15 +179,15 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   while (!handle.done()) {
     if (wait_policy_.spins > 0) SpreadAcrossCores(*board_, local_);
     bell().BeginPolling();
-    while (!handle.done() && SpinUntil(wait_policy_, can_go_on, deadline)) {
+    while (!handle.done() && SpinUntil(wait_policy_, can_proceed, deadline)) {
       if (!handle.done()) Work(handle);
-      if (!handle.done() && Now() >= deadline) break;  // others may bring work without an end
+      if (!handle.done() && Now() >= deadline) break;  // new work may never stop arriving
     }
     bell().EndPolling();
     if (handle.done()) break;
     const TimePoint tick{Duration(next_tick_.load())};
     Arm();
-    reason = bell().SleepUnless(can_go_on, Sleep::kWaiting, std::min(deadline, tick));
+    reason = bell().SleepUnless(can_proceed, Sleep::kWaiting, std::min(deadline, tick));
     if (reason == WakeReason::kInterrupted) break;
     if (Now() >= tick) Work(handle);
     if (Now() < deadline) continue;
@@ -198,7 +199,7 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   return handle.done() ? WakeReason::kWoken : reason;
 }
 
-// What a thread that waits for a handle does meanwhile.
+// One step of work by a thread that waits for `awaited`.
 void ProcessSet::Work(const Handle& awaited) {
   TryProgress();
   if (awaited.is_bulk()) {
@@ -209,11 +210,11 @@ void ProcessSet::Work(const Handle& awaited) {
   CloseIfFailed();
 }
 
-// The caller stops working for the set: the background thread takes over what is left.
+// Hands the remaining work to the background thread when a waiter leaves.
 void ProcessSet::WakeBackgroundThread() {
   if (queue_.pending() == 0 && !p2p_.is_pending()) return;
   const bool has_work = HasWork() || unarmed_.load() || bell().sleepers(Sleep::kIdle) != 0;
-  // Who attends for something urgent leaves the bulk lane alone.
+  // A thread that polls for an urgent operation does not run the bulk lane.
   if (NeedsBulkRunner() || (has_work && !bell().is_polled())) bell().Wake();
 }
 
@@ -223,7 +224,7 @@ bool ProcessSet::HasWork() const {
          board_->aborted();
 }
 
-// And no thread waits that will be it.
+// Returns true if the bulk lane has work that no waiting thread will run.
 bool ProcessSet::NeedsBulkRunner() const {
   return bulk_.needs_runner() && bulk_waiters_.load() == 0 && is_running();
 }
@@ -242,15 +243,15 @@ bool ProcessSet::TryProgress() {
   return true;
 }
 
-// Other threads of this rank may have slept on a handle that is done now, or on a lock.
+// Other threads may be sleeping on a handle that is now done, or on a lock.
 void ProcessSet::WakeWaiters() const {
   if (bell().sleepers(Sleep::kWaiting) != 0) bell().Wake();
 }
 
-void ProcessSet::RunBulk(const std::function<bool()>& enough) {
+void ProcessSet::RunBulk(const std::function<bool()>& should_stop) {
   if (!bulk_.needs_runner() || !is_running()) return;
   try {
-    const Status status = bulk_.Run(enough, [this] { WakeWaiters(); });
+    const Status status = bulk_.Run(should_stop, [this] { WakeWaiters(); });
     if (!status.ok()) Fail(status);
   } catch (const std::exception& failure) {
     Fail(Error(StatusCode::kInternal, "rank {}: {}", global_rank(), failure.what()));
@@ -259,7 +260,7 @@ void ProcessSet::RunBulk(const std::function<bool()>& enough) {
   if (sleeps && NeedsDeviceWatch()) bell().Wake();
 }
 
-// A large collective must not keep small ones waiting, be it for agreement or for this core.
+// Keeps a large collective from delaying the negotiation or the CPU time of small ones.
 Status ProcessSet::YieldToUrgent() {
   if (HasWork()) TryProgress();
   if (urgent_waiters_.load() != 0) YieldCore();
@@ -295,22 +296,23 @@ void ProcessSet::Progress() {
   if (!actions_.failure.ok()) Fail(actions_.failure);
 }
 
-// Another rank has left while this one waits for it.
+// Returns true if another rank has left while this rank waits for it.
 bool ProcessSet::PeerShutDown() const {
   return !actions_.reject.empty() && negotiator_.closed() && negotiator_.closed_by() != rank();
 }
 
-// Who leaves may do so because a third one has died, which it has heard of a little earlier than
-// this rank does.
+// A peer may have left because it learned of a third rank's failure slightly before this rank.
+// Waits
+// briefly for that abort, which is the root cause.
 bool ProcessSet::AbortArrivesSoon() const {
   const Status status =
-      board_->Await(local_, wait_policy_, Now() + kTimeToLearnWhy, [] { return false; });
+      board_->Await(local_, wait_policy_, Now() + kAbortGracePeriod, [] { return false; });
   return status.code() != StatusCode::kTimeout;
 }
 
-// Agreement by agreement: one Progress may see two of them together where another rank sees them
-// apart, and both must form the same batches, with the same tuning. What goes down after an
-// agreement goes after its operations, too: the ranks below read no further before they are done.
+// Handles one agreement at a time: a rank may receive two agreements in one Progress call and
+// another rank in two, yet both must form the same batches with the same tuning. Messages that
+// follow an agreement are sent after its operations, because children do not read until then.
 Status ProcessSet::SendAndExecute() {
   const auto& ends = actions_.agreement_ends;
   std::span<const NegotiatorActions::Outgoing> unsent = actions_.send;
@@ -323,8 +325,9 @@ Status ProcessSet::SendAndExecute() {
   if (ends.empty()) return send(unsent.size());
   std::size_t begin = 0;
   auto next = actions_.tunings.begin();
-  const auto adopt_up_to = [&](std::size_t first) {
-    for (; next != actions_.tunings.end() && next->first <= first; ++next) Adopt(next->tuning);
+  const auto apply_up_to = [&](std::size_t first) {
+    for (; next != actions_.tunings.end() && next->first <= first; ++next)
+      ApplyTuning(next->tuning);
   };
   for (const auto& end : ends) {
     const std::size_t sent = actions_.send.size() - unsent.size();
@@ -333,17 +336,17 @@ Status ProcessSet::SendAndExecute() {
       return status;
     }
     if (Status status = FlushResponsesToChildren(); !status.ok()) return status;
-    adopt_up_to(begin);
+    apply_up_to(begin);
     const auto agreed = std::span(actions_.execute).subspan(begin, end.execute - begin);
     if (symmetric_is_new_.load()) AnnounceSymmetricMemory(agreed);
     if (Status status = ExecuteLanes(agreed); !status.ok()) return status;
     begin = end.execute;
   }
-  adopt_up_to(begin);
+  apply_up_to(begin);
   return Status::Ok();
 }
 
-// The barrier under this name is agreed by all, so what follows it follows it everywhere.
+// The barrier with this name is at the same position in every rank's order of operations.
 void ProcessSet::AnnounceSymmetricMemory(std::span<const Agreed> agreed) {
   const auto announces = [](const Agreed& each) {
     return each->params.kind == OpKind::kBarrier && each->name == kSymmetricMemoryName &&
@@ -355,7 +358,7 @@ void ProcessSet::AnnounceSymmetricMemory(std::span<const Agreed> agreed) {
   symmetric_is_new_.store(false);
 }
 
-// What is bulk is left to whoever runs that lane next.
+// Runs the urgent operations and queues the others on the bulk lane.
 Status ProcessSet::ExecuteLanes(std::span<Agreed> agreed) {
   for (const Agreed& each : agreed) {
     options_.observer->OnAgreed({options_.id, each->params.kind, each->name});
@@ -379,33 +382,34 @@ Status ProcessSet::ExecuteLanes(std::span<Agreed> agreed) {
   return status;
 }
 
-// A collective waits for ranks below this one, so all of an agreement must be on its way to them
-// before: what does not fit into a ring now would otherwise wait here for this very collective.
-// They take it: whatever they are busy with was handed down before, to everybody. What is still to
-// be told to the parent may wait; this rank takes part without it.
+// A collective waits for this rank's children, so the whole agreement must be sent to them first;
+// data that did not fit into a ring would otherwise wait for that same collective. This cannot
+// deadlock: every collective that a child is running was already sent to all ranks. Messages to the
+// parent may stay queued.
 Status ProcessSet::FlushResponsesToChildren() {
   if (control_.FlushToChildren()) return Status::Ok();
   const TimePoint began = Now();
-  const auto problem = [&](std::string_view advice) {
-    return fmt::format("rank {} has tried for {:.3g} s to tell {} what was agreed: {}",
-                       global_rank(), std::chrono::duration<double>(Now() - began).count(),
+  const auto format_message = [&](std::string_view advice) {
+    return fmt::format("rank {} has tried for {:.3g} s to send responses to {}: {}", global_rank(),
+                       std::chrono::duration<double>(Now() - began).count(),
                        RanksText(control_.BlockedChildren()), advice);
   };
   TimePoint warning = began + options_.config.stall_warning;
   const TimePoint deadline = began + Duration(options_.config.stall_abort);
   while (Now() < deadline) {
-    // Nothing rings when another host has made room.
-    Status status = board_->Await(local_, wait_policy_, std::min(deadline, Now() + kNextLook),
+    // Poll, because free space on a network link does not ring the doorbell.
+    Status status = board_->Await(local_, wait_policy_, std::min(deadline, Now() + kPollInterval),
                                   [&] { return control_.FlushToChildren(); });
     if (status.code() != StatusCode::kTimeout) return status;
     if (Now() < warning) continue;
-    Log(LogLevel::kWarning, global_rank(), problem("are they stopped, or busy?"));
+    Log(LogLevel::kWarning, global_rank(), format_message("are they stopped or busy?"));
     warning = TimePoint::max();
   }
-  return Status(StatusCode::kStalled, problem("look at what they are doing"));
+  return Status(StatusCode::kStalled,
+                format_message("timed out; check whether they are stopped or stuck"));
 }
 
-void ProcessSet::Adopt(const Tuning& tuning) {
+void ProcessSet::ApplyTuning(const Tuning& tuning) {
   urgent_.Retune(tuning);
   bulk_.Add({.agreed = {}, .tuning = tuning});
   const std::lock_guard lock(tuning_mutex_);
@@ -413,8 +417,8 @@ void ProcessSet::Adopt(const Tuning& tuning) {
 }
 
 void ProcessSet::FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended) {
-  const auto better = options_.autotune->Step(bytes, began, ended);
-  if (better) negotiator_.Retune(*better);
+  const auto tuning = options_.autotune->Step(bytes, began, ended);
+  if (tuning) negotiator_.Retune(*tuning);
 }
 
 Status ProcessSet::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap,
@@ -435,43 +439,43 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     if (depth == Sleep::kIdle && p2p_.is_pending()) return true;
     return !bell().is_polled() && (unarmed_.load() || (HasWork() && !progressing_.load()));
   };
-  const auto enough = [&] { return bulk_waiters_.load() != 0; };
+  const auto should_stop = [&] { return bulk_waiters_.load() != 0; };
   while (!stop.stop_requested()) {
-    // Another thread that works for the set is better placed than this one.
+    // Leave the work to a waiting thread if one is polling.
     const TimePoint tick{Duration(next_tick_.load())};
     if (!bell().is_polled() && queue_.has_fresh()) CollectSubmissions(stop);
     const bool due = HasWork() || Now() >= tick;
     const bool worked = !bell().is_polled() && due && TryProgress();
     const bool runs = NeedsBulkRunner();
-    if (runs) RunBulk(enough);
+    if (runs) RunBulk(should_stop);
     CloseIfFailed();
     WatchDevice();
     if (worked || runs) continue;
     const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
-    // Whoever attends looks at the network itself; here, each message would only take the core.
+    // A polling thread reads the network itself; waking for each message would only take its core.
     unarmed_.store(options_.network != nullptr);
     if (!bell().is_polled()) {
       Arm();
       unarmed_.store(false);
     }
-    const bool looks_again = backed_up_.load() || unarmed_.load();
-    const Duration longest = looks_again ? kNextLook
+    const bool must_poll = backed_up_.load() || unarmed_.load();
+    const Duration longest = must_poll   ? kPollInterval
                              : watching_ ? kDevicePollInterval
-                                         : kLongestSleep;
+                                         : kMaxSleep;
     bell().SleepUnless(must_wake, depth, std::min(tick, Now() + longest));
   }
 }
 
-// A backward pass submits gradients one after the other. Waking up for each of them would take the
-// core from that very pass, so the first one opens a window in which the next ones make no noise.
+// The batching delay. A backward pass submits gradients one by one, and waking for each would take
+// its core, so submissions during the delay do not wake this thread.
 void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
-  const auto enough = [&] {
+  const auto should_stop = [&] {
     return stop.stop_requested() || bell().is_polled() || board_->aborted() || flushed_.load() ||
-           queue_.fresh_bytes() >= GatheringOn(has_spare_cores_).bytes;
+           queue_.fresh_bytes() >= BatchingDelayFor(has_spare_cores_).bytes;
   };
   collecting_.store(true);
-  bell().SleepUnless(enough, Sleep::kIdle, Now() + GatheringOn(has_spare_cores_).time);
+  bell().SleepUnless(should_stop, Sleep::kIdle, Now() + BatchingDelayFor(has_spare_cores_).time);
   collecting_.store(false);
   flushed_.store(false);
 }

@@ -1,4 +1,4 @@
-// One process set as one of its ranks sees it: the stages of the dataflow, and what drives them.
+// One rank's view of a process set: the pipeline stages and the threads that drive them.
 #pragma once
 
 #include <atomic>
@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/engine/control_plane.h"
 #include "hora/engine/lanes/bulk_lane.h"
 #include "hora/engine/lanes/executor.h"
@@ -25,10 +26,9 @@
 
 namespace hora {
 
-// Owns the queue, negotiator, lanes and one background thread of the set; shares its board. A set
-// has locks of its own, so a collective of one set never waits for another set's: two overlapping
-// sets may run their collectives in different orders on different ranks. Public members: any
-// thread, unless said otherwise. Ranks are places in the set, except in texts.
+// Owns the set's queue, negotiator, lanes and background thread, and shares its board. Each set has
+// its own locks, so overlapping sets may run their collectives in different orders on different
+// ranks. Public methods are thread-safe unless noted. Ranks are group ranks, except in messages.
 //
 // The thread that waits does the work: Wait takes the progress lock, negotiates, and runs urgent
 // operations. A thread that waits for a bulk operation also runs the bulk lane. The background
@@ -38,9 +38,9 @@ class ProcessSet {
   static constexpr Duration kShutdownTimeout = std::chrono::seconds(2);
 
   explicit ProcessSet(ProcessSetOptions options);
-  // One that its last owner leaves, or, where it cannot be left, lets stay until the process ends.
+  // Returns a set whose deleter calls Leave, and leaks the set if Leave keeps failing.
   static std::shared_ptr<ProcessSet> Make(ProcessSetOptions options);
-  ~ProcessSet();  // after a Leave that was OK: otherwise it ends the process
+  ~ProcessSet();  // calls Leave, and terminates the process if that fails
   ProcessSet(const ProcessSet&) = delete;
   ProcessSet& operator=(const ProcessSet&) = delete;
 
@@ -50,89 +50,95 @@ class ProcessSet {
   const RankMap& names() const { return options_.names; }
   const TensorQueue& queue() const { return queue_; }
   ErrorFeedbackStore& compression_errors() const { return *errors_; }
-  Tuning tuning() const;  // in force
+  Tuning tuning() const;  // the current tuning
 
-  // Checks the entry and enqueues it. The first one on a GPU chooses it for the rank. `will_wait`:
-  // the caller calls Wait next, so nobody need be woken. A broadcast's root_rank is a place in the
-  // set.
+  // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
+  // that the caller calls Wait next, so no thread is woken. A broadcast's root_rank is a group
+  // rank.
   Status Submit(TensorEntry&& entry, bool will_wait);
 
-  // Nothing more will be submitted for now: what has been need not wait for company. Does nothing
-  // where all cores are busy: who waits next does the work best.
+  // Skips the batching delay for what has been submitted. Does nothing if no core is idle, where
+  // the
+  // next waiting thread does the work more cheaply.
   void Flush();
 
-  // Works until the handle is done (kWoken), the deadline, or a signal (kInterrupted: call again).
+  // Makes progress until the handle is done (kWoken), the deadline, or a signal (kInterrupted;
+  // retry).
   WakeReason Wait(const Handle& handle, TimePoint deadline);
 
-  // A message to one other rank, and from one or any (Mailbox::kAnyRank): the n-th of a tag meets
-  // the n-th. Neither waits for it, and memory of the host is used until the handle is done. Not
-  // OK: nothing was done.
+  // Start a point-to-point transfer of host memory, which is in use until the handle is done. The
+  // n-th
+  // send with a tag matches the n-th receive. `from` may be Mailbox::kAnyRank. On error, nothing
+  // starts.
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle);
 
-  // From one operation on, the same on every rank, allreduces reduce memory of `heap` in place.
-  // Collective, once; blocks and fails as SubmitAndWait does (agreement.h).
+  // Enables in-place allreduce of tensors in `heap`, from the same operation on every rank.
+  // Collective,
+  // and called once. Blocks and fails like SubmitAndWait.
   Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
-  // Ends the set for all of its ranks.
+  // Aborts the set on all of its ranks.
   void Abort(const Status& cause);
-  // The rank of the job that shut down while this one waited for it; -1: none.
+  // Returns the global rank that shut down while this rank waited for it, or -1.
   int shut_down_peer() const { return shut_down_peer_.load(); }
 
-  // Leaves the set. What is running everywhere is finished first; what is not agreed within
-  // `timeout` fails with kShutDown, on all ranks of the set. Afterwards nothing touches the board,
-  // and nothing of the set's is left on the GPU. Idempotent; not concurrent with itself. kStalled:
-  // a thread has not come back from a lane for some seconds after an abort. Nothing is submitted
-  // any more then, but what is open stays so, and neither the set nor what it uses may be
-  // destroyed; Leave may be called again.
+  // Leaves the set. Running operations finish first; those not agreed within `timeout` fail with
+  // kShutDown on all ranks. Afterwards the set uses neither the board nor the GPU. Idempotent, but
+  // must not be called concurrently.
+  //
+  // Fails with kStalled if a thread is still in a lane a few seconds after the abort. The set then
+  // rejects submissions, pending handles stay pending, and neither the set nor anything it uses may
+  // be destroyed until a later Leave succeeds.
   Status Leave(Duration timeout = kShutdownTimeout);
 
  private:
   static constexpr Duration kDevicePollInterval = std::chrono::milliseconds(100);
 
-  // The set goes from one to a later one only.
+  // The state only moves forward.
   enum class State {
     kRunning,
-    kFailing,  // it is lost, and its ranks have been told
-    kFailed,   // it is lost, and no handle is open
-    kLeaving,  // no handle is open, and what the lanes have on the GPU comes to its end
+    kFailing,  // aborted, and the other ranks are notified
+    kFailed,   // aborted, and all handles are completed
+    kLeaving,  // all handles are completed, and the GPU resources are being freed
     kLeft
   };
   bool is_running() const { return state_.load() == State::kRunning; }
   bool has_open_handles() const { return state_.load() < State::kFailed; }
 
-  bool HasWork() const;  // for the progress context
+  bool HasWork() const;  // true if Progress has work to do
   bool NeedsBulkRunner() const;
   bool IsBusy() const;
   bool NeedsDeviceWatch() const;
   void Work(const Handle& awaited);
-  bool TryProgress();  // false when another thread has the progress lock
-  void RunBulk(const std::function<bool()>& enough);
-  Status YieldToUrgent();  // between the steps of a bulk collective
+  bool TryProgress();  // returns false if another thread holds progress_mutex_
+  void RunBulk(const std::function<bool()>& should_stop);
+  Status YieldToUrgent();  // called between the chunks of a bulk collective
   Status ScheduleP2pProgress(Status submitted);
   void Arm();
-  void Progress();  // progress lock held, as for those below
+  // Progress and the methods down to Adopt require progress_mutex_.
+  void Progress();
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;
   Status SendAndExecute();
   Status ExecuteLanes(std::span<Agreed> agreed);
   void AnnounceSymmetricMemory(std::span<const Agreed> agreed);
   Status FlushResponsesToChildren();
-  void Adopt(const Tuning& tuning);
-  void WatchDevice();  // background thread
+  void ApplyTuning(const Tuning& tuning);
+  void WatchDevice();  // background thread only
   void FeedAutotune(std::uint64_t bytes, TimePoint began, TimePoint ended);
-  void Fail(const Status& cause);            // any thread
-  void CloseIfFailed();                      // no lock held
-  void FailAllHandles(const Status& cause);  // all handles; progress and bulk lock held
+  void Fail(const Status& cause);            // thread-safe
+  void CloseIfFailed();                      // the caller must hold no lock
+  void FailAllHandles(const Status& cause);  // requires the progress and bulk locks
   void WakeWaiters() const;
   void WakeBackgroundThread();
   void RunInBackground(std::stop_token stop);
   void CollectSubmissions(const std::stop_token& stop);
   Status LeaveGroup(Duration timeout);
   void FinishWork(TimePoint deadline);
-  Status ReportStuckThread(const Status& gone);
+  Status ReportStuckThread(const Status& cause);
   void SendShutdown();
   int global_rank() const { return options_.names.Of(options_.rank); }
 
@@ -140,43 +146,42 @@ class ProcessSet {
 
   const ProcessSetOptions options_;
   const int size_;
-  const int local_;  // this rank's place on the board
+  const int local_;  // this rank's index on the board
   const std::shared_ptr<Board> board_;
-  const bool has_spare_cores_;  // that no rank computes on
+  const bool has_spare_cores_;  // the host has more cores than ranks
   const WaitPolicy wait_policy_;
   TensorQueue queue_;
-  const std::shared_ptr<ErrorFeedbackStore> errors_ =
-      std::make_shared<ErrorFeedbackStore>();  // of compression
+  const std::shared_ptr<ErrorFeedbackStore> errors_ = std::make_shared<ErrorFeedbackStore>();
 
-  std::mutex progress_mutex_;  // guards the stages below
-  ControlPlane control_;       // NeedsAttention: any thread
-  Negotiator negotiator_;
-  Executor urgent_;
-  std::vector<TensorEntry*> fresh_;
-  NegotiatorActions actions_;
+  std::mutex progress_mutex_;
+  ControlPlane control_;  // guarded too, except for NeedsAttention and Arm
+  Negotiator negotiator_ HORA_GUARDED_BY(progress_mutex_);
+  Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
+  std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
+  NegotiatorActions actions_ HORA_GUARDED_BY(progress_mutex_);
 
   BulkLane bulk_;
 
   P2pLane p2p_;
 
-  std::shared_ptr<const SymmetricHeap> symmetric_;  // not touched while the next is true
-  std::atomic<bool> symmetric_is_new_{false};       // the lanes have yet to hear of it
+  std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_
+  std::atomic<bool> symmetric_is_new_{false};       // not yet passed to the lanes
 
   mutable std::mutex tuning_mutex_;
-  Tuning tuning_;  // tuning_mutex_
+  Tuning tuning_;  // written with both progress_mutex_ and tuning_mutex_; read with either
 
-  std::atomic<bool> progressing_{false};  // somebody holds progress_mutex_
+  std::atomic<bool> progressing_{false};  // a thread is in TryProgress
   std::atomic<State> state_{State::kRunning};
-  std::atomic<int> urgent_waiters_{0};  // threads in Wait, by what they wait for
+  std::atomic<int> urgent_waiters_{0};  // threads in Wait, by lane
   std::atomic<int> bulk_waiters_{0};
-  std::atomic<bool> collecting_{false};  // the background thread lets small submissions gather
-  std::atomic<bool> flushed_{false};     // … which it need not any longer
-  std::atomic<bool> unarmed_{false};     // the background thread sleeps, and no message wakes it
-  std::atomic<bool> watching_{false};    // the background thread looks after the device
+  std::atomic<bool> collecting_{false};  // the background thread is in the batching delay
+  std::atomic<bool> flushed_{false};     // Flush has ended the batching delay
+  std::atomic<bool> unarmed_{false};     // network messages do not wake the background thread
+  std::atomic<bool> watching_{false};    // the background thread polls the device
   std::atomic<int> shut_down_peer_{-1};
-  std::atomic<bool> backed_up_{false};    // the control plane has something that it could not send
+  std::atomic<bool> backed_up_{false};    // the control plane has unsent data
   std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
-  TimePoint next_device_poll_{};          // at the device; of the background thread
+  TimePoint next_device_poll_{};          // background thread only
   std::jthread background_;               // last: uses all of the above
 };
 

@@ -17,29 +17,29 @@ TreePosition TreeOf(const ProcessSetOptions& options) {
   return TreePosition::Of(options.rank, options.layout, options.tunables.tree_fan_out);
 }
 
-// The ranks that share the board.
+// Returns the rank map of the ranks that share this host's board.
 RankMap NamesOnBoard(const ProcessSetOptions& options) {
   if (options.layout.hosts() == 1) return options.names;
   return options.names.Subset(options.layout.ranks_of(options.layout.host_of(options.rank)));
 }
 
-// Why the set has ended.
-std::function<Status()> LossOf(const ProcessSetOptions& options) {
+// Returns a function that yields the set's abort reason, or OK.
+std::function<Status()> AbortReasonOf(const ProcessSetOptions& options) {
   return
       [board = options.board] { return board->aborted() ? board->abort_status() : Status::Ok(); };
 }
 
-// A link through the rings of this host, or over the network to another one.
-std::unique_ptr<Link> LinkTo(int neighbour, bool to_child, const ProcessSetOptions& options) {
+// Returns a shared-memory link to a neighbor on this host, or else a TCP link.
+std::unique_ptr<Link> LinkTo(int neighbor, bool to_child, const ProcessSetOptions& options) {
   const HostLayout& layout = options.layout;
   const int host = layout.host_of(options.rank);
   const std::shared_ptr<Board>& board = options.board;
   const int self = layout.local_of(options.rank);
-  if (layout.host_of(neighbour) != host) {
-    return options.network->TakeLink(neighbour,
+  if (layout.host_of(neighbor) != host) {
+    return options.network->TakeLink(neighbor,
                                      [board, self] { board->flags(self).doorbell.Wake(); });
   }
-  const int other = neighbour - layout.first_of(host);
+  const int other = neighbor - layout.first_of(host);
   return to_child ? ShmLink::ToChild(board, self, other, NamesOnBoard(options))
                   : ShmLink::ToParent(board, self, other, NamesOnBoard(options));
 }
@@ -49,10 +49,9 @@ std::unique_ptr<Link> LinkTo(int neighbour, bool to_child, const ProcessSetOptio
 ControlPlane Connect(const ProcessSetOptions& options) {
   const TreePosition position = TreeOf(options);
   std::vector<ControlPlane::Edge> edges;
-  const auto add = [&](int neighbour, bool to_child) {
-    edges.push_back({.neighbour = neighbour,
-                     .link = LinkTo(neighbour, to_child, options),
-                     .to_child = to_child});
+  const auto add = [&](int neighbor, bool to_child) {
+    edges.push_back(
+        {.neighbor = neighbor, .link = LinkTo(neighbor, to_child, options), .to_child = to_child});
   };
   if (!position.is_root()) add(position.parent, false);
   for (const int child : position.children) add(child, true);
@@ -84,7 +83,7 @@ ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
 
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
                                                const WaitPolicy& wait, PreemptionHooks preemption) {
-  std::unique_ptr<CollectiveBackend> inside = std::make_unique<ShmBackend>(
+  std::unique_ptr<CollectiveBackend> intra_host = std::make_unique<ShmBackend>(
       options.board, ShmLaneOptions{.lane = lane,
                                     .rank = options.layout.local_of(options.rank),
                                     .wait = wait,
@@ -92,21 +91,21 @@ std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options,
                                     .names = NamesOnBoard(options),
                                     .preemption = preemption});
   if (options.layout.hosts() == 1) {
-    inside = std::make_unique<CompressedBackend>(std::move(inside), options.rank,
-                                                 /*inside_host=*/true);
+    intra_host = std::make_unique<CompressedBackend>(std::move(intra_host), options.rank,
+                                                     /*inside_host=*/true);
   }
-  if (options.network == nullptr) return inside;
-  return options.network->MakeBackend(lane, std::move(inside),
+  if (options.network == nullptr) return intra_host;
+  return options.network->MakeBackend(lane, std::move(intra_host),
                                       {.wait = wait,
                                        .timeout = options.config.stall_abort,
-                                       .abort_reason = LossOf(options),
+                                       .abort_reason = AbortReasonOf(options),
                                        .preemption = std::move(preemption)});
 }
 
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
                                            CollectiveBackend& host, PreemptionHooks preemption) {
-  const bool alone = options.network == nullptr;
-  const std::uint64_t generation = alone ? 0 : options.network->generation();
+  const bool single_host = options.network == nullptr;
+  const std::uint64_t generation = single_host ? 0 : options.network->generation();
   return std::make_unique<DeviceLane>(
       host, options.resources.device,
       DeviceLaneOptions{
@@ -117,11 +116,11 @@ std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lan
           .key = fmt::format("{}.{}.{}", generation, options.id, static_cast<int>(lane)),
           .config = options.config.device,
           .timeout = options.config.stall_abort,
-          .abort_reason = LossOf(options),
+          .abort_reason = AbortReasonOf(options),
           .preemption = std::move(preemption),
-          .store = alone ? nullptr : options.network->store(),
-          .flat = !alone && options.network->flat(),
-          .across = alone ? nullptr : options.network->across(lane)});
+          .store = single_host ? nullptr : options.network->store(),
+          .flat = !single_host && options.network->flat(),
+          .across = single_host ? nullptr : options.network->across(lane)});
 }
 
 }  // namespace hora

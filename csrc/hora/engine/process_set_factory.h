@@ -1,4 +1,4 @@
-// How the stages of one rank of a process set are connected to those of its other ranks.
+// Builds the stages of a process set (control plane, negotiator, backends) from its options.
 #pragma once
 
 #include <memory>
@@ -15,20 +15,22 @@
 
 namespace hora {
 
-// The links to this rank's neighbours in the control tree. Takes those of options.network.
+// Creates the links to this rank's control tree neighbors. Takes the control channels of
+// options.network.
 ControlPlane Connect(const ProcessSetOptions& options);
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
-                            std::shared_ptr<ErrorFeedbackStore> residuals);
+                                    std::shared_ptr<ErrorFeedbackStore> residuals);
 
-// All ranks of the set on one lane. Takes the lane of options.network.
+// Creates a lane's host-memory backend over the whole set. Takes that lane of options.network.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
                                                const WaitPolicy& wait,
                                                PreemptionHooks preemption = {});
 
-// The same lane's operations on this rank's GPU; `host` is what MakeBackend has made.
+// Creates the GPU side of the same lane. `host` is the result of MakeBackend.
 std::unique_ptr<DeviceLane> MakeDeviceLane(const ProcessSetOptions& options, Lane lane,
-                                           CollectiveBackend& host, PreemptionHooks preemption = {});
+                                           CollectiveBackend& host,
+                                           PreemptionHooks preemption = {});
 
 }  // namespace hora

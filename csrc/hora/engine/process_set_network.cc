@@ -21,8 +21,8 @@ namespace {
 constexpr auto kP2pLane = static_cast<Lane>(3);
 static_assert(static_cast<int>(kP2pLane) >= kLaneCount);
 
-// A backend that somebody else can reach, too, to end what it does. A library knows only that
-// a connection broke; `abort_reason` names the rank.
+// Shares a backend with ProcessSetNetwork::Abort. A library knows only that a connection broke, so
+// its error is replaced by the abort reason, which names the failed rank.
 class SharedBackend final : public CollectiveBackend {
  public:
   SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> abort_reason)
@@ -34,8 +34,8 @@ class SharedBackend final : public CollectiveBackend {
   Status Execute(CollectiveCall& call) override {
     Status status = backend_->Execute(call);
     if (status.code() != StatusCode::kPeerFailed) return status;
-    const Status why = WaitForAbortReason(lost_);
-    return why.ok() ? status : why;
+    const Status reason = WaitForAbortReason(lost_);
+    return reason.ok() ? status : reason;
   }
 
  private:
@@ -51,12 +51,12 @@ std::unique_ptr<CollectiveBackend> BackendOver(std::vector<std::optional<Channel
   }
   if (PluginLinks* const links = library->links()) {
     links->Connect(std::move(channels), std::move(options));
-    return std::make_unique<SharedBackend>(library, nullptr);  // links name the rank themselves
+    return std::make_unique<SharedBackend>(library, nullptr);  // link errors name the rank
   }
   return std::make_unique<SharedBackend>(library, std::move(options.abort_reason));
 }
 
-ChannelId DataOf(int set, Lane lane) {
+ChannelId DataChannelId(int set, Lane lane) {
   return {
       .kind = ChannelId::Kind::kData, .lane = static_cast<std::uint8_t>(lane), .process_set = set};
 }
@@ -78,14 +78,14 @@ Status ProcessSetNetwork::ConnectControl(TimePoint deadline) {
   const HostLayout& layout = options_.layout;
   const int host = layout.host_of(options_.rank);
   const TreePosition position = TreePosition::Of(options_.rank, layout, options_.tree_fan_out);
-  std::vector<int> neighbours = position.children;
-  if (!position.is_root()) neighbours.push_back(position.parent);
-  for (const int neighbour : neighbours) {
-    if (layout.host_of(neighbour) == host) continue;
-    const ChannelId purpose{.kind = ChannelId::Kind::kControl, .process_set = options_.id};
-    Result<Channel> channel = peers_->Connect(options_.names.Of(neighbour), purpose, deadline);
+  std::vector<int> neighbors = position.children;
+  if (!position.is_root()) neighbors.push_back(position.parent);
+  for (const int neighbor : neighbors) {
+    if (layout.host_of(neighbor) == host) continue;
+    const ChannelId id{.kind = ChannelId::Kind::kControl, .process_set = options_.id};
+    Result<Channel> channel = peers_->Connect(options_.names.Of(neighbor), id, deadline);
     if (!channel) return channel.error();
-    control_.emplace_back(neighbour, std::move(*channel));
+    control_.emplace_back(neighbor, std::move(*channel));
   }
   return Status::Ok();
 }
@@ -102,83 +102,84 @@ std::vector<int> ProcessSetNetwork::Group() const {
   return layout.column_of(column);
 }
 
-int ProcessSetNetwork::PlaceInGroup() const {
+int ProcessSetNetwork::IndexInGroup() const {
   return options_.config.flat() ? options_.rank : options_.layout.host_of(options_.rank);
 }
 
 Status ProcessSetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
-  LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
+  LaneState& state = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
   if (group.size() < 2) return Status::Ok();
   if (options_.plugin != nullptr) {
-    const Status status = CreateGroup(ends, lane);
-    if (!status.ok() || ends.library->links() == nullptr) return status;
+    const Status status = CreateGroup(state, lane);
+    if (!status.ok() || state.library->links() == nullptr) return status;
   }
   for (const int rank : group) {
-    std::optional<Channel>& end = ends.channels.emplace_back();
+    std::optional<Channel>& end = state.channels.emplace_back();
     if (rank == options_.rank) continue;
-    auto channel = peers_->Connect(options_.names.Of(rank), DataOf(options_.id, lane), deadline);
+    auto channel =
+        peers_->Connect(options_.names.Of(rank), DataChannelId(options_.id, lane), deadline);
     if (!channel) return channel.error();
     end = std::move(*channel);
   }
   return Status::Ok();
 }
 
-Status ProcessSetNetwork::CreateGroup(LaneEnds& ends, Lane lane) {
+Status ProcessSetNetwork::CreateGroup(LaneState& state, Lane lane) {
   const std::vector<int> group = Group();
   const RankMap names = options_.names.Subset(group);
   auto created =
       PluginBackend::Create(*options_.plugin, *store_,
-                            {.rank = PlaceInGroup(),
+                            {.rank = IndexInGroup(),
                              .size = static_cast<int>(group.size()),
                              .names = names,
                              .group = fmt::format("{}.{}.{}.{}", generation_, options_.id,
                                                   static_cast<int>(lane), names.Of(0)),
                              .timeout = options_.timeout});
   if (!created) return created.error();
-  ends.library = std::move(*created);
+  state.library = std::move(*created);
   return Status::Ok();
 }
 
-std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbour, std::function<void()> wake) {
-  const auto found = std::ranges::find(control_, neighbour, &decltype(control_)::value_type::first);
-  Check(found != control_.end() && found->second, "neighbours are connected");
+std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbor, std::function<void()> wake) {
+  const auto found = std::ranges::find(control_, neighbor, &decltype(control_)::value_type::first);
+  Check(found != control_.end() && found->second, "neighbors are connected");
   Channel channel = std::move(*found->second);
   found->second.reset();
-  return std::make_unique<TcpLink>(std::move(channel), options_.names.Of(neighbour), peers_,
+  return std::make_unique<TcpLink>(std::move(channel), options_.names.Of(neighbor), peers_,
                                    std::move(wake));
 }
 
 Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
-  const ChannelId purpose = DataOf(options_.id, kP2pLane);
-  Result<Channel> channel = peers_->Connect(options_.names.Of(peer), purpose, deadline);
+  const ChannelId id = DataChannelId(options_.id, kP2pLane);
+  Result<Channel> channel = peers_->Connect(options_.names.Of(peer), id, deadline);
   if (!channel) return Fail(channel.error());
   return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));
 }
 
 std::unique_ptr<CollectiveBackend> ProcessSetNetwork::MakeBackend(
-    Lane lane, std::unique_ptr<CollectiveBackend> inside, TcpBackendOptions options) {
-  LaneEnds& ends = lanes_[static_cast<std::size_t>(lane)];
+    Lane lane, std::unique_ptr<CollectiveBackend> intra_host, TcpBackendOptions options) {
+  LaneState& state = lanes_[static_cast<std::size_t>(lane)];
   const std::vector<int> group = Group();
   std::unique_ptr<CollectiveBackend> across;
   if (group.size() > 1) {
-    options.rank = PlaceInGroup();
+    options.rank = IndexInGroup();
     options.names = options_.names.Subset(group);
     across = std::make_unique<CompressedBackend>(
-        BackendOver(std::move(ends.channels), ends.library, std::move(options)), PlaceInGroup(),
+        BackendOver(std::move(state.channels), state.library, std::move(options)), IndexInGroup(),
         /*inside_host=*/false);
   }
-  if (options_.config.flat()) return across == nullptr ? std::move(inside) : std::move(across);
-  if (options_.layout.hosts() == 1) return inside;
-  ends.across = across.get();
-  return std::make_unique<HierarchicalBackend>(options_.layout, options_.rank, std::move(inside),
-                                               std::move(across));
+  if (options_.config.flat()) return across == nullptr ? std::move(intra_host) : std::move(across);
+  if (options_.layout.hosts() == 1) return intra_host;
+  state.across = across.get();
+  return std::make_unique<HierarchicalBackend>(options_.layout, options_.rank,
+                                               std::move(intra_host), std::move(across));
 }
 
 void ProcessSetNetwork::Abort() const noexcept {
-  for (const LaneEnds& ends : lanes_) {
-    if (ends.library != nullptr) ends.library->Abort();
+  for (const LaneState& state : lanes_) {
+    if (state.library != nullptr) state.library->Abort();
   }
 }
 

@@ -1,4 +1,4 @@
-// What a process set of several hosts has towards the other hosts.
+// The cross-host connections of one process set.
 #pragma once
 
 #include <array>
@@ -24,54 +24,56 @@ namespace hora {
 
 struct ProcessSetNetworkOptions {
   int id = 0;    // of the set
-  int rank = 0;  // place in the set
+  int rank = 0;  // group rank
   RankMap names;
   HostLayout layout;  // of the set's ranks
   int tree_fan_out = 8;
   NetworkConfig config;
-  const Plugin* plugin = nullptr;  // null: TCP
+  const Plugin* plugin = nullptr;  // null selects TCP
   Duration timeout = std::chrono::seconds(300);
 };
 
-// Owns the channels until links and backends take them; shares the job's network. Made, and used by
-// ProcessSet's constructor, in one thread, unless said otherwise; Abort: any thread.
+// Owns the channels until links and backends take them, and shares the job's network. Used by one
+// thread, in ProcessSet's constructor, unless noted.
 class ProcessSetNetwork {
  public:
-  // Collective over the set; blocks until every rank that this one speaks to has come, or the
-  // deadline. The error names the peer and why.
+  // Collective over the set. Blocks until this rank is connected to all its peers, or until the
+  // deadline. An error names the peer and the cause.
   static Result<std::unique_ptr<ProcessSetNetwork>> Connect(const JobGroup& job,
-                                                     const ProcessSetNetworkOptions& options,
-                                                     TimePoint deadline);
+                                                            const ProcessSetNetworkOptions& options,
+                                                            TimePoint deadline);
 
-  // To a neighbour in the control tree that is on another host. `wake` as TcpLink says.
-  std::unique_ptr<Link> TakeLink(int neighbour, std::function<void()> wake);
+  // Returns the link to a control tree neighbor on another host. See TcpLink for `wake`.
+  std::unique_ptr<Link> TakeLink(int neighbor, std::function<void()> wake);
 
-  // All ranks of the set on one lane; `inside` is what the ranks of this host have.
+  // Returns a lane's backend over the whole set. `intra_host` is the backend for this host's ranks.
   std::unique_ptr<CollectiveBackend> MakeBackend(Lane lane,
-                                                 std::unique_ptr<CollectiveBackend> inside,
+                                                 std::unique_ptr<CollectiveBackend> intra_host,
                                                  TcpBackendOptions options);
 
-  // Of what MakeBackend made for the lane: what has the hosts as its ranks. Null where nothing goes
-  // in layers, and in a rank without a part in it.
+  // Returns the cross-host part of the lane's backend. Null if the backend is not hierarchical or
+  // this
+  // rank takes no part in it.
   CollectiveBackend* across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
   bool flat() const { return options_.config.flat(); }
 
-  // Messages to and from a rank of another host, which makes the same call. Any thread; blocks
-  // until the deadline. `wake` as TcpStream says.
+  // Opens a point-to-point stream to a rank on another host, which must make the same call.
+  // Thread-safe;
+  // blocks until the deadline at most. See TcpStream for `wake`.
   Result<std::unique_ptr<MessageStream>> ConnectP2p(int peer, TimePoint deadline,
-                                                            std::function<void()> wake) const;
+                                                    std::function<void()> wake) const;
 
   const std::shared_ptr<Store>& store() const { return store_; }
   std::uint64_t generation() const { return generation_; }  // of the job
 
-  // Ends what libraries are doing, which do not look at the board.
+  // Aborts plugin libraries, which do not watch the board. Thread-safe.
   void Abort() const noexcept;
 
  private:
-  struct LaneEnds {
-    std::vector<std::optional<Channel>> channels;  // by rank of the group that this rank is in
+  struct LaneState {
+    std::vector<std::optional<Channel>> channels;  // indexed by position in Group()
     std::shared_ptr<PluginBackend> library;
     CollectiveBackend* across = nullptr;
   };
@@ -81,16 +83,17 @@ class ProcessSetNetwork {
 
   Status ConnectControl(TimePoint deadline);
   Status ConnectLane(Lane lane, TimePoint deadline);
-  Status CreateGroup(LaneEnds& ends, Lane lane);
-  std::vector<int> Group() const;  // places of those that this rank exchanges data with, itself too
-  int PlaceInGroup() const;
+  Status CreateGroup(LaneState& state, Lane lane);
+  // the group ranks that exchange data with this rank, including it
+  std::vector<int> Group() const;
+  int IndexInGroup() const;
 
   const std::shared_ptr<PeerNetwork> peers_;
   const std::shared_ptr<Store> store_;
   const std::uint64_t generation_;
   const ProcessSetNetworkOptions options_;
-  std::vector<std::pair<int, std::optional<Channel>>> control_;  // by neighbour
-  std::array<LaneEnds, kLaneCount> lanes_;
+  std::vector<std::pair<int, std::optional<Channel>>> control_;  // keyed by neighbor
+  std::array<LaneState, kLaneCount> lanes_;
 };
 
 }  // namespace hora

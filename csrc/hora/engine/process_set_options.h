@@ -1,4 +1,4 @@
-// What a process set is made of.
+// The options from which a ProcessSet is constructed.
 #pragma once
 
 #include <functional>
@@ -18,27 +18,28 @@
 
 namespace hora {
 
-// What the sets of a rank share.
+// Resources that all process sets of a rank share.
 struct RankResources {
-  std::shared_ptr<OutputPool> result_memory;  // null: each result in new memory
+  std::shared_ptr<OutputPool> result_memory;  // null allocates new memory for each output
   std::shared_ptr<DeviceContext> device;
 };
 
 struct ProcessSetOptions {
-  int id = 0;    // 0: the global set
-  int rank = 0;  // this rank's place in the set
+  int id = 0;    // 0 is the global set
+  int rank = 0;  // group rank
   RankMap names;
-  HostLayout layout;                    // of its ranks
-  std::shared_ptr<Board> board;         // of this set alone, for its ranks on this host
-  std::shared_ptr<ProcessSetNetwork> network;  // to its ranks on other hosts; may be null
-  int ranks_on_host = 1;                // of the job, that share its cores
+  HostLayout layout;
+  std::shared_ptr<Board> board;                // shared by this set's ranks on this host
+  std::shared_ptr<ProcessSetNetwork> network;  // null on a single host
+  int ranks_on_host = 1;                       // the job's ranks that share this host's cores
   Tunables tunables;
   Config config;
   RankResources resources;
   Observer* observer = nullptr;  // outlives the set
-  Autotune* autotune = nullptr;  // the root of the global set only; outlives the set
-  // Called at most once, on any thread, with the progress lock held, when the set has failed
-  // closed.
+  Autotune* autotune = nullptr;  // only on rank 0 of the global set; outlives the set
+  // Called at most once, from any thread and with the progress lock held, after the set has failed
+  // and
+  // completed all handles.
   std::function<void(const Status&)> on_failure;
 };
 

@@ -1,4 +1,4 @@
-// How a process set ends: lost, or left.
+// The failure and shutdown paths of ProcessSet.
 #include <algorithm>
 #include <mutex>
 #include <string>
@@ -12,27 +12,28 @@
 namespace hora {
 namespace {
 
-// How long a rank sleeps before it looks again at what nobody would wake it for.
-constexpr Duration kNextGlance = std::chrono::milliseconds(10);
-// For threads to come out of the lanes after an abort.
-constexpr Duration kLastWait = std::chrono::seconds(5);
+// The polling interval for conditions that wake no thread.
+constexpr Duration kShutdownPollInterval = std::chrono::milliseconds(10);
+// The time that threads get to leave the lanes after an abort.
+constexpr Duration kLaneExitTimeout = std::chrono::seconds(5);
 
 }  // namespace
 
-// The set is lost: say so to everybody, keep nobody waiting.
+// Aborts the set on all ranks and unblocks every waiter.
 void ProcessSet::Fail(const Status& cause) {
   if (!is_running()) return;
-  board_->Abort(global_rank(), InProcessSet(options_.id, cause));  // the first one is the cause
+  board_->Abort(global_rank(), InProcessSet(options_.id, cause));  // the first abort wins
   State expected = State::kRunning;
-  // Whoever sees the new state looks for the cause on the board.
+  // A thread that sees the new state reads the cause from the board.
   if (!state_.compare_exchange_strong(expected, State::kFailing)) return;
   next_tick_.store(TimePoint::max().time_since_epoch().count());
   if (options_.network != nullptr) options_.network->Abort();
   bulk_.device().Abort(cause);  // its stream would wait for the failed rank
 }
 
-// Handles may only be given up when no lane touches their memory any more; the abort sees to that
-// soon. Whoever leaves a lane tries.
+// Handles may be failed only when no lane uses their memory, which the abort soon ensures. Every
+// thread
+// calls this after it leaves a lane.
 void ProcessSet::CloseIfFailed() {
   if (state_.load() != State::kFailing) return;
   const std::unique_lock progress(progress_mutex_, std::try_to_lock);
@@ -42,18 +43,18 @@ void ProcessSet::CloseIfFailed() {
   const Status cause = board_->abort_status();
   FailAllHandles(cause);
   Log(LogLevel::kDebug, global_rank(),
-      fmt::format("process set {} failed closed: {}", options_.id, cause.message()));
+      fmt::format("process set {} failed: {}", options_.id, cause.message()));
   state_.store(State::kFailed);
   WakeWaiters();
   if (options_.on_failure) options_.on_failure(cause);
 }
 
-// Of an operation that failed on its way, a part may be on the device already.
+// Part of a failed operation may already be enqueued on the device, so each handle gets an event.
 void ProcessSet::FailAllHandles(const Status& cause) {
   bulk_.Drop();
   p2p_.Close(cause);
-  const EventPool::Lease rest = bulk_.device().MarkPending();
-  for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = rest});
+  const EventPool::Lease event = bulk_.device().MarkPending();
+  for (const auto& handle : queue_.Close(cause)) handle->Complete(cause, {.on_device = event});
 }
 
 void ProcessSet::Abort(const Status& cause) {
@@ -74,26 +75,26 @@ Status ProcessSet::Leave(Duration timeout) {
 
 Status ProcessSet::LeaveGroup(Duration timeout) {
   FinishWork(Now() + timeout);
-  const Status gone = InProcessSet(
-      options_.id, Error(StatusCode::kShutDown, "rank {} has {}; its pending operations: {}",
+  const Status cause = InProcessSet(
+      options_.id, Error(StatusCode::kShutDown, "rank {} has {} with {} pending operation(s)",
                          global_rank(), options_.id == 0 ? "shut down" : "left", queue_.pending()));
-  if (IsBusy()) Abort(gone);
-  // An abort frees whoever holds these, unless the device or NCCL does.
-  const TimePoint freed_by = Now() + kLastWait;
-  const auto comes = [&](const auto& try_lock) {
+  if (IsBusy()) Abort(cause);
+  // The abort releases the threads that hold these locks, unless they are stuck in CUDA or NCCL.
+  const TimePoint deadline = Now() + kLaneExitTimeout;
+  const auto acquire = [&](const auto& try_lock) {
     while (!SpinUntil(wait_policy_, try_lock)) {
-      if (Now() >= freed_by) return false;
-      bell().SleepUnless([] { return false; }, Sleep::kWaiting, Now() + kNextGlance);
+      if (Now() >= deadline) return false;
+      bell().SleepUnless([] { return false; }, Sleep::kWaiting, Now() + kShutdownPollInterval);
     }
     return true;
   };
   std::unique_lock progress(progress_mutex_, std::defer_lock);
   std::unique_lock<std::mutex> bulk;
-  const bool is_free = comes([&] { return progress.try_lock(); }) &&
-                       comes([&] { return (bulk = bulk_.TryLock()).owns_lock(); });
-  if (!is_free) return ReportStuckThread(gone);
+  const bool acquired = acquire([&] { return progress.try_lock(); }) &&
+                        acquire([&] { return (bulk = bulk_.TryLock()).owns_lock(); });
+  if (!acquired) return ReportStuckThread(cause);
   if (is_running() && !board_->aborted()) SendShutdown();
-  FailAllHandles(gone);
+  FailAllHandles(cause);
   state_.store(State::kLeaving);
   bulk_.CloseDevice();
   return Status::Ok();
@@ -103,34 +104,35 @@ bool ProcessSet::IsBusy() const {
   return queue_.pending() != 0 || p2p_.is_sending() || !bulk_.idle() || bulk_.device().is_busy();
 }
 
-// Peers may already be in the middle of what this rank has submitted, so that is finished first.
+// Finishes this rank's submissions, which peers may already be executing.
 void ProcessSet::FinishWork(TimePoint deadline) {
-  const auto can_go_on = [&] {
+  const auto can_proceed = [&] {
     return !IsBusy() || !has_open_handles() || (HasWork() && !progressing_.load()) ||
            NeedsBulkRunner();
   };
   while (IsBusy() && has_open_handles() && Now() < deadline) {
     if (Status status = bulk_.device().Check(); !status.ok()) Fail(status);
-    if (SpinUntil(wait_policy_, can_go_on)) {
+    if (SpinUntil(wait_policy_, can_proceed)) {
       if (!HasWork() || !TryProgress()) YieldCore();
       RunBulk([] { return false; });
       CloseIfFailed();
     } else {
-      bell().SleepUnless(can_go_on, Sleep::kWaiting, std::min(deadline, Now() + kNextGlance));
+      bell().SleepUnless(can_proceed, Sleep::kWaiting,
+                         std::min(deadline, Now() + kShutdownPollInterval));
     }
   }
 }
 
-// To go on without that thread would be a race for the memory that it works on.
-Status ProcessSet::ReportStuckThread(const Status& gone) {
-  Fail(gone);
-  queue_.RejectNew(gone);
+// Shutdown cannot continue, because it would free memory that the stuck thread uses.
+Status ProcessSet::ReportStuckThread(const Status& cause) {
+  Fail(cause);
+  queue_.RejectNew(cause);
   const Status stuck = InProcessSet(
-      options_.id,
-      Error(StatusCode::kStalled,
-            "rank {} cannot leave: for {} s after the abort a thread has not come back from an "
-            "operation, which the GPU, NCCL or an allocator holds. What it uses is not freed",
-            global_rank(), std::chrono::duration<double>(kLastWait).count()));
+      options_.id, Error(StatusCode::kStalled,
+                         "rank {} cannot shut down: {} s after the abort, a thread is still "
+                         "blocked in the GPU driver, "
+                         "NCCL or an allocator. The memory that it uses is not freed",
+                         global_rank(), std::chrono::duration<double>(kLaneExitTimeout).count()));
   Log(LogLevel::kError, global_rank(), stuck.message());
   return stuck;
 }

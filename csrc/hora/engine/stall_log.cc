@@ -12,9 +12,9 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kMostLines = 5;
+constexpr std::size_t kMaxLines = 5;
 
-std::atomic<void (*)(int)> when_missed{nullptr};
+std::atomic<void (*)(int)> stall_callback{nullptr};
 
 std::string Describe(int process_set, const RankMap& names, const StallSummary& stall) {
   const std::string missing = RanksText(names.Of(stall.missing));
@@ -30,23 +30,24 @@ std::string Describe(int process_set, const RankMap& names, const StallSummary& 
 
 void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
                std::span<const StallSummary> stalls) {
-  for (const StallSummary& stall : stalls.first(std::min(stalls.size(), kMostLines))) {
+  for (const StallSummary& stall : stalls.first(std::min(stalls.size(), kMaxLines))) {
     Log(LogLevel::kWarning, rank, Describe(process_set, names, stall));
   }
-  if (stalls.size() > kMostLines) {
-    Log(LogLevel::kWarning, rank, fmt::format("{} more wait as well", stalls.size() - kMostLines));
+  if (stalls.size() > kMaxLines) {
+    Log(LogLevel::kWarning, rank,
+        fmt::format("{} more operations are stalled", stalls.size() - kMaxLines));
   }
   if (!stalls.empty() && abort < kNever) {
     Log(LogLevel::kWarning, rank,
-        fmt::format("the job ends when something has waited {:g} s. Where a rank works alone for "
-                    "longer, as for an evaluation, set HORA_STALL_ABORT_SECONDS=0",
+        fmt::format("the job aborts when an operation has waited {:g} s. If a rank runs alone for "
+                    "longer, for example in an evaluation, set HORA_STALL_ABORT_SECONDS=0",
                     std::chrono::duration<double>(abort).count()));
   }
   const auto misses = [&](const StallSummary& one) { return names.Of(one.missing).Contains(rank); };
   if (std::ranges::none_of(stalls, misses) || !LogEnabled(LogLevel::kWarning)) return;
-  if (const auto say_where = when_missed.load()) say_where(rank);
+  if (const auto callback = stall_callback.load()) callback(rank);
 }
 
-void SetStallCallback(void (*say_where)(int rank)) { when_missed.store(say_where); }
+void SetStallCallback(void (*callback)(int rank)) { stall_callback.store(callback); }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// What every rank's log says about operations that wait too long.
+// Log warnings about stalled operations.
 #pragma once
 
 #include <span>
@@ -9,13 +9,13 @@
 
 namespace hora {
 
-// Warnings of global rank `rank`. A rank that skips a whole step leaves hundreds of names behind;
-// the first few tell enough. `abort`: after so long the job ends.
+// Logs the stalls on global rank `rank`. Only the first few are listed, because a rank that skips a
+// step leaves hundreds. `abort` is the stall timeout.
 void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
                std::span<const StallSummary> stalls);
 
-// After such warnings, a rank that they miss calls this with its number, to add where its program
-// is. It must not block. For the whole process, as the log is; null: nothing is called.
-void SetStallCallback(void (*say_where)(int rank));
+// Sets a process-wide callback, or null, that a rank calls after warnings that list it as missing,
+// to log its stack trace. The callback must not block.
+void SetStallCallback(void (*callback)(int rank));
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Symmetric memory for one process set, made together with the set's other ranks.
+// Collective allocation of symmetric memory for one process set.
 #pragma once
 
 #include <cstddef>
@@ -8,37 +8,41 @@
 #include <string_view>
 
 #include "hora/base/result.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/engine/process_set.h"
 #include "hora/shm/board.h"
 #include "hora/shm/symmetric_memory.h"
 
 namespace hora {
 
-// Shares the set and the host's board. Any thread; calls of one rank take turns.
+// Shares the set and the host's board. Thread-safe; calls are serialized.
 class SymmetricAllocator {
  public:
-  // `host`: the board whose descriptor has the memory. `timeout`: for the other ranks.
-  SymmetricAllocator(std::shared_ptr<Board> host, std::shared_ptr<ProcessSet> set,
-                     Duration timeout)
-      : host_(std::move(host)), set_(std::move(set)), patience_(timeout) {}
+  // The memory is allocated in the file of the board `host`. `timeout` bounds waits for other
+  // ranks.
+  SymmetricAllocator(std::shared_ptr<Board> host, std::shared_ptr<ProcessSet> set, Duration timeout)
+      : host_(std::move(host)), set_(std::move(set)), timeout_(timeout) {}
 
-  // Collective over the set: every rank calls it alike, in the same order among such calls. `what`
-  // describes the wish to people. Null when there is nothing to share: no bytes, or one rank.
-  // Blocks until every rank may use it. A failure is the same on every rank and leaves things as
-  // they were: kMismatch when wishes differ, naming each; kResource when memory is short.
-  Result<std::shared_ptr<SymmetricMemory>> Allocate(std::size_t bytes, std::string_view what);
+  // Collective over the set: all ranks make the same calls in the same order. `description` is used
+  // in
+  // errors. Returns null for zero bytes or a single rank. Blocks until every rank may use the
+  // memory.
+  // A failure is the same on every rank and changes nothing: kMismatch if the requests differ, and
+  // kResource if out of memory.
+  Result<std::shared_ptr<SymmetricMemory>> Allocate(std::size_t bytes,
+                                                    std::string_view description);
 
  private:
-  Status CheckSameRequest(const std::string& name, std::size_t bytes, std::string_view what);
-  Status Begin();
+  Status CheckSameRequest(const std::string& name, std::size_t bytes, std::string_view description);
+  Status CreateHeap();
 
   const std::shared_ptr<Board> host_;
   const std::shared_ptr<ProcessSet> set_;
-  const Duration patience_;
-  std::mutex mutex_;                     // held by an allocation
-  std::uint64_t count_ = 0;              // mutex_; of allocations, equal on all ranks
-  std::shared_ptr<SymmetricHeap> heap_;  // mutex_; from the first allocation on
-  bool announced_ = false;               // mutex_; the set's operations look for it
+  const Duration timeout_;
+  std::mutex mutex_;                                 // held for a whole allocation
+  std::uint64_t count_ HORA_GUARDED_BY(mutex_) = 0;  // allocations so far, equal on all ranks
+  std::shared_ptr<SymmetricHeap> heap_ HORA_GUARDED_BY(mutex_);  // created on first use
+  bool announced_ HORA_GUARDED_BY(mutex_) = false;  // EnableSymmetricMemory has succeeded
 };
 
 }  // namespace hora

@@ -1,9 +1,9 @@
+// The position of a rank in the job.
 #pragma once
 
 namespace hora {
 
-// Where this rank stands. "local" is among the ranks of its host, "cross" among the ranks of the
-// same local rank on all hosts.
+// "Local" counts the ranks on this host; "cross" counts the ranks with the same local rank.
 struct Topology {
   int rank = 0;
   int size = 1;

@@ -12,9 +12,9 @@
 namespace hora {
 namespace {
 
-Status Invalid(const Request& request, std::string_view problem) {
+Status Invalid(const Request& request, std::string_view message) {
   return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(request.params.kind, request.name),
-               problem);
+               message);
 }
 
 const TensorView& InputOf(const TensorEntry& entry, std::size_t tensor) {
@@ -25,20 +25,21 @@ const TensorView& OutputOf(const TensorEntry& entry, std::size_t tensor) {
   return tensor == 0 ? entry.output : entry.rest[tensor - 1].output;
 }
 
-// Of a group's three tensors the second is "tensor 2 of 3".
-std::string Which(const Request& request, std::size_t tensor) {
+// Returns "the tensor", or "tensor 2 of 3" in a group.
+std::string TensorLabel(const Request& request, std::size_t tensor) {
   if (request.params.rest.empty()) return "the tensor";
   return fmt::format("tensor {} of {}", tensor + 1, request.params.tensor_count());
 }
 
 Status CheckName(const Request& request) {
   if ((request.params.kind == OpKind::kJoin) != (request.name == kJoinName)) {
-    return Invalid(request,
-                   fmt::format("the name '{}' is that of joins, and of nothing else", kJoinName));
+    return Invalid(
+        request,
+        fmt::format("the name '{}' is reserved for joins, and every join must use it", kJoinName));
   }
   if (!request.name.empty() && request.name.size() <= kMaxNameBytes) return Status::Ok();
   return Error(StatusCode::kInvalidArgument,
-               "{}: a tensor's name has 1 to {} bytes, this one has {}",
+               "{}: a tensor's name must have 1 to {} bytes, but has {}",
                ToString(request.params.kind), kMaxNameBytes, request.name.size());
 }
 
@@ -49,17 +50,17 @@ bool MayBeGrouped(OpKind kind) {
 Status CheckParts(const TensorEntry& entry) {
   const Request& request = entry.request;
   if (entry.rest.size() != request.params.rest.size()) {
-    return Error(StatusCode::kInternal, "{}: {} tensors, but parameters of {}",
+    return Error(StatusCode::kInternal, "{}: the entry has {} tensors, but parameters for {}",
                  OpText(request.params.kind, request.name), 1 + entry.rest.size(),
                  request.params.tensor_count());
   }
   if (request.params.rest.empty() || MayBeGrouped(request.params.kind)) return Status::Ok();
-  return Invalid(request, fmt::format("{} tensors at once; allreduce, allgather and reducescatter "
-                                      "can be grouped, this takes one tensor",
+  return Invalid(request, fmt::format("got {} tensors, but this operation takes one tensor; only "
+                                      "allreduce, allgather and reducescatter can be grouped",
                                       request.params.tensor_count()));
 }
 
-// Where there is no memory, the device is nobody's.
+// A tensor without memory may be on any device.
 Status CheckDevices(const TensorEntry& entry) {
   const Request& request = entry.request;
   const Device& needed = request.params.device;
@@ -67,10 +68,11 @@ Status CheckDevices(const TensorEntry& entry) {
     for (const TensorView* view : {&InputOf(entry, i), &OutputOf(entry, i)}) {
       if (view->data == nullptr || view->device == needed) continue;
       const bool is_output = view == &OutputOf(entry, i);
-      return Invalid(request, fmt::format("{}{} is on {}, but the operation on {}; all its tensors "
-                                          "and outputs are on one device",
-                                          is_output ? "the output of " : "", Which(request, i),
-                                          view->device.ToString(), needed.ToString()));
+      return Invalid(request,
+                     fmt::format("{}{} is on {}, but the operation is on {}; all inputs "
+                                 "and outputs must be on one device",
+                                 is_output ? "the output of " : "", TensorLabel(request, i),
+                                 view->device.ToString(), needed.ToString()));
     }
   }
   return Status::Ok();
@@ -89,7 +91,7 @@ bool IsKnown(ReduceOp op) {
   return false;
 }
 
-std::string_view WhatCanBeReduced(DType dtype, ReduceOp op) {
+std::string_view ReducibleHint(DType dtype, ReduceOp op) {
   if (op == ReduceOp::kAdasum) return "Adasum takes float16, bfloat16, float32 and float64";
   if (dtype == DType::kBool) return "use sum (or), min (and) or max (or)";
   if (IsReducible(dtype, ReduceOp::kSum)) return "use sum or average";
@@ -106,7 +108,7 @@ Status CheckCompression(const Request& request) {
   for (std::size_t i = 0; i < params.tensor_count(); ++i) {
     if (IsCompressible(params.dtype_of(i))) continue;
     return Invalid(request, fmt::format("{} is {}; float16, bfloat16 and float32 can be compressed",
-                                        Which(request, i), ToString(params.dtype_of(i))));
+                                        TensorLabel(request, i), ToString(params.dtype_of(i))));
   }
   return Status::Ok();
 }
@@ -115,31 +117,31 @@ Status CheckReduction(const TensorEntry& entry) {
   const Request& request = entry.request;
   const ReduceOp op = request.params.reduce_op;
   if (!IsKnown(op)) {
-    return Invalid(request,
-                   fmt::format("{} is not a reduce op; average, sum, adasum, min, max and product "
-                               "are",
-                               static_cast<int>(op)));
+    return Invalid(
+        request,
+        fmt::format("invalid reduce op {}; expected average, sum, adasum, min, max or product",
+                    static_cast<int>(op)));
   }
   for (std::size_t i = 0; i < request.params.tensor_count(); ++i) {
     const DType dtype = request.params.dtype_of(i);
     if (IsReducible(dtype, op)) continue;
     return Invalid(request,
-                   fmt::format("{} is {}, which has no {}; {}", Which(request, i), ToString(dtype),
-                               ToString(op), WhatCanBeReduced(dtype, op)));
+                   fmt::format("{} is {}, which does not support {}; {}", TensorLabel(request, i),
+                               ToString(dtype), ToString(op), ReducibleHint(dtype, op)));
   }
   return CheckCompression(request);
 }
 
-// Writing results of another size would go beyond the tensor's memory.
+// An output of the wrong size would be overrun.
 Status CheckOutput(const TensorEntry& entry, std::size_t tensor, const Shape& expected) {
   const Request& request = entry.request;
   const TensorView& output = OutputOf(entry, tensor);
   const DType dtype = request.params.dtype_of(tensor);
   if (output.dtype == dtype && output.shape == expected) return Status::Ok();
-  return Invalid(
-      request, fmt::format("the output of {} is {} of shape {}; needed is {} of {}",
-                           Which(request, tensor), ToString(output.dtype), output.shape.ToString(),
-                           ToString(dtype), expected.ToString()));
+  return Invalid(request,
+                 fmt::format("the output of {} is {} of shape {}; expected {} of shape {}",
+                             TensorLabel(request, tensor), ToString(output.dtype),
+                             output.shape.ToString(), ToString(dtype), expected.ToString()));
 }
 
 Status CheckAllreduce(const TensorEntry& entry) {
@@ -157,10 +159,10 @@ Status CheckAllgather(const TensorEntry& entry) {
     if (request.params.shape_of(i).rank() > 0) continue;
     return Invalid(request, fmt::format("{} has no dimensions and cannot be concatenated; reshape "
                                         "it to [1]",
-                                        Which(request, i)));
+                                        TensorLabel(request, i)));
   }
   if (request.first_dims.size() == request.params.tensor_count()) return Status::Ok();
-  return Error(StatusCode::kInternal, "{}: rows of {} tensors for {}",
+  return Error(StatusCode::kInternal, "{}: the request has {} row counts for {} tensors",
                OpText(request.params.kind, request.name), request.first_dims.size(),
                request.params.tensor_count());
 }
@@ -178,7 +180,7 @@ Status CheckReducescatter(const TensorEntry& entry, int rank, int size) {
     if (shape.rank() == 0) {
       return Invalid(request, fmt::format("{} has no dimensions and cannot be scattered by rows; "
                                           "use allreduce",
-                                          Which(request, i)));
+                                          TensorLabel(request, i)));
     }
     const RowRange rows = RowsOfRank(shape.dim(0), rank, size);
     Status status = CheckOutput(entry, i, shape.WithFirstDim(rows.count));
@@ -195,17 +197,17 @@ Status CheckBroadcast(const TensorEntry& entry, int size, const RankMap& names) 
         names.is_global()
             ? fmt::format("root_rank {} is not a rank of this job, which has 0 to {}", root,
                           size - 1)
-            : fmt::format("the root has place {} in a process set of {} ranks", root, size);
+            : fmt::format("the root has group rank {} in a process set of {} ranks", root, size);
     return Invalid(request, text);
   }
   return CheckOutput(entry, 0, request.params.shape);
 }
 
 std::string SplitsText(const std::vector<std::int64_t>& splits) {
-  constexpr std::size_t kMost = 16;
+  constexpr std::size_t kMaxShown = 16;
   std::string text = Shape(splits).ToString();
-  if (splits.size() <= kMost) return text;
-  text = Shape(std::vector(splits.begin(), splits.begin() + kMost)).ToString();
+  if (splits.size() <= kMaxShown) return text;
+  text = Shape(std::vector(splits.begin(), splits.begin() + kMaxShown)).ToString();
   text.pop_back();
   return text + ", …]";
 }
@@ -218,7 +220,7 @@ Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
   }
   if (entry.splits.size() != static_cast<std::size_t>(size)) {
     return Invalid(request,
-                   fmt::format("splits {} has {} numbers; needed is one for each of {} ranks",
+                   fmt::format("splits {} has {} numbers; expected one for each of {} ranks",
                                SplitsText(entry.splits), entry.splits.size(), size));
   }
   std::int64_t sum = 0;
@@ -226,8 +228,7 @@ Status CheckAlltoall(const TensorEntry& entry, int size, const RankMap& names) {
     const std::int64_t rows = entry.splits[i];
     if (rows < 0) {
       return Invalid(request,
-                     fmt::format("splits {} sends {} rows to rank {}; needed are numbers "
-                                 "from 0",
+                     fmt::format("splits {} sends {} rows to rank {}; splits must not be negative",
                                  SplitsText(entry.splits), rows, names.Of(static_cast<int>(i))));
     }
     if (__builtin_add_overflow(sum, rows, &sum)) sum = std::numeric_limits<std::int64_t>::max();
@@ -260,7 +261,7 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
     case OpKind::kJoin:
       return Status::Ok();
   }
-  return Invalid(entry.request, "unknown kind of operation");
+  return Invalid(entry.request, "unknown operation kind");
 }
 
 Status ChooseDevice(const Request& request, DeviceContext& device) {

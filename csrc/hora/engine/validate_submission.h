@@ -1,4 +1,4 @@
-// What one rank can see by itself to be wrong, before anything is enqueued.
+// Local validation of a submission before it is enqueued.
 #pragma once
 
 #include "hora/base/status.h"
@@ -8,13 +8,14 @@
 
 namespace hora {
 
-// `rank` of the `size` ranks of a process set submits `entry`. kInvalidArgument naming the tensor,
-// what is wrong with it and what would be right; kInternal for an entry whose parts contradict each
-// other, which only the bindings could have made.
+// Validates `entry` for group rank `rank` of `size`. Fails with kInvalidArgument for a user error,
+// and
+// with kInternal for an inconsistent entry, which is a bug in the bindings.
 Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankMap& names = {});
 
-// The GPU of the first submission on one is the rank's from then on. kInvalidArgument: this one is
-// on another. That there is none at all is no error yet: all ranks hear it with the operation.
+// Selects the request's GPU for this rank. Fails with kInvalidArgument if the rank uses another
+// GPU. A
+// missing GPU is not an error here, because the operation reports it on all ranks.
 Status ChooseDevice(const Request& request, DeviceContext& device);
 
 }  // namespace hora

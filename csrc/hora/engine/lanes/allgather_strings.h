@@ -1,4 +1,4 @@
-// Short texts between the ranks of a lane, by its operations on host memory.
+// Allgather of short strings directly on a lane's backend, without negotiation.
 #pragma once
 
 #include <cstddef>
@@ -11,10 +11,11 @@
 
 namespace hora {
 
-// What each of `size` ranks says, by rank: of any bytes, at most `most` of them (equal on all
-// ranks; what is longer is cut). All ranks call it. Blocks and fails as CollectiveBackend::Execute
-// does.
-Result<std::vector<std::string>> AllgatherStringsOnLane(CollectiveBackend& backend, int rank, int size,
-                                                std::string_view mine, std::size_t most);
+// Returns the strings of all `size` ranks, which may contain any bytes and are truncated to
+// `max_bytes`
+// (equal on all ranks). Collective; blocks and fails like CollectiveBackend::Execute.
+Result<std::vector<std::string>> AllgatherStringsOnLane(CollectiveBackend& backend, int rank,
+                                                        int size, std::string_view local,
+                                                        std::size_t max_bytes);
 
 }  // namespace hora

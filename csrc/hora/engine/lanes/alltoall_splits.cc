@@ -19,13 +19,13 @@ std::vector<std::int64_t> SplitTable::ReceivedBy(int rank) const {
 }
 
 Result<std::vector<std::uint64_t>> SplitTable::Bytes(std::uint64_t bytes_per_row) const {
-  // The sum over all ranks fits as well.
-  const auto most = static_cast<std::uint64_t>(std::numeric_limits<std::int64_t>::max()) /
-                    (size_ * size_ * std::max<std::uint64_t>(bytes_per_row, 1));
+  // The limit also keeps the sum over all ranks from overflowing.
+  const auto max_rows = static_cast<std::uint64_t>(std::numeric_limits<std::int64_t>::max()) /
+                        (size_ * size_ * std::max<std::uint64_t>(bytes_per_row, 1));
   std::vector<std::uint64_t> bytes(rows_.size());
   for (std::size_t i = 0; i < rows_.size(); ++i) {
     const auto count = static_cast<std::uint64_t>(rows_[i]);
-    if (rows_[i] < 0 || count > most) {
+    if (rows_[i] < 0 || count > max_rows) {
       return Fail(Error(StatusCode::kMismatch,
                         "an alltoall of {} rows of {} bytes from one rank to another is too large",
                         rows_[i], bytes_per_row));

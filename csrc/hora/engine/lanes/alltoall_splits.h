@@ -1,5 +1,6 @@
-// An alltoall's splits: not negotiated, because they change with every call, so exchanged before
-// the data.
+// Exchange of alltoall splits. They change with every call, so they are sent before the data
+// instead
+// of being negotiated.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +12,7 @@
 
 namespace hora {
 
-// Who sends how many rows to whom. A value type.
+// The number of rows that each rank sends to each rank. A value type.
 class SplitTable {
  public:
   explicit SplitTable(int size);
@@ -19,10 +20,10 @@ class SplitTable {
   std::int64_t rows(int source, int destination) const {
     return rows_[static_cast<std::size_t>(source) * size_ + static_cast<std::size_t>(destination)];
   }
-  // What `rank` receives from each rank.
+  // Returns the rows that `rank` receives from each rank.
   std::vector<std::int64_t> ReceivedBy(int rank) const;
-  // From each rank to each other, as CollectiveCall::bytes_per_rank; kMismatch when that is more
-  // than memory can hold.
+  // Returns the table in bytes, for CollectiveCall::bytes_per_rank. Fails with kMismatch on
+  // overflow.
   Result<std::vector<std::uint64_t>> Bytes(std::uint64_t bytes_per_row) const;
 
   std::span<std::int64_t> RowsFrom(int source) {
@@ -31,11 +32,12 @@ class SplitTable {
 
  private:
   std::size_t size_;
-  std::vector<std::int64_t> rows_;  // source · size + destination
+  std::vector<std::int64_t> rows_;  // indexed by source * size + destination
 };
 
-// Every rank of the set calls it with its own splits, one for each rank, by an allgather of int64
-// with `params`. Blocks and fails as CollectiveBackend::Execute does.
+// Allgathers each rank's `splits` (one per rank) with `params`, an int64 allgather. Collective;
+// blocks
+// and fails like CollectiveBackend::Execute.
 Result<SplitTable> ExchangeSplits(CollectiveBackend& backend, const OpParams& params,
                                   std::span<std::int64_t> splits);
 

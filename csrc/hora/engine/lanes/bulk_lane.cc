@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-// A group counts as a whole, so that it stays together.
+// Sums over a group's tensors, so that the whole group takes one lane.
 std::uint64_t BytesOf(const Response& response, int size) {
   const OpParams& params = response.params;
   std::uint64_t bytes = 0;
@@ -47,7 +47,7 @@ bool IsBulk(const Response& response, int size, const Tuning& tuning) {
 void BulkLane::Add(Work work) {
   const std::lock_guard lock(backlog_mutex_);
   backlog_.push_back(std::move(work));
-  open_.fetch_add(1);
+  pending_.fetch_add(1);
 }
 
 std::optional<BulkLane::Work> BulkLane::Next() {
@@ -58,31 +58,32 @@ std::optional<BulkLane::Work> BulkLane::Next() {
   return work;
 }
 
-Status BulkLane::Run(const std::function<bool()>& enough, const std::function<void()>& tell) {
-  // Looks again after it has let go: who adds work does not call anybody while one is running.
-  while (needs_runner() && !enough()) {
+Status BulkLane::Run(const std::function<bool()>& should_stop,
+                     const std::function<void()>& notify) {
+  // Recheck after unlocking: a thread that adds work wakes no runner while one is active.
+  while (needs_runner() && !should_stop()) {
     const std::unique_lock lock = TryLock();
     if (!lock.owns_lock()) break;
     running_.store(true);
     Status status;
-    while (status.ok() && !enough()) {
+    while (status.ok() && !should_stop()) {
       std::optional<Work> work = Next();
       if (!work) break;
       status = Execute(*work);
-      open_.fetch_sub(1);
-      tell();
+      pending_.fetch_sub(1);
+      notify();
     }
     running_.store(false);
     if (!status.ok()) return status;
   }
-  // Who waits for what is left may have looked while the lane was taken, and sleeps.
-  if (needs_runner()) tell();
+  // A waiter for the remaining work may have seen the lane busy and gone to sleep.
+  if (needs_runner()) notify();
   return Status::Ok();
 }
 
 void BulkLane::Drop() {
   const std::lock_guard lock(backlog_mutex_);
-  open_.fetch_sub(backlog_.size());
+  pending_.fetch_sub(backlog_.size());
   backlog_.clear();
 }
 
@@ -90,7 +91,7 @@ Status BulkLane::Execute(Work& work) {
   if (work.tuning) executor_->Retune(*work.tuning);
   if (work.symmetric != nullptr) executor_->EnableSymmetricMemory(work.symmetric);
   if (work.agreed.empty()) return Status::Ok();
-  // How long it takes to put something on a stream says nothing.
+  // The time to enqueue on a stream is meaningless for tuning.
   const auto is_on_device = [](const Agreed& each) { return IsOnDevice(each->params); };
   const bool timed = timed_ && std::ranges::none_of(work.agreed, is_on_device);
   const TimePoint began = timed ? Now() : TimePoint{};

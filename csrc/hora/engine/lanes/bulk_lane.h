@@ -1,4 +1,4 @@
-// The way of large operations: what was agreed for it and is not done, and who works on it.
+// The bulk lane: the queue of agreed large operations and its executor.
 #pragma once
 
 #include <atomic>
@@ -12,6 +12,7 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/engine/lanes/executor.h"
 #include "hora/negotiation/ready_op.h"
 #include "hora/wire/request.h"
@@ -19,21 +20,22 @@
 
 namespace hora {
 
-// Whether what was agreed takes the bulk lane: large, of unknown size, of a negative priority, or
-// on a device, which has one order only. A function of agreed data, so all ranks say the same.
+// Returns true if an operation takes the bulk lane: it is large, of unknown size, of negative
+// priority,
+// or on a GPU, which has a single order. Uses only agreed data, so all ranks get the same answer.
 bool IsBulk(const Response& response, int size, const Tuning& tuning);
-// What that will be, as far as a submission tells.
+// Predicts IsBulk from a local submission.
 bool WillBeBulk(const OpParams& params, std::uint64_t bytes, const Tuning& tuning);
 
-// Owns the executor of the lane and a lock of its own, so that a set goes on negotiating, and runs
-// what is urgent, while a large collective is under way. Whatever thread calls Run works; the order
-// is that of the agreements, on every rank. Any thread may call anything.
+// Owns the lane's executor and has its own lock, so that negotiation and urgent operations continue
+// during a large collective. The thread that calls Run does the work, in agreement order on every
+// rank. Thread-safe.
 class BulkLane {
  public:
-  // A part of one agreement.
+  // The bulk part of one agreement.
   struct Work {
-    std::vector<Agreed> agreed;  // may be none
-    // In force from the first of them on:
+    std::vector<Agreed> agreed;  // may be empty
+    // Applied before the operations run:
     std::optional<Tuning> tuning;
     std::shared_ptr<const SymmetricHeap> symmetric;
   };
@@ -42,30 +44,31 @@ class BulkLane {
     TimePoint began, ended;
   };
 
-  // Of an executor with a device. `timed`: keep timings.
+  // `executor` must have a DeviceLane. If `timed`, timings are recorded for TakeTimings.
   BulkLane(std::unique_ptr<Executor> executor, bool timed)
       : executor_(std::move(executor)), timed_(timed) {}
 
   void Add(Work work);
 
-  // Somebody should call Run.
-  bool needs_runner() const { return open_.load() != 0 && !running_.load(); }
-  bool idle() const { return open_.load() == 0; }
+  // Returns true if there is work and no thread is in Run.
+  bool needs_runner() const { return pending_.load() != 0 && !running_.load(); }
+  bool idle() const { return pending_.load() == 0; }
 
-  // Works until `enough()` or nothing is left; at once done when another thread works. `tell`
-  // wakes who waits: it is called after each work, and when the lane is free with work left. Not
-  // OK: the data plane is lost; the handles are still open.
-  Status Run(const std::function<bool()>& enough, const std::function<void()>& tell);
+  // Runs work until `should_stop()` or none is left. Returns at once if another thread is running.
+  // Calls `notify` after each item, and when it returns with work left. An error means that the
+  // data
+  // plane has failed; the handles are then still pending.
+  Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
-  // Nobody runs the lane while it is held.
+  // No thread runs the lane while the returned lock is held.
   std::unique_lock<std::mutex> TryLock() {
     return std::unique_lock(running_mutex_, std::try_to_lock);
   }
 
-  // With the lock held: nothing that was added will be done any more, and its entries may end.
+  // Discards the queued work, so that its entries may be destroyed. Requires the lock.
   void Drop();
 
-  std::vector<Timing> TakeTimings();  // of works since the last call; none of what is on a device
+  std::vector<Timing> TakeTimings();  // since the last call; excludes GPU operations
 
   DeviceLane& device() const { return *executor_->device(); }
   void CloseDevice() { executor_->CloseDevice(); }  // requires the lock
@@ -74,15 +77,15 @@ class BulkLane {
   std::optional<Work> Next();
   Status Execute(Work& work);
 
-  std::mutex running_mutex_;  // whoever has it runs the executor
+  std::mutex running_mutex_;  // held by the thread that runs the executor
   const std::unique_ptr<Executor> executor_;
   const bool timed_;
   std::atomic<bool> running_{false};
 
   std::mutex backlog_mutex_;
-  std::deque<Work> backlog_;          // backlog_mutex_
-  std::vector<Timing> timings_;       // backlog_mutex_
-  std::atomic<std::size_t> open_{0};  // works that are not done
+  std::deque<Work> backlog_ HORA_GUARDED_BY(backlog_mutex_);
+  std::vector<Timing> timings_ HORA_GUARDED_BY(backlog_mutex_);
+  std::atomic<std::size_t> pending_{0};  // queued or running items
 };
 
 }  // namespace hora

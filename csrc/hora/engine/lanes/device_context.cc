@@ -11,7 +11,7 @@ namespace hora {
 DeviceContext::DeviceContext(int rank, int local_rank, std::size_t pinned_bytes, Open open)
     : rank_(rank), local_rank_(local_rank), pinned_bytes_(pinned_bytes), open_(std::move(open)) {}
 
-// What is missing once stays missing: CUDA does not look for devices a second time either.
+// A failure is cached, because CUDA does not search for devices a second time either.
 Status DeviceContext::OpenOnce() {
   if (opened_) return *opened_;
   Result<std::shared_ptr<DeviceRuntime>> runtime = open_();
@@ -46,10 +46,11 @@ Status DeviceContext::ChooseLocked(int index) {
                  rank_, index, count == 1 ? "cuda:0" : fmt::format("cuda:0 to cuda:{}", count - 1));
   }
   if (index_) {
-    return Error(StatusCode::kInvalidArgument,
-                 "rank {} works on cuda:{}, and cannot on cuda:{} besides: a rank has one GPU, "
-                 "which hvd.set_device() chooses before the first operation",
-                 rank_, *index_, index);
+    return Error(
+        StatusCode::kInvalidArgument,
+        "rank {} already uses cuda:{} and cannot also use cuda:{}. A rank has one GPU; select "
+        "it with hvd.set_device() before the first operation",
+        rank_, *index_, index);
   }
   events_ = std::make_shared<EventPool>(runtime_, index);
   index_ = index;
@@ -60,9 +61,9 @@ Result<int> DeviceContext::Chosen() {
   const std::lock_guard lock(mutex_);
   if (index_) return *index_;
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
-  const int turn = local_rank_ % runtime_->device_count();
-  if (Status status = ChooseLocked(turn); !status.ok()) return Fail(std::move(status));
-  return turn;
+  const int index = local_rank_ % runtime_->device_count();
+  if (Status status = ChooseLocked(index); !status.ok()) return Fail(std::move(status));
+  return index;
 }
 
 std::optional<int> DeviceContext::index() const {
@@ -84,13 +85,15 @@ std::shared_ptr<PinnedPool> DeviceContext::pinned() const {
 Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
   if (const Result<int> chosen = Chosen(); !chosen) return Fail(chosen.error());
   std::shared_ptr<EventPool> events;
+  std::shared_ptr<DeviceRuntime> runtime;
   {
     const std::lock_guard lock(mutex_);
     events = events_;
+    runtime = runtime_;
   }
   Result<EventPool::Lease> mark = events->Take();
   if (!mark) return mark;
-  if (Status status = runtime_->Record(**mark, stream); !status.ok()) {
+  if (Status status = runtime->Record(**mark, stream); !status.ok()) {
     return Fail(std::move(status));
   }
   return mark;
@@ -113,12 +116,12 @@ void DeviceContext::EmptyAllocatorCache() {
     runtime = runtime_;
   }
   if (!empty_cache || !device) return;
-  const CaptureModeGuard beside(*runtime);
+  const CaptureModeGuard guard(*runtime);
   empty_cache(*device);
 }
 
 Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t bytes,
-                                                              DeviceStream stream) {
+                                                                 DeviceStream stream) {
   const Result<int> device = Chosen();
   if (!device) return Fail(device.error());
   Allocate allocate;
@@ -129,7 +132,7 @@ Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t byt
     runtime = runtime_;
   }
   if (allocate) {
-    const CaptureModeGuard beside(*runtime);  // PyTorch's looks at its own streams only
+    const CaptureModeGuard guard(*runtime);  // PyTorch detects captures on its own streams only
     return allocate(*device, bytes, stream);
   }
   Result<std::byte*> memory = runtime->AllocateDevice(*device, std::max<std::size_t>(bytes, 1));

@@ -17,35 +17,35 @@
 namespace hora {
 namespace {
 
-// What the device gets to come to an end before its streams are left to it.
-constexpr Duration kLongestEnd = std::chrono::seconds(5);
+// The longest time that Close waits for the device.
+constexpr Duration kMaxShutdownTimeout = std::chrono::seconds(5);
 
 Result<std::shared_ptr<const NcclLibrary>> OpenNccl(const std::string& file) {
-  // Whoever names a file wants no other.
+  // An explicitly configured file has no fallback.
   return file.empty() ? NcclLibrary::Open({"libnccl.so.2"}) : NcclLibrary::Open({file}, file);
 }
 
 }  // namespace
 
 void LeakUntilExit(std::shared_ptr<void> what) {
-  static auto* const left = new std::vector<std::shared_ptr<void>>();  // never destroyed
+  static auto* const leaked = new std::vector<std::shared_ptr<void>>();  // never destroyed
   static std::mutex mutex;
   const std::lock_guard lock(mutex);
-  left->push_back(std::move(what));
+  leaked->push_back(std::move(what));
 }
 
-// What goes last stands first.
+// Members are destroyed in reverse order, so each may use those above it.
 struct DeviceLane::Opened {
   struct Marked {
     EventPool::Lease mark;
-    TimePoint since;  // when nothing was before it any more
+    TimePoint since;  // when this became the oldest pending event
   };
 
-  Opened(std::shared_ptr<DeviceRuntime> of, int device, OwnedStream own,
+  Opened(std::shared_ptr<DeviceRuntime> device_runtime, int device, OwnedStream owned_stream,
          const ReclaimMemory& reclaim_memory)
-      : runtime(std::move(of)),
+      : runtime(std::move(device_runtime)),
         index(device),
-        stream(std::move(own)),
+        stream(std::move(owned_stream)),
         scratch(runtime, device, reclaim_memory) {}
 
   const std::shared_ptr<DeviceRuntime> runtime;
@@ -53,18 +53,18 @@ struct DeviceLane::Opened {
   OwnedStream stream;
   DeviceBuffer scratch;
   std::unique_ptr<StagedBackend> staged;
-  std::unique_ptr<CollectiveBackend> direct;  // NCCL's, or layers with it; null: staged is all
-  NcclBackend* nccl = nullptr;                // in that
+  std::unique_ptr<CollectiveBackend> direct;  // NCCL or hierarchical; null if all is staged
+  NcclBackend* nccl = nullptr;                // points into `direct`
 
   std::mutex mutex;
-  std::deque<Marked> marks;  // mutex
+  std::deque<Marked> marks HORA_GUARDED_BY(mutex);
 };
 
 struct DeviceLane::Opening {
-  std::unique_ptr<Opened> opened;  // null: there is a problem
+  std::unique_ptr<Opened> opened;  // null if this rank cannot use its GPU
   std::shared_ptr<const NcclLibrary> library;
   std::unique_ptr<NcclCommunicator> communicator;
-  GpuBackendSelection choice;
+  GpuBackendSelection selection;
 };
 
 DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
@@ -74,7 +74,7 @@ DeviceLane::DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> d
 DeviceLane::~DeviceLane() { Close(); }
 
 Duration DeviceLane::shutdown_timeout() const {
-  return std::min(kLongestEnd, options_.timeout / 2);
+  return std::min(kMaxShutdownTimeout, options_.timeout / 2);
 }
 
 bool DeviceLane::Close() {
@@ -85,17 +85,17 @@ bool DeviceLane::Close() {
   if (opened->nccl != nullptr) {
     const TimePoint abort_at = deadline - shutdown_timeout() / 2;
     opened->nccl->BeginShutdown();
-    if (!IsPast(*opened, abort_at)) opened->nccl->Abort(Closed());
+    if (!WaitForStream(*opened, abort_at)) opened->nccl->Abort(ClosedError());
     opened->nccl->AwaitShutdown(abort_at);
   }
   {
     const std::lock_guard lock(mutex_);
     opened_.reset();
   }
-  const bool is_past = IsPast(*opened, deadline);
-  const bool has_ended = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
+  const bool is_idle = WaitForStream(*opened, deadline);
+  const bool nccl_done = opened->nccl == nullptr || opened->nccl->Shutdown(deadline);
   marked_.store(0);
-  if (is_past && has_ended) return true;
+  if (is_idle && nccl_done) return true;
   // The device may still write to this memory, so it must never be reused.
   Log(LogLevel::kWarning, options_.names.Of(options_.rank),
       fmt::format("timed out waiting for cuda:{} to finish the operations of {}; their memory is "
@@ -105,52 +105,52 @@ bool DeviceLane::Close() {
   return false;
 }
 
-Status DeviceLane::Closed() const {
-  return Error(StatusCode::kShutDown, "rank {}: {} has ended", options_.names.Of(options_.rank),
+Status DeviceLane::ClosedError() const {
+  return Error(StatusCode::kShutDown, "rank {}: {} has shut down", options_.names.Of(options_.rank),
                options_.name);
 }
 
-// A lost device does nothing any more.
-bool DeviceLane::IsPast(Opened& opened, TimePoint until) const {
+// Returns true if the stream is idle by `until`. A failed device counts as idle.
+bool DeviceLane::WaitForStream(Opened& opened, TimePoint until) const {
   const Result<EventPool::Lease> end = device_->Mark(opened.stream.get());
   const Status status = end ? opened.runtime->Await(**end, until) : end.error();
   return status.ok() || status.code() == StatusCode::kInternal;
 }
 
 Status DeviceLane::Open() {
-  if (is_closed_) return Closed();
+  if (is_closed_) return ClosedError();
   if (is_open_) return Status::Ok();
   Opening opening;
-  const GpuCapabilities mine = Prepare(opening);
-  const Result<std::vector<std::string>> texts = Exchange(mine.ToText());
+  const GpuCapabilities local = Prepare(opening);
+  const Result<std::vector<std::string>> texts = Exchange(local.ToText());
   if (!texts) return texts.error();
-  std::vector<GpuCapabilities> cards;
+  std::vector<GpuCapabilities> all_caps;
   for (const std::string& text : *texts) {
-    Result<GpuCapabilities> card = GpuCapabilities::FromText(text);
-    if (!card) return card.error();
-    cards.push_back(std::move(*card));
+    Result<GpuCapabilities> caps = GpuCapabilities::FromText(text);
+    if (!caps) return caps.error();
+    all_caps.push_back(std::move(*caps));
   }
-  Result<GpuBackendSelection> choice =
-      SelectGpuBackend(cards, options_.names, options_.layout, options_.flat);
-  if (!choice) {
-    refusal_ = choice.error();
+  Result<GpuBackendSelection> selection =
+      SelectGpuBackend(all_caps, options_.names, options_.layout, options_.flat);
+  if (!selection) {
+    refusal_ = selection.error();
     is_open_ = true;
     return Status::Ok();
   }
-  opening.choice = std::move(*choice);
-  if (opening.choice.route != GpuBackend::kStaged) {
+  opening.selection = std::move(*selection);
+  if (opening.selection.route != GpuBackend::kStaged) {
     if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok())
       return status;
   }
   is_open_ = true;
   if (!refusal_.ok()) return Status::Ok();
   MakeBackends(opening);
-  LogChoice(opening);
+  LogSelection(opening);
   {
     const std::lock_guard lock(mutex_);
     opened_ = std::move(opening.opened);
   }
-  // Whoever has lost the group meanwhile found nothing to abort.
+  // An Abort that raced with Open found nothing to abort.
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
   return abort_reason;
@@ -167,65 +167,70 @@ void DeviceLane::MakeBackends(Opening& opening) {
                                          std::move(opening.communicator), std::move(options));
     opened.nccl = nccl.get();
   }
-  opened.staged = Staged(opened, host_, options_.rank, options_.names);
-  if (opening.choice.route != GpuBackend::kHierarchical) {
+  opened.staged = MakeStagedBackend(opened, host_, options_.rank, options_.names);
+  if (opening.selection.route != GpuBackend::kHierarchical) {
     opened.direct = std::move(nccl);
     return;
   }
   const HostLayout& layout = options_.layout;
   std::unique_ptr<CollectiveBackend> across;
   if (options_.across != nullptr) {
-    across = Staged(opened, *options_.across, layout.host_of(options_.rank),
-                    options_.names.Subset(layout.column_of(layout.local_of(options_.rank))));
+    across =
+        MakeStagedBackend(opened, *options_.across, layout.host_of(options_.rank),
+                          options_.names.Subset(layout.column_of(layout.local_of(options_.rank))));
   }
   opened.direct = std::make_unique<DeviceHierarchy>(layout, options_.rank, std::move(nccl),
                                                     std::move(across), *opened.staged);
 }
 
-std::unique_ptr<StagedBackend> DeviceLane::Staged(Opened& opened, CollectiveBackend& inner,
-                                                  int rank, RankMap names) const {
+std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
+                                                             CollectiveBackend& inner, int rank,
+                                                             RankMap names) const {
   StagingOptions options{.rank = rank,
                          .names = std::move(names),
                          .timeout = options_.timeout,
                          .abort_reason = options_.abort_reason,
                          .preemption = options_.preemption};
-  // A copy down may wait for what NCCL will never do.
+  // A device-to-host copy may be queued behind an NCCL operation that has failed.
   if (opened.nccl != nullptr) options.abort_reason = [nccl = opened.nccl] { return nccl->Check(); };
   return std::make_unique<StagedBackend>(opened.runtime, opened.index, device_->pinned(), inner,
                                          std::move(options));
 }
 
-// Nothing of it may fail for this rank alone: the others wait for its card.
+// Errors go into the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
-  GpuCapabilities card{.wanted = options_.config.backend};
+  GpuCapabilities caps{.wanted = options_.config.backend};
   const Result<int> index = device_->Chosen();
   if (!index) {
-    card.problem = index.error().message();
-    return card;
+    caps.problem = index.error().message();
+    return caps;
   }
   const std::shared_ptr<DeviceRuntime> runtime = device_->runtime().value();
-  const Result<DeviceProperties> facts = runtime->GetProperties(*index);
+  const Result<DeviceProperties> properties = runtime->GetProperties(*index);
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
-  const Status current = DeviceGuard(*runtime, *index).status();  // as NCCL will want it
-  if (!facts || !stream || !current.ok()) {
-    card.problem = (!facts ? facts.error() : !stream ? stream.error() : current).message();
-    return card;
+  const Status current = DeviceGuard(*runtime, *index).status();  // NCCL will need this too
+  if (!properties || !stream || !current.ok()) {
+    caps.problem = (!properties ? properties.error()
+                    : !stream   ? stream.error()
+                                : current)
+                       .message();
+    return caps;
   }
-  card.uuid = facts->uuid;
+  caps.uuid = properties->uuid;
   opening.opened = std::make_unique<Opened>(runtime, *index, std::move(*stream),
                                             [device = device_] { device->EmptyAllocatorCache(); });
-  if (options_.config.backend == "staged") return card;
+  if (options_.config.backend == "staged") return caps;
   Result<std::shared_ptr<const NcclLibrary>> library = OpenNccl(options_.config.nccl_library);
   if (library) {
     opening.library = std::move(*library);
-    card.nccl_version = opening.library->version();
+    caps.nccl_version = opening.library->version();
   } else {
-    card.no_nccl = library.error().message();
+    caps.no_nccl = library.error().message();
   }
-  return card;
+  return caps;
 }
 
-// Over all ranks of the set, or in layers over those of this host.
+// Creates a communicator over the whole set or, if hierarchical, over its ranks on this host.
 Status DeviceLane::CreateNccl(Opening& opening) {
   const HostLayout& layout = options_.layout;
   NcclCommunicatorOptions group{
@@ -234,82 +239,82 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .device = opening.opened->index,
       .names = options_.names,
       .name = options_.name,
-      // Who has failed waits for the others to say so, too.
+      // Half the timeout, because a rank that fails early waits for the others to report as well.
       .timeout = options_.timeout / 2,
       .abort_reason = options_.abort_reason,
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
             static_cast<void>(runtime->MakeCurrent(index));
-            runtime->ExchangeCaptureMode(
-                CaptureMode::kRelaxed);  // the thread has nothing else to do
+            // The thread belongs to NCCL, so the mode is never restored.
+            runtime->ExchangeCaptureMode(CaptureMode::kRelaxed);
           },
       .shutdown_timeout = shutdown_timeout() / 2};
   std::string key = "nccl/" + options_.key;
-  if (opening.choice.route == GpuBackend::kHierarchical) {
+  if (opening.selection.route == GpuBackend::kHierarchical) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
     group.names = options_.names.Subset(layout.ranks_of(host));
     key += fmt::format(".{}", host);
   }
-  UniqueIdExchange share = [this](const std::string& mine, TimePoint) -> Result<std::string> {
-    Result<std::vector<std::string>> said = Exchange(mine);
-    if (!said) return Fail(std::move(said.error()));
-    return std::move(said->front());
+  UniqueIdExchange exchange = [this](const std::string& local, TimePoint) -> Result<std::string> {
+    Result<std::vector<std::string>> ids = Exchange(local);
+    if (!ids) return Fail(std::move(ids.error()));
+    return std::move(ids->front());
   };
   if (options_.store != nullptr) {
-    share =
+    exchange =
         ExchangeViaStore(options_.store, std::move(key), group.rank == 0, options_.abort_reason);
   }
   const DeviceGuard current(*opening.opened->runtime, opening.opened->index);
   if (!current.status().ok()) return current.status();
-  const CaptureModeGuard beside(*opening.opened->runtime);
-  auto created = NcclCommunicator::Create(opening.library, share, std::move(group));
+  const CaptureModeGuard capture_guard(*opening.opened->runtime);
+  auto created = NcclCommunicator::Create(opening.library, exchange, std::move(group));
   if (!created) return created.error();
   opening.communicator = std::move(*created);
   return Status::Ok();
 }
 
-Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& mine) {
-  const Result<std::vector<std::string>> all = Exchange(mine.message());
+Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
+  const Result<std::vector<std::string>> all = Exchange(local.message());
   if (!all) return all.error();
   const auto failed = std::ranges::find_if(*all, [](const auto& text) { return !text.empty(); });
   if (failed == all->end()) return Status::Ok();
-  if (opening.communicator != nullptr) {  // to end it in peace would take the others
+  if (opening.communicator != nullptr) {  // a clean shutdown would need all ranks
     opening.communicator->Abort(Status(StatusCode::kPeerFailed, *failed));
     opening.communicator.reset();
   }
-  opening.choice = {.route = GpuBackend::kStaged, .why = *failed};
+  opening.selection = {.route = GpuBackend::kStaged, .why = *failed};
   if (options_.config.backend == "nccl") {
     refusal_ = Error(StatusCode::kResource,
-                     "HORA_GPU_BACKEND=nccl asks for NCCL, which does not work: {}. "
-                     "HORA_GPU_BACKEND=auto goes through the host's memory instead",
+                     "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
+                     "HORA_GPU_BACKEND=auto to stage through host memory instead",
                      *failed);
   }
   return Status::Ok();
 }
 
-void DeviceLane::LogChoice(const Opening& opening) const {
+void DeviceLane::LogSelection(const Opening& opening) const {
   if (options_.rank != 0) return;
-  const std::string what = fmt::format("GPU tensors of {} go ", options_.name);
+  const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
   const int rank = options_.names.Of(options_.rank);
-  const std::string& why = opening.choice.why;
-  if (opening.choice.route == GpuBackend::kNccl) {
-    Log(LogLevel::kInfo, rank, what + "by " + opening.library->description());
-  } else if (opening.choice.route == GpuBackend::kHierarchical) {
+  const std::string& why = opening.selection.why;
+  if (opening.selection.route == GpuBackend::kNccl) {
+    Log(LogLevel::kInfo, rank, what + opening.library->description());
+  } else if (opening.selection.route == GpuBackend::kHierarchical) {
     Log(LogLevel::kInfo, rank,
-        fmt::format("{}by {} inside hosts, and through their memory between them", what,
+        fmt::format("{}{} within hosts and host memory between hosts", what,
                     opening.library->description()));
   } else if (why.empty()) {
-    Log(LogLevel::kInfo, rank, what + "through the host's memory");
+    Log(LogLevel::kInfo, rank, what + "staging through host memory");
   } else {
-    Log(LogLevel::kWarning, rank, what + "through the host's memory: " + why);
+    Log(LogLevel::kWarning, rank, what + "staging through host memory: " + why);
   }
 }
 
-Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view mine) {
+Result<std::vector<std::string>> DeviceLane::Exchange(std::string_view local) {
   static_assert(GpuCapabilities::kBytes >= kMaxUniqueIdMessageBytes);
-  return AllgatherStringsOnLane(host_, options_.rank, options_.layout.size(), mine,
+  return AllgatherStringsOnLane(host_, options_.rank, options_.layout.size(), local,
                                 GpuCapabilities::kBytes);
 }
 
@@ -323,22 +328,23 @@ DeviceStream DeviceLane::stream() const {
 }
 
 Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
-  if (opened_ == nullptr) return Closed();
+  if (opened_ == nullptr) return ClosedError();
   if (ready == nullptr) return Status::Ok();
   return opened_->runtime->Wait(stream(), *ready);
 }
 
 CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
-  // Codecs run on the host. Layers pass it on their way between hosts, NCCL alone never does.
-  const Compression& how = params.compression;
-  const bool is_coded = how.is_on() && (how.inside_hosts || options_.layout.hosts() > 1);
-  if (is_coded && opened_->direct.get() == opened_->nccl) return *opened_->staged;
+  // Codecs run on the host, which the hierarchical backend passes through but plain NCCL does not.
+  const Compression& compression = params.compression;
+  const bool is_compressed =
+      compression.is_on() && (compression.inside_hosts || options_.layout.hosts() > 1);
+  if (is_compressed && opened_->direct.get() == opened_->nccl) return *opened_->staged;
   if (opened_->direct != nullptr && opened_->direct->Supports(params)) return *opened_->direct;
   return *opened_->staged;
 }
 
 Result<EventPool::Lease> DeviceLane::Mark() {
-  if (opened_ == nullptr) return Fail(Closed());
+  if (opened_ == nullptr) return Fail(ClosedError());
   Result<EventPool::Lease> mark = device_->Mark(stream());
   if (!mark) return mark;
   Opened& opened = *opened_;
@@ -349,7 +355,7 @@ Result<EventPool::Lease> DeviceLane::Mark() {
   return mark;
 }
 
-// A device that cannot even mark it is lost, and does nothing any more.
+// If recording fails, the device has failed and runs nothing.
 EventPool::Lease DeviceLane::MarkPending() {
   if (opened_ == nullptr) return nullptr;
   return device_->Mark(stream()).value_or(nullptr);
@@ -363,7 +369,7 @@ Result<std::span<std::byte>> DeviceLane::Scratch(std::size_t bytes) {
 }
 
 Result<std::shared_ptr<std::byte>> DeviceLane::AllocateResult(std::size_t bytes) {
-  if (opened_ == nullptr) return Fail(Closed());
+  if (opened_ == nullptr) return Fail(ClosedError());
   return device_->AllocateResult(bytes, stream());
 }
 
@@ -372,7 +378,7 @@ std::shared_ptr<DeviceLane::Opened> DeviceLane::opened() const {
   return opened_;
 }
 
-// opened.mutex held. One stream comes to its marks in their order.
+// Events of one stream complete in order.
 Status DeviceLane::DropDone(Opened& opened) {
   while (!opened.marks.empty()) {
     const Result<bool> done = opened.runtime->IsDone(*opened.marks.front().mark);
@@ -389,7 +395,7 @@ Status DeviceLane::Check() {
   const std::shared_ptr<Opened> opened = this->opened();
   if (opened == nullptr) return Status::Ok();
   Status status;
-  std::optional<TimePoint> since;  // none: nothing was marked
+  std::optional<TimePoint> since;  // nullopt if no event is pending
   {
     const std::lock_guard lock(opened->mutex);
     status = DropDone(*opened);
@@ -399,11 +405,12 @@ Status DeviceLane::Check() {
   if (status.ok() && opened->nccl != nullptr) status = opened->nccl->Check();
   if (status.ok() && options_.abort_reason) status = options_.abort_reason();
   if (status.ok() && since && Now() - *since > options_.timeout) {
-    status = Error(StatusCode::kStalled,
-                   "rank {}: cuda:{} has not come to the end of an operation of {} for {:.3g} s: a "
-                   "kernel before it hangs, or a rank has not put the operation on its device",
-                   options_.names.Of(options_.rank), opened->index, options_.name,
-                   std::chrono::duration<double>(options_.timeout).count());
+    status =
+        Error(StatusCode::kStalled,
+              "rank {}: cuda:{} timed out on an operation of {} after {:.3g} s. An earlier kernel "
+              "hangs, or another rank has not enqueued the operation on its device",
+              options_.names.Of(options_.rank), opened->index, options_.name,
+              std::chrono::duration<double>(options_.timeout).count());
   }
   if (!status.ok()) Abort(status);
   return status;

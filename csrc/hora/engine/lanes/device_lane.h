@@ -1,4 +1,4 @@
-// The operations of one lane of a process set on this rank's GPU.
+// The GPU side of a lane: its stream and its NCCL and staged backends.
 #pragma once
 
 #include <atomic>
@@ -15,6 +15,7 @@
 #include "hora/base/config.h"
 #include "hora/base/result.h"
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/nccl/nccl_backend.h"
 #include "hora/collectives/preemption.h"
@@ -28,72 +29,73 @@
 
 namespace hora {
 
-// Whether an operation moves memory of a device.
+// Returns true if the operation reads or writes GPU memory.
 inline bool IsOnDevice(const OpParams& params) {
   return params.device.type != DeviceType::kCpu && params.kind != OpKind::kBarrier &&
          params.kind != OpKind::kJoin;
 }
 
-// `what` stays until the process ends: a device that does not come to an end may use it.
+// Keeps `what` alive until the process exits, because a hung GPU may still use it.
 void LeakUntilExit(std::shared_ptr<void> what);
 
 struct DeviceLaneOptions {
-  int rank = 0;  // place in the set
+  int rank = 0;  // group rank
   RankMap names;
   HostLayout layout;
-  std::string name;  // of the set, for texts
-  std::string key;   // of the set and lane, unique in the job
+  std::string name;  // the set's name in messages
+  std::string key;   // identifies the set and lane within the job
   DeviceConfig config;
   Duration timeout{};
-  std::function<Status()> abort_reason;  // not OK: why the set has ended
+  std::function<Status()> abort_reason;  // not OK once the set is aborted
   PreemptionHooks preemption;
-  std::shared_ptr<Store> store;  // null on one host: NCCL's id goes through `host`
-  bool flat = false;             // HORA_BACKEND: nothing is to go in layers
-  // What has the hosts as its ranks, for memory of the host; null in a rank without a part in it.
+  std::shared_ptr<Store> store;  // null on one host, where NCCL's id is sent through `host`
+  bool flat = false;             // HORA_BACKEND disables hierarchical collectives
+  // The cross-host backend for host memory. Null on a rank that takes no part in it.
   CollectiveBackend* across = nullptr;
 };
 
-// Owns a stream, and the backends of device memory: NCCL's, inside the hosts or over all ranks, and
-// the one that stages through the host for what NCCL cannot do, or for everything. Opened by the
-// first operation that all ranks have agreed on, so that who has no GPU tensors pays nothing.
+// Owns a stream and the GPU backends: NCCL, within each host or across all ranks, and the staged
+// backend, which goes through host memory when NCCL is unavailable or lacks an operation. The first
+// agreed GPU operation opens the lane, so CPU-only jobs pay nothing.
 //
 // Check, Abort and is_busy are thread-safe. All other methods are called by the thread that runs
 // the lane, and wait for the device only in staged operations and in Close.
 class DeviceLane {
  public:
-  // `host` does the same lane's operations on host memory; it and options.across outlive this.
+  // `host` is the same lane's backend for host memory. It and options.across must outlive this
+  // object.
   DeviceLane(CollectiveBackend& host, std::shared_ptr<DeviceContext> device,
              DeviceLaneOptions options);
   ~DeviceLane();  // calls Close
   DeviceLane(const DeviceLane&) = delete;
   DeviceLane& operator=(const DeviceLane&) = delete;
 
-  // Collective at the first call: the ranks show each other their cards and choose. Not OK: the
-  // group is lost.
+  // The first call is collective: the ranks exchange their GpuCapabilities and select a backend. An
+  // error is fatal to the set.
   Status Open();
-  // After Open: why no rank of the set can work on GPU tensors, the same on all; OK: all can.
+  // After Open: the reason why the set cannot use GPU tensors, equal on all ranks, or OK.
   const Status& refusal() const { return refusal_; }
 
   Device device() const;
   DeviceStream stream() const;
-  // What is put on the stream from now on comes after `ready`; null is nothing.
+  // Makes the stream wait for `ready`, which may be null.
   Status StartAfter(const EventPool::Lease& ready);
-  CollectiveBackend& BackendFor(const OpParams& params);  // Adasum too
-  // What is on the stream up to now, for those who wait for it. Check answers for it.
+  CollectiveBackend& BackendFor(const OpParams& params);  // also for Adasum
+  // Records an event on the stream, which Check monitors until it completes.
   Result<EventPool::Lease> Mark();
-  // Memory for a rank without operands; the same place in every call, larger where needed.
+  // Returns a reused, growing buffer for a joined rank, which has no tensors.
   Result<std::span<std::byte>> Scratch(std::size_t bytes);
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes);
 
-  // What operations may have put on the stream that failed on the way; null: nothing is left of it.
+  // Returns an event after the work that failed operations may have enqueued, or null if there is
+  // none.
   EventPool::Lease MarkPending();
 
-  // Whether the device is still at work on something that was marked, as far as Mark and Check
-  // have seen.
+  // Returns true if an event from Mark was incomplete at the last Mark or Check.
   bool is_busy() const { return marked_.load() != 0; }
-  // Looks at what the device is at. Not OK: it will never come to an end (NCCL said so, the set has
-  // ended, or it takes longer than the patience): the streams were released where that is possible,
-  // the group is lost.
+  // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
+  // the
+  // timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if possible.
   Status Check();
   void Abort(const Status& cause);
 
@@ -104,21 +106,21 @@ class DeviceLane {
   bool Close();
 
  private:
-  struct Opened;   // what there is once it is open
-  struct Opening;  // … and on the way there
+  struct Opened;   // the resources of an open lane
+  struct Opening;  // the state while Open runs
 
   GpuCapabilities Prepare(Opening& opening);
   Status CreateNccl(Opening& opening);
   void MakeBackends(Opening& opening);
-  std::unique_ptr<StagedBackend> Staged(Opened& opened, CollectiveBackend& inner, int rank,
-                                        RankMap names) const;
-  Status CheckNcclOnAllRanks(Opening& opening, const Status& mine);
-  void LogChoice(const Opening& opening) const;
-  Result<std::vector<std::string>> Exchange(std::string_view mine);
+  std::unique_ptr<StagedBackend> MakeStagedBackend(Opened& opened, CollectiveBackend& inner,
+                                                   int rank, RankMap names) const;
+  Status CheckNcclOnAllRanks(Opening& opening, const Status& local);
+  void LogSelection(const Opening& opening) const;
+  Result<std::vector<std::string>> Exchange(std::string_view local);
   std::shared_ptr<Opened> opened() const;
-  Status DropDone(Opened& opened);  // marks that the device is past
-  bool IsPast(Opened& opened, TimePoint until) const;
-  Status Closed() const;
+  Status DropDone(Opened& opened);  // removes completed events; requires opened.mutex
+  bool WaitForStream(Opened& opened, TimePoint until) const;
+  Status ClosedError() const;
   Duration shutdown_timeout() const;
 
   CollectiveBackend& host_;
@@ -128,8 +130,10 @@ class DeviceLane {
   Status refusal_;
   bool is_closed_ = false;
   std::atomic<std::size_t> marked_{0};
-  mutable std::mutex mutex_;        // against Check and Abort
-  std::shared_ptr<Opened> opened_;  // mutex_; null before Open and after Close
+  // The thread that runs the lane is the only writer of opened_ and reads it without the mutex. All
+  // other threads must lock.
+  mutable std::mutex mutex_;
+  std::shared_ptr<Opened> opened_;  // null before Open and after Close
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// What compression has lost of each tensor, until the next one of its name.
+// Error feedback: the compression residual of each tensor, kept for the next operation of its name.
 #pragma once
 
 #include <cstddef>
@@ -12,31 +12,34 @@
 #include <string_view>
 #include <vector>
 
+#include "hora/base/thread_annotations.h"
 namespace hora {
 
-// Owns the memory, of which only what has been written to takes up room. Any thread; what Of has
-// returned is for the operation of that name, of which there is one at a time.
+// Owns the residuals; untouched pages use no memory. Thread-safe. A span from Of belongs to the one
+// pending operation with that name.
 class ErrorFeedbackStore {
  public:
-  // For `elements` numbers of one tensor of an operation; zeros at first, and when their number has
-  // changed. Valid until then, or until it is set.
+  // Returns the residual of one tensor of an operation. It is zero at first. A call with a
+  // different
+  // `elements` resets it and invalidates earlier spans.
   std::span<float> Of(std::string_view name, std::uint32_t tensor, std::size_t elements);
 
-  // Calls visit(name, tensor, errors) for all there are.
+  // Calls visit(name, tensor, residual) for every residual.
   void ForEach(const std::function<void(const std::string& name, std::uint32_t tensor,
-                                        std::span<float> errors)>& visit) const;
+                                        std::span<float> residual)>& visit) const;
 
  private:
   struct Free {
     void operator()(float* memory) const;
   };
-  struct Errors {
+  struct Residual {
     std::unique_ptr<float[], Free> memory;
     std::size_t elements = 0;
   };
 
   mutable std::mutex mutex_;
-  std::map<std::string, std::vector<Errors>, std::less<>> errors_;  // mutex_; by tensor
+  // Keyed by operation name, then indexed by tensor.
+  std::map<std::string, std::vector<Residual>, std::less<>> residuals_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora

@@ -29,7 +29,7 @@ std::size_t AlignedBytes(const TensorView& view) {
   return (view.nbytes() + kScratchAlignment - 1) / kScratchAlignment * kScratchAlignment;
 }
 
-// The rows of one tensor of an allgather, by rank.
+// Returns each rank's number of rows for one tensor of an allgather.
 std::vector<std::int64_t> RowsByRank(const Response& response, std::size_t tensor) {
   const std::size_t tensors = response.params.tensor_count();
   std::vector<std::int64_t> rows;
@@ -40,9 +40,10 @@ std::vector<std::int64_t> RowsByRank(const Response& response, std::size_t tenso
   return rows;
 }
 
-// Whether rows may come straight into the output that the caller has given. Of an allgather,
-// those that begin at byte `own` may be the input itself.
-bool Fits(const MemberBuffers& given, const TensorView& result, OpKind kind, std::size_t own) {
+// Returns true if the result can be written directly to the caller's output. The input must not
+// overlap it, except that an allgather's input may be this rank's slice, at byte offset `own`.
+bool CanWriteToOutput(const MemberBuffers& given, const TensorView& result, OpKind kind,
+                      std::size_t own) {
   const auto& [input, output] = given;
   if (output.data == nullptr || output.device.type != DeviceType::kCpu ||
       output.dtype != result.dtype || output.nbytes() != result.nbytes()) {
@@ -88,7 +89,7 @@ Status Executor::Execute(std::span<Agreed> agreed) {
 
 void Executor::CloseDevice() {
   if (device_ == nullptr || device_->Close()) return;
-  // Results, too, that were never handed out.
+  // The device may also still write to outputs that were never returned.
   LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
 }
 
@@ -102,7 +103,7 @@ void Executor::Begin(std::span<Agreed> agreed) {
     if (!response->error.ok()) {
       Refuse(entry, response->error);
     } else if (!response->absent.Contains(options_.rank)) {
-      Check(entry != nullptr, "what was agreed is pending on every rank");
+      Check(entry != nullptr, "an agreed operation is pending on every rank");
       in_flight.entry = entry;
       in_flight.open_tensors = response->params.tensor_count();
     } else {
@@ -117,25 +118,25 @@ Status Executor::ExecuteBatch(const Batch& batch) {
   Status status;
   mark_.reset();
   if (IsOnDevice(batch.params)) {
-    bool refused = false;
-    status = OpenDevice(batch, refused);
-    if (!status.ok() || refused) return status;
+    bool rejected = false;
+    status = OpenDevice(batch, rejected);
+    if (!status.ok() || rejected) return status;
   }
   switch (batch.params.kind) {
-    case OpKind::kBarrier:  // all ranks have arrived, which is all that these ask for
+    case OpKind::kBarrier:  // negotiation has already synchronized all ranks
     case OpKind::kJoin:
       break;
     case OpKind::kAlltoall:
       status = Alltoall(batch, first);
       break;
     default:
-      status = Fused(batch);
+      status = RunFused(batch);
   }
   if (status.ok()) BatchDone(batch);
   return status;
 }
 
-Status Executor::Fused(const Batch& batch) {
+Status Executor::RunFused(const Batch& batch) {
   const Response& first = *agreed_[batch.members.front().response];
   buffers_.clear();
   const bool is_absent = first.absent.Contains(options_.rank);
@@ -159,9 +160,9 @@ Status Executor::Fused(const Batch& batch) {
 }
 
 ByteStream Executor::ResidualsOf(const Batch& batch) const {
-  const Compression& how = batch.params.compression;
-  const bool compresses = options_.size > 1 && (options_.over_network || how.inside_hosts);
-  if (!how.feedback || !compresses || options_.residuals == nullptr) return {};
+  const Compression& compression = batch.params.compression;
+  const bool compresses = options_.size > 1 && (options_.over_network || compression.inside_hosts);
+  if (!compression.feedback || !compresses || options_.residuals == nullptr) return {};
   std::vector<std::span<std::byte>> residuals;
   for (const Batch::Member& member : batch.members) {
     const Response& response = *agreed_[member.response];
@@ -172,22 +173,22 @@ ByteStream Executor::ResidualsOf(const Batch& batch) const {
   return ByteStream(std::move(residuals));
 }
 
-// A function of agreed data: the ranks meet for it, whatever each of them finds.
+// Uses only agreed data, because all ranks must then synchronize to compare their plans.
 bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
   return call.params.kind == OpKind::kAllreduce && !IsOnDevice(call.params) &&
          call.absent.empty() && call.bytes_per_rank[0] > options_.tuning.small_allreduce_bytes;
 }
 
-// Refused: some rank of the set has no GPU; all ranks know which, and go on with other things.
-Status Executor::OpenDevice(const Batch& batch, bool& refused) {
-  Check(device_ != nullptr, "operations on a device take the lane that has one");
+// Sets `rejected` on all ranks if the set cannot use GPU tensors. That fails only this batch.
+Status Executor::OpenDevice(const Batch& batch, bool& rejected) {
+  Check(device_ != nullptr, "GPU operations run on the lane that has a device");
   if (Status status = device_->Open(); !status.ok()) return status;
-  refused = !device_->refusal().ok();
+  rejected = !device_->refusal().ok();
   EventPool::Lease awaited;
   for (const Batch::Member& member : batch.members) {
     TensorEntry*& entry = in_flight_[member.response].entry;
     if (entry == nullptr) continue;
-    if (refused) {
+    if (rejected) {
       Refuse(std::exchange(entry, nullptr), device_->refusal());
     } else if (awaited != entry->ready) {
       awaited = entry->ready;
@@ -218,7 +219,7 @@ Status Executor::FindBuffers(const Batch& batch) {
   return Status::Ok();
 }
 
-// Makes `buffers.output` the place for so many rows of each rank.
+// Points `buffers.output` at memory for `rows` rows from each rank.
 Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& params,
                                                            std::size_t tensor,
                                                            std::vector<std::int64_t> rows,
@@ -228,7 +229,7 @@ Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& param
   view.shape = view.shape.WithFirstDim(std::reduce(rows.begin(), rows.begin() + options_.rank));
   const std::size_t own = view.nbytes();
   view.shape = view.shape.WithFirstDim(std::reduce(rows.begin(), rows.end()));
-  if (Fits(given, view, params.kind, own)) {
+  if (CanWriteToOutput(given, view, params.kind, own)) {
     view.data = given.output.data;
     return std::make_shared<Gathered>(std::move(rows), 0, nullptr);
   }
@@ -245,7 +246,7 @@ Result<std::shared_ptr<Gathered>> Executor::AllocateOutput(const OpParams& param
   return gathered;
 }
 
-// This rank has joined: it takes part in the work with memory that nobody reads.
+// A joined rank takes part in the collective with scratch memory whose result is discarded.
 Status Executor::MakeScratch(const Batch& batch) {
   std::size_t needed = 0;
   for (const Batch::Member& member : batch.members) {
@@ -281,7 +282,7 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   const TensorView& input = entry.input;
   Result<std::vector<std::uint64_t>> bytes = table->Bytes(
       static_cast<std::uint64_t>(input.shape.elements_per_row()) * SizeOf(input.dtype));
-  if (!bytes) {  // all ranks see the same table, so they all come here
+  if (!bytes) {  // all ranks have the same table, so all of them fail
     Refuse(std::exchange(in_flight.entry, nullptr), bytes.error());
     return Status::Ok();
   }
@@ -327,8 +328,9 @@ Status Executor::Dispatch(CollectiveCall& call) {
   return Status::Ok();
 }
 
-// Operations whose last tensors were in the batch are done. Their names are free before anybody can
-// know that.
+// Completes the operations whose last tensors were in this batch. Their names are released first,
+// so
+// that a waiter can reuse them at once.
 void Executor::BatchDone(const Batch& batch) {
   done_.clear();
   entries_.clear();
@@ -351,7 +353,7 @@ void Executor::BatchDone(const Batch& batch) {
 }
 
 void Executor::Refuse(TensorEntry* entry, const Status& error) {
-  if (entry == nullptr) return;  // an error about a tensor that this rank never submitted
+  if (entry == nullptr) return;  // this rank never submitted the operation
   const OpKind kind = entry->request.params.kind;
   const std::shared_ptr<Handle> handle = queue_.Remove(entry);
   const Status status = InProcessSet(options_.process_set, error);
@@ -364,7 +366,7 @@ int Executor::DivisorOf(const Response& response) const {
   return options_.size - response.absent.count();
 }
 
-// Adasum is made of collectives that move bytes; any reduction stands for them.
+// Adasum is built from data-movement collectives, so any backend that supports a sum will do.
 CollectiveBackend& Executor::BackendForAdasum(OpParams params) {
   params.reduce_op = ReduceOp::kSum;
   return BackendFor(params);
@@ -374,7 +376,7 @@ CollectiveBackend& Executor::BackendFor(const OpParams& params) {
   for (const auto& backend : backends_) {
     if (backend->Supports(params)) return *backend;
   }
-  Check(false, "some backend supports whatever passes CheckSubmission");
+  Check(false, "every operation that passes CheckSubmission has a backend");
   return *backends_.front();
 }
 

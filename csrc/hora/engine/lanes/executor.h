@@ -1,4 +1,4 @@
-// Runs what was agreed: plan, pack, collective, complete.
+// Executes agreed operations: plans fusion, packs tensors, calls a backend, and completes handles.
 #pragma once
 
 #include <cstddef>
@@ -26,55 +26,58 @@ namespace hora {
 
 struct ExecutorOptions {
   int process_set = 0;
-  int rank = 0;  // place in the set
+  int rank = 0;  // group rank
   int size = 1;
   RankMap names;
   Tuning tuning;
   bool join_divides_by_size = false;
-  bool bulk = false;                              // which lane this is, for the observer
+  bool bulk = false;                              // the lane, for the observer
   std::shared_ptr<OutputPool> result_memory;      // may be null
-  std::shared_ptr<ErrorFeedbackStore> residuals;  // of compression; null: it gets none
-  bool over_network = false;                      // where everything that asks for it is compressed
+  std::shared_ptr<ErrorFeedbackStore> residuals;  // null disables error feedback
+  bool over_network = false;                      // codecs then apply even without inside_hosts
 };
 
-// Owns the backends; uses the queue and the observer. Progress context only. Blocks while data
-// moves; what is on a device is done for a handle once it is on the stream. The steady state of a
-// cached allreduce keeps its buffers.
+// Owns the backends; the queue and the observer must outlive it. Used by one thread at a time.
+// Blocks
+// while data moves, but completes a GPU operation's handle once it is enqueued on the stream. A
+// cached allreduce reuses its buffers in the steady state.
 class Executor {
  public:
-  // `device` does what is on a GPU, and may use the backends; null: this lane gets none of that.
+  // `device` runs GPU operations and may use the backends. It is null on a lane without them.
   Executor(ExecutorOptions options, std::vector<std::unique_ptr<CollectiveBackend>> backends,
            std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer);
 
-  // Completes the handle of every response, once all its tensors are done. Not OK: the data plane
-  // is lost, and the handles of this and later batches are still open. Takes the responses.
+  // Consumes the responses and completes each handle once all its tensors are done. An error means
+  // that
+  // the data plane has failed; the handles of this and later batches are then still pending.
   Status Execute(std::span<Agreed> agreed);
 
-  // Completes the handle of `entry` with an error; null is nothing.
+  // Completes the handle of `entry`, which may be null, with an error.
   void Refuse(TensorEntry* entry, const Status& error);
 
-  // Both in force from the next Execute on, on all ranks at the same operation: new tuning, and
-  // that allreduces of memory which lies in `heap` shall be done in place.
+  // Set the tuning, and enable in-place allreduce of tensors in `heap`. Both take effect with the
+  // next
+  // Execute and must be called before the same operation on all ranks.
   void Retune(const Tuning& tuning);
   void EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
 
-  std::uint64_t moved_bytes() const { return moved_bytes_; }  // contributed here, by all so far
-  DeviceLane* device() const { return device_.get(); }        // any thread
+  std::uint64_t moved_bytes() const { return moved_bytes_; }  // total input bytes so far
+  DeviceLane* device() const { return device_.get(); }        // thread-safe
 
   // Frees the lane's GPU resources, or leaks them if the device does not finish in time.
   void CloseDevice();
 
  private:
-  // An operation of the present Execute.
+  // An operation of the current Execute call.
   struct InFlight {
-    TensorEntry* entry = nullptr;  // null: this rank is absent, there was an error, or it is done
+    TensorEntry* entry = nullptr;  // null if this rank has joined, or after completion
     std::size_t open_tensors = 0;
     std::vector<std::shared_ptr<Gathered>> gathered;
   };
 
   void Begin(std::span<Agreed> agreed);
   Status ExecuteBatch(const Batch& batch);
-  Status Fused(const Batch& batch);
+  Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
   Status OpenDevice(const Batch& batch, bool& refused);
   Status Dispatch(CollectiveCall& call);
@@ -82,7 +85,7 @@ class Executor {
   Status FindBuffers(const Batch& batch);
   Status MakeScratch(const Batch& batch);
   Result<std::byte*> Scratch(std::size_t bytes, const Device& device);
-  // Memory for `rows` together, whose number only became known with the agreement.
+  // Allocates an output whose number of rows is known only after negotiation.
   Result<std::shared_ptr<Gathered>> AllocateOutput(const OpParams& params, std::size_t tensor,
                                                    std::vector<std::int64_t> rows,
                                                    MemberBuffers& buffers);
@@ -98,15 +101,15 @@ class Executor {
   TensorQueue& queue_;
   Observer& observer_;
   FusionPlan plan_;
-  std::vector<SharedResponse> agreed_;  // of the present Execute
-  std::vector<InFlight> in_flight_;     // by response
-  std::vector<MemberBuffers> buffers_;  // by member of the present batch
-  std::vector<std::byte> scratch_;      // what an absent rank works on; kept while it is absent
-  EventPool::Lease mark_;               // of the present batch, where it is on a device
-  std::optional<InPlacePlanner> in_place_planner_;  // once the set has symmetric memory
+  std::vector<SharedResponse> agreed_;  // of the current Execute call
+  std::vector<InFlight> in_flight_;     // indexed by response
+  std::vector<MemberBuffers> buffers_;  // indexed by member of the current batch
+  std::vector<std::byte> scratch_;      // a joined rank's buffer, kept while it is joined
+  EventPool::Lease mark_;               // the event after the current GPU batch
+  std::optional<InPlacePlanner> in_place_planner_;  // set once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
-  // Of BatchDone, kept for their memory.
-  std::vector<std::uint32_t> done_;  // responses
+  // Used only by BatchDone; members so that their capacity is reused.
+  std::vector<std::uint32_t> done_;  // response indices
   std::vector<TensorEntry*> entries_;
   std::vector<std::shared_ptr<Handle>> handles_;
   const std::unique_ptr<DeviceLane> device_;  // last: its streams may still use all of the above

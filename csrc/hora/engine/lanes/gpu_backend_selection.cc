@@ -12,30 +12,30 @@
 namespace hora {
 namespace {
 
-// So that five fields and the ends of their lines fit.
-constexpr std::size_t kMostOfText = 380;
-constexpr std::size_t kMostOfWord = 100;
+// Chosen so that the five fields and their newlines fit into GpuCapabilities::kBytes.
+constexpr std::size_t kMaxErrorBytes = 380;
+constexpr std::size_t kMaxNameFieldBytes = 100;
 
-// Of one line, and cut.
-std::string Line(std::string text, std::size_t most) {
+// Returns `text` as one truncated line.
+std::string ToLine(std::string text, std::size_t max_bytes) {
   std::ranges::replace(text, '\n', ' ');
-  return Shortened(text, most);
+  return Shortened(text, max_bytes);
 }
 
-std::string RankText(int place, const RankMap& names) {
-  return fmt::format("rank {}", names.Of(place));
+std::string RankText(int rank, const RankMap& names) {
+  return fmt::format("rank {}", names.Of(rank));
 }
 
-// The ranks with each value, in the order of the first of them.
+// Groups the ranks by value, in order of first occurrence.
 template <class ValueOf>
-std::vector<std::pair<std::string, RankSet>> Groups(std::span<const GpuCapabilities> cards,
-                                                    ValueOf value_of) {
+std::vector<std::pair<std::string, RankSet>> GroupRanksBy(std::span<const GpuCapabilities> all_caps,
+                                                          ValueOf value_of) {
   std::vector<std::pair<std::string, RankSet>> groups;
-  for (std::size_t place = 0; place < cards.size(); ++place) {
-    const std::string value = value_of(cards[place]);
+  for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
+    const std::string value = value_of(all_caps[rank]);
     auto found = std::ranges::find(groups, value, [](const auto& group) { return group.first; });
     if (found == groups.end()) found = groups.insert(found, {value, {}});
-    found->second.Add(static_cast<int>(place));
+    found->second.Add(static_cast<int>(rank));
   }
   return groups;
 }
@@ -44,16 +44,16 @@ std::vector<std::pair<std::string, RankSet>> Groups(std::span<const GpuCapabilit
 std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& groups,
                        const RankMap& names) {
   std::string text;
-  for (const auto& [value, places] : groups) {
-    text += fmt::format("{}{} on {}", text.empty() ? "" : ", ", value, RanksText(places, names));
+  for (const auto& [value, ranks] : groups) {
+    text += fmt::format("{}{} on {}", text.empty() ? "" : ", ", value, RanksText(ranks, names));
   }
   return text;
 }
 
-Status CheckGpus(std::span<const GpuCapabilities> cards, const RankMap& names) {
+Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& names) {
   RankSet without;
-  for (std::size_t place = 0; place < cards.size(); ++place) {
-    if (!cards[place].problem.empty()) without.Add(static_cast<int>(place));
+  for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
+    if (!all_caps[rank].problem.empty()) without.Add(static_cast<int>(rank));
   }
   if (without.empty()) return Status::Ok();
   const int first = without.ranks().front();
@@ -61,23 +61,24 @@ Status CheckGpus(std::span<const GpuCapabilities> cards, const RankMap& names) {
   const std::string others =
       without.empty() ? "" : fmt::format(" (nor can {})", RanksText(without, names));
   return Error(StatusCode::kResource,
-               "{} cannot work on GPU tensors{}: {}. Until that is mended, move the tensors to the "
-               "CPU first, on all ranks",
-               RankText(first, names), others, cards[static_cast<std::size_t>(first)].problem);
+               "{} cannot use GPU tensors{}: {}. Until that is fixed, move the tensors to the CPU "
+               "on all ranks",
+               RankText(first, names), others, all_caps[static_cast<std::size_t>(first)].problem);
 }
 
-// Why NCCL cannot go; empty: it can.
-std::string Obstacle(std::span<const GpuCapabilities> cards, const RankMap& names) {
-  for (const auto& [uuid, places] : Groups(cards, [](const auto& card) { return card.uuid; })) {
-    if (places.count() > 1) return fmt::format("{} share a GPU", RanksText(places, names));
+// Returns the reason why NCCL cannot be used, or "" if it can.
+std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps, const RankMap& names) {
+  for (const auto& [uuid, ranks] :
+       GroupRanksBy(all_caps, [](const auto& caps) { return caps.uuid; })) {
+    if (ranks.count() > 1) return fmt::format("{} share a GPU", RanksText(ranks, names));
   }
-  for (std::size_t place = 0; place < cards.size(); ++place) {
-    if (cards[place].nccl_version != 0) continue;
-    return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(place), names),
-                       cards[place].no_nccl);
+  for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
+    if (all_caps[rank].nccl_version != 0) continue;
+    return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(rank), names),
+                       all_caps[rank].no_nccl);
   }
-  const auto versions =
-      Groups(cards, [](const auto& card) { return "NCCL " + NcclVersionText(card.nccl_version); });
+  const auto versions = GroupRanksBy(
+      all_caps, [](const auto& caps) { return "NCCL " + NcclVersionText(caps.nccl_version); });
   if (versions.size() == 1) return "";
   return fmt::format("the ranks have different versions: {}", GroupsText(versions, names));
 }
@@ -85,8 +86,9 @@ std::string Obstacle(std::span<const GpuCapabilities> cards, const RankMap& name
 }  // namespace
 
 std::string GpuCapabilities::ToText() const {
-  return fmt::format("{}\n{}\n{}\n{}\n{}\n", Line(wanted, kMostOfWord), Line(uuid, kMostOfWord),
-                     nccl_version, Line(no_nccl, kMostOfText), Line(problem, kMostOfText));
+  return fmt::format("{}\n{}\n{}\n{}\n{}\n", ToLine(wanted, kMaxNameFieldBytes),
+                     ToLine(uuid, kMaxNameFieldBytes), nccl_version,
+                     ToLine(no_nccl, kMaxErrorBytes), ToLine(problem, kMaxErrorBytes));
 }
 
 Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
@@ -94,53 +96,55 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
   for (std::string_view& field : fields) {
     const std::size_t end = text.find('\n');
     if (end == std::string_view::npos) {
-      return Fail(Error(StatusCode::kInternal, "what a rank says of its GPU ends too early"));
+      return Fail(
+          Error(StatusCode::kInternal, "invalid GPU capabilities: the message is truncated"));
     }
     field = text.substr(0, end);
     text.remove_prefix(end + 1);
   }
-  GpuCapabilities card{.wanted = std::string(fields[0]),
-                  .uuid = std::string(fields[1]),
-                  .no_nccl = std::string(fields[3]),
-                  .problem = std::string(fields[4])};
+  GpuCapabilities caps{.wanted = std::string(fields[0]),
+                       .uuid = std::string(fields[1]),
+                       .no_nccl = std::string(fields[3]),
+                       .problem = std::string(fields[4])};
   const char* const end = fields[2].data() + fields[2].size();
-  const auto [stopped, error] = std::from_chars(fields[2].data(), end, card.nccl_version);
-  if (error == std::errc() && stopped == end && text.empty()) return card;
-  return Fail(Error(StatusCode::kInternal, "what a rank says of its GPU is no card: version '{}'",
-                    fields[2]));
+  const auto [stopped, error] = std::from_chars(fields[2].data(), end, caps.nccl_version);
+  if (error == std::errc() && stopped == end && text.empty()) return caps;
+  return Fail(
+      Error(StatusCode::kInternal, "invalid GPU capabilities: NCCL version '{}'", fields[2]));
 }
 
-Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> cards, const RankMap& names,
-                                       const HostLayout& layout, bool flat) {
-  if (Status status = CheckGpus(cards, names); !status.ok()) return Fail(std::move(status));
-  const auto wishes = Groups(cards, [](const auto& card) { return card.wanted; });
-  if (wishes.size() != 1) {
+Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
+                                             const RankMap& names, const HostLayout& layout,
+                                             bool flat) {
+  if (Status status = CheckGpus(all_caps, names); !status.ok()) return Fail(std::move(status));
+  const auto requests = GroupRanksBy(all_caps, [](const auto& caps) { return caps.wanted; });
+  if (requests.size() != 1) {
     return Fail(Error(StatusCode::kMismatch,
-                      "HORA_GPU_BACKEND differs between ranks: {}; set it alike on all of them",
-                      GroupsText(wishes, names)));
+                      "HORA_GPU_BACKEND differs between ranks: {}; set the same value on all ranks",
+                      GroupsText(requests, names)));
   }
-  const std::string& wanted = wishes.front().first;
+  const std::string& wanted = requests.front().first;
   if (wanted == "staged") return GpuBackendSelection{};
-  std::string obstacle = Obstacle(cards, names);
+  std::string fallback_reason = WhyNcclIsUnusable(all_caps, names);
   if (wanted == "nccl") {
-    if (obstacle.empty()) return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
+    if (fallback_reason.empty()) return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
     return Fail(Error(StatusCode::kResource,
-                      "HORA_GPU_BACKEND=nccl asks for NCCL, which cannot go: {}. "
-                      "HORA_GPU_BACKEND=auto goes through the host's memory instead",
-                      obstacle));
+                      "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: {}. Set "
+                      "HORA_GPU_BACKEND=auto to stage through host memory instead",
+                      fallback_reason));
   }
-  const bool has_neighbours = layout.size() > layout.hosts();
-  if (obstacle.empty() && layout.hosts() > 1 && has_neighbours && !flat) {
+  const bool has_local_peers = layout.size() > layout.hosts();
+  if (fallback_reason.empty() && layout.hosts() > 1 && has_local_peers && !flat) {
     return GpuBackendSelection{.route = GpuBackend::kHierarchical, .why = {}};
   }
-  if (obstacle.empty() && layout.hosts() > 1) {
-    obstacle = fmt::format(
-        "the ranks are on {} hosts, between which NCCL neither authenticates nor encrypts; on a "
-        "network of your own, HORA_GPU_BACKEND=nccl lets it",
+  if (fallback_reason.empty() && layout.hosts() > 1) {
+    fallback_reason = fmt::format(
+        "the ranks are on {} hosts, and NCCL neither authenticates nor encrypts; on a trusted "
+        "network, set HORA_GPU_BACKEND=nccl to use it",
         layout.hosts());
   }
-  if (!obstacle.empty()) {
-    return GpuBackendSelection{.route = GpuBackend::kStaged, .why = std::move(obstacle)};
+  if (!fallback_reason.empty()) {
+    return GpuBackendSelection{.route = GpuBackend::kStaged, .why = std::move(fallback_reason)};
   }
   return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
 }

@@ -1,4 +1,4 @@
-// Which backend moves the GPU tensors of a process set: decided from what every rank has.
+// Selects the backend for a process set's GPU tensors from the capabilities of all its ranks.
 #pragma once
 
 #include <span>
@@ -12,15 +12,15 @@
 
 namespace hora {
 
-// What a rank tells the others of its set about its GPU.
+// The description of its GPU that each rank sends to the others.
 struct GpuCapabilities {
   std::string wanted;    // HORA_GPU_BACKEND: auto, nccl or staged
-  std::string uuid;      // of the GPU, or its MIG slice
-  int nccl_version = 0;  // 0: none
-  std::string no_nccl;   // why there is none
-  std::string problem;   // why this rank cannot work on a GPU at all; else empty
+  std::string uuid;      // of the GPU or MIG instance
+  int nccl_version = 0;  // 0 if NCCL is unavailable
+  std::string no_nccl;   // why NCCL is unavailable
+  std::string problem;   // why this rank cannot use a GPU; empty if it can
 
-  // Of at most kBytes; a problem that is longer is cut.
+  // The maximum size of ToText, which truncates long fields.
   static constexpr std::size_t kBytes = 1024;
   std::string ToText() const;
   static Result<GpuCapabilities> FromText(std::string_view text);
@@ -28,21 +28,24 @@ struct GpuCapabilities {
 
 enum class GpuBackend {
   kNccl,
-  kHierarchical,  // NCCL inside each host, staged between them
+  kHierarchical,  // NCCL within each host, staged between hosts
   kStaged
 };
 
 struct GpuBackendSelection {
   GpuBackend route = GpuBackend::kStaged;
-  std::string why;  // "ranks 0 and 1 share a GPU"; empty where nothing else was to be expected
+  std::string why;  // the reason for a fallback ("ranks 0-1 share a GPU"), else empty
 };
 
-// A function of the cards, by rank of the set, so all ranks decide the same. kResource: some rank
-// has no GPU, or NCCL was asked for and cannot be; kMismatch: the ranks ask for different backends.
-// Both name the ranks and say what to do. By itself it takes NCCL where every rank has a GPU of its
-// own and the same version of NCCL, but only inside hosts: across them NCCL would neither
-// authenticate nor encrypt, so there it must be asked for. `flat`: nothing is to go in layers.
-Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> cards, const RankMap& names,
-                                       const HostLayout& layout, bool flat);
+// A pure function of the capabilities, indexed by group rank, so all ranks select the same backend.
+// "auto" selects NCCL if every rank has its own GPU and the same NCCL version, but only within
+// hosts, because NCCL neither authenticates nor encrypts. `flat` disables kHierarchical.
+//
+// Fails with kResource if a rank has no GPU or NCCL is requested but unusable, and with kMismatch
+// if
+// the ranks request different backends.
+Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
+                                             const RankMap& names, const HostLayout& layout,
+                                             bool flat);
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// Which tensors of a batch lie in symmetric memory, so that they need not move to be reduced.
+// Finds the tensors of a batch that are in symmetric memory and can be reduced without a copy.
 #pragma once
 
 #include <cstddef>
@@ -13,18 +13,19 @@
 
 namespace hora {
 
-// Shares the heap; keeps the plan's memory from call to call. One thread at a time.
+// Shares the heap and reuses the plan's memory across calls. Not thread-safe.
 class InPlacePlanner {
  public:
   explicit InPlacePlanner(std::shared_ptr<const SymmetricHeap> heap) : heap_(std::move(heap)) {}
 
-  // For an allreduce of these members: those that lie in the heap, with input and output the same
-  // memory, aligned to their elements. The members must be in use; the plan is valid until the next
-  // call. Its digest says which members lie where, in the words of every rank.
+  // Plans an allreduce. A member qualifies if it is in the heap, aligned, and its input is its
+  // output.
+  // The members' memory must be alive, and the plan is valid until the next call. The plan's digest
+  // is a rank-independent hash of the qualifying members and their locations.
   InPlacePlan& Plan(std::span<const MemberBuffers> members);
 
  private:
-  bool Take(std::size_t member, const MemberBuffers& buffers);
+  bool TryAdd(std::size_t member, const MemberBuffers& buffers);
 
   const std::shared_ptr<const SymmetricHeap> heap_;
   InPlacePlan plan_;

@@ -10,12 +10,12 @@
 namespace hora {
 namespace {
 
-// The higher rank dials, which takes no more than the network does; the lower one waits for that.
-constexpr Duration kDialPatience = std::chrono::seconds(3);
-constexpr Duration kFirstWait = std::chrono::milliseconds(1);
-constexpr Duration kLongestWait = std::chrono::milliseconds(100);
+// The higher rank dials, which needs only network time. The lower rank waits for it with backoff.
+constexpr Duration kDialTimeout = std::chrono::seconds(3);
+constexpr Duration kMinBackoff = std::chrono::milliseconds(1);
+constexpr Duration kMaxBackoff = std::chrono::milliseconds(100);
 
-Mailbox::Done Completing(std::shared_ptr<Handle> handle) {
+Mailbox::Done CompletionCallback(std::shared_ptr<Handle> handle) {
   return [handle = std::move(handle)](Status status, int peer) {
     handle->Complete(std::move(status), {.source = peer});
   };
@@ -35,35 +35,35 @@ P2pLane::P2pLane(const ProcessSetOptions& options)
   const int host = options.layout.host_of(rank_), first = options.layout.first_of(host);
   for (const int peer : options.layout.ranks_of(host)) {
     if (peer == rank_) continue;
-    mailbox_.Connect(peer,
-                     std::make_unique<ShmStream>(options.board, rank_ - first, peer - first));
+    mailbox_.Connect(peer, std::make_unique<ShmStream>(options.board, rank_ - first, peer - first));
   }
 }
 
 Status P2pLane::CheckPeer(int peer) const {
   if (peer >= 0 && peer < size_ && peer != rank_) return Status::Ok();
-  return Error(StatusCode::kInvalidArgument,
-               "rank {} has no messages with rank {}: they go to another one, from 0 to {}", rank_,
-               peer, size_ - 1);
+  return Error(
+      StatusCode::kInvalidArgument,
+      "rank {} cannot send to or receive from rank {}: the peer must be another rank from 0 to {}",
+      rank_, peer, size_ - 1);
 }
 
 Status P2pLane::Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
-                         std::shared_ptr<Handle> handle) {
+                     std::shared_ptr<Handle> handle) {
   if (Status status = CheckPeer(to); !status.ok()) return status;
   EnsureConnecting(to);
-  mailbox_.Send(to, tag, bytes, Completing(std::move(handle)));
+  mailbox_.Send(to, tag, bytes, CompletionCallback(std::move(handle)));
   return Status::Ok();
 }
 
 Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
-                            std::shared_ptr<Handle> handle) {
+                        std::shared_ptr<Handle> handle) {
   if (from == Mailbox::kAnyRank) {
     for (int peer = 0; peer < size_; ++peer) EnsureConnecting(peer);
   } else {
     if (Status status = CheckPeer(from); !status.ok()) return status;
     EnsureConnecting(from);
   }
-  mailbox_.Receive(from, tag, into, Completing(std::move(handle)));
+  mailbox_.Receive(from, tag, into, CompletionCallback(std::move(handle)));
   return Status::Ok();
 }
 
@@ -76,17 +76,17 @@ void P2pLane::EnsureConnecting(int peer) {
 }
 
 void P2pLane::Connect(const std::stop_token& stop) {
-  for (Duration timeout = kFirstWait; !stop.stop_requested();
-       timeout = std::min(2 * timeout, kLongestWait)) {
-    std::set<int> wanted;
+  for (Duration timeout = kMinBackoff; !stop.stop_requested();
+       timeout = std::min(2 * timeout, kMaxBackoff)) {
+    std::set<int> peers;
     {
       const std::lock_guard lock(mutex_);
       std::erase_if(pending_peers_, [&](int peer) { return mailbox_.is_connected(peer); });
       is_connecting_ = !pending_peers_.empty();
       if (!is_connecting_) return;
-      wanted = pending_peers_;
+      peers = pending_peers_;
     }
-    for (const int peer : wanted) {
+    for (const int peer : peers) {
       if (!stop.stop_requested()) TryToConnect(peer, timeout);
     }
   }
@@ -94,14 +94,14 @@ void P2pLane::Connect(const std::stop_token& stop) {
 
 void P2pLane::TryToConnect(int peer, Duration timeout) {
   const bool dials = names_.Of(peer) < names_.Of(rank_);
-  const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialPatience : timeout);
+  const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialTimeout : timeout);
   auto stream = network_->ConnectP2p(peer, deadline, wake_);
   if (stream) mailbox_.Connect(peer, std::move(*stream));
   const std::lock_guard lock(mutex_);
-  // Once somebody has left, one that cannot be reached has, too.
-  const bool is_parting = !stream && stream.error().code() != StatusCode::kTimeout;
-  const bool has_left = closed_peers_.contains(peer) || (!closed_peers_.empty() && is_parting);
-  if (!stream && !has_left) return;  // later: an operation has its own patience
+  // Once any rank has left the set, an unreachable peer is assumed to have left too.
+  const bool is_unreachable = !stream && stream.error().code() != StatusCode::kTimeout;
+  const bool has_left = closed_peers_.contains(peer) || (!closed_peers_.empty() && is_unreachable);
+  if (!stream && !has_left) return;  // retry; the operation has its own timeout
   if (has_left) mailbox_.MarkPeerLeft(peer);
   pending_peers_.erase(peer);
   wake_();
@@ -113,7 +113,7 @@ void P2pLane::Leave(int rank) {
     if (network_ == nullptr || rank == rank_ || !closed_peers_.insert(rank).second) return;
   }
   mailbox_.BeginShutdown();
-  // Else whoever connects finds out whether something has come from it before.
+  // Otherwise TryToConnect does this, after picking up any messages that the rank sent earlier.
   if (mailbox_.is_connected(rank)) mailbox_.MarkPeerLeft(rank);
 }
 

@@ -1,4 +1,4 @@
-// The way of messages between two ranks of a process set, on whatever hosts they are.
+// Point-to-point messages between the ranks of a process set, within and across hosts.
 #pragma once
 
 #include <cstdint>
@@ -12,19 +12,22 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/collectives/p2p/mailbox.h"
 #include "hora/engine/process_set_options.h"
 #include "hora/queue/handle.h"
 
 namespace hora {
 
-// Owns the mailbox. Ranks of this host are connected from the start; one of another host is dialled
-// by a thread that lives as long as somebody is waited for. Any thread; nothing blocks but Close.
+// Owns the mailbox. Ranks on this host are connected at construction. Ranks on other hosts are
+// connected
+// on demand, by a thread that exits once no connection is pending. Thread-safe; only Close blocks.
 class P2pLane {
  public:
   explicit P2pLane(const ProcessSetOptions& options);
 
-  // The memory stays valid until the handle is done. kInvalidArgument: there is no such rank.
+  // The memory must stay valid until the handle is done. Fails with kInvalidArgument for an invalid
+  // peer.
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
@@ -36,7 +39,7 @@ class P2pLane {
   bool is_pending() const { return mailbox_.pending() != 0; }
   bool is_sending() const { return mailbox_.unsent() != 0; }
 
-  void Leave(int rank);  // that rank has left the set
+  void Leave(int rank);  // records that `rank` has left the set
   void Close(const Status& cause);
 
  private:
@@ -48,15 +51,15 @@ class P2pLane {
   const int rank_;
   const int size_;
   const RankMap names_;
-  const std::shared_ptr<ProcessSetNetwork> network_;  // null: one host
+  const std::shared_ptr<ProcessSetNetwork> network_;  // null on a single host
   const std::function<void()> wake_;
   Mailbox mailbox_;
 
   std::mutex mutex_;
-  std::set<int> pending_peers_;        // to be connected; mutex_, as those below
-  std::set<int> closed_peers_;          // the set
-  bool is_connecting_ = false;  // the thread runs
-  std::jthread connecting_;
+  std::set<int> pending_peers_ HORA_GUARDED_BY(mutex_);  // not connected yet
+  std::set<int> closed_peers_ HORA_GUARDED_BY(mutex_);   // have left the set
+  bool is_connecting_ HORA_GUARDED_BY(mutex_) = false;   // the thread is running
+  std::jthread connecting_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora
