@@ -8,12 +8,12 @@
 namespace hora {
 namespace {
 
-GpuCapabilities CardOf(int gpu, const std::string& wanted = "auto", int version = 22809) {
-  return {.wanted = wanted,
+GpuCapabilities CardOf(int gpu, const std::string& requested = "auto", int version = 22809) {
+  return {.requested = requested,
           .uuid = "GPU-" + std::to_string(gpu),
           .nccl_version = version,
-          .no_nccl = version == 0 ? "libnccl.so.2 is not installed" : "",
-          .problem = {}};
+          .nccl_error = version == 0 ? "libnccl.so.2 is not installed" : "",
+          .error = {}};
 }
 
 Result<GpuBackendSelection> Choose(const std::vector<GpuCapabilities>& cards, std::vector<int> hosts = {},
@@ -22,10 +22,10 @@ Result<GpuBackendSelection> Choose(const std::vector<GpuCapabilities>& cards, st
   return SelectGpuBackend(cards, names, HostLayout(std::move(hosts)), flat);
 }
 
-void ExpectStaged(const Result<GpuBackendSelection>& choice, const std::string& why) {
+void ExpectStaged(const Result<GpuBackendSelection>& choice, const std::string& fallback_reason) {
   ASSERT_TRUE(choice) << choice.error().ToString();
-  EXPECT_EQ(choice->route, GpuBackend::kStaged);
-  EXPECT_EQ(choice->why, why);
+  EXPECT_EQ(choice->backend, GpuBackend::kStaged);
+  EXPECT_EQ(choice->fallback_reason, fallback_reason);
 }
 
 void ExpectRefused(const Result<GpuBackendSelection>& choice, StatusCode code, const std::string& text) {
@@ -35,14 +35,14 @@ void ExpectRefused(const Result<GpuBackendSelection>& choice, StatusCode code, c
 }
 
 TEST(GpuBackendSelection, TakesNcclWhereEveryRankHasAGpuOfItsOwn) {
-  for (const char* wanted : {"auto", "nccl"}) {
+  for (const char* requested : {"auto", "nccl"}) {
     for (const int ranks : {1, 4}) {
       std::vector<GpuCapabilities> cards;
-      for (int rank = 0; rank < ranks; ++rank) cards.push_back(CardOf(rank, wanted));
+      for (int rank = 0; rank < ranks; ++rank) cards.push_back(CardOf(rank, requested));
       const auto choice = Choose(cards);
       ASSERT_TRUE(choice);
-      EXPECT_EQ(choice->route, GpuBackend::kNccl);
-      EXPECT_EQ(choice->why, "");
+      EXPECT_EQ(choice->backend, GpuBackend::kNccl);
+      EXPECT_EQ(choice->fallback_reason, "");
     }
   }
 }
@@ -71,10 +71,10 @@ TEST(GpuBackendSelection, GoesInLayersOverHosts) {
   const std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
   const auto choice = Choose(cards, {2, 1});
   ASSERT_TRUE(choice);
-  EXPECT_EQ(choice->route, GpuBackend::kHierarchical);
+  EXPECT_EQ(choice->backend, GpuBackend::kHierarchical);
   const auto flat = Choose(cards, {2, 1}, {}, /*flat=*/true);
   ASSERT_TRUE(flat);
-  EXPECT_EQ(flat->route, GpuBackend::kStaged);
+  EXPECT_EQ(flat->backend, GpuBackend::kStaged);
 }
 
 TEST(GpuBackendSelection, AsksForNcclAcrossHosts) {
@@ -83,16 +83,16 @@ TEST(GpuBackendSelection, AsksForNcclAcrossHosts) {
                "on a network of your own, HORA_GPU_BACKEND=nccl lets it");
   const auto choice = Choose({CardOf(0, "nccl"), CardOf(1, "nccl")}, {1, 1});
   ASSERT_TRUE(choice);
-  EXPECT_EQ(choice->route, GpuBackend::kNccl);
+  EXPECT_EQ(choice->backend, GpuBackend::kNccl);
 }
 
 TEST(GpuBackendSelection, RefusesWhereARankHasNoGpu) {
   std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
-  cards[1].problem = "there is no driver; install one";
+  cards[1].error = "there is no driver; install one";
   ExpectRefused(Choose(cards), StatusCode::kResource,
                 "rank 1 cannot work on GPU tensors: there is no driver; install one. Until that is "
                 "mended, move the tensors to the CPU first, on all ranks");
-  cards[2].problem = "another";
+  cards[2].error = "another";
   ExpectRefused(Choose(cards), StatusCode::kResource,
                 "rank 1 cannot work on GPU tensors (nor can rank 2): there is no driver; "
                 "install one. Until that is mended, move the tensors to the CPU first, on all "
@@ -117,25 +117,25 @@ TEST(GpuBackendSelection, CallsRanksAsTheJobDoes) {
 
 TEST(GpuCapabilities, TravelsAsText) {
   GpuCapabilities card = CardOf(3, "nccl", 0);
-  card.problem = "one\ntwo";
+  card.error = "one\ntwo";
   const std::string text = card.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
-  EXPECT_EQ(read.wanted, "nccl");
+  EXPECT_EQ(read.requested, "nccl");
   EXPECT_EQ(read.uuid, "GPU-3");
   EXPECT_EQ(read.nccl_version, 0);
-  EXPECT_EQ(read.no_nccl, "libnccl.so.2 is not installed");
-  EXPECT_EQ(read.problem, "one two");
+  EXPECT_EQ(read.nccl_error, "libnccl.so.2 is not installed");
+  EXPECT_EQ(read.error, "one two");
 }
 
 TEST(GpuCapabilities, IsCutToItsPlace) {
   const std::string large(5000, 'x');
   const GpuCapabilities card{
-      .wanted = large, .uuid = large, .nccl_version = 1, .no_nccl = large, .problem = large};
+      .requested = large, .uuid = large, .nccl_version = 1, .nccl_error = large, .error = large};
   const std::string text = card.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
-  EXPECT_TRUE(read.problem.ends_with("…"));
+  EXPECT_TRUE(read.error.ends_with("…"));
   EXPECT_EQ(read.nccl_version, 1);
 }
 

@@ -138,7 +138,7 @@ Status DeviceLane::Open() {
     return Status::Ok();
   }
   opening.selection = std::move(*selection);
-  if (opening.selection.route != GpuBackend::kStaged) {
+  if (opening.selection.backend != GpuBackend::kStaged) {
     if (Status status = CheckNcclOnAllRanks(opening, CreateNccl(opening)); !status.ok())
       return status;
   }
@@ -168,7 +168,7 @@ void DeviceLane::MakeBackends(Opening& opening) {
     opened.nccl = nccl.get();
   }
   opened.staged = MakeStagedBackend(opened, host_, options_.rank, options_.names);
-  if (opening.selection.route != GpuBackend::kHierarchical) {
+  if (opening.selection.backend != GpuBackend::kHierarchical) {
     opened.direct = std::move(nccl);
     return;
   }
@@ -199,10 +199,10 @@ std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
 
 // Errors go into the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
-  GpuCapabilities caps{.wanted = options_.config.backend};
+  GpuCapabilities caps{.requested = options_.config.backend};
   const Result<int> index = device_->Chosen();
   if (!index) {
-    caps.problem = index.error().message();
+    caps.error = index.error().message();
     return caps;
   }
   const std::shared_ptr<DeviceRuntime> runtime = device_->runtime().value();
@@ -210,7 +210,7 @@ GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
   const Status current = DeviceGuard(*runtime, *index).status();  // NCCL will need this too
   if (!properties || !stream || !current.ok()) {
-    caps.problem = (!properties ? properties.error()
+    caps.error = (!properties ? properties.error()
                     : !stream   ? stream.error()
                                 : current)
                        .message();
@@ -225,7 +225,7 @@ GpuCapabilities DeviceLane::Prepare(Opening& opening) {
     opening.library = std::move(*library);
     caps.nccl_version = opening.library->version();
   } else {
-    caps.no_nccl = library.error().message();
+    caps.nccl_error = library.error().message();
   }
   return caps;
 }
@@ -250,7 +250,7 @@ Status DeviceLane::CreateNccl(Opening& opening) {
           },
       .shutdown_timeout = shutdown_timeout() / 2};
   std::string key = "nccl/" + options_.key;
-  if (opening.selection.route == GpuBackend::kHierarchical) {
+  if (opening.selection.backend == GpuBackend::kHierarchical) {
     const int host = layout.host_of(options_.rank);
     group.rank = layout.local_of(options_.rank);
     group.size = layout.size_of(host);
@@ -284,7 +284,7 @@ Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
     opening.communicator->Abort(Status(StatusCode::kPeerFailed, *failed));
     opening.communicator.reset();
   }
-  opening.selection = {.route = GpuBackend::kStaged, .why = *failed};
+  opening.selection = {.backend = GpuBackend::kStaged, .fallback_reason = *failed};
   if (options_.config.backend == "nccl") {
     refusal_ = Error(StatusCode::kResource,
                      "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
@@ -298,17 +298,17 @@ void DeviceLane::LogSelection(const Opening& opening) const {
   if (options_.rank != 0) return;
   const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
   const int rank = options_.names.Of(options_.rank);
-  const std::string& why = opening.selection.why;
-  if (opening.selection.route == GpuBackend::kNccl) {
+  const std::string& fallback_reason = opening.selection.fallback_reason;
+  if (opening.selection.backend == GpuBackend::kNccl) {
     Log(LogLevel::kInfo, rank, what + opening.library->description());
-  } else if (opening.selection.route == GpuBackend::kHierarchical) {
+  } else if (opening.selection.backend == GpuBackend::kHierarchical) {
     Log(LogLevel::kInfo, rank,
         fmt::format("{}{} within hosts and host memory between hosts", what,
                     opening.library->description()));
-  } else if (why.empty()) {
+  } else if (fallback_reason.empty()) {
     Log(LogLevel::kInfo, rank, what + "staging through host memory");
   } else {
-    Log(LogLevel::kWarning, rank, what + "staging through host memory: " + why);
+    Log(LogLevel::kWarning, rank, what + "staging through host memory: " + fallback_reason);
   }
 }
 

@@ -53,7 +53,7 @@ std::string GroupsText(const std::vector<std::pair<std::string, RankSet>>& group
 Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& names) {
   RankSet without;
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
-    if (!all_caps[rank].problem.empty()) without.Add(static_cast<int>(rank));
+    if (!all_caps[rank].error.empty()) without.Add(static_cast<int>(rank));
   }
   if (without.empty()) return Status::Ok();
   const int first = without.ranks().front();
@@ -63,7 +63,7 @@ Status CheckGpus(std::span<const GpuCapabilities> all_caps, const RankMap& names
   return Error(StatusCode::kResource,
                "{} cannot use GPU tensors{}: {}. Until that is fixed, move the tensors to the CPU "
                "on all ranks",
-               RankText(first, names), others, all_caps[static_cast<std::size_t>(first)].problem);
+               RankText(first, names), others, all_caps[static_cast<std::size_t>(first)].error);
 }
 
 // Returns the reason why NCCL cannot be used, or "" if it can.
@@ -75,7 +75,7 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps, const R
   for (std::size_t rank = 0; rank < all_caps.size(); ++rank) {
     if (all_caps[rank].nccl_version != 0) continue;
     return fmt::format("{} has no NCCL: {}", RankText(static_cast<int>(rank), names),
-                       all_caps[rank].no_nccl);
+                       all_caps[rank].nccl_error);
   }
   const auto versions = GroupRanksBy(
       all_caps, [](const auto& caps) { return "NCCL " + NcclVersionText(caps.nccl_version); });
@@ -86,9 +86,9 @@ std::string WhyNcclIsUnusable(std::span<const GpuCapabilities> all_caps, const R
 }  // namespace
 
 std::string GpuCapabilities::ToText() const {
-  return fmt::format("{}\n{}\n{}\n{}\n{}\n", ToLine(wanted, kMaxNameFieldBytes),
+  return fmt::format("{}\n{}\n{}\n{}\n{}\n", ToLine(requested, kMaxNameFieldBytes),
                      ToLine(uuid, kMaxNameFieldBytes), nccl_version,
-                     ToLine(no_nccl, kMaxErrorBytes), ToLine(problem, kMaxErrorBytes));
+                     ToLine(nccl_error, kMaxErrorBytes), ToLine(error, kMaxErrorBytes));
 }
 
 Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
@@ -102,10 +102,10 @@ Result<GpuCapabilities> GpuCapabilities::FromText(std::string_view text) {
     field = text.substr(0, end);
     text.remove_prefix(end + 1);
   }
-  GpuCapabilities caps{.wanted = std::string(fields[0]),
+  GpuCapabilities caps{.requested = std::string(fields[0]),
                        .uuid = std::string(fields[1]),
-                       .no_nccl = std::string(fields[3]),
-                       .problem = std::string(fields[4])};
+                       .nccl_error = std::string(fields[3]),
+                       .error = std::string(fields[4])};
   const char* const end = fields[2].data() + fields[2].size();
   const auto [stopped, error] = std::from_chars(fields[2].data(), end, caps.nccl_version);
   if (error == std::errc() && stopped == end && text.empty()) return caps;
@@ -117,17 +117,17 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
                                              const RankMap& names, const HostLayout& layout,
                                              bool flat) {
   if (Status status = CheckGpus(all_caps, names); !status.ok()) return Fail(std::move(status));
-  const auto requests = GroupRanksBy(all_caps, [](const auto& caps) { return caps.wanted; });
+  const auto requests = GroupRanksBy(all_caps, [](const auto& caps) { return caps.requested; });
   if (requests.size() != 1) {
     return Fail(Error(StatusCode::kMismatch,
                       "HORA_GPU_BACKEND differs between ranks: {}; set the same value on all ranks",
                       GroupsText(requests, names)));
   }
-  const std::string& wanted = requests.front().first;
-  if (wanted == "staged") return GpuBackendSelection{};
+  const std::string& requested = requests.front().first;
+  if (requested == "staged") return GpuBackendSelection{};
   std::string fallback_reason = WhyNcclIsUnusable(all_caps, names);
-  if (wanted == "nccl") {
-    if (fallback_reason.empty()) return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
+  if (requested == "nccl") {
+    if (fallback_reason.empty()) return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
     return Fail(Error(StatusCode::kResource,
                       "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: {}. Set "
                       "HORA_GPU_BACKEND=auto to stage through host memory instead",
@@ -135,7 +135,7 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
   }
   const bool has_local_peers = layout.size() > layout.hosts();
   if (fallback_reason.empty() && layout.hosts() > 1 && has_local_peers && !flat) {
-    return GpuBackendSelection{.route = GpuBackend::kHierarchical, .why = {}};
+    return GpuBackendSelection{.backend = GpuBackend::kHierarchical, .fallback_reason = {}};
   }
   if (fallback_reason.empty() && layout.hosts() > 1) {
     fallback_reason = fmt::format(
@@ -144,9 +144,9 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
         layout.hosts());
   }
   if (!fallback_reason.empty()) {
-    return GpuBackendSelection{.route = GpuBackend::kStaged, .why = std::move(fallback_reason)};
+    return GpuBackendSelection{.backend = GpuBackend::kStaged, .fallback_reason = std::move(fallback_reason)};
   }
-  return GpuBackendSelection{.route = GpuBackend::kNccl, .why = {}};
+  return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
 }
 
 }  // namespace hora

@@ -14,11 +14,11 @@ namespace hora {
 
 // The description of its GPU that each rank sends to the others.
 struct GpuCapabilities {
-  std::string wanted;    // HORA_GPU_BACKEND: auto, nccl or staged
+  std::string requested;    // HORA_GPU_BACKEND: auto, nccl or staged
   std::string uuid;      // of the GPU or MIG instance
   int nccl_version = 0;  // 0 if NCCL is unavailable
-  std::string no_nccl;   // why NCCL is unavailable
-  std::string problem;   // why this rank cannot use a GPU; empty if it can
+  std::string nccl_error;   // why NCCL is unavailable
+  std::string error;   // why this rank cannot use a GPU; empty if it can
 
   // The maximum size of ToText, which truncates long fields.
   static constexpr std::size_t kBytes = 1024;
@@ -33,8 +33,8 @@ enum class GpuBackend {
 };
 
 struct GpuBackendSelection {
-  GpuBackend route = GpuBackend::kStaged;
-  std::string why;  // the reason for a fallback ("ranks 0-1 share a GPU"), else empty
+  GpuBackend backend = GpuBackend::kStaged;
+  std::string fallback_reason;  // the reason for a fallback ("ranks 0-1 share a GPU"), else empty
 };
 
 // A pure function of the capabilities, indexed by group rank, so all ranks select the same backend.
