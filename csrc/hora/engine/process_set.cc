@@ -85,13 +85,13 @@ ProcessSet::ProcessSet(ProcessSetOptions options)
       wait_policy_(PolicyOf(options_)),
       control_(Connect(options_)),
       negotiator_(MakeNegotiatorOptions(options_)),
-      urgent_(MakeExecutorOptions(options_, Lane::kUrgent, errors_),
+      urgent_(MakeExecutorOptions(options_, Lane::kUrgent, error_feedback_),
               ListOf(MakeBackend(options_, Lane::kUrgent, wait_policy_)), nullptr, queue_,
               *options_.observer),
       bulk_(MakeExecutor(options_, Lane::kBulk, wait_policy_,
                          {.requested = [this] { return HasWork() || urgent_waiters_ != 0; },
                           .yield = [this] { return YieldToUrgent(); }},
-                         queue_, errors_),
+                         queue_, error_feedback_),
             /*timed=*/options_.autotune != nullptr),
       p2p_(options_),
       tuning_(options_.tunables.tuning),
@@ -287,7 +287,7 @@ void ProcessSet::Progress() {
   if (Status status = SendAndExecute(); !status.ok()) return Fail(status);
   LogStalls(options_.id, global_rank(), options_.names, options_.config.stall_abort,
             actions_.stalled);
-  for (const auto& rejection : actions_.reject) urgent_.Refuse(rejection.entry, rejection.status);
+  for (const auto& rejection : actions_.reject) urgent_.Reject(rejection.entry, rejection.status);
   if (peer_shut_down) shut_down_peer_.store(names().Of(negotiator_.closed_by()));
   if (negotiator_.closed() && negotiator_.closed_by() != rank()) {
     p2p_.Leave(negotiator_.closed_by());

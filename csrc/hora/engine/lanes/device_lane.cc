@@ -133,7 +133,7 @@ Status DeviceLane::Open() {
   Result<GpuBackendSelection> selection =
       SelectGpuBackend(all_caps, options_.names, options_.layout, options_.flat);
   if (!selection) {
-    refusal_ = selection.error();
+    unusable_reason_ = selection.error();
     is_open_ = true;
     return Status::Ok();
   }
@@ -143,7 +143,7 @@ Status DeviceLane::Open() {
       return status;
   }
   is_open_ = true;
-  if (!refusal_.ok()) return Status::Ok();
+  if (!unusable_reason_.ok()) return Status::Ok();
   MakeBackends(opening);
   LogSelection(opening);
   {
@@ -286,7 +286,7 @@ Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
   }
   opening.selection = {.backend = GpuBackend::kStaged, .fallback_reason = *failed};
   if (options_.config.backend == "nccl") {
-    refusal_ = Error(StatusCode::kResource,
+    unusable_reason_ = Error(StatusCode::kResource,
                      "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
                      "HORA_GPU_BACKEND=auto to stage through host memory instead",
                      *failed);

@@ -74,7 +74,7 @@ class DeviceLane {
   // error is fatal to the set.
   Status Open();
   // After Open: the reason why the set cannot use GPU tensors, equal on all ranks, or OK.
-  const Status& refusal() const { return refusal_; }
+  const Status& unusable_reason() const { return unusable_reason_; }
 
   Device device() const;
   DeviceStream stream() const;
@@ -127,7 +127,7 @@ class DeviceLane {
   const std::shared_ptr<DeviceContext> device_;
   const DeviceLaneOptions options_;
   bool is_open_ = false;
-  Status refusal_;
+  Status unusable_reason_;
   bool is_closed_ = false;
   std::atomic<std::size_t> marked_{0};
   // The thread that runs the lane is the only writer of opened_ and reads it without the mutex. All

@@ -101,7 +101,7 @@ void Executor::Begin(std::span<Agreed> agreed) {
     const SharedResponse& response = agreed_.emplace_back(std::move(shared));
     InFlight& in_flight = in_flight_.emplace_back();
     if (!response->error.ok()) {
-      Refuse(entry, response->error);
+      Reject(entry, response->error);
     } else if (!response->absent.Contains(options_.rank)) {
       Check(entry != nullptr, "an agreed operation is pending on every rank");
       in_flight.entry = entry;
@@ -183,13 +183,13 @@ bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
 Status Executor::OpenDevice(const Batch& batch, bool& rejected) {
   Check(device_ != nullptr, "GPU operations run on the lane that has a device");
   if (Status status = device_->Open(); !status.ok()) return status;
-  rejected = !device_->refusal().ok();
+  rejected = !device_->unusable_reason().ok();
   EventPool::Lease awaited;
   for (const Batch::Member& member : batch.members) {
     TensorEntry*& entry = in_flight_[member.response].entry;
     if (entry == nullptr) continue;
     if (rejected) {
-      Refuse(std::exchange(entry, nullptr), device_->refusal());
+      Reject(std::exchange(entry, nullptr), device_->unusable_reason());
     } else if (awaited != entry->ready) {
       awaited = entry->ready;
       if (Status status = device_->StartAfter(awaited); !status.ok()) return status;
@@ -283,7 +283,7 @@ Status Executor::Alltoall(const Batch& batch, const Response& response) {
   Result<std::vector<std::uint64_t>> bytes = table->Bytes(
       static_cast<std::uint64_t>(input.shape.elements_per_row()) * SizeOf(input.dtype));
   if (!bytes) {  // all ranks have the same table, so all of them fail
-    Refuse(std::exchange(in_flight.entry, nullptr), bytes.error());
+    Reject(std::exchange(in_flight.entry, nullptr), bytes.error());
     return Status::Ok();
   }
 
@@ -352,7 +352,7 @@ void Executor::BatchDone(const Batch& batch) {
   handles_.clear();
 }
 
-void Executor::Refuse(TensorEntry* entry, const Status& error) {
+void Executor::Reject(TensorEntry* entry, const Status& error) {
   if (entry == nullptr) return;  // this rank never submitted the operation
   const OpKind kind = entry->request.params.kind;
   const std::shared_ptr<Handle> handle = queue_.Remove(entry);

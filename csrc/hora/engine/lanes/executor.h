@@ -53,7 +53,7 @@ class Executor {
   Status Execute(std::span<Agreed> agreed);
 
   // Completes the handle of `entry`, which may be null, with an error.
-  void Refuse(TensorEntry* entry, const Status& error);
+  void Reject(TensorEntry* entry, const Status& error);
 
   // Set the tuning, and enable in-place allreduce of tensors in `heap`. Both take effect with the
   // next
