@@ -60,10 +60,10 @@ std::vector<std::unique_ptr<CollectiveBackend>> ListOf(std::unique_ptr<Collectiv
 std::unique_ptr<Executor> MakeExecutor(const ProcessSetOptions& options, Lane lane,
                                        const WaitPolicy& wait, const PreemptionHooks& preemption,
                                        TensorQueue& queue,
-                                       std::shared_ptr<ErrorFeedbackStore> errors) {
+                                       std::shared_ptr<ErrorFeedbackStore> error_feedback) {
   std::unique_ptr<CollectiveBackend> host = MakeBackend(options, lane, wait, preemption);
   std::unique_ptr<DeviceLane> device = MakeDeviceLane(options, lane, *host, preemption);
-  return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(errors)),
+  return std::make_unique<Executor>(MakeExecutorOptions(options, lane, std::move(error_feedback)),
                                     ListOf(std::move(host)), std::move(device), queue,
                                     *options.observer);
 }
