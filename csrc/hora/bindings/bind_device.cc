@@ -15,11 +15,11 @@ namespace {
 
 namespace py = pybind11;
 
-void Choose(int index) {
+void Select(int index) {
   const std::shared_ptr<Engine> engine = CurrentEngine();
   const Status status = [&] {
     const GilRelease release;
-    return engine->device().Choose(index);
+    return engine->device().Select(index);
   }();
   RaiseIfError(status);
 }
@@ -28,7 +28,7 @@ void Choose(int index) {
 
 void BindDevice(py::module_& module) {
   GilAcquire::CloseAtExit();
-  module.def("choose_device", &Choose, py::arg("index"));
+  module.def("choose_device", &Select, py::arg("index"));
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(
       "set_device_calls",

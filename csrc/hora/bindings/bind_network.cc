@@ -43,7 +43,7 @@ class Server {
     if (!config) Raise(config.error());
     auto server =
         StoreServer::Start(AddressFrom(address), {.job_id = std::move(job_id), .key = KeyFrom(key)},
-                           ControlProtection(*config));
+                           ControlSecurityMode(*config));
     if (!server) Raise(server.error());
     server_ = std::move(*server);
     address_ = server_->address().ToString();

@@ -37,7 +37,7 @@ using TensorTuple =
 std::optional<SecurityMode> ConfiguredSecurityMode() {
   const Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
-  return DataProtection(*config);
+  return DataSecurityMode(*config);
 }
 
 SocketAddress ServerAddress(const std::string& text) {

@@ -16,7 +16,7 @@ constexpr Duration kReportTimeout = std::chrono::seconds(1);
 
 // The failure may be an invalid variable; in that case, read only HORA_CONTROL_PLANE.
 SecurityMode ControlModeFromEnvironment() {
-  if (const Result<Config> config = Config::FromEnvironment()) return ControlProtection(*config);
+  if (const Result<Config> config = Config::FromEnvironment()) return ControlSecurityMode(*config);
   const char* const value = std::getenv("HORA_CONTROL_PLANE");
   return value != nullptr && std::string_view(value) == "mac" ? SecurityMode::kMac
                                                               : SecurityMode::kTls;

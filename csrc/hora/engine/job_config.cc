@@ -16,11 +16,11 @@ Tunables TunablesOf(const Config& config) {
           .join_divides_by_size = config.join_divides_by_size ? 1u : 0u};
 }
 
-SecurityMode ControlProtection(const Config& config) {
+SecurityMode ControlSecurityMode(const Config& config) {
   return config.network.control_plane == "tls" ? SecurityMode::kTls : SecurityMode::kMac;
 }
 
-std::optional<SecurityMode> DataProtection(const Config& config) {
+std::optional<SecurityMode> DataSecurityMode(const Config& config) {
   const std::string& mode = config.network.data_plane;
   if (mode.empty()) return std::nullopt;
   return mode == "tls" ? SecurityMode::kTls : SecurityMode::kChecksum;
@@ -33,8 +33,8 @@ JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config
           .local_rank = topology.local_rank,
           .local_size = topology.local_size,
           .store = store,
-          .control = ControlProtection(config),
-          .data = DataProtection(config),
+          .control = ControlSecurityMode(config),
+          .data = DataSecurityMode(config),
           .backend = config.network.backend,
           .tunables = TunablesOf(config),
           .timeout = config.start_timeout};

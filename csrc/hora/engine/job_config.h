@@ -19,8 +19,8 @@ Tunables TunablesOf(const Config& config);
 JobGroupOptions JobGroupOptionsOf(const Topology& topology, const Config& config,
                                   const std::string& store);
 // Returns the security mode of control-plane connections.
-SecurityMode ControlProtection(const Config& config);
+SecurityMode ControlSecurityMode(const Config& config);
 // Returns the security mode of data-plane connections, or nullopt if none is configured.
-std::optional<SecurityMode> DataProtection(const Config& config);
+std::optional<SecurityMode> DataSecurityMode(const Config& config);
 
 }  // namespace hora

@@ -120,7 +120,7 @@ Status ProcessSet::Submit(TensorEntry&& entry, bool will_wait) {
   Status status = CheckSubmission(entry, options_.rank, size(), options_.names);
   const Request& request = entry.request;
   if (status.ok() && IsOnDevice(request.params)) {
-    status = ChooseDevice(request, *options_.resources.device);
+    status = SelectDevice(request, *options_.resources.device);
   }
   if (!status.ok()) return InProcessSet(options_.id, std::move(status));
   const std::uint64_t bytes = BytesOf(entry);

@@ -264,8 +264,8 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
   return Invalid(entry.request, "unknown operation kind");
 }
 
-Status ChooseDevice(const Request& request, DeviceContext& device) {
-  Status status = device.Choose(request.params.device.index);
+Status SelectDevice(const Request& request, DeviceContext& device) {
+  Status status = device.Select(request.params.device.index);
   if (status.code() != StatusCode::kInvalidArgument) return Status::Ok();
   return Invalid(request, status.message());
 }

@@ -16,6 +16,6 @@ Status CheckSubmission(const TensorEntry& entry, int rank, int size, const RankM
 // Selects the request's GPU for this rank. Fails with kInvalidArgument if the rank uses another
 // GPU. A
 // missing GPU is not an error here, because the operation reports it on all ranks.
-Status ChooseDevice(const Request& request, DeviceContext& device);
+Status SelectDevice(const Request& request, DeviceContext& device);
 
 }  // namespace hora

@@ -24,12 +24,12 @@ std::shared_ptr<SimulatedDevice> Devices(int count) {
 TEST(DeviceContext, IsTheOneThatIsChosenFirst) {
   DeviceContext device(3, 0, 0, Having(Devices(2)));
   EXPECT_FALSE(device.index());
-  EXPECT_TRUE(device.Choose(1).ok());
-  EXPECT_TRUE(device.Choose(1).ok());
+  EXPECT_TRUE(device.Select(1).ok());
+  EXPECT_TRUE(device.Select(1).ok());
   EXPECT_EQ(device.index(), 1);
-  EXPECT_EQ(device.Chosen().value(), 1);
+  EXPECT_EQ(device.SelectedOrDefault().value(), 1);
 
-  const Status other = device.Choose(0);
+  const Status other = device.Select(0);
   EXPECT_EQ(other.code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(other.message(),
             "rank 3 works on cuda:1, and cannot on cuda:0 besides: a rank has one GPU, which "
@@ -41,21 +41,21 @@ TEST(DeviceContext, TakesTurnsWhereNobodyChooses) {
   const auto devices = Devices(2);
   std::vector<int> chosen;
   for (int local_rank = 0; local_rank < 4; ++local_rank) {
-    chosen.push_back(DeviceContext(local_rank, local_rank, 0, Having(devices)).Chosen().value());
+    chosen.push_back(DeviceContext(local_rank, local_rank, 0, Having(devices)).SelectedOrDefault().value());
   }
   EXPECT_EQ(chosen, (std::vector{0, 1, 0, 1}));
 }
 
 TEST(DeviceContext, SaysWhichDevicesThereAre) {
   DeviceContext one(2, 0, 0, Having(Devices(1)));
-  EXPECT_EQ(one.Choose(1).message(),
+  EXPECT_EQ(one.Select(1).message(),
             "rank 2: there is no cuda:1; this process has cuda:0 (CUDA_VISIBLE_DEVICES may hide "
             "others)");
   DeviceContext three(2, 0, 0, Having(Devices(3)));
-  EXPECT_EQ(three.Choose(-1).message(),
+  EXPECT_EQ(three.Select(-1).message(),
             "rank 2: there is no cuda:-1; this process has cuda:0 to cuda:2 (CUDA_VISIBLE_DEVICES "
             "may hide others)");
-  EXPECT_EQ(three.Choose(-1).code(), StatusCode::kInvalidArgument);
+  EXPECT_EQ(three.Select(-1).code(), StatusCode::kInvalidArgument);
   EXPECT_FALSE(three.index());
 }
 
@@ -66,22 +66,22 @@ TEST(DeviceContext, SaysWhyThereIsNoneAndAsksOnce) {
     return Fail(Error(StatusCode::kResource, "no driver; install one"));
   });
   EXPECT_EQ(asked, 0) << "who has no GPU tensors pays nothing";
-  EXPECT_EQ(device.Choose(0).ToString(), device.runtime().error().ToString());
-  EXPECT_EQ(device.Chosen().error().message(), "rank 1: no driver; install one");
-  EXPECT_EQ(device.Chosen().error().code(), StatusCode::kResource);
+  EXPECT_EQ(device.Select(0).ToString(), device.runtime().error().ToString());
+  EXPECT_EQ(device.SelectedOrDefault().error().message(), "rank 1: no driver; install one");
+  EXPECT_EQ(device.SelectedOrDefault().error().code(), StatusCode::kResource);
   EXPECT_FALSE(device.Mark({}));
   EXPECT_FALSE(device.AllocateResult(8, {}));
   EXPECT_EQ(asked, 1);
 
   DeviceContext none(0, 0, 0, Having(Devices(0)));
-  EXPECT_EQ(none.Chosen().error().message(),
+  EXPECT_EQ(none.SelectedOrDefault().error().message(),
             "rank 0: there is no GPU for this process (simulated, 0 device(s))");
 }
 
 TEST(DeviceContext, MarksAStreamOfItsDevice) {
   const auto devices = Devices(2);
   DeviceContext device(0, 0, 0, Having(devices));
-  ASSERT_TRUE(device.Choose(1).ok());
+  ASSERT_TRUE(device.Select(1).ok());
   const OwnedStream stream = OwnedStream::Create(devices, 1, false).value();
   devices->Hold(stream.get());
   const EventPool::Lease mark = device.Mark(stream.get()).value();
@@ -118,7 +118,7 @@ TEST(DeviceContext, AsksWhoeverAllocatesToGiveMemoryBack) {
   device.SetAllocator({}, [&](int index) { asked = index; });
   device.EmptyAllocatorCache();
   EXPECT_EQ(asked, -1) << "no device has been used yet";
-  ASSERT_TRUE(device.Choose(1).ok());
+  ASSERT_TRUE(device.Select(1).ok());
   device.EmptyAllocatorCache();
   EXPECT_EQ(asked, 1);
 }
@@ -129,7 +129,7 @@ TEST(DeviceContext, IsChosenByOneOfManyThreads) {
   {
     std::vector<std::jthread> threads;
     for (int i = 0; i < 8; ++i) {
-      threads.emplace_back([&, i] { refused += device.Choose(i % 2).ok() ? 0 : 1; });
+      threads.emplace_back([&, i] { refused += device.Select(i % 2).ok() ? 0 : 1; });
     }
   }
   EXPECT_EQ(refused, 4);

@@ -47,7 +47,7 @@ class DeviceJob {
     RunRanks(options_, [&](RankContext& self) {
       // On several hosts too, each has its own as far as they go.
       static_cast<void>(
-          self.engine().device().Choose(self.global_rank() % device_->device_count()));
+          self.engine().device().Select(self.global_rank() % device_->device_count()));
       body(self);
     });
     if (leaks_) return;
@@ -69,7 +69,7 @@ class ProgramStream {
   ProgramStream(SimulatedDevice& device, RankContext& self)
       : device_(device),
         stream_(OwnedStream::Create(self.engine().device().runtime().value(),
-                                    self.engine().device().Chosen().value(), false)
+                                    self.engine().device().SelectedOrDefault().value(), false)
                     .value()) {}
   ~ProgramStream() { device_.Release(stream_.get()); }
 

@@ -16,7 +16,7 @@ GpuCapabilities CardOf(int gpu, const std::string& requested = "auto", int versi
           .error = {}};
 }
 
-Result<GpuBackendSelection> Choose(const std::vector<GpuCapabilities>& cards, std::vector<int> hosts = {},
+Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& cards, std::vector<int> hosts = {},
                             const RankMap& names = {}, bool flat = false) {
   if (hosts.empty()) hosts = {static_cast<int>(cards.size())};
   return SelectGpuBackend(cards, names, HostLayout(std::move(hosts)), flat);
@@ -39,7 +39,7 @@ TEST(GpuBackendSelection, TakesNcclWhereEveryRankHasAGpuOfItsOwn) {
     for (const int ranks : {1, 4}) {
       std::vector<GpuCapabilities> cards;
       for (int rank = 0; rank < ranks; ++rank) cards.push_back(CardOf(rank, requested));
-      const auto choice = Choose(cards);
+      const auto choice = Select(cards);
       ASSERT_TRUE(choice);
       EXPECT_EQ(choice->backend, GpuBackend::kNccl);
       EXPECT_EQ(choice->fallback_reason, "");
@@ -48,40 +48,40 @@ TEST(GpuBackendSelection, TakesNcclWhereEveryRankHasAGpuOfItsOwn) {
 }
 
 TEST(GpuBackendSelection, StagesWhereItIsAskedTo) {
-  ExpectStaged(Choose({CardOf(0, "staged"), CardOf(1, "staged", 0)}), "");
+  ExpectStaged(Select({CardOf(0, "staged"), CardOf(1, "staged", 0)}), "");
 }
 
 TEST(GpuBackendSelection, StagesWhereRanksShareAGpu) {
-  ExpectStaged(Choose({CardOf(0), CardOf(1), CardOf(0)}), "ranks 0, 2 share a GPU");
+  ExpectStaged(Select({CardOf(0), CardOf(1), CardOf(0)}), "ranks 0, 2 share a GPU");
 }
 
 TEST(GpuBackendSelection, StagesWhereNcclIsMissing) {
-  ExpectStaged(Choose({CardOf(0), CardOf(1, "auto", 0)}),
+  ExpectStaged(Select({CardOf(0), CardOf(1, "auto", 0)}),
                "rank 1 has no NCCL: libnccl.so.2 is not installed");
-  ExpectStaged(Choose({CardOf(0, "auto", 0)}), "rank 0 has no NCCL: libnccl.so.2 is not installed");
+  ExpectStaged(Select({CardOf(0, "auto", 0)}), "rank 0 has no NCCL: libnccl.so.2 is not installed");
 }
 
 TEST(GpuBackendSelection, StagesWhereVersionsDiffer) {
-  ExpectStaged(Choose({CardOf(0), CardOf(1, "auto", 22703), CardOf(2)}),
+  ExpectStaged(Select({CardOf(0), CardOf(1, "auto", 22703), CardOf(2)}),
                "the ranks have different versions: NCCL 2.28.9 on ranks 0, 2, NCCL 2.27.3 on "
                "rank 1");
 }
 
 TEST(GpuBackendSelection, GoesInLayersOverHosts) {
   const std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
-  const auto choice = Choose(cards, {2, 1});
+  const auto choice = Select(cards, {2, 1});
   ASSERT_TRUE(choice);
   EXPECT_EQ(choice->backend, GpuBackend::kHierarchical);
-  const auto flat = Choose(cards, {2, 1}, {}, /*flat=*/true);
+  const auto flat = Select(cards, {2, 1}, {}, /*flat=*/true);
   ASSERT_TRUE(flat);
   EXPECT_EQ(flat->backend, GpuBackend::kStaged);
 }
 
 TEST(GpuBackendSelection, AsksForNcclAcrossHosts) {
-  ExpectStaged(Choose({CardOf(0), CardOf(1)}, {1, 1}),
+  ExpectStaged(Select({CardOf(0), CardOf(1)}, {1, 1}),
                "the ranks are on 2 hosts, between which NCCL neither authenticates nor encrypts; "
                "on a network of your own, HORA_GPU_BACKEND=nccl lets it");
-  const auto choice = Choose({CardOf(0, "nccl"), CardOf(1, "nccl")}, {1, 1});
+  const auto choice = Select({CardOf(0, "nccl"), CardOf(1, "nccl")}, {1, 1});
   ASSERT_TRUE(choice);
   EXPECT_EQ(choice->backend, GpuBackend::kNccl);
 }
@@ -89,30 +89,30 @@ TEST(GpuBackendSelection, AsksForNcclAcrossHosts) {
 TEST(GpuBackendSelection, RefusesWhereARankHasNoGpu) {
   std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
   cards[1].error = "there is no driver; install one";
-  ExpectRefused(Choose(cards), StatusCode::kResource,
+  ExpectRefused(Select(cards), StatusCode::kResource,
                 "rank 1 cannot work on GPU tensors: there is no driver; install one. Until that is "
                 "mended, move the tensors to the CPU first, on all ranks");
   cards[2].error = "another";
-  ExpectRefused(Choose(cards), StatusCode::kResource,
+  ExpectRefused(Select(cards), StatusCode::kResource,
                 "rank 1 cannot work on GPU tensors (nor can rank 2): there is no driver; "
                 "install one. Until that is mended, move the tensors to the CPU first, on all "
                 "ranks");
 }
 
 TEST(GpuBackendSelection, RefusesWhatNcclCannotDoWhereItIsAskedFor) {
-  ExpectRefused(Choose({CardOf(0, "nccl"), CardOf(0, "nccl")}), StatusCode::kResource,
+  ExpectRefused(Select({CardOf(0, "nccl"), CardOf(0, "nccl")}), StatusCode::kResource,
                 "HORA_GPU_BACKEND=nccl asks for NCCL, which cannot go: ranks 0-1 share a GPU. "
                 "HORA_GPU_BACKEND=auto goes through the host's memory instead");
 }
 
 TEST(GpuBackendSelection, RefusesWhereRanksAskForDifferentBackends) {
-  ExpectRefused(Choose({CardOf(0, "nccl"), CardOf(1), CardOf(2)}), StatusCode::kMismatch,
+  ExpectRefused(Select({CardOf(0, "nccl"), CardOf(1), CardOf(2)}), StatusCode::kMismatch,
                 "HORA_GPU_BACKEND differs between ranks: nccl on rank 0, auto on ranks 1-2; set "
                 "it alike on all of them");
 }
 
 TEST(GpuBackendSelection, CallsRanksAsTheJobDoes) {
-  ExpectStaged(Choose({CardOf(0), CardOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
+  ExpectStaged(Select({CardOf(0), CardOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
 }
 
 TEST(GpuCapabilities, TravelsAsText) {

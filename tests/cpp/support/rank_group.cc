@@ -101,7 +101,7 @@ RankContext RankContext::In(int id) {
 RankContext RankContext::OnDevice(EventPool::Lease ready) {
   RankContext other = *this;
   // Who has no GPU may still be asked to work on one.
-  const int index = engine_->device().Chosen().value_or(0);
+  const int index = engine_->device().SelectedOrDefault().value_or(0);
   other.device_ = {.type = DeviceType::kCuda, .index = static_cast<std::int16_t>(index)};
   other.ready_ = std::move(ready);
   return other;
@@ -247,7 +247,7 @@ void RunRanks(const RankGroupOptions& options, const std::function<void(RankCont
     groups = MakeThreadGroup(options.size, TunablesOf(options.config));
   } else {
     store = StoreServer::Start(SocketAddress::Parse("127.0.0.1:0").value(), credentials,
-                               ControlProtection(options.config))
+                               ControlSecurityMode(options.config))
                 .value();
   }
   const Former form = [&](const Topology& topology) -> Result<JobGroup> {

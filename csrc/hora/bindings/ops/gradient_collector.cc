@@ -226,7 +226,7 @@ bool GradientCollector::ReduceAll() {
   };
   if (!std::ranges::all_of(slots_, is_handled)) return false;
   Wait();
-  if (!Troubles().empty()) return false;
+  if (!Failures().empty()) return false;
   MarkReduced();
   Forget();
   return reduced = true;
@@ -236,7 +236,7 @@ bool GradientCollector::IsUnmodified(const Slot& slot) {
   return GradientOf(slot.parameter).is(slot.gradient) && VersionOf(slot.gradient) == slot.version;
 }
 
-py::list GradientCollector::Troubles() const {
+py::list GradientCollector::Failures() const {
   py::list failures;
   for (std::size_t index = 0; index < slots_.size(); ++index) {
     const Slot& slot = slots_[index];
@@ -279,7 +279,7 @@ py::list GradientCollector::Reclaim(const std::optional<std::vector<std::size_t>
   return reclaimed;
 }
 
-bool GradientCollector::IsUnderWay(std::size_t index) const {
+bool GradientCollector::IsInFlight(std::size_t index) const {
   return slots_.at(index).state >= State::kInFlight;
 }
 
@@ -296,7 +296,7 @@ void GradientCollector::Forget() {
   set_.reset();
 }
 
-void GradientCollector::StartOver() {
+void GradientCollector::ResetUnsubmitted() {
   for (Slot& slot : slots_) {
     if (slot.state >= State::kInFlight) continue;
     slot.passes_left = passes_;

@@ -68,7 +68,7 @@ class GradientCollector {
   bool ReduceAll();
   // Returns (index, error) for each failed reduction, and (index, None) for each gradient that was
   // modified or replaced while in flight.
-  pybind11::list Troubles() const;
+  pybind11::list Failures() const;
   void MarkReduced() const;  // bumps the version counters of the submitted gradients
 
   // Records that the caller started reducing this gradient and needs `reduction` to finish.
@@ -77,11 +77,11 @@ class GradientCollector {
   // all
   // if `indices` is None. Each reduction is returned once.
   pybind11::list Reclaim(const std::optional<std::vector<std::size_t>>& indices);
-  bool IsUnderWay(std::size_t index) const;
+  bool IsInFlight(std::size_t index) const;
   int PassesLeft(std::size_t index) const { return slots_.at(index).passes_left; }
   bool has_pending() const { return pending_ != 0; }
   void Forget();     // resets all gradients for the next step
-  void StartOver();  // resets only the gradients that are not in flight
+  void ResetUnsubmitted();  // resets only the gradients that are not in flight
 
   bool reduced = false;  // set by the caller after a reduction; cleared by the next gradient
   bool early = false;

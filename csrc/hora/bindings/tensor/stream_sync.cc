@@ -31,7 +31,7 @@ Result<std::shared_ptr<StreamSync>> StreamSync::Begin(DeviceContext& device, int
                                                       StreamQuery query, EventPool::Lease& ready) {
   if (device.index() != index) {
     const GilRelease release;
-    if (Status status = device.Choose(index); !status.ok()) return Fail(std::move(status));
+    if (Status status = device.Select(index); !status.ok()) return Fail(std::move(status));
   }
   const DeviceStream stream = CurrentStream(query, index);
   Result<std::shared_ptr<DeviceRuntime>> runtime = device.runtime();

@@ -30,12 +30,12 @@ Status DeviceContext::OpenOnce() {
   return *opened_;
 }
 
-Status DeviceContext::Choose(int index) {
+Status DeviceContext::Select(int index) {
   const std::lock_guard lock(mutex_);
-  return ChooseLocked(index);
+  return SelectLocked(index);
 }
 
-Status DeviceContext::ChooseLocked(int index) {
+Status DeviceContext::SelectLocked(int index) {
   if (index_ == index) return Status::Ok();
   if (Status status = OpenOnce(); !status.ok()) return status;
   const int count = runtime_->device_count();
@@ -57,12 +57,12 @@ Status DeviceContext::ChooseLocked(int index) {
   return Status::Ok();
 }
 
-Result<int> DeviceContext::Chosen() {
+Result<int> DeviceContext::SelectedOrDefault() {
   const std::lock_guard lock(mutex_);
   if (index_) return *index_;
   if (Status status = OpenOnce(); !status.ok()) return Fail(std::move(status));
   const int index = local_rank_ % runtime_->device_count();
-  if (Status status = ChooseLocked(index); !status.ok()) return Fail(std::move(status));
+  if (Status status = SelectLocked(index); !status.ok()) return Fail(std::move(status));
   return index;
 }
 
@@ -83,7 +83,7 @@ std::shared_ptr<PinnedPool> DeviceContext::pinned() const {
 }
 
 Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
-  if (const Result<int> chosen = Chosen(); !chosen) return Fail(chosen.error());
+  if (const Result<int> chosen = SelectedOrDefault(); !chosen) return Fail(chosen.error());
   std::shared_ptr<EventPool> events;
   std::shared_ptr<DeviceRuntime> runtime;
   {
@@ -122,7 +122,7 @@ void DeviceContext::EmptyAllocatorCache() {
 
 Result<std::shared_ptr<std::byte>> DeviceContext::AllocateResult(std::size_t bytes,
                                                                  DeviceStream stream) {
-  const Result<int> device = Chosen();
+  const Result<int> device = SelectedOrDefault();
   if (!device) return Fail(device.error());
   Allocate allocate;
   std::shared_ptr<DeviceRuntime> runtime;

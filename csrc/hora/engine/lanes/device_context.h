@@ -32,9 +32,9 @@ class DeviceContext {
 
   // Selects this rank's GPU. Fails with kInvalidArgument if another GPU is selected or the index is
   // invalid, and with kResource if there is no GPU.
-  Status Choose(int index);
+  Status Select(int index);
   // Returns the selected GPU. If there is none, selects local_rank modulo the number of GPUs.
-  Result<int> Chosen();
+  Result<int> SelectedOrDefault();
   std::optional<int> index() const;  // nullopt until a GPU is selected
 
   Result<std::shared_ptr<DeviceRuntime>> runtime();
@@ -53,7 +53,7 @@ class DeviceContext {
 
  private:
   Status OpenOnce();               // requires mutex_
-  Status ChooseLocked(int index);  // requires mutex_
+  Status SelectLocked(int index);  // requires mutex_
 
   const int rank_;
   const int local_rank_;

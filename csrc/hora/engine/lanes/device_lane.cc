@@ -200,7 +200,7 @@ std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
 // Errors go into the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   GpuCapabilities caps{.requested = options_.config.backend};
-  const Result<int> index = device_->Chosen();
+  const Result<int> index = device_->SelectedOrDefault();
   if (!index) {
     caps.error = index.error().message();
     return caps;
