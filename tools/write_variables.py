@@ -25,7 +25,7 @@ CACHED = re.compile(r'^set\((HORA_\w+) "?([^" ]*)"? CACHE \w+ "([^"]*)"\)', re.M
 INTRODUCTION = """\
 # Variables
 
-<!-- Written by tools/write_variables.py from python/hora/config/env_vars.py and the CMake files. -->
+<!-- Written by tools/write_variables.py from hora.config.env_vars and the CMake files. -->
 
 `horarun` and `hvd.init()` read these environment variables. `hora env --variables` prints them, and
 `hora check` validates those that are set. `horarun` has a flag for many of them

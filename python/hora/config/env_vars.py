@@ -42,15 +42,15 @@ __all__ = [
     "TOPICS",
     "VARIABLES",
     "Variable",
+    "first_invalid_variable",
+    "format_size",
     "get_seconds",
     "get_value",
     "horovod_parser",
-    "misspelt",
-    "senseless",
-    "settle",
-    "settled",
-    "size",
+    "normalize_env",
+    "normalized_env",
     "suggest_variable",
+    "unknown_variable_warnings",
 ]
 
 
@@ -91,9 +91,8 @@ class Variable(NamedTuple):
     values: str
     meaning: str
     read: ValueParser  # raises ValueError for an invalid value
-    check_on_host: ValueParser = (
-        _accept_any  # raises ValueError if this host lacks the file, folder or interface
-    )
+    # Raises ValueError if this host lacks the file, folder or interface.
+    check_on_host: ValueParser = _accept_any
     spec: IntegerSpec | SecondsSpec | ChoiceSpec | None = None  # None: free text
     in_engine: bool = False  # the C++ engine reads the variable
 
@@ -206,9 +205,9 @@ def _bytes(name: str, default: int, meaning: str, high: int = 1 << 40, step: int
             raise ValueError(f"{text!r} is not a multiple of {step}")
         return value
 
-    values = f"bytes, {format_size(low)} to {format_size(high)}" + (
-        f", in steps of {format_size(step)}" if low else ""
-    )
+    values = f"bytes, {format_size(low)} to {format_size(high)}"
+    if step > 1:
+        values += f", in steps of {format_size(step)}"
     spec = IntegerSpec(default, low, high, step)
     return Variable(name, format_size(default), values, meaning, parse, spec=spec)
 
@@ -331,7 +330,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
     "Several hosts": (
         Variable("HORA_NETWORK_INTERFACES", "the interface that routes to the other hosts",
                  "names or networks, as in `eth0,10.0.0.0/8`",
-                 "the job uses the first interface that is up", parse_interfaces, _check_interfaces),
+                 "the job uses the first interface that is up", parse_interfaces,
+                 _check_interfaces),
         _engine(_choice("HORA_BACKEND", "tcp",
                         ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"),
                         "the backend between hosts; with `flat-`, between all ranks")),
@@ -347,7 +347,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "openmpi, mpich, or the path of a library", "the MPI implementation to use", _mpi,
                  _check_mpi_library),
         _engine(Variable("HORA_PLUGIN_DIRECTORY", "the folder of hora's core", "a folder",
-                         "the location of the Gloo, MPI and CUDA plugins", expanded_path, _check_folder)),
+                         "the location of the Gloo, MPI and CUDA plugins", expanded_path,
+                         _check_folder)),
         _switch("HORA_PLUGIN_NO_DEEPBIND",
                 "load the Gloo plugin without RTLD_DEEPBIND; needed with a preloaded allocator"),
     ),
@@ -355,7 +356,8 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable("HORA_SECRET_FILE", "a key generated for the job", "a file of mode 0600",
                  "holds the job key, 64 hexadecimal digits", expanded_path, _check_secret_file),
         Variable("HORA_RENDEZVOUS_DIR", "`~/.cache/hora/jobs`", "a folder that all hosts share",
-                 "the rendezvous folder for ranks started by srun or mpirun", expanded_path, _check_folder),
+                 "the rendezvous folder for ranks started by srun or mpirun", expanded_path,
+                 _check_folder),
         Variable("HORA_JOB_ID", "the launcher's job ID", "1 to 64 letters, digits, `-` and `_`",
                  "identifies the job; unique for each job, the same on all its ranks", _job_id),
     ),
@@ -417,8 +419,9 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
         Variable(MEMORY, "", "descriptors",
                  "checkpoint memory of an elastic job, which survives the rank", _descriptors),
         Variable("HORA_LAUNCHER", "", "horarun", "the launcher that started the rank", _accept_any),
-        Variable(CLUSTER_TASK, "", "an address, and numbers of ranks", "the rendezvous endpoint and the "
-                 "number of ranks on each host, under `hora.ray` and `hora.spark`", _accept_any),
+        Variable(CLUSTER_TASK, "", "an address, and numbers of ranks",
+                 "the rendezvous endpoint and the number of ranks on each host, under `hora.ray` "
+                 "and `hora.spark`", _accept_any),
         Variable("HORA_TERMINAL", "", "1", "the launcher's output goes to a terminal", _accept_any),
     ),
 }  # fmt: skip
