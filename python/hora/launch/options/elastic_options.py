@@ -1,10 +1,9 @@
-"""The options of an elastic job, which goes on when ranks fail."""
+"""The options of an elastic job, which continues when ranks fail."""
 
 from __future__ import annotations
 
 import argparse
 
-from hora.config.env_vars import VARIABLES
 from hora.config.parsers import expanded_path, int_in_range
 from hora.errors import UsageError
 from hora.launch.options.flags import Setting, add_settings, argparse_type
@@ -12,97 +11,97 @@ from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import ElasticSpec
 from hora.membership.detect import ELASTIC_TIMEOUT
 
-_MOST = 1 << 20
-_ONLY_ELASTIC = {
-    "least": "--min-np", "most": "--max-np", "reset_limit": "--reset-limit",
+_MAX_COUNT = 1 << 20
+_ELASTIC_ONLY = {
+    "min_size": "--min-np", "max_size": "--max-np", "reset_limit": "--reset-limit",
     "host_failures": "--host-failures", "script": "--host-discovery-script",
 }  # fmt: skip
 _SETTINGS = (
     Setting(("--elastic-timeout",), ELASTIC_TIMEOUT,
-            "how long ranks wait until enough of them are there (default "
-            f"{VARIABLES[ELASTIC_TIMEOUT].default})", "S"),
+            "time to wait for the minimum number of ranks", "SEC"),
     Setting(("--spares",), "HORA_SPARES",
-            "how many processes each host keeps ready, with torch imported, to take the place of a "
-            "rank (default 1 where --min-np names all ranks, else 0)"),
+            "idle processes per host that have already imported torch and replace a failed rank "
+            "(default: 1 if --min-np equals the number of ranks, otherwise 0)"),
     Setting(("--preload",), "HORA_PRELOAD",
-            "what else they have imported: modules with commas between them", "M,…"),
+            "comma-separated modules that spares import in addition to torch", "MODULES"),
 )  # fmt: skip
 
 
 def add_elastic_options(parser: argparse.ArgumentParser) -> None:
-    """Adds them as a group of their own."""
-    group = parser.add_argument_group("a job that goes on when ranks fail (see hvd.elastic)")
-    group.add_argument(
-        "--min-np", "--min-num-proc", dest="least", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
-        help="a rank that fails does not end the job: others take its place, and with N ranks or "
-        "more the training goes on meanwhile",
-    )  # fmt: skip
-    group.add_argument(
-        "--max-np", "--max-num-proc", dest="most", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
-        help="never more ranks than that, whatever room the hosts have",
-    )  # fmt: skip
-    group.add_argument(
-        "--reset-limit", type=argparse_type(int_in_range(0, _MOST)), metavar="N",
-        help="end the job when ranks have failed, or come, more than N times",
-    )  # fmt: skip
-    group.add_argument(
-        "--host-failures", type=argparse_type(int_in_range(1, _MOST)), metavar="N",
-        help="do without a host on which N ranks have failed, also if others run there",
-    )  # fmt: skip
-    group.add_argument(
-        "--host-discovery-script", dest="script", type=expanded_path, metavar="F",
-        help="a program that prints the hosts there are, as a hostfile has them; it is asked every "
-        "second, and ranks come and go with the hosts",
-    )  # fmt: skip
-    group.add_argument(
-        "--slots-per-host",
-        type=argparse_type(int_in_range(1, _MOST)),
-        default="1",
-        metavar="N",
-        help="how many ranks a host has room for where the script gives no number (default 1)",
+    """Adds the option group for elastic jobs."""
+    group = parser.add_argument_group(
+        "fault-tolerant (elastic) jobs", "The script must train inside hvd.elastic.run."
     )
+    positive = argparse_type(int_in_range(1, _MAX_COUNT))
+    group.add_argument(
+        "--min-np", "--min-num-proc", dest="min_size", type=positive, metavar="N",
+        help="make the job elastic: restart failed ranks, and keep training while at least N "
+        "ranks are running",
+    )  # fmt: skip
+    group.add_argument(
+        "--max-np", "--max-num-proc", dest="max_size", type=positive, metavar="N",
+        help="maximum number of ranks, even if the hosts have more slots",
+    )  # fmt: skip
+    group.add_argument(
+        "--reset-limit", type=argparse_type(int_in_range(0, _MAX_COUNT)), metavar="N",
+        help="end the job if its membership changes more than N times (default: no limit)",
+    )  # fmt: skip
+    group.add_argument(
+        "--host-failures", type=positive, metavar="N",
+        help="stop using a host, including its healthy ranks, after N ranks have failed on it",
+    )  # fmt: skip
+    group.add_argument(
+        "--host-discovery-script", dest="script", type=expanded_path, metavar="FILE",
+        help="executable that prints the available hosts in hostfile format; it runs every "
+        "second, and ranks are added and removed to match",
+    )  # fmt: skip
+    group.add_argument(
+        "--slots-per-host", type=positive, default="1", metavar="N",
+        help="slots of a host that the discovery script lists without a number (default: 1)",
+    )  # fmt: skip
     group.add_argument(
         "--adopt", action="store_true",
-        help="when horarun is killed, the ranks go on for --elastic-timeout seconds; the same "
-        "command in the same folder then takes them over, with their output",
+        help="keep the ranks running for --elastic-timeout if horarun is killed; running the same "
+        "command in the same directory reattaches to them and their output",
     )  # fmt: skip
     add_settings(group, _SETTINGS)
 
 
 def validate_adopt_option(args: argparse.Namespace) -> None:
-    """Raises UsageError where ``--adopt`` cannot work."""
+    """Raises UsageError if ``--adopt`` conflicts with another option."""
     if args.adopt and (args.slurm or args.mpi):
         raise UsageError("--adopt is for ranks that horarun starts, not srun or mpirun")
     if args.adopt and args.servers:
         raise UsageError(
-            "--adopt with --servers: their key ends with horarun; start 'hora server' by itself, "
-            "and set HORA_SERVERS and HORA_SECRET_FILE for the ranks"
+            "--adopt cannot be combined with --servers: their key is lost when horarun exits. "
+            "Start 'hora server' separately, and set HORA_SERVERS and HORA_SECRET_FILE for the "
+            "ranks"
         )
 
 
 def external_launcher_warnings(args: argparse.Namespace) -> list[str]:
-    """Where srun or mpirun is to run a job with options that only an elastic one has a use for."""
-    given = [flag for name, flag in _ONLY_ELASTIC.items() if getattr(args, name) is not None]
-    starter, cure = ("mpirun", "leave --mpi out") if args.mpi else ("srun", "add --min-np")
+    """Returns warnings for the elastic options of a job that srun or mpirun will run."""
+    flags = [flag for name, flag in _ELASTIC_ONLY.items() if getattr(args, name) is not None]
+    launcher, fix = ("mpirun", "remove --mpi") if args.mpi else ("srun", "add --min-np")
     return [
-        f"{flag} has no effect: {starter} ends the job when a rank fails; {cure} to outlive it"
-        for flag in given
+        f"{flag} has no effect: {launcher} ends the job when a rank fails; {fix} to survive that"
+        for flag in flags
     ]
 
 
 def discovery_script(args: argparse.Namespace) -> HostScript | None:
-    """The program that knows the hosts. Raises UsageError."""
+    """Returns the host discovery script, if there is one. Raises UsageError."""
     if args.script is None:
         return None
     if args.hosts or args.hostfile:
-        raise UsageError("--host-discovery-script with --hosts or --hostfile: one names the hosts")
+        raise UsageError("--host-discovery-script cannot be combined with --hosts or --hostfile")
     return HostScript(args.script, int(args.slots_per_host))
 
 
 def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
-    """What the options say of a job that starts with ``size`` ranks; None: it is not elastic.
+    """Returns the limits of a job that starts with ``size`` ranks, or None if it is not elastic.
 
-    Raises UsageError.
+    Raises UsageError for contradictory options.
     """
     if args.max_size and int(args.max_size) < size:
         raise UsageError(f"--max-np {args.max_size}, but the job starts with {size} ranks")
@@ -114,8 +113,8 @@ def elastic_spec(args: argparse.Namespace, size: int) -> ElasticSpec | None:
         raise UsageError(f"--min-np {min_size}, but the job starts with {size} ranks")
     if args.nnodes is not None and int(args.nnodes) > 1:
         raise UsageError(
-            "--min-np with --nnodes: no horarun knows of the others' ranks; start all of them from "
-            "one, with --hosts"
+            "--min-np cannot be combined with --nnodes: an elastic job needs one horarun that "
+            "starts all ranks. Use --hosts instead"
         )
     return ElasticSpec(
         min_size,
