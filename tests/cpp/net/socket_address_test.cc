@@ -80,19 +80,5 @@ TEST(SocketAddress, ComesFromTheKernelsStructure) {
   EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
 }
 
-TEST(SocketAddress, ResolvesNumbersAndNames) {
-  const auto number = SocketAddress::Resolve("10.1.2.3", 7);
-  ASSERT_TRUE(number);
-  ASSERT_EQ(number->size(), 1u);
-  EXPECT_EQ(number->front().ToString(), "10.1.2.3:7");
-  const auto name = SocketAddress::Resolve("localhost", 7);
-  ASSERT_TRUE(name);
-  EXPECT_TRUE(name->front().IsLoopback());
-  const auto wrong = SocketAddress::Resolve("no such host", 7);
-  ASSERT_FALSE(wrong);
-  EXPECT_EQ(wrong.error().code(), StatusCode::kInvalidArgument);
-  EXPECT_NE(wrong.error().message().find("'no such host'"), std::string::npos);
-}
-
 }  // namespace
 }  // namespace hora

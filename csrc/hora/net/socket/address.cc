@@ -2,12 +2,10 @@
 
 #include <arpa/inet.h>
 #include <net/if.h>
-#include <netdb.h>
 
 #include <array>
 #include <charconv>
 #include <cstring>
-#include <memory>
 #include <optional>
 
 #include "hora/base/format.h"
@@ -102,29 +100,6 @@ Result<SocketAddress> SocketAddress::Parse(std::string_view text) {
   }
   if (is_ipv6) return FromParsed(ParseIpv6(text.substr(1, colon - 2), *port), text);
   return FromParsed(ParseIpv4(text.substr(0, colon), *port), text);
-}
-
-Result<std::vector<SocketAddress>> SocketAddress::Resolve(const std::string& host,
-                                                          std::uint16_t port) {
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  addrinfo* found = nullptr;
-  const int rc = getaddrinfo(host.c_str(), nullptr, &hints, &found);
-  if (rc != 0) {
-    return Fail(Error(StatusCode::kInvalidArgument, "host '{}' cannot be resolved: {}", host,
-                      rc == EAI_SYSTEM ? std::strerror(errno) : gai_strerror(rc)));
-  }
-  const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owner(found, &freeaddrinfo);
-  std::vector<SocketAddress> addresses;
-  for (const addrinfo* entry = found; entry != nullptr; entry = entry->ai_next) {
-    const Result<SocketAddress> address = From(entry->ai_addr, entry->ai_addrlen);
-    if (address) addresses.push_back(address->WithPort(port));
-  }
-  if (addresses.empty()) {
-    return Fail(Error(StatusCode::kInvalidArgument,
-                      "host '{}' cannot be resolved: it has no IPv4 or IPv6 address", host));
-  }
-  return addresses;
 }
 
 std::uint16_t SocketAddress::port() const {

@@ -7,7 +7,6 @@
 #include <cstdint>
 #include <string>
 #include <string_view>
-#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
@@ -21,9 +20,6 @@ class SocketAddress {
   static Result<SocketAddress> From(const sockaddr* address, socklen_t bytes);
   // Parses a numeric address: "10.0.0.1:4000" or "[fe80::1%eth0]:4000". The port may be 0.
   static Result<SocketAddress> Parse(std::string_view text);
-  // Of a host by name or number, in the resolver's order. Blocks for as long as the resolver takes;
-  // kInvalidArgument names the host and the resolver's reason.
-  static Result<std::vector<SocketAddress>> Resolve(const std::string& host, std::uint16_t port);
 
   bool IsSet() const { return family() != AF_UNSPEC; }
   int family() const { return storage_.ss_family; }
