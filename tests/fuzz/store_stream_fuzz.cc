@@ -1,6 +1,6 @@
 // What a member of the job says to the store, cut into messages.
 #include "fuzz_input.h"
-#include "hora/membership/store_stream.h"
+#include "hora/membership/store/message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;

@@ -11,7 +11,7 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/store/client.h"
-#include "hora/membership/store_stream.h"
+#include "hora/membership/store/message.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"

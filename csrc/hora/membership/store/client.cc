@@ -17,7 +17,7 @@
 #include "hora/base/random.h"
 #include "hora/base/thread_annotations.h"
 #include "hora/membership/store/job_attempt.h"
-#include "hora/membership/store_stream.h"
+#include "hora/membership/store/message.h"
 #include "hora/net/connect.h"
 #include "hora/net/network_thread.h"
 #include "hora/net/secure/handshake.h"

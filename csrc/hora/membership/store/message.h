@@ -4,6 +4,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <variant>
@@ -11,6 +12,7 @@
 
 #include "hora/base/result.h"
 #include "hora/base/status.h"
+#include "hora/net/frame_stream.h"
 
 namespace hora {
 
@@ -77,5 +79,18 @@ Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& f
 // kInternal,
 // naming the invalid field, if the message is malformed.
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame);
+
+// Encodes `message` with its length prefix. Fails as EncodeStoreMessage does.
+Result<Frame> MakeStoreFrame(const StoreMessage& message);
+
+// A FrameStream that decodes store messages. A malformed message is a permanent kInternal error.
+class StoreStream : private FrameStream {
+ public:
+  using FrameStream::fd, FrameStream::Flush, FrameStream::is_sending, FrameStream::Send;
+  using FrameStream::FrameStream;
+
+  // Returns the next message, or nullopt if the caller must wait until fd() is readable.
+  Result<std::optional<StoreMessage>> Receive();
+};
 
 }  // namespace hora

@@ -8,9 +8,9 @@
 #include <unordered_map>
 #include <vector>
 
+#include "hora/membership/store/message.h"
 #include "hora/membership/store/rendezvous_state.h"
 #include "hora/membership/store/server.h"
-#include "hora/membership/store_stream.h"
 #include "hora/net/acceptor.h"
 #include "hora/net/network_thread.h"
 #include "hora/net/socket/close_on_fork.h"
