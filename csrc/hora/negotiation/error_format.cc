@@ -13,7 +13,7 @@ constexpr std::size_t kMaxRanksText = 96;
 std::string Shortened(std::string_view text, std::size_t max_bytes) {
   if (text.size() <= max_bytes) return std::string(text);
   std::size_t end = max_bytes;
-  // Not in the middle of a UTF-8 character.
+  // Do not cut in the middle of a UTF-8 character.
   while (end > 0 && (static_cast<unsigned char>(text[end]) & 0xC0) == 0x80) --end;
   return std::string(text.substr(0, end)) + "…";
 }
@@ -35,16 +35,17 @@ std::string RanksText(const RankSet& ranks) {
   return fmt::format("ranks {}, … ({} ranks)", text.substr(0, end), count);
 }
 
-std::string RanksText(const RankSet& places, const RankMap& names) {
-  if (names.is_global()) return RanksText(places);
-  RankSet named;
-  for (const int place : places.ranks()) named.Add(RankName(place, names));
-  return RanksText(named);
+std::string RanksText(const RankSet& group_ranks, const RankMap& names) {
+  if (names.is_global()) return RanksText(group_ranks);
+  RankSet global_ranks;
+  for (const int group_rank : group_ranks.ranks()) global_ranks.Add(RankName(group_rank, names));
+  return RanksText(global_ranks);
 }
 
-int RankName(int place, const RankMap& names) {
+int RankName(int group_rank, const RankMap& names) {
   const auto count = names.global_ranks().size();
-  return place >= 0 && static_cast<std::size_t>(place) < count ? names.Of(place) : place;
+  return group_rank >= 0 && static_cast<std::size_t>(group_rank) < count ? names.Of(group_rank)
+                                                                         : group_rank;
 }
 
 Status InProcessSet(int process_set, Status status) {

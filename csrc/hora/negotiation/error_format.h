@@ -1,4 +1,4 @@
-// How messages to people name operations and ranks: always the same way, never too long.
+// Formats operation names and ranks for error messages, consistently and with bounded length.
 #pragma once
 
 #include <string>
@@ -11,14 +11,14 @@
 
 namespace hora {
 
-std::string Shortened(std::string_view text, std::size_t max_bytes);  // ends in "…" when cut
+std::string Shortened(std::string_view text, std::size_t max_bytes);  // appends "…" if cut
 std::string Quoted(std::string_view name);                            // 'grad.w'
 std::string OpText(OpKind kind, std::string_view name);               // allreduce 'grad.w'
 std::string RanksText(const RankSet& ranks);                          // rank 1; ranks 0, 2-3
 
-// Of places in a process set; those that it does not have, as a broken peer may send, stay numbers.
-std::string RanksText(const RankSet& places, const RankMap& names);
-int RankName(int place, const RankMap& names);
+// Translate group ranks to global ranks. An out-of-range rank from a faulty peer is left as it is.
+std::string RanksText(const RankSet& group_ranks, const RankMap& names);
+int RankName(int group_rank, const RankMap& names);
 
 // Prefixes an error with "process set N: ", unless N is the global set (0).
 Status InProcessSet(int process_set, Status status);

@@ -19,8 +19,8 @@ std::vector<RankRange> ContributorsOf(const TreePosition& position) {
   return contributors;
 }
 
-// What does not matter for a kind must not make ranks disagree; nor must the number that each rank
-// gives its own GPU.
+// Resets the fields that must not cause a mismatch: those that this kind of operation ignores, and
+// the device index, which is local to each rank.
 void Normalise(OpParams& params) {
   params.device.index = 0;
   if (params.kind == OpKind::kJoin) params = {.kind = OpKind::kJoin};
@@ -31,14 +31,14 @@ void Normalise(OpParams& params) {
   if (params.kind != OpKind::kBroadcast) params.root_rank = -1;
   if (params.kind == OpKind::kBarrier) params.priority = 0;
   if (params.kind != OpKind::kAllgather && params.kind != OpKind::kAlltoall) return;
-  const auto forget_rows = [](Shape& shape) {
+  const auto clear_rows = [](Shape& shape) {
     if (shape.rank() >= 1 && shape.dim(0) != 0) shape = shape.WithFirstDim(0);
   };
-  forget_rows(params.shape);
-  for (TensorSpec& tensor : params.rest) forget_rows(tensor.shape);
+  clear_rows(params.shape);
+  for (TensorSpec& tensor : params.rest) clear_rows(tensor.shape);
 }
 
-// The request of one rank.
+// Converts one rank's request into a variant, moving its parameters.
 RequestVariant VariantOf(Request& request, int rank) {
   RequestVariant variant{.params = std::move(request.params), .ranks = RankSet::Of(rank)};
   variant.first_dims.reserve(request.first_dims.size());
@@ -46,7 +46,7 @@ RequestVariant VariantOf(Request& request, int rank) {
   return variant;
 }
 
-// For each of the ranks, ascending, one entry per tensor.
+// Returns whether first_dims has one entry per rank and tensor, in ascending rank order.
 bool HasRowsOf(const RequestVariant& variant) {
   const bool gathers = variant.params.kind == OpKind::kAllgather;
   const std::size_t tensors = gathers ? variant.params.tensor_count() : 0;
@@ -62,8 +62,8 @@ bool HasRowsOf(const RequestVariant& variant) {
   return true;
 }
 
-Status Impossible(std::string_view what) {
-  return Status(StatusCode::kInternal, std::string(what));
+Status Violation(std::string_view description) {
+  return Status(StatusCode::kInternal, std::string(description));
 }
 
 }  // namespace
@@ -86,6 +86,7 @@ Negotiator::Negotiator(NegotiatorOptions options)
     : position_(std::move(options.position)),
       limits_(options.stall_warning, options.stall_abort),
       names_(std::move(options.names)),
+      stall_advice_(std::move(options.stall_advice)),
       contributors_(ContributorsOf(position_)),
       max_batch_bytes_(options.max_batch_bytes),
       seen_by_(contributors_.size()),
@@ -101,7 +102,7 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
   if (slot < 0 || !cache_.Answers(slot, request, position_.rank)) {
     return SubmitAnew(request, slot, now, entry);
   }
-  // What equals an agreed operation is valid, and in its normal form.
+  // A request that equals a cached response is already valid and normalized.
   pending_.Add(request.name, request.params.kind, slot, now, entry);
   if (Status status = CollectSlot(0, slot, sequence_); !status.ok()) Blame(position_.rank, status);
 }
@@ -111,7 +112,7 @@ void Negotiator::SubmitAnew(Request request, int slot, TimePoint now, TensorEntr
   if (status.ok() &&
       request.first_dims.size() * static_cast<std::size_t>(position_.size) > kMaxRows) {
     status = Error(StatusCode::kInvalidArgument,
-                   "{}: {} tensors from each of {} ranks are too many for one group; part it",
+                   "{}: {} tensors on each of {} ranks are too many for one group; split it",
                    OpText(request.params.kind, request.name), request.params.tensor_count(),
                    position_.size);
   }
@@ -120,7 +121,7 @@ void Negotiator::SubmitAnew(Request request, int slot, TimePoint now, TensorEntr
   }
   Normalise(request.params);
   const bool repeats = slot >= 0 && cache_.Answers(slot, request, position_.rank);
-  // By slot also when it is contributed as a request because others ask for something else.
+  // Record the slot even if a mismatch with other ranks forces a full request.
   pending_.Add(request.name, request.params.kind, slot, now, entry);
   if (request.params.kind == OpKind::kJoin) AddJoined(position_.rank);
   if (repeats) {
@@ -137,7 +138,7 @@ void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
   now_ = now;
   const bool from_parent = neighbour == position_.parent && !is_root();
   if (!from_parent && ContributorOf(neighbour) < 0) {
-    return Blame(neighbour, Impossible("it is not a neighbour in the control tree"));
+    return Blame(neighbour, Violation("it is not a neighbour in the control tree"));
   }
   std::visit(
       [&](auto& body) {
@@ -146,10 +147,11 @@ void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
                             std::is_same_v<Body, StallReport>;
         constexpr bool both = std::is_same_v<Body, hora::Leave> || std::is_same_v<Body, Abort>;
         if (!both && up == from_parent) {
-          return Blame(neighbour, Impossible(up ? "a parent reports to its child"
-                                                : "a child decides for its parent"));
+          return Blame(neighbour,
+                       Violation(up ? "a parent sent a message that only a child may send"
+                                    : "a child sent a message that only a parent may send"));
         }
-        // Only an abort can still mean something to a rank that nothing can be agreed with.
+        // After shutdown only an abort still matters.
         if (closed() && !std::is_same_v<Body, Abort>) return;
         On(neighbour, std::move(body), now);
       },
@@ -160,8 +162,8 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
   const int contributor = ContributorOf(child);
   std::uint64_t& seen = seen_by_[static_cast<std::size_t>(contributor)];
   if (readiness.agreements_seen < seen || readiness.agreements_seen > sequence_) {
-    return Blame(child, Impossible(fmt::format("it has seen {} agreements, after {} and of {}",
-                                               readiness.agreements_seen, seen, sequence_)));
+    return Blame(child, Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
+                                              readiness.agreements_seen, seen, sequence_)));
   }
   seen = readiness.agreements_seen;
   Status status = CollectSlots(contributor, readiness.cached, seen);
@@ -177,8 +179,8 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
 
 void Negotiator::On(int parent, Agreement agreement, TimePoint) {
   if (agreement.sequence != sequence_ + 1) {
-    return Blame(parent, Impossible(fmt::format("agreement {} follows agreement {}",
-                                                agreement.sequence, sequence_)));
+    return Blame(parent, Violation(fmt::format("agreement {} follows agreement {}",
+                                               agreement.sequence, sequence_)));
   }
   Broadcast(agreement, false);
   if (Status status = Apply(std::move(agreement)); !status.ok()) Blame(parent, status);
@@ -187,14 +189,14 @@ void Negotiator::On(int parent, Agreement agreement, TimePoint) {
 void Negotiator::On(int neighbour, hora::Leave leave, TimePoint) {
   if (neighbour == position_.parent) {
     if (leave.rank >= position_.size) {
-      return Blame(neighbour, Impossible(fmt::format("rank {} has left", leave.rank)));
+      return Blame(neighbour, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
     }
     return CloseBy(leave.rank);
   }
   const auto contributor = static_cast<std::size_t>(ContributorOf(neighbour));
   if (!contributors_[contributor].Contains(leave.rank)) {
-    return Blame(neighbour, Impossible(fmt::format("rank {} has left, which is not below it",
-                                                   RankName(leave.rank, names_))));
+    return Blame(neighbour, Violation(fmt::format("shutdown of rank {}, outside its subtree",
+                                                  RankName(leave.rank, names_))));
   }
   if (is_root()) return CloseBy(leave.rank);
   ReportReadiness();
@@ -207,12 +209,12 @@ Status Negotiator::CollectSlots(int contributor, const SlotSet& slots,
                                 std::uint64_t agreements_seen) {
   const auto& words = slots.words();
   const auto& expanded = table_.expanded();
-  bool plain = agreements_seen >= history_.last_change() && cache_.ContainsAll(slots) &&
-               table_.joined().empty();
-  for (std::size_t i = 0; plain && i < std::min(words.size(), expanded.size()); ++i) {
-    plain = (words[i] & expanded[i]) == 0;
+  bool is_fast_path = agreements_seen >= history_.last_change() && cache_.ContainsAll(slots) &&
+                      table_.joined().empty();
+  for (std::size_t i = 0; is_fast_path && i < std::min(words.size(), expanded.size()); ++i) {
+    is_fast_path = (words[i] & expanded[i]) == 0;
   }
-  if (plain) return table_.AddSlots(contributor, slots);
+  if (is_fast_path) return table_.AddSlots(contributor, slots);
   for (std::size_t i = 0; i < words.size(); ++i) {
     for (std::uint64_t rest = words[i]; rest != 0; rest &= rest - 1) {
       const int slot = static_cast<int>(i) * 64 + std::countr_zero(rest);
@@ -230,8 +232,8 @@ Status Negotiator::CollectSlot(int contributor, int slot, std::uint64_t agreemen
     return CollectRequest(contributor, table_.Repeat(contributor, *evicted));
   }
   if (meaning == SlotHistory::Meaning::kNone || !cache_.Contains(slot)) {
-    return Impossible(
-        fmt::format("cache slot {} holds nothing after {} agreements", slot, agreements_seen));
+    return Violation(
+        fmt::format("cache slot {} is empty after {} agreements", slot, agreements_seen));
   }
   if (table_.IsExpanded(slot) || !table_.joined().empty()) {
     return CollectRequest(contributor, table_.Repeat(contributor, cache_.at(slot)));
@@ -245,7 +247,7 @@ Status Negotiator::CollectRequest(int contributor, SubtreeRequest request) {
   return table_.AddRequest(contributor, std::move(request));
 }
 
-// With joined ranks below, a request may leave them out.
+// Validates and adds a child's request. The request may omit ranks that have joined.
 Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
                                   std::uint64_t agreements_seen) {
   const RankSet subtree = contributors_[static_cast<std::size_t>(contributor)].ToSet();
@@ -256,31 +258,31 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
     ranks.Add(variant.ranks);
     count += variant.ranks.count();
     if (!HasRowsOf(variant) || (variant.params.kind == OpKind::kJoin) != joins) {
-      return Impossible(fmt::format("first dimensions or kind of {}", Quoted(request.name)));
+      return Violation(fmt::format("invalid first dimensions or kind of {}", Quoted(request.name)));
     }
   }
-  const bool everybody = count == ranks.count() && ranks == subtree;
-  if (everybody && !joins) return CollectRequest(contributor, std::move(request));
-  RankSet left_out = subtree;
-  left_out.Remove(ranks);
-  const bool outdated = agreements_seen < join_ended_at_ && !left_out.empty();
-  if (!outdated) left_out.Remove(table_.joined());
+  const bool is_complete = count == ranks.count() && ranks == subtree;
+  if (is_complete && !joins) return CollectRequest(contributor, std::move(request));
+  RankSet omitted = subtree;
+  omitted.Remove(ranks);
+  const bool outdated = agreements_seen < join_ended_at_ && !omitted.empty();
+  if (!outdated) omitted.Remove(table_.joined());
   RankSet outside = ranks;
   outside.Remove(subtree);
-  const bool may_leave_out = !joins && (outdated || left_out.empty());
-  const bool possible =
-      everybody || (!ranks.empty() && count == ranks.count() && outside.empty() && may_leave_out);
-  if (!possible) {
-    return Impossible(fmt::format("{} is requested for {}, not once for each of {}",
-                                  Quoted(request.name), RanksText(ranks, names_),
-                                  RanksText(subtree, names_)));
+  const bool may_omit = !joins && (outdated || omitted.empty());
+  const bool is_valid =
+      is_complete || (!ranks.empty() && count == ranks.count() && outside.empty() && may_omit);
+  if (!is_valid) {
+    return Violation(fmt::format("{} is requested for {}, not once for each of {}",
+                                 Quoted(request.name), RanksText(ranks, names_),
+                                 RanksText(subtree, names_)));
   }
-  RankSet silent = subtree;
-  silent.Remove(table_.joined());
-  if (joins && !silent.empty()) {
-    return Impossible(fmt::format("{} has not said that it joined", RanksText(silent, names_)));
+  RankSet unannounced = subtree;
+  unannounced.Remove(table_.joined());
+  if (joins && !unannounced.empty()) {
+    return Violation(fmt::format("no join was announced for {}", RanksText(unannounced, names_)));
   }
-  // The child has not heard yet that the join is over; when it does, it takes this back.
+  // The child has not yet received the end of the join. It withdraws this request when it does.
   if (outdated) return Status::Ok();
   return CollectRequest(contributor, std::move(request));
 }
@@ -311,7 +313,7 @@ void Negotiator::ReportReadiness() {
 Status Negotiator::Apply(Agreement agreement) {
   sequence_ = agreement.sequence;
   if (!table_.AgreeSlots(agreement.cached)) {
-    return Impossible("it agrees on a cache slot that was not reported ready");
+    return Violation("it agrees on a cache slot that was not reported ready");
   }
   if (agreement.tuning) actions_.tunings.push_back({actions_.execute.size(), *agreement.tuning});
   const auto& words = agreement.cached.words();
@@ -319,7 +321,7 @@ Status Negotiator::Apply(Agreement agreement) {
     for (std::uint64_t rest = words[i]; rest != 0; rest &= rest - 1) {
       const int slot = static_cast<int>(i) * 64 + std::countr_zero(rest);
       cache_.Touch(slot);
-      if (stalls_.size() != 0) stalls_.Agreed(cache_.at(slot).name);
+      if (stalls_.size() != 0) stalls_.CloseCase(cache_.at(slot).name);
       actions_.execute.push_back({cache_.shared(slot), pending_.TakeSlot(slot)});
     }
   }
@@ -335,30 +337,30 @@ Status Negotiator::Apply(Response response) {
   const bool gathers = response.params.kind == OpKind::kAllgather && response.error.ok();
   const auto size = static_cast<std::size_t>(position_.size);
   if (response.first_dims.size() != (gathers ? size * response.params.tensor_count() : 0)) {
-    return Impossible(fmt::format("first dimensions of {}", Quoted(response.name)));
+    return Violation(fmt::format("invalid first dimensions of {}", Quoted(response.name)));
   }
   const bool joins = response.params.kind == OpKind::kJoin;
-  const bool somebody =
+  const bool has_valid_root =
       response.params.root_rank >= 0 && response.params.root_rank < position_.size;
-  RankSet nobody = response.absent;
-  if (!nobody.empty()) nobody.Remove(RankSet::AllOf(position_.size));
-  if (!nobody.empty() || (joins && !somebody)) {
-    return Impossible(fmt::format("ranks of {}", Quoted(response.name)));
+  RankSet unknown_ranks = response.absent;
+  if (!unknown_ranks.empty()) unknown_ranks.Remove(RankSet::AllOf(position_.size));
+  if (!unknown_ranks.empty() || (joins && !has_valid_root)) {
+    return Violation(fmt::format("invalid ranks of {}", Quoted(response.name)));
   }
   const int slot = cache_.Find(response.name);
   if (!table_.AgreeName(response.name, slot, response.absent)) {
-    return Impossible(
+    return Violation(
         fmt::format("it agrees on {}, which was not reported ready", Quoted(response.name)));
   }
   const auto shared = std::make_shared<const Response>(std::move(response));
   const bool takes_part = !shared->absent.Contains(position_.rank);
   TensorEntry* const entry = takes_part ? pending_.Take(shared->name, slot) : nullptr;
   actions_.execute.push_back({shared, entry});
-  stalls_.Agreed(shared->name);
+  stalls_.CloseCase(shared->name);
   if (joins) {
     EndJoin();
   } else if (!shared->absent.empty()) {
-    // The next one will be another: it is not remembered, and nothing is forgotten for it.
+    // A response without some ranks will not repeat, so it leaves the cache unchanged.
   } else if (shared->error.ok()) {
     Remember(shared);
   } else if (slot >= 0) {
@@ -373,8 +375,8 @@ void Negotiator::Remember(const SharedResponse& response) {
   if (slot < 0) return;
   history_.Changed(slot, sequence_);
   if (evicted == nullptr) return;
-  // The bits of the evicted name that are already here, and those that children still send, keep
-  // their meaning as requests; nobody has to contribute again.
+  // Convert the evicted name's bits to requests, both those already received and those that
+  // children still send, so that no rank has to submit again.
   table_.Expand(slot, *evicted);
   table_.ForgetSlot(slot);
   pending_.SlotEvicted(slot);
@@ -430,7 +432,7 @@ void Negotiator::Take(NegotiatorActions& actions) {
     }
   }
   actions.clear();
-  // Part by part: std::swap would make and end a third one for every operation.
+  // Swap field by field: std::swap would construct a temporary for every operation.
   auto& [send, execute, agreement_ends, tunings, stalled, reject, failure] = actions;
   send.swap(actions_.send);
   execute.swap(actions_.execute);
@@ -449,9 +451,9 @@ void Negotiator::ToParent(ControlMessage message, bool urgent) {
   actions_.send.push_back({position_.parent, std::move(message), urgent});
 }
 
-void Negotiator::Blame(int neighbour, const Status& problem) {
-  Fail(Error(StatusCode::kInternal, "rank {} cannot follow the negotiation with rank {}: {}",
-             RankName(position_.rank, names_), RankName(neighbour, names_), problem.message()));
+void Negotiator::Blame(int neighbour, const Status& cause) {
+  Fail(Error(StatusCode::kInternal, "rank {}: negotiation protocol violation by rank {}: {}",
+             RankName(position_.rank, names_), RankName(neighbour, names_), cause.message()));
 }
 
 void Negotiator::Abandon(Abort abort, int except) {

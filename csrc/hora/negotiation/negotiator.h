@@ -1,4 +1,4 @@
-// Which named tensors are ready on every rank: a pure state machine, events in, actions out.
+// Negotiator: a pure state machine that decides which named operations are ready on all ranks.
 #pragma once
 
 #include <cstddef>
@@ -23,101 +23,101 @@ namespace hora {
 struct NegotiatorOptions {
   TreePosition position;
   std::uint32_t cache_capacity = 65536;  // equal on all ranks
-  // What is ready beyond it goes into a further message. Far below kMaxFrameBytes.
+  // Larger batches are split into several messages. Must be well below kMaxFrameBytes.
   std::size_t max_batch_bytes = 1u << 20;
   Duration stall_warning = std::chrono::seconds(10);
   SharedTimeout stall_abort = std::chrono::seconds(300);
-  RankMap names;  // of the process set's ranks, for messages to people
+  RankMap names;                                                   // global ranks, for errors
+  std::string stall_advice = "increase HORA_STALL_ABORT_SECONDS";  // the remedy in stall errors
 };
 
-// What the caller must do after feeding events: agreement by agreement, send and then execute; at
-// the end send the rest, then log/fail.
+// The output of the negotiator. For each agreement in turn, the caller sends its messages and then
+// executes its operations. Afterwards it sends the remaining messages and reports errors.
 struct NegotiatorActions {
   struct Outgoing {
     int neighbour = -1;  // parent or child rank
     ControlMessage message;
-    bool urgent = false;  // wake the neighbour even if it waits for nothing itself
+    bool urgent = false;  // wake the neighbor even if it has nothing pending
   };
   std::vector<Outgoing> send;
-  std::vector<Agreed> execute;  // in the order that is the same on every rank
-  // Where each agreement ends in `execute`, and in `send` the messages that hand it down. How many
-  // agreements come together is up to timing, so whatever is computed from agreed data, as batches
-  // are, must look at one agreement at a time. And whoever executes one reads no further message
-  // meanwhile: to wait until a later one has gone down could take for ever.
+  std::vector<Agreed> execute;  // in the same order on every rank
+  // The end of each agreement in `execute` and `send`. Timing decides how many agreements arrive
+  // together, so anything that all ranks must compute identically, such as fusion, must use one
+  // agreement at a time. A rank reads no messages while it executes, so the caller must not wait
+  // for a later agreement to be sent before it executes an earlier one.
   struct AgreementEnd {
     std::size_t execute = 0;
     std::size_t send = 0;
   };
   std::vector<AgreementEnd> agreement_ends;
-  // In force from execute[first] on, on every rank alike.
+  // Applies from execute[first] on, on every rank.
   struct NewTuning {
     std::size_t first = 0;
     Tuning tuning;
   };
   std::vector<NewTuning> tunings;
-  std::vector<StallSummary> stalled;  // to be logged
-  // What this rank has pending and can never be agreed.
+  std::vector<StallSummary> stalled;  // stall warnings to log
+  // A pending submission of this rank that can never be agreed.
   struct Rejection {
     std::string name;
     Status status;
     TensorEntry* entry = nullptr;
   };
   std::vector<Rejection> reject;
-  Status failure;  // not OK: fail closed, nothing else will be agreed
+  Status failure;  // if not OK, negotiation has ended and all pending operations must fail
 
   bool empty() const;
   void clear();
 };
 
-// Owns the readiness table, the response cache and the stall detector of one rank. Holds no thread,
-// socket or clock: one caller at a time, `now` is passed in, the same inputs give the same outputs.
-// Nothing blocks. An impossible message from a neighbour sets `failure` and aborts all ranks.
+// Owns the readiness table, the response cache and the stall detector of one rank. It has no
+// thread, socket or clock and never blocks: equal inputs give equal outputs. Not thread-safe. A
+// protocol violation by a neighbor sets `failure` and aborts all ranks.
 //
-// Every rank reports a name to its parent once its whole subtree has submitted it, so that a node
-// handles O(fan-out) messages per round, and a node that has submitted nothing itself never has
-// anything urgent to do. The root agrees on a name when all its contributors have reported.
+// A rank reports a name to its parent once its whole subtree has submitted it. A node therefore
+// handles O(fan-out) messages per round, and has no urgent work while it has submitted nothing
+// itself. The root agrees on a name when it has submitted it and all its children have reported it.
 class Negotiator {
  public:
   explicit Negotiator(NegotiatorOptions options);
   Negotiator(const Negotiator&) = delete;
   Negotiator& operator=(const Negotiator&) = delete;
 
-  // This rank has submitted `request`; its name is not pending here (the queue checks that). It
-  // ends in `execute` or `reject`, with `entry`, unless everything ends in `failure`. A repeat of
-  // what is cached is looked at, but neither checked again nor copied.
+  // Submits an operation of this rank. The name must not be pending; the queue checks that. The
+  // operation later appears, with `entry`, in `execute` or `reject`, unless `failure` is set. A
+  // request that matches the cache is neither validated again nor copied.
   void Submit(const Request& request, TimePoint now, TensorEntry* entry = nullptr);
 
-  // Root only: `tuning` goes out with the next agreement.
+  // Root only. Sends `tuning` with the next agreement.
   void Retune(const Tuning& tuning);
 
-  // A message from the parent or a child.
+  // Handles a message from the parent or a child.
   void Receive(int neighbour, ControlMessage message, TimePoint now);
 
-  // Time has come for what NextDeadline announced.
+  // Runs the stall timers. Call it when NextDeadline() has passed.
   void Tick(TimePoint now);
-  TimePoint NextDeadline() const;  // TimePoint::max(): nothing to wait for
+  TimePoint NextDeadline() const;  // TimePoint::max() if no timer is running
 
-  // This rank shuts down. With nothing pending here it is closed at once: nothing can be agreed
-  // without it. Otherwise what is pending may still be agreed; keep feeding events until closed().
+  // Starts the shutdown of this rank. With nothing pending, the negotiator closes immediately.
+  // Otherwise pending operations may still be agreed: keep passing events until closed().
   void Leave();
-  // Some rank's shutdown has taken effect here: all that was pending has been executed or rejected,
-  // every later Submit is rejected, and this rank may go once its messages are sent.
+  // True once any rank's shutdown has taken effect here. All pending operations have been executed
+  // or rejected, and so is every later Submit. The rank may exit once its messages are sent.
   bool closed() const { return closed_by_ >= 0; }
-  int closed_by() const { return closed_by_; }  // the rank that left first; -1: none
+  int closed_by() const { return closed_by_; }  // the first rank that shut down, or -1
 
-  // This rank's engine cannot go on: all ranks fail with `status`.
+  // Aborts all ranks with `status`, after a fatal error on this rank.
   void Fail(Status status);
 
-  // Replaces the contents of `actions` by what the events since the last call require: one
-  // Readiness to the parent for all Submits, one Agreement to the children for all that became
-  // ready.
+  // Replaces `actions` with the output of all events since the last call. Submissions are batched
+  // into one Readiness for the parent, and ready names into one Agreement for the children.
   void Take(NegotiatorActions& actions);
 
-  // Names submitted here and not yet agreed.
+  // The number of names that this rank has submitted and that are not yet agreed.
   std::size_t pending_count() const { return pending_.size(); }
   std::size_t cached_count() const { return cache_.size(); }
   std::uint64_t agreement_count() const { return sequence_; }
-  // For tests: equal at equal agreement_count.
+  // For tests. The caches of all ranks are equal at the same agreement_count().
   const ResponseCache& cache() const { return cache_; }
 
  private:
@@ -130,15 +130,15 @@ class Negotiator {
   void On(int neighbour, Abort abort, TimePoint now);
   void On(int child, Joined joined, TimePoint now);
 
-  // What is contributed by a child, in the words of the negotiator's present state.
+  // Add a contribution to the table, translating cache slots that have changed since it was sent.
   Status CollectSlots(int contributor, const SlotSet& slots, std::uint64_t agreements_seen);
   Status CollectSlot(int contributor, int slot, std::uint64_t agreements_seen);
   Status CollectRequest(int contributor, SubtreeRequest request);
   Status CollectSubtree(int contributor, SubtreeRequest request, std::uint64_t agreements_seen);
 
   void SubmitAnew(Request request, int slot, TimePoint now, TensorEntry* entry);
-  void Decide();           // root: agree on all that is ready
-  void ReportReadiness();  // others: tell the parent
+  void Decide();           // root: agrees on everything that is ready
+  void ReportReadiness();  // other ranks: report everything that is ready to the parent
   Status Apply(Agreement agreement);
   Status Apply(Response response);
   void Remember(const SharedResponse& response);
@@ -161,29 +161,30 @@ class Negotiator {
   void Blame(int neighbour, const Status& problem);
   void Abandon(Abort abort, int except);
 
-  int ContributorOf(int neighbour) const;  // of a child, else -1
+  int ContributorOf(int neighbour) const;  // index of a child in contributors_, or -1
   bool is_root() const { return position_.is_root(); }
   bool failed() const { return !failure_.ok(); }
 
   TreePosition position_;
   StallLimits limits_;
   RankMap names_;
+  std::string stall_advice_;
   std::vector<RankRange> contributors_;
   const std::size_t max_batch_bytes_;
-  std::vector<std::uint64_t> seen_by_;  // by contributor: agreements that it had seen last
+  std::vector<std::uint64_t> seen_by_;  // per contributor: its latest agreements_seen
   ReadinessTable table_;
   ResponseCache cache_;
   SlotHistory history_;
   PendingSubmissions pending_;
   StallDetector stalls_;
-  std::vector<StallReport> stall_reports_;  // to the parent
+  std::vector<StallReport> stall_reports_;  // not yet sent to the parent
   TimePoint next_reminder_ = TimePoint::max();
-  TimePoint root_answered_ = TimePoint::min();  // a report of a stall
+  TimePoint root_answered_ = TimePoint::min();  // last stall probe or summary from the root
   std::uint64_t sequence_ = 0;                  // agreements applied
-  std::uint64_t join_ended_at_ = 0;             // the agreement on the last join
-  int last_joined_ = -1;                        // root: of those that have joined
+  std::uint64_t join_ended_at_ = 0;             // sequence number of the last join
+  int last_joined_ = -1;                        // root: the rank that joined last
   std::optional<Tuning> next_tuning_;           // root: for the next agreement
-  TimePoint now_{};                             // of the last event
+  TimePoint now_{};                             // time of the last event
   int closed_by_ = -1;
   Status failure_;
   NegotiatorActions actions_;

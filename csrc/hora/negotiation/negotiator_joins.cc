@@ -1,5 +1,5 @@
-// The part of the negotiator that goes on without ranks that have no more data; readiness_table.h
-// says how they are counted, docs/concepts/negotiation.md why nothing that they submitted is lost.
+// The negotiator's handling of join, which lets training continue without ranks that are out of
+// data. See readiness_table.h for the counting, and docs/concepts/negotiation.md for the protocol.
 #include <string>
 
 #include "hora/base/check.h"
@@ -11,17 +11,17 @@ namespace hora {
 
 void Negotiator::On(int child, Joined joined, TimePoint) {
   const auto contributor = static_cast<std::size_t>(ContributorOf(child));
-  const bool below = contributors_[contributor].Contains(joined.rank);
-  if (!below || table_.joined().Contains(joined.rank)) {
-    return Blame(child,
-                 Error(StatusCode::kInternal, "rank {} has joined, which {}",
-                       RankName(joined.rank, names_), below ? "it had before" : "is not below it"));
+  const bool in_subtree = contributors_[contributor].Contains(joined.rank);
+  if (!in_subtree || table_.joined().Contains(joined.rank)) {
+    return Blame(child, Error(StatusCode::kInternal, "join of rank {}, which {}",
+                              RankName(joined.rank, names_),
+                              in_subtree ? "has already joined" : "is outside its subtree"));
   }
   AddJoined(joined.rank);
 }
 
-// The message goes up before the first request that leaves the rank out, on the same link. The join
-// itself follows later, as a request like others, behind all that its subtree has submitted.
+// The Joined message precedes, on the same link, the first request that omits the rank. The join
+// itself is an ordinary request, which follows everything that the subtree has submitted.
 void Negotiator::AddJoined(int rank) {
   if (table_.joined().empty()) {
     for (const int slot : table_.open_slots().ranks()) table_.Expand(slot, cache_.at(slot));
@@ -34,21 +34,21 @@ void Negotiator::AddJoined(int rank) {
   }
 }
 
-// The root agrees on a join after all else that is ready, so nothing follows it in its agreement.
+// The root agrees on a join last, so no operation follows it in its agreement.
 void Negotiator::EndJoin() {
   join_ended_at_ = sequence_;
   table_.EndJoin();
 }
 
-// To wait in a join while the others go on is no stall.
+// Restarts the join's stall timer: waiting in a join while other ranks progress is not a stall.
 void Negotiator::RenewJoin() {
   const std::string name(kJoinName);
   if (table_.joined().Contains(position_.rank)) pending_.Renew(name, now_);
-  stalls_.Agreed(name);
+  stalls_.CloseCase(name);
 }
 
 void Negotiator::Retune(const Tuning& tuning) {
-  Check(is_root(), "the root of a process set tunes it");
+  Check(is_root(), "only the root changes the tuning");
   next_tuning_ = tuning;
 }
 

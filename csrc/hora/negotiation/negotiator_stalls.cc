@@ -1,4 +1,4 @@
-// The part of the negotiator that finds out who is missing; stall_detector.h has the root's cases.
+// The negotiator's stall detection: timers, reports and probes. The root uses a StallDetector.
 #include <algorithm>
 #include <utility>
 
@@ -13,8 +13,8 @@ void Negotiator::On(int child, StallReport report, TimePoint now) {
   outside.Remove(contributors_[static_cast<std::size_t>(ContributorOf(child))].ToSet());
   if (!outside.empty()) {
     return Blame(child, Status(StatusCode::kInternal,
-                               fmt::format("{} wait for {}, which are not below it",
-                                           RanksText(outside, names_), Quoted(report.name))));
+                               fmt::format("stall report for {} and {}, outside its subtree",
+                                           Quoted(report.name), RanksText(outside, names_))));
   }
   HearStall(std::move(report), now);
 }
@@ -38,12 +38,12 @@ void Negotiator::Tick(TimePoint now) {
   const auto* oldest = pending_.oldest();
   if (oldest != nullptr && !is_root() && oldest->since + limits_.abort() + limits_.grace() <= now) {
     const double seconds = std::chrono::duration<double>(now - oldest->since).count();
-    return Fail(Error(StatusCode::kStalled,
-                      "rank {} has waited {:.3g} s for {}, and rank {}, which should know who is "
-                      "missing, says nothing: it may hang. See its output; increase "
-                      "HORA_STALL_ABORT_SECONDS if ranks may be this late.",
-                      RankName(position_.rank, names_), seconds, OpText(oldest->kind, oldest->name),
-                      RankName(0, names_)));
+    return Fail(
+        Error(StatusCode::kStalled,
+              "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "
+              "not respond and may hang. Check its output; if ranks may be this late, {}.",
+              RankName(position_.rank, names_), seconds, OpText(oldest->kind, oldest->name),
+              RankName(0, names_), stall_advice_));
   }
   if (next_reminder_ <= now) {
     for (const auto* record = oldest; record != pending_.oldest_unreported();
@@ -62,8 +62,8 @@ void Negotiator::Tick(TimePoint now) {
   AdvanceStalls(now);
 }
 
-// Whoever has reported a stall hears of it from the root, unless that is stopped itself, or a rank
-// between them.
+// Returns when the root's reply to a stall report is overdue. The root always replies, unless it or
+// a rank on the path to it has stopped.
 TimePoint Negotiator::AnswerIsDue() const {
   const auto* oldest = pending_.oldest();
   const bool waits = !is_root() && oldest != nullptr && root_answered_ < oldest->since;
@@ -78,7 +78,7 @@ void Negotiator::BlameTheSilent(TimePoint now) {
                               .submitted = RankSet::Of(position_.rank),
                               .missing = RankSet::Of({0, position_.parent}),
                               .waited_ms = static_cast<std::uint32_t>(waited.count())});
-  root_answered_ = now;  // one warning is enough
+  root_answered_ = now;  // warn only once
 }
 
 TimePoint Negotiator::NextDeadline() const {
@@ -113,7 +113,7 @@ void Negotiator::HearStall(StallReport report, TimePoint now) {
     if (own != nullptr) ReportStall(*own, probe->probe, now);
     return;
   }
-  // Whole subtrees report at about the same time: one message for all that is in the same Take.
+  // The ranks of a subtree report at about the same time. Merge their reports until the next Take.
   const auto same = std::find_if(stall_reports_.begin(), stall_reports_.end(), [&](const auto& r) {
     return r.name == report.name && r.probe == report.probe;
   });
@@ -132,13 +132,13 @@ void Negotiator::SendStallReports() {
 
 void Negotiator::AdvanceStalls(TimePoint now) {
   if (stalls_.size() == 0) return;
-  RankSet everybody_else = RankSet::AllOf(position_.size);
-  everybody_else.Remove(table_.joined());  // they miss nothing, and have submitted the join
+  RankSet active_ranks = RankSet::AllOf(position_.size);
+  active_ranks.Remove(table_.joined());  // a rank that has joined is never missing
   for (const std::string& name : stalls_.Due(now)) {
     const int slot = cache_.Find(name);
     RankSet submitted = table_.SubmittedRanks(name, slot);
     if (name == kJoinName) submitted.Add(table_.joined());
-    auto [step, probe, summary] = stalls_.Advance(name, submitted, everybody_else, now);
+    auto [step, probe, summary] = stalls_.Advance(name, submitted, active_ranks, now);
     switch (step) {
       case StallDetector::Step::kNothing:
         break;
@@ -154,7 +154,7 @@ void Negotiator::AdvanceStalls(TimePoint now) {
       }
       case StallDetector::Step::kAbort:
         return Fail(Status(StatusCode::kStalled,
-                           StallAbortText(summary, stalls_.size() - 1, names_),
+                           StallAbortText(summary, stalls_.size() - 1, names_, stall_advice_),
                            ErrorReason::kNeverSubmitted, names_.Of(summary.missing)));
     }
   }

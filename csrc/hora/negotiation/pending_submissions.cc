@@ -30,7 +30,7 @@ void PendingSubmissions::Add(const std::string& name, OpKind kind, int slot, Tim
 
 void PendingSubmissions::Append(int index, TimePoint now) {
   Record& record = records_[Index(index)];
-  // The order of the list is the order of time, whatever the caller's clock does.
+  // Keep the list sorted by time, even if the caller's clock goes backward.
   record.since = newest_ < 0 ? now : std::max(now, records_[Index(newest_)].since);
   record.older = newest_;
   record.newer = -1;

@@ -1,4 +1,4 @@
-// What this rank has submitted and not seen agreed, oldest first.
+// PendingSubmissions: the operations that this rank has submitted and that are not yet agreed.
 #pragma once
 
 #include <cstddef>
@@ -12,18 +12,17 @@
 
 namespace hora {
 
-struct TensorEntry;  // of the queue
+struct TensorEntry;  // defined in queue/
 
-// Found by cache slot while its name has one, else by name. Records and
-// their strings are reused: the steady state does not allocate. Owned by one negotiator; one thread
-// at a time.
+// A list, oldest first, indexed by cache slot or, for uncached operations, by name. Records and
+// their strings are reused, so the steady state does not allocate. Not thread-safe.
 class PendingSubmissions {
  public:
   struct Record {
     std::string name;
     OpKind kind = OpKind::kAllreduce;
     TimePoint since;
-    TensorEntry* entry = nullptr;  // the submitter's, passed on
+    TensorEntry* entry = nullptr;  // opaque; returned by Take
 
    private:
     friend class PendingSubmissions;
@@ -33,12 +32,12 @@ class PendingSubmissions {
   };
 
   void Add(const std::string& name, OpKind kind, int slot, TimePoint now,
-           TensorEntry* entry = nullptr);  // slot -1: by name
-  // No longer pending, if it was. Its entry.
+           TensorEntry* entry = nullptr);  // slot is -1 if the name is not cached
+  // Remove a record and return its entry, or null if there is none.
   TensorEntry* TakeSlot(int slot);
-  TensorEntry* Take(const std::string& name, int slot);  // slot: of the cache now, or -1
-  void SlotEvicted(int slot);                            // from now on by name
-  // As if it had been submitted just now, if it is pending at all, and not by slot.
+  TensorEntry* Take(const std::string& name, int slot);  // slot: current cache slot, or -1
+  void SlotEvicted(int slot);                            // indexes the record by name instead
+  // Resets the submission time of an uncached operation to `now`, if it is pending.
   void Renew(const std::string& name, TimePoint now);
   const Record* Find(const std::string& name, int slot) const;
   void Clear();
@@ -47,8 +46,7 @@ class PendingSubmissions {
   const Record* oldest() const { return At(oldest_); }
   const Record* NewerThan(const Record& record) const { return At(record.newer); }
 
-  // A mark that moves from the oldest to the newest: what is behind it has been reported as
-  // waiting.
+  // A cursor that moves from oldest to newest. Older records have been reported as stalled.
   const Record* oldest_unreported() const { return At(unreported_); }
   void MarkReported() { unreported_ = records_[Index(unreported_)].newer; }
 

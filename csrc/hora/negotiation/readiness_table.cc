@@ -63,9 +63,9 @@ RankSet Without(RankSet ranks, const RankSet& others) {
   return ranks;
 }
 
-RankSet Both(const RankSet& a, const RankSet& b) { return Without(a, Without(a, b)); }
+RankSet Intersection(const RankSet& a, const RankSet& b) { return Without(a, Without(a, b)); }
 
-// What is left of the variants without these ranks.
+// Removes `ranks` from the variants, and erases variants that become empty.
 void Remove(std::vector<RequestVariant>& variants, const RankSet& ranks) {
   for (RequestVariant& variant : variants) {
     variant.ranks.Remove(ranks);
@@ -164,12 +164,13 @@ void ReadinessTable::Excuse(int contributor) {
   for (auto* named : complete) Ready(*named);
 }
 
-// It was taken without this contributor, which was excused and turns out to have the name as well.
+// Defers to the next round a contribution from an excused contributor to a name already taken.
 Status ReadinessTable::AddLate(Named::value_type& named, int contributor, Variants variants) {
   auto& [name, collected] = named;
-  const bool again = std::any_of(collected.late.begin(), collected.late.end(),
-                                 [&](const auto& late) { return late.first == contributor; });
-  if (again || !excused_.Contains(contributor)) {
+  const bool is_duplicate =
+      std::any_of(collected.late.begin(), collected.late.end(),
+                  [&](const auto& late) { return late.first == contributor; });
+  if (is_duplicate || !excused_.Contains(contributor)) {
     return Error(StatusCode::kInternal, "{} is reported ready twice", Quoted(name));
   }
   collected.late.emplace_back(contributor, std::move(variants));
@@ -216,22 +217,22 @@ void ReadinessTable::EndJoin() {
   for (auto* named : complete) Ready(*named);
 }
 
-// What was reported for a part of this subtree is void, above as below: see
-// Negotiator::On(Readiness).
+// Withdraws the contributions that cover only part of a subtree. The parent discards the same ones;
+// see Negotiator::CollectSubtree.
 void ReadinessTable::TakeBack(Named::value_type& named) {
   Collected& collected = named.second;
-  const bool whole = RanksOf(collected) == subtree_.ToSet();
-  if (whole && collected.stage == Stage::kTaken) return;
+  const bool is_complete = RanksOf(collected) == subtree_.ToSet();
+  if (is_complete && collected.stage == Stage::kTaken) return;
   collected.stage = Stage::kCollecting;
   for (auto& [contributor, variants] : std::exchange(collected.late, {})) {
     Collect(named, contributor, std::move(variants));
   }
-  const RankSet here = RanksIn(collected.variants);
+  const RankSet present = RanksIn(collected.variants);
   for (std::size_t i = 0; i < contributors_.size(); ++i) {
     const int contributor = static_cast<int>(i);
     const RankSet ranks = contributors_[i].ToSet();
-    const bool part = !Without(ranks, here).empty();
-    if (!part || !collected.contributors.Contains(contributor)) continue;
+    const bool is_partial = !Without(ranks, present).empty();
+    if (!is_partial || !collected.contributors.Contains(contributor)) continue;
     Remove(collected.variants, ranks);
     collected.contributors.Remove(contributor);
     --collected.count;
@@ -242,32 +243,32 @@ RankSet ReadinessTable::RanksOf(const Collected& collected) const {
   return collected.variants.empty() ? subtree_.ToSet() : RanksIn(collected.variants);
 }
 
-SubtreeRequest ReadinessTable::Repeat(int contributor, const Response& meaning) const {
-  RequestVariant variant{.params = meaning.params,
+SubtreeRequest ReadinessTable::Repeat(int contributor, const Response& cached) const {
+  RequestVariant variant{.params = cached.params,
                          .ranks = contributors_[static_cast<std::size_t>(contributor)].ToSet()};
-  if (meaning.params.kind == OpKind::kAllgather) {
-    const std::size_t tensors = meaning.params.tensor_count();
+  if (cached.params.kind == OpKind::kAllgather) {
+    const std::size_t tensors = cached.params.tensor_count();
     for (const int rank : variant.ranks.ranks()) {
       const auto first = static_cast<std::size_t>(rank) * tensors;
       for (std::size_t tensor = 0; tensor < tensors; ++tensor) {
-        variant.first_dims.push_back({rank, meaning.first_dims[first + tensor]});
+        variant.first_dims.push_back({rank, cached.first_dims[first + tensor]});
       }
     }
   }
-  return {meaning.name, {std::move(variant)}};
+  return {cached.name, {std::move(variant)}};
 }
 
-void ReadinessTable::Expand(int slot, const Response& meaning) {
+void ReadinessTable::Expand(int slot, const Response& cached) {
   Grow(WordOf(slot) + 1);
   expanded_[WordOf(slot)] |= MaskOf(slot);
   if (count_[static_cast<std::size_t>(slot)] == 0) return;
-  auto& named = *named_.try_emplace(meaning.name).first;
+  auto& named = *named_.try_emplace(cached.name).first;
   const bool taken = Has(taken_slots_, slot);
   for (std::size_t i = 0; i < contributors_.size(); ++i) {
     if (!Has(slots_of_[i], slot)) continue;
     const int contributor = static_cast<int>(i);
     std::vector<RequestVariant> variants;
-    if (!taken) variants = Repeat(contributor, meaning).variants;
+    if (!taken) variants = Repeat(contributor, cached).variants;
     Collect(named, contributor, std::move(variants));
   }
   if (taken) {
@@ -298,12 +299,12 @@ std::vector<SubtreeRequest> ReadinessTable::TakeRequests(std::size_t max_bytes) 
        bytes += WireBytes(taken.back())) {
     auto& [name, collected] = *ready_requests_[taken.size()];
     collected.stage = Stage::kTaken;
-    // The order of arrival must not show.
+    // Sort, so that the result does not depend on the order of arrival.
     std::sort(collected.variants.begin(), collected.variants.end(),
               [](const RequestVariant& a, const RequestVariant& b) {
                 return LowestRank(a.ranks) < LowestRank(b.ranks);
               });
-    // Who is in it matters as long as somebody may be left out.
+    // While some ranks have joined, keep the variants: AgreeName checks which ranks were taken.
     taken.push_back(
         {name, joined_.empty() ? std::exchange(collected.variants, {}) : collected.variants});
   }
@@ -334,21 +335,21 @@ bool ReadinessTable::AgreeSlots(const SlotSet& slots) {
 }
 
 bool ReadinessTable::AgreeName(const std::string& name, int slot, const RankSet& absent) {
-  const RankSet absent_here = absent.empty() ? absent : Both(absent, subtree_.ToSet());
+  const RankSet absent_here = absent.empty() ? absent : Intersection(absent, subtree_.ToSet());
   if (!Without(absent_here, joined_).empty()) return false;
-  const bool without_us = absent_here.count() == subtree_.count();
+  const bool all_absent = absent_here.count() == subtree_.count();
   if (const auto found = named_.find(name); found != named_.end()) {
-    // All that is here came too late, whether the parent has heard of it or not.
-    if (without_us) return true;
+    // These contributions missed the agreement, whether or not the parent has received them.
+    if (all_absent) return true;
     const Collected& collected = found->second;
     if (collected.stage != Stage::kTaken) return false;
-    const bool all_of_us = collected.variants.empty() && absent_here.empty();
-    if (!all_of_us && RanksOf(collected) != Without(subtree_.ToSet(), absent_here)) return false;
+    const bool all_present = collected.variants.empty() && absent_here.empty();
+    if (!all_present && RanksOf(collected) != Without(subtree_.ToSet(), absent_here)) return false;
     BeginNextRound(found);
     if (slot >= 0 && !named_.contains(name)) ForgetSlot(slot);
     return true;
   }
-  if (slot < 0 || !Has(taken_slots_, slot)) return without_us;
+  if (slot < 0 || !Has(taken_slots_, slot)) return all_absent;
   if (!absent_here.empty()) return false;
   DropSlot(slot);
   return true;

@@ -1,4 +1,4 @@
-// Who has contributed which name: a node's own rank and the subtrees of its children.
+// ReadinessTable: counts, per name, the submissions of a node's own rank and of its subtrees.
 #pragma once
 
 #include <cstddef>
@@ -15,53 +15,54 @@
 
 namespace hora {
 
-// A name goes collecting → ready (every contributor has it) → taken (told to the parent, or
-// decided) → agreed, and is then forgotten. Contributions of one name are either all bits of a
-// cache slot or all requests; Expand turns the first into the second. Contributor 0 is the node
-// itself. Owned by one negotiator; one thread at a time. A contribution that cannot be is refused
-// with a kInternal status and changes nothing that matters any more.
+// A contributor is the node itself (index 0) or the subtree of one child. A name passes through the
+// stages collecting, ready (all contributors have it), taken (reported to the parent, or decided)
+// and agreed, and is then removed. The contributions to one name are either all bits of a cache
+// slot or all full requests; Expand converts bits to requests. An invalid contribution returns
+// kInternal, after which the table must not be used. Not thread-safe.
 //
-// Join: a contributor is excused once it has contributed the join, for its ranks have nothing more
-// to give: it counts as having every name that somebody else has. Links keep the order, so what its
-// ranks submitted before they joined is here by then. What they submit later still counts for the
-// present round while the name is not taken, else for the next one. EndJoin takes back what was
-// taken without somebody and not agreed: child and parent part with the same contributions.
+// Join: a contributor that has contributed the join is excused: it counts as having every name that
+// another contributor has. Links are ordered, so all its earlier submissions have arrived by then.
+// A later submission counts for the current round if the name is not taken, and otherwise for the
+// next round. EndJoin withdraws names that were taken without some ranks but not agreed, so that
+// child and parent are left with the same contributions.
 class ReadinessTable {
  public:
-  explicit ReadinessTable(std::vector<RankRange> contributors);  // side by side, ascending
+  explicit ReadinessTable(std::vector<RankRange> contributors);  // adjacent and ascending
 
-  Status AddSlots(int contributor, const SlotSet& slots);  // none of them is expanded
+  Status AddSlots(int contributor, const SlotSet& slots);  // no slot may be expanded
   Status AddSlot(int contributor, int slot);
   Status AddRequest(int contributor, SubtreeRequest request);
 
-  // `rank`, of this subtree, has joined: requests may leave it out. All open slots must be expanded
-  // then, and what comes later as a bit, because a bit says that the whole subtree has contributed.
+  // Records that `rank` of this subtree has joined, so requests may omit it. The caller must expand
+  // all open slots and all later bits, because a bit stands for the whole subtree.
   void AddJoined(int rank) { joined_.Add(rank); }
   const RankSet& joined() const { return joined_; }
-  SlotSet open_slots() const;  // somebody has contributed, and they are not taken
-  // The join is agreed: nobody has joined, and everybody must contribute again.
+  SlotSet open_slots() const;  // slots that have contributions and are not taken
+  // Call when the join is agreed. From then on every rank must contribute again.
   void EndJoin();
 
-  // From now on the name in `slot`, which `meaning` describes, is counted by requests.
-  void Expand(int slot, const Response& meaning);
+  // Counts the name in `slot` by full requests from now on. `cached` is the slot's response.
+  void Expand(int slot, const Response& cached);
   bool IsExpanded(int slot) const { return Has(expanded_, slot); }
   const std::vector<std::uint64_t>& expanded() const { return expanded_; }
-  void ForgetSlot(int slot);  // it holds another name now
+  void ForgetSlot(int slot);  // call when the slot holds another name
 
-  // What one contributor asks for when it asks for `meaning` again.
-  SubtreeRequest Repeat(int contributor, const Response& meaning) const;
+  // Returns the full request for which a contributor's cache bit stands.
+  SubtreeRequest Repeat(int contributor, const Response& cached) const;
 
   bool has_ready() const {
     return ready_slots_count_ > 0 || !ready_requests_.empty() || ready_join_ != nullptr;
   }
   SlotSet TakeSlots();
-  // In the order in which they became ready; stops after about `max_bytes` on the wire.
+  // Returns requests in the order in which they became ready, up to about `max_bytes` encoded.
   std::vector<SubtreeRequest> TakeRequests(std::size_t max_bytes);
 
-  // False, and nothing happens, unless all of them have been taken.
+  // Removes the slots. Returns false, and changes nothing, unless all of them were taken.
   bool AgreeSlots(const SlotSet& slots);
-  // `slot`: of the cache, or -1. False unless the ranks here that are not `absent` are those whose
-  // contributions were taken, and the others have joined. Contributions of absent ranks stay.
+  // Removes an agreed name; `slot` is its cache slot or -1. Returns false unless the `absent` ranks
+  // of this subtree have joined and exactly the others were taken. Absent ranks' contributions
+  // stay.
   bool AgreeName(const std::string& name, int slot, const RankSet& absent);
 
   // Ranks that are known to have submitted a name.
@@ -73,11 +74,11 @@ class ReadinessTable {
   enum class Stage : std::uint8_t { kCollecting, kReady, kTaken };
   using Variants = std::vector<RequestVariant>;
   struct Collected {
-    Variants variants;  // taken from everybody: moved away
+    Variants variants;  // empty once taken with all ranks present
     RankSet contributors;
     std::size_t count = 0;
     Stage stage = Stage::kCollecting;
-    std::vector<std::pair<int, Variants>> late;  // of the next round, by contributor
+    std::vector<std::pair<int, Variants>> late;  // contributions to the next round
   };
   using Named = std::unordered_map<std::string, Collected>;
   using Words = std::vector<std::uint64_t>;
@@ -90,24 +91,24 @@ class ReadinessTable {
   void Ready(Named::value_type& named);
   void Excuse(int contributor);
   Status AddLate(Named::value_type& named, int contributor, Variants variants);
-  void BeginNextRound(Named::iterator named);  // with what came late
+  void BeginNextRound(Named::iterator named);  // starts from the late contributions
   void TakeBack(Named::value_type& named);
   RankSet RanksOf(const Collected& collected) const;
   void DropSlot(int slot);
 
   std::vector<RankRange> contributors_;
-  RankRange subtree_;                 // all of them
+  RankRange subtree_;                 // the union of all contributors
   std::vector<Words> slots_of_;       // by contributor; a bit stays until it is agreed
-  std::vector<std::uint32_t> count_;  // by slot: contributors that have it
+  std::vector<std::uint32_t> count_;  // per slot: the number of contributors that have it
   Words ready_slots_;
   Words taken_slots_;
   Words expanded_;
   std::size_t ready_slots_count_ = 0;
   Named named_;
   std::vector<Named::value_type*> ready_requests_;
-  Named::value_type* ready_join_ = nullptr;  // taken last: nothing else is ready behind it
+  Named::value_type* ready_join_ = nullptr;  // always taken last
   RankSet joined_;
-  RankSet excused_;  // contributors
+  RankSet excused_;  // contributor indices, not ranks
 };
 
 }  // namespace hora

@@ -1,16 +1,15 @@
-// One agreed operation, as the negotiator hands it on.
+// ReadyOp: an agreed operation, as the negotiator passes it to the executor.
 #pragma once
 
 #include "hora/wire/response.h"
 
 namespace hora {
 
-struct TensorEntry;  // of the queue
+struct TensorEntry;  // defined in queue/
 
 struct Agreed {
   SharedResponse response;
-  // What this rank submitted for it, as it was passed to the negotiator; null when nothing of it is
-  // pending here, or too late for this response.
+  // The entry passed to Negotiator::Submit, or null if this rank takes no part because it joined.
   TensorEntry* entry = nullptr;
 
   const Response* operator->() const { return response.get(); }

@@ -15,22 +15,22 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kMaxGroups = 8;  // values listed per aspect
+constexpr std::size_t kMaxGroups = 8;  // distinct values listed per field
 constexpr std::size_t kMaxValueText = 120;
 
 using Variants = std::span<const RequestVariant>;
 
-// Of what an aspect is said.
-struct Subject {
+// One tensor of one variant.
+struct ComparedTensor {
   const OpParams& params;
-  std::size_t tensor;  // of a group; smaller than every variant's number of tensors
+  std::size_t tensor;  // index in the group; valid for every variant
   const RankMap& names;
 };
 
-struct Aspect {
+struct ComparedField {
   const char* name;
-  std::string (*text)(const Subject& subject);
-  // Whether it means something for operations of this kind; nullptr: for all.
+  std::string (*text)(const ComparedTensor& compared);
+  // Returns whether operations of this kind use the field. Null if all kinds do.
   bool (*applies)(OpKind kind);
   ErrorReason reason = ErrorReason::kUnspecified;
 };
@@ -42,52 +42,58 @@ bool FirstDimensionMayDiffer(OpKind kind) {
 }
 bool FirstDimensionMatters(OpKind kind) { return !FirstDimensionMayDiffer(kind); }
 
-std::string TrailingShape(const Subject& subject) {
-  const Shape& shape = subject.params.shape_of(subject.tensor);
+std::string TrailingShape(const ComparedTensor& compared) {
+  const Shape& shape = compared.params.shape_of(compared.tensor);
   if (shape.rank() == 0) return "[]";
   std::string text = "[*";
   for (int axis = 1; axis < shape.rank(); ++axis) text += fmt::format(", {}", shape.dim(axis));
   return text + "]";
 }
 
-std::string RootText(const Subject& subject) {
-  return fmt::format("{}", RankName(subject.params.root_rank, subject.names));
+std::string RootText(const ComparedTensor& compared) {
+  return fmt::format("{}", RankName(compared.params.root_rank, compared.names));
 }
 
-// In the order in which a reader wants to know.
-constexpr Aspect kOperation = {
-    "operation", [](const Subject& s) { return std::string(ToString(s.params.kind)); }, nullptr};
-constexpr Aspect kTensorCount = {
+// Errors list the fields in this order.
+constexpr ComparedField kOperation = {
+    "operation", [](const ComparedTensor& s) { return std::string(ToString(s.params.kind)); },
+    nullptr};
+constexpr ComparedField kTensorCount = {
     "number of tensors",
-    [](const Subject& s) { return fmt::format("{}", s.params.tensor_count()); }, nullptr,
+    [](const ComparedTensor& s) { return fmt::format("{}", s.params.tensor_count()); }, nullptr,
     ErrorReason::kTensorCountMismatch};
-constexpr std::array<Aspect, 3> kTensorAspects = {{
-    {"dtype", [](const Subject& s) { return std::string(ToString(s.params.dtype_of(s.tensor))); },
+constexpr std::array<ComparedField, 3> kTensorFields = {{
+    {"dtype",
+     [](const ComparedTensor& s) { return std::string(ToString(s.params.dtype_of(s.tensor))); },
      nullptr},
-    {"shape", [](const Subject& s) { return s.params.shape_of(s.tensor).ToString(); },
+    {"shape", [](const ComparedTensor& s) { return s.params.shape_of(s.tensor).ToString(); },
      FirstDimensionMatters, ErrorReason::kShapeMismatch},
     {"shape after the first dimension", TrailingShape, FirstDimensionMayDiffer,
      ErrorReason::kShapeMismatch},
 }};
-constexpr std::array<Aspect, 7> kOperationAspects = {{
-    {"reduce op", [](const Subject& s) { return std::string(ToString(s.params.reduce_op)); },
+constexpr std::array<ComparedField, 7> kOperationFields = {{
+    {"reduce op", [](const ComparedTensor& s) { return std::string(ToString(s.params.reduce_op)); },
      Reduces},
     {"root rank", RootText, IsBroadcast},
-    {"prescale", [](const Subject& s) { return fmt::format("{}", s.params.prescale); }, Reduces},
-    {"postscale", [](const Subject& s) { return fmt::format("{}", s.params.postscale); }, Reduces},
-    {"compression", [](const Subject& s) { return ToString(s.params.compression); }, Reduces},
-    {"priority", [](const Subject& s) { return fmt::format("{}", s.params.priority); }, nullptr},
+    {"prescale", [](const ComparedTensor& s) { return fmt::format("{}", s.params.prescale); },
+     Reduces},
+    {"postscale", [](const ComparedTensor& s) { return fmt::format("{}", s.params.postscale); },
+     Reduces},
+    {"compression", [](const ComparedTensor& s) { return ToString(s.params.compression); },
+     Reduces},
+    {"priority", [](const ComparedTensor& s) { return fmt::format("{}", s.params.priority); },
+     nullptr},
     {"device",
-     [](const Subject& s) {
+     [](const ComparedTensor& s) {
        return std::string(s.params.device.type == DeviceType::kCpu ? "cpu" : "cuda");
      },
      nullptr},
 }};
 
-bool Applies(const Aspect& aspect, Variants variants) {
-  return aspect.applies == nullptr ||
+bool Applies(const ComparedField& field, Variants variants) {
+  return field.applies == nullptr ||
          std::all_of(variants.begin(), variants.end(),
-                     [&](const RequestVariant& v) { return aspect.applies(v.params.kind); });
+                     [&](const RequestVariant& v) { return field.applies(v.params.kind); });
 }
 
 struct Group {
@@ -95,35 +101,29 @@ struct Group {
   RankSet ranks;
 };
 
-std::string Listed(const std::vector<std::string>& items, std::string_view separator) {
-  std::string text;
-  for (const std::string& item : items) text += text.empty() ? item : std::string(separator) + item;
-  return text;
-}
-
-// Collects what the variants of one name differ in.
+// Collects the differences between the variants of one name.
 class Comparison {
  public:
   Comparison(Variants variants, const RankMap& names) : variants_(variants), names_(names) {}
 
-  // True, and remembered, when the aspect differs. `tensor`: which one of a group is compared.
-  bool Differs(const Aspect& aspect, std::size_t tensor = 0) {
-    if (!Applies(aspect, variants_)) return false;
-    const std::vector<Group> groups = GroupBy(aspect, tensor);
+  // Returns whether the field differs, and records it if so. `tensor` is an index in the group.
+  bool Differs(const ComparedField& field, std::size_t tensor = 0) {
+    if (!Applies(field, variants_)) return false;
+    const std::vector<Group> groups = GroupBy(field, tensor);
     if (groups.size() < 2) return false;
     std::vector<std::string> values;
     for (const Group& group : groups) {
       values.push_back(fmt::format("{}: {}", RanksText(group.ranks, names_),
                                    Shortened(group.value, kMaxValueText)));
     }
-    differences_.push_back(fmt::format("on {}: {}", aspect.name, Listed(values, "; ")));
-    aspects_.emplace_back(aspect.name);
-    if (reason_ == ErrorReason::kUnspecified) reason_ = aspect.reason;
+    differences_.push_back(fmt::format("on {}: {}", field.name, StrJoin(values, "; ")));
+    fields_.emplace_back(field.name);
+    if (reason_ == ErrorReason::kUnspecified) reason_ = field.reason;
     return true;
   }
 
-  // The first tensor that differs, or -1. All variants have the same number of tensors.
-  int FirstTensor() {
+  // Returns the index of the first tensor that differs, or -1. Requires equal tensor counts.
+  int FindDifferentTensor() {
     const OpParams& first = variants_.front().params;
     for (std::size_t tensor = 0; tensor < first.tensor_count(); ++tensor) {
       const bool same = std::all_of(variants_.begin(), variants_.end(), [&](const auto& variant) {
@@ -131,7 +131,7 @@ class Comparison {
                variant.params.shape_of(tensor) == first.shape_of(tensor);
       });
       if (same) continue;
-      for (const Aspect& aspect : kTensorAspects) Differs(aspect, tensor);
+      for (const ComparedField& field : kTensorFields) Differs(field, tensor);
       return static_cast<int>(tensor);
     }
     return -1;
@@ -139,17 +139,17 @@ class Comparison {
 
   ErrorReason reason() const { return reason_; }
 
-  std::string Text(std::string_view what) const {
-    return fmt::format("{}: ranks disagree {}. Submit the same {} on every rank.", what,
-                       Listed(differences_, "; and "), Listed(aspects_, " and "));
+  std::string Text(std::string_view label) const {
+    return fmt::format("{}: ranks disagree {}. Submit the same {} on every rank.", label,
+                       StrJoin(differences_, "; and "), StrJoin(fields_, " and "));
   }
 
  private:
-  std::vector<Group> GroupBy(const Aspect& aspect, std::size_t tensor) const {
+  std::vector<Group> GroupBy(const ComparedField& field, std::size_t tensor) const {
     std::vector<Group> groups;
     RankSet others;
     for (const RequestVariant& variant : variants_) {
-      std::string value = aspect.text({variant.params, tensor, names_});
+      std::string value = field.text({variant.params, tensor, names_});
       const auto same = std::find_if(groups.begin(), groups.end(),
                                      [&](const Group& group) { return group.value == value; });
       if (same != groups.end()) {
@@ -167,12 +167,12 @@ class Comparison {
   Variants variants_;
   const RankMap& names_;
   std::vector<std::string> differences_;
-  std::vector<std::string> aspects_;
+  std::vector<std::string> fields_;
   ErrorReason reason_ = ErrorReason::kUnspecified;
 };
 
-// What is wrong with one tensor, which is the same on all ranks; "" for nothing.
-std::string ProblemOf(const OpParams& params, std::size_t tensor) {
+// Returns why the operation does not support this tensor, or "" if it does.
+std::string UnsupportedReason(const OpParams& params, std::size_t tensor) {
   const DType dtype = params.dtype_of(tensor);
   const int dimensions = params.shape_of(tensor).rank();
   switch (params.kind) {
@@ -183,7 +183,7 @@ std::string ProblemOf(const OpParams& params, std::size_t tensor) {
                            ToString(dtype), ToString(params.reduce_op));
       }
       if (params.kind == OpKind::kAllreduce) return "";
-      if (params.reduce_op == ReduceOp::kAdasum) return "there is no adasum whose result is parted";
+      if (params.reduce_op == ReduceOp::kAdasum) return "Adasum is supported by allreduce only";
       if (dimensions > 0) return "";
       return "a tensor without dimensions has no rows to scatter; use allreduce";
     case OpKind::kAllgather:
@@ -208,12 +208,11 @@ std::string TensorText(const std::string& name, const OpParams& params, std::siz
   return fmt::format("{} (tensor {} of {})", text, tensor + 1, params.tensor_count());
 }
 
-// What one variant alone has wrong, which all ranks have then.
+// Validates parameters on which all ranks agree.
 Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
-    if (const std::string problem = ProblemOf(params, tensor); !problem.empty()) {
-      return Error(StatusCode::kInvalidArgument, "{}: {}", TensorText(name, params, tensor),
-                   problem);
+    if (const std::string fault = UnsupportedReason(params, tensor); !fault.empty()) {
+      return Error(StatusCode::kInvalidArgument, "{}: {}", TensorText(name, params, tensor), fault);
     }
   }
   const bool rooted = params.kind == OpKind::kBroadcast;
@@ -224,19 +223,19 @@ Status CheckAgreed(const std::string& name, const OpParams& params, int size) {
   return Status::Ok();
 }
 
-// Joined ranks have nothing to give, which only an allreduce can make do with.
-Status CheckNobodyIsNeeded(const std::string& name, OpKind kind, const RankSet& absent,
-                           const RankMap& names) {
+// Joined ranks have no data, so only an allreduce can run without them.
+Status CheckAbsentRanks(const std::string& name, OpKind kind, const RankSet& absent,
+                        const RankMap& names) {
   if (absent.empty() || kind == OpKind::kAllreduce) return Status::Ok();
   return Error(StatusCode::kMismatch,
-               "{}: {} {} joined, and only an allreduce goes on without {}. Let every rank submit "
+               "{}: {} {} joined, and only an allreduce can run without {}. Let every rank submit "
                "its other operations before it joins.",
                OpText(kind, name), RanksText(absent, names), absent.count() == 1 ? "has" : "have",
                absent.count() == 1 ? "it" : "them");
 }
 
-// What is wrong with a shape that no rank may ask for; "" for nothing.
-std::string ProblemOf(const Shape& shape) {
+// Returns why the shape is invalid, or "" if it is valid.
+std::string InvalidShapeReason(const Shape& shape) {
   const auto dims = shape.dims();
   if (dims.size() > kMaxDimensions) {
     return fmt::format("{} dimensions, at most {}", dims.size(), kMaxDimensions);
@@ -247,12 +246,11 @@ std::string ProblemOf(const Shape& shape) {
   return {};
 }
 
-// The tensors of the request, and how many there are.
+// Validates the number and the shapes of the request's tensors.
 Status CheckTensors(const Request& request) {
   const OpParams& params = request.params;
-  const auto invalid = [&](std::string_view problem) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name),
-                 problem);
+  const auto invalid = [&](std::string_view fault) {
+    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name), fault);
   };
   const bool groups = Reduces(params.kind) || params.kind == OpKind::kAllgather;
   if (!params.rest.empty() && !groups) return invalid("it takes one tensor");
@@ -260,9 +258,9 @@ Status CheckTensors(const Request& request) {
     return invalid(fmt::format("{} tensors, at most {}", params.tensor_count(), kMaxGroupTensors));
   }
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
-    if (const std::string problem = ProblemOf(params.shape_of(tensor)); !problem.empty()) {
+    if (const std::string fault = InvalidShapeReason(params.shape_of(tensor)); !fault.empty()) {
       return Error(StatusCode::kInvalidArgument, "{}: {}", TensorText(request.name, params, tensor),
-                   problem);
+                   fault);
     }
   }
   const std::size_t rows = params.kind == OpKind::kAllgather ? params.tensor_count() : 0;
@@ -275,8 +273,8 @@ Status CheckTensors(const Request& request) {
   return Status::Ok();
 }
 
-// Into response.first_dims: what every rank gathers. Needs one variant, of all ranks.
-Status Gather(const RequestVariant& agreed, int size, Response& response) {
+// Fills response.first_dims with every rank's row counts. `agreed` must cover all ranks.
+Status FillFirstDims(const RequestVariant& agreed, int size, Response& response) {
   const std::size_t tensors = agreed.params.tensor_count();
   std::vector<std::int64_t> totals(tensors);
   response.first_dims.reserve(agreed.first_dims.size());
@@ -298,17 +296,15 @@ Status Gather(const RequestVariant& agreed, int size, Response& response) {
 
 Status CheckRequest(const Request& request) {
   const OpParams& params = request.params;
-  const auto invalid = [&](std::string_view problem) {
-    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name),
-                 problem);
+  const auto invalid = [&](std::string_view fault) {
+    return Error(StatusCode::kInvalidArgument, "{}: {}", OpText(params.kind, request.name), fault);
   };
   if (request.name.size() > kMaxNameBytes) {
     return invalid(
         fmt::format("the name has {} bytes, at most {}", request.name.size(), kMaxNameBytes));
   }
   if ((params.kind == OpKind::kJoin) != (request.name == kJoinName)) {
-    return invalid(
-        fmt::format("the name {} is that of joins, and of nothing else", Quoted(kJoinName)));
+    return invalid(fmt::format("the name {} is reserved for join", Quoted(kJoinName)));
   }
   if (!std::isfinite(params.prescale) || !std::isfinite(params.postscale)) {
     return invalid(fmt::format("prescale {} and postscale {} must be finite", params.prescale,
@@ -328,10 +324,10 @@ Response Decide(SubtreeRequest request, int size, const RankMap& names) {
   }
   response.error = CheckAgreed(request.name, agreed.params, size);
   if (response.error.ok()) {
-    response.error = CheckNobodyIsNeeded(request.name, agreed.params.kind, response.absent, names);
+    response.error = CheckAbsentRanks(request.name, agreed.params.kind, response.absent, names);
   }
   if (response.error.ok() && agreed.params.kind == OpKind::kAllgather) {
-    response.error = Gather(agreed, size, response);
+    response.error = FillFirstDims(agreed, size, response);
   }
   return response;
 }
@@ -341,17 +337,17 @@ Status MismatchError(const SubtreeRequest& request, const RankMap& names) {
   const OpParams& first = variants.front().params;
   Comparison comparison(variants, names);
   const bool same_kind = !comparison.Differs(kOperation);
-  std::string what = same_kind ? OpText(first.kind, request.name) : Quoted(request.name);
+  std::string label = same_kind ? OpText(first.kind, request.name) : Quoted(request.name);
   if (!comparison.Differs(kTensorCount)) {
-    const int tensor = comparison.FirstTensor();
+    const int tensor = comparison.FindDifferentTensor();
     if (tensor >= 0 && !first.rest.empty()) {
-      what += fmt::format(" (tensor {} of {})", tensor + 1, first.tensor_count());
+      label += fmt::format(" (tensor {} of {})", tensor + 1, first.tensor_count());
     }
   }
-  for (const Aspect& aspect : kOperationAspects) comparison.Differs(aspect);
+  for (const ComparedField& field : kOperationFields) comparison.Differs(field);
   RankSet submitters;
   for (const RequestVariant& variant : variants) submitters.Add(variant.ranks);
-  return {StatusCode::kMismatch, comparison.Text(what), comparison.reason(), names.Of(submitters)};
+  return {StatusCode::kMismatch, comparison.Text(label), comparison.reason(), names.Of(submitters)};
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// From what everybody asks for to what everybody does: pure functions.
+// Pure functions that validate the ranks' requests and turn them into one response.
 #pragma once
 
 #include "hora/tensor/rank_map.h"
@@ -7,16 +7,16 @@
 
 namespace hora {
 
-// Not OK (kInvalidArgument): no rank may ask for this, whatever the others do. Checked where it is
-// submitted, so that nothing that a user passes can break the control plane.
+// Returns kInvalidArgument for a request that is invalid regardless of the other ranks. The
+// submitting rank calls it, so that no user input can break the control plane.
 Status CheckRequest(const Request& request);
 
-// What `size` ranks, which have all asked for `request.name`, do: the operation when they agree and
-// it is possible, else an error that says which ranks want what. Deterministic, of bounded length.
+// Returns the response to a request that all `size` ranks have submitted: the operation if they
+// agree and it is valid, or else an error of bounded length. Deterministic.
 Response Decide(SubtreeRequest request, int size, const RankMap& names);
 
-// "allreduce 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. Submit the
-// same shape on every rank." Names every aspect in which the variants differ.
+// Returns an error that lists every field in which the variants differ, for example "allreduce
+// 'grad.w': ranks disagree on shape: ranks 0, 2-3: [2, 3]; rank 1: [3, 2]. ...".
 Status MismatchError(const SubtreeRequest& request, const RankMap& names);
 
 }  // namespace hora

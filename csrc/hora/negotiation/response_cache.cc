@@ -6,7 +6,7 @@
 namespace hora {
 namespace {
 
-constexpr int kBitsAWord = 64;
+constexpr int kBitsPerWord = 64;
 
 }  // namespace
 
@@ -26,8 +26,8 @@ int ResponseCache::FindNext(std::string_view name) {
 }
 
 bool ResponseCache::Contains(int slot) const {
-  const auto word = static_cast<std::size_t>(slot) / kBitsAWord;
-  return slot >= 0 && word < used_.size() && (used_[word] >> (slot % kBitsAWord) & 1) != 0;
+  const auto word = static_cast<std::size_t>(slot) / kBitsPerWord;
+  return slot >= 0 && word < used_.size() && (used_[word] >> (slot % kBitsPerWord) & 1) != 0;
 }
 
 bool ResponseCache::ContainsAll(const SlotSet& slots) const {
@@ -58,23 +58,23 @@ void ResponseCache::Touch(int slot) {
 
 ResponseCache::Insertion ResponseCache::Insert(SharedResponse response) {
   if (capacity_ == 0) return {};
-  Insertion done{.slot = Find(response->name)};
-  if (done.slot >= 0) {
-    slots_.erase(response->name);  // refers to the name in the old one
-    slots_.emplace(response->name, done.slot);
-    entry(done.slot).response = std::move(response);
-    Touch(done.slot);
-    return done;
+  Insertion insertion{.slot = Find(response->name)};
+  if (insertion.slot >= 0) {
+    slots_.erase(response->name);  // the key points into the old response
+    slots_.emplace(response->name, insertion.slot);
+    entry(insertion.slot).response = std::move(response);
+    Touch(insertion.slot);
+    return insertion;
   }
-  done.slot = TakeFreeSlot();
-  if (done.slot < 0) {
-    done.slot = oldest_;
-    slots_.erase(at(done.slot).name);
-    done.evicted = std::move(entry(done.slot).response);
-    Unlink(done.slot);
+  insertion.slot = TakeFreeSlot();
+  if (insertion.slot < 0) {
+    insertion.slot = oldest_;
+    slots_.erase(at(insertion.slot).name);
+    insertion.evicted = std::move(entry(insertion.slot).response);
+    Unlink(insertion.slot);
   }
-  Fill(done.slot, std::move(response));
-  return done;
+  Fill(insertion.slot, std::move(response));
+  return insertion;
 }
 
 void ResponseCache::Erase(int slot) {
@@ -104,9 +104,9 @@ void ResponseCache::Fill(int slot, SharedResponse response) {
 }
 
 void ResponseCache::SetUsed(int slot, bool used) {
-  const auto word = static_cast<std::size_t>(slot) / kBitsAWord;
+  const auto word = static_cast<std::size_t>(slot) / kBitsPerWord;
   if (word >= used_.size()) used_.resize(word + 1);
-  const std::uint64_t mask = std::uint64_t{1} << (slot % kBitsAWord);
+  const std::uint64_t mask = std::uint64_t{1} << (slot % kBitsPerWord);
   used_[word] = used ? used_[word] | mask : used_[word] & ~mask;
 }
 

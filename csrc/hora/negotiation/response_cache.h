@@ -1,4 +1,4 @@
-// Agreed responses by slot, so that a repeated tensor is one bit on the wire.
+// ResponseCache: an LRU cache of agreed responses, so that a repeated request is sent as one bit.
 #pragma once
 
 #include <cstdint>
@@ -13,44 +13,43 @@
 
 namespace hora {
 
-// Owns up to `capacity` responses. Every rank applies the same agreements in the same order, so all
-// caches are equal at the same number of agreements; nothing here may depend on anything else.
-// One thread at a time; nothing blocks or fails.
+// Every rank applies the same agreements in the same order, so all caches are equal after the same
+// number of agreements. The contents must not depend on anything else. Not thread-safe.
 class ResponseCache {
  public:
   struct Insertion {
-    int slot = -1;           // -1: the capacity is 0
-    SharedResponse evicted;  // what `slot` held, when that was another name
+    int slot = -1;           // -1 if the capacity is 0
+    SharedResponse evicted;  // the slot's previous response, if it had another name
   };
 
   explicit ResponseCache(std::uint32_t capacity) : capacity_(capacity) {}
 
   int Find(std::string_view name) const;  // the slot, or -1
-  // The same, by one comparison when names come in the same order again, as those of a step do.
+  // Like Find, but needs only one comparison when names repeat in order, as in a training step.
   int FindNext(std::string_view name);
   bool Contains(int slot) const;
   bool ContainsAll(const SlotSet& slots) const;
-  const Response& at(int slot) const { return *shared(slot); }  // of a slot in use
+  const Response& at(int slot) const { return *shared(slot); }  // slot must be in use
   const SharedResponse& shared(int slot) const {
     return entries_[static_cast<std::size_t>(slot)].response;
   }
   std::size_t size() const { return slots_.size(); }
 
-  // Would `rank` be served by repeating the response of `slot`?
+  // Returns whether the response in `slot` matches this request of `rank`.
   bool Answers(int slot, const Request& request, int rank) const;
 
-  void Touch(int slot);  // agreed again: now the most recently used
+  void Touch(int slot);  // marks the slot as the most recently used
 
-  // Same name: in place. Else the lowest free slot, else that of the least recently used response.
+  // Uses the slot of the same name, else the lowest free slot, else the least recently used one.
   Insertion Insert(SharedResponse response);
   void Erase(int slot);
 
  private:
   struct Entry {
     SharedResponse response;
-    int older = -1;  // neighbours in the order of use
+    int older = -1;  // links of the LRU list
     int newer = -1;
-    int next = -1;  // what was looked up after it last time
+    int next = -1;  // the slot that FindNext returned after this one last time
   };
 
   Entry& entry(int slot) { return entries_[static_cast<std::size_t>(slot)]; }
@@ -67,7 +66,7 @@ class ResponseCache {
   std::priority_queue<int, std::vector<int>, std::greater<>> free_;
   int oldest_ = -1;
   int newest_ = -1;
-  int found_ = -1;  // by the last FindNext
+  int found_ = -1;  // result of the last FindNext
 };
 
 }  // namespace hora

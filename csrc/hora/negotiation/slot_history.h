@@ -1,4 +1,4 @@
-// What a slot of the response cache meant to a child that had not seen the latest agreements yet.
+// SlotHistory: resolves cache bits from children that have not yet received recent evictions.
 #pragma once
 
 #include <cstdint>
@@ -9,29 +9,28 @@
 
 namespace hora {
 
-// A bit that a child sends names a response as of the agreements that the child has seen. When the
-// slot was given to another name meanwhile, the evicted response is still here, so that the bit is
-// understood instead of sent again. An entry is kept until every child has seen its eviction: no
-// more of them than names that a child had waiting at one time.
-// Owned by one negotiator; one thread at a time.
+// A child's bit refers to the cache as of the last agreement that the child has seen. If the slot
+// has been reassigned since, the evicted response is kept here, so the child need not send it
+// again. An entry is dropped once every child has seen the eviction, which bounds the size by the
+// number of names that a child had pending. Not thread-safe.
 class SlotHistory {
  public:
   enum class Meaning : std::uint8_t { kCurrent, kEvicted, kNone };
   struct Lookup {
     Meaning meaning = Meaning::kNone;
-    const Response* evicted = nullptr;  // until the next change of the history
+    const Response* evicted = nullptr;  // valid until the history changes
   };
 
-  // Agreement `sequence` gave `slot` other contents.
+  // Records that agreement `sequence` changed the contents of `slot`.
   void Changed(int slot, std::uint64_t sequence);
-  // … and so evicted this response, which children may still refer to.
+  // Records the response that the change evicted.
   void Evicted(int slot, std::uint64_t sequence, SharedResponse response);
 
-  // The last agreement that changed any slot: who has seen it needs no look-up.
+  // The last agreement that changed any slot. A child that has seen it needs no lookup.
   std::uint64_t last_change() const { return last_change_; }
   Lookup Find(int slot, std::uint64_t agreements_seen) const;
 
-  // Every child has seen this agreement.
+  // Drops the evictions up to agreement `sequence`, which every child must have seen.
   void Forget(std::uint64_t sequence);
   std::size_t size() const { return evictions_.size(); }
 

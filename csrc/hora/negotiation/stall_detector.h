@@ -1,4 +1,4 @@
-// The root's view of operations that some ranks wait for too long.
+// StallDetector: the root's record of operations that some ranks have waited on for too long.
 #pragma once
 
 #include <cstdint>
@@ -16,33 +16,35 @@
 
 namespace hora {
 
+// The timeouts of stall detection.
 class StallLimits {
  public:
-  StallLimits(Duration warning, SharedTimeout abort) : warning_(warning), abort_(std::move(abort)) {}
+  StallLimits(Duration warning, SharedTimeout abort)
+      : warning_(warning), abort_(std::move(abort)) {}
 
   Duration warning() const;  // at most abort()
   Duration abort() const;
-  Duration grace() const;  // for answers to a probe: min(warning / 4, 250 ms)
+  Duration grace() const;  // time to reply to a probe: min(warning / 4, 250 ms)
 
  private:
   Duration warning_;
   SharedTimeout abort_;
 };
 
-// One case per stalled name: probing → (summary) → reported → confirming → abort. A case ends when
-// its name is agreed or nobody is missing. Counts answers to the current probe only: what crossed
-// an agreement of the same name speaks of a round that is over. Owned by the root's negotiator;
-// pure: the caller probes, sends and passes the time.
+// Keeps one case per stalled name, with the stages probing, reported (a warning was sent) and
+// confirming (before the abort). A case ends when its name is agreed or no rank is missing. Only
+// replies to the current probe count, since an older reply may refer to a finished round of the
+// same name. The caller sends the probes and supplies the time. Not thread-safe.
 class StallDetector {
  public:
   enum class Step : std::uint8_t { kNothing, kSummarise, kConfirm, kAbort };
 
   explicit StallDetector(StallLimits limits) : limits_(std::move(limits)) {}
 
-  // Not empty: this opens a case, so probe all ranks for the name.
+  // Handles a report. If it opens a case, returns the probe to send to all ranks.
   std::optional<StallProbe> Hear(const StallReport& report, TimePoint now);
 
-  void Agreed(const std::string& name) {
+  void CloseCase(const std::string& name) {
     if (!cases_.empty()) cases_.erase(name);
   }
   void Clear() { cases_.clear(); }
@@ -51,8 +53,8 @@ class StallDetector {
   TimePoint NextDeadline() const;
   std::vector<std::string> Due(TimePoint now) const;
 
-  // What to do about a due case, given who is known to have submitted it. kNothing: nobody is
-  // missing, or nobody has waited long, and the case is closed.
+  // Advance moves a due case to its next stage, given the ranks known to have submitted the name.
+  // kNothing means that the case was closed: no rank is missing, or none has waited long enough.
   struct Verdict {
     Step step = Step::kNothing;
     StallProbe probe;      // kConfirm: to be sent
@@ -68,17 +70,17 @@ class StallDetector {
     Stage stage = Stage::kProbing;
     std::uint32_t probe = 0;
     RankSet answered;
-    TimePoint since;  // the oldest submission that is known
+    TimePoint since;  // time of the oldest known submission
     TimePoint due;
   };
 
   StallLimits limits_;
   std::uint32_t probes_ = 0;
-  std::map<std::string, Case> cases_;  // ordered: the same events give the same messages
+  std::map<std::string, Case> cases_;  // ordered, so that the output is deterministic
 };
 
 // "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
-                           const RankMap& names);
+                           const RankMap& names, std::string_view advice);
 
 }  // namespace hora

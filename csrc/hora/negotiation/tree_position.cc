@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-// Part `index` of so many of [first, end); the first ones are longer when they cannot be equal.
+// Splits `range` into `parts` ranges and returns the one at `index`. Longer ranges come first.
 RankRange PartOf(RankRange range, int parts, int index) {
   const int share = range.count() / parts;
   const int longer = range.count() % parts;
@@ -25,7 +25,7 @@ RankSet RankRange::ToSet() const {
 }
 
 TreePosition TreePosition::Of(int rank, int size, int fan_out) {
-  Check(size >= 1 && rank >= 0 && rank < size && fan_out >= 1, "a rank has a place in its tree");
+  Check(size >= 1 && rank >= 0 && rank < size && fan_out >= 1, "rank and fan-out are in range");
   TreePosition position{.rank = rank, .size = size, .subtree = {0, size}};
   while (true) {
     const int top = position.subtree.first;

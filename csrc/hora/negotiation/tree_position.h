@@ -1,4 +1,4 @@
-// One rank's place in the control tree.
+// TreePosition: a rank's parent, children and subtree in the control tree.
 #pragma once
 
 #include <vector>
@@ -15,28 +15,27 @@ struct RankRange {
 
   bool Contains(int rank) const { return rank >= first && rank < end; }
   int count() const { return end - first; }
-  RankSet ToSet() const;  // memory: a bit for every rank below `end`
+  RankSet ToSet() const;  // uses one bit for every rank below `end`
 
   friend bool operator==(const RankRange&, const RankRange&) = default;
 };
 
-// Numbered from the top, each subtree before the next one, so that a subtree is a range of ranks:
-// to know who is below a node costs two numbers, however many they are, and ranks that are close
-// together, as those of a host are, meet low in the tree. A node's subtrees differ by one rank at
-// most; with n ranks the tree is as low as its fan-out allows.
+// Ranks are numbered in preorder, so every subtree is a range, and adjacent ranks, such as those of
+// one host, are close in the tree. The subtrees of a node differ in size by at most one, so the
+// tree is as shallow as the fan-out allows.
 struct TreePosition {
   int rank = 0;
   int size = 1;
-  int parent = -1;            // -1: the root
+  int parent = -1;            // -1 for the root
   std::vector<int> children;  // ascending
-  RankRange subtree{0, 1};    // this rank and everyone below it
+  RankRange subtree{0, 1};    // this rank and its descendants
 
   bool is_root() const { return parent < 0; }
-  RankRange SubtreeOf(int child) const;  // of one of `children`
+  RankRange SubtreeOf(int child) const;  // `child` must be in `children`
   static TreePosition Of(int rank, int size, int fan_out);
-  // On several hosts: a tree of the hosts' first ranks, each above the tree of its own host. A
-  // message crosses between hosts once for a whole host; subtrees are ranges as before. A first
-  // rank may have twice as many children.
+  // For several hosts: the first ranks of the hosts form a tree, and each is the root of its own
+  // host's tree. One message per host crosses the network, and subtrees are still ranges. A first
+  // rank can have up to twice `fan_out` children.
   static TreePosition Of(int rank, const HostLayout& layout, int fan_out);
 };
 
