@@ -21,7 +21,7 @@ std::vector<RankRange> ContributorsOf(const TreePosition& position) {
 
 // Resets the fields that must not cause a mismatch: those that this kind of operation ignores, and
 // the device index, which is local to each rank.
-void Normalise(OpParams& params) {
+void Normalize(OpParams& params) {
   params.device.index = 0;
   if (params.kind == OpKind::kJoin) params = {.kind = OpKind::kJoin};
   if (params.kind != OpKind::kAllreduce && params.kind != OpKind::kReducescatter) {
@@ -99,15 +99,15 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
   if (failed()) return actions_.reject.push_back({request.name, failure_, entry});
   if (closed()) return Reject(request.name, request.params.kind, entry);
   const int slot = cache_.FindNext(request.name);
-  if (slot < 0 || !cache_.Answers(slot, request, position_.rank)) {
-    return SubmitAnew(request, slot, now, entry);
+  if (slot < 0 || !cache_.Matches(slot, request, position_.rank)) {
+    return SubmitUncached(request, slot, now, entry);
   }
   // A request that equals a cached response is already valid and normalized.
   pending_.Add(request.name, request.params.kind, slot, now, entry);
-  if (Status status = CollectSlot(0, slot, sequence_); !status.ok()) Blame(position_.rank, status);
+  if (Status status = CollectSlot(0, slot, sequence_); !status.ok()) FailOnViolation(position_.rank, status);
 }
 
-void Negotiator::SubmitAnew(Request request, int slot, TimePoint now, TensorEntry* entry) {
+void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, TensorEntry* entry) {
   Status status = CheckRequest(request);
   if (status.ok() &&
       request.first_dims.size() * static_cast<std::size_t>(position_.size) > kMaxRows) {
@@ -119,8 +119,8 @@ void Negotiator::SubmitAnew(Request request, int slot, TimePoint now, TensorEntr
   if (!status.ok()) {
     return actions_.reject.push_back({std::move(request.name), std::move(status), entry});
   }
-  Normalise(request.params);
-  const bool repeats = slot >= 0 && cache_.Answers(slot, request, position_.rank);
+  Normalize(request.params);
+  const bool repeats = slot >= 0 && cache_.Matches(slot, request, position_.rank);
   // Record the slot even if a mismatch with other ranks forces a full request.
   pending_.Add(request.name, request.params.kind, slot, now, entry);
   if (request.params.kind == OpKind::kJoin) AddJoined(position_.rank);
@@ -130,7 +130,7 @@ void Negotiator::SubmitAnew(Request request, int slot, TimePoint now, TensorEntr
     RequestVariant variant = VariantOf(request, position_.rank);
     status = CollectRequest(0, {std::move(request.name), {std::move(variant)}});
   }
-  if (!status.ok()) Blame(position_.rank, status);
+  if (!status.ok()) FailOnViolation(position_.rank, status);
 }
 
 void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
@@ -138,7 +138,7 @@ void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
   now_ = now;
   const bool from_parent = neighbour == position_.parent && !is_root();
   if (!from_parent && ContributorOf(neighbour) < 0) {
-    return Blame(neighbour, Violation("it is not a neighbour in the control tree"));
+    return FailOnViolation(neighbour, Violation("it is not a neighbour in the control tree"));
   }
   std::visit(
       [&](auto& body) {
@@ -147,7 +147,7 @@ void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
                             std::is_same_v<Body, StallReport>;
         constexpr bool both = std::is_same_v<Body, hora::Leave> || std::is_same_v<Body, Abort>;
         if (!both && up == from_parent) {
-          return Blame(neighbour,
+          return FailOnViolation(neighbour,
                        Violation(up ? "a parent sent a message that only a child may send"
                                     : "a child sent a message that only a parent may send"));
         }
@@ -162,7 +162,7 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
   const int contributor = ContributorOf(child);
   std::uint64_t& seen = seen_by_[static_cast<std::size_t>(contributor)];
   if (readiness.agreements_seen < seen || readiness.agreements_seen > sequence_) {
-    return Blame(child, Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
+    return FailOnViolation(child, Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
                                               readiness.agreements_seen, seen, sequence_)));
   }
   seen = readiness.agreements_seen;
@@ -171,7 +171,7 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
     if (!status.ok()) break;
     status = CollectSubtree(contributor, std::move(request), seen);
   }
-  if (!status.ok()) return Blame(child, status);
+  if (!status.ok()) return FailOnViolation(child, status);
   if (history_.size() > 0) {
     history_.Forget(*std::min_element(seen_by_.begin() + 1, seen_by_.end()));
   }
@@ -179,23 +179,23 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
 
 void Negotiator::On(int parent, Agreement agreement, TimePoint) {
   if (agreement.sequence != sequence_ + 1) {
-    return Blame(parent, Violation(fmt::format("agreement {} follows agreement {}",
+    return FailOnViolation(parent, Violation(fmt::format("agreement {} follows agreement {}",
                                                agreement.sequence, sequence_)));
   }
   Broadcast(agreement, false);
-  if (Status status = Apply(std::move(agreement)); !status.ok()) Blame(parent, status);
+  if (Status status = Apply(std::move(agreement)); !status.ok()) FailOnViolation(parent, status);
 }
 
 void Negotiator::On(int neighbour, hora::Leave leave, TimePoint) {
   if (neighbour == position_.parent) {
     if (leave.rank >= position_.size) {
-      return Blame(neighbour, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
+      return FailOnViolation(neighbour, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
     }
     return CloseBy(leave.rank);
   }
   const auto contributor = static_cast<std::size_t>(ContributorOf(neighbour));
   if (!contributors_[contributor].Contains(leave.rank)) {
-    return Blame(neighbour, Violation(fmt::format("shutdown of rank {}, outside its subtree",
+    return FailOnViolation(neighbour, Violation(fmt::format("shutdown of rank {}, outside its subtree",
                                                   RankName(leave.rank, names_))));
   }
   if (is_root()) return CloseBy(leave.rank);
@@ -203,7 +203,7 @@ void Negotiator::On(int neighbour, hora::Leave leave, TimePoint) {
   ToParent(leave, true);
 }
 
-void Negotiator::On(int neighbour, Abort abort, TimePoint) { Abandon(std::move(abort), neighbour); }
+void Negotiator::On(int neighbour, Abort abort, TimePoint) { PropagateAbort(std::move(abort), neighbour); }
 
 Status Negotiator::CollectSlots(int contributor, const SlotSet& slots,
                                 std::uint64_t agreements_seen) {
@@ -298,7 +298,7 @@ void Negotiator::Decide() {
     agreement.tuning = std::exchange(next_tuning_, std::nullopt);
     Broadcast(agreement, false);
     if (Status status = Apply(std::move(agreement)); !status.ok()) {
-      return Blame(position_.rank, status);
+      return FailOnViolation(position_.rank, status);
     }
   }
 }
@@ -362,7 +362,7 @@ Status Negotiator::Apply(Response response) {
   } else if (!shared->absent.empty()) {
     // A response without some ranks will not repeat, so it leaves the cache unchanged.
   } else if (shared->error.ok()) {
-    Remember(shared);
+    CacheResponse(shared);
   } else if (slot >= 0) {
     cache_.Erase(slot);
     history_.Changed(slot, sequence_);
@@ -370,7 +370,7 @@ Status Negotiator::Apply(Response response) {
   return Status::Ok();
 }
 
-void Negotiator::Remember(const SharedResponse& response) {
+void Negotiator::CacheResponse(const SharedResponse& response) {
   auto [slot, evicted] = cache_.Insert(response);
   if (slot < 0) return;
   history_.Changed(slot, sequence_);
@@ -420,7 +420,7 @@ void Negotiator::Reject(const std::string& name, OpKind kind, TensorEntry* entry
   actions_.reject.push_back({name, std::move(status), entry});
 }
 
-void Negotiator::Fail(Status status) { Abandon({position_.rank, std::move(status)}, -1); }
+void Negotiator::Fail(Status status) { PropagateAbort({position_.rank, std::move(status)}, -1); }
 
 void Negotiator::Take(NegotiatorActions& actions) {
   if (!failed()) {
@@ -451,12 +451,12 @@ void Negotiator::ToParent(ControlMessage message, bool urgent) {
   actions_.send.push_back({position_.parent, std::move(message), urgent});
 }
 
-void Negotiator::Blame(int neighbour, const Status& cause) {
+void Negotiator::FailOnViolation(int neighbour, const Status& cause) {
   Fail(Error(StatusCode::kInternal, "rank {}: negotiation protocol violation by rank {}: {}",
              RankName(position_.rank, names_), RankName(neighbour, names_), cause.message()));
 }
 
-void Negotiator::Abandon(Abort abort, int except) {
+void Negotiator::PropagateAbort(Abort abort, int except) {
   if (failed()) return;
   failure_ = abort.status;
   actions_.failure = abort.status;

@@ -136,30 +136,30 @@ class Negotiator {
   Status CollectRequest(int contributor, SubtreeRequest request);
   Status CollectSubtree(int contributor, SubtreeRequest request, std::uint64_t agreements_seen);
 
-  void SubmitAnew(Request request, int slot, TimePoint now, TensorEntry* entry);
+  void SubmitUncached(Request request, int slot, TimePoint now, TensorEntry* entry);
   void Decide();           // root: agrees on everything that is ready
   void ReportReadiness();  // other ranks: report everything that is ready to the parent
   Status Apply(Agreement agreement);
   Status Apply(Response response);
-  void Remember(const SharedResponse& response);
+  void CacheResponse(const SharedResponse& response);
 
   void AddJoined(int rank);
   void EndJoin();
   void RenewJoin();
 
   void ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe, TimePoint now);
-  void HearStall(StallReport report, TimePoint now);
+  void HandleStallReport(StallReport report, TimePoint now);
   void AdvanceStalls(TimePoint now);
-  TimePoint AnswerIsDue() const;
-  void BlameTheSilent(TimePoint now);
+  TimePoint RootReplyDeadline() const;
+  void WarnRootUnresponsive(TimePoint now);
   void SendStallReports();
 
   void CloseBy(int rank);
   void Reject(const std::string& name, OpKind kind, TensorEntry* entry);
   void Broadcast(const ControlMessage& message, bool urgent);  // to the children
   void ToParent(ControlMessage message, bool urgent);
-  void Blame(int neighbour, const Status& problem);
-  void Abandon(Abort abort, int except);
+  void FailOnViolation(int neighbour, const Status& problem);
+  void PropagateAbort(Abort abort, int except);
 
   int ContributorOf(int neighbour) const;  // index of a child in contributors_, or -1
   bool is_root() const { return position_.is_root(); }
@@ -179,7 +179,7 @@ class Negotiator {
   StallDetector stalls_;
   std::vector<StallReport> stall_reports_;  // not yet sent to the parent
   TimePoint next_reminder_ = TimePoint::max();
-  TimePoint root_answered_ = TimePoint::min();  // last stall probe or summary from the root
+  TimePoint root_replied_at_ = TimePoint::min();  // last stall probe or summary from the root
   std::uint64_t sequence_ = 0;                  // agreements applied
   std::uint64_t join_ended_at_ = 0;             // sequence number of the last join
   int last_joined_ = -1;                        // root: the rank that joined last

@@ -13,7 +13,7 @@ void Negotiator::On(int child, Joined joined, TimePoint) {
   const auto contributor = static_cast<std::size_t>(ContributorOf(child));
   const bool in_subtree = contributors_[contributor].Contains(joined.rank);
   if (!in_subtree || table_.joined().Contains(joined.rank)) {
-    return Blame(child, Error(StatusCode::kInternal, "join of rank {}, which {}",
+    return FailOnViolation(child, Error(StatusCode::kInternal, "join of rank {}, which {}",
                               RankName(joined.rank, names_),
                               in_subtree ? "has already joined" : "is outside its subtree"));
   }

@@ -12,22 +12,22 @@ void Negotiator::On(int child, StallReport report, TimePoint now) {
   RankSet outside = report.ranks;
   outside.Remove(contributors_[static_cast<std::size_t>(ContributorOf(child))].ToSet());
   if (!outside.empty()) {
-    return Blame(child, Status(StatusCode::kInternal,
+    return FailOnViolation(child, Status(StatusCode::kInternal,
                                fmt::format("stall report for {} and {}, outside its subtree",
                                            Quoted(report.name), RanksText(outside, names_))));
   }
-  HearStall(std::move(report), now);
+  HandleStallReport(std::move(report), now);
 }
 
 void Negotiator::On(int, StallProbe probe, TimePoint now) {
-  root_answered_ = now;
+  root_replied_at_ = now;
   Broadcast(probe, true);
   const auto* own = pending_.Find(probe.name, cache_.Find(probe.name));
   if (own != nullptr) ReportStall(*own, probe.probe, now);
 }
 
 void Negotiator::On(int, StallSummary summary, TimePoint now) {
-  root_answered_ = now;
+  root_replied_at_ = now;
   Broadcast(summary, true);
   actions_.stalled.push_back(std::move(summary));
 }
@@ -58,19 +58,19 @@ void Negotiator::Tick(TimePoint now) {
     pending_.MarkReported();
     next_reminder_ = now + limits_.warning();
   }
-  if (AnswerIsDue() <= now) BlameTheSilent(now);
+  if (RootReplyDeadline() <= now) WarnRootUnresponsive(now);
   AdvanceStalls(now);
 }
 
 // Returns when the root's reply to a stall report is overdue. The root always replies, unless it or
 // a rank on the path to it has stopped.
-TimePoint Negotiator::AnswerIsDue() const {
+TimePoint Negotiator::RootReplyDeadline() const {
   const auto* oldest = pending_.oldest();
-  const bool waits = !is_root() && oldest != nullptr && root_answered_ < oldest->since;
+  const bool waits = !is_root() && oldest != nullptr && root_replied_at_ < oldest->since;
   return waits ? oldest->since + limits_.warning() + 4 * limits_.grace() : TimePoint::max();
 }
 
-void Negotiator::BlameTheSilent(TimePoint now) {
+void Negotiator::WarnRootUnresponsive(TimePoint now) {
   const auto* oldest = pending_.oldest();
   const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - oldest->since);
   actions_.stalled.push_back({.name = oldest->name,
@@ -78,12 +78,12 @@ void Negotiator::BlameTheSilent(TimePoint now) {
                               .submitted = RankSet::Of(position_.rank),
                               .missing = RankSet::Of({0, position_.parent}),
                               .waited_ms = static_cast<std::uint32_t>(waited.count())});
-  root_answered_ = now;  // warn only once
+  root_replied_at_ = now;  // warn only once
 }
 
 TimePoint Negotiator::NextDeadline() const {
   if (failed() || closed()) return TimePoint::max();
-  TimePoint next = is_root() ? stalls_.NextDeadline() : AnswerIsDue();
+  TimePoint next = is_root() ? stalls_.NextDeadline() : RootReplyDeadline();
   const auto* oldest = pending_.oldest();
   if (oldest == nullptr) return next;
   const auto* unreported = pending_.oldest_unreported();
@@ -96,7 +96,7 @@ TimePoint Negotiator::NextDeadline() const {
 void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe,
                              TimePoint now) {
   const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - record.since);
-  HearStall({.name = record.name,
+  HandleStallReport({.name = record.name,
              .kind = record.kind,
              .ranks = RankSet::Of(position_.rank),
              .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
@@ -104,9 +104,9 @@ void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint
             now);
 }
 
-void Negotiator::HearStall(StallReport report, TimePoint now) {
+void Negotiator::HandleStallReport(StallReport report, TimePoint now) {
   if (is_root()) {
-    const auto probe = stalls_.Hear(report, now);
+    const auto probe = stalls_.HandleReport(report, now);
     if (!probe) return;
     Broadcast(*probe, true);
     const auto* own = pending_.Find(probe->name, cache_.Find(probe->name));
@@ -142,7 +142,7 @@ void Negotiator::AdvanceStalls(TimePoint now) {
     switch (step) {
       case StallDetector::Step::kNothing:
         break;
-      case StallDetector::Step::kSummarise:
+      case StallDetector::Step::kSummarize:
         Broadcast(summary, true);
         actions_.stalled.push_back(std::move(summary));
         break;

@@ -203,7 +203,7 @@ void ReadinessTable::EndJoin() {
   ready_requests_.clear();
   std::vector<Named::value_type*> complete;
   for (auto named = named_.begin(); named != named_.end();) {
-    TakeBack(*named);
+    WithdrawPartial(*named);
     const Collected& collected = named->second;
     if (collected.count == 0) {
       named = named_.erase(named);
@@ -219,7 +219,7 @@ void ReadinessTable::EndJoin() {
 
 // Withdraws the contributions that cover only part of a subtree. The parent discards the same ones;
 // see Negotiator::CollectSubtree.
-void ReadinessTable::TakeBack(Named::value_type& named) {
+void ReadinessTable::WithdrawPartial(Named::value_type& named) {
   Collected& collected = named.second;
   const bool is_complete = RanksOf(collected) == subtree_.ToSet();
   if (is_complete && collected.stage == Stage::kTaken) return;

@@ -92,7 +92,7 @@ class ReadinessTable {
   void Excuse(int contributor);
   Status AddLate(Named::value_type& named, int contributor, Variants variants);
   void BeginNextRound(Named::iterator named);  // starts from the late contributions
-  void TakeBack(Named::value_type& named);
+  void WithdrawPartial(Named::value_type& named);
   RankSet RanksOf(const Collected& collected) const;
   void DropSlot(int slot);
 

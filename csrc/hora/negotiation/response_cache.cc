@@ -39,7 +39,7 @@ bool ResponseCache::ContainsAll(const SlotSet& slots) const {
   return true;
 }
 
-bool ResponseCache::Answers(int slot, const Request& request, int rank) const {
+bool ResponseCache::Matches(int slot, const Request& request, int rank) const {
   const Response& response = at(slot);
   if (!(response.params == request.params)) return false;
   if (request.params.kind != OpKind::kAllgather) return true;

@@ -36,7 +36,7 @@ class ResponseCache {
   std::size_t size() const { return slots_.size(); }
 
   // Returns whether the response in `slot` matches this request of `rank`.
-  bool Answers(int slot, const Request& request, int rank) const;
+  bool Matches(int slot, const Request& request, int rank) const;
 
   void Touch(int slot);  // marks the slot as the most recently used
 

@@ -26,7 +26,7 @@ Duration StallLimits::grace() const {
   return std::min<Duration>(warning() / 4, std::chrono::milliseconds(250));
 }
 
-std::optional<StallProbe> StallDetector::Hear(const StallReport& report, TimePoint now) {
+std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report, TimePoint now) {
   const auto known = cases_.find(report.name);
   if (known == cases_.end()) {
     // A probe reply without a case arrived after the case was closed.
@@ -67,7 +67,7 @@ StallDetector::Verdict StallDetector::Advance(const std::string& name, const Ran
     stall.due = now + limits_.grace();
     return {.step = Step::kConfirm, .probe = {name, stall.probe}};
   }
-  Verdict verdict{.step = stall.stage == Stage::kProbing ? Step::kSummarise : Step::kAbort,
+  Verdict verdict{.step = stall.stage == Stage::kProbing ? Step::kSummarize : Step::kAbort,
                   .summary = {.name = name, .kind = stall.kind, .submitted = stall.answered}};
   verdict.summary.waited_ms = Milliseconds(now - stall.since);
   verdict.summary.submitted.Add(submitted);

@@ -37,12 +37,12 @@ class StallLimits {
 // same name. The caller sends the probes and supplies the time. Not thread-safe.
 class StallDetector {
  public:
-  enum class Step : std::uint8_t { kNothing, kSummarise, kConfirm, kAbort };
+  enum class Step : std::uint8_t { kNothing, kSummarize, kConfirm, kAbort };
 
   explicit StallDetector(StallLimits limits) : limits_(std::move(limits)) {}
 
   // Handles a report. If it opens a case, returns the probe to send to all ranks.
-  std::optional<StallProbe> Hear(const StallReport& report, TimePoint now);
+  std::optional<StallProbe> HandleReport(const StallReport& report, TimePoint now);
 
   void CloseCase(const std::string& name) {
     if (!cases_.empty()) cases_.erase(name);
@@ -58,7 +58,7 @@ class StallDetector {
   struct Verdict {
     Step step = Step::kNothing;
     StallProbe probe;      // kConfirm: to be sent
-    StallSummary summary;  // kSummarise, kAbort
+    StallSummary summary;  // kSummarize, kAbort
   };
   Verdict Advance(const std::string& name, const RankSet& submitted, const RankSet& all,
                   TimePoint now);

@@ -92,13 +92,13 @@ TEST(ResponseCache, AnswersOnlyTheSameQuestion) {
   gather.first_dims = {4, 5};
   cache.Insert(std::make_shared<const Response>(gather));
   Request request{.name = "g", .params = gather.params, .first_dims = {5}};
-  EXPECT_TRUE(cache.Answers(0, request, 1));
-  EXPECT_FALSE(cache.Answers(0, request, 0));
+  EXPECT_TRUE(cache.Matches(0, request, 1));
+  EXPECT_FALSE(cache.Matches(0, request, 0));
   request.first_dims.clear();
-  EXPECT_FALSE(cache.Answers(0, request, 1)) << "not checked yet, and malformed";
+  EXPECT_FALSE(cache.Matches(0, request, 1)) << "not checked yet, and malformed";
   request.first_dims = {5};
   request.params.dtype = DType::kInt8;
-  EXPECT_FALSE(cache.Answers(0, request, 1));
+  EXPECT_FALSE(cache.Matches(0, request, 1));
 }
 
 TEST(ResponseCache, KnowsWhichSlotsAreInUse) {

@@ -23,24 +23,24 @@ class StallDetectorTest : public ::testing::Test {
 };
 
 TEST_F(StallDetectorTest, GoesFromAReportOverAWarningToTheAbort) {
-  const auto probe = detector_.Hear(report_, start_);
+  const auto probe = detector_.HandleReport(report_, start_);
   ASSERT_TRUE(probe);
-  EXPECT_FALSE(detector_.Hear(report_, start_)) << "one case for each name";
+  EXPECT_FALSE(detector_.HandleReport(report_, start_)) << "one case for each name";
   StallReport answer = report_;
   answer.probe = probe->probe;
   answer.ranks = RankSet::Of(0);
-  detector_.Hear(answer, start_);
+  detector_.HandleReport(answer, start_);
 
   TimePoint now = detector_.NextDeadline();
   EXPECT_EQ(now, start_ + milliseconds(250));
   EXPECT_EQ(detector_.Due(now), std::vector<std::string>{"x"});
   const auto warning = AdvanceAt(now);
-  EXPECT_EQ(warning.step, Step::kSummarise);
+  EXPECT_EQ(warning.step, Step::kSummarize);
   EXPECT_EQ(warning.summary.missing, RankSet::Of(1));
   EXPECT_EQ(warning.summary.waited_ms, 10'250u);
 
   EXPECT_EQ(AdvanceAt(now = detector_.NextDeadline()).step, Step::kConfirm);
-  detector_.Hear(answer, now);  // to the first probe: it says nothing of this one
+  detector_.HandleReport(answer, now);  // to the first probe: it says nothing of this one
   const auto end = AdvanceAt(detector_.NextDeadline());
   EXPECT_EQ(end.step, Step::kAbort);
   EXPECT_EQ(end.summary.missing, RankSet::Of(1));
@@ -48,13 +48,13 @@ TEST_F(StallDetectorTest, GoesFromAReportOverAWarningToTheAbort) {
 
 TEST_F(StallDetectorTest, WaitsAsLongAsThePatienceHasBecome) {
   patience_.Set(seconds(20));
-  detector_.Hear(report_, start_);
-  EXPECT_EQ(AdvanceAt(start_ + seconds(10)).step, Step::kSummarise);
+  detector_.HandleReport(report_, start_);
+  EXPECT_EQ(AdvanceAt(start_ + seconds(10)).step, Step::kSummarize);
   EXPECT_EQ(detector_.NextDeadline(), start_ + seconds(20) - milliseconds(250));
 }
 
 TEST_F(StallDetectorTest, ClosesTheCaseWhenNobodyIsMissing) {
-  detector_.Hear(report_, start_);
+  detector_.HandleReport(report_, start_);
   const auto verdict =
       detector_.Advance("x", RankSet::AllOf(2), RankSet::AllOf(2), start_ + seconds(20));
   EXPECT_EQ(verdict.step, Step::kNothing);
