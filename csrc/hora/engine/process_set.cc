@@ -347,8 +347,8 @@ Status ProcessSet::SendAndExecute() {
 }
 
 // The barrier with this name is at the same position in every rank's order of operations.
-void ProcessSet::AnnounceSymmetricMemory(std::span<const Agreed> agreed) {
-  const auto announces = [](const Agreed& each) {
+void ProcessSet::AnnounceSymmetricMemory(std::span<const ReadyOp> agreed) {
+  const auto announces = [](const ReadyOp& each) {
     return each->params.kind == OpKind::kBarrier && each->name == kSymmetricMemoryName &&
            each->error.ok();
   };
@@ -359,15 +359,15 @@ void ProcessSet::AnnounceSymmetricMemory(std::span<const Agreed> agreed) {
 }
 
 // Runs the urgent operations and queues the others on the bulk lane.
-Status ProcessSet::ExecuteLanes(std::span<Agreed> agreed) {
-  for (const Agreed& each : agreed) {
+Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
+  for (const ReadyOp& each : agreed) {
     options_.observer->OnAgreed({options_.id, each->params.kind, each->name});
   }
-  const auto priority = [](const Agreed& each) { return each->params.priority; };
+  const auto priority = [](const ReadyOp& each) { return each->params.priority; };
   if (!std::ranges::is_sorted(agreed, std::greater<>(), priority)) {
     std::ranges::stable_sort(agreed, std::greater<>(), priority);
   }
-  const auto is_urgent = [&](const Agreed& each) { return !IsBulk(*each, size(), tuning_); };
+  const auto is_urgent = [&](const ReadyOp& each) { return !IsBulk(*each, size(), tuning_); };
   if (!std::ranges::all_of(agreed, is_urgent)) {
     const auto bulk = std::ranges::stable_partition(agreed, is_urgent);
     bulk_.Add({.agreed = {std::move_iterator(bulk.begin()), std::move_iterator(bulk.end())}});

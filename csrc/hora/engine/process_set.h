@@ -123,8 +123,8 @@ class ProcessSet {
   bool PeerShutDown() const;
   bool AbortArrivesSoon() const;
   Status SendAndExecute();
-  Status ExecuteLanes(std::span<Agreed> agreed);
-  void AnnounceSymmetricMemory(std::span<const Agreed> agreed);
+  Status ExecuteLanes(std::span<ReadyOp> agreed);
+  void AnnounceSymmetricMemory(std::span<const ReadyOp> agreed);
   Status FlushResponsesToChildren();
   void ApplyTuning(const Tuning& tuning);
   void WatchDevice();  // background thread only

@@ -38,11 +38,11 @@ std::string RanksText(const RankSet& ranks) {
 std::string RanksText(const RankSet& group_ranks, const RankMap& names) {
   if (names.is_global()) return RanksText(group_ranks);
   RankSet global_ranks;
-  for (const int group_rank : group_ranks.ranks()) global_ranks.Add(RankName(group_rank, names));
+  for (const int group_rank : group_ranks.ranks()) global_ranks.Add(ToGlobalRank(group_rank, names));
   return RanksText(global_ranks);
 }
 
-int RankName(int group_rank, const RankMap& names) {
+int ToGlobalRank(int group_rank, const RankMap& names) {
   const auto count = names.global_ranks().size();
   return group_rank >= 0 && static_cast<std::size_t>(group_rank) < count ? names.Of(group_rank)
                                                                          : group_rank;

@@ -18,7 +18,7 @@ std::string RanksText(const RankSet& ranks);                          // rank 1;
 
 // Translate group ranks to global ranks. An out-of-range rank from a faulty peer is left as it is.
 std::string RanksText(const RankSet& group_ranks, const RankMap& names);
-int RankName(int group_rank, const RankMap& names);
+int ToGlobalRank(int group_rank, const RankMap& names);
 
 // Prefixes an error with "process set N: ", unless N is the global set (0).
 Status InProcessSet(int process_set, Status status);

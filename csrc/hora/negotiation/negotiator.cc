@@ -133,12 +133,12 @@ void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, Tensor
   if (!status.ok()) FailOnViolation(position_.rank, status);
 }
 
-void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
+void Negotiator::Receive(int neighbor, ControlMessage message, TimePoint now) {
   if (failed()) return;
   now_ = now;
-  const bool from_parent = neighbour == position_.parent && !is_root();
-  if (!from_parent && ContributorOf(neighbour) < 0) {
-    return FailOnViolation(neighbour, Violation("it is not a neighbour in the control tree"));
+  const bool from_parent = neighbor == position_.parent && !is_root();
+  if (!from_parent && ContributorOf(neighbor) < 0) {
+    return FailOnViolation(neighbor, Violation("it is not a neighbour in the control tree"));
   }
   std::visit(
       [&](auto& body) {
@@ -147,13 +147,13 @@ void Negotiator::Receive(int neighbour, ControlMessage message, TimePoint now) {
                             std::is_same_v<Body, StallReport>;
         constexpr bool both = std::is_same_v<Body, hora::Leave> || std::is_same_v<Body, Abort>;
         if (!both && up == from_parent) {
-          return FailOnViolation(neighbour,
+          return FailOnViolation(neighbor,
                        Violation(up ? "a parent sent a message that only a child may send"
                                     : "a child sent a message that only a parent may send"));
         }
         // After shutdown only an abort still matters.
         if (closed() && !std::is_same_v<Body, Abort>) return;
-        On(neighbour, std::move(body), now);
+        On(neighbor, std::move(body), now);
       },
       message);
 }
@@ -186,24 +186,24 @@ void Negotiator::On(int parent, Agreement agreement, TimePoint) {
   if (Status status = Apply(std::move(agreement)); !status.ok()) FailOnViolation(parent, status);
 }
 
-void Negotiator::On(int neighbour, hora::Leave leave, TimePoint) {
-  if (neighbour == position_.parent) {
+void Negotiator::On(int neighbor, hora::Leave leave, TimePoint) {
+  if (neighbor == position_.parent) {
     if (leave.rank >= position_.size) {
-      return FailOnViolation(neighbour, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
+      return FailOnViolation(neighbor, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
     }
     return CloseBy(leave.rank);
   }
-  const auto contributor = static_cast<std::size_t>(ContributorOf(neighbour));
+  const auto contributor = static_cast<std::size_t>(ContributorOf(neighbor));
   if (!contributors_[contributor].Contains(leave.rank)) {
-    return FailOnViolation(neighbour, Violation(fmt::format("shutdown of rank {}, outside its subtree",
-                                                  RankName(leave.rank, names_))));
+    return FailOnViolation(neighbor, Violation(fmt::format("shutdown of rank {}, outside its subtree",
+                                                  ToGlobalRank(leave.rank, names_))));
   }
   if (is_root()) return CloseBy(leave.rank);
   ReportReadiness();
   ToParent(leave, true);
 }
 
-void Negotiator::On(int neighbour, Abort abort, TimePoint) { PropagateAbort(std::move(abort), neighbour); }
+void Negotiator::On(int neighbor, Abort abort, TimePoint) { PropagateAbort(std::move(abort), neighbor); }
 
 Status Negotiator::CollectSlots(int contributor, const SlotSet& slots,
                                 std::uint64_t agreements_seen) {
@@ -416,7 +416,7 @@ void Negotiator::Reject(const std::string& name, OpKind kind, TensorEntry* entry
                 StatusCode::kShutDown,
                 "rank {} has shut down while {} was waiting for it. Let every rank submit the same "
                 "operations before it shuts down.",
-                RankName(closed_by_, names_), OpText(kind, name));
+                ToGlobalRank(closed_by_, names_), OpText(kind, name));
   actions_.reject.push_back({name, std::move(status), entry});
 }
 
@@ -451,9 +451,9 @@ void Negotiator::ToParent(ControlMessage message, bool urgent) {
   actions_.send.push_back({position_.parent, std::move(message), urgent});
 }
 
-void Negotiator::FailOnViolation(int neighbour, const Status& cause) {
+void Negotiator::FailOnViolation(int neighbor, const Status& cause) {
   Fail(Error(StatusCode::kInternal, "rank {}: negotiation protocol violation by rank {}: {}",
-             RankName(position_.rank, names_), RankName(neighbour, names_), cause.message()));
+             ToGlobalRank(position_.rank, names_), ToGlobalRank(neighbor, names_), cause.message()));
 }
 
 void Negotiator::PropagateAbort(Abort abort, int except) {
@@ -466,10 +466,10 @@ void Negotiator::PropagateAbort(Abort abort, int except) {
   if (!is_root() && position_.parent != except) ToParent(std::move(abort), true);
 }
 
-int Negotiator::ContributorOf(int neighbour) const {
+int Negotiator::ContributorOf(int neighbor) const {
   const auto& children = position_.children;
-  const auto found = std::lower_bound(children.begin(), children.end(), neighbour);
-  if (found == children.end() || *found != neighbour) return -1;
+  const auto found = std::lower_bound(children.begin(), children.end(), neighbor);
+  if (found == children.end() || *found != neighbor) return -1;
   return static_cast<int>(found - children.begin()) + 1;
 }
 

@@ -35,12 +35,12 @@ struct NegotiatorOptions {
 // executes its operations. Afterwards it sends the remaining messages and reports errors.
 struct NegotiatorActions {
   struct Outgoing {
-    int neighbour = -1;  // parent or child rank
+    int neighbor = -1;  // parent or child rank
     ControlMessage message;
     bool urgent = false;  // wake the neighbor even if it has nothing pending
   };
   std::vector<Outgoing> send;
-  std::vector<Agreed> execute;  // in the same order on every rank
+  std::vector<ReadyOp> execute;  // in the same order on every rank
   // The end of each agreement in `execute` and `send`. Timing decides how many agreements arrive
   // together, so anything that all ranks must compute identically, such as fusion, must use one
   // agreement at a time. A rank reads no messages while it executes, so the caller must not wait
@@ -92,7 +92,7 @@ class Negotiator {
   void Retune(const Tuning& tuning);
 
   // Handles a message from the parent or a child.
-  void Receive(int neighbour, ControlMessage message, TimePoint now);
+  void Receive(int neighbor, ControlMessage message, TimePoint now);
 
   // Runs the stall timers. Call it when NextDeadline() has passed.
   void Tick(TimePoint now);
@@ -126,8 +126,8 @@ class Negotiator {
   void On(int child, StallReport report, TimePoint now);
   void On(int parent, StallProbe probe, TimePoint now);
   void On(int parent, StallSummary summary, TimePoint now);
-  void On(int neighbour, ::hora::Leave leave, TimePoint now);
-  void On(int neighbour, Abort abort, TimePoint now);
+  void On(int neighbor, ::hora::Leave leave, TimePoint now);
+  void On(int neighbor, Abort abort, TimePoint now);
   void On(int child, Joined joined, TimePoint now);
 
   // Add a contribution to the table, translating cache slots that have changed since it was sent.
@@ -158,10 +158,10 @@ class Negotiator {
   void Reject(const std::string& name, OpKind kind, TensorEntry* entry);
   void Broadcast(const ControlMessage& message, bool urgent);  // to the children
   void ToParent(ControlMessage message, bool urgent);
-  void FailOnViolation(int neighbour, const Status& problem);
+  void FailOnViolation(int neighbor, const Status& problem);
   void PropagateAbort(Abort abort, int except);
 
-  int ContributorOf(int neighbour) const;  // index of a child in contributors_, or -1
+  int ContributorOf(int neighbor) const;  // index of a child in contributors_, or -1
   bool is_root() const { return position_.is_root(); }
   bool failed() const { return !failure_.ok(); }
 

@@ -14,7 +14,7 @@ void Negotiator::On(int child, Joined joined, TimePoint) {
   const bool in_subtree = contributors_[contributor].Contains(joined.rank);
   if (!in_subtree || table_.joined().Contains(joined.rank)) {
     return FailOnViolation(child, Error(StatusCode::kInternal, "join of rank {}, which {}",
-                              RankName(joined.rank, names_),
+                              ToGlobalRank(joined.rank, names_),
                               in_subtree ? "has already joined" : "is outside its subtree"));
   }
   AddJoined(joined.rank);

@@ -42,8 +42,8 @@ void Negotiator::Tick(TimePoint now) {
         Error(StatusCode::kStalled,
               "rank {} has waited {:.3g} s for {}, and rank {}, which coordinates the group, does "
               "not respond and may hang. Check its output; if ranks may be this late, {}.",
-              RankName(position_.rank, names_), seconds, OpText(oldest->kind, oldest->name),
-              RankName(0, names_), stall_advice_));
+              ToGlobalRank(position_.rank, names_), seconds, OpText(oldest->kind, oldest->name),
+              ToGlobalRank(0, names_), stall_advice_));
   }
   if (next_reminder_ <= now) {
     for (const auto* record = oldest; record != pending_.oldest_unreported();

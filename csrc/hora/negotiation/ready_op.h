@@ -7,7 +7,7 @@ namespace hora {
 
 struct TensorEntry;  // defined in queue/
 
-struct Agreed {
+struct ReadyOp {
   SharedResponse response;
   // The entry passed to Negotiator::Submit, or null if this rank takes no part because it joined.
   TensorEntry* entry = nullptr;

@@ -51,7 +51,7 @@ std::string TrailingShape(const ComparedTensor& compared) {
 }
 
 std::string RootText(const ComparedTensor& compared) {
-  return fmt::format("{}", RankName(compared.params.root_rank, compared.names));
+  return fmt::format("{}", ToGlobalRank(compared.params.root_rank, compared.names));
 }
 
 // Errors list the fields in this order.

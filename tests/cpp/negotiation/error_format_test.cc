@@ -28,7 +28,7 @@ TEST(Wording, NamesPlacesByTheirGlobalRanks) {
   EXPECT_EQ(RanksText(places, names), "ranks 4, 7");
   places.Add(9);  // which the set does not have
   EXPECT_EQ(RanksText(places, names), "ranks 4, 7, 9");
-  EXPECT_EQ(RankName(-1, names), -1);
+  EXPECT_EQ(ToGlobalRank(-1, names), -1);
 }
 
 }  // namespace

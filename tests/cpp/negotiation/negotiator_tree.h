@@ -81,19 +81,19 @@ class NegotiatorTree {
     NegotiatorActions actions;
     (*this)[rank].Take(actions);
     Outcome& out = outcome(rank);
-    for (auto& [neighbour, message, urgent] : actions.send) {
+    for (auto& [neighbor, message, urgent] : actions.send) {
       std::vector<std::byte> frame;
       EXPECT_TRUE(Encode(message, frame).ok());
       Result<ControlMessage> decoded = Decode(frame);
       ASSERT_TRUE(decoded.has_value()) << decoded.error().ToString();
       EXPECT_EQ(*decoded, message);
-      edges_[{rank, neighbour}].push_back(std::move(*decoded));
+      edges_[{rank, neighbor}].push_back(std::move(*decoded));
       ++out.messages_sent;
     }
     for (const auto& [first, tuning] : actions.tunings) {
       out.tunings.emplace_back(out.executed.size() + first, tuning);
     }
-    for (const Agreed& agreed : actions.execute) out.executed.push_back(*agreed);
+    for (const ReadyOp& agreed : actions.execute) out.executed.push_back(*agreed);
     for (auto& summary : actions.stalled) out.stalled.push_back(std::move(summary));
     for (auto& [name, status, entry] : actions.reject) out.rejected[name] = status;
     if (!actions.failure.ok()) out.failure = actions.failure;

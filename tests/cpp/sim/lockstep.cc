@@ -61,15 +61,15 @@ void Lockstep::Send(int from, const NegotiatorActions::Outgoing& outgoing, doubl
   }
   largest_message_ = std::max(largest_message_, frame_.size());
   Node& sender = node_of(from);
-  Node& receiver = node_of(outgoing.neighbour);
+  Node& receiver = node_of(outgoing.neighbor);
   ++sender.sent;
   ++receiver.received;
   sender.bytes += frame_.size();
   receiver.bytes += frame_.size();
   clock_us += cost_.handling_us;
-  double& busy_us = outgoing.neighbour < from ? receiver.ready_us : receiver.decided_us;
+  double& busy_us = outgoing.neighbor < from ? receiver.ready_us : receiver.decided_us;
   busy_us = std::max(busy_us, clock_us + cost_.TransferUs(frame_.size())) + cost_.handling_us;
-  negotiator(outgoing.neighbour).Receive(from, std::move(*Decode(frame_)), TimePoint());
+  negotiator(outgoing.neighbor).Receive(from, std::move(*Decode(frame_)), TimePoint());
 }
 
 int Lockstep::depth() const {

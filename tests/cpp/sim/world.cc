@@ -374,8 +374,8 @@ bool World::SendUpTo(int rank, std::size_t end) {
   for (; own.turn.sent_messages < end; ++own.turn.sent_messages) {
     auto& outgoing = own.turn.actions.send[own.turn.sent_messages];
     // What finds no room on the way up is kept, and nobody waits for that.
-    const bool is_bounded = options_.link_capacity != 0 && outgoing.neighbour > rank;
-    const std::size_t under_way = EdgeOf(rank, outgoing.neighbour).under_way.size();
+    const bool is_bounded = options_.link_capacity != 0 && outgoing.neighbor > rank;
+    const std::size_t under_way = EdgeOf(rank, outgoing.neighbor).under_way.size();
     if (is_bounded && under_way >= static_cast<std::size_t>(options_.link_capacity)) return false;
     Send(rank, outgoing);
   }
@@ -423,12 +423,12 @@ void World::GoOn() {
 }
 
 void World::Send(int from, NegotiatorActions::Outgoing& outgoing) {
-  Edge& edge = EdgeOf(from, outgoing.neighbour);
+  Edge& edge = EdgeOf(from, outgoing.neighbor);
   edge.under_way.push_back(std::move(outgoing.message));
   const std::int64_t arrival = now_us_ + random_.Below(edge.delay_us + 1);
   edge.last_arrival = std::max(edge.last_arrival, arrival);
   // Same time, same edge: a tie must not overtake, hence one microsecond more than the last.
-  Schedule(What::kDeliver, outgoing.neighbour, edge.last_arrival++ - now_us_, from);
+  Schedule(What::kDeliver, outgoing.neighbor, edge.last_arrival++ - now_us_, from);
   ++of(from).sent;
   ++messages_;
 }

@@ -92,7 +92,7 @@ Status BulkLane::Execute(Work& work) {
   if (work.symmetric != nullptr) executor_->EnableSymmetricMemory(work.symmetric);
   if (work.agreed.empty()) return Status::Ok();
   // The time to enqueue on a stream is meaningless for tuning.
-  const auto is_on_device = [](const Agreed& each) { return IsOnDevice(each->params); };
+  const auto is_on_device = [](const ReadyOp& each) { return IsOnDevice(each->params); };
   const bool timed = timed_ && std::ranges::none_of(work.agreed, is_on_device);
   const TimePoint began = timed ? Now() : TimePoint{};
   const std::uint64_t before = executor_->moved_bytes();

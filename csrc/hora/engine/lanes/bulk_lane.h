@@ -34,7 +34,7 @@ class BulkLane {
  public:
   // The bulk part of one agreement.
   struct Work {
-    std::vector<Agreed> agreed;  // may be empty
+    std::vector<ReadyOp> agreed;  // may be empty
     // Applied before the operations run:
     std::optional<Tuning> tuning;
     std::shared_ptr<const SymmetricHeap> symmetric;

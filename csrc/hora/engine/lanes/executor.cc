@@ -78,7 +78,7 @@ void Executor::EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap) 
   in_place_planner_.emplace(std::move(heap));
 }
 
-Status Executor::Execute(std::span<Agreed> agreed) {
+Status Executor::Execute(std::span<ReadyOp> agreed) {
   Begin(agreed);
   const auto threshold = static_cast<std::size_t>(options_.tuning.fusion_threshold_bytes);
   for (const Batch& batch : plan_.For(agreed_, threshold)) {
@@ -93,7 +93,7 @@ void Executor::CloseDevice() {
   LeakUntilExit(std::make_shared<std::vector<InFlight>>(std::exchange(in_flight_, {})));
 }
 
-void Executor::Begin(std::span<Agreed> agreed) {
+void Executor::Begin(std::span<ReadyOp> agreed) {
   agreed_.clear();
   in_flight_.clear();
   bool absent = false;

@@ -50,7 +50,7 @@ class Executor {
   // Consumes the responses and completes each handle once all its tensors are done. An error means
   // that
   // the data plane has failed; the handles of this and later batches are then still pending.
-  Status Execute(std::span<Agreed> agreed);
+  Status Execute(std::span<ReadyOp> agreed);
 
   // Completes the handle of `entry`, which may be null, with an error.
   void Reject(TensorEntry* entry, const Status& error);
@@ -75,7 +75,7 @@ class Executor {
     std::vector<std::shared_ptr<Gathered>> gathered;
   };
 
-  void Begin(std::span<Agreed> agreed);
+  void Begin(std::span<ReadyOp> agreed);
   Status ExecuteBatch(const Batch& batch);
   Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
