@@ -1,6 +1,6 @@
 #include "hora/net/accepted_channels.h"
 
-#include "hora/net/network_thread.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 

@@ -6,7 +6,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/random.h"
-#include "hora/net/network_thread.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {

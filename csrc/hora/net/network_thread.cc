@@ -1,11 +1,9 @@
 #include "hora/net/network_thread.h"
 
-#include <poll.h>
 #include <pthread.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
-#include <algorithm>
 #include <cerrno>
 #include <csignal>
 #include <cstdint>
@@ -68,18 +66,6 @@ void NetworkThread::ClearWake() const {
 
 void NetworkThread::CloseInForkedChild() noexcept {
   if (wake_.valid()) close(wake_.get());
-}
-
-int PollTimeoutMs(TimePoint deadline) {
-  const TimePoint now = SteadyClock::Instance().Now();
-  if (deadline <= now) return 0;
-  if (deadline - now > std::chrono::hours(1)) return 3'600'000;
-  return static_cast<int>(std::chrono::ceil<std::chrono::milliseconds>(deadline - now).count());
-}
-
-bool HasClosed(int fd) {
-  pollfd asked{fd, POLLRDHUP, 0};
-  return poll(&asked, 1, 0) > 0 && (asked.revents & (POLLRDHUP | POLLHUP | POLLERR)) != 0;
 }
 
 }  // namespace hora

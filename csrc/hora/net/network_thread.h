@@ -3,10 +3,8 @@
 
 #include <atomic>
 #include <functional>
-#include <string>
 #include <thread>
 
-#include "hora/base/clock.h"
 #include "hora/base/status.h"
 #include "hora/base/unique_fd.h"
 
@@ -39,11 +37,5 @@ class NetworkThread {
   UniqueFd wake_;
   std::jthread thread_;
 };
-
-// For poll(2): rounded up, not negative, at most an hour.
-int PollTimeoutMs(TimePoint deadline);
-
-// The other end has closed its side.
-bool HasClosed(int fd);
 
 }  // namespace hora

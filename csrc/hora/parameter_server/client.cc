@@ -12,7 +12,6 @@
 #include "hora/base/format.h"
 #include "hora/kernels/codec/encoded_tensor.h"
 #include "hora/net/connect.h"
-#include "hora/net/network_thread.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"

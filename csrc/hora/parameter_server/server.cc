@@ -7,6 +7,7 @@
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
+#include "hora/net/socket/io.h"
 #include "hora/parameter_server/server_loop.h"
 
 namespace hora {

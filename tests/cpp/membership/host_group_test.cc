@@ -22,6 +22,7 @@
 #include "hora/base/format.h"
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/membership/local/thread_group.h"
+#include "hora/net/socket/io.h"
 #include "membership/meeting_point.h"
 #include "support/forked_child.h"
 
@@ -119,7 +120,8 @@ TEST(HostGroup, OneRankNeedsNoSocket) {
 
 TEST(HostGroup, WhoWaitsCanBeCalledAway) {
   const LocalEndpoint point(2);
-  const CancellationScope interruptible([] { return Status(StatusCode::kShutDown, "called away"); });
+  const CancellationScope interruptible(
+      [] { return Status(StatusCode::kShutDown, "called away"); });
   for (const int rank : {0, 1}) {
     ExpectError(FormHostGroup(point.OptionsOf(rank)), StatusCode::kShutDown, "called away");
   }
@@ -352,8 +354,9 @@ TEST(HostGroup, AMemberThatCannotAttachFailsEverybodyAtOnce) {
   const UniqueFd fd = point.Connect();
   ASSERT_TRUE(SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok());
   ASSERT_EQ(NextMessage(fd.get()).kind, LocalMessageKind::kWelcome);
-  ASSERT_TRUE(
-      SendMessage(fd.get(), LocalRendezvousMessage::FromError(Status(StatusCode::kResource, "no room"))).ok());
+  ASSERT_TRUE(SendMessage(fd.get(), LocalRendezvousMessage::FromError(
+                                        Status(StatusCode::kResource, "no room")))
+                  .ok());
   ExpectError(root.get(), StatusCode::kResource,
               fmt::format("rank 1 (pid {}) cannot join: no room", getpid()));
 }

@@ -15,6 +15,7 @@
 #include "hora/base/format.h"
 #include "hora/base/unique_fd.h"
 #include "hora/membership/local/rendezvous_message.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {

@@ -1,17 +1,11 @@
 #include "hora/membership/local/rendezvous_message.h"
 
-#include <fcntl.h>
-#include <poll.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include <algorithm>
 #include <cerrno>
 #include <cstring>
-#include <limits>
-#include <string_view>
 
-#include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 
 namespace hora {
@@ -87,26 +81,6 @@ PeerIdentity IdentityOf(int fd) {
   socklen_t length = sizeof(credentials);
   if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &credentials, &length) != 0) return {};
   return {.pid = credentials.pid, .same_user = credentials.uid == geteuid()};
-}
-
-int PollTimeoutMs(TimePoint deadline) {
-  const auto left =
-      std::chrono::ceil<std::chrono::milliseconds>(deadline - SteadyClock::Instance().Now());
-  return static_cast<int>(
-      std::clamp<std::int64_t>(left.count(), 0, std::numeric_limits<int>::max()));
-}
-
-bool AwaitSocket(int fd, short events, TimePoint deadline) {
-  for (;;) {
-    pollfd waiting{fd, events, 0};
-    if (poll(&waiting, 1, PollTimeoutMs(NextCancellationCheck(deadline))) > 0) return true;
-    if (Now() >= deadline || !CheckCancelled().ok()) return false;
-  }
-}
-
-bool HasClosed(int fd) {
-  pollfd asked{fd, POLLRDHUP, 0};
-  return poll(&asked, 1, 0) > 0 && (asked.revents & (POLLRDHUP | POLLHUP | POLLERR)) != 0;
 }
 
 }  // namespace hora

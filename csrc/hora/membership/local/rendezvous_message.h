@@ -9,7 +9,6 @@
 #include <span>
 #include <string>
 
-#include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/status_record.h"
 #include "hora/base/unique_fd.h"
@@ -93,10 +92,5 @@ struct PeerIdentity {
   bool same_user = false;
 };
 PeerIdentity IdentityOf(int fd);
-
-// Waits for `events` on one descriptor; false at the deadline, or when CheckCancelled is not ok.
-bool AwaitSocket(int fd, short events, TimePoint deadline);
-int PollTimeoutMs(TimePoint deadline);  // for poll(2): rounded up, not negative
-bool HasClosed(int fd);
 
 }  // namespace hora

@@ -12,6 +12,7 @@
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
+#include "hora/net/socket/io.h"
 
 namespace hora {
 namespace {

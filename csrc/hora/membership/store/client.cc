@@ -19,7 +19,6 @@
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/message.h"
 #include "hora/net/connect.h"
-#include "hora/net/network_thread.h"
 #include "hora/net/secure/handshake.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/socket/tcp_socket.h"

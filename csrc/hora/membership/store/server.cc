@@ -13,6 +13,7 @@
 #include "hora/base/random.h"
 #include "hora/membership/store/job_attempt.h"
 #include "hora/membership/store/server_loop.h"
+#include "hora/net/socket/io.h"
 #include "hora/net/store.h"
 
 namespace hora {

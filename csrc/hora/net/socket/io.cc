@@ -3,10 +3,8 @@
 #include <poll.h>
 #include <sys/socket.h>
 
-#include <algorithm>
 #include <cerrno>
 #include <cstring>
-#include <limits>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
@@ -34,13 +32,6 @@ Result<std::size_t> Transfer(Call call, std::span<const iovec> buffers) {
   return Fail(Error(StatusCode::kPeerFailed, "the connection is broken: {}", std::strerror(errno)));
 }
 
-int MillisecondsLeft(TimePoint deadline) {
-  const auto left =
-      std::chrono::ceil<std::chrono::milliseconds>(deadline - SteadyClock::Instance().Now());
-  return static_cast<int>(
-      std::clamp<std::int64_t>(left.count(), 0, std::numeric_limits<int>::max()));
-}
-
 }  // namespace
 
 Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers) {
@@ -63,10 +54,17 @@ Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into) {
   return ReceiveSome(fd, std::span(&buffer, 1));
 }
 
+int PollTimeoutMs(TimePoint deadline) {
+  const TimePoint now = Now();
+  if (deadline <= now) return 0;
+  if (deadline - now > std::chrono::hours(1)) return 3'600'000;
+  return static_cast<int>(std::chrono::ceil<std::chrono::milliseconds>(deadline - now).count());
+}
+
 bool AwaitSocket(int fd, short events, TimePoint deadline) {
   for (;;) {
     pollfd waiting{fd, events, 0};
-    if (poll(&waiting, 1, MillisecondsLeft(NextCancellationCheck(deadline))) > 0) return true;
+    if (poll(&waiting, 1, PollTimeoutMs(NextCancellationCheck(deadline))) > 0) return true;
     if (Now() >= deadline || !CheckCancelled().ok()) return false;
   }
 }
@@ -74,6 +72,12 @@ bool AwaitSocket(int fd, short events, TimePoint deadline) {
 bool IsReady(int fd, short events) {
   pollfd entry{fd, events, 0};
   return poll(&entry, 1, 0) > 0;
+}
+
+// poll always reports POLLHUP and POLLERR too.
+bool HasClosed(int fd) {
+  pollfd entry{fd, POLLRDHUP, 0};
+  return poll(&entry, 1, 0) > 0 && (entry.revents & POLLNVAL) == 0;
 }
 
 Status WithPeerName(const std::string& peer, const Status& cause) {

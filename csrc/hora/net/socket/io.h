@@ -20,10 +20,16 @@ Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers);
 Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes);
 Result<std::size_t> ReceiveSome(int fd, std::span<std::byte> into);
 
+// Returns the poll(2) timeout for `deadline`: rounded up, not negative and at most one hour.
+int PollTimeoutMs(TimePoint deadline);
+
 // Waits for the poll(2) `events`, an error or a hang-up. Returns false at the deadline or if the
 // wait is cancelled (see CheckCancelled).
 bool AwaitSocket(int fd, short events, TimePoint deadline);
 bool IsReady(int fd, short events);  // the same check, without waiting
+
+// Returns true if the peer has closed the connection, even if unread data remains.
+bool HasClosed(int fd);
 
 // Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
 Status WithPeerName(const std::string& peer, const Status& cause);
