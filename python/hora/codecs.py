@@ -161,7 +161,7 @@ class CodecsByName:
             if index not in used:
                 raise UsageError(
                     f"compression: pattern {pattern!r} applies to no parameter. Each parameter "
-                    f"uses the first pattern that matches its name; names are {_format_names(names)}"
+                    f"uses the first pattern that matches its name. Names: {_format_names(names)}"
                 )
 
     def of(self, name: str) -> Codec | None:

@@ -331,8 +331,8 @@ def _verify_same_request(request: list[list[Any]]) -> None:
             f"rank {rank}: {_format_request(other)}" for rank, other in enumerate(requests)
         )
         raise MismatchError(
-            f"ranks disagree about process sets: {per_rank}. Every rank must add and remove the same "
-            "sets in the same order"
+            f"ranks disagree about process sets: {per_rank}. Every rank must add and remove the "
+            "same sets in the same order"
         )
 
 

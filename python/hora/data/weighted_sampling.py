@@ -60,8 +60,8 @@ class WeightedDraw:
             raise UsageError(f"num_samples={count!r} must be a positive integer")
         if not replacement and count > max_count:
             raise UsageError(
-                f"num_samples={count} without replacement, but only {max_count} samples have a weight "
-                "above 0"
+                f"num_samples={count} without replacement, but only {max_count} samples have a "
+                "weight above 0"
             )
         return cls(tensor / tensor.max(), count, replacement, exact)
 

@@ -1,8 +1,8 @@
 """hora as a backend of ``torch.distributed``: ``init_process_group("hora")``.
 
-Nobody needs to import this. DDP, FSDP and whatever else stands on process groups then runs on
-hora's engine. Each process group is a group of the engine; its ranks meet through the store that
-PyTorch hands over.
+Scripts do not need to import this package. DDP, FSDP and everything else built on process groups
+then run on hora's engine. Each process group is a separate group of the engine, whose ranks
+rendezvous through the store that PyTorch provides.
 """
 
 from hora.torch.distributed.ddp_hooks import compress_gradients as compress_gradients

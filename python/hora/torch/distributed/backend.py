@@ -1,4 +1,4 @@
-"""hora below a process group of PyTorch's own, beside other back ends (PyTorch 2.15)."""
+"""hora as one of several backends inside PyTorch's own ``ProcessGroup`` (PyTorch 2.15)."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.communicator import Membership
+from hora.torch.distributed.communicator import GroupSpec
 
-__all__ = ["backend_on"]
+__all__ = ["backend_class"]
 
 
 @functools.cache
-def backend_on(base: Any) -> Callable[[Membership], Collectives]:
-    """The class on ``torch.distributed.BackendBase``, which older versions do not have."""
+def backend_class(base: Any) -> Callable[[GroupSpec], Collectives]:
+    """Returns the backend class derived from ``BackendBase``, which older PyTorch lacks."""
 
     class HoraBackend(Collectives, base):  # type: ignore[misc]
-        """What PyTorch's process group calls."""
+        """The backend that PyTorch's process group dispatches to."""
 
-        def __init__(self, membership: Membership) -> None:
-            """Blocks until all ranks are there. Raises HoraError."""
-            super().__init__(membership.rank, membership.size)
-            self._form(membership)
+        def __init__(self, spec: GroupSpec) -> None:
+            """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
+            super().__init__(spec.rank, spec.size)
+            self._connect(spec)
 
         def split(self, store: Any, ranks: Sequence[int], opts: Any) -> Collectives | None:
-            """For a group of these ranks; None outside of it."""
-            part = self._membership.part(ranks, store, opts._timeout)
-            return None if part is None else type(self)(part)
+            """Returns the backend of the subgroup ``ranks``, or None on a non-member."""
+            subgroup = self._spec.subgroup(ranks, store, opts._timeout)
+            return None if subgroup is None else type(self)(subgroup)
 
     return HoraBackend

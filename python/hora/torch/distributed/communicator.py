@@ -1,4 +1,4 @@
-"""A group of the engine that met through a store of ``torch.distributed``, and how it ends."""
+"""The engine group behind a process group: rendezvous through the c10d store, and shutdown."""
 
 from __future__ import annotations
 
@@ -21,132 +21,132 @@ from hora.membership.rendezvous.local_error_store import LocalNotices
 from hora.membership.rendezvous.rendezvous import find_host, meet
 from hora.membership.topology import Bootstrap, Position, alone, protect_key
 
-__all__ = ["Members", "Membership", "derived"]
+__all__ = ["Communicator", "GroupSpec", "derive_key"]
 
-_HOW_BY_HOST = "give the ranks of one host numbers that follow each other"
+_RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 
 
 @dataclass
-class Membership:
-    """Who meets where: this rank's number in the group, and the store that all of them see."""
+class GroupSpec:
+    """The members of a process group and the store for their rendezvous."""
 
-    rank: int
-    ranks: tuple[int, ...]  # the numbers of all of them in the job, in the order of the group
+    rank: int  # this rank's index in the group
+    ranks: tuple[int, ...]  # global ranks, in group order
     store: Any
-    patience_s: float  # for the others, to come and to take part; it may change
-    key: memoryview | None = field(default=None, repr=False)  # None: rank 0 tells one in the store
+    timeout_s: float  # for the rendezvous and for operations; may change
+    key: memoryview | None = field(default=None, repr=False)  # None: rank 0 puts one in the store
 
     @property
     def size(self) -> int:
-        """How many there are."""
+        """The number of members."""
         return len(self.ranks)
 
-    def part(self, ranks: Sequence[int], store: Any, timeout: timedelta) -> Membership | None:
-        """That of this rank in a group of these ranks of the group; None outside of it."""
+    def subgroup(self, ranks: Sequence[int], store: Any, timeout: timedelta) -> GroupSpec | None:
+        """Returns the spec of the subgroup of group ranks ``ranks``, or None on a non-member."""
         if not set(ranks) <= set(range(self.size)):
-            raise UsageError(f"ranks {list(ranks)} are not all among the {self.size} of the group")
+            raise UsageError(f"ranks {list(ranks)} are not all in the group of size {self.size}")
         if self.rank not in ranks:
             return None
-        numbers = tuple(self.ranks[rank] for rank in ranks)
-        place = list(ranks).index(self.rank)
-        return Membership(place, numbers, store, timeout.total_seconds(), self.key)
+        global_ranks = tuple(self.ranks[rank] for rank in ranks)
+        index = list(ranks).index(self.rank)
+        return GroupSpec(index, global_ranks, store, timeout.total_seconds(), self.key)
 
 
-def derived(key: memoryview, words: str) -> memoryview:
-    """Another key, which only those can make who have this one."""
-    return protect_key(hmac.digest(bytes(key), words.encode(), "sha256"))
+def derive_key(key: memoryview, label: str) -> memoryview:
+    """Derives a key from ``key`` and ``label`` with HMAC-SHA256."""
+    return protect_key(hmac.digest(bytes(key), label.encode(), "sha256"))
 
 
-class Members:
-    """This rank's end of the group; ``number`` stands for it in ``Options``, as a process set."""
+class Communicator:
+    """This rank's membership in an engine group. ``number`` is its process set in ``Options``."""
 
-    _living: ClassVar[weakref.WeakSet[Members]] = weakref.WeakSet()
+    _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
 
-    def __init__(self, membership: Membership) -> None:
-        """Blocks until all are there. Raises HoraError that names who is missing, or why."""
+    def __init__(self, spec: GroupSpec) -> None:
+        """Blocks until all ranks have joined. Raises a ``HoraError`` that names missing ranks."""
         self._pid = os.getpid()
-        self._membership = membership
-        place, kept = _meet(membership)
+        self._spec = spec
+        place, resources = _rendezvous(spec)
         self.number = _core.join_group(
-            _core.Topology(*place.numbers), *place.meeting, membership.patience_s
+            _core.Topology(*place.numbers), *place.meeting, spec.timeout_s
         )
         self.is_on_one_host = place.local_size == place.size
-        if kept is not None:
-            kept.have_met()
-        self._kept = kept
-        self._living.add(self)
+        if resources is not None:
+            resources.have_met()
+        self._resources = resources
+        self._active.add(self)
 
-    def apply_patience(self) -> None:
-        """After it has changed: for what this rank submits from now on."""
-        _core.set_patience(self.number, self._membership.patience_s)
+    def apply_timeout(self) -> None:
+        """Applies the spec's current timeout to operations submitted from now on."""
+        _core.set_patience(self.number, self._spec.timeout_s)
 
     def leave(self) -> None:
-        """Ends what is open, on all ranks. May be called again."""
-        if self in self._living and os.getpid() == self._pid:
-            self._living.discard(self)
+        """Leaves the group, which fails pending operations on all ranks. Idempotent."""
+        if self in self._active and os.getpid() == self._pid:
+            self._active.discard(self)
             _core.leave_group(self.number)
-            if self._kept is not None:
-                self._kept.close()
+            if self._resources is not None:
+                self._resources.close()
 
     def abort(self, reason: str) -> None:
-        """Ends the group for all ranks with an error that says why."""
-        if self in self._living and os.getpid() == self._pid:
+        """Fails the group on all ranks with an error that quotes ``reason``."""
+        if self in self._active and os.getpid() == self._pid:
             _core.abort_group(self.number, reason)
 
     def __del__(self) -> None:
-        """Whoever drops a process group has left it."""
+        """Leaves the group when the process group is garbage collected."""
         self.leave()
 
 
-def _meet(membership: Membership) -> tuple[Bootstrap, Any]:
-    if membership.size == 1:
+def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Any]:
+    if spec.size == 1:
         return alone("c10d"), None
-    position = Position(membership.rank, membership.size, 0, 0, "c10d", _HOW_BY_HOST)
-    environ = _environ(membership)
+    position = Position(spec.rank, spec.size, 0, 0, "c10d", _RANK_ORDER_HINT)
+    environ = _environ(spec)
     try:
-        notices = TorchNotices(membership.store, environ, membership.patience_s)
-        position = find_host(position, notices)
-        key = None if membership.key is None else bytes(membership.key)
-        return meet(position, notices, LocalNotices(0), environ, key)
+        bootstrap_store = TorchNotices(spec.store, environ, spec.timeout_s)
+        position = find_host(position, bootstrap_store)
+        key = None if spec.key is None else bytes(spec.key)
+        return meet(position, bootstrap_store, LocalNotices(0), environ, key)
     except HoraError:
         raise
     except RuntimeError as error:
         raise PeerFailedError(
-            f"rank {membership.rank} of {membership.size} could not meet the others through the "
-            f"store of torch.distributed: {str(error).splitlines()[0]}"
+            f"rank {spec.rank} of {spec.size}: rendezvous through the "
+            f"torch.distributed store failed: {str(error).splitlines()[0]}"
         ) from error
 
 
-def _environ(membership: Membership) -> Mapping[str, str]:
-    """What torchrun would say of this group, and the network that was chosen for Gloo."""
-    environ = dict(os.environ, RANK=str(membership.rank), WORLD_SIZE=str(membership.size))
-    store = membership.store
+def _environ(spec: GroupSpec) -> Mapping[str, str]:
+    """Returns torchrun's variables for this group, and Gloo's choice of network interface."""
+    environ = dict(os.environ, RANK=str(spec.rank), WORLD_SIZE=str(spec.size))
+    store = spec.store
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     environ["MASTER_ADDR"] = getattr(store, "host", "")
-    if chosen := environ.get("GLOO_SOCKET_IFNAME"):
-        environ.setdefault("HORA_NETWORK_INTERFACES", chosen)
+    if interfaces := environ.get("GLOO_SOCKET_IFNAME"):
+        environ.setdefault("HORA_NETWORK_INTERFACES", interfaces)
     return environ
 
 
-def _tell_failure() -> None:
-    """Tells all groups which exception has ended the main thread, if one has."""
+def _abort_on_uncaught_exception() -> None:
+    """Aborts all groups with the main thread's uncaught exception, if there is one."""
     error = uncaught()
     if error is None or isinstance(error, (PeerFailedError, ShutDownError)):
         return
-    for members in list(Members._living):
+    for communicator in list(Communicator._active):
         with contextlib.suppress(HoraError):
-            members.abort(f"rank {members._membership.rank} ended with {describe(error)}")
+            communicator.abort(f"rank {communicator._spec.rank} ended with {describe(error)}")
 
 
 def _leave_all() -> None:
-    """Says goodbye at exit."""
-    for members in list(Members._living):
+    """Shuts down all groups at exit."""
+    for communicator in list(Communicator._active):
         try:
-            members.leave()
+            communicator.leave()
         except HoraError as error:
             print(f"hora: while leaving a process group: {error}", file=sys.stderr)
 
 
-when_main_thread_ends(_tell_failure)
+when_main_thread_ends(_abort_on_uncaught_exception)
 atexit.register(_leave_all)

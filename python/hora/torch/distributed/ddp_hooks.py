@@ -1,6 +1,6 @@
-"""Codecs for the gradients of DistributedDataParallel."""
+"""A DistributedDataParallel communication hook that compresses gradients with a codec."""
 
-# DDP looks at the annotations of its hook, and takes no strings.
+# No "from __future__ import annotations": DDP checks its hook's annotations and rejects strings.
 
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
@@ -14,7 +14,7 @@ from hora import _core
 from hora.codecs import Codec, CodecsByName
 from hora.errors import UsageError
 from hora.torch.distributed.process_group import HoraProcessGroup
-from hora.torch.distributed.reductions import reducing
+from hora.torch.distributed.reductions import reduction_options
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale
 
@@ -26,20 +26,24 @@ def compress_gradients(
     codec: Codec | Mapping[str, Codec | None] | Literal["auto"],
     scaler: torch.amp.GradScaler | None = None,
 ) -> None:
-    """Lets the gradients of ``model``, whose process group is hora's, travel between hosts so.
+    """Compresses the gradients of a DDP model for the transfer between hosts.
 
-    To be called once, on every rank, before the first backward pass. Codecs may be given by regular
-    expressions for the names of ``model.module``'s parameters, and "auto" chooses one, as for
-    ``DistributedOptimizer``. Give the ``scaler`` of mixed precision, if there is one: what a codec
-    has yet to send follows its scale.
+    Call this once on every rank, before the first backward pass.
+
+    Args:
+        model: A model whose process group uses the hora backend.
+        codec: A codec, ``"auto"`` to select one by measurement, or a mapping from regular
+            expressions over the parameter names of ``model.module`` to codecs, as for
+            ``DistributedOptimizer``.
+        scaler: The mixed-precision scaler, if any, so that the residuals follow its loss scale.
     """
     group = model.process_group
     if not isinstance(group, HoraProcessGroup):
         raise UsageError(
-            f"codecs need a model on hora's process group, not on {type(group).__name__}: "
+            f"codecs need a model on hora's process group, not on {type(group).__name__}. Call "
             'init_process_group("hora")'
         )
-    plain = reducing(_core.ALLREDUCE, TorchOp.AVG, group.number)
+    plain = reduction_options(_core.ALLREDUCE, TorchOp.AVG, group.number)
     named = dict(model.module.named_parameters())
     if isinstance(codec, Mapping):
         by_name = CodecsByName(codec, named)
@@ -47,32 +51,32 @@ def compress_gradients(
     else:
         chosen = dict.fromkeys(named.values(), fastest_codec(plain) if codec == "auto" else codec)
     prefix = f"model.{next(group.models)}."
-    ways = {one: (f"{prefix}{name}", CodecPolicy(plain, chosen[one])) for name, one in named.items()}
+    policies = {p: (f"{prefix}{name}", CodecPolicy(plain, chosen[p])) for name, p in named.items()}
     scale = None if scaler is None else LossScale(scaler, group.number, prefix)
-    model.register_comm_hook(_Sending(group, ways, scale), _average)
+    model.register_comm_hook(_HookState(group, policies, scale), _compression_hook)
 
 
-class _Sending(NamedTuple):
-    """What the hook needs to know; DDP calls it for one bucket after the other."""
+class _HookState(NamedTuple):
+    """The state of the hook, which DDP calls for one bucket at a time."""
 
     group: HoraProcessGroup
-    ways: dict[torch.Tensor, tuple[str, CodecPolicy]]  # by parameter
+    policies: dict[torch.Tensor, tuple[str, CodecPolicy]]  # parameter -> (operation name, policy)
     scale: LossScale | None
 
 
-def _average(sending: _Sending, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """Each gradient travels under its own name, which stays when DDP forms other buckets."""
-    if sending.scale is not None and bucket.index() == 0:
-        sending.scale.follow()
-    group, whole = sending.group, bucket.buffer()
-    if whole.is_sparse or bucket.parameters()[0].is_complex():  # no codec takes them
-        work = group.allreduce([whole.div_(group.size())])
+def _compression_hook(state: _HookState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
+    """Reduces each gradient under its own name, which is stable when DDP rebuilds its buckets."""
+    if state.scale is not None and bucket.index() == 0:
+        state.scale.update()
+    group, buffer = state.group, bucket.buffer()
+    if buffer.is_sparse or bucket.parameters()[0].is_complex():  # no codec supports these
+        work = group.allreduce([buffer.div_(group.size())])
     else:
         parts = []
         for parameter, gradient in zip(bucket.parameters(), bucket.gradients(), strict=True):
-            name, coding = sending.ways[parameter]
-            parts.append((name, [gradient], coding.terms(name, [gradient])))
-        work = group.reduce_parts(parts, [whole])
+            name, policy = state.policies[parameter]
+            parts.append((name, [gradient], policy.options_for(name, [gradient])))
+        work = group.reduce_parts(parts, [buffer])
     future: torch.futures.Future[torch.Tensor] = work.get_future().then(
         lambda done: done.value()[0]
     )

@@ -1,8 +1,8 @@
-"""Messages between GPUs: each two ranks that speak have a group of the engine to themselves.
+"""Point-to-point operations on CUDA tensors, through one engine group per pair of ranks.
 
-NCCL knows no tags, and orders what it does for a group. This one forms in the background when one
-of the two speaks first. In it, a message is a broadcast whose name says who sends it, its tag, and
-its number: so the n-th ``send`` meets the n-th ``recv``, whatever else the two have under way.
+NCCL has no tags and runs the operations of a group in order. The pair's group forms in the
+background on first use. Each message is a broadcast named after its sender, tag and sequence
+number, so the n-th ``send`` matches the n-th ``recv`` whatever else is in flight.
 """
 
 from __future__ import annotations
@@ -18,102 +18,101 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hora import _core
 from hora.errors import WaitTimeoutError
-from hora.torch.distributed.communicator import Members, Membership
-from hora.torch.distributed.work import Finisher, Work
+from hora.torch.distributed.communicator import Communicator, GroupSpec
+from hora.torch.distributed.work import CompletionThread, Work
 from hora.torch.operations.submission import Options, start_in_place
 
-__all__ = ["DeviceMessages"]
+__all__ = ["CudaPointToPoint"]
 
-# The engine remembers what ranks agreed on by name, so that names come again. Only so many messages
-# of one tag may be under way.
-_NAMES = 1024
+# Names repeat so that they hit the response cache. This limits the messages in flight per tag.
+_NAMES_PER_TAG = 1024
 
 
-class DeviceMessages:
-    """Those of one rank in one process group."""
+class CudaPointToPoint:
+    """The CUDA sends and receives of one rank in one process group."""
 
-    def __init__(self, membership: Membership) -> None:
-        self._membership = membership
+    def __init__(self, spec: GroupSpec) -> None:
+        self._spec = spec
         self._pairs: dict[int, _Pair] = {}
 
-    def exchange(self, tensor: torch.Tensor, peer: int, tag: int, is_mine: bool) -> Work:
-        """Sends the tensor, or receives into it. Returns at once."""
+    def exchange(self, tensor: torch.Tensor, peer: int, tag: int, is_send: bool) -> Work:
+        """Starts to send ``tensor`` to ``peer``, or to receive into it."""
         if peer not in self._pairs:
-            self._pairs[peer] = _Pair(self._membership, peer)
+            self._pairs[peer] = _Pair(self._spec, peer)
         pair = self._pairs[peer]
-        return Work(pair.finisher, [pair.start(tensor, tag, is_mine)], [tensor])
+        return Work(pair.completions, [pair.start(tensor, tag, is_send)], [tensor])
 
-    def apply_patience(self) -> None:
-        """After that of the group has changed."""
+    def apply_timeout(self) -> None:
+        """Applies the group's current timeout."""
         for pair in self._pairs.values():
-            pair.apply_patience(self._membership.patience_s)
+            pair.apply_timeout(self._spec.timeout_s)
 
     def close(self) -> None:
-        """Ends what is open."""
+        """Leaves all pair groups, which fails their pending operations."""
         for pair in self._pairs.values():
             pair.close()
         self._pairs = {}
 
 
 class _Pair:
-    """The group of two ranks."""
+    """The engine group of this rank and one peer."""
 
-    def __init__(self, among: Membership, peer: int) -> None:
+    def __init__(self, parent: GroupSpec, peer: int) -> None:
         self._peer = peer
-        self._place = int(among.rank > peer)  # of this rank in the group
-        low, high = sorted((among.rank, peer))
-        store = PrefixStore(f"messages/{low}-{high}", among.store)
-        ranks = (among.ranks[low], among.ranks[high])
-        self._membership = Membership(self._place, ranks, store, among.patience_s, among.key)
-        self.finisher = Finisher(ranks)
+        self._index = int(parent.rank > peer)  # this rank's index in the pair
+        low, high = sorted((parent.rank, peer))
+        store = PrefixStore(f"messages/{low}-{high}", parent.store)
+        ranks = (parent.ranks[low], parent.ranks[high])
+        self._spec = GroupSpec(self._index, ranks, store, parent.timeout_s, parent.key)
+        self.completions = CompletionThread(ranks)
         self._names: dict[tuple[int, int], Iterator[int]] = defaultdict(
-            lambda: itertools.cycle(range(_NAMES))
+            lambda: itertools.cycle(range(_NAMES_PER_TAG))
         )
-        self._members: Members | None = None
+        self._communicator: Communicator | None = None
         self._failure: Exception | None = None
         self._lock = threading.Lock()
-        self._waiting: list[_Operation] = []  # until the group has formed
-        self._thread = threading.Thread(target=self._form, name="hora-messages", daemon=True)
+        self._deferred: list[_DeferredOperation] = []  # deferred until the group has formed
+        self._thread = threading.Thread(target=self._connect, name="hora-messages", daemon=True)
         self._thread.start()
 
-    def start(self, tensor: torch.Tensor, tag: int, is_mine: bool) -> _Operation:
-        """Submits at once, or as soon as there is a group."""
-        sender = self._place if is_mine else 1 - self._place
+    def start(self, tensor: torch.Tensor, tag: int, is_send: bool) -> _DeferredOperation:
+        """Submits the message, or defers it until the group has formed."""
+        sender = self._index if is_send else 1 - self._index
         with self._lock:
             name = f"message {tag} of {sender}, {next(self._names[sender, tag])}"
-            peer = -1 if is_mine else self._peer
-            operation = _Operation(peer, lambda group: _submit(name, tensor, sender, group))
-            if self._members is None and self._failure is None:
-                self._waiting.append(operation)
+            peer = -1 if is_send else self._peer
+            operation = _DeferredOperation(peer, lambda group: _submit(name, tensor, sender, group))
+            if self._communicator is None and self._failure is None:
+                self._deferred.append(operation)
             else:
-                operation.begin(self._members, self._failure)
+                operation.begin(self._communicator, self._failure)
         return operation
 
-    def apply_patience(self, patience_s: float) -> None:
-        """For messages from now on."""
+    def apply_timeout(self, timeout_s: float) -> None:
+        """Sets the timeout of messages started from now on."""
         with self._lock:
-            self._membership.patience_s = patience_s
-            if self._members is not None:
-                self._members.apply_patience()
+            self._spec.timeout_s = timeout_s
+            if self._communicator is not None:
+                self._communicator.apply_timeout()
 
     def close(self) -> None:
         """Leaves the group, if it has formed."""
         with self._lock:
-            if self._members is not None:
-                self._members.leave()
-        self.finisher.close()
+            if self._communicator is not None:
+                self._communicator.leave()
+        self.completions.close()
 
-    def _form(self) -> None:
-        members, failure = None, None
+    def _connect(self) -> None:
+        communicator, failure = None, None
         try:
-            members = Members(self._membership)
+            communicator = Communicator(self._spec)
         except Exception as error:
             failure = error
         with self._lock:
-            self._members, self._failure = members, failure
-            for operation in self._waiting:
-                operation.begin(members, failure)
-            self._waiting = []
+            self._communicator, self._failure = communicator, failure
+            for operation in self._deferred:
+                operation.begin(communicator, failure)
+            self._deferred = []
 
 
 def _submit(name: str, tensor: torch.Tensor, sender: int, group: int) -> _core.Handle:
@@ -122,8 +121,8 @@ def _submit(name: str, tensor: torch.Tensor, sender: int, group: int) -> _core.H
     return start_in_place(name, flat, options)
 
 
-class _Operation:
-    """Stands for a handle that there may not be yet."""
+class _DeferredOperation:
+    """Implements ``work.Operation`` for a message whose submission may be deferred."""
 
     def __init__(self, source: int, submit: Callable[[int], _core.Handle]) -> None:
         self._source = source
@@ -132,31 +131,31 @@ class _Operation:
         self._handle: _core.Handle | None = None
         self._failure: Exception | None = None
 
-    def begin(self, members: Members | None, failure: Exception | None) -> None:
-        """Called once."""
+    def begin(self, communicator: Communicator | None, failure: Exception | None) -> None:
+        """Submits the message, or records the group's ``failure``. Called once."""
         try:
-            if members is not None:
-                self._handle = self._submit(members.number)
+            if communicator is not None:
+                self._handle = self._submit(communicator.number)
             self._failure = failure
         except Exception as error:
             self._failure = error
         self._has_begun.set()
 
     def wait(self, timeout: float | None = None) -> Any:
-        """As of a handle."""
+        """Blocks until the message has been submitted and has completed."""
         if not self._has_begun.wait(timeout):
-            raise WaitTimeoutError(f"the other rank has not come within {timeout} s")
+            raise WaitTimeoutError(f"timed out after {timeout} s waiting for the peer rank to join")
         if self._failure is not None:
             raise self._failure
         assert self._handle is not None
         return self._handle.wait(timeout)
 
     def completed(self) -> bool:
-        """As of a handle."""
+        """Returns whether ``wait`` would return without blocking."""
         if not self._has_begun.is_set():
             return False
         return self._handle is None or self._handle.completed()
 
     def source(self) -> int:
-        """As of a handle."""
+        """Returns the sender's rank, or -1 for a send."""
         return self._source

@@ -1,4 +1,4 @@
-"""hora's process group, as PyTorch and scripts see it."""
+"""hora's subclass of ``torch.distributed.ProcessGroup``."""
 
 from __future__ import annotations
 
@@ -12,89 +12,89 @@ from torch.distributed import ProcessGroup
 
 from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
-from hora.torch.distributed.communicator import Membership
+from hora.torch.distributed.communicator import GroupSpec
 
 __all__ = ["HoraProcessGroup"]
 
-# Its methods also take forms that only C++ and old scripts use.
+# Typed as Any because the base methods have overloads that only C++ and old scripts use.
 _Base: Any = ProcessGroup
 
 
-def _without(what: str) -> Any:
-    """For methods of which PyTorch's own class would say that it has no back end."""
+def _unsupported(limitation: str) -> Any:
+    """Returns a method that raises ``UsageError``; the inherited one would report no backend."""
 
-    def refuse(*_: Any, **__: Any) -> NoReturn:
-        raise UsageError(f"hora's process groups {what}")
+    def raise_unsupported(*_: Any, **__: Any) -> NoReturn:
+        raise UsageError(f"hora's process groups {limitation}")
 
-    return refuse
+    return raise_unsupported
 
 
 class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
-    """One process group; PyTorch makes it for ``init_process_group`` and ``new_group``."""
+    """The process group that ``init_process_group("hora")`` and ``new_group`` create."""
 
     _device_types = (torch.device("cpu"), torch.device("cuda"))
 
-    def __init__(self, membership: Membership) -> None:
-        """Blocks until all ranks are there. Raises HoraError."""
+    def __init__(self, membership: GroupSpec) -> None:
+        """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
         super().__init__(membership.rank, membership.size)
-        self._texts = {"name": "", "desc": ""}
+        self._labels = {"name": "", "desc": ""}
         self._splits = 0
-        self._begin(membership)
+        self._initialize(membership)
 
-    def _begin(self, membership: Membership) -> None:
-        self._form(membership)
+    def _initialize(self, membership: GroupSpec) -> None:
+        self._connect(membership)
 
     def setGroupName(self, name: str) -> None:
-        """Called once, by PyTorch."""
-        self._texts["name"] = name
+        """Sets the group's name. PyTorch calls this once."""
+        self._labels["name"] = name
 
     def getGroupName(self) -> str:
-        """What PyTorch calls the group."""
-        return self._texts["name"]
+        """Returns the name that PyTorch assigned to the group."""
+        return self._labels["name"]
 
     def setGroupDesc(self, description: str) -> None:
-        """Called once, by PyTorch."""
-        self._texts["desc"] = description
+        """Sets the group's description. PyTorch calls this once."""
+        self._labels["desc"] = description
 
     def getGroupDesc(self) -> str:
-        """What the user says of the group."""
-        return self._texts["desc"]
+        """Returns the description that the user gave the group."""
+        return self._labels["desc"]
 
     group_name = property(getGroupName)
     group_desc = property(getGroupDesc)
 
     def get_group_store(self) -> Any:
-        """Through which its ranks have met."""
-        return self._membership.store
+        """Returns the store used for rendezvous."""
+        return self._spec.store
 
     def get_backend(self, device: torch.device | str) -> HoraProcessGroup:
-        """Who does the work for tensors of this device: the group itself."""
+        """Returns the backend for ``device``, which is the group itself."""
         return self
 
     _get_backend = get_backend
 
-    # --- what others have ------------------------------------------------------------------------
+    # --- Unsupported features --------------------------------------------------------------------
 
     supports_reconfigure = supports_window = use_pg_for_symm_mem_rendezvous = False
-    get_reconfigure_handle = reconfigure = _without(
-        "keep their ranks; for others: init_process_group(…, enable_reconfigure=True)"
+    get_reconfigure_handle = reconfigure = _unsupported(
+        "have fixed ranks unless created with init_process_group(…, enable_reconfigure=True)"
     )
-    merge_remote_group = _without("take in no other ranks: make a new group")
-    new_window = _without("have no windows")
-    _start_coalescing = _end_coalescing = _without(
-        "coalesce operations of one kind only: leave out device="
+    merge_remote_group = _unsupported("cannot be merged; create a new group")
+    new_window = _unsupported("do not support windows")
+    _start_coalescing = _end_coalescing = _unsupported(
+        "coalesce operations of one kind only; omit device="
     )
-    register_abort_hook = _register_on_completion_hook = _without("call no hooks")
+    register_abort_hook = _register_on_completion_hook = _unsupported("do not support hooks")
 
     def _has_hooks(self) -> bool:
         return False
 
     def _wait_for_pending_works(self) -> None:
-        """For the hooks."""
+        """Does nothing: only hooks need this."""
 
-    # --- parts of it -----------------------------------------------------------------------------
+    # --- Subgroups -------------------------------------------------------------------------------
 
-    def split_group(  # noqa: PLR0917 - PyTorch's
+    def split_group(  # noqa: PLR0917 - PyTorch's signature
         self,
         ranks: Sequence[int],
         timeout: timedelta | None = None,
@@ -103,17 +103,17 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         group_desc: str | None = None,
         device_types: Sequence[torch.device] | None = None,
     ) -> HoraProcessGroup | None:
-        """A group of some ranks of this one, in this order; None for those that are not in it.
+        """Returns the subgroup of ``ranks``, in that order, or None on a non-member.
 
-        To be called on all ranks, each with the ranks of its own group.
+        Every rank must call this, each with the ranks of its own subgroup.
         """
         self._splits += 1
         name = group_name or f"{self.getGroupName()}:split:{self._splits}"
-        store = PrefixStore(f"{name}/", self._membership.store)
-        part = self._membership.part(ranks, store, timeout or (opts or self.options)._timeout)
-        if part is None:
+        store = PrefixStore(f"{name}/", self._spec.store)
+        spec = self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout)
+        if spec is None:
             return None
-        group = HoraProcessGroup(part)
+        group = HoraProcessGroup(spec)
         group.setGroupName(name)
         group.setGroupDesc(group_desc or f"{self.getGroupDesc()}:split:{self._splits}")
         return group

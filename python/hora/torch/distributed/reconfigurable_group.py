@@ -1,8 +1,8 @@
-"""Groups that form anew, with other ranks, while the processes go on.
+"""Process groups whose membership can change while the processes keep running.
 
-PyTorch 2.14 asks for them by ``init_process_group(…, enable_reconfigure=True)``. Each rank gets a
-handle for itself, the script collects those of the ranks that are there, and all of them call
-``torch.distributed._reconfigure`` with the same handles and a number that has not been used.
+PyTorch 2.14 requests one with ``init_process_group(…, enable_reconfigure=True)``. Each rank obtains
+a handle, the script collects the handles of the live ranks, and those ranks call
+``torch.distributed._reconfigure`` with the same handles and an unused ``uuid``.
 """
 
 from __future__ import annotations
@@ -14,72 +14,72 @@ from typing import Any
 from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError, UsageError
-from hora.torch.distributed.communicator import Membership, derived
+from hora.torch.distributed.communicator import GroupSpec, derive_key
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.work import Work
 
 __all__ = ["ReconfigurableProcessGroup"]
 
-_NOWHERE = 2**31 - 1  # a group that the engine does not have
+_NO_GROUP = 2**31 - 1  # an ID that no engine group has
 
 
 class ReconfigurableProcessGroup(HoraProcessGroup):
-    """Has no other ranks until it is configured for the first time."""
+    """A process group that is not connected until the first ``reconfigure``."""
 
     supports_reconfigure = True
 
-    def _begin(self, membership: Membership) -> None:
-        self._first = membership
-        self._handle = f"hora:{membership.rank:07}:{secrets.token_hex(8)}"
-        self._use(membership, _NOWHERE)
+    def _initialize(self, spec: GroupSpec) -> None:
+        self._initial_spec = spec
+        self._handle = f"hora:{spec.rank:07}:{secrets.token_hex(8)}"
+        self._attach(spec, _NO_GROUP)
 
     def rank(self) -> int:
-        """In the group as it is now."""
-        return self._membership.rank
+        """Returns this rank's index in the current group."""
+        return self._spec.rank
 
     def size(self) -> int:
-        """Of the group as it is now."""
-        return self._membership.size
+        """Returns the size of the current group."""
+        return self._spec.size
 
     getRank, getSize = rank, size  # for C++
 
     def get_reconfigure_handle(self) -> str:
-        """What stands for this process in ``reconfigure``, on all ranks."""
+        """Returns the handle that identifies this process in ``reconfigure`` on all ranks."""
         return self._handle
 
     def reconfigure(self, opts: Any) -> Work:
-        """Leaves the group, and blocks until the ranks of all handles have formed another one.
+        """Leaves the group and blocks until the ranks of ``opts.handles`` have formed a new one.
 
-        Ranks have the order of the handles; those in a set, that in which they were numbered first.
-        A failure leaves this process without a group; it may try again, with another number.
+        A list of handles gives the rank order; a set is ordered by initial rank. After a failure
+        this process has no group, and may retry with a new ``uuid``.
         """
         handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
         if self._handle not in handles:
             raise UsageError(
                 f"reconfigure: this rank's handle {self._handle} is not among {handles}"
             )
-        store = PrefixStore(f"reconfigured/{opts.uuid}", self._first.store)
-        self._claim(store, opts.uuid)
+        store = PrefixStore(f"reconfigured/{opts.uuid}", self._initial_spec.store)
+        self._claim_uuid(store, opts.uuid)
         self.shutdown()
-        key, patience_s = self._first.key, self._membership.patience_s
-        membership = Membership(
+        key, timeout_s = self._initial_spec.key, self._spec.timeout_s
+        spec = GroupSpec(
             rank=handles.index(self._handle),
             ranks=tuple(range(len(handles))),
             store=store,
-            patience_s=opts.timeout.total_seconds() if opts.timeout else patience_s,
-            key=None if key is None else derived(key, f"reconfigured {opts.uuid}"),
+            timeout_s=opts.timeout.total_seconds() if opts.timeout else timeout_s,
+            key=None if key is None else derive_key(key, f"reconfigured {opts.uuid}"),
         )
-        self._form(membership)
-        self.set_timeout(timedelta(seconds=patience_s))
+        self._connect(spec)
+        self.set_timeout(timedelta(seconds=timeout_s))
         return self._done
 
-    def _claim(self, store: Any, uuid: int) -> None:
+    def _claim_uuid(self, store: Any, uuid: int) -> None:
         try:
-            times = store.add(self._handle, 1)
+            uses = store.add(self._handle, 1)
         except RuntimeError as error:
             raise PeerFailedError(
-                "the store of torch.distributed, through which ranks meet again, has gone: let it "
-                "be in a process that stays"
+                "reconfigure: the torch.distributed store used for rendezvous is unreachable. "
+                "Host it in a process that outlives the ranks"
             ) from error
-        if times > 1:
-            raise UsageError(f"reconfigure: the number {uuid} was already used; take another one")
+        if uses > 1:
+            raise UsageError(f"reconfigure: uuid {uuid} was already used; pass a new one")

@@ -1,4 +1,4 @@
-"""The reductions of ``torch.distributed``, in the engine's words."""
+"""Translates the reduction operators of ``torch.distributed`` to engine options."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.torch.operations.validation import Options
 
-__all__ = ["bitwise", "op_of", "reducing", "sums"]
+__all__ = ["bitwise_function", "fast_path_options", "op_of", "reduction_options"]
 
 _OPS = {
     TorchOp.SUM: ReduceOp.SUM,
@@ -23,7 +23,7 @@ _OPS = {
     TorchOp.MIN: ReduceOp.MIN,
     TorchOp.MAX: ReduceOp.MAX,
 }
-# The engine has none of these: every rank gathers all operands, and combines them.
+# The engine lacks these operators, so every rank gathers all operands and combines them.
 _BITWISE: dict[Any, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
     TorchOp.BAND: torch.bitwise_and,
     TorchOp.BOR: torch.bitwise_or,
@@ -31,37 +31,39 @@ _BITWISE: dict[Any, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 }
 
 
-def sums(group: int) -> dict[int, Options]:
-    """The options of the most usual allreduces, by the hash of PyTorch's ``ReduceOp``.
+def fast_path_options(group: int) -> dict[int, Options]:
+    """Returns the options for SUM and AVG allreduces, keyed by the hash of PyTorch's ``ReduceOp``.
 
-    That is its number, and the quickest thing to ask it for.
+    The hash is the operator's number, and the fastest way to obtain it.
     """
-    return {hash(op): reducing(_core.ALLREDUCE, op, group) for op in (TorchOp.SUM, TorchOp.AVG)}
+    return {
+        hash(op): reduction_options(_core.ALLREDUCE, op, group) for op in (TorchOp.SUM, TorchOp.AVG)
+    }
 
 
 def op_of(opts: Any) -> Any:
-    """What the options of a call ask for; ``opts`` may be the reduction itself."""
+    """Returns the operator in ``opts``, which is an options object or the operator itself."""
     op = getattr(opts, "reduceOp", opts)
     return getattr(op, "op", op)
 
 
-def bitwise(op: Any) -> Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None:
-    """The function that combines two operands, of the reductions that the engine does not have."""
+def bitwise_function(op: Any) -> Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None:
+    """Returns the elementwise function of a bitwise operator, or None for other operators."""
     return _BITWISE.get(op)
 
 
-def reducing(kind: int, opts: Any, group: int) -> Options:
-    """An allreduce or reducescatter as ``opts`` say. Raises UsageError for what there is not."""
+def reduction_options(kind: int, opts: Any, group: int) -> Options:
+    """Returns the options of an allreduce or reducescatter. Raises for unsupported operators."""
     op = op_of(opts)
-    if op == TorchOp.PREMUL_SUM:  # FSDP's, with a factor of its own
+    if op == TorchOp.PREMUL_SUM:  # used by FSDP; carries its own factor
         _, factor = getattr(opts, "reduceOp", opts).__getstate__()
         scale = float(factor)
         return Options(kind, reduce_op=ReduceOp.SUM, process_set=group, prescale=scale)
-    return _reducing(kind, op, group)
+    return _cached_options(kind, op, group)
 
 
 @cache
-def _reducing(kind: int, op: Any, group: int) -> Options:
+def _cached_options(kind: int, op: Any, group: int) -> Options:
     if op not in _OPS:
-        raise UsageError(f"the hora backend does not reduce by {op}; it has SUM, AVG, PRODUCT, …")
+        raise UsageError(f"the hora backend does not support {op}; use SUM, AVG, PRODUCT, …")
     return Options(kind, reduce_op=_OPS[op], process_set=group)

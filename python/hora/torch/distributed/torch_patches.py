@@ -1,4 +1,4 @@
-"""Functions of ``torch.distributed`` that ask for back ends by their names: groups of hora, too."""
+"""Patches the ``torch.distributed`` functions that accept only PyTorch's built-in backends."""
 
 from __future__ import annotations
 
@@ -12,55 +12,55 @@ from torch.distributed import distributed_c10d
 
 from hora.torch.distributed.process_group import HoraProcessGroup
 
-__all__ = ["offer_to_torch"]
+__all__ = ["patch_torch_distributed"]
 
 
-def _ours(group: Any) -> HoraProcessGroup | None:
-    """The group, if it is one of hora's; None: that of all ranks."""
-    chosen: Any = dist.group.WORLD if group is None else group
-    return chosen if isinstance(chosen, HoraProcessGroup) else None
+def _hora_group(group: Any) -> HoraProcessGroup | None:
+    """Returns ``group`` (the world if None) if it is a hora group, else None."""
+    resolved: Any = dist.group.WORLD if group is None else group
+    return resolved if isinstance(resolved, HoraProcessGroup) else None
 
 
 @functools.cache
-def offer_to_torch() -> None:
-    """Replaces them by functions that pass on what is not of hora."""
-    for mine in (monitored_barrier, _set_pg_timeout, split_group):
-        of_torch = getattr(distributed_c10d, mine.__name__, None)
-        if of_torch is not None:
-            offered = _offered(mine, of_torch)
-            setattr(distributed_c10d, mine.__name__, offered)
-            if hasattr(dist, mine.__name__):
-                setattr(dist, mine.__name__, offered)
+def patch_torch_distributed() -> None:
+    """Installs the patches, once. They call the original function for other backends."""
+    for patch in (monitored_barrier, _set_pg_timeout, split_group):
+        original = getattr(distributed_c10d, patch.__name__, None)
+        if original is not None:
+            patched = _with_fallback(patch, original)
+            setattr(distributed_c10d, patch.__name__, patched)
+            if hasattr(dist, patch.__name__):
+                setattr(dist, patch.__name__, patched)
 
 
-def _offered(mine: Callable[..., Any], of_torch: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(of_torch)
-    def offered(*args: Any, **kwargs: Any) -> Any:
-        found = mine(*args, **kwargs)
-        return of_torch(*args, **kwargs) if found is NotImplemented else found
+def _with_fallback(patch: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def patched(*args: Any, **kwargs: Any) -> Any:
+        result = patch(*args, **kwargs)
+        return original(*args, **kwargs) if result is NotImplemented else result
 
-    return offered
+    return patched
 
 
 def monitored_barrier(
     group: Any = None, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
 ) -> Any:
-    """PyTorch wants Gloo."""
-    if (chosen := _ours(group)) is None:
+    """Replaces PyTorch's function, which requires Gloo."""
+    if (resolved := _hora_group(group)) is None:
         return NotImplemented
     if isinstance(timeout, (int, float)):
         timeout = timedelta(seconds=timeout)
-    return chosen.monitored_barrier(timeout, wait_all_ranks)
+    return resolved.monitored_barrier(timeout, wait_all_ranks)
 
 
 def _set_pg_timeout(timeout: timedelta, group: Any = None) -> Any:
-    """PyTorch knows Gloo and NCCL."""
-    if (chosen := _ours(group)) is None:
+    """Replaces PyTorch's function, which supports only Gloo and NCCL."""
+    if (resolved := _hora_group(group)) is None:
         return NotImplemented
-    return chosen.set_timeout(timeout)
+    return resolved.set_timeout(timeout)
 
 
-def split_group(  # noqa: PLR0917 - PyTorch's
+def split_group(  # noqa: PLR0917 - PyTorch's signature
     parent_pg: Any = None,
     split_ranks: Sequence[Sequence[int]] | None = None,
     timeout: timedelta | None = None,
@@ -68,11 +68,11 @@ def split_group(  # noqa: PLR0917 - PyTorch's
     group_desc: str | None = None,
     backend: str | None = None,
 ) -> Any:
-    """PyTorch wants a GPU for it."""
-    if not split_ranks or _ours(parent_pg) is None:
+    """Replaces PyTorch's function, which requires a GPU."""
+    if not split_ranks or _hora_group(parent_pg) is None:
         return NotImplemented
     parent = dist.get_process_group_ranks(parent_pg)
     rank = parent.index(dist.get_rank())
-    mine = next((ranks for ranks in split_ranks if rank in ranks), split_ranks[0])
-    members = [parent[each] for each in mine]  # of whom this rank may not be one
+    split = next((ranks for ranks in split_ranks if rank in ranks), split_ranks[0])
+    members = [parent[index] for index in split]  # may not include this rank
     return dist.new_group(members, timeout, use_local_synchronization=True, group_desc=group_desc)

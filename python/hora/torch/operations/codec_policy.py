@@ -41,8 +41,6 @@ class CodecPolicy:
             return self._plain
         return self._encoded
 
-    use, terms = set_codec, options_for
-
 
 class LossScale:
     """Rescales error-feedback residuals when a ``GradScaler`` changes the loss scale."""
@@ -57,8 +55,6 @@ class LossScale:
         previous, self._scale = self._scale, self._scaler.get_scale()
         if previous not in (0, self._scale):
             scale_residuals(*self._operations, self._scale / previous)
-
-    follow = update
 
 
 def scale_residuals(process_set: int, prefix: str, factor: float) -> None:

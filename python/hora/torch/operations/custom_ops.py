@@ -44,14 +44,14 @@ def _load() -> str | None:
         torch.ops.load_library(str(_LIBRARY))  # type: ignore[no-untyped-call]
         connect = ctypes.CDLL(str(_LIBRARY)).hora_connect_torch_ops
     except (OSError, AttributeError) as error:
-        return f"{_LIBRARY} cannot be loaded into PyTorch {torch.__version__}: {_explain_load_error(error)}"
+        return f"{_LIBRARY} cannot be loaded into PyTorch {torch.__version__}: {_explain(error)}"
     connect.restype, connect.argtypes = ctypes.c_bool, [ctypes.c_void_p]
     if not connect(_core.torch_ops_api()):
         return f"{_LIBRARY} is from another build; reinstall hora"
     return None
 
 
-def _explain_load_error(error: Exception) -> str:
+def _explain(error: Exception) -> str:
     """Returns the loader's error with a remedy."""
     if tuple(int(part) for part in torch.__version__.split(".")[:2]) < (2, 10):
         return f"it needs PyTorch 2.10 or newer ({error})"

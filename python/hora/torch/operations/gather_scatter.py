@@ -186,7 +186,8 @@ def _start_alltoall(
     _, size = rank_in_set(process_set)
     if splits is None and tensor.shape[0] % size:
         raise UsageError(
-            f"{label}: {tensor.shape[0]} rows cannot be split evenly among {size} ranks; pass splits"
+            f"{label}: {tensor.shape[0]} rows cannot be split evenly among {size} ranks; "
+            "pass splits"
         )
     counts = None if splits is None else _parse_splits(label, splits, tensor.shape[0], size)
     if counts is not None and sum(counts) < tensor.shape[0]:
