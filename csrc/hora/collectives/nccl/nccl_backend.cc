@@ -15,24 +15,25 @@ class NcclBackend::State {
         std::unique_ptr<NcclCommunicator> communicator, const NcclBackendOptions& options)
       : runtime_(std::move(runtime)),
         device_(device),
-        call_alone_(options.call_for_single_rank),
+        call_for_single_rank_(options.call_for_single_rank),
         memory_(runtime_, device, *communicator, options.reclaim_memory),
         communicator_(std::move(communicator)) {
-    const Result<DeviceProperties> facts = runtime_->GetProperties(device);
-    if (facts) compute_major_ = facts->compute_major;
+    const Result<DeviceProperties> properties = runtime_->GetProperties(device);
+    if (properties) compute_major_ = properties->compute_major;
   }
 
   std::optional<NcclReduction> ReductionOf(const OpParams& params) const {
-    const DType number = ComponentOf(params.dtype);
+    const DType component = ComponentOf(params.dtype);
     const bool averages = params.reduce_op == ReduceOp::kAverage;
     const bool adds = averages || params.reduce_op == ReduceOp::kSum;
     const bool scales = params.prescale != 1.0 || params.postscale != 1.0;
-    const bool is_integer = SizeOf(number) > 1 ? !IsFloatingPoint(number)
-                                               : number == DType::kInt8 || number == DType::kUInt8;
-    // Means and scales of integers are made of exact sums, for which NCCL has no room; what is
-    // scaled and not added is rounded once, and here it would be twice.
+    const bool is_integer = SizeOf(component) > 1
+                                ? !IsFloatingPoint(component)
+                                : component == DType::kInt8 || component == DType::kUInt8;
+    // Averaging or scaling integers needs exact sums, which would overflow in NCCL. A scaled min,
+    // max or product must be rounded once, but would be rounded twice here.
     if (is_integer && (averages || scales)) return std::nullopt;
-    if (scales && !adds && number != DType::kBool) return std::nullopt;
+    if (scales && !adds && component != DType::kBool) return std::nullopt;
     return NcclReductionOf(params.dtype, params.reduce_op, communicator_->library().version(),
                            compute_major_);
   }
@@ -40,27 +41,27 @@ class NcclBackend::State {
   Status Execute(CollectiveCall& call) {
     const NcclCommunicatorOptions& options = communicator_->options();
     CheckCall(call, options.rank, options.size);
-    const DeviceGuard current(*runtime_, device_);  // NCCL looks at it
-    if (!current.status().ok()) return current.status();
-    NcclOps moves(*runtime_, communicator_.get(), memory_, call);
-    if (options.size == 1 && !call_alone_) return moves.Alone();
+    const DeviceGuard guard(*runtime_, device_);  // NCCL uses the thread's current device
+    if (!guard.status().ok()) return guard.status();
+    NcclOps ops(*runtime_, communicator_.get(), memory_, call);
+    if (options.size == 1 && !call_for_single_rank_) return ops.RunSingleRank();
     switch (call.params.kind) {
       case OpKind::kAllreduce:
       case OpKind::kReducescatter: {
         const std::optional<NcclReduction> reduction = ReductionOf(call.params);
-        hora::Check(reduction.has_value(), "NCCL is asked for what it supports");
-        return call.params.kind == OpKind::kAllreduce ? moves.Allreduce(*reduction)
-                                                      : moves.Reducescatter(*reduction);
+        hora::Check(reduction.has_value(), "NCCL supports the reduction");
+        return call.params.kind == OpKind::kAllreduce ? ops.Allreduce(*reduction)
+                                                      : ops.Reducescatter(*reduction);
       }
       case OpKind::kAllgather:
-        return moves.Allgather();
+        return ops.Allgather();
       case OpKind::kBroadcast:
-        return moves.Broadcast();
+        return ops.Broadcast();
       case OpKind::kAlltoall:
-        return moves.Alltoall();
+        return ops.Alltoall();
       case OpKind::kBarrier:
       case OpKind::kJoin:
-        return Status::Ok();  // to have agreed on it is all there is
+        return Status::Ok();  // negotiation has already synchronized the ranks
     }
     return Status::Ok();
   }
@@ -70,9 +71,9 @@ class NcclBackend::State {
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
   const int device_;
-  const bool call_alone_;
+  const bool call_for_single_rank_;
   NcclFusionMemory memory_;
-  // Ends first: then nothing that uses the memory hangs on a stream.
+  // Destroyed before memory_, so that no work that uses the memory remains on a stream.
   const std::unique_ptr<NcclCommunicator> communicator_;
   int compute_major_ = 0;
 };
@@ -95,7 +96,7 @@ void NcclBackend::Retune(const Tuning&) {}  // NCCL tunes itself
 Status NcclBackend::Execute(CollectiveCall& call) {
   const Status status = state_->Execute(call);
   if (status.ok()) return status;
-  // Peers must not wait for what was not put on this rank's stream.
+  // Abort, or the peers would wait for an operation that this rank never enqueued.
   Abort(status);
   // The arguments have been validated, so one that NCCL rejects is not the user's error.
   if (status.code() != StatusCode::kInvalidArgument) return status;

@@ -1,4 +1,4 @@
-// Collectives of GPUs by NCCL.
+// GPU collectives over NCCL.
 #pragma once
 
 #include <memory>
@@ -11,25 +11,21 @@
 namespace hora {
 
 struct NcclBackendOptions {
-  // A group of one calls NCCL as well, though what it asks for is a copy at most: for diagnosis and
-  // tests, since that is all of NCCL that a single GPU can show.
+  // Call NCCL even in a group of one rank, where a copy would suffice. For diagnostics and tests,
+  // because a single GPU cannot exercise NCCL in any other way.
   bool call_for_single_rank = false;
-  ReclaimMemory reclaim_memory;  // before device memory is said to be missing; may be empty
+  ReclaimMemory reclaim_memory;  // called before reporting out of memory; may be empty
 };
 
-// Owns a communicator and fusion memory on its device. A batch of several tensors is packed into
-// that by one kernel, reduced there in place, and unpacked by another; a single tensor goes without
-// copies, unless it is scaled or does not lie in one piece. Everything is put on call.stream, in
-// order, and Execute returns when it is there: what the results are is known when the stream is
-// past it. Whoever recorded an event there asks `Check` until it is done. A CUDA graph can capture
-// it, once the same calls have run: what they need of memory and connections is there then. Graphs
-// go before the backend does, and streams are past what they had of it, or it was aborted.
+// Owns a communicator and a fusion buffer on its device. A fused batch is packed by one kernel,
+// reduced in place and unpacked by another. A single tensor is copied only if it is scaled or not
+// contiguous. Execute returns once the work is enqueued on call.stream; a caller that waits for the
+// stream must poll Check. Destroy the backend only after the streams have finished, or after Abort.
 //
-// Supports: float16, bfloat16, float32, float64 (scaled where they are added), integers of 8, 32
-// and 64 bits without scales and averages (which hora makes of exact sums), bool, complex64/128 for
-// sum and average; sums of 8-bit floats where NCCL and the device have them; any dtype where bytes
-// only move. Not Adasum. Absent ranks bring the operation's neutral element. NaN in a minimum or
-// maximum is what NCCL makes of it.
+// Reduces float16, bfloat16, float32 and float64 (scaled only in sums and averages); 8-, 32- and
+// 64-bit integers without scaling or averaging, which need exact sums; bool; complex64/128 (sum and
+// average); and 8-bit floats (sum) if NCCL and the device support them. Transfers any dtype. Does
+// not run Adasum. Absent ranks contribute the identity element. NaN in min and max follows NCCL.
 class NcclBackend final : public CollectiveBackend {
  public:
   NcclBackend(std::shared_ptr<DeviceRuntime> runtime, int device,
@@ -41,10 +37,10 @@ class NcclBackend final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override;
   Status Execute(CollectiveCall& call) override;
 
-  // Any thread. Check: not OK, the streams are released, the group is lost; Abort: so it is.
+  // Both are thread-safe. Abort, or a non-OK Check, fails the group and unblocks its streams.
   Status Check();
   void Abort(const Status& cause);
-  // As NcclCommunicator's; false: NCCL may be at it for ever, and the backend must stay as well.
+  // See NcclCommunicator. If Shutdown returns false, NCCL hangs and the backend must be leaked.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);

@@ -12,10 +12,10 @@
 namespace hora {
 namespace {
 
-constexpr Duration kGlance = std::chrono::milliseconds(10);  // at the group, while it ends
-constexpr WaitPolicy kPolls{.spins = 100, .yield_for = std::chrono::microseconds(50)};
+constexpr Duration kShutdownPollInterval = std::chrono::milliseconds(10);
+constexpr WaitPolicy kNcclWaitPolicy{.spins = 100, .yield_for = std::chrono::microseconds(50)};
 
-bool IsTaken(nccl::Result result) {
+bool IsAccepted(nccl::Result result) {
   return result == nccl::Result::kSuccess || result == nccl::Result::kInProgress;
 }
 
@@ -35,74 +35,77 @@ StatusCode CodeOf(nccl::Result result) {
 std::string_view HintFor(nccl::Result result) {
   switch (result) {
     case nccl::Result::kRemoteError:
-      return "a rank has ended or cannot be reached: look at the others first";
+      return "a rank has exited or is unreachable; check the other ranks' logs first";
     case nccl::Result::kInvalidUsage:
       return "two ranks on one GPU need NCCL 2.30 with NCCL_MULTI_RANK_GPU_ENABLE=1";
     default:
-      return "NCCL_DEBUG=WARN shows more";
+      return "set NCCL_DEBUG=WARN for details";
   }
 }
 
-// What NCCL says besides, in the form of an addition.
+// Returns NCCL's last error text as a suffix for a message, or "" if there is none.
 std::string LastError(const nccl::Api& api, nccl::Comm comm) {
   const char* const last = api.get_last_error(comm);
   return last == nullptr || *last == '\0' ? "" : fmt::format(" ({})", last);
 }
 
-// The id of rank 0, or why there is none: others need not wait for it then.
-constexpr char kHasId = 'i', kHasNone = 'e';
+// The first byte of rank 0's message tells an ID from an error, so that peers fail without waiting.
+constexpr char kIdTag = 'i', kErrorTag = 'e';
 
-Result<nccl::UniqueId> ReadId(const std::string& told) {
+Result<nccl::UniqueId> DecodeId(const std::string& message) {
   nccl::UniqueId id;
-  if (!told.empty() && told[0] == kHasNone) {
-    return Fail(Status(StatusCode::kPeerFailed, told.substr(1)));
+  if (!message.empty() && message[0] == kErrorTag) {
+    return Fail(Status(StatusCode::kPeerFailed, message.substr(1)));
   }
-  if (told.size() != 1 + sizeof(id) || told[0] != kHasId) {
-    return Fail(Error(StatusCode::kInternal, "what came as the group's id is no id of NCCL"));
+  if (message.size() != 1 + sizeof(id) || message[0] != kIdTag) {
+    return Fail(Error(StatusCode::kInternal, "received an invalid NCCL unique ID"));
   }
-  std::memcpy(id.internal, told.data() + 1, sizeof(id));
+  std::memcpy(id.internal, message.data() + 1, sizeof(id));
   return id;
 }
 
-std::string MakeId(const nccl::Api& api, int rank) {
+std::string EncodeNewId(const nccl::Api& api, int rank) {
   nccl::UniqueId id{};
-  const nccl::Result made = api.get_unique_id(&id);
-  if (made == nccl::Result::kSuccess) return kHasId + std::string(id.internal, sizeof(id));
-  std::string why = kHasNone + fmt::format("rank {} got no id: {}{}", rank,
-                                           api.get_error_string(made), LastError(api, nullptr));
-  why.resize(std::min(why.size(), kMaxUniqueIdMessageBytes));
-  return why;
+  const nccl::Result result = api.get_unique_id(&id);
+  if (result == nccl::Result::kSuccess) return kIdTag + std::string(id.internal, sizeof(id));
+  std::string message =
+      kErrorTag + fmt::format("rank {} cannot create a unique ID: {}{}", rank,
+                              api.get_error_string(result), LastError(api, nullptr));
+  message.resize(std::min(message.size(), kMaxUniqueIdMessageBytes));
+  return message;
 }
 
 }  // namespace
 
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
-    std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& share_id,
+    std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& exchange_id,
     NcclCommunicatorOptions options) {
-  std::unique_ptr<NcclCommunicator> made(
+  std::unique_ptr<NcclCommunicator> created(
       new NcclCommunicator(std::move(library), std::move(options)));
-  constexpr std::string_view kWhat = "cannot form a group";
-  const TimePoint deadline = made->Deadline();
-  const NcclCommunicatorOptions& wanted = made->options_;
-  const nccl::Api& api = made->library_->api();
-  const Result<std::string> told =
-      share_id(wanted.rank == 0 ? MakeId(api, wanted.names.Of(0)) : "", deadline);
-  const Result<nccl::UniqueId> id = told ? ReadId(*told) : Fail(told.error());
+  constexpr std::string_view kErrorContext = "cannot create a communicator";
+  const TimePoint deadline = created->Deadline();
+  const NcclCommunicatorOptions& own_options = created->options_;
+  const nccl::Api& api = created->library_->api();
+  const Result<std::string> message =
+      exchange_id(own_options.rank == 0 ? EncodeNewId(api, own_options.names.Of(0)) : "", deadline);
+  const Result<nccl::UniqueId> id = message ? DecodeId(*message) : Fail(message.error());
   if (!id) {
-    return Fail(Error(id.error(), "{} {}: {}", made->Where(), kWhat, id.error().message()));
+    return Fail(Error(id.error(), "{} {}: {}", created->ErrorPrefix(), kErrorContext,
+                      id.error().message()));
   }
   {
-    const auto draft = std::make_shared<NcclInitState>();
-    const NcclHandle::Turn turn = made->comm_->TakeTurn();
-    const nccl::Result begun =
-        api.init_rank_config(&draft->comm, wanted.size, *id, wanted.rank, &draft->config);
-    if (!IsTaken(begun)) return Fail(made->Failed(kWhat, begun));
-    made->comm_->Begin(draft);
+    const auto init_state = std::make_shared<NcclInitState>();
+    const NcclHandle::CallLock call_lock = created->comm_->LockForCall();
+    const nccl::Result result = api.init_rank_config(&init_state->comm, own_options.size, *id,
+                                                     own_options.rank, &init_state->config);
+    if (!IsAccepted(result)) return Fail(created->AbortWithError(kErrorContext, result));
+    created->comm_->Adopt(init_state);
   }
-  if (Status status = made->AwaitReady(kWhat, wanted.timeout, deadline); !status.ok()) {
+  if (Status status = created->AwaitReady(kErrorContext, own_options.timeout, deadline);
+      !status.ok()) {
     return Fail(status);
   }
-  return made;
+  return created;
 }
 
 NcclCommunicator::NcclCommunicator(std::shared_ptr<const NcclLibrary> library,
@@ -120,65 +123,68 @@ bool NcclCommunicator::Shutdown() {
   return Shutdown(now() + options_.shutdown_timeout);
 }
 
-void NcclCommunicator::BeginShutdown() { comm_->Finish(); }
+void NcclCommunicator::BeginShutdown() { comm_->BeginFinalize(); }
 
 void NcclCommunicator::AwaitShutdown(TimePoint until) {
   const auto now = [] { return SteadyClock::Instance().Now(); };
-  while (!is_left_ && !comm_->is_lost() &&
-         !comm_->AwaitShutdown(std::min(until, now() + kGlance))) {
+  while (!is_leaked_ && !comm_->is_aborted() &&
+         !comm_->AwaitShutdown(std::min(until, now() + kShutdownPollInterval))) {
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
     if (!abort_reason.ok()) {
       Abort(abort_reason);
     } else if (now() >= until) {
-      Abort(Status(StatusCode::kTimeout, "a stream or a graph still has operations of it"));
+      Abort(Status(StatusCode::kTimeout, "shutdown timed out with operations still on a stream"));
     }
   }
 }
 
 bool NcclCommunicator::Shutdown(TimePoint deadline) {
-  if (is_left_) return false;
+  if (is_leaked_) return false;
   if (comm_->AwaitShutdown(deadline)) return true;
-  is_left_ = true;
+  is_leaked_ = true;
   Log(LogLevel::kWarning, options_.names.Of(options_.rank),
-      fmt::format("{}; NCCL does not come to an end of it, so that is left to itself with all it "
-                  "has of the GPU",
+      fmt::format("{}; NCCL did not shut down in time, so the communicator and its GPU resources "
+                  "are leaked",
                   comm_->failure().message()));
   return false;
 }
 
-std::string NcclCommunicator::Where() const {
+std::string NcclCommunicator::ErrorPrefix() const {
   RankSet ranks;
   for (int rank = 0; rank < options_.size; ++rank) ranks.Add(options_.names.Of(rank));
   return fmt::format("NCCL, rank {} (cuda:{}) of '{}', ranks {}:", options_.names.Of(options_.rank),
                      options_.device, options_.name, ranks.ToString());
 }
 
-Status NcclCommunicator::Failed(std::string_view what, nccl::Result result) {
+Status NcclCommunicator::AbortWithError(std::string_view op_name, nccl::Result result) {
   const nccl::Api& api = library_->api();
-  comm_->Lose(Error(CodeOf(result), "{} {}: {}{}; {}", Where(), what, api.get_error_string(result),
-                    LastError(api, comm_->get()), HintFor(result)));
+  comm_->BeginAbort(Error(CodeOf(result), "{} {}: {}{}; {}", ErrorPrefix(), op_name,
+                          api.get_error_string(result), LastError(api, comm_->get()),
+                          HintFor(result)));
   return comm_->failure();
 }
 
 void NcclCommunicator::Abort(const Status& cause) {
-  if (comm_->is_lost()) return;
-  comm_->Lose(Error(cause, "{} aborted: {}", Where(), cause.message()));
+  if (comm_->is_aborted()) return;
+  comm_->BeginAbort(Error(cause, "{} aborted: {}", ErrorPrefix(), cause.message()));
 }
 
-// Until NCCL says that what was asked of it is through.
-Status NcclCommunicator::AwaitReady(std::string_view what, Duration timeout, TimePoint deadline) {
-  const auto ask = [&]() -> std::optional<Status> {
-    const NcclHandle::Turn turn = comm_->TakeTurn();
+// Polls until the pending NCCL call has completed.
+Status NcclCommunicator::AwaitReady(std::string_view op_name, Duration timeout,
+                                    TimePoint deadline) {
+  const auto poll_state = [&]() -> std::optional<Status> {
+    const NcclHandle::CallLock call_lock = comm_->LockForCall();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return comm_->failure();
     nccl::Result state = nccl::Result::kSuccess;
-    const nccl::Result asked = library_->api().get_async_error(comm, &state);
-    if (asked != nccl::Result::kSuccess) state = asked;
+    const nccl::Result query_result = library_->api().get_async_error(comm, &state);
+    if (query_result != nccl::Result::kSuccess) state = query_result;
     if (state == nccl::Result::kInProgress) return std::nullopt;
-    return state == nccl::Result::kSuccess ? Status::Ok() : Failed(what, state);
+    return state == nccl::Result::kSuccess ? Status::Ok() : AbortWithError(op_name, state);
   };
   std::optional<Status> outcome;
-  if (SpinUntil(kPolls, [&] { return (outcome = ask()).has_value(); })) return *outcome;
+  if (SpinUntil(kNcclWaitPolicy, [&] { return (outcome = poll_state()).has_value(); }))
+    return *outcome;
   while (true) {
     const TimePoint now = SteadyClock::Instance().Now();
     const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
@@ -186,102 +192,104 @@ Status NcclCommunicator::AwaitReady(std::string_view what, Duration timeout, Tim
       Abort(abort_reason);
     } else if (now >= deadline) {
       Abort(Error(StatusCode::kTimeout,
-                  "{}: not within {} s; some rank has not come, or cannot be reached "
-                  "(NCCL_DEBUG=INFO shows which interface is used, NCCL_SOCKET_IFNAME chooses one)",
-                  what, std::chrono::duration<double>(timeout).count()));
+                  "{}: timed out after {} s; a rank has not joined or is unreachable "
+                  "(NCCL_DEBUG=INFO shows the interface in use, NCCL_SOCKET_IFNAME selects one)",
+                  op_name, std::chrono::duration<double>(timeout).count()));
     }
-    if ((outcome = ask())) return *outcome;
-    comm_->SleepUnlessLost(now + kNcclNap);
+    if ((outcome = poll_state())) return *outcome;
+    comm_->SleepUnlessAborted(now + kNcclPollInterval);
   }
 }
 
-Status NcclCommunicator::AwaitCall(std::string_view what) {
+Status NcclCommunicator::AwaitCall(std::string_view op_name) {
   const Duration timeout = options_.call_timeout.value_or(options_.timeout);
-  return AwaitReady(what, timeout, SteadyClock::Instance().Now() + timeout);
+  return AwaitReady(op_name, timeout, SteadyClock::Instance().Now() + timeout);
 }
 
-Status NcclCommunicator::Enqueue(std::string_view what, const Start& start) {
+Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
   {
-    const NcclHandle::Turn turn = comm_->TakeTurn();
+    const NcclHandle::CallLock call_lock = comm_->LockForCall();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return comm_->failure();
     const nccl::Api& api = library_->api();
-    nccl::Result begun = api.group_start();
-    if (begun == nccl::Result::kSuccess) {
-      begun = start(api, comm);
-      // Also after a failure: the group belongs to the thread, and would swallow what comes next.
-      const nccl::Result ended = api.group_end();
-      if (IsTaken(begun)) begun = ended;
+    nccl::Result result = api.group_start();
+    if (result == nccl::Result::kSuccess) {
+      result = start(api, comm);
+      // End the group even after a failure. It is thread-local and would absorb later calls.
+      const nccl::Result end_result = api.group_end();
+      if (IsAccepted(result)) result = end_result;
     }
-    if (begun == nccl::Result::kSuccess) return Status::Ok();
-    if (begun != nccl::Result::kInProgress) return Failed(what, begun);
+    if (result == nccl::Result::kSuccess) return Status::Ok();
+    if (result != nccl::Result::kInProgress) return AbortWithError(op_name, result);
   }
-  return AwaitCall(what);
+  return AwaitCall(op_name);
 }
 
 Status NcclCommunicator::Check() {
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
-  if (comm_->is_lost()) return comm_->failure();
-  const NcclHandle::Turn turn = comm_->TryTurn();
-  const nccl::Comm comm = turn.owns_lock() ? comm_->get() : nullptr;
+  if (comm_->is_aborted()) return comm_->failure();
+  const NcclHandle::CallLock call_lock = comm_->TryLockForCall();
+  const nccl::Comm comm = call_lock.owns_lock() ? comm_->get() : nullptr;
   if (comm == nullptr) return comm_->failure();
   nccl::Result state = nccl::Result::kSuccess;
-  const nccl::Result asked = library_->api().get_async_error(comm, &state);
-  if (asked != nccl::Result::kSuccess) state = asked;
-  return IsTaken(state) ? Status::Ok() : Failed("operations under way failed", state);
+  const nccl::Result query_result = library_->api().get_async_error(comm, &state);
+  if (query_result != nccl::Result::kSuccess) state = query_result;
+  return IsAccepted(state) ? Status::Ok() : AbortWithError("asynchronous error", state);
 }
 
 Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std::size_t bytes) {
   const nccl::Api& api = library_->api();
   if (api.register_buffer == nullptr || api.deregister_buffer == nullptr) return nullptr;
-  const NcclHandle::Turn turn = comm_->TakeTurn();
+  const NcclHandle::CallLock call_lock = comm_->LockForCall();
   const nccl::Comm comm = comm_->get();
   if (comm == nullptr) return Fail(comm_->failure());
   void* registration = nullptr;
-  const nccl::Result made = api.register_buffer(comm, memory, bytes, &registration);
-  if (made != nccl::Result::kSuccess) {
-    return Fail(Error(StatusCode::kResource, "{} cannot register {} bytes: {}{}; {}", Where(),
-                      bytes, api.get_error_string(made), LastError(api, comm), HintFor(made)));
+  const nccl::Result result = api.register_buffer(comm, memory, bytes, &registration);
+  if (result != nccl::Result::kSuccess) {
+    return Fail(Error(StatusCode::kResource, "{} cannot register {} bytes: {}{}; {}", ErrorPrefix(),
+                      bytes, api.get_error_string(result), LastError(api, comm), HintFor(result)));
   }
   if (registration == nullptr) return nullptr;
-  return std::shared_ptr<void>(registration, [of = comm_](void* given) {
-    if (of->is_over()) return;  // what has ended takes it along
-    const NcclHandle::Turn own = of->TakeTurn();
-    if (of->get() != nullptr) of->api().deregister_buffer(of->get(), given);
+  return std::shared_ptr<void>(registration, [handle = comm_](void* nccl_registration) {
+    if (handle->is_closed()) return;  // teardown releases all registrations
+    const NcclHandle::CallLock lock = handle->LockForCall();
+    if (handle->get() != nullptr) handle->api().deregister_buffer(handle->get(), nccl_registration);
   });
 }
 
 Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Split(int color,
                                                                   NcclCommunicatorOptions options) {
-  constexpr std::string_view kWhat = "cannot split a group";
-  const auto draft = std::make_shared<NcclInitState>();
+  constexpr std::string_view kErrorContext = "cannot split the communicator";
+  const auto init_state = std::make_shared<NcclInitState>();
   {
-    const NcclHandle::Turn turn = comm_->TakeTurn();
+    const NcclHandle::CallLock call_lock = comm_->LockForCall();
     const nccl::Comm comm = comm_->get();
     if (comm == nullptr) return Fail(comm_->failure());
-    comm_->BeginPart(draft);
-    const nccl::Result begun =
-        library_->api().split(comm, color, options.rank, &draft->comm, &draft->config);
-    if (!IsTaken(begun)) return Fail(Failed(kWhat, begun));
+    comm_->SetPendingSplit(init_state);
+    const nccl::Result result =
+        library_->api().split(comm, color, options.rank, &init_state->comm, &init_state->config);
+    if (!IsAccepted(result)) return Fail(AbortWithError(kErrorContext, result));
   }
-  // NCCL writes the draft until the parent is ready, or has been aborted.
-  if (Status status = AwaitCall(kWhat); !status.ok()) return Fail(status);
-  std::unique_ptr<NcclCommunicator> made(new NcclCommunicator(library_, std::move(options)));
+  // NCCL may write to init_state until the parent is ready or has been aborted.
+  if (Status status = AwaitCall(kErrorContext); !status.ok()) return Fail(status);
+  std::unique_ptr<NcclCommunicator> created(new NcclCommunicator(library_, std::move(options)));
   {
-    const NcclHandle::Turn turn = comm_->TakeTurn();
+    const NcclHandle::CallLock call_lock = comm_->LockForCall();
     if (comm_->get() == nullptr) return Fail(comm_->failure());
-    comm_->BeginPart(nullptr);
-    if (draft->comm == nullptr) {
-      return Fail(Error(StatusCode::kInternal, "{} {}: NCCL made no part", Where(), kWhat));
+    comm_->SetPendingSplit(nullptr);
+    if (init_state->comm == nullptr) {
+      return Fail(
+          Error(StatusCode::kInternal, "{} {}: NCCL returned null", ErrorPrefix(), kErrorContext));
     }
-    made->comm_->Begin(draft);
+    created->comm_->Adopt(init_state);
   }
-  const Duration timeout = made->options_.timeout;
-  if (Status status = made->AwaitReady(kWhat, timeout, made->Deadline()); !status.ok()) {
+  const Duration timeout = created->options_.timeout;
+  if (Status status = created->AwaitReady(kErrorContext, timeout, created->Deadline());
+      !status.ok()) {
     return Fail(status);
   }
-  return made;
+  return created;
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// The ranks of a process set on one device each.
+// An NCCL communicator for a process set, with timeouts and asynchronous abort.
 #pragma once
 
 #include <chrono>
@@ -20,79 +20,77 @@ namespace hora {
 struct NcclCommunicatorOptions {
   int rank = 0;
   int size = 1;
-  int device = 0;                        // the calling thread's, too
-  RankMap names;                         // for texts
-  std::string name;                      // of the process set, for texts
-  Duration timeout{};                    // of creation
-  std::optional<Duration> call_timeout;  // of a call that is in progress; none: the same
-  std::function<Status()>
-      abort_reason;  // why the group has ended elsewhere; any thread; may be empty
-  std::function<void()>
-      set_device;  // makes the device that of a thread of NCCL's end; may be empty
-  Duration shutdown_timeout = std::chrono::seconds(5);  // what the end, and an abort, get in End()
+  int device = 0;                        // must be the calling thread's current device
+  RankMap names;                         // global ranks, for error messages
+  std::string name;                      // name of the process set, for error messages
+  Duration timeout{};                    // for creation
+  std::optional<Duration> call_timeout;  // for an in-progress call; defaults to `timeout`
+  std::function<Status()> abort_reason;  // non-OK once the group is aborted; thread-safe; optional
+  std::function<void()> set_device;      // sets the device of a teardown thread; optional
+  Duration shutdown_timeout = std::chrono::seconds(5);  // for each of finalize and abort
 };
 
-// Owns a communicator that was created without blocking, so that every wait for it has a deadline
-// and ends soon when the group does. One thread at a time calls NCCL through it; Check, Abort and
-// giving a registration back come from any thread. A failure is known to every caller at once, and
-// nobody waits for the abort that it begins but End.
+// Owns a non-blocking NCCL communicator, so every wait has a deadline and ends promptly when the
+// group is aborted. Check, Abort and releasing a registration are thread-safe; other methods need
+// external synchronization. A failure is visible to all callers immediately. It starts an
+// asynchronous abort, which only Shutdown waits for.
 class NcclCommunicator {
  public:
-  // All ranks call it. The unique id, or why rank 0 has none, travels by `share_id`. kTimeout: it
-  // took longer than the patience; else what NCCL, `share_id` or options.lost said.
+  // Collective. `exchange_id` distributes the unique ID, or rank 0's error. Returns kTimeout after
+  // options.timeout, or the error from NCCL, `exchange_id` or options.abort_reason.
   static Result<std::unique_ptr<NcclCommunicator>> Create(
-      std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& share_id,
+      std::shared_ptr<const NcclLibrary> library, const UniqueIdExchange& exchange_id,
       NcclCommunicatorOptions options);
-  ~NcclCommunicator();  // End
+  ~NcclCommunicator();  // calls Shutdown()
   NcclCommunicator(const NcclCommunicator&) = delete;
   NcclCommunicator& operator=(const NcclCommunicator&) = delete;
 
   const NcclCommunicatorOptions& options() const { return options_; }
   const NcclLibrary& library() const { return *library_; }
 
-  // Calls `start(api, comm)`, which puts operations on a stream, as one group of NCCL's; `what` it
-  // is, for texts. Returns when NCCL has taken them: they are on the stream. Not OK is final: the
-  // communicator was aborted, and the text names the ranks, what NCCL said, and what to look at.
+  // Calls `start(api, comm)` inside an NCCL group and returns once its operations are on the
+  // stream. `op_name` is for error messages. A failure is permanent and aborts the communicator;
+  // its message names the ranks, NCCL's error and a hint.
   using Start = std::function<nccl::Result(const nccl::Api&, nccl::Comm)>;
-  Status Enqueue(std::string_view what, const Start& start);
+  Status Enqueue(std::string_view op_name, const Start& start);
 
-  // What has gone wrong with operations that are on a stream: asks NCCL, unless somebody is just
-  // calling it, and options.lost. Not OK aborts the communicator, so that streams do not wait for
-  // ever. Neither waits.
+  // Returns an asynchronous error from options.abort_reason or from NCCL, which is skipped while
+  // another thread calls it. An error aborts the communicator to unblock its streams. Neither
+  // blocks.
   Status Check();
   void Abort(const Status& cause);
 
-  // The end, in steps, so that those of several may go on at the same time; nothing else may be
-  // called afterwards. BeginShutdown begins to finalise. AwaitShutdown aborts, without waiting for
-  // that, what has not ended by `until`. End: false: NCCL is still at it; then it is left to
-  // itself, and may use what it was given for ever.
+  // Shutdown in phases, so that several communicators can shut down concurrently. No other method
+  // may be called afterwards. BeginShutdown starts finalizing. AwaitShutdown waits until `until`,
+  // then starts an abort. Shutdown returns false if NCCL still hangs at `deadline`; the
+  // communicator is then leaked, and NCCL may keep using the memory passed to it.
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);
-  bool Shutdown();  // all of it, with options.shutdown_timeout for either wait (at most the
-                    // patience at first)
+  // Runs all phases, waiting options.shutdown_timeout twice (at most options.timeout at first).
+  bool Shutdown();
 
-  // NCCL keeps `memory` registered for this communicator while the returned object lives; null
-  // where the version cannot, or is told not to: the same on all ranks. kResource: it is this
-  // memory that cannot; whoever goes on without it must be sure that the others do, too.
+  // Registers `memory` with NCCL for the lifetime of the returned object. Returns null, on all
+  // ranks, if registration is unsupported or disabled. Returns kResource if this buffer cannot be
+  // registered; a rank may continue without it only if all ranks do.
   Result<std::shared_ptr<void>> Register(std::byte* memory, std::size_t bytes);
 
-  // The ranks of `color` (all call it, in the same order; ≥ 0), by options.rank. options.name is
-  // for texts only. A failure aborts this communicator, too.
+  // Collective. Returns a communicator of the ranks with the same `color` (≥ 0), ordered by
+  // options.rank. A failure also aborts this communicator.
   Result<std::unique_ptr<NcclCommunicator>> Split(int color, NcclCommunicatorOptions options);
 
  private:
   NcclCommunicator(std::shared_ptr<const NcclLibrary> library, NcclCommunicatorOptions options);
-  Status AwaitReady(std::string_view what, Duration timeout, TimePoint deadline);
-  Status AwaitCall(std::string_view what);
+  Status AwaitReady(std::string_view op_name, Duration timeout, TimePoint deadline);
+  Status AwaitCall(std::string_view op_name);
   TimePoint Deadline() const { return SteadyClock::Instance().Now() + options_.timeout; }
-  Status Failed(std::string_view what, nccl::Result result);  // with the turn; aborts
-  std::string Where() const;
+  Status AbortWithError(std::string_view op_name, nccl::Result result);  // requires the call lock
+  std::string ErrorPrefix() const;
 
   const std::shared_ptr<const NcclLibrary> library_;
   const NcclCommunicatorOptions options_;
-  const std::shared_ptr<NcclHandle> comm_;  // shared with registrations, and with its end
-  bool is_left_ = false;
+  const std::shared_ptr<NcclHandle> comm_;  // shared with registrations and teardown threads
+  bool is_leaked_ = false;
 };
 
 }  // namespace hora

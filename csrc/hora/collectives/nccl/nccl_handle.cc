@@ -21,10 +21,10 @@ NcclInitState::NcclInitState()
              .net_name = nullptr,
              .split_share = nccl::kUndefined} {}
 
-void NcclHandle::Begin(std::shared_ptr<NcclInitState> draft) {
-  comm_ = draft->comm;
-  own_ = std::move(draft);
-  begun_.store(true);
+void NcclHandle::Adopt(std::shared_ptr<NcclInitState> init_state) {
+  comm_ = init_state->comm;
+  init_state_ = std::move(init_state);
+  adopted_.store(true);
 }
 
 void NcclHandle::FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline) {
@@ -36,111 +36,112 @@ Status NcclHandle::failure() const {
   return failure_;
 }
 
-void NcclHandle::Lose(const Status& cause) {
+void NcclHandle::BeginAbort(const Status& cause) {
   {
     const std::lock_guard lock(failure_mutex_);
     if (!failure_.ok()) return;
     failure_ = cause;
   }
-  lost_.store(1);
-  FutexWakeAll(lost_);
-  Aside(&NcclHandle::AbortNow);
+  aborted_.store(1);
+  FutexWakeAll(aborted_);
+  StartTeardownThread(&NcclHandle::RunAbort);
 }
 
-void NcclHandle::Finish() {
-  if (!begun_.load() || ending_.exchange(true) || is_lost()) return;
-  Aside(&NcclHandle::FinishNow);
+void NcclHandle::BeginFinalize() {
+  if (!adopted_.load() || finalizing_.exchange(true) || is_aborted()) return;
+  StartTeardownThread(&NcclHandle::RunFinalize);
 }
 
 bool NcclHandle::AwaitShutdown(TimePoint deadline) {
-  if (!begun_.load()) return true;
-  while (ended_.load() == 0 && SteadyClock::Instance().Now() < deadline) {
-    FutexSleep(ended_, deadline);
+  if (!adopted_.load()) return true;
+  while (teardown_done_.load() == 0 && SteadyClock::Instance().Now() < deadline) {
+    FutexSleep(teardown_done_, deadline);
   }
-  return ended_.load() != 0;
+  return teardown_done_.load() != 0;
 }
 
-// Without a thread to end it on it stays, and whoever awaits the end says so.
-void NcclHandle::Aside(void (NcclHandle::*end)()) {
-  if (!begun_.load()) return;
+// If no thread can be started, the communicator is leaked and AwaitShutdown times out.
+void NcclHandle::StartTeardownThread(void (NcclHandle::*teardown)()) {
+  if (!adopted_.load()) return;
   {
-    const std::lock_guard lock(aside_mutex_);
-    if (has_ended_) return;
-    ++aside_;
+    const std::lock_guard lock(teardown_mutex_);
+    if (is_destroyed_) return;
+    ++teardown_threads_;
   }
   try {
-    std::thread([self = shared_from_this(), end] {
-      if (self->enter_) self->enter_();
-      ((*self).*end)();
-      self->LeaveAside();
+    std::thread([self = shared_from_this(), teardown] {
+      if (self->set_device_) self->set_device_();
+      ((*self).*teardown)();
+      self->ExitTeardownThread();
     }).detach();
   } catch (const std::system_error&) {
-    LeaveAside();
+    ExitTeardownThread();
   }
 }
 
-// Nobody waits for the thread itself: at the end of the process, what it lets go of after the end
-// is known would go beside static destructors.
-void NcclHandle::LeaveAside() {
+// Releases the library and the callback before it signals completion. The thread is never joined,
+// so releasing them later could race with static destructors at process exit.
+void NcclHandle::ExitTeardownThread() {
   std::shared_ptr<const NcclLibrary> library;
   std::function<void()> set_device;
   {
-    const std::lock_guard lock(aside_mutex_);
-    if (--aside_ != 0 || !has_ended_) return;
+    const std::lock_guard lock(teardown_mutex_);
+    if (--teardown_threads_ != 0 || !is_destroyed_) return;
     library = std::move(library_);
-    set_device = std::move(enter_);
+    set_device = std::move(set_device_);
   }
   library = nullptr;
   set_device = nullptr;
-  ended_.store(1);
-  FutexWakeAll(ended_);
+  teardown_done_.store(1);
+  FutexWakeAll(teardown_done_);
 }
 
-void NcclHandle::Ended() {
-  const std::lock_guard lock(aside_mutex_);
-  has_ended_ = true;
+void NcclHandle::MarkDestroyed() {
+  const std::lock_guard lock(teardown_mutex_);
+  is_destroyed_ = true;
 }
 
-void NcclHandle::AbortNow() {
+void NcclHandle::RunAbort() {
   nccl::Comm comm = nullptr;
-  std::shared_ptr<NcclInitState> part;
+  std::shared_ptr<NcclInitState> child;
   {
-    const Turn turn = TakeTurn();  // whoever is in a call comes back first: NCCL wants it so
-    if (std::exchange(taken_, true)) return;
+    const CallLock call_lock = LockForCall();  // NCCL requires that no other call is running
+    if (std::exchange(is_claimed_, true)) return;
     comm = std::exchange(comm_, nullptr);
-    part = std::exchange(part_, nullptr);
+    child = std::exchange(pending_split_, nullptr);
   }
   if (comm != nullptr) api().abort(comm);
-  if (part != nullptr && part->comm != nullptr) api().abort(part->comm);
-  Ended();
+  if (child != nullptr && child->comm != nullptr) api().abort(child->comm);
+  MarkDestroyed();
 }
 
-void NcclHandle::FinishNow() {
+void NcclHandle::RunFinalize() {
   nccl::Result state = nccl::Result::kInProgress;
-  for (bool begun = false; state == nccl::Result::kInProgress; begun = true) {
-    if (begun) SleepUnlessLost(SteadyClock::Instance().Now() + kNcclNap);
-    const Turn turn = TakeTurn();
-    if (is_lost()) return;  // the abort has begun
-    if (!begun) {
+  for (bool started = false; state == nccl::Result::kInProgress; started = true) {
+    if (started) SleepUnlessAborted(SteadyClock::Instance().Now() + kNcclPollInterval);
+    const CallLock call_lock = LockForCall();
+    if (is_aborted()) return;  // the abort takes over
+    if (!started) {
       state = api().finalize(comm_);
-      if (state == nccl::Result::kSuccess) state = nccl::Result::kInProgress;  // it has begun
-    } else if (const nccl::Result asked = api().get_async_error(comm_, &state);
-               asked != nccl::Result::kSuccess) {
-      state = asked;
+      // finalize is asynchronous
+      if (state == nccl::Result::kSuccess) state = nccl::Result::kInProgress;
+    } else if (const nccl::Result query_result = api().get_async_error(comm_, &state);
+               query_result != nccl::Result::kSuccess) {
+      state = query_result;
     }
   }
   if (state != nccl::Result::kSuccess) {
-    return Lose(
-        Error(StatusCode::kInternal, "NCCL cannot end a group: {}", api().get_error_string(state)));
+    return BeginAbort(
+        Error(StatusCode::kInternal, "ncclCommFinalize failed: {}", api().get_error_string(state)));
   }
   nccl::Comm comm = nullptr;
   {
-    const Turn turn = TakeTurn();
-    if (std::exchange(taken_, true)) return;
+    const CallLock call_lock = LockForCall();
+    if (std::exchange(is_claimed_, true)) return;
     comm = std::exchange(comm_, nullptr);
   }
   api().destroy(comm);
-  Ended();
+  MarkDestroyed();
 }
 
 }  // namespace hora

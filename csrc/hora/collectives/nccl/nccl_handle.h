@@ -1,4 +1,4 @@
-// NCCL's own communicator: whose turn it is to call it, and how it ends.
+// Owns a raw ncclComm_t: serializes the calls on it and tears it down on a separate thread.
 #pragma once
 
 #include <atomic>
@@ -10,85 +10,86 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/status.h"
+#include "hora/base/thread_annotations.h"
 #include "hora/collectives/nccl/nccl_library.h"
 
 namespace hora {
 
-inline constexpr Duration kNcclNap = std::chrono::microseconds(200);  // between questions to NCCL
+inline constexpr Duration kNcclPollInterval = std::chrono::microseconds(200);
 
-// What NCCL reads, and writes until the very end, while it makes a communicator.
+// Memory that NCCL reads and writes asynchronously while it creates a communicator.
 struct NcclInitState {
   nccl::Comm comm = nullptr;
-  nccl::Config config{};  // without blocking
+  nccl::Config config{};  // non-blocking
 
   NcclInitState();
 };
 
-// Owns a communicator. One thread at a time calls NCCL through it: whoever has the turn. Its end is
-// a thread of its own, since NCCL's knows no deadline: finalize, destroy and abort may wait for a
-// kernel that never ends. Whoever waits does so with a deadline; what has not ended by then is left
-// to that thread, with the library and all that the communicator has. Any thread may call anything;
-// only TakeTurn and AwaitShutdown block, nothing fails.
+// Every NCCL call on the communicator requires the call lock. Teardown runs on a detached thread,
+// because ncclCommFinalize, ncclCommDestroy and ncclCommAbort have no timeout and may wait forever
+// for a kernel. If AwaitShutdown times out, that thread keeps the communicator and the library
+// alive. Thread-safe. Only LockForCall and AwaitShutdown block, and no method fails.
 class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
  public:
-  // `set_device` is called by the thread of the end: it makes the device the thread's; may be
-  // empty.
+  // A teardown thread first calls `set_device`, unless it is empty.
   NcclHandle(std::shared_ptr<const NcclLibrary> library, std::function<void()> set_device)
-      : library_(std::move(library)), enter_(std::move(set_device)) {}
+      : library_(std::move(library)), set_device_(std::move(set_device)) {}
 
   const nccl::Api& api() const { return library_->api(); }
 
-  using Turn = std::unique_lock<std::mutex>;
-  Turn TakeTurn() { return Turn(turn_); }
-  Turn TryTurn() { return Turn(turn_, std::try_to_lock); }
+  using CallLock = std::unique_lock<std::mutex>;
+  CallLock LockForCall() { return CallLock(call_mutex_); }
+  CallLock TryLockForCall() { return CallLock(call_mutex_, std::try_to_lock); }
 
-  // With a turn:
-  nccl::Comm get() const { return is_over() ? nullptr : comm_; }  // null: lost, or it ends
-  // NCCL has begun to make it. The draft lives as long.
-  void Begin(std::shared_ptr<NcclInitState> draft);
-  // NCCL makes a part of it, which an abort takes along; null: not any more.
-  void BeginPart(std::shared_ptr<NcclInitState> draft) { part_ = std::move(draft); }
+  // The next three methods require the call lock.
+  nccl::Comm get() const { return is_closed() ? nullptr : comm_; }  // null once closed
+  // Takes ownership of a communicator that NCCL has started to create.
+  void Adopt(std::shared_ptr<NcclInitState> init_state);
+  // Sets the child of a running split, which an abort also tears down. Null clears it.
+  void SetPendingSplit(std::shared_ptr<NcclInitState> init_state) {
+    pending_split_ = std::move(init_state);
+  }
 
-  // Nobody is to call it any more; begins the abort, unless it ends already. The first cause stays.
-  void Lose(const Status& cause);
-  Status failure() const;  // OK: it was not lost
-  bool is_lost() const { return lost_.load() != 0; }
-  bool is_over() const { return is_lost() || ending_.load(); }
-  void SleepUnlessLost(TimePoint deadline) { FutexSleep(lost_, deadline); }
+  // Closes the handle and starts an abort, unless it is already destroyed. Keeps the first cause.
+  void BeginAbort(const Status& cause);
+  Status failure() const;  // OK unless aborted
+  bool is_aborted() const { return aborted_.load() != 0; }
+  bool is_closed() const { return is_aborted() || finalizing_.load(); }
+  void SleepUnlessAborted(TimePoint deadline) { FutexSleep(aborted_, deadline); }
 
-  // Begins the orderly end, which waits for streams and graphs.
-  void Finish();
-  bool AwaitShutdown(TimePoint deadline);  // false: not yet
+  // Starts a graceful teardown, which waits for the enqueued operations.
+  void BeginFinalize();
+  bool AwaitShutdown(TimePoint deadline);  // returns false on timeout
 
  private:
   static void FutexSleep(std::atomic<std::uint32_t>& word, TimePoint deadline);
-  void Aside(void (NcclHandle::*end)());
-  void FinishNow();
-  void AbortNow();
-  void Ended();  // by a thread aside, of which the last one tells
-  void LeaveAside();
+  void StartTeardownThread(void (NcclHandle::*teardown)());
+  void RunFinalize();
+  void RunAbort();
+  void MarkDestroyed();  // the last teardown thread to exit then signals completion
+  void ExitTeardownThread();
 
-  // Gone once it has ended; read with the turn while get() gives something, and by threads aside.
+  // Released after teardown. Used by teardown threads, or under the call lock while get() is set.
   std::shared_ptr<const NcclLibrary> library_;
-  std::function<void()> enter_;
+  std::function<void()> set_device_;
 
-  std::mutex aside_mutex_;
-  int aside_ = 0;           // aside_mutex_; threads at the end
-  bool has_ended_ = false;  // aside_mutex_
+  std::mutex teardown_mutex_;
+  int teardown_threads_ HORA_GUARDED_BY(teardown_mutex_) = 0;
+  bool is_destroyed_ HORA_GUARDED_BY(teardown_mutex_) = false;
 
-  std::mutex turn_;
-  nccl::Comm comm_ = nullptr;            // turn_
-  bool taken_ = false;                   // turn_; by the thread that ends it
-  std::shared_ptr<NcclInitState> own_;   // turn_
-  std::shared_ptr<NcclInitState> part_;  // turn_
+  std::mutex call_mutex_;
+  nccl::Comm comm_ HORA_GUARDED_BY(call_mutex_) = nullptr;
+  bool is_claimed_ HORA_GUARDED_BY(call_mutex_) = false;  // by a teardown thread
+  std::shared_ptr<NcclInitState> init_state_ HORA_GUARDED_BY(call_mutex_);
+  std::shared_ptr<NcclInitState> pending_split_ HORA_GUARDED_BY(call_mutex_);
 
   mutable std::mutex failure_mutex_;
-  Status failure_;  // failure_mutex_
+  Status failure_ HORA_GUARDED_BY(failure_mutex_);
 
-  std::atomic<bool> begun_{false};
-  std::atomic<bool> ending_{false};
-  std::atomic<std::uint32_t> lost_{0};   // a futex
-  std::atomic<std::uint32_t> ended_{0};  // a futex
+  std::atomic<bool> adopted_{false};
+  std::atomic<bool> finalizing_{false};
+  std::atomic<std::uint32_t> aborted_{0};        // a futex
+  std::atomic<std::uint32_t> teardown_done_{0};  // a futex
 };
 
 }  // namespace hora

@@ -15,13 +15,13 @@ namespace {
 using nccl::Api;
 using nccl::Comm;
 
-constexpr nccl::DataType kBytes = nccl::DataType::kUint8;
+constexpr nccl::DataType kByteType = nccl::DataType::kUint8;
 
-bool Changes(const ElementCopy& element) { return element.scale != 1.0 || element.divisor != 1; }
+bool IsScaled(const ElementCopy& element) { return element.scale != 1.0 || element.divisor != 1; }
 
-// The first that is neither through nor in progress.
-void Join(nccl::Result& all, nccl::Result one) {
-  if (all == nccl::Result::kSuccess || all == nccl::Result::kInProgress) all = one;
+// Accumulates results, keeping the first error.
+void Accumulate(nccl::Result& all, nccl::Result result) {
+  if (all == nccl::Result::kSuccess || all == nccl::Result::kInProgress) all = result;
 }
 
 std::uint64_t TotalOf(const std::vector<std::uint64_t>& bytes) {
@@ -38,30 +38,30 @@ std::uint64_t SizeOfAll(const std::vector<ByteStream>& streams) {
   return bytes;
 }
 
-// Kernels like the beginnings of cache lines.
-std::uint64_t Rounded(std::uint64_t bytes) { return (bytes + 255) / 256 * 256; }
+// Rounds up to 256 bytes, because kernels are faster on aligned addresses.
+std::uint64_t AlignUp256(std::uint64_t bytes) { return (bytes + 255) / 256 * 256; }
 
-// Of NCCL, whose memory all GPUs and NVLink's switches can be given; of a version that has none, as
-// all other memory: on all ranks, whose versions are the same. One that fails alone must not go on
-// with memory of another kind than the others'.
-DeviceMemorySource NcclMemory(const NcclCommunicator& communicator,
-                              const std::shared_ptr<DeviceRuntime>& runtime, int device) {
+// Allocates with ncclMemAlloc, whose memory all GPUs and NVLink switches can access, or from the
+// runtime if NCCL is too old. All ranks have the same version and must use the same kind of memory,
+// so there is no fallback after a failure.
+DeviceMemorySource NcclMemorySource(const NcclCommunicator& communicator,
+                                    const std::shared_ptr<DeviceRuntime>& runtime, int device) {
   DeviceMemorySource plain = DeviceMemorySource::FromRuntime(runtime, device);
   const Api& api = communicator.library().api();
   if (api.mem_alloc == nullptr || api.mem_free == nullptr) return plain;
-  return {
-      .allocate = [&api](std::size_t bytes) -> Result<std::byte*> {
-        void* memory = nullptr;
-        const nccl::Result made = api.mem_alloc(&memory, bytes);
-        if (made == nccl::Result::kSuccess) return static_cast<std::byte*>(memory);
-        return Fail(Error(StatusCode::kResource, "ncclMemAlloc: {} (NCCL_DEBUG=WARN shows more)",
-                          api.get_error_string(made)));
-      },
-      .free =
-          [runtime, free = api.mem_free](std::byte* memory) {
-            const CaptureModeGuard beside(*runtime);
-            static_cast<void>(free(memory));
-          }};
+  return {.allocate = [&api](std::size_t bytes) -> Result<std::byte*> {
+            void* memory = nullptr;
+            const nccl::Result result = api.mem_alloc(&memory, bytes);
+            if (result == nccl::Result::kSuccess) return static_cast<std::byte*>(memory);
+            return Fail(Error(StatusCode::kResource,
+                              "ncclMemAlloc: {} (set NCCL_DEBUG=WARN for details)",
+                              api.get_error_string(result)));
+          },
+          .free =
+              [runtime, free = api.mem_free](std::byte* memory) {
+                const CaptureModeGuard guard(*runtime);
+                static_cast<void>(free(memory));
+              }};
 }
 
 }  // namespace
@@ -71,21 +71,21 @@ NcclFusionMemory::NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime
                                    const ReclaimMemory& reclaim_memory)
     : runtime_(runtime),
       communicator_(communicator),
-      alike_(NcclMemory(communicator, runtime, device), device, reclaim_memory),
-      own_(runtime, device, reclaim_memory) {}
+      shared_(NcclMemorySource(communicator, runtime, device), device, reclaim_memory),
+      local_(runtime, device, reclaim_memory) {}
 
-Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
-  DeviceBuffer& buffer = alike ? alike_ : own_;
+Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool shared) {
+  DeviceBuffer& buffer = shared ? shared_ : local_;
   if (bytes <= buffer.whole().size()) return buffer.whole().data();
-  const CaptureModeGuard beside(*runtime_);  // NCCL's own calls of the driver mind captures
+  const CaptureModeGuard guard(*runtime_);  // NCCL's driver calls would break a capture
   const Result<std::span<std::byte>> memory = buffer.Reserve(bytes);
   if (!memory) {
     const NcclCommunicatorOptions& options = communicator_.options();
     return Fail(Error(memory.error(), "rank {}: {}", options.names.Of(options.rank),
                       memory.error().message()));
   }
-  if (alike) {
-    const std::span<std::byte> whole = buffer.whole();  // what is asked for later lies in it, too
+  if (shared) {
+    const std::span<std::byte> whole = buffer.whole();  // also serves later, larger requests
     auto registration = communicator_.Register(whole.data(), whole.size());
     if (!registration) return Fail(std::move(registration.error()));
     registrations_.push_back(std::move(*registration));
@@ -93,8 +93,8 @@ Result<std::byte*> NcclFusionMemory::Reserve(std::size_t bytes, bool alike) {
   return memory->data();
 }
 
-// Wide numbers are divided at the end, by NCCL itself where the divisor is what it takes. Narrow
-// ones are divided first: the sum of many could leave their range.
+// 32- and 64-bit floats are divided last, by NCCL if the divisor is the group size. Narrower floats
+// are divided first, because their sum could overflow.
 NcclOps::Scaling NcclOps::ScalingOf() const {
   const OpParams& params = call_.params;
   const DType dtype = ComponentOf(params.dtype);
@@ -110,70 +110,70 @@ NcclOps::Scaling NcclOps::ScalingOf() const {
   return scaling;
 }
 
-// A batch of several tensors may lie together on one rank, and apart on another.
-std::byte* NcclOps::Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment) {
+// A fused batch is always packed, because it may be contiguous on only some ranks.
+std::byte* NcclOps::DirectPointer(ByteStream& stream, std::uint64_t bytes, std::size_t alignment) {
   return call_.fused ? nullptr : ContiguousDataOrNull(stream, 0, bytes, alignment);
 }
 
-std::byte* NcclOps::Lying(std::vector<ByteStream>& streams, std::size_t alignment) {
+std::byte* NcclOps::DirectPointer(std::vector<ByteStream>& streams, std::size_t alignment) {
   std::byte* const data = call_.fused ? nullptr : AdjacentDataOrNull(streams);
   return reinterpret_cast<std::uintptr_t>(data) % alignment == 0 ? data : nullptr;
 }
 
-Status NcclOps::CopyPieces(const std::vector<SegmentCopy>& pieces, const ElementCopy& element) {
-  if (pieces.empty()) return Status::Ok();
-  return runtime_.CopyMany(pieces, element, call_.stream);
+Status NcclOps::CopyBatched(const std::vector<SegmentCopy>& copies, const ElementCopy& element) {
+  if (copies.empty()) return Status::Ok();
+  return runtime_.CopyMany(copies, element, call_.stream);
 }
 
 Status NcclOps::Copy(ByteStream& from, ByteStream& to, const ElementCopy& element) {
-  std::vector<SegmentCopy> pieces;
+  std::vector<SegmentCopy> copies;
   const std::size_t size = SizeOf(element.from);
   ForEachSegmentPair(from, to, 0, to.size(),
                      [&](std::byte* source, std::byte* target, std::size_t bytes) {
-                       if (source != target || Changes(element))
-                         pieces.push_back({source, target, bytes / size});
+                       if (source != target || IsScaled(element))
+                         copies.push_back({source, target, bytes / size});
                      });
-  return CopyPieces(pieces, element);
+  return CopyBatched(copies, element);
 }
 
 Status NcclOps::Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element) {
-  std::vector<SegmentCopy> pieces;
+  std::vector<SegmentCopy> copies;
   for (ByteStream& stream : from) {
-    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
-      if (piece.data() != to || Changes(element)) {
-        pieces.push_back({piece.data(), to, piece.size() / SizeOf(element.from)});
+    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+      if (segment.data() != to || IsScaled(element)) {
+        copies.push_back({segment.data(), to, segment.size() / SizeOf(element.from)});
       }
-      to += piece.size();
+      to += segment.size();
     });
   }
-  return CopyPieces(pieces, element);
+  return CopyBatched(copies, element);
 }
 
 Status NcclOps::Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element) {
-  std::vector<SegmentCopy> pieces;
+  std::vector<SegmentCopy> copies;
   for (ByteStream& stream : to) {
-    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
-      pieces.push_back({from, piece.data(), piece.size() / SizeOf(element.from)});
-      from += piece.size();
+    stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+      copies.push_back({from, segment.data(), segment.size() / SizeOf(element.from)});
+      from += segment.size();
     });
   }
-  return CopyPieces(pieces, element);
+  return CopyBatched(copies, element);
 }
 
 Status NcclOps::ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element) {
-  if (!Changes(element) || bytes == 0) return Status::Ok();
-  return CopyPieces({{data, data, bytes / SizeOf(element.from)}}, element);
+  if (!IsScaled(element) || bytes == 0) return Status::Ok();
+  return CopyBatched({{data, data, bytes / SizeOf(element.from)}}, element);
 }
 
-Status NcclOps::Neutral(std::byte* to, std::uint64_t bytes) {
+Status NcclOps::FillNeutral(std::byte* to, std::uint64_t bytes) {
   const NeutralElement neutral(call_.params.dtype, call_.params.reduce_op);
   return runtime_.Fill(to, neutral.bytes(), bytes / neutral.bytes().size(), call_.stream);
 }
 
-Status NcclOps::Alone() {
+Status NcclOps::RunSingleRank() {
   const OpParams& params = call_.params;
   if (params.kind == OpKind::kBarrier || params.kind == OpKind::kJoin) return Status::Ok();
-  ElementCopy element = Bytes();
+  ElementCopy element = ByteCopy();
   if (params.kind == OpKind::kAllreduce || params.kind == OpKind::kReducescatter) {
     element.from = element.to = ComponentOf(params.dtype);
     if (params.dtype != DType::kBool) {
@@ -189,20 +189,20 @@ Status NcclOps::Allreduce(const NcclReduction& reduction) {
   if (bytes == 0) return Status::Ok();
   const Scaling scaling = ScalingOf();
   const std::size_t size = SizeOf(scaling.before.from);
-  std::byte* const lying = Lying(call_.outputs[0], bytes, size);
-  std::byte* work = lying;
+  std::byte* const direct = DirectPointer(call_.outputs[0], bytes, size);
+  std::byte* work = direct;
   if (work == nullptr) {
-    const Result<std::byte*> memory = Memory(bytes);
+    const Result<std::byte*> memory = ReserveScratch(bytes);
     if (!memory) return memory.error();
     work = *memory;
   }
-  const bool brings = !call_.absent.Contains(communicator_->options().rank);
+  const bool contributes = !call_.absent.Contains(communicator_->options().rank);
   std::byte* from = nullptr;
-  if (brings && !Changes(scaling.before)) from = Lying(call_.inputs[0], bytes, size);
+  if (contributes && !IsScaled(scaling.before)) from = DirectPointer(call_.inputs[0], bytes, size);
   Status status;
   if (from == nullptr) {
     from = work;
-    status = brings ? Pack(call_.inputs, work, scaling.before) : Neutral(work, bytes);
+    status = contributes ? Pack(call_.inputs, work, scaling.before) : FillNeutral(work, bytes);
   }
   if (!status.ok()) return status;
   const nccl::RedOp op = scaling.by_nccl ? nccl::RedOp::kAvg : reduction.op;
@@ -210,87 +210,88 @@ Status NcclOps::Allreduce(const NcclReduction& reduction) {
     return api.all_reduce(from, work, bytes / size, reduction.type, op, comm, call_.stream.native);
   });
   if (!status.ok()) return status;
-  return lying == nullptr ? Unpack(work, call_.outputs, scaling.after)
-                          : ScaleInPlace(work, bytes, scaling.after);
+  return direct == nullptr ? Unpack(work, call_.outputs, scaling.after)
+                           : ScaleInPlace(work, bytes, scaling.after);
 }
 
 Status NcclOps::Reducescatter(const NcclReduction& reduction) {
-  const std::vector<std::uint64_t>& shares = call_.bytes_per_rank;
-  const std::uint64_t total = TotalOf(shares);
+  const std::vector<std::uint64_t>& sizes = call_.bytes_per_rank;
+  const std::uint64_t total = TotalOf(sizes);
   if (total == 0) return Status::Ok();
   const int self = communicator_->options().rank;
-  const std::uint64_t own = shares[static_cast<std::size_t>(self)];
+  const std::uint64_t own = sizes[static_cast<std::size_t>(self)];
   const Scaling scaling = ScalingOf();
   const std::size_t size = SizeOf(scaling.before.from);
-  std::byte* from = Changes(scaling.before) ? nullptr : Lying(call_.inputs, size);
-  std::byte* const lying = Lying(call_.outputs[0], own, size);
+  std::byte* from = IsScaled(scaling.before) ? nullptr : DirectPointer(call_.inputs, size);
+  std::byte* const direct = DirectPointer(call_.outputs[0], own, size);
   const bool packs = from == nullptr;
-  std::byte* to = lying;
-  if (packs || lying == nullptr) {
-    const Result<std::byte*> memory = Memory(Rounded(total) + own);
+  std::byte* to = direct;
+  if (packs || direct == nullptr) {
+    const Result<std::byte*> memory = ReserveScratch(AlignUp256(total) + own);
     if (!memory) return memory.error();
     if (packs) from = *memory;
-    if (lying == nullptr) to = *memory + Rounded(total);
+    if (direct == nullptr) to = *memory + AlignUp256(total);
   }
   Status status = packs ? Pack(call_.inputs, from, scaling.before) : Status::Ok();
   if (!status.ok()) return status;
   const nccl::RedOp op = scaling.by_nccl ? nccl::RedOp::kAvg : reduction.op;
   void* const stream = call_.stream.native;
   status = communicator_->Enqueue("reducescatter", [&](const Api& api, Comm comm) {
-    if (AreEqual(shares)) {
+    if (AreEqual(sizes)) {
       return api.reduce_scatter(from, to, own / size, reduction.type, op, comm, stream);
     }
     nccl::Result all = nccl::Result::kSuccess;
     std::byte* part = from;
     for (int rank = 0; rank < call_.size; ++rank) {
-      const std::uint64_t bytes = shares[static_cast<std::size_t>(rank)];
+      const std::uint64_t bytes = sizes[static_cast<std::size_t>(rank)];
       if (bytes != 0) {
-        Join(all, api.reduce(part, rank == self ? to : nullptr, bytes / size, reduction.type, op,
-                             rank, comm, stream));
+        Accumulate(all, api.reduce(part, rank == self ? to : nullptr, bytes / size, reduction.type,
+                                   op, rank, comm, stream));
       }
       part += bytes;
     }
     return all;
   });
   if (!status.ok()) return status;
-  return lying == nullptr ? Unpack(to, call_.outputs, scaling.after)
-                          : ScaleInPlace(to, own, scaling.after);
+  return direct == nullptr ? Unpack(to, call_.outputs, scaling.after)
+                           : ScaleInPlace(to, own, scaling.after);
 }
 
 Status NcclOps::Allgather() {
-  const std::vector<std::uint64_t>& shares = call_.bytes_per_rank;
-  const std::uint64_t total = TotalOf(shares);
+  const std::vector<std::uint64_t>& sizes = call_.bytes_per_rank;
+  const std::uint64_t total = TotalOf(sizes);
   if (total == 0) return Status::Ok();
-  const std::uint64_t own = shares[static_cast<std::size_t>(communicator_->options().rank)];
-  std::byte* from = Lying(call_.inputs[0], own, 1);
-  std::byte* const lying = Lying(call_.outputs, 1);
+  const std::uint64_t own = sizes[static_cast<std::size_t>(communicator_->options().rank)];
+  std::byte* from = DirectPointer(call_.inputs[0], own, 1);
+  std::byte* const direct = DirectPointer(call_.outputs, 1);
   const bool packs = from == nullptr && own != 0;
-  std::byte* to = lying;
-  if (packs || lying == nullptr) {
-    const Result<std::byte*> memory = Memory(Rounded(total) + own);
+  std::byte* to = direct;
+  if (packs || direct == nullptr) {
+    const Result<std::byte*> memory = ReserveScratch(AlignUp256(total) + own);
     if (!memory) return memory.error();
-    if (lying == nullptr) to = *memory;
-    if (packs) from = *memory + Rounded(total);
+    if (direct == nullptr) to = *memory;
+    if (packs) from = *memory + AlignUp256(total);
   }
-  Status status = packs ? Pack(call_.inputs, from, Bytes()) : Status::Ok();
+  Status status = packs ? Pack(call_.inputs, from, ByteCopy()) : Status::Ok();
   if (!status.ok()) return status;
   void* const stream = call_.stream.native;
   status = communicator_->Enqueue("allgather", [&](const Api& api, Comm comm) {
-    if (AreEqual(shares)) return api.all_gather(from, to, own, kBytes, comm, stream);
+    if (AreEqual(sizes)) return api.all_gather(from, to, own, kByteType, comm, stream);
     nccl::Result all = nccl::Result::kSuccess;
     std::byte* part = to;
     for (int rank = 0; rank < call_.size; ++rank) {
-      const std::uint64_t bytes = shares[static_cast<std::size_t>(rank)];
+      const std::uint64_t bytes = sizes[static_cast<std::size_t>(rank)];
       const bool is_root = rank == communicator_->options().rank;
       if (bytes != 0) {
-        Join(all, api.broadcast(is_root ? from : part, part, bytes, kBytes, rank, comm, stream));
+        Accumulate(
+            all, api.broadcast(is_root ? from : part, part, bytes, kByteType, rank, comm, stream));
       }
       part += bytes;
     }
     return all;
   });
   if (!status.ok()) return status;
-  return lying == nullptr ? Unpack(to, call_.outputs, Bytes()) : Status::Ok();
+  return direct == nullptr ? Unpack(to, call_.outputs, ByteCopy()) : Status::Ok();
 }
 
 Status NcclOps::Broadcast() {
@@ -298,45 +299,45 @@ Status NcclOps::Broadcast() {
   if (bytes == 0) return Status::Ok();
   const int root = call_.params.root_rank;
   const bool is_root = communicator_->options().rank == root;
-  // The root's own output is a copy of its input: not by way of NCCL, which works in place there.
+  // NCCL broadcasts in place from the root's input, so the root copies its own output.
   std::vector<ByteStream>& streams = is_root ? call_.inputs : call_.outputs;
-  std::byte* const lying = Lying(streams[0], bytes, 1);
-  std::byte* data = lying;
+  std::byte* const direct = DirectPointer(streams[0], bytes, 1);
+  std::byte* data = direct;
   if (data == nullptr) {
-    const Result<std::byte*> memory = Memory(bytes);
+    const Result<std::byte*> memory = ReserveScratch(bytes);
     if (!memory) return memory.error();
     data = *memory;
   }
-  Status status = is_root && lying == nullptr ? Pack(streams, data, Bytes()) : Status::Ok();
+  Status status = is_root && direct == nullptr ? Pack(streams, data, ByteCopy()) : Status::Ok();
   if (!status.ok()) return status;
   status = communicator_->Enqueue("broadcast", [&](const Api& api, Comm comm) {
-    return api.broadcast(data, data, bytes, kBytes, root, comm, call_.stream.native);
+    return api.broadcast(data, data, bytes, kByteType, root, comm, call_.stream.native);
   });
   if (!status.ok()) return status;
-  if (is_root) return Copy(call_.inputs[0], call_.outputs[0], Bytes());
-  return lying != nullptr ? Status::Ok() : Unpack(data, streams, Bytes());
+  if (is_root) return Copy(call_.inputs[0], call_.outputs[0], ByteCopy());
+  return direct != nullptr ? Status::Ok() : Unpack(data, streams, ByteCopy());
 }
 
 Status NcclOps::Alltoall() {
   if (TotalOf(call_.bytes_per_rank) == 0) return Status::Ok();
-  // Own bytes are copied, but where there are no others NCCL gets them: it is called to be tried.
+  // This rank's own part is copied, except in a group of one, which is meant to exercise NCCL.
   const std::size_t self = call_.size == 1
                                ? call_.inputs.size()
                                : static_cast<std::size_t>(communicator_->options().rank);
-  std::byte* from = Lying(call_.inputs, 1);
-  std::byte* to = Lying(call_.outputs, 1);
+  std::byte* from = DirectPointer(call_.inputs, 1);
+  std::byte* to = DirectPointer(call_.outputs, 1);
   const bool packs = from == nullptr, unpacks = to == nullptr;
   if (packs || unpacks) {
-    const std::uint64_t sent = Rounded(SizeOfAll(call_.inputs));
-    const Result<std::byte*> memory = Memory(sent + SizeOfAll(call_.outputs));
+    const std::uint64_t sent = AlignUp256(SizeOfAll(call_.inputs));
+    const Result<std::byte*> memory = ReserveScratch(sent + SizeOfAll(call_.outputs));
     if (!memory) return memory.error();
     if (packs) from = *memory;
     if (unpacks) to = *memory + sent;
   }
   Status status;
-  if (call_.size != 1) status = Copy(call_.inputs[self], call_.outputs[self], Bytes());
+  if (call_.size != 1) status = Copy(call_.inputs[self], call_.outputs[self], ByteCopy());
   if (!status.ok()) return status;
-  if (packs) status = Pack(call_.inputs, from, Bytes());
+  if (packs) status = Pack(call_.inputs, from, ByteCopy());
   if (!status.ok()) return status;
   void* const stream = call_.stream.native;
   status = communicator_->Enqueue("alltoall", [&](const Api& api, Comm comm) {
@@ -347,9 +348,9 @@ Status NcclOps::Alltoall() {
       const std::size_t sends = call_.inputs[peer].size(), receives = call_.outputs[peer].size();
       const int rank = static_cast<int>(peer);
       if (peer != self && sends != 0)
-        Join(all, api.send(source, sends, kBytes, rank, comm, stream));
+        Accumulate(all, api.send(source, sends, kByteType, rank, comm, stream));
       if (peer != self && receives != 0) {
-        Join(all, api.recv(target, receives, kBytes, rank, comm, stream));
+        Accumulate(all, api.recv(target, receives, kByteType, rank, comm, stream));
       }
       source += sends;
       target += receives;
@@ -357,17 +358,17 @@ Status NcclOps::Alltoall() {
     return all;
   });
   if (!status.ok() || !unpacks) return status;
-  // Own bytes are there already, and what lies in their place here means nothing.
+  // Skip this rank's own part: it is already copied, and its slot in the buffer is uninitialized.
   std::byte* part = to;
-  std::vector<SegmentCopy> pieces;
+  std::vector<SegmentCopy> copies;
   for (std::size_t peer = 0; peer < call_.outputs.size(); ++peer) {
     ByteStream& output = call_.outputs[peer];
-    output.ForEachSegment(0, output.size(), [&](std::span<std::byte> piece) {
-      if (peer != self) pieces.push_back({part, piece.data(), piece.size()});
-      part += piece.size();
+    output.ForEachSegment(0, output.size(), [&](std::span<std::byte> segment) {
+      if (peer != self) copies.push_back({part, segment.data(), segment.size()});
+      part += segment.size();
     });
   }
-  return CopyPieces(pieces, Bytes());
+  return CopyBatched(copies, ByteCopy());
 }
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// The operations on device memory, put on a stream.
+// Translates a CollectiveCall on device memory into NCCL calls and copy kernels.
 #pragma once
 
 #include <cstddef>
@@ -13,41 +13,39 @@
 
 namespace hora {
 
-// The memory that operations pass through; one thread at a time. There are two pieces. What all
-// ranks pass through alike is NCCL's own where it has some, and registered with it. What one rank
-// alone may need, because of how its tensors lie, is neither: of registered memory NCCL wants that
-// all ranks of an operation use it or none, and may wait for ever otherwise. So a rank that gets
-// none, or cannot register it, must not go on without: it fails. The communicator ends before this
-// does; its library stays open.
+// Device scratch memory, as two buffers. The shared buffer serves calls in which all ranks use
+// scratch memory; it is allocated by NCCL, if supported, and registered with the communicator. The
+// local buffer serves a rank whose own tensor layout needs it, and is not registered: NCCL may hang
+// unless all or none of the ranks pass registered memory. For the same reason, failing to allocate
+// or register is fatal. The communicator must be shut down first. Not thread-safe.
 class NcclFusionMemory {
  public:
   NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
                    NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory);
 
-  // `alike`: all ranks ask for some in this very call. The device is current to the caller.
-  // Beside all captures. kResource names the rank, and what DeviceBuffer or NCCL says; the group
-  // has to end then.
-  Result<std::byte*> Reserve(std::size_t bytes, bool alike);
+  // Returns `bytes` bytes of the shared buffer if all ranks request it in this call, else of the
+  // local buffer. The device must be current. Does not disturb graph captures. Returns kResource,
+  // with the rank and the cause, on failure; the caller must then abort the group.
+  Result<std::byte*> Reserve(std::size_t bytes, bool shared);
 
  private:
   const std::shared_ptr<DeviceRuntime> runtime_;
   NcclCommunicator& communicator_;
-  DeviceBuffer alike_;
-  DeviceBuffer own_;
-  std::vector<std::shared_ptr<void>> registrations_;  // streams may still use outgrown memory
+  DeviceBuffer shared_;
+  DeviceBuffer local_;
+  std::vector<std::shared_ptr<void>> registrations_;  // streams may still use earlier buffers
 };
 
-// One call, which has been checked. Everything is put on call.stream. Which functions of NCCL are
-// called follows from what the ranks have agreed on alone, and so does whether it is registered
-// memory that they are called with: that of batches of several tensors. A single one goes where it
-// lies, or if it cannot, which is each rank's own business, through memory of that rank's own.
+// Enqueues one validated call on call.stream. The NCCL functions called, and whether they get
+// registered memory, depend only on agreed values. A fused batch always uses the shared buffer. A
+// single tensor is passed directly or, if this rank's layout prevents that, via the local buffer.
 class NcclOps {
  public:
   NcclOps(DeviceRuntime& runtime, NcclCommunicator* communicator, NcclFusionMemory& memory,
           CollectiveCall& call)
       : runtime_(runtime), communicator_(communicator), memory_(memory), call_(call) {}
 
-  Status Alone();  // in a group of one, without NCCL
+  Status RunSingleRank();  // does not call NCCL
   Status Allreduce(const NcclReduction& reduction);
   Status Reducescatter(const NcclReduction& reduction);
   Status Allgather();
@@ -55,25 +53,27 @@ class NcclOps {
   Status Alltoall();
 
  private:
-  // Where a reduction is scaled: before NCCL, by NCCL, after it.
+  // Whether a reduction is scaled before the NCCL call, by NCCL, or after the call.
   struct Scaling {
     ElementCopy before, after;
     bool by_nccl = false;
   };
   Scaling ScalingOf() const;
 
-  Result<std::byte*> Memory(std::size_t bytes) { return memory_.Reserve(bytes, call_.fused); }
-  // Where they lie, as far as NCCL may be called with that; else null.
-  std::byte* Lying(ByteStream& stream, std::uint64_t bytes, std::size_t alignment);
-  std::byte* Lying(std::vector<ByteStream>& streams, std::size_t alignment);
+  Result<std::byte*> ReserveScratch(std::size_t bytes) {
+    return memory_.Reserve(bytes, call_.fused);
+  }
+  // Returns the address of the data if it can be passed to NCCL directly; otherwise null.
+  std::byte* DirectPointer(ByteStream& stream, std::uint64_t bytes, std::size_t alignment);
+  std::byte* DirectPointer(std::vector<ByteStream>& streams, std::size_t alignment);
 
   Status Copy(ByteStream& from, ByteStream& to, const ElementCopy& element);
   Status Pack(std::vector<ByteStream>& from, std::byte* to, const ElementCopy& element);
   Status Unpack(std::byte* from, std::vector<ByteStream>& to, const ElementCopy& element);
   Status ScaleInPlace(std::byte* data, std::uint64_t bytes, const ElementCopy& element);
-  Status Neutral(std::byte* to, std::uint64_t bytes);
-  Status CopyPieces(const std::vector<SegmentCopy>& pieces, const ElementCopy& element);
-  ElementCopy Bytes() const { return {.from = DType::kUInt8, .to = DType::kUInt8}; }
+  Status FillNeutral(std::byte* to, std::uint64_t bytes);
+  Status CopyBatched(const std::vector<SegmentCopy>& copies, const ElementCopy& element);
+  ElementCopy ByteCopy() const { return {.from = DType::kUInt8, .to = DType::kUInt8}; }
 
   DeviceRuntime& runtime_;
   NcclCommunicator* communicator_;
