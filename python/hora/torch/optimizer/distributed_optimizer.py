@@ -22,24 +22,24 @@ from typing import Any
 
 import torch
 
+from hora._internal.stopwatch import stopwatch
 from hora.errors import UsageError
 from hora.ops import ReduceOp, SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.validation import resolve_op
-from hora.torch.optimizer.chosen_strategy import chosen_strategy
-from hora.torch.optimizer.exchanged_parameters import exchange_parameters
+from hora.torch.optimizer.adasum import Adasum
+from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings, checked_passes
 from hora.torch.optimizer.parameter_names import default_names, names_from_pairs, parameters_of
 from hora.torch.optimizer.reducer.bucket_views import allocate_gradient_views
 from hora.torch.optimizer.reducer.encoding import CompressionOption
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
-from hora.torch.optimizer.reducer.groups import Groups, resolve_groups, group_indices
+from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_groups
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
-from hora.torch.optimizer.strategy import Strategy
-from hora.torch.optimizer.timed_finish import finish_gradients
+from hora.torch.optimizer.strategy import AllReduce, Strategy
 from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, refuse_others
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
@@ -48,7 +48,7 @@ __all__ = ["DistributedOptimizer"]
 # Numbers the optimizers of each process set in order of construction, which is the same on all
 # ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
 _constructed = SequenceCounter()
-_verified = SequenceCounter()  # … and in the order in which they first step
+_verified = SequenceCounter()  # numbers them in the order of their first steps
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -157,7 +157,23 @@ class DistributedOptimizer(WrappedOptimizer):
     def _select_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
     ) -> Strategy:
-        return chosen_strategy(op, step_in_backward, algorithm)
+        """Returns the strategy that the options select. Raises ``UsageError`` if they conflict."""
+        if op == ReduceOp.ADASUM and step_in_backward:
+            raise UsageError("op=Adasum needs all gradients at once. Remove step_in_backward=True")
+        if algorithm is None:
+            if op == ReduceOp.ADASUM:
+                return Adasum()
+            return InBackward() if step_in_backward else AllReduce()
+        if not isinstance(algorithm, Strategy):
+            raise UsageError(
+                f"algorithm={algorithm!r} is not a Strategy instance, like hvd.LocalSGD(every=10)"
+            )
+        if op == ReduceOp.ADASUM or step_in_backward:
+            raise UsageError(
+                "op=Adasum and step_in_backward=True each select an algorithm. Remove either them "
+                f"or algorithm={type(algorithm).__name__}(...)"
+            )
+        return algorithm
 
     def _build(self, names: list[str], settings: OptimizerSettings, strategy: Strategy) -> None:
         self._settings = settings
@@ -169,6 +185,7 @@ class DistributedOptimizer(WrappedOptimizer):
         process_set = settings.process_set
         op_options, encoding = settings.op_options(), settings.encoding(names)
         self._is_member = op_options.process_set == 0 or process_set.included()
+        allocate = partial(allocate_gradient_views, process_set=process_set)
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         self._reducer = GradientReducer(
             lambda: f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
@@ -178,7 +195,7 @@ class DistributedOptimizer(WrappedOptimizer):
             checked_passes(settings.passes),
             active=self._is_member and (strategy.reduces_gradients or has_listener),
             overlaps=settings.overlap,
-            allocate=partial(allocate_gradient_views, process_set=process_set) if settings.views else None,
+            allocate=allocate if settings.views else None,
             listener=self._strategy.grad_ready if has_listener else None,
         )
         # SparseAdam's gradients are sparse, even on a rank that never looks up a row.
@@ -246,9 +263,9 @@ class DistributedOptimizer(WrappedOptimizer):
         # clipping loop, expects reduced gradients.
         reducer = self._attributes.get("_reducer")
         if reducer is not None and reducer.pending and not self._strategy.frees_gradients:
-            self._finish()
+            self._finish_reduction()
 
-    def _finish(self) -> None:
+    def _finish_reduction(self) -> None:
         """Blocks until the gradients are reduced. The first call verifies the parameters."""
         self._sync_param_groups()
         reducer = self._reducer
@@ -260,19 +277,50 @@ class DistributedOptimizer(WrappedOptimizer):
             parameters = reducer.named_parameters(), reducer.all_parameters()
             with drain_on_peer_failure(reducer):
                 refuse_others(name, *parameters, self.process_set)
-        finish_gradients(reducer, self._settings.op)
+        if stopwatch.is_running and not reducer.is_reduced:
+            self._finish_timed()
+        else:
+            reducer.finish()
         if is_first and self._settings.compression == "auto":  # nothing is in flight
             reducer.set_codec(fastest_codec(self._settings.op_options()))
 
+    def _finish_timed(self) -> None:
+        """Measures the wait for other ranks, which a data loader uses to balance batch sizes."""
+        if self._settings.op == ReduceOp.AVERAGE and self._reducer.weight is None:
+            raise UsageError(
+                "with DistributedDataLoader(balance=True) ranks have batches of different sizes: "
+                "call optimizer.set_weight(len(batch)) before each backward pass"
+            )
+
+        def synchronize_device() -> None:
+            if any(parameter.is_cuda for parameter in self._reducer.parameters):
+                torch.cuda.synchronize()
+
+        with stopwatch.waiting(synchronize_device):
+            self._reducer.finish()
+
     def _sync_param_groups(self) -> None:
-        """Tracks parameters that were replaced, added or removed in the wrapped optimizer."""
-        replaced, new = exchange_parameters(self._reducer, self._inner)
+        """Tracks parameters that were replaced, added or removed in the wrapped optimizer.
+
+        New parameters first take the indices and names of removed ones. An empty tensor fills an
+        index that remains vacant.
+        """
+        reducer = self._reducer
+        if reducer.matches(self._inner.param_groups):
+            return
+        previous, current = reducer.parameters, parameters_of(self._inner)
+        previous_ids, current_ids = set(map(id, previous)), set(map(id, current))
+        new = [parameter for parameter in current if id(parameter) not in previous_ids]
+        replaced = []
+        for index, parameter in enumerate(previous):
+            if id(parameter) not in current_ids and (new or parameter.requires_grad):
+                reducer.replace(index, new.pop(0) if new else torch.empty(0))
+                replaced.append(index)
+        reducer.register_hooks()
         if replaced:
             self._strategy.parameters_exchanged(replaced)
         if new:
-            self._add_parameters(
-                [f"added.{len(self._reducer.names) + i}" for i in range(len(new))], new
-            )
+            self._add_parameters([f"added.{len(previous) + i}" for i in range(len(new))], new)
 
     def _add_parameters(self, names: Sequence[str], parameters: Sequence[torch.Tensor]) -> None:
         before = len(self._reducer.names)
@@ -322,7 +370,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def synchronize(self) -> None:
         """Blocks until ``.grad`` holds the gradients reduced over all ranks."""
         self._require_gradients("synchronize()")
-        self._finish()
+        self._finish_reduction()
         self._was_synchronized = True
 
     def skip_synchronize(self) -> AbstractContextManager[None]:
@@ -351,7 +399,8 @@ class DistributedOptimizer(WrappedOptimizer):
         Args:
             closure: Recomputes the loss. The gradients are reduced and the loss is averaged after
                 each call, so that optimizers such as LBFGS make the same decisions on all ranks.
-            *more: Passed to the wrapped optimizer's ``step``, as are other keyword arguments.
+            *more: Passed to the wrapped optimizer's ``step``.
+            **options: Passed to the wrapped optimizer's ``step``.
 
         Returns:
             The result of the wrapped optimizer's ``step``.
@@ -380,7 +429,7 @@ class DistributedOptimizer(WrappedOptimizer):
     def _reduce_for_step(self) -> None:
         already_reduced = self._was_synchronized and self._reducer.is_reduced
         if self._step_reduces:
-            self._finish()
+            self._finish_reduction()
         elif self._reducer.pending:
             raise UsageError(
                 "step() inside skip_synchronize(), but the gradients are still being reduced: call "
@@ -402,12 +451,14 @@ class DistributedOptimizer(WrappedOptimizer):
         self._reducer.start_next_step()
         loss = closure()
         if self._step_reduces:
-            self._finish()
+            self._finish_reduction()
         return (
             averaged_loss(loss, self._reducer.weight, self.process_set) if self._is_member else loss
         )
 
-    def _step_with_strategy(self, step: Callable[[Any], Any], closure: Callable[[], Any] | None) -> Any:
+    def _step_with_strategy(
+        self, step: Callable[[Any], Any], closure: Callable[[], Any] | None
+    ) -> Any:
         if not self._is_member:
             return step(closure)
         should_step = self._before_step()
@@ -426,7 +477,7 @@ class DistributedOptimizer(WrappedOptimizer):
         try:
             should_step = self._strategy.before_step()
         finally:
-            self._finish()  # waits for the reductions that the strategy started
+            self._finish_reduction()  # waits for the reductions that the strategy started
         self._reducer.check_overrun()
         self._reducer.start_next_step()
         return should_step

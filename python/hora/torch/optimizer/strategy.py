@@ -121,7 +121,7 @@ class Strategy:
         """Replaces the strategy's state with a result of ``state_dict``."""
 
     def begin_anew(self, description: Strategy, settings: OptimizerSettings) -> None:
-        """Resets the strategy to ``description``, the instance originally passed, and reattaches."""
+        """Resets the strategy to ``description``, the original instance, and attaches it again."""
         vars(self).update(vars(copy.copy(description)))
         self.attach(self.optimizer, self.reducer, settings)
 

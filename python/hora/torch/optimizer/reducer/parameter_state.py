@@ -98,7 +98,7 @@ class GradientGroup:
         self._remaining = 0
         for state in states:
             state.group = self
-        self.reset_count_()
+        self.reset()
 
     @property
     def name(self) -> str:
@@ -120,7 +120,7 @@ class GradientGroup:
         )
         return self._remaining == 0
 
-    def reset_count_(self) -> None:
+    def reset(self) -> None:
         """Resets the count for the next step."""
         self._remaining = sum(state.parameter.requires_grad for state in self.states)
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -22,27 +23,34 @@ from hora.errors import (
     UsageError,
 )
 from hora.ops import ReduceOp
-from hora.torch.operations import race_check as checks
+from hora.torch.operations import race_check
 from hora.torch.operations.submission import Options
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.error_feedback import ErrorFeedback
-from hora.torch.optimizer.reducer.parameter_state import GradientGroup, ParameterState, with_own_version_counter
-from hora.torch.optimizer.reducer.usage_errors import changed, corrupted_gradient_error, extra_backward_error
+from hora.torch.optimizer.reducer.parameter_state import (
+    GradientGroup,
+    ParameterState,
+    with_own_version_counter,
+)
+from hora.torch.optimizer.reducer.usage_errors import (
+    corrupted_gradient_error,
+    extra_backward_error,
+    modified_gradient_error,
+)
 from hora.torch.optimizer.reducer.weighted_average import (
     add_mismatch_hint,
+    mean_weight,
     start_each,
-    start_one,
     start_group,
+    start_one,
 )
-from hora.torch.optimizer.sending import SendPolicy
-from hora.torch.optimizer.weak_method import WeakMethod
 
 __all__ = ["GradientReducer"]
 
 # Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
 
-# Allocates gradient views for some parameters: allocate_views() bound to a process set.
+# Allocates gradient views: allocate_gradient_views() bound to a process set.
 ViewAllocator = Callable[[Sequence[ParameterState]], list[tuple[ParameterState, torch.Tensor]]]
 
 
@@ -87,7 +95,7 @@ class GradientReducer:
         self.feedback = feedback
         self._active = active
         self._allocate = allocate
-        self._listener = None if listener is None else WeakMethod(listener)
+        self._listener = None if listener is None else _weak_callback(listener)
         self.weight: float | None = None
         self._without_view: list[ParameterState] = []  # whose gradient views are not allocated yet
         self._states: list[ParameterState] = []
@@ -104,9 +112,9 @@ class GradientReducer:
             op_options.postscale,
             op_options.process_set,
             passes,
-            WeakMethod(self._on_ready),
-            WeakMethod(self._on_overrun),
-            WeakMethod(self._on_foreign),
+            _weak_callback(self._on_ready),
+            _weak_callback(self._on_overrun),
+            _weak_callback(self._on_foreign),
         )
         self._collector.early = listener is not None
         self.matches = self._collector.holds
@@ -164,7 +172,7 @@ class GradientReducer:
             self._encoding.for_parameter(name, parameter),
         )
         is_direct = state.encoding.is_plain and self._listener is None and self.weight is None
-        self._collector.add(parameter, is_direct and not checks.ENABLED)
+        self._collector.add(parameter, is_direct and not race_check.ENABLED)
         if self._is_named:
             self._collector.set_key(state.index, self._key(state))
         self._states.append(state)
@@ -456,7 +464,9 @@ class GradientReducer:
         try:
             gradient = state.gradient_to_reduce(self._collector.view(state.index))
             factor = self._send_policy.step_factor(self._prefix, self.weight)
-            reduction = start_one(self._key(state), with_own_version_counter(gradient), state.encoding, factor)
+            reduction = start_one(
+                self._key(state), with_own_version_counter(gradient), state.encoding, factor
+            )
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the group has failed, and all operations with it
             raise
@@ -489,7 +499,9 @@ class GradientReducer:
 
     def _modified_error(self, index: int) -> UsageError:
         state = self._states[index]
-        return changed(state.name, state.parameter, self._hooks.get(index), self.is_shared)
+        return modified_gradient_error(
+            state.name, state.parameter, self._hooks.get(index), self.is_shared
+        )
 
     def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
         # The hook has already raised an error for an extra backward pass.
@@ -505,13 +517,78 @@ class GradientReducer:
         self._send_policy.end_step()
         self._stale_overrun = set(self._overrun)
         for group in self._groups:
-            group.reset_count_()
+            group.reset()
 
     def _start_over(self) -> None:
         """Discards the gradients that are not in flight, so that they can be recomputed."""
         self._collector.start_over()
         for group in self._groups:
-            group.reset_count_()
+            group.reset()
+
+
+class SendPolicy:
+    """Decides when a reducer submits its gradients and how it scales them. Not thread-safe."""
+
+    def __init__(
+        self,
+        states: Sequence[ParameterState],
+        op_options: Options,
+        feedback: ErrorFeedback,
+        overlaps: bool | None,
+    ) -> None:
+        self._states = states  # shared with the reducer, which may append
+        self.op_options = op_options
+        self._feedback = feedback
+        self._overlaps = overlaps
+        self._step_factor: list[float | None] = []
+
+    def should_overlap(self, weight: float | None) -> bool:
+        """Returns whether the hooks submit gradients during the backward pass.
+
+        A background thread then reduces them. If all cores are busy, that thread would compete with
+        the backward pass for cores and caches, and one submission of all in step() is cheaper.
+        """
+        if weight is not None and self._needs_normalization():
+            return False  # a hook must not wait for the other ranks' weights
+        if self._overlaps is not None or not _core.is_initialized():
+            return bool(self._overlaps)
+        if any(state.parameter.is_cuda for state in self._states):
+            return True  # the backward pass leaves the CPU cores idle
+        ranks = _core.topology().local_size
+        return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
+
+    def factor(self, prefix: str, weight: float | None) -> float | None:
+        """Returns the factor for tensors of this weight, or None. May wait for other ranks."""
+        if not self._needs_normalization():
+            return weight
+        mean = 1.0 if weight is None else mean_weight(prefix, weight, self.op_options)
+        self._feedback.rescale(mean)
+        return None if weight is None else weight / mean
+
+    def step_factor(self, prefix: str, weight: float | None) -> float | None:
+        """Returns ``factor``, computed once until ``end_step``."""
+        self._step_factor = self._step_factor or [self.factor(prefix, weight)]
+        return self._step_factor[0]
+
+    def end_step(self) -> None:
+        """Drops the cached factor: the next step may have another weight or loss scale."""
+        self._step_factor = []
+
+    def _needs_normalization(self) -> bool:
+        return any(
+            state.encoding.is_lossy or state.parameter.dtype == torch.half for state in self._states
+        )
+
+
+def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:
+    """Wraps a bound method without keeping its object alive. Later calls then do nothing."""
+    reference = weakref.WeakMethod(method)
+
+    def call(*args: Any) -> None:
+        if (bound := reference()) is not None:
+            bound(*args)
+
+    return call
 
 
 def _remove_hooks(hooks: Mapping[int, RemovableHandle]) -> None:
