@@ -49,7 +49,7 @@ def column(hvd):
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_a_round(hvd, name):
-    from hora.torch.algorithms.topologies import chosen_topology
+    from hora.torch.algorithms.topologies import resolve_topology
 
     weight = nn.Parameter(torch.full((2, 3), hvd.rank() + 1.0))
     optimizer = wrapped(hvd, weight, topology=name, every=2)
@@ -58,7 +58,7 @@ def test_a_round(hvd, name):
         step(optimizer, weight)
         assert weight[0, 0].item() == pytest.approx(expected[hvd.rank()].item())
         step(optimizer, weight)
-        mixing = matrix_of(chosen_topology(name), hvd.size(), number)
+        mixing = matrix_of(resolve_topology(name), hvd.size(), number)
         torch.testing.assert_close(mixing.sum(1), torch.ones(hvd.size(), dtype=torch.float64))
         expected = mixing @ expected
         torch.testing.assert_close(

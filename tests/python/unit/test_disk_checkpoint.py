@@ -10,7 +10,7 @@ from hora.errors import UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.elastic.disk_checkpoint import StateFiles  # noqa: E402
+from hora.torch.elastic.disk_checkpoint import DiskCheckpoint  # noqa: E402
 
 DATA = {
     "model": {"w.0": torch.arange(6.0).view(2, 3).t(), "flag": torch.tensor(True)},
@@ -41,7 +41,7 @@ def damage(path, place, content=b"!"):
 
 
 def test_a_state_is_read_as_it_was_written(tmp_path):
-    files = StateFiles(tmp_path / "new" / "folder", every=3)
+    files = DiskCheckpoint(tmp_path / "new" / "folder", every=3)
     assert files.newest(after=0) is None
     for number in range(1, 11):
         write(files, number)
@@ -49,7 +49,7 @@ def test_a_state_is_read_as_it_was_written(tmp_path):
         "commit-6.safetensors",
         "commit-9.safetensors",
     ]
-    number, found = StateFiles(tmp_path / "new" / "folder", every=3).newest(after=8)
+    number, found = DiskCheckpoint(tmp_path / "new" / "folder", every=3).newest(after=8)
     assert number == 9
     assert torch.equal(found["model"]["w.0"], DATA["model"]["w.0"])
     assert found["model"]["flag"].item() is True
@@ -63,7 +63,7 @@ def test_a_state_is_read_as_it_was_written(tmp_path):
 
 def test_other_programs_can_read_it(tmp_path):
     load = pytest.importorskip("safetensors.torch").load_file
-    write(StateFiles(tmp_path, every=1), 1)
+    write(DiskCheckpoint(tmp_path, every=1), 1)
     found = load(tmp_path / "commit-1.safetensors")
     assert torch.equal(found["model.w.0"], DATA["model"]["w.0"])
     assert torch.equal(found["half"], DATA["half"])
@@ -82,7 +82,7 @@ def test_other_programs_can_read_it(tmp_path):
     ids=["tensor", "length", "text", "half", "empty"],
 )
 def test_a_damaged_file_is_passed_over(tmp_path, spoil):
-    files = StateFiles(tmp_path, every=1)
+    files = DiskCheckpoint(tmp_path, every=1)
     write(files, 1)
     write(files, 2, DATA | {"half": torch.ones(4)})
     spoil(tmp_path / "commit-2.safetensors")
@@ -95,7 +95,7 @@ def test_a_damaged_file_is_passed_over(tmp_path, spoil):
 
 @pytest.mark.filterwarnings("ignore:.* is damaged")
 def test_no_damage_keeps_a_job_from_starting(tmp_path):
-    files = StateFiles(tmp_path, every=1)
+    files = DiskCheckpoint(tmp_path, every=1)
     write(files, 1)
     path = tmp_path / "commit-1.safetensors"
     whole = path.read_bytes()
@@ -113,7 +113,7 @@ def test_no_damage_keeps_a_job_from_starting(tmp_path):
 
 
 def test_training_goes_on_if_nothing_can_be_written(tmp_path):
-    files = StateFiles(tmp_path / "folder", every=1)
+    files = DiskCheckpoint(tmp_path / "folder", every=1)
     (tmp_path / "folder").rmdir()
     write(files, 1)
     with pytest.warns(UserWarning, match="no state was written: .*No such file"):

@@ -9,7 +9,7 @@ from hora.errors import HoraError, UsageError
 
 torch = pytest.importorskip("torch")
 
-from hora.torch.elastic.replication import keeper_of  # noqa: E402
+from hora.torch.elastic.replication import replica_rank  # noqa: E402
 from hora.torch.elastic.snapshot import Snapshot  # noqa: E402
 
 
@@ -198,4 +198,4 @@ def test_hosts_of_a_script(tmp_path):
     ],
 )
 def test_the_ranks_of_the_next_host_keep_the_mirrors(local_ranks, keepers):
-    assert [keeper_of(rank, local_ranks) for rank in range(len(keepers))] == keepers
+    assert [replica_rank(rank, local_ranks) for rank in range(len(keepers))] == keepers

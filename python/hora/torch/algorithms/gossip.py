@@ -12,7 +12,7 @@ from hora.ops import ReduceOp
 from hora.process_sets import rank_in_set
 from hora.torch.algorithms.delta_codec import check_delta_codec
 from hora.torch.algorithms.neighbor_exchange import NeighborExchange
-from hora.torch.algorithms.topologies import Topology, chosen_topology
+from hora.torch.algorithms.topologies import Topology, resolve_topology
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
@@ -47,7 +47,7 @@ class Gossip(Strategy):
     def __init__(
         self, topology: str | Topology = "exp2", every: int = 1, overlap: bool = False
     ) -> None:
-        chosen_topology(topology)
+        resolve_topology(topology)
         if not isinstance(every, int) or every < 1:
             raise UsageError(f"Gossip(every={every!r}): expected a positive integer")
         self.topology, self.every, self.overlap = topology, every, overlap
@@ -121,7 +121,7 @@ class Gossip(Strategy):
         start_each(self._named, lambda _: self._exact, None)()
 
     def _start_round(self) -> None:
-        send, receive = chosen_topology(self.topology)(
+        send, receive = resolve_topology(self.topology)(
             *rank_in_set(self._process_set), self._rounds
         )
         self._mixing, values = self._flatten()

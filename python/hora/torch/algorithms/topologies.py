@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from hora.errors import UsageError
 
-__all__ = ["Topology", "chosen_topology"]
+__all__ = ["Topology", "resolve_topology"]
 
 # Maps (rank in the set, size, round) to the ranks to send to and to receive from, each with the
 # weight of the sender's parameters at the receiver. A rank keeps the weight that it does not send.
@@ -41,7 +41,7 @@ _TOPOLOGIES = {
 }
 
 
-def chosen_topology(topology: str | Topology) -> Topology:
+def resolve_topology(topology: str | Topology) -> Topology:
     """Returns the topology with this name, or the argument itself if it is a function."""
     if callable(topology):
         return topology

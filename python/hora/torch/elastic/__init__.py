@@ -28,7 +28,7 @@ from hora.data import ElasticSampler
 from hora.elastic import run
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
-from hora.torch.elastic.disk_checkpoint import StateFiles
+from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.replication import adopt_replicas, replicate_state, match_state_to_rank
 from hora.torch.elastic.shards import Shards
 from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out
@@ -202,7 +202,7 @@ class TorchState(ObjectState):
         self._shared_snapshot = HostCopies(memory[1:]) if memory[1:] else None
         self._is_collective = False  # all ranks save the same commit and then synchronize
         TorchState._checkpoint_memory_in_use = True
-        self._checkpoint: StateFiles | None = None
+        self._checkpoint: DiskCheckpoint | None = None
         self._is_new = True
         self._has_local_state = False  # this rank holds a state from the previous group
         if not self._snapshot.number:
@@ -224,7 +224,7 @@ class TorchState(ObjectState):
         if every < 1:
             raise UsageError(f"keep_in(every={every!r}): expected a positive integer")
         encode(self._data(), "the state")
-        self._checkpoint = StateFiles(directory, every)
+        self._checkpoint = DiskCheckpoint(directory, every)
 
     def keep_on_another_host(self) -> None:
         """Replicates each rank's local state to the next host at every commit.

@@ -21,7 +21,7 @@ import torch
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["StateFiles"]
+__all__ = ["DiskCheckpoint"]
 
 _CHECKPOINTS_KEPT = 2
 _DTYPES = {
@@ -31,7 +31,7 @@ _DTYPES = {
 }  # fmt: skip
 
 
-class StateFiles:
+class DiskCheckpoint:
     """Writes one checkpoint at a time on a background thread. One rank writes to a directory."""
 
     def __init__(self, directory: str | os.PathLike[str], every: int) -> None:

@@ -20,7 +20,7 @@ _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 def replicate_state(own: Mapping[str, Any]) -> dict[str, Any]:
     """Sends this rank's state to the next host and returns the replicas received. Collective."""
     local_ranks = allgather_object(runtime.local_rank(), "hora.mirror.hosts", allow_pickle=False)
-    target = keeper_of(runtime.rank(), local_ranks)
+    target = replica_rank(runtime.rank(), local_ranks)
     sent = {} if target is None else {target: _pack(own)}
     return {"rank": runtime.rank(), "of": _exchange(sent)}
 
@@ -62,7 +62,7 @@ def match_state_to_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]
     return _unpack(*_exchange({rank_before: _pack(own)}).values())
 
 
-def keeper_of(rank: int, local_ranks: list[int]) -> int | None:
+def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
     """Returns the rank on the next host that stores a rank's replica; None on a single host."""
     host_starts = [item for item, local in enumerate(local_ranks) if local == 0]
     if len(host_starts) == 1:
