@@ -13,7 +13,7 @@ namespace {
 
 using Vector = std::vector<double>;
 
-// One tensor of two ranks, straight from the paper's formula.
+// Combines one tensor of two ranks with the formula from the paper.
 Vector Combined(const Vector& a, const Vector& b) {
   const auto dot = [](const Vector& x, const Vector& y) {
     return std::inner_product(x.begin(), x.end(), y.begin(), 0.0);
@@ -70,7 +70,7 @@ Vector Loaded(DType dtype, const Bytes& bytes) {
   return values;
 }
 
-double StepOf(DType dtype) {
+double EpsilonOf(DType dtype) {
   if (dtype == DType::kFloat16) return 0x1p-10;
   if (dtype == DType::kBFloat16) return 0x1p-7;
   return dtype == DType::kFloat32 ? 0x1p-22 : 0x1p-50;
@@ -82,7 +82,7 @@ using Batch = std::vector<std::vector<Vector>>;
 struct Options {
   OpParams params = Params(DType::kFloat32, ReduceOp::kAdasum);
   RankSet absent;
-  int pieces = 1;
+  int segments = 1;
   bool in_place = true;
 };
 
@@ -92,14 +92,14 @@ Vector Joined(const std::vector<Vector>& tensors) {
   return all;
 }
 
-// Runs the batch; checks that every rank has the same bits and returns them.
+// Runs the batch, checks that all ranks have bitwise equal results, and returns the result.
 Bytes Combine(ShmGroup& group, const Batch& batch, const Options& options) {
   const DType dtype = options.params.dtype;
   std::vector<Bytes> results(batch.size());
   group.RunOk([&](int rank, ShmBackend& backend) {
     const Bytes operand = Stored(dtype, Joined(batch[rank]));
-    Pieces in(operand, options.pieces, SizeOf(dtype), 1);
-    Pieces out(Bytes(operand.size()), options.pieces, SizeOf(dtype), 2);
+    SegmentedBuffer in(operand, options.segments, SizeOf(dtype), 1);
+    SegmentedBuffer out(Bytes(operand.size()), options.segments, SizeOf(dtype), 2);
     CollectiveCall call = AllreduceCall(options.params, group.size(), in.Stream(),
                                         options.in_place ? in.Stream() : out.Stream());
     call.absent = options.absent;
@@ -143,7 +143,7 @@ void ExpectReference(const Batch& batch, const Options& options, const Bytes& re
     }
     for (double expected : Reference(operands)) {
       expected *= params.postscale;
-      const double tolerance = StepOf(params.dtype) * (4 + std::abs(expected));
+      const double tolerance = EpsilonOf(params.dtype) * (4 + std::abs(expected));
       ASSERT_NEAR(got[at], expected, tolerance) << "tensor " << t << ", element " << at;
       ++at;
     }
@@ -153,7 +153,7 @@ void ExpectReference(const Batch& batch, const Options& options, const Bytes& re
 
 class Adasum : public testing::TestWithParam<int> {};
 
-TEST_P(Adasum, IsTheTreeOfThePaperForEachTensor) {
+TEST_P(Adasum, MatchesReferenceTreePerTensor) {
   ShmGroup group(GetParam(), 1024);
   std::uint64_t seed = 0;
   for (const DType dtype : {DType::kFloat32, DType::kFloat64, DType::kFloat16, DType::kBFloat16}) {
@@ -161,7 +161,7 @@ TEST_P(Adasum, IsTheTreeOfThePaperForEachTensor) {
              {1000}, {1}, {2, 1, 0, 3}, {17, 400, 1, 5, 2049}, {0}, {}}) {
       Options options;
       options.params.dtype = dtype;
-      options.pieces = 1 + static_cast<int>(seed % 9);
+      options.segments = 1 + static_cast<int>(seed % 9);
       options.in_place = seed % 2 == 0;
       const Batch batch = RandomBatch(GetParam(), sizes, dtype, ++seed);
       ExpectReference(batch, options, Combine(group, batch, options));
@@ -169,7 +169,7 @@ TEST_P(Adasum, IsTheTreeOfThePaperForEachTensor) {
   }
 }
 
-TEST_P(Adasum, ScalesBeforeAndAfter) {
+TEST_P(Adasum, AppliesPrescaleAndPostscale) {
   ShmGroup group(GetParam(), 1024);
   Options options;
   options.params.prescale = 0.25;
@@ -198,23 +198,23 @@ TEST_P(Adasum, AveragesEqualVectors) {
   EXPECT_EQ(Loaded(DType::kFloat32, Combine(group, batch, {})), Joined({first, second}));
 }
 
-TEST_P(Adasum, IsTheSameInEveryRun) {
+TEST_P(Adasum, IsDeterministicAcrossChunkSizes) {
   ShmGroup group(GetParam(), 512);
   const Batch batch = RandomBatch(GetParam(), {1000, 3, 777}, DType::kFloat32, 9);
   const Bytes first = Combine(group, batch, {});
   for (const std::uint64_t chunk : {64, 128, 512}) {
     group.Retune({.chunk_bytes = chunk});
     Options options;
-    options.pieces = 5;
+    options.segments = 5;
     EXPECT_TRUE(Combine(group, batch, options) == first);
   }
 }
 
-TEST_P(Adasum, IgnoresARankThatBringsZeros) {
+TEST_P(Adasum, IgnoresZeroGradient) {
   const int size = GetParam();
   if (size == 1) return;
   ShmGroup group(size, 1024);
-  // Of equal vectors every tree makes the same; a zero that counted would halve it somewhere.
+  // Equal vectors combine to the same vector in any tree. A zero that was averaged would halve it.
   const Vector vector = {3, -1, 2, 2, 7};
   for (int rank = 0; rank < size; ++rank) {
     Batch batch(size, {vector});
@@ -223,7 +223,7 @@ TEST_P(Adasum, IgnoresARankThatBringsZeros) {
   }
 }
 
-TEST_P(Adasum, StandsAbsentRanksOutsideOfTheTree) {
+TEST_P(Adasum, ExcludesAbsentRanksFromTree) {
   const int size = GetParam();
   ShmGroup group(size, 1024);
   for (int rank = 0; rank < size && size > 1; ++rank) {
@@ -241,41 +241,41 @@ TEST_P(Adasum, StandsAbsentRanksOutsideOfTheTree) {
 INSTANTIATE_TEST_SUITE_P(Ranks, Adasum, testing::Values(1, 2, 3, 4, 5, 8),
                          testing::PrintToStringParamName());
 
-// Of a and c·a the rule makes (1 + c) / 2 · a.
+// Adasum of a and c·a is (1 + c) / 2 · a.
 TEST(AdasumOfTwo, AveragesParallelVectors) {
   ShmGroup group(2, 1024);
   const Batch batch = {{{2, 4, -6}}, {{6, 12, -18}}};
   EXPECT_EQ(Loaded(DType::kFloat32, Combine(group, batch, {})), (Vector{4, 8, -12}));
 }
 
-TEST(AdasumOfTwo, TakesItsTurnAmongOtherCollectives) {
+TEST(AdasumOfTwo, InterleavesWithOtherCollectives) {
   ShmGroup group(2, 256);
   group.RunOk([](int rank, ShmBackend& backend) {
     for (int round = 0; round < 50; ++round) {
-      std::vector<float> ours(100, 1.0f), sum(100, static_cast<float>(rank));
+      std::vector<float> values(100, 1.0f), sum(100, static_cast<float>(rank));
       const auto stream = [](std::vector<float>& of) {
         return ByteStream({std::as_writable_bytes(std::span(of))});
       };
-      CollectiveCall adasum =
-          AllreduceCall(Params(DType::kFloat32, ReduceOp::kAdasum), 2, stream(ours), stream(ours));
+      CollectiveCall adasum = AllreduceCall(Params(DType::kFloat32, ReduceOp::kAdasum), 2,
+                                            stream(values), stream(values));
       adasum.tensor_bytes = {400};
       if (Status status = RunAdasum(backend, rank, adasum); !status.ok()) return status;
       CollectiveCall plain =
           AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2, stream(sum), stream(sum));
       if (Status status = backend.Execute(plain); !status.ok()) return status;
-      EXPECT_EQ(ours, std::vector<float>(100, 1.0f));
+      EXPECT_EQ(values, std::vector<float>(100, 1.0f));
       EXPECT_EQ(sum, std::vector<float>(100, 1.0f));
     }
     return Status::Ok();
   });
 }
 
-TEST(AdasumFailure, IsThatOfTheBackend) {
+TEST(AdasumFailure, PropagatesBackendError) {
   ShmGroup group(3, 256, std::chrono::milliseconds(150));
   const auto statuses = group.Run([](int rank, ShmBackend& backend) {
     if (rank == 2) return Status::Ok();
-    std::vector<float> ours(100);
-    const ByteStream stream({std::as_writable_bytes(std::span(ours))});
+    std::vector<float> values(100);
+    const ByteStream stream({std::as_writable_bytes(std::span(values))});
     CollectiveCall call =
         AllreduceCall(Params(DType::kFloat32, ReduceOp::kAdasum), 3, stream, stream);
     call.tensor_bytes = {400};
@@ -288,23 +288,23 @@ TEST(AdasumFailure, IsThatOfTheBackend) {
   }
 }
 
-TEST(AdasumChecks, WhatItIsCalledWith) {
+TEST(AdasumChecks, RejectsInvalidCalls) {
   ShmGroup group(1, 256);
   group.RunOk([](int, ShmBackend& backend) {
-    std::vector<float> ours(4);
-    const ByteStream stream({std::as_writable_bytes(std::span(ours))});
+    std::vector<float> values(4);
+    const ByteStream stream({std::as_writable_bytes(std::span(values))});
     const auto call = [&](DType dtype, std::vector<std::uint64_t> tensor_bytes) {
-      CollectiveCall made = AllreduceCall(Params(dtype, ReduceOp::kAdasum), 1, stream, stream);
-      made.tensor_bytes = std::move(tensor_bytes);
-      return made;
+      CollectiveCall result = AllreduceCall(Params(dtype, ReduceOp::kAdasum), 1, stream, stream);
+      result.tensor_bytes = std::move(tensor_bytes);
+      return result;
     };
     CollectiveCall wrong_type = call(DType::kInt32, {16});
     CollectiveCall short_tensors = call(DType::kFloat32, {12});
-    CollectiveCall right = call(DType::kFloat32, {16});
+    CollectiveCall valid = call(DType::kFloat32, {16});
     EXPECT_THROW((void)RunAdasum(backend, 0, wrong_type), InvariantError);
     EXPECT_THROW((void)RunAdasum(backend, 0, short_tensors), InvariantError);
-    EXPECT_THROW((void)backend.Execute(right), InvariantError);
-    return RunAdasum(backend, 0, right);
+    EXPECT_THROW((void)backend.Execute(valid), InvariantError);
+    return RunAdasum(backend, 0, valid);
   });
 }
 

@@ -8,7 +8,7 @@ namespace {
 
 using Sizes = std::vector<std::size_t>;
 
-// Zero, a few, and around each edge and some multiples of it, in elements.
+// Returns element counts: zero, a few small ones, and ones around each edge and its multiples.
 Sizes SizesAround(const Conformance& conformance, std::size_t element) {
   Sizes sizes = {0, 1, 2, 17, 100};
   for (const std::size_t edge : conformance.edges) {
@@ -32,7 +32,7 @@ std::uint64_t DigestOf(const Bytes& bytes) {
   return digest;
 }
 
-// Ranks may be processes: they compare digests by the very backend.
+// Compares digests through the backend itself, because the ranks may be separate processes.
 Status ExpectEqualOnAllRanks(int rank, int size, CollectiveBackend& backend, const Bytes& result) {
   std::vector<std::uint64_t> digests(static_cast<std::size_t>(size));
   std::uint64_t own = DigestOf(result);
@@ -50,13 +50,13 @@ Status ExpectEqualOnAllRanks(int rank, int size, CollectiveBackend& backend, con
   return status;
 }
 
-bool IsLeftOut(BackendGroup& group, const Conformance& conformance, const OpParams& params) {
+bool IsSkipped(BackendGroup& group, const Conformance& conformance, const OpParams& params) {
   return !conformance.every_reduction && !group.backend(group.ranks()[0]).Supports(params);
 }
 
 struct Layout {
   bool in_place = false;
-  int pieces = 1;
+  int segments = 1;
 };
 
 struct AllreduceCase {
@@ -64,76 +64,77 @@ struct AllreduceCase {
   std::size_t elements = 0;
   Layout layout;
   RankSet absent;
-  int divisor = 0;  // 0: all ranks
+  int divisor = 0;  // 0 means the group size
   std::uint64_t seed = 1;
 };
 
 void ExpectAllreduce(BackendGroup& group, const Conformance& conformance,
                      const AllreduceCase& test) {
   const OpParams& params = test.params;
-  if (IsLeftOut(group, conformance, params)) return;
+  if (IsSkipped(group, conformance, params)) return;
   SCOPED_TRACE(testing::Message() << "allreduce of " << test.elements << " x "
                                   << ToString(params.dtype) << " " << ToString(params.reduce_op)
-                                  << ", " << test.layout.pieces << " pieces"
+                                  << ", " << test.layout.segments << " segments"
                                   << (test.layout.in_place ? " in place" : "") << " without "
                                   << test.absent.ToString() << " of " << group.size());
   const std::size_t element = SizeOf(params.dtype);
   const int divisor = test.divisor == 0 ? group.size() : test.divisor;
   const auto operands = RandomOperands(params.dtype, test.elements, group.size(), test.seed);
-  const conformance::Judge judge(params, conformance, operands, divisor, test.absent);
+  const conformance::ResultChecker checker(params, conformance, operands, divisor, test.absent);
   group.RunOk([&](int rank, CollectiveBackend& backend) {
-    const bool brings = !test.absent.Contains(rank);
-    // What an absent rank's memory holds means nothing.
+    const bool contributes = !test.absent.Contains(rank);
+    // An absent rank's memory must be ignored.
     const Bytes scratch(operands[0].size(), std::byte{0xFF});
-    Pieces in(brings ? operands[rank] : scratch, test.layout.pieces, element, test.seed);
-    // Differently cut than the input, so that pieces of both must be matched.
-    Pieces out(scratch, test.layout.pieces, element, test.seed + 1);
+    SegmentedBuffer in(contributes ? operands[rank] : scratch, test.layout.segments, element,
+                       test.seed);
+    // Segmented differently from the input, so that the backend must pair up the segments.
+    SegmentedBuffer out(scratch, test.layout.segments, element, test.seed + 1);
     const bool in_place = test.layout.in_place;
     CollectiveCall call =
         AllreduceCall(params, group.size(), in.Stream(), in_place ? in.Stream() : out.Stream());
     call.absent = test.absent;
     call.divisor = divisor;
-    call.fused = test.layout.pieces % 2 == 0 || test.seed % 5 == 0;
-    if (!brings && !in_place) call.inputs.clear();
+    call.fused = test.layout.segments % 2 == 0 || test.seed % 5 == 0;
+    if (!contributes && !in_place) call.inputs.clear();
     if (Status status = backend.Execute(call); !status.ok()) return status;
-    EXPECT_TRUE(in_place || !brings || in.Contents() == operands[rank]) << "the input changed";
+    EXPECT_TRUE(in_place || !contributes || in.Contents() == operands[rank]) << "the input changed";
     const Bytes result = in_place ? in.Contents() : out.Contents();
-    judge.Expect(rank, result);
+    checker.Expect(rank, result);
     return ExpectEqualOnAllRanks(rank, group.size(), backend, result);
   });
 }
 
-// counts[d]: the elements that rank d receives.
+// counts[d] is the number of elements that rank d receives.
 void ExpectReducescatter(BackendGroup& group, const Conformance& conformance,
-                         const OpParams& params, const Sizes& counts, int pieces,
+                         const OpParams& params, const Sizes& counts, int segments,
                          std::uint64_t seed) {
-  if (IsLeftOut(group, conformance, params)) return;
+  if (IsSkipped(group, conformance, params)) return;
   SCOPED_TRACE(testing::Message() << "reducescatter of " << testing::PrintToString(counts) << " x "
                                   << ToString(params.dtype) << " " << ToString(params.reduce_op));
   const std::size_t element = SizeOf(params.dtype);
-  std::vector<std::vector<Bytes>> operands;  // [d][s]: what rank s brings for rank d
+  std::vector<std::vector<Bytes>> operands;  // [d][s]: rank s's operand for rank d
   for (std::size_t d = 0; d < counts.size(); ++d) {
     operands.push_back(RandomOperands(params.dtype, counts[d], group.size(), seed * 10 + d));
   }
   group.RunOk([&](int rank, CollectiveBackend& backend) {
-    std::vector<Pieces> inputs;
+    std::vector<SegmentedBuffer> inputs;
     for (std::size_t d = 0; d < counts.size(); ++d) {
-      inputs.emplace_back(operands[d][rank], pieces, element, seed + d);
+      inputs.emplace_back(operands[d][rank], segments, element, seed + d);
     }
-    Pieces output(Bytes(counts[rank] * element), pieces, element, seed + 77);
+    SegmentedBuffer output(Bytes(counts[rank] * element), segments, element, seed + 77);
     CollectiveCall call = ReducescatterCall(params, StreamsOf(inputs), output.Stream());
     call.fused = seed % 2 == 0;
     Status status = backend.Execute(call);
     for (std::size_t d = 0; d < counts.size(); ++d) {
       EXPECT_TRUE(inputs[d].Contents() == operands[d][rank]) << "the input changed";
     }
-    const conformance::Judge judge(params, conformance, operands[rank], group.size());
-    if (status.ok()) judge.Expect(rank, output.Contents());
+    const conformance::ResultChecker checker(params, conformance, operands[rank], group.size());
+    if (status.ok()) checker.Expect(rank, output.Contents());
     return status;
   });
 }
 
-void ExpectAllgather(BackendGroup& group, const Sizes& sizes, int pieces, bool in_place,
+void ExpectAllgather(BackendGroup& group, const Sizes& sizes, int segments, bool in_place,
                      std::uint64_t seed) {
   SCOPED_TRACE(testing::Message() << "allgather of " << testing::PrintToString(sizes));
   std::vector<Bytes> inputs;
@@ -141,24 +142,24 @@ void ExpectAllgather(BackendGroup& group, const Sizes& sizes, int pieces, bool i
     inputs.push_back(RandomBytes(sizes[q], seed * 64 + q));
   }
   group.RunOk([&](int rank, CollectiveBackend& backend) {
-    Pieces in(inputs[rank], pieces, 1, seed);
-    // In one piece of memory, as a tensor is, or each rank's part for itself.
-    Bytes together(std::accumulate(sizes.begin(), sizes.end(), std::size_t{0}));
-    std::vector<Pieces> outputs;
+    SegmentedBuffer in(inputs[rank], segments, 1, seed);
+    // The outputs are either one contiguous buffer, like a tensor, or separate for each rank.
+    Bytes contiguous(std::accumulate(sizes.begin(), sizes.end(), std::size_t{0}));
+    std::vector<SegmentedBuffer> outputs;
     std::vector<ByteStream> streams;
     for (std::size_t q = 0, begin = 0; q < sizes.size(); begin += sizes[q], ++q) {
-      outputs.emplace_back(Bytes(sizes[q]), pieces, 1, seed + q);
-      streams.push_back(pieces == 1 ? ByteStream({std::span(together).subspan(begin, sizes[q])})
-                                    : outputs[q].Stream());
+      outputs.emplace_back(Bytes(sizes[q]), segments, 1, seed + q);
+      streams.push_back(segments == 1 ? ByteStream({std::span(contiguous).subspan(begin, sizes[q])})
+                                      : outputs[q].Stream());
       if (in_place && static_cast<int>(q) == rank) streams.back().Scatter(0, inputs[q]);
     }
     ByteStream input = in_place ? streams[static_cast<std::size_t>(rank)] : in.Stream();
     CollectiveCall call = AllgatherCall(std::move(input), std::move(streams));
-    call.fused = pieces > 1 && seed % 3 == 0;
+    call.fused = segments > 1 && seed % 3 == 0;
     Status status = backend.Execute(call);
     for (std::size_t q = 0, begin = 0; status.ok() && q < sizes.size(); begin += sizes[q], ++q) {
-      const auto part = std::span(together).subspan(begin, sizes[q]);
-      const Bytes got = pieces == 1 ? Bytes(part.begin(), part.end()) : outputs[q].Contents();
+      const auto part = std::span(contiguous).subspan(begin, sizes[q]);
+      const Bytes got = segments == 1 ? Bytes(part.begin(), part.end()) : outputs[q].Contents();
       EXPECT_TRUE(got == inputs[q]) << "rank " << rank << " has wrong bytes of " << q;
     }
     return status;
@@ -171,20 +172,20 @@ void ExpectBroadcast(BackendGroup& group, int root, std::size_t bytes, Layout la
   const Bytes contents = RandomBytes(bytes, seed);
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     const bool is_root = rank == root;
-    Pieces in(contents, layout.pieces, 1, seed);
-    Pieces out(Bytes(bytes), layout.pieces, 1, seed + 1);
-    // Others hand in nothing at all: their input is never looked at.
+    SegmentedBuffer in(contents, layout.segments, 1, seed);
+    SegmentedBuffer out(Bytes(bytes), layout.segments, 1, seed + 1);
+    // Non-root ranks pass an empty input, which must not be read.
     CollectiveCall call = BroadcastCall(root, group.size(), is_root ? in.Stream() : ByteStream(),
                                         is_root && layout.in_place ? in.Stream() : out.Stream());
-    call.fused = layout.pieces == 2;
+    call.fused = layout.segments == 2;
     Status status = backend.Execute(call);
     EXPECT_TRUE((is_root && layout.in_place ? in : out).Contents() == contents) << "rank " << rank;
     return status;
   });
 }
 
-// bytes[s · size + d]: from rank s to rank d.
-void ExpectAlltoall(BackendGroup& group, const std::vector<std::uint64_t>& bytes, int pieces,
+// bytes[s · size + d] is the number of bytes that rank s sends to rank d.
+void ExpectAlltoall(BackendGroup& group, const std::vector<std::uint64_t>& bytes, int segments,
                     std::uint64_t seed) {
   SCOPED_TRACE(testing::Message() << "alltoall of " << testing::PrintToString(bytes));
   const int size = group.size();
@@ -193,10 +194,10 @@ void ExpectAlltoall(BackendGroup& group, const std::vector<std::uint64_t>& bytes
     contents.push_back(RandomBytes(count, seed * 4096 + contents.size()));
   }
   group.RunOk([&](int rank, CollectiveBackend& backend) {
-    std::vector<Pieces> inputs, outputs;
+    std::vector<SegmentedBuffer> inputs, outputs;
     for (int other = 0; other < size; ++other) {
-      inputs.emplace_back(contents[rank * size + other], pieces, 1, seed);
-      outputs.emplace_back(Bytes(bytes[other * size + rank]), pieces, 1, seed + 1);
+      inputs.emplace_back(contents[rank * size + other], segments, 1, seed);
+      outputs.emplace_back(Bytes(bytes[other * size + rank]), segments, 1, seed + 1);
     }
     CollectiveCall call = AlltoallCall(bytes, StreamsOf(inputs), StreamsOf(outputs));
     Status status = backend.Execute(call);
@@ -213,11 +214,11 @@ void ExpectAlltoall(BackendGroup& group, const std::vector<std::uint64_t>& bytes
 std::vector<Status> BackendGroup::Run(const Body& body) {
   const std::vector<int> local = ranks();
   std::vector<Status> statuses(local.size());
-  std::latch all_there(static_cast<std::ptrdiff_t>(local.size()));
+  std::latch start_latch(static_cast<std::ptrdiff_t>(local.size()));
   std::vector<std::jthread> threads;
   for (std::size_t i = 0; i < local.size(); ++i) {
     threads.emplace_back([&, i] {
-      all_there.arrive_and_wait();
+      start_latch.arrive_and_wait();
       statuses[i] = body(local[i], backend(local[i]));
     });
   }
@@ -258,9 +259,9 @@ void ExpectEveryReduction(BackendGroup& group, const Conformance& conformance) {
       EXPECT_TRUE(!conformance.every_reduction ||
                   group.backend(group.ranks()[0]).Supports(test.params));
       ExpectAllreduce(group, conformance, test);
-      // Where a long one is cut has to do with the type, and nothing with the operator.
+      // Chunk boundaries depend on the dtype but not on the op, so few cases need to be large.
       if (test.seed % 5 == 0) test.elements = LargestEdge(conformance) / SizeOf(dtype) + 33;
-      test.layout = {.in_place = test.seed % 2 == 0, .pieces = 9};
+      test.layout = {.in_place = test.seed % 2 == 0, .segments = 9};
       ExpectAllreduce(group, conformance, test);
       if (IsFloat8(dtype)) continue;
       for (const auto& [prescale, postscale] : {std::pair{0.37, 1.9}, {0.37, 1.0}, {1.0, 1.9}}) {
@@ -274,7 +275,7 @@ void ExpectEveryReduction(BackendGroup& group, const Conformance& conformance) {
   }
 }
 
-void ExpectAbsences(BackendGroup& group, const Conformance& conformance) {
+void ExpectAbsentRanks(BackendGroup& group, const Conformance& conformance) {
   const int size = group.size();
   if (size < 2) return;
   AllreduceCase test{.seed = 900};
@@ -288,12 +289,12 @@ void ExpectAbsences(BackendGroup& group, const Conformance& conformance) {
         test.params = Params(test.seed % 3 == 0 ? DType::kInt32 : DType::kFloat32, op);
         test.divisor = test.seed % 2 == 0 ? size - absent.count() : size;
         test.layout = {.in_place = test.seed % 4 < 2,
-                       .pieces = 1 + static_cast<int>(test.seed % 5)};
+                       .segments = 1 + static_cast<int>(test.seed % 5)};
         ExpectAllreduce(group, conformance, test);
       }
     }
   }
-  test.absent = {};  // an absence is of one call only
+  test.absent = {};  // absence applies to one call only
   ExpectAllreduce(group, conformance, test);
 }
 
@@ -331,7 +332,7 @@ void ExpectAllgathers(BackendGroup& group, const Conformance& conformance) {
     Sizes sizes(size, bytes);
     seed += 3;
     ExpectAllgather(group, sizes, 1, seed % 2 == 0, seed);
-    for (std::size_t& one : sizes) one = random() % (bytes + 1);
+    for (std::size_t& count : sizes) count = random() % (bytes + 1);
     ExpectAllgather(group, sizes, 1 + static_cast<int>(random() % 20), seed % 4 < 2, seed + 1);
     sizes.assign(size, 0);
     sizes[random() % size] = bytes;
@@ -366,7 +367,7 @@ void ExpectAlltoalls(BackendGroup& group, const Conformance& conformance) {
 }
 
 void ExpectAdasum(BackendGroup& group, const Conformance& conformance) {
-  // Orthogonal gradients are added: rank r brings 1 at every element i with i % size == r.
+  // Orthogonal gradients are added. Rank r contributes 1 at each index i with i % size == r.
   const auto size = static_cast<std::size_t>(group.size());
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     const Sizes tensors = {3 * size, size, LargestEdge(conformance) / 4 / size * size};
@@ -391,29 +392,30 @@ void ExpectMixedOps(BackendGroup& group, const Conformance& conformance, int ope
     const std::uint64_t seed = script();
     const std::size_t bytes =
         script() % 6 == 0 ? script() % (3 * LargestEdge(conformance)) : script() % 200;
-    const int pieces = 1 + static_cast<int>(seed % 4);
+    const int segments = 1 + static_cast<int>(seed % 4);
     switch (script() % 5) {
       case 0:
         ExpectAllreduce(group, conformance,
                         {.params = Params(DType::kInt64, ReduceOp::kSum),
                          .elements = bytes / 8,
-                         .layout = {seed % 2 == 0, pieces},
+                         .layout = {seed % 2 == 0, segments},
                          .absent = {},
                          .seed = seed % 1000});
         break;
       case 1:
         ExpectReducescatter(group, conformance, Params(DType::kInt32, ReduceOp::kMax),
-                            Sizes(size, bytes / 4), pieces, seed % 1000);
+                            Sizes(size, bytes / 4), segments, seed % 1000);
         break;
       case 2:
-        ExpectAllgather(group, Sizes(size, bytes), pieces, seed % 2 == 0, seed % 1000);
+        ExpectAllgather(group, Sizes(size, bytes), segments, seed % 2 == 0, seed % 1000);
         break;
       case 3:
-        ExpectBroadcast(group, static_cast<int>(seed % size), bytes, {seed % 2 == 0, pieces},
+        ExpectBroadcast(group, static_cast<int>(seed % size), bytes, {seed % 2 == 0, segments},
                         seed % 1000);
         break;
       default:
-        ExpectAlltoall(group, std::vector<std::uint64_t>(size * size, bytes), pieces, seed % 1000);
+        ExpectAlltoall(group, std::vector<std::uint64_t>(size * size, bytes), segments,
+                       seed % 1000);
     }
   }
 }
@@ -421,7 +423,7 @@ void ExpectMixedOps(BackendGroup& group, const Conformance& conformance, int ope
 void ExpectConformance(BackendGroup& group, const Conformance& conformance) {
   ExpectAllreduces(group, conformance);
   ExpectEveryReduction(group, conformance);
-  ExpectAbsences(group, conformance);
+  ExpectAbsentRanks(group, conformance);
   ExpectReducescatters(group, conformance);
   ExpectAllgathers(group, conformance);
   ExpectBroadcasts(group, conformance);

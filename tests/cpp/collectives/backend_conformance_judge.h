@@ -1,4 +1,4 @@
-// Whether the result of a reduction is the expected one.
+// Compares the result of a reduction with the reference result.
 #pragma once
 
 #include <cmath>
@@ -28,8 +28,8 @@ inline bool Rounds(const OpParams& params) {
          (IsFloatingPoint(params.dtype) || IsComplex(params.dtype) || IsFloat8(params.dtype));
 }
 
-// The numbers of a tensor, two for each complex one.
-inline std::vector<double> Numbers(DType dtype, const Bytes& bytes) {
+// Converts a tensor to doubles, two per complex element.
+inline std::vector<double> ToDoubles(DType dtype, const Bytes& bytes) {
   if (dtype == DType::kComplex64) dtype = DType::kFloat32;
   if (dtype == DType::kComplex128) dtype = DType::kFloat64;
   std::vector<double> numbers(bytes.size() / SizeOf(dtype));
@@ -43,8 +43,8 @@ inline std::vector<double> Numbers(DType dtype, const Bytes& bytes) {
   return numbers;
 }
 
-// The distance of neighbours, next to one.
-inline double StepOf(DType dtype) {
+// Returns the machine epsilon of `dtype`.
+inline double EpsilonOf(DType dtype) {
   switch (dtype) {
     case DType::kFloat64:
     case DType::kComplex128:
@@ -61,11 +61,11 @@ inline double StepOf(DType dtype) {
   }
 }
 
-// Every rank's bits are the expected ones, or, where order matters, near them.
-class Judge {
+// Expects bitwise equality or, if the reduction order may differ, equality within rounding error.
+class ResultChecker {
  public:
-  Judge(const OpParams& params, const Conformance& conformance, const std::vector<Bytes>& operands,
-        int divisor, const RankSet& absent = {})
+  ResultChecker(const OpParams& params, const Conformance& conformance,
+                const std::vector<Bytes>& operands, int divisor, const RankSet& absent = {})
       : params_(params),
         exact_(conformance.in_rank_order || !Rounds(params)),
         ranks_(static_cast<int>(operands.size())),
@@ -75,7 +75,7 @@ class Judge {
     const double scale = std::abs(params.prescale * params.postscale) / (average ? divisor : 1);
     for (std::size_t rank = 0; rank < operands.size(); ++rank) {
       if (absent.Contains(static_cast<int>(rank))) continue;
-      const std::vector<double> numbers = Numbers(params.dtype, operands[rank]);
+      const std::vector<double> numbers = ToDoubles(params.dtype, operands[rank]);
       magnitudes_.resize(numbers.size());
       for (std::size_t i = 0; i < numbers.size(); ++i) {
         magnitudes_[i] += scale * std::abs(numbers[i]);
@@ -85,25 +85,25 @@ class Judge {
 
   void Expect(int rank, const Bytes& result) const {
     if (exact_) {
-      EXPECT_TRUE(result == expected_) << "rank " << rank << ", " << What();
+      EXPECT_TRUE(result == expected_) << "rank " << rank << ", " << Describe();
       return;
     }
-    const std::vector<double> got = Numbers(params_.dtype, result);
-    const std::vector<double> wanted = Numbers(params_.dtype, expected_);
-    const double steps = StepOf(params_.dtype) * (ranks_ + 2);
+    const std::vector<double> got = ToDoubles(params_.dtype, result);
+    const std::vector<double> expected = ToDoubles(params_.dtype, expected_);
+    const double relative_tolerance = EpsilonOf(params_.dtype) * (ranks_ + 2);
     const bool product = params_.reduce_op == ReduceOp::kProduct;
-    for (std::size_t i = 0; i < wanted.size(); ++i) {
-      // What left the range of a narrow type on the way is not judged.
-      if (!std::isfinite(wanted[i]) || !std::isfinite(got[i])) continue;
-      const double size = product ? std::abs(wanted[i]) : magnitudes_[i];
-      ASSERT_NEAR(got[i], wanted[i], steps * size + 1e-30)
-          << "rank " << rank << ", number " << i << ", " << What();
+    for (std::size_t i = 0; i < expected.size(); ++i) {
+      // Skip values that overflowed a narrow dtype.
+      if (!std::isfinite(expected[i]) || !std::isfinite(got[i])) continue;
+      const double size = product ? std::abs(expected[i]) : magnitudes_[i];
+      ASSERT_NEAR(got[i], expected[i], relative_tolerance * size + 1e-30)
+          << "rank " << rank << ", number " << i << ", " << Describe();
     }
   }
 
  private:
-  // Traces of a test do not reach the threads of its ranks.
-  std::string What() const {
+  // SCOPED_TRACE does not apply to the rank threads, so failures describe the case themselves.
+  std::string Describe() const {
     return std::string(ToString(params_.kind)) + " of " + std::to_string(expected_.size()) +
            " bytes of " + std::string(ToString(params_.dtype)) + ", " +
            std::string(ToString(params_.reduce_op)) + " scaled by " +
@@ -114,7 +114,7 @@ class Judge {
   const bool exact_;
   const int ranks_;
   const Bytes expected_;
-  std::vector<double> magnitudes_;  // of what is added, by number
+  std::vector<double> magnitudes_;  // per value, the sum of the operands' absolute values
 };
 
 }  // namespace hora::conformance

@@ -1,4 +1,4 @@
-// The backend of one host passes what is asked of every backend.
+// Runs the backend conformance checks on ShmBackend.
 #include "collectives/backend_conformance.h"
 
 namespace hora {
@@ -28,7 +28,7 @@ class ShmRanks final : public BackendGroup {
 
 class ShmConformance : public testing::TestWithParam<int> {};
 
-TEST_P(ShmConformance, HasTheBitsOfOneReduction) {
+TEST_P(ShmConformance, MatchesReferenceBitwise) {
   ShmRanks group(GetParam(), 1024);
   ExpectConformance(group, {.in_rank_order = true, .edges = {1024}});
 }

@@ -26,10 +26,11 @@ constexpr Compression kCodecs[] = {
     {.codec = Codec::kOneBit, .feedback = true, .inside_hosts = true},
     kTop};
 
-// A backend that belongs to the group; counts the bytes that all ranks send each other.
-class Borrowed final : public CollectiveBackend {
+// Forwards to a backend that the group owns, and counts the bytes that all ranks send.
+class ByteCountingBackend final : public CollectiveBackend {
  public:
-  Borrowed(CollectiveBackend& backend, std::uint64_t& sent) : backend_(backend), sent_(sent) {}
+  ByteCountingBackend(CollectiveBackend& backend, std::uint64_t& sent)
+      : backend_(backend), sent_(sent) {}
   std::string_view name() const override { return backend_.name(); }
   bool Supports(const OpParams& params) const override { return backend_.Supports(params); }
   void Retune(const Tuning& tuning) override { backend_.Retune(tuning); }
@@ -44,57 +45,59 @@ class Borrowed final : public CollectiveBackend {
   std::uint64_t& sent_;
 };
 
-// Ranks that add up tensors of these sizes, again and again.
+// A group that repeatedly averages tensors of the given sizes.
 class Ranks {
  public:
   Ranks(int size, std::vector<std::size_t> tensors, bool inside_host = true)
       : group_(size, 64u << 10), tensors_(std::move(tensors)) {
     group_.RunOk([&](int rank, ShmBackend& backend) {
       backends_[rank] = std::make_unique<CompressedBackend>(
-          std::make_unique<Borrowed>(backend, sent_[rank]), rank, inside_host);
+          std::make_unique<ByteCountingBackend>(backend, sent_[rank]), rank, inside_host);
       return Status::Ok();
     });
-    errors_.assign(static_cast<std::size_t>(size), Floats(elements()));
+    residuals_.assign(static_cast<std::size_t>(size), Floats(elements()));
   }
 
   std::size_t elements() const {
     return std::accumulate(tensors_.begin(), tensors_.end(), std::size_t{0});
   }
-  const ByRank& residuals() const { return errors_; }
+  const ByRank& residuals() const { return residuals_; }
   std::uint64_t sent() const { return sent_[0]; }
 
-  // The average, which must have the same bits on all ranks.
-  Floats Average(const Compression& how, const ByRank& operands, const RankSet& absent = {}) {
-    return Repeat(1, how, operands, absent);
+  // Returns the average and expects it to be bitwise equal on all ranks.
+  Floats Average(const Compression& compression, const ByRank& operands,
+                 const RankSet& absent = {}) {
+    return Repeat(1, compression, operands, absent);
   }
 
-  // The last of several.
-  Floats Repeat(int times, const Compression& how, const ByRank& operands,
+  // Averages `times` times and returns the last result.
+  Floats Repeat(int times, const Compression& compression, const ByRank& operands,
                 const RankSet& absent = {}) {
     ByRank results = operands;
     group_.RunOk([&](int rank, ShmBackend&) {
       Status status;
       for (int i = 0; status.ok() && i < times; ++i) {
         results[rank] = operands[rank];
-        status = AverageOnce(rank, how, results[rank], absent);
+        status = AverageOnce(rank, compression, results[rank], absent);
       }
       return status;
     });
     for (const Floats& result : results) {
       EXPECT_EQ(std::memcmp(result.data(), results[0].data(), 4 * result.size()), 0)
-          << "ranks differ: " << ToString(how);
+          << "ranks differ: " << ToString(compression);
     }
     return results[0];
   }
 
  private:
-  Status AverageOnce(int rank, const Compression& how, Floats& values, const RankSet& absent) {
+  Status AverageOnce(int rank, const Compression& compression, Floats& values,
+                     const RankSet& absent) {
     OpParams params = Params(DType::kFloat32, ReduceOp::kAverage);
-    params.compression = how;
+    params.compression = compression;
     const ByteStream stream = Parts(values);
     CollectiveCall call = AllreduceCall(params, group_.size(), stream, stream);
     call.absent = absent;
-    if (how.feedback) call.residuals = Parts(errors_[rank]);
+    if (compression.feedback) call.residuals = Parts(residuals_[rank]);
     return backends_[rank]->Execute(call);
   }
 
@@ -112,11 +115,11 @@ class Ranks {
   std::vector<std::size_t> tensors_;
   std::vector<std::unique_ptr<CompressedBackend>> backends_ =
       std::vector<std::unique_ptr<CompressedBackend>>(16);
-  ByRank errors_;
+  ByRank residuals_;
   std::array<std::uint64_t, 16> sent_{};
 };
 
-// As gradients do, they have something in common.
+// Returns operands that are correlated across ranks, like gradients.
 ByRank Operands(int ranks, std::size_t elements, std::uint64_t seed) {
   ByRank operands(static_cast<std::size_t>(ranks), Floats(elements));
   Random random(seed);
@@ -138,24 +141,24 @@ std::vector<double> Mean(const ByRank& operands) {
   return mean;
 }
 
-double RelativeError(const std::vector<double>& wanted, const Floats& got) {
-  double abort_reason = 0, all = 0;
-  for (std::size_t i = 0; i < wanted.size(); ++i) {
-    abort_reason += std::pow(wanted[i] - got[i], 2);
-    all += std::pow(wanted[i], 2);
+double RelativeError(const std::vector<double>& expected, const Floats& got) {
+  double squared_error = 0, squared_norm = 0;
+  for (std::size_t i = 0; i < expected.size(); ++i) {
+    squared_error += std::pow(expected[i] - got[i], 2);
+    squared_norm += std::pow(expected[i], 2);
   }
-  return all == 0 ? 0 : std::sqrt(abort_reason / all);
+  return squared_norm == 0 ? 0 : std::sqrt(squared_error / squared_norm);
 }
 
-TEST(CompressedBackend, TheLargestNumbersOfAllRanksAreInTheSum) {
+TEST(CompressedBackend, TopKSumKeepsEveryRanksLargestElements) {
   Ranks ranks(4, {80});
   ByRank operands(4, Floats(80));
   for (std::size_t rank = 0; rank < 4; ++rank) operands[rank][rank] = 1;
-  const Floats average = ranks.Average(kTop, operands);  // each rank brings one number of a slice
+  const Floats average = ranks.Average(kTop, operands);  // each rank selects one element per slice
   for (std::size_t i = 0; i < 80; ++i) EXPECT_EQ(average[i], i < 4 ? 0.25f : 0.0f) << i;
 }
 
-TEST(CompressedBackend, SendsFewerBytesThanARingOfFloats) {
+TEST(CompressedBackend, SendsFewerBytesThanFloatRingAllreduce) {
   const auto saved = [](int size, Codec codec) {
     Ranks ranks(size, {1u << 16});
     const float share = codec == Codec::kTopK ? 0.01f : 0;
@@ -171,87 +174,88 @@ TEST(CompressedBackend, SendsFewerBytesThanARingOfFloats) {
   EXPECT_GE(saved(8, Codec::kTopK), 55);
 }
 
-TEST(CompressedBackend, AllRanksGetTheSameBits) {
+TEST(CompressedBackend, ResultIsBitwiseEqualOnAllRanks) {
   for (const int size : {2, 3, 5, 8}) {
     for (const std::vector<std::size_t>& tensors :
          {std::vector<std::size_t>{1}, {63, 0, 1, 1000}, {4097, 5, 20000}}) {
       Ranks ranks(size, tensors);
-      for (const Compression& how : kCodecs) {
+      for (const Compression& compression : kCodecs) {
         const ByRank operands = Operands(size, ranks.elements(), 3);
-        EXPECT_LT(RelativeError(Mean(operands), ranks.Average(how, operands)), 1.2)
-            << ToString(how);
+        EXPECT_LT(RelativeError(Mean(operands), ranks.Average(compression, operands)), 1.2)
+            << ToString(compression);
       }
     }
   }
 }
 
-TEST(CompressedBackend, TheErrorDoesNotGrowWithTheRanks) {
-  const auto error = [](const Compression& how, int size) {
+TEST(CompressedBackend, ErrorDoesNotGrowWithGroupSize) {
+  const auto error = [](const Compression& compression, int size) {
     Ranks ranks(size, {30000});
     const ByRank operands = Operands(size, ranks.elements(), 5);
-    return RelativeError(Mean(operands), ranks.Average(how, operands));
+    return RelativeError(Mean(operands), ranks.Average(compression, operands));
   };
-  for (const Compression& how : {kInt8, kInt4}) {
-    EXPECT_LE(error(how, 8), 1.1 * error(how, 2)) << ToString(how);
+  for (const Compression& compression : {kInt8, kInt4}) {
+    EXPECT_LE(error(compression, 8), 1.1 * error(compression, 2)) << ToString(compression);
   }
 }
 
-TEST(CompressedBackend, WhatIsLostComesLater) {
-  for (const Compression& how : kCodecs) {
-    if (!how.feedback) continue;
+TEST(CompressedBackend, ResultsPlusResidualsEqualExactSum) {
+  for (const Compression& compression : kCodecs) {
+    if (!compression.feedback) continue;
     Ranks ranks(4, {3000, 700});
-    std::vector<double> wanted(ranks.elements()), got(ranks.elements());
+    std::vector<double> expected(ranks.elements()), got(ranks.elements());
     for (std::uint64_t step = 0; step < 30; ++step) {
       const ByRank operands = Operands(4, ranks.elements(), step);
-      const Floats result = ranks.Average(how, operands);
+      const Floats result = ranks.Average(compression, operands);
       const std::vector<double> mean = Mean(operands);
-      for (std::size_t i = 0; i < wanted.size(); ++i) {
-        wanted[i] += mean[i];
+      for (std::size_t i = 0; i < expected.size(); ++i) {
+        expected[i] += mean[i];
         got[i] += result[i];
       }
     }
-    for (std::size_t i = 0; i < wanted.size(); ++i) {
+    for (std::size_t i = 0; i < expected.size(); ++i) {
       double pending = 0;
       for (const Floats& residuals : ranks.residuals()) pending += residuals[i];
-      ASSERT_NEAR(got[i] + pending, wanted[i], 1e-4) << ToString(how);
+      ASSERT_NEAR(got[i] + pending, expected[i], 1e-4) << ToString(compression);
     }
   }
 }
 
-TEST(CompressedBackend, NothingIsLeftOfGradientsThatEnd) {
-  for (const Compression& how : kCodecs) {
+TEST(CompressedBackend, ResidualsDecayToZeroWithZeroGradients) {
+  for (const Compression& compression : kCodecs) {
     Ranks ranks(2, {300});
-    ranks.Average(how, Operands(2, ranks.elements(), 1));
+    ranks.Average(compression, Operands(2, ranks.elements(), 1));
     const ByRank zeros(2, Floats(ranks.elements()));
-    EXPECT_EQ(ranks.Repeat(10'000, how, zeros), zeros[0]) << ToString(how);
-    EXPECT_EQ(ranks.residuals(), zeros) << ToString(how);
+    EXPECT_EQ(ranks.Repeat(10'000, compression, zeros), zeros[0]) << ToString(compression);
+    EXPECT_EQ(ranks.residuals(), zeros) << ToString(compression);
   }
 }
 
-TEST(CompressedBackend, AnOverflowIsSeenByAllAndForgotten) {
-  for (const Compression& how : kCodecs) {
-    Ranks seeing(3, {900, 40}), spared(3, {900, 40});
-    const ByRank first = Operands(3, seeing.elements(), 1);
-    ByRank second = Operands(3, seeing.elements(), 2);
-    const ByRank third = Operands(3, seeing.elements(), 3);
-    seeing.Average(how, first);
-    spared.Average(how, first);
+TEST(CompressedBackend, OverflowReachesResultAndLeavesResidualsUnchanged) {
+  for (const Compression& compression : kCodecs) {
+    Ranks overflowed(3, {900, 40}), control(3, {900, 40});
+    const ByRank first = Operands(3, overflowed.elements(), 1);
+    ByRank second = Operands(3, overflowed.elements(), 2);
+    const ByRank third = Operands(3, overflowed.elements(), 3);
+    overflowed.Average(compression, first);
+    control.Average(compression, first);
     second[1][500] = std::numeric_limits<float>::infinity();
-    const Floats result = seeing.Average(how, second);
-    EXPECT_FALSE(std::isfinite(result[500])) << ToString(how);
-    EXPECT_EQ(seeing.residuals(), spared.residuals()) << ToString(how);
-    EXPECT_EQ(seeing.Average(how, third), spared.Average(how, third)) << ToString(how);
+    const Floats result = overflowed.Average(compression, second);
+    EXPECT_FALSE(std::isfinite(result[500])) << ToString(compression);
+    EXPECT_EQ(overflowed.residuals(), control.residuals()) << ToString(compression);
+    EXPECT_EQ(overflowed.Average(compression, third), control.Average(compression, third))
+        << ToString(compression);
   }
 }
 
-TEST(CompressedBackend, HalvesDoNotOverflowOnTheWay) {
+TEST(CompressedBackend, Float16AverageDoesNotOverflow) {
   Ranks ranks(8, {100});
   const Compression half{.codec = Codec::kFloat16, .inside_hosts = true};
   const Floats result = ranks.Average(half, ByRank(8, Floats(100, 20000.0f)));
   EXPECT_EQ(result, Floats(100, 20000.0f));
 }
 
-TEST(CompressedBackend, LeavesTheRestToTheOther) {
+TEST(CompressedBackend, ForwardsIneligibleCallsUncompressed) {
   Ranks ranks(2, {1000});
   const ByRank operands = Operands(2, ranks.elements(), 1);
   const Floats exact = ranks.Average(kUncompressed, operands);
@@ -259,9 +263,10 @@ TEST(CompressedBackend, LeavesTheRestToTheOther) {
   between_hosts.inside_hosts = false;
   EXPECT_EQ(ranks.Average(between_hosts, operands), exact);
   EXPECT_NE(ranks.Average(kInt4, operands), exact);
-  // A rank that brings nothing.
-  const Floats alone = ranks.Average(kInt4, operands, RankSet::Of({1}));
-  for (std::size_t i = 0; i < alone.size(); ++i) ASSERT_EQ(alone[i], operands[0][i] / 2);
+  // An absent rank disables compression.
+  const Floats without_rank_1 = ranks.Average(kInt4, operands, RankSet::Of({1}));
+  for (std::size_t i = 0; i < without_rank_1.size(); ++i)
+    ASSERT_EQ(without_rank_1[i], operands[0][i] / 2);
 
   Ranks hosts(2, {1000}, /*inside_host=*/false);
   EXPECT_NE(hosts.Average(between_hosts, operands), exact);

@@ -1,5 +1,5 @@
-// GPU tensors over hosts: threads with a communicator of the fake NCCL inside each host, and TCP
-// between the hosts.
+// Tests DeviceHierarchy with ranks as threads, the fake NCCL within each host and TCP between
+// hosts.
 #include "hora/collectives/hierarchical/device_hierarchy.h"
 
 #include <atomic>
@@ -10,10 +10,10 @@
 namespace hora {
 namespace {
 
-// Counts what it passes on.
-class Counting final : public CollectiveBackend {
+// Forwards calls to another backend and counts them.
+class CallCountingBackend final : public CollectiveBackend {
  public:
-  Counting(CollectiveBackend& backend, std::atomic<int>& calls)
+  CallCountingBackend(CollectiveBackend& backend, std::atomic<int>& calls)
       : backend_(backend), calls_(calls) {}
   std::string_view name() const override { return backend_.name(); }
   bool Supports(const OpParams& params) const override { return backend_.Supports(params); }
@@ -28,7 +28,7 @@ class Counting final : public CollectiveBackend {
   std::atomic<int>& calls_;
 };
 
-// One rank: the backends of the host's memory, and those of the device's over them.
+// One rank's host backends and the device backends on top of them.
 class RankOfHost final : public CollectiveBackend {
  public:
   RankOfHost(const HostLayout& layout, int rank, std::shared_ptr<SimulatedDevice> device,
@@ -60,13 +60,13 @@ class RankOfHost final : public CollectiveBackend {
     if (across_ != nullptr) across_->Retune(tuning);
   }
   Status Execute(CollectiveCall& call) override {
-    DeviceTwins twins(*device_, stream_.get());
-    twins.Replace(call.inputs);
-    twins.Replace(call.outputs);
+    DeviceMirror mirror(*device_, stream_.get());
+    mirror.Replace(call.inputs);
+    mirror.Replace(call.outputs);
     call.params.device.type = DeviceType::kCuda;
     call.stream = stream_.get();
     const Status status = hierarchy_.Execute(call);
-    const Status copied = twins.CopyBack();
+    const Status copied = mirror.CopyBack();
     return status.ok() ? copied : status;
   }
 
@@ -85,7 +85,7 @@ class RankOfHost final : public CollectiveBackend {
   const std::unique_ptr<CollectiveBackend> across_;
   const std::unique_ptr<CollectiveBackend> whole_;
   StagedBackend staged_;
-  Counting counted_;
+  CallCountingBackend counted_;
   DeviceHierarchy hierarchy_;
 };
 
@@ -102,12 +102,13 @@ class GpuHosts final : public BackendGroup {
       threads.emplace_back([&, rank] {
         const int host = layout.host_of(rank), local = layout.local_of(rank);
         const std::string name = "host " + std::to_string(host);
-        auto inside = NcclCommunicator::Create(FakeNccl(), ExchangeViaStore(store_, name, local == 0, {}),
-                                               {.rank = local,
-                                                .size = layout.size_of(host),
-                                                .names = {},
-                                                .timeout = kNcclTimeout,
-                                                .abort_reason = {}});
+        auto inside =
+            NcclCommunicator::Create(FakeNccl(), ExchangeViaStore(store_, name, local == 0, {}),
+                                     {.rank = local,
+                                      .size = layout.size_of(host),
+                                      .names = {},
+                                      .timeout = kNcclTimeout,
+                                      .abort_reason = {}});
         std::unique_ptr<CollectiveBackend> across;
         if (local < layout.columns()) {
           across =
@@ -139,7 +140,7 @@ class GpuHosts final : public BackendGroup {
 
 class GpuLayouts : public testing::TestWithParam<std::vector<int>> {};
 
-TEST_P(GpuLayouts, DoWhatEveryBackendDoes) {
+TEST_P(GpuLayouts, Conforms) {
   GpuHosts group{HostLayout(GetParam())};
   ExpectConformance(group, {.in_rank_order = false, .edges = {4096, 40000}});
 }
@@ -148,7 +149,7 @@ INSTANTIATE_TEST_SUITE_P(Hosts, GpuLayouts,
                          testing::Values(std::vector{2, 2}, std::vector{2, 1}, std::vector{1, 1},
                                          std::vector{3}));
 
-TEST(DeviceHierarchy, GoesInLayersWhereItCan) {
+TEST(DeviceHierarchy, FallsBackToFlatBackendOnlyWhenRequired) {
   GpuHosts group{HostLayout({2, 2})};
   const Conformance conformance{.in_rank_order = false, .edges = {4096}};
   ExpectAllreduces(group, conformance);
@@ -156,7 +157,7 @@ TEST(DeviceHierarchy, GoesInLayersWhereItCan) {
   ExpectBroadcasts(group, conformance);
   EXPECT_EQ(group.TakeWholeCalls(), 0);
   ExpectReducescatters(group, conformance);
-  ExpectAbsences(group, conformance);
+  ExpectAbsentRanks(group, conformance);
   EXPECT_GT(group.TakeWholeCalls(), 0);
 }
 

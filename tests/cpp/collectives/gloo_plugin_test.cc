@@ -1,4 +1,4 @@
-// Gloo over hora's links, between threads of this process.
+// Tests the Gloo plugin over hora's links, with ranks as threads.
 #include <latch>
 
 #include "collectives/plugin_ranks.h"
@@ -6,7 +6,7 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kPiece = 32u << 10;
+constexpr std::size_t kGlooChunkBytes = 32u << 10;
 
 class GlooPlugin : public testing::TestWithParam<int> {
  protected:
@@ -23,20 +23,20 @@ class GlooPlugin : public testing::TestWithParam<int> {
 };
 
 TEST_P(GlooPlugin, Conforms) {
-  PluginRanks group(plugin_, GetParam(), kPiece);
+  PluginRanks group(plugin_, GetParam(), kGlooChunkBytes);
   ASSERT_TRUE(group.complete());
-  ExpectConformance(group, {.in_rank_order = false, .edges = {kPiece}});
+  ExpectConformance(group, {.in_rank_order = false, .edges = {kGlooChunkBytes}});
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPlugin, testing::Values(1, 2, 3, 4),
                          testing::PrintToStringParamName());
 
-// Between two ranks, both ways of the ring share one link.
+// With two ranks, both directions of the ring share one link.
 using GlooPluginOfTwo = GlooPlugin;
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPluginOfTwo, testing::Values(2),
                          testing::PrintToStringParamName());
 
-TEST_P(GlooPluginOfTwo, ReducesManyPieces) {
+TEST_P(GlooPluginOfTwo, ReducesLargeBuffers) {
   PluginRanks group(plugin_, GetParam(), 16u << 20);
   ASSERT_TRUE(group.complete());
   for (const std::size_t count : {16'385u, 131'072u, 131'073u, 524'288u, 1'500'001u}) {
@@ -63,17 +63,16 @@ using GlooPluginFailure = GlooPlugin;
 INSTANTIATE_TEST_SUITE_P(Ranks, GlooPluginFailure, testing::Values(3),
                          testing::PrintToStringParamName());
 
-TEST_P(GlooPluginFailure, DescribesItself) {
+TEST_P(GlooPluginFailure, DescriptionContainsVersion) {
   EXPECT_NE(plugin_.description.find("Gloo 0."), std::string::npos) << plugin_.description;
 }
 
-// Two ranks are in the middle of an operation for which the third never comes. The first that
-// gives up names it.
-void ExpectEnd(PluginRanks& group, const std::function<void()>& end,
-               StatusCode first = StatusCode::kPeerFailed) {
+// Ranks 0 and 1 run an operation that rank 2 never joins. The first rank to fail must name rank 2.
+void ExpectFailure(PluginRanks& group, const std::function<void()>& inject_fault,
+                   StatusCode first = StatusCode::kPeerFailed) {
   const auto statuses = group.Run([&](int rank, CollectiveBackend& backend) {
     if (rank == 2) {
-      end();
+      inject_fault();
       return Status::Ok();
     }
     std::vector<float> values(100'000);
@@ -94,22 +93,22 @@ void ExpectEnd(PluginRanks& group, const std::function<void()>& end,
   EXPECT_TRUE(is_named) << statuses[0].ToString() << '\n' << statuses[1].ToString();
 }
 
-TEST_P(GlooPluginFailure, AnAbortEndsAllRanks) {
-  PluginRanks group(plugin_, GetParam(), kPiece);
+TEST_P(GlooPluginFailure, AbortFailsAllRanks) {
+  PluginRanks group(plugin_, GetParam(), kGlooChunkBytes);
   ASSERT_TRUE(group.complete());
-  ExpectEnd(group, [&] { group.TellLinksOfALoss(); });
+  ExpectFailure(group, [&] { group.AbortLinks(); });
 }
 
-TEST_P(GlooPluginFailure, ARankThatIsGoneEndsTheOthers) {
-  PluginRanks group(plugin_, GetParam(), kPiece);
+TEST_P(GlooPluginFailure, ClosedConnectionFailsOtherRanks) {
+  PluginRanks group(plugin_, GetParam(), kGlooChunkBytes);
   ASSERT_TRUE(group.complete());
-  ExpectEnd(group, [&] { group.CloseLinksOf(2); });
+  ExpectFailure(group, [&] { group.CloseLinksOf(2); });
 }
 
-TEST_P(GlooPluginFailure, PatienceEnds) {
-  PluginRanks group(plugin_, GetParam(), kPiece, std::chrono::milliseconds(300));
+TEST_P(GlooPluginFailure, MissingRankTimesOut) {
+  PluginRanks group(plugin_, GetParam(), kGlooChunkBytes, std::chrono::milliseconds(300));
   ASSERT_TRUE(group.complete());
-  ExpectEnd(
+  ExpectFailure(
       group, [] {}, StatusCode::kStalled);
 }
 

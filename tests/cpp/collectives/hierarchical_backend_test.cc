@@ -1,4 +1,4 @@
-// Several hosts in one process: threads over a board each, and TCP between the boards.
+// Tests HierarchicalBackend with ranks as threads, one board per host and TCP between the hosts.
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 
 #include <map>
@@ -31,7 +31,7 @@ class HostRanks final : public BackendGroup {
     return *backends_[static_cast<std::size_t>(rank)];
   }
 
-  // That have left a host since the last time it was asked.
+  // Returns the bytes that `host` has sent since the previous call.
   std::uint64_t TakeSentBytes(int host) {
     std::uint64_t sent = 0;
     for (int local = 0; local < layout_.size_of(host); ++local) {
@@ -75,13 +75,13 @@ class Layouts : public testing::TestWithParam<std::vector<int>> {
   const HostLayout layout_{GetParam()};
 };
 
-TEST_P(Layouts, DoWhatEveryBackendDoes) {
+TEST_P(Layouts, Conforms) {
   HostRanks group(layout_);
   const bool one_sum = layout_.hosts() == 1 || layout_.hosts() == layout_.size();
   ExpectConformance(group, {.in_rank_order = one_sum, .edges = {4 * kKiB, 40 * kKiB}});
 }
 
-TEST_P(Layouts, CutLongOperationsIntoPieces) {
+TEST_P(Layouts, ChunksLargeOperations) {
   HostRanks group(layout_, 256 * kKiB);
   const Conformance conformance{.in_rank_order = false, .edges = {5 * kMiB}};
   const auto size = static_cast<std::size_t>(layout_.size());
@@ -111,12 +111,12 @@ INSTANTIATE_TEST_SUITE_P(Hosts, Layouts,
                                          std::vector{4}, std::vector{1, 1, 1, 1},
                                          std::vector{1, 3}));
 
-// What has to leave each host, and no more than a twentieth above it.
+// Checks that each host sends at most 5% more than the theoretical minimum.
 class Traffic : public testing::Test {
  protected:
   static constexpr std::size_t kBytes = 6 * kMiB;
 
-  // `least`: bytes that must leave the host.
+  // `least` is the minimum number of bytes that the host must send.
   void ExpectSent(int host, double least) {
     const auto sent = static_cast<double>(group_.TakeSentBytes(host));
     EXPECT_LE(sent, 1.05 * least) << "host " << host;
@@ -127,7 +127,7 @@ class Traffic : public testing::Test {
   HostRanks group_{layout_, 256 * kKiB};
 };
 
-TEST_F(Traffic, OfAnAllreduce) {
+TEST_F(Traffic, AllreduceIsNearMinimum) {
   group_.RunOk([&](int, CollectiveBackend& backend) {
     std::vector<float> values(kBytes / sizeof(float), 1);
     const ByteStream stream({std::as_writable_bytes(std::span(values))});
@@ -140,7 +140,7 @@ TEST_F(Traffic, OfAnAllreduce) {
   for (int host = 0; host < 3; ++host) ExpectSent(host, 2.0 * kBytes * 2 / 3);
 }
 
-TEST_F(Traffic, OfAnAllgather) {
+TEST_F(Traffic, AllgatherIsNearMinimum) {
   ExpectAllgathers(group_, {.in_rank_order = true, .edges = {100}});
   for (int host = 0; host < 3; ++host) group_.TakeSentBytes(host);
   group_.RunOk([&](int rank, CollectiveBackend& backend) {
@@ -156,7 +156,7 @@ TEST_F(Traffic, OfAnAllgather) {
   EXPECT_LE(static_cast<double>(sent), 1.05 * 2 * kBytes);  // each part to two other hosts
 }
 
-TEST_F(Traffic, OfABroadcast) {
+TEST_F(Traffic, BroadcastIsNearMinimum) {
   group_.RunOk([&](int rank, CollectiveBackend& backend) {
     Bytes memory(kBytes, std::byte(rank));
     const ByteStream stream({std::span(memory)});
@@ -170,7 +170,7 @@ TEST_F(Traffic, OfABroadcast) {
   EXPECT_LE(static_cast<double>(sent), 1.05 * 2 * kBytes);
 }
 
-TEST_F(Traffic, OfAReducescatterAndAnAlltoall) {
+TEST_F(Traffic, ReducescatterAndAlltoallAreNearMinimum) {
   const std::size_t part = kBytes / 7 / 64 * 64;
   for (const bool reduces : {true, false}) {
     group_.RunOk([&](int /*rank*/, CollectiveBackend& backend) {

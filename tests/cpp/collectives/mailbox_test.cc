@@ -18,17 +18,17 @@
 namespace hora {
 namespace {
 
-// What has become of an operation.
-struct Answer {
+// Records the completion of one operation.
+struct Completion {
   bool is_done = false;
   Status status;
   int peer = -2;
 
-  Mailbox::Done Take() {
-    return [this](Status given, int other) {
-      EXPECT_FALSE(is_done) << "a second answer";
+  Mailbox::Done Callback() {
+    return [this](Status result, int other) {
+      EXPECT_FALSE(is_done) << "completed twice";
       is_done = true;
-      status = std::move(given);
+      status = std::move(result);
       peer = other;
     };
   }
@@ -40,10 +40,11 @@ std::vector<std::byte> Sample(std::size_t count, int first = 0) {
   return bytes;
 }
 
-// The mailboxes of all ranks of a host, in one thread.
-class Office {
+// The mailboxes of all ranks of one host, driven by a single thread.
+class Mailboxes {
  public:
-  explicit Office(int size) : board_(Board::Create({.size = size, .window_bytes = 4096}).value()) {
+  explicit Mailboxes(int size)
+      : board_(Board::Create({.size = size, .window_bytes = 4096}).value()) {
     for (int rank = 0; rank < size; ++rank) {
       boxes_.push_back(std::make_unique<Mailbox>(rank, size, RankMap()));
       for (int peer = 0; peer < size; ++peer) {
@@ -56,9 +57,9 @@ class Office {
 
   Mailbox& operator[](int rank) { return *boxes_[static_cast<std::size_t>(rank)]; }
 
-  void Work() {
-    const auto wants = [](const auto& box) { return box->NeedsAttention(); };
-    while (std::ranges::any_of(boxes_, wants)) {
+  void ProgressUntilIdle() {
+    const auto has_work = [](const auto& box) { return box->NeedsAttention(); };
+    while (std::ranges::any_of(boxes_, has_work)) {
       for (const auto& box : boxes_) ASSERT_TRUE(box->Progress().ok());
     }
   }
@@ -68,138 +69,138 @@ class Office {
   std::vector<std::unique_ptr<Mailbox>> boxes_;
 };
 
-TEST(Mailbox, MovesMessagesOfEverySize) {
-  Office office(2);
+TEST(Mailbox, TransfersMessagesOfEverySize) {
+  Mailboxes mailboxes(2);
   for (const std::size_t count : {0u, 1u, 4096u, 65'520u, 65'536u, 3'000'000u}) {
     const std::vector<std::byte> sent = Sample(count, 3);
     std::vector<std::byte> got(count);
-    Answer send, receive;
-    office[0].Send(1, 5, sent, send.Take());
-    office[1].Receive(0, 5, got, receive.Take());
-    office.Work();
+    Completion send, receive;
+    mailboxes[0].Send(1, 5, sent, send.Callback());
+    mailboxes[1].Receive(0, 5, got, receive.Callback());
+    mailboxes.ProgressUntilIdle();
     ASSERT_TRUE(send.is_done && receive.is_done) << count;
     EXPECT_TRUE(send.status.ok() && receive.status.ok());
     EXPECT_EQ(receive.peer, 0);
     EXPECT_EQ(got, sent);
-    EXPECT_EQ(office[0].pending() + office[1].pending(), 0u);
+    EXPECT_EQ(mailboxes[0].pending() + mailboxes[1].pending(), 0u);
   }
 }
 
-TEST(Mailbox, ALargeMessageWaitsUntilSomebodyWantsIt) {
-  Office office(2);
+TEST(Mailbox, LargeSendCompletesOnlyAfterReceiveIsPosted) {
+  Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(200'000);
-  Answer send;
-  office[0].Send(1, 0, sent, send.Take());
-  office.Work();
+  Completion send;
+  mailboxes[0].Send(1, 0, sent, send.Callback());
+  mailboxes.ProgressUntilIdle();
   EXPECT_FALSE(send.is_done);
-  EXPECT_EQ(office[0].unsent(), 1u);
+  EXPECT_EQ(mailboxes[0].unsent(), 1u);
   std::vector<std::byte> got(sent.size());
-  Answer receive;
-  office[1].Receive(0, 0, got, receive.Take());
-  office.Work();
+  Completion receive;
+  mailboxes[1].Receive(0, 0, got, receive.Callback());
+  mailboxes.ProgressUntilIdle();
   EXPECT_TRUE(send.is_done && receive.is_done);
   EXPECT_EQ(got, sent);
 }
 
-// Also where the first one has come in part only when somebody asks for it.
-TEST(Mailbox, TagsMayBeTakenInAnyOrder) {
+// The large case posts a receive for a message that is only partly buffered.
+TEST(Mailbox, TagsCanBeReceivedInAnyOrder) {
   for (const std::size_t count : {10u, 300'000u}) {
-    Office office(2);
+    Mailboxes mailboxes(2);
     const std::vector<std::byte> first = Sample(count, 1), second = Sample(count, 2);
     std::vector<std::byte> got_first(count), got_second(count);
-    Answer sends[2], of_second, of_first;
-    office[0].Send(1, 1, first, sends[0].Take());
-    office[0].Send(1, 2, second, sends[1].Take());
-    office[1].Receive(0, 2, got_second, of_second.Take());
+    Completion sends[2], of_second, of_first;
+    mailboxes[0].Send(1, 1, first, sends[0].Callback());
+    mailboxes[0].Send(1, 2, second, sends[1].Callback());
+    mailboxes[1].Receive(0, 2, got_second, of_second.Callback());
     EXPECT_EQ(of_second.is_done, count == 10);
-    office[1].Receive(0, 1, got_first, of_first.Take());
-    office.Work();
+    mailboxes[1].Receive(0, 1, got_first, of_first.Callback());
+    mailboxes.ProgressUntilIdle();
     ASSERT_TRUE(of_first.is_done && of_second.is_done && sends[0].is_done && sends[1].is_done);
     EXPECT_EQ(got_first, first);
     EXPECT_EQ(got_second, second);
   }
 }
 
-TEST(Mailbox, AnyRankWillDo) {
-  Office office(3);
+TEST(Mailbox, ReceivesFromAnyRank) {
+  Mailboxes mailboxes(3);
   const std::vector<std::byte> sent = Sample(8);
   std::vector<std::byte> got(8), last(8);
-  Answer receive, send, of_other, of_last;
-  office[0].Receive(Mailbox::kAnyRank, 4, got, receive.Take());
-  office[2].Send(0, 4, sent, send.Take());
-  office.Work();
+  Completion receive, send, of_other, of_last;
+  mailboxes[0].Receive(Mailbox::kAnyRank, 4, got, receive.Callback());
+  mailboxes[2].Send(0, 4, sent, send.Callback());
+  mailboxes.ProgressUntilIdle();
   ASSERT_TRUE(receive.is_done);
   EXPECT_EQ(receive.peer, 2);
   EXPECT_EQ(got, sent);
-  // One that was kept, because another one was waited for.
-  Answer never;
+  // Also matches a message that was buffered while a receive for another tag was posted.
+  Completion never;
   std::vector<std::byte> nothing(8);
-  office[0].Receive(1, 9, nothing, never.Take());
-  office[1].Send(0, 4, sent, of_other.Take());
-  office.Work();
-  office[0].Receive(Mailbox::kAnyRank, 4, last, of_last.Take());
+  mailboxes[0].Receive(1, 9, nothing, never.Callback());
+  mailboxes[1].Send(0, 4, sent, of_other.Callback());
+  mailboxes.ProgressUntilIdle();
+  mailboxes[0].Receive(Mailbox::kAnyRank, 4, last, of_last.Callback());
   EXPECT_TRUE(of_last.is_done);
   EXPECT_EQ(of_last.peer, 1);
   EXPECT_EQ(last, sent);
   EXPECT_FALSE(never.is_done);
 }
 
-TEST(Mailbox, AnotherSizeIsAnErrorOfThatMessageAlone) {
-  Office office(2);
+TEST(Mailbox, SizeMismatchFailsOnlyThatReceive) {
+  Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(100'000);
   std::vector<std::byte> small(16), right(sent.size());
-  Answer sends[2], wrong, good;
-  office[0].Send(1, 7, sent, sends[0].Take());
-  office[0].Send(1, 7, sent, sends[1].Take());
-  office[1].Receive(0, 7, small, wrong.Take());
-  office[1].Receive(0, 7, right, good.Take());
-  office.Work();
+  Completion sends[2], wrong, good;
+  mailboxes[0].Send(1, 7, sent, sends[0].Callback());
+  mailboxes[0].Send(1, 7, sent, sends[1].Callback());
+  mailboxes[1].Receive(0, 7, small, wrong.Callback());
+  mailboxes[1].Receive(0, 7, right, good.Callback());
+  mailboxes.ProgressUntilIdle();
   ASSERT_TRUE(wrong.is_done && good.is_done);
   EXPECT_EQ(wrong.status.code(), StatusCode::kMismatch);
   EXPECT_EQ(wrong.status.message(),
-            "rank 0 has sent 100000 bytes with tag 7, but the tensor for them on rank 1 has 16: "
-            "both need the same shape and type");
+            "size mismatch: rank 0 sent 100000 bytes with tag 7, but the receive tensor on rank 1 "
+            "has 16 bytes; both tensors must have the same shape and dtype");
   EXPECT_TRUE(good.status.ok());
   EXPECT_EQ(right, sent);
 }
 
-TEST(Mailbox, WhatWasSentBeforeLeavingStillComes) {
-  Office office(2);
+TEST(Mailbox, MessageSentBeforeCloseIsDelivered) {
+  Mailboxes mailboxes(2);
   const std::vector<std::byte> sent = Sample(8);
   std::vector<std::byte> got(8), nothing(8), large(200'000);
-  Answer send, receive, late, stuck;
-  office[0].Send(1, 1, sent, send.Take());
-  office[1].Send(0, 1, large, stuck.Take());
-  office[0].Close(Error(StatusCode::kShutDown, "over"));
-  office.Work();
+  Completion send, receive, late, stuck;
+  mailboxes[0].Send(1, 1, sent, send.Callback());
+  mailboxes[1].Send(0, 1, large, stuck.Callback());
+  mailboxes[0].Close(Error(StatusCode::kShutDown, "over"));
+  mailboxes.ProgressUntilIdle();
   EXPECT_TRUE(stuck.is_done);
   EXPECT_EQ(stuck.status.message(),
             "rank 0 has left before rank 1 could send it a message with tag 1");
-  office[1].Receive(0, 1, got, receive.Take());
-  office[1].Receive(0, 1, nothing, late.Take());
-  office.Work();
+  mailboxes[1].Receive(0, 1, got, receive.Callback());
+  mailboxes[1].Receive(0, 1, nothing, late.Callback());
+  mailboxes.ProgressUntilIdle();
   EXPECT_TRUE(receive.is_done && receive.status.ok());
   EXPECT_EQ(got, sent);
   ASSERT_TRUE(late.is_done);
   EXPECT_EQ(late.status.message(),
             "rank 0 has left before rank 1 could receive its message with tag 1");
-  Answer after;
-  office[0].Send(1, 1, sent, after.Take());
+  Completion after;
+  mailboxes[0].Send(1, 1, sent, after.Callback());
   EXPECT_EQ(after.status.message(), "over");
 }
 
-TEST(Mailbox, RandomTagsSizesAndOrders) {
+TEST(Mailbox, DeliversRandomMessagesInRandomOrder) {
   for (unsigned seed = 0; seed < 30; ++seed) {
     SCOPED_TRACE(testing::Message() << "seed " << seed);
     std::mt19937 random(seed);
-    Office office(3);
+    Mailboxes mailboxes(3);
     struct Message {
       int from, to, tag;
       std::vector<std::byte> sent, got;
-      Answer send, receive;
+      Completion send, receive;
     };
     std::vector<Message> messages(40);
-    std::vector<std::pair<Message*, bool>> calls;  // true: its receive
+    std::vector<std::pair<Message*, bool>> calls;  // true for the receive
     for (std::size_t i = 0; i < messages.size(); ++i) {
       Message& message = messages[i];
       message.from = static_cast<int>(random() % 3);
@@ -214,14 +215,15 @@ TEST(Mailbox, RandomTagsSizesAndOrders) {
     std::ranges::shuffle(calls, random);
     for (const auto& [message, is_receive] : calls) {
       if (is_receive) {
-        office[message->to].Receive(message->from, message->tag, message->got,
-                                    message->receive.Take());
+        mailboxes[message->to].Receive(message->from, message->tag, message->got,
+                                       message->receive.Callback());
       } else {
-        office[message->from].Send(message->to, message->tag, message->sent, message->send.Take());
+        mailboxes[message->from].Send(message->to, message->tag, message->sent,
+                                      message->send.Callback());
       }
-      if (random() % 4 == 0) office.Work();
+      if (random() % 4 == 0) mailboxes.ProgressUntilIdle();
     }
-    office.Work();
+    mailboxes.ProgressUntilIdle();
     for (const Message& message : messages) {
       ASSERT_TRUE(message.send.is_done && message.receive.is_done) << message.tag;
       ASSERT_EQ(message.got, message.sent) << message.tag;
@@ -229,19 +231,19 @@ TEST(Mailbox, RandomTagsSizesAndOrders) {
   }
 }
 
-TEST(Mailbox, ReachesOtherHosts) {
+TEST(Mailbox, TransfersBetweenHosts) {
   OnTwoHosts([](RankOfTwo& self) {
     const int other = 1 - self.rank;
     Doorbell& bell = self.board->flags(0).doorbell;
     Mailbox box(self.rank, 2, RankMap());
     box.Connect(other, std::make_unique<TcpStream>(self.Connect(ChannelId::Kind::kData),
-                                                       self.network, [&] { bell.Wake(); }));
+                                                   self.network, [&] { bell.Wake(); }));
     for (const std::size_t count : {4u, 2'000'000u}) {
       const std::vector<std::byte> sent = Sample(count, self.rank);
       std::vector<std::byte> got(count);
-      Answer send, receive;
-      box.Send(other, 0, sent, send.Take());
-      box.Receive(other, 0, got, receive.Take());
+      Completion send, receive;
+      box.Send(other, 0, sent, send.Callback());
+      box.Receive(other, 0, got, receive.Callback());
       while (!send.is_done || !receive.is_done) {
         box.Arm();
         bell.SleepUnless([&] { return box.NeedsAttention(); }, Sleep::kWaiting,

@@ -1,4 +1,4 @@
-// MPI between processes. The tests of MpiRanks are ranks: those of MpiLaunch start them by mpirun.
+// Tests the MPI plugin. Each MpiRanks test is the body of one rank; MpiLaunch runs it with mpirun.
 #include <dlfcn.h>
 #include <unistd.h>
 
@@ -11,16 +11,16 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kMpiPiece = 32u << 10;
+constexpr std::size_t kMpiChunkBytes = 32u << 10;
 constexpr const char* kStoreVariable = "HORA_TEST_STORE";
 
-// A file for each value, for processes that share a folder.
+// A store with one file per key, for processes that share a directory.
 class FileStore final : public Store {
  public:
   explicit FileStore(std::filesystem::path folder) : folder_(std::move(folder)) {}
 
   Result<RendezvousResult> Rendezvous(int, int, const std::string&, TimePoint) override {
-    return Fail(Status(StatusCode::kInternal, "no meetings here"));
+    return Fail(Status(StatusCode::kInternal, "rendezvous is not supported"));
   }
 
   Status Set(const std::string& key, const std::string& value) override {
@@ -33,7 +33,7 @@ class FileStore final : public Store {
   Result<std::string> Get(const std::string& key, TimePoint deadline) override {
     while (!std::filesystem::exists(FileOf(key))) {
       if (SteadyClock::Instance().Now() > deadline) {
-        return Fail(Status(StatusCode::kTimeout, "nobody set '" + key + "'"));
+        return Fail(Status(StatusCode::kTimeout, "timed out waiting for '" + key + "'"));
       }
       YieldCore();
     }
@@ -55,7 +55,7 @@ std::optional<int> IntegerOf(const char* name) {
   return text == nullptr ? std::nullopt : std::optional(std::atoi(text));
 }
 
-// This process's rank, as the launcher numbers it.
+// Returns the rank that the MPI launcher assigned to this process.
 int Rank() { return IntegerOf("OMPI_COMM_WORLD_RANK").value_or(IntegerOf("PMI_RANK").value_or(0)); }
 int Size() { return IntegerOf("OMPI_COMM_WORLD_SIZE").value_or(IntegerOf("PMI_SIZE").value_or(1)); }
 
@@ -69,7 +69,7 @@ class MpiRank final : public BackendGroup {
                                         .names = {},
                                         .group = name,
                                         .timeout = timeout,
-                                        .chunk_bytes = kMpiPiece})
+                                        .chunk_bytes = kMpiChunkBytes})
                      .value()) {}
 
   int size() const override { return Size(); }
@@ -81,16 +81,16 @@ class MpiRank final : public BackendGroup {
   std::unique_ptr<PluginBackend> backend_;
 };
 
-// MPI_THREAD_SERIALIZED, which is 2 in both families; the test is not linked with either.
-void InitialiseForOneThreadAtATime() {
-  using Initialise = int (*)(int*, char***, int, int*);
+// Requests MPI_THREAD_SERIALIZED, which is 2 in both ABIs. The test does not link any MPI.
+void InitializeMpiSerialized() {
+  using Initialize = int (*)(int*, char***, int, int*);
   int provided = -1;
-  reinterpret_cast<Initialise>(dlsym(RTLD_DEFAULT, "MPI_Init_thread"))(nullptr, nullptr, 2,
+  reinterpret_cast<Initialize>(dlsym(RTLD_DEFAULT, "MPI_Init_thread"))(nullptr, nullptr, 2,
                                                                        &provided);
   EXPECT_EQ(provided, 2);
 }
 
-void Finalise() { reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "MPI_Finalize"))(); }
+void FinalizeMpi() { reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "MPI_Finalize"))(); }
 
 class MpiRanks : public testing::Test {
  protected:
@@ -100,18 +100,18 @@ class MpiRanks : public testing::Test {
     plugin_ = *plugin;
   }
 
-  // Two groups at once, which the ranks begin in different orders.
+  // Runs two groups concurrently, which the ranks start in different orders.
   void ExpectIndependentGroups() {
     MpiRank first(plugin_, "first", std::chrono::seconds(30));
     MpiRank second(plugin_, "second", std::chrono::seconds(30));
-    const Conformance conformance{.in_rank_order = false, .edges = {kMpiPiece}};
+    const Conformance conformance{.in_rank_order = false, .edges = {kMpiChunkBytes}};
     std::jthread other([&] { ExpectMixedOps(Rank() % 2 == 0 ? first : second, conformance, 60); });
     ExpectMixedOps(Rank() % 2 == 0 ? second : first, conformance, 60);
   }
 
-  // Tells MpiLaunch, which cannot rely on what launchers do with output.
-  void TearDown() override { TellWhetherPassed(); }
-  static void TellWhetherPassed() {
+  // Reports the result to MpiLaunch through the store, because launchers may mangle the output.
+  void TearDown() override { ReportResult(); }
+  static void ReportResult() {
     if (HasFailure()) return;
     FileStore store(std::getenv(kStoreVariable));
     EXPECT_TRUE(store.Set("passed/" + std::to_string(Rank()), "1").ok());
@@ -122,28 +122,28 @@ class MpiRanks : public testing::Test {
 
 TEST_F(MpiRanks, DISABLED_Conform) {
   MpiRank group(plugin_, "all", std::chrono::seconds(30));
-  ExpectConformance(group, {.in_rank_order = false, .edges = {kMpiPiece}});
+  ExpectConformance(group, {.in_rank_order = false, .edges = {kMpiChunkBytes}});
 }
 
 TEST_F(MpiRanks, DISABLED_HaveIndependentGroups) { ExpectIndependentGroups(); }
 
-TEST_F(MpiRanks, DISABLED_RefuseAnMpiThatTheProgramCallsFromOneThreadAtATime) {
-  InitialiseForOneThreadAtATime();
+TEST_F(MpiRanks, DISABLED_RejectMpiWithoutThreadMultiple) {
+  InitializeMpiSerialized();
   FileStore store(std::getenv(kStoreVariable));
-  const auto refused = PluginBackend::Create(plugin_, store,
-                                             {.rank = Rank(),
-                                              .size = Size(),
-                                              .names = {},
-                                              .group = "refused",
-                                              .timeout = std::chrono::seconds(30),
-                                              .chunk_bytes = kMpiPiece});
-  ASSERT_FALSE(refused);
-  EXPECT_NE(refused.error().message().find("MPI_THREAD_MULTIPLE"), std::string::npos)
-      << refused.error().ToString();
-  Finalise();
+  const auto rejected = PluginBackend::Create(plugin_, store,
+                                              {.rank = Rank(),
+                                               .size = Size(),
+                                               .names = {},
+                                               .group = "refused",
+                                               .timeout = std::chrono::seconds(30),
+                                               .chunk_bytes = kMpiChunkBytes});
+  ASSERT_FALSE(rejected);
+  EXPECT_NE(rejected.error().message().find("MPI_THREAD_MULTIPLE"), std::string::npos)
+      << rejected.error().ToString();
+  FinalizeMpi();
 }
 
-TEST_F(MpiRanks, DISABLED_GiveUpOnARankThatDoesNotCome) {
+TEST_F(MpiRanks, DISABLED_TimeOutOnMissingRank) {
   MpiRank group(plugin_, "unpunctual", std::chrono::seconds(1));
   std::vector<float> values(1000);
   const ByteStream stream({std::as_writable_bytes(std::span(values))});
@@ -152,9 +152,9 @@ TEST_F(MpiRanks, DISABLED_GiveUpOnARankThatDoesNotCome) {
   if (Rank() == 0) group.backend(0).Abort();
   const Status status = group.backend(Rank()).Execute(call);
   EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
-  const char* const why = Rank() == 0 ? "aborted" : "some rank does not take part";
-  EXPECT_NE(status.message().find(why), std::string::npos) << status.message();
-  TellWhetherPassed();
+  const char* const expected = Rank() == 0 ? "aborted" : "at least one rank has not joined";
+  EXPECT_NE(status.message().find(expected), std::string::npos) << status.message();
+  ReportResult();
   // Launchers kill the others when a process ends without MPI_Finalize.
   FileStore store(std::getenv(kStoreVariable));
   const auto deadline = SteadyClock::Instance().Now() + std::chrono::seconds(20);
@@ -189,7 +189,7 @@ class MpiLaunch : public testing::TestWithParam<Launch> {
 
   void TearDown() override { std::filesystem::remove_all(folder_); }
 
-  // Runs one test of MpiRanks; it has to pass on every rank.
+  // Runs one MpiRanks test and expects it to pass on every rank.
   void ExpectRanksToPass(const std::string& test, bool launcher_succeeds = true) {
     const Launch& launch = GetParam();
     const auto self = std::filesystem::read_symlink("/proc/self/exe");
@@ -220,12 +220,12 @@ class MpiLaunch : public testing::TestWithParam<Launch> {
 
 TEST_P(MpiLaunch, Conforms) { ExpectRanksToPass("Conform"); }
 TEST_P(MpiLaunch, HasIndependentGroups) { ExpectRanksToPass("HaveIndependentGroups"); }
-TEST_P(MpiLaunch, RefusesAProgramThatCallsMpiFromOneThreadAtATime) {
-  ExpectRanksToPass("RefuseAnMpiThatTheProgramCallsFromOneThreadAtATime");
+TEST_P(MpiLaunch, RejectsMpiWithoutThreadMultiple) {
+  ExpectRanksToPass("RejectMpiWithoutThreadMultiple");
 }
-TEST_P(MpiLaunch, GivesUp) {
-  // Ranks that have failed do not wait for each other in MPI_Finalize; launchers complain of that.
-  ExpectRanksToPass("GiveUpOnARankThatDoesNotCome", false);
+TEST_P(MpiLaunch, TimesOutOnMissingRank) {
+  // Failed ranks skip MPI_Finalize, which launchers report as an error.
+  ExpectRanksToPass("TimeOutOnMissingRank", false);
 }
 
 INSTANTIATE_TEST_SUITE_P(Families, MpiLaunch,
@@ -238,7 +238,7 @@ INSTANTIATE_TEST_SUITE_P(Families, MpiLaunch,
                                   std::to_string(launch.param.ranks);
                          });
 
-TEST(MpiPlugin, AsksForALauncher) {
+TEST(MpiPlugin, RequiresMpiLauncher) {
   for (const char* plugin : {"hora_mpi_ompi.so", "hora_mpi_mpich.so"}) {
     if (!std::filesystem::exists(PluginDirectory() / plugin)) {
       GTEST_SKIP() << "hora was built without " << plugin;

@@ -1,5 +1,5 @@
-// A rank by itself that calls NCCL for everything, on the memory of any device: of a GPU with NCCL,
-// or of a simulated one with a fake of it.
+// A single-rank group that calls NCCL for every operation. Works with a GPU and the real NCCL, or
+// with the simulated device and the fake NCCL.
 #pragma once
 
 #include <algorithm>
@@ -17,24 +17,24 @@
 
 namespace hora {
 
-// Twins in device memory of all that the streams of one call have on the host: what lies together
-// or at an odd address there does so here.
-class TwinExtents {
+// Maps the host memory of one call to offsets in a device buffer, preserving adjacency and
+// alignment.
+class DeviceLayout {
  public:
-  explicit TwinExtents(const CollectiveCall& call) {
-    std::vector<std::pair<std::byte*, std::byte*>> pieces;
+  explicit DeviceLayout(const CollectiveCall& call) {
+    std::vector<std::pair<std::byte*, std::byte*>> ranges;
     const auto add = [&](std::vector<ByteStream> streams) {
       for (ByteStream& stream : streams) {
-        stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
-          pieces.emplace_back(piece.data(), piece.data() + piece.size());
+        stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+          ranges.emplace_back(segment.data(), segment.data() + segment.size());
         });
       }
     };
     add(call.inputs);
     add(call.outputs);
-    std::ranges::sort(pieces);
+    std::ranges::sort(ranges);
     std::byte* begin = nullptr;
-    for (const auto& [from, to] : pieces) {
+    for (const auto& [from, to] : ranges) {
       if (begin != nullptr && from <= extents_[begin].end) {
         extents_[begin].end = std::max(extents_[begin].end, to);
       } else {
@@ -50,7 +50,7 @@ class TwinExtents {
 
   std::size_t bytes() const { return bytes_; }
 
-  // copy(host, offset, bytes) of everything.
+  // Calls copy(host, offset, bytes) for each extent.
   template <class Copy>
   Status ForEach(Copy&& copy) const {
     Status status;
@@ -63,13 +63,13 @@ class TwinExtents {
 
   std::vector<ByteStream> Of(std::vector<ByteStream> streams, std::byte* memory) const {
     for (ByteStream& stream : streams) {
-      std::vector<std::span<std::byte>> twins;
-      stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> piece) {
-        const auto found = std::prev(extents_.upper_bound(piece.data()));
-        twins.emplace_back(memory + found->second.offset + (piece.data() - found->first),
-                           piece.size());
+      std::vector<std::span<std::byte>> mapping;
+      stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+        const auto found = std::prev(extents_.upper_bound(segment.data()));
+        mapping.emplace_back(memory + found->second.offset + (segment.data() - found->first),
+                             segment.size());
       });
-      stream = ByteStream(std::move(twins));
+      stream = ByteStream(std::move(mapping));
     }
     return streams;
   }
@@ -79,11 +79,11 @@ class TwinExtents {
     std::byte* end = nullptr;
     std::size_t offset = 0;
   };
-  std::map<std::byte*, Extent> extents_;  // by where they begin on the host
+  std::map<std::byte*, Extent> extents_;  // keyed by host address
   std::size_t bytes_ = 0;
 };
 
-// A NcclBackend for calls on memory of the host, as the tests of every backend have them.
+// Adapts NcclBackend to the host-memory calls of the conformance checks.
 class NcclOnDevice final : public CollectiveBackend {
  public:
   NcclOnDevice(std::shared_ptr<DeviceRuntime> runtime,
@@ -104,21 +104,21 @@ class NcclOnDevice final : public CollectiveBackend {
   void Retune(const Tuning& tuning) override { backend_->Retune(tuning); }
 
   Status Execute(CollectiveCall& call) override {
-    const TwinExtents twins(call);
-    const Result<std::span<std::byte>> room = memory_.Reserve(twins.bytes());
-    if (!room) return room.error();
-    std::byte* const memory = room->data();
-    Status status = twins.ForEach([&](std::byte* host, std::size_t at, std::size_t bytes) {
+    const DeviceLayout mapping(call);
+    const Result<std::span<std::byte>> buffer = memory_.Reserve(mapping.bytes());
+    if (!buffer) return buffer.error();
+    std::byte* const memory = buffer->data();
+    Status status = mapping.ForEach([&](std::byte* host, std::size_t at, std::size_t bytes) {
       return runtime_->Copy(memory + at, host, bytes, stream_.get());
     });
     if (!status.ok()) return status;
-    CollectiveCall twin = call;
-    twin.params.device.type = DeviceType::kCuda;
-    twin.inputs = twins.Of(call.inputs, memory);
-    twin.outputs = twins.Of(call.outputs, memory);
-    twin.stream = stream_.get();
-    if (status = backend_->Execute(twin); !status.ok()) return status;
-    status = twins.ForEach([&](std::byte* host, std::size_t at, std::size_t bytes) {
+    CollectiveCall device_call = call;
+    device_call.params.device.type = DeviceType::kCuda;
+    device_call.inputs = mapping.Of(call.inputs, memory);
+    device_call.outputs = mapping.Of(call.outputs, memory);
+    device_call.stream = stream_.get();
+    if (status = backend_->Execute(device_call); !status.ok()) return status;
+    status = mapping.ForEach([&](std::byte* host, std::size_t at, std::size_t bytes) {
       return runtime_->Copy(host, memory + at, bytes, stream_.get());
     });
     if (status.ok()) status = runtime_->Record(*done_, stream_.get());
@@ -138,19 +138,19 @@ class NcclOnDevice final : public CollectiveBackend {
 
 class NcclSingleRank final : public BackendGroup {
  public:
-  NcclSingleRank(std::shared_ptr<DeviceRuntime> runtime, std::shared_ptr<const NcclLibrary> library) {
-    const UniqueIdExchange share = [](const std::string& mine, TimePoint) -> Result<std::string> {
-      return mine;
-    };
+  NcclSingleRank(std::shared_ptr<DeviceRuntime> runtime,
+                 std::shared_ptr<const NcclLibrary> library) {
+    const UniqueIdExchange exchange = [](const std::string& message,
+                                         TimePoint) -> Result<std::string> { return message; };
     const DeviceGuard current(*runtime, 0);
-    auto made = NcclCommunicator::Create(
-        std::move(library), share,
+    auto created = NcclCommunicator::Create(
+        std::move(library), exchange,
         {.names = {}, .name = "alone", .timeout = std::chrono::seconds(60), .abort_reason = {}});
-    EXPECT_TRUE(made) << made.error().message();
-    if (made) backend_ = std::make_unique<NcclOnDevice>(std::move(runtime), std::move(*made));
+    EXPECT_TRUE(created) << created.error().message();
+    if (created) backend_ = std::make_unique<NcclOnDevice>(std::move(runtime), std::move(*created));
   }
 
-  bool is_there() const { return backend_ != nullptr; }
+  bool is_valid() const { return backend_ != nullptr; }
   int size() const override { return 1; }
   CollectiveBackend& backend(int) override { return *backend_; }
 
@@ -158,12 +158,11 @@ class NcclSingleRank final : public BackendGroup {
   std::unique_ptr<NcclOnDevice> backend_;
 };
 
-// Every kind of operation, on every dtype with every reduction, in place and not, scaled and not,
-// in one piece and in many, against the host's kernels.
+// Compares all operations, dtypes, reductions, scale factors and layouts with the CPU kernels.
 inline void ExpectNcclSingleRankConformance(std::shared_ptr<DeviceRuntime> runtime,
-                                 std::shared_ptr<const NcclLibrary> library) {
+                                            std::shared_ptr<const NcclLibrary> library) {
   NcclSingleRank group(std::move(runtime), std::move(library));
-  if (!group.is_there()) return;
+  if (!group.is_valid()) return;
   const Conformance conformance{
       .in_rank_order = false, .every_reduction = false, .edges = {4096, 40000}};
   ExpectAllreduces(group, conformance);

@@ -1,4 +1,4 @@
-// NCCL's backend over a fake NCCL: what is asked of every backend, and what only a device does.
+// Tests NcclBackend over the fake NCCL: conformance, stream order and device memory.
 #include <thread>
 
 #include "collectives/nccl_alone.h"
@@ -12,7 +12,7 @@ void ExpectAllButAdasum(BackendGroup& group) {
       .in_rank_order = false, .every_reduction = false, .edges = {4096, 40000}};
   ExpectAllreduces(group, conformance);
   ExpectEveryReduction(group, conformance);
-  ExpectAbsences(group, conformance);
+  ExpectAbsentRanks(group, conformance);
   ExpectReducescatters(group, conformance);
   ExpectAllgathers(group, conformance);
   ExpectBroadcasts(group, conformance);
@@ -31,7 +31,7 @@ class NcclConformance : public testing::TestWithParam<int> {
   }
 };
 
-TEST_P(NcclConformance, DoesWhatEveryBackendDoes) {
+TEST_P(NcclConformance, Conforms) {
   NcclRanks group(GetParam());
   ExpectAllButAdasum(group);
 }
@@ -44,7 +44,7 @@ OpParams OnDevice(DType dtype, ReduceOp op, double prescale = 1) {
   return params;
 }
 
-TEST(NcclBackend, SaysWhatItLeavesToOthers) {
+TEST(NcclBackend, RejectsUnsupportedReductions) {
   NcclRanks group(2);
   const NcclBackend& backend = group.backend(0).backend();
   EXPECT_TRUE(backend.Supports(OnDevice(DType::kInt64, ReduceOp::kSum)));
@@ -56,26 +56,27 @@ TEST(NcclBackend, SaysWhatItLeavesToOthers) {
   EXPECT_FALSE(backend.Supports(Params(DType::kFloat32, ReduceOp::kSum)));  // on the host
 }
 
-TEST(NcclBackend, ResultsComeWithTheStreamAndOneTensorIsNotCopied) {
+TEST(NcclBackend, IsStreamOrderedAndDoesNotCopySingleTensor) {
   NcclRanks group(2);
   std::vector<std::vector<float>> values(2, std::vector<float>(1000, 1));
   for (int rank : group.ranks()) group.device().Hold(group.backend(rank).stream());
-  const auto put = [&](int rank) {
+  const auto enqueue = [&](int rank) {
     const ByteStream stream({std::as_writable_bytes(std::span(values[rank]))});
     CollectiveCall call =
         AllreduceCall(OnDevice(DType::kFloat32, ReduceOp::kAverage), 2, stream, stream);
     call.stream = group.backend(rank).stream();
     return group.backend(rank).backend().Execute(call);
   };
-  for (int rank : group.ranks()) {  // one after the other: nobody waits for a peer
+  // sequential calls work, because Execute does not wait for peers
+  for (int rank : group.ranks()) {
     values[rank].assign(1000, static_cast<float>(3 * rank));
-    EXPECT_TRUE(put(rank).ok());
+    EXPECT_TRUE(enqueue(rank).ok());
   }
   EXPECT_EQ(values[0][0], 0);
   EXPECT_EQ(values[1][0], 3);
   for (int rank : group.ranks()) group.device().Release(group.backend(rank).stream());
   group.RunOk([&](int rank, CollectiveBackend& backend) {
-    float last = 0;  // comes after all that is on the stream
+    float last = 0;  // ordered after the earlier work on the stream
     const ByteStream stream({std::as_writable_bytes(std::span(&last, 1))});
     CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2, stream, stream);
     Status status = backend.Execute(call);
@@ -85,7 +86,7 @@ TEST(NcclBackend, ResultsComeWithTheStreamAndOneTensorIsNotCopied) {
   EXPECT_EQ(group.device().launches(), 0);
 }
 
-TEST(NcclBackend, CallsNcclAloneWhereThatIsAskedFor) {
+TEST(NcclBackend, SingleRankCallsNcclOnlyIfRequested) {
   const auto device = std::make_shared<SimulatedDevice>();
   const auto operations_of = [](BackendGroup& group) {
     const int before = FakeNcclControls().operations;
@@ -99,18 +100,18 @@ TEST(NcclBackend, CallsNcclAloneWhereThatIsAskedFor) {
           BroadcastCall(0, 1, in, out), AlltoallCall({sizeof(float)}, {in}, {out})}) {
       group.RunOk([&](int, CollectiveBackend& backend) { return backend.Execute(call); });
     }
-    EXPECT_EQ(value, 3);  // what was reduced in place
+    EXPECT_EQ(value, 3);  // reduced in place
     EXPECT_EQ(sum, 3);
     return FakeNcclControls().operations - before;
   };
   NcclRanks usual(1);
   EXPECT_EQ(operations_of(usual), 0);
-  NcclSingleRank alone(device, FakeNccl());
-  ASSERT_TRUE(alone.is_there());
-  EXPECT_EQ(operations_of(alone), 7);  // what goes to oneself is sent and received
+  NcclSingleRank single_rank(device, FakeNccl());
+  ASSERT_TRUE(single_rank.is_valid());
+  EXPECT_EQ(operations_of(single_rank), 7);  // the alltoall is one send and one receive
 }
 
-TEST(NcclBackend, DoesAllOfItAlone) {
+TEST(NcclBackend, SingleRankConforms) {
   FakeNcclControls().polls = 2;
   ExpectNcclSingleRankConformance(std::make_shared<SimulatedDevice>(), FakeNccl());
   FakeNcclControls().polls = 0;
@@ -119,12 +120,12 @@ TEST(NcclBackend, DoesAllOfItAlone) {
   EXPECT_EQ(FakeNcclControls().allocations, 0);
 }
 
-TEST(NcclBackend, LeavesTheCallersDeviceAsItIs) {
+TEST(NcclBackend, RestoresCurrentDevice) {
   const auto device = std::make_shared<SimulatedDevice>(2);
   const auto current = [&] { return *device->Current(); };
-  std::thread caller([&] {  // a thread of its own: devices are the thread's
+  std::thread caller([&] {  // the current device is thread-local
     NcclSingleRank group(device, FakeNccl());
-    ASSERT_TRUE(group.is_there());
+    ASSERT_TRUE(group.is_valid());
     ASSERT_TRUE(device->MakeCurrent(1).ok());
     float value = 1;
     const ByteStream stream({std::as_writable_bytes(std::span(&value, 1))});
@@ -149,8 +150,8 @@ TEST(NcclBackend, InvalidArgumentFromNcclIsInternalAndFatal) {
   FakeNcclControls().faults.Clear();
 }
 
-// Tensors that lie together need no packing, but on other ranks they may lie apart.
-TEST(NcclBackend, ABatchIsOfRegisteredMemoryOnAllRanksOrOnNone) {
+// Adjacent tensors would need no packing, but they may not be adjacent on the other ranks.
+TEST(NcclBackend, UsesRegisteredMemoryOnAllRanksOrNone) {
   for (const bool fused : {true, false}) {
     NcclRanks group(2);
     std::vector<Bytes> results(2);
@@ -158,7 +159,7 @@ TEST(NcclBackend, ABatchIsOfRegisteredMemoryOnAllRanksOrOnNone) {
       std::vector<float> values(64, static_cast<float>(rank + 1));
       Bytes contents(sizeof(float) * values.size());
       std::memcpy(contents.data(), values.data(), contents.size());
-      Pieces tensors(contents, rank == 0 ? 1 : 5, sizeof(float), 3);
+      SegmentedBuffer tensors(contents, rank == 0 ? 1 : 5, sizeof(float), 3);
       CollectiveCall call = AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), 2,
                                           tensors.Stream(), tensors.Stream());
       call.fused = fused;
@@ -194,19 +195,19 @@ class NcclMemory : public testing::Test {
     return status;
   }
 
-  static NcclRanks AloneWith(ReclaimMemory reclaim_memory) {
+  static NcclRanks SingleRankWith(ReclaimMemory reclaim_memory) {
     return NcclRanks(1, kNcclTimeout,
                      {.call_for_single_rank = true, .reclaim_memory = std::move(reclaim_memory)});
   }
 };
 
-// Other ranks may have theirs, and NCCL waits for ever where some have and others have not.
-TEST_F(NcclMemory, ThatCannotBeHadOrRegisteredOnOneRankIsNotDoneWithout) {
+// NCCL hangs if only some ranks use registered memory, so there must be no fallback.
+TEST_F(NcclMemory, AllocationOrRegistrationFailureIsFatal) {
   for (const bool registers : {true, false}) {
     FakeNcclFaults& faults = FakeNcclControls().faults;
     if (registers) faults.allocation = nccl::Result::kUnhandledCudaError;
     faults.registration = !registers;
-    NcclRanks group = AloneWith({});
+    NcclRanks group = SingleRankWith({});
     const int operations = FakeNcclControls().operations;
     const Status status = Allreduce(group, 1000);
     EXPECT_EQ(status.code(), StatusCode::kResource) << status.ToString();
@@ -216,34 +217,34 @@ TEST_F(NcclMemory, ThatCannotBeHadOrRegisteredOnOneRankIsNotDoneWithout) {
     }
     EXPECT_EQ(FakeNcclControls().operations, operations);
     EXPECT_EQ(group.device().allocated_device(), 0u);
-    EXPECT_FALSE(group.backend(0).backend().Check().ok()) << "the group has ended";
+    EXPECT_FALSE(group.backend(0).backend().Check().ok()) << "the group is aborted";
     faults.Clear();
   }
 }
 
-TEST_F(NcclMemory, AsksOthersToGiveMemoryBack) {
-  int asked = 0;
+TEST_F(NcclMemory, ReclaimsMemoryBeforeFailing) {
+  int reclaim_calls = 0;
   SimulatedDevice* device = nullptr;
-  NcclRanks group = AloneWith([&] {
-    ++asked;
+  NcclRanks group = SingleRankWith([&] {
+    ++reclaim_calls;
     device->LimitMemory(SIZE_MAX);
   });
   device = &group.device();
   device->LimitMemory(100);
   const Status status = Allreduce(group, 1000);
   EXPECT_TRUE(status.ok()) << status.message();
-  EXPECT_EQ(asked, 1);
+  EXPECT_EQ(reclaim_calls, 1);
 }
 
-TEST_F(NcclMemory, SaysHowMuchIsMissingWhereAndWhatTakesLess) {
-  NcclRanks group = AloneWith({});
+TEST_F(NcclMemory, OutOfMemoryErrorNamesSizeDeviceAndRemedy) {
+  NcclRanks group = SingleRankWith({});
   group.device().LimitMemory(100);
   const Status status = Allreduce(group, 1000);
   EXPECT_EQ(status.code(), StatusCode::kResource);
   for (const char* part : {"cuda:0", "4000 bytes", "HORA_FUSION_THRESHOLD_BYTES"}) {
     EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
   }
-  // Peers would wait for what was not put on this rank's stream: the group has ended.
+  // The group is aborted, or peers would wait for an operation that was never enqueued.
   EXPECT_FALSE(group.backend(0).backend().Check().ok());
 }
 

@@ -1,4 +1,4 @@
-// How a communicator ends, and what is done where NCCL does not come to an end of it.
+// Tests the shutdown of a communicator, including NCCL calls that never return.
 #include <latch>
 
 #include "collectives/nccl_sums.h"
@@ -6,126 +6,126 @@
 namespace hora {
 namespace {
 
-// --- Where nothing hangs ---
+// --- NCCL's teardown calls return ---
 
-TEST_F(NcclSums, TheEndIsOrderlyWhereNothingHangs) {
-  Make(2);
-  EXPECT_TRUE(PutSum(0).ok());
-  EXPECT_TRUE(PutSum(1).ok());
+TEST_F(NcclGroupTest, ShutdownIsGracefulWithoutFaults) {
+  CreateGroup(2);
+  EXPECT_TRUE(EnqueueSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(1).ok());
   ranks_.clear();  // waits for the streams
   EXPECT_EQ(values_, (std::vector<float>{2, 2}));
   EXPECT_EQ(aborts(), 0);
 }
 
-TEST_F(NcclSums, AnEndThatDoesNotComeIsAnAbort) {
-  time_to_end_ = kShort;
-  Make(1);
+TEST_F(NcclGroupTest, ShutdownTimeoutAborts) {
+  shutdown_timeout_ = kShort;
+  CreateGroup(1);
   control_.faults.hang_at = 1;
-  EXPECT_TRUE(PutSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(0).ok());
   ranks_.clear();
   EXPECT_TRUE(HaveAborted(1));
   EXPECT_TRUE(AwaitStream(0).ok());
 }
 
-TEST_F(NcclSums, AnEndThatFailsIsAnAbort) {
-  Make(1);
+TEST_F(NcclGroupTest, ShutdownErrorAborts) {
+  CreateGroup(1);
   control_.faults.fail_async_at = 1;
   device_->Hold(streams_[0].get());
-  EXPECT_TRUE(PutSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(0).ok());
   device_->Release(streams_[0].get());
   ranks_.clear();
   EXPECT_TRUE(HaveAborted(1));
   EXPECT_TRUE(AwaitStream(0).ok());
 }
 
-// NCCL keeps what a CUDA graph may come back to.
-TEST_F(NcclSums, AnEndWaitsForGraphsForItsPatienceAtMost) {
-  time_to_end_ = kShort;
-  Make(1);
+// NCCL does not finalize while a CUDA graph still references the communicator.
+TEST_F(NcclGroupTest, ShutdownWithLiveGraphTimesOut) {
+  shutdown_timeout_ = kShort;
+  CreateGroup(1);
   device_->BeginCapture(streams_[0].get());
-  EXPECT_TRUE(PutSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(0).ok());
   const Result<SimulatedGraph> graph = device_->EndCapture(streams_[0].get());
   ASSERT_TRUE(graph) << graph.error().ToString();
   ranks_.clear();
   EXPECT_TRUE(HaveAborted(1));
 }
 
-TEST_F(NcclSums, AnEndIsOnAThreadOfTheDevice) {
-  Make(1);
+TEST_F(NcclGroupTest, TeardownThreadSetsDevice) {
+  CreateGroup(1);
   ranks_.clear();
-  EXPECT_EQ(ends_, 1);
-  Make(1);
+  EXPECT_EQ(teardowns_, 1);
+  CreateGroup(1);
   ranks_[0]->Abort(Error(StatusCode::kShutDown, "as it is"));
   ranks_.clear();
-  EXPECT_EQ(ends_, 2);
+  EXPECT_EQ(teardowns_, 2);
 }
 
-// --- Where NCCL does ---
+// --- NCCL's teardown calls hang ---
 
-class NcclHangs : public NcclSums {
+class NcclHungTeardownTest : public NcclGroupTest {
  protected:
-  NcclHangs() { time_to_end_ = kShort; }
+  NcclHungTeardownTest() { shutdown_timeout_ = kShort; }
   void TearDown() override {
     control_.faults.Clear();
-    streams_.clear();  // which only the abort that was left to itself releases
-    NcclSums::TearDown();
+    streams_.clear();  // blocks until the detached abort has finished
+    NcclGroupTest::TearDown();
   }
 };
 
-TEST_F(NcclHangs, AnAbortIsKnownAtOnceAndLeftToItself) {
-  Make(1);
+TEST_F(NcclHungTeardownTest, HungAbortFailsImmediatelyAndLeaksCommunicator) {
+  CreateGroup(1);
   control_.faults.hang_at = 1;
   control_.faults.end.abort_hangs = true;
-  EXPECT_TRUE(PutSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(0).ok());
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   const Status status = ranks_[0]->Check();
   ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
-  EXPECT_EQ(PutSum(0), status);
-  EXPECT_FALSE(ranks_[0]->Shutdown()) << "NCCL may still use what it has";
+  EXPECT_EQ(EnqueueSum(0), status);
+  EXPECT_FALSE(ranks_[0]->Shutdown()) << "NCCL may still use its resources";
   ranks_.clear();
   EXPECT_EQ(control_.communicators, 1);
   control_.faults.end.abort_hangs = false;
-  EXPECT_TRUE(AwaitStream(0).ok()) << "and if it does come to an end, all the better";
+  EXPECT_TRUE(AwaitStream(0).ok()) << "a late abort still unblocks the stream";
 }
 
-TEST_F(NcclHangs, AnErrorIsToldWhateverBecomesOfTheAbort) {
-  Make(1);
+TEST_F(NcclHungTeardownTest, EnqueueErrorIsReportedDespiteHungAbort) {
+  CreateGroup(1);
   control_.faults.fail_at = 1;
   control_.faults.end.abort_hangs = true;
-  ExpectError(PutSum(0), StatusCode::kPeerFailed, {"rank 7 ", "system error"});
+  ExpectError(EnqueueSum(0), StatusCode::kPeerFailed, {"rank 7 ", "system error"});
 }
 
-TEST_F(NcclHangs, WhatCheckFindsIsToldWhateverBecomesOfTheAbort) {
-  Make(1);
+TEST_F(NcclHungTeardownTest, AsyncErrorIsReportedDespiteHungAbort) {
+  CreateGroup(1);
   control_.faults.fail_async_at = 1;
   control_.faults.end.abort_hangs = true;
   device_->Hold(streams_[0].get());
-  EXPECT_TRUE(PutSum(0).ok());
+  EXPECT_TRUE(EnqueueSum(0).ok());
   device_->Release(streams_[0].get());
-  ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"operations under way failed"});
+  ExpectError(AwaitFailure(0), StatusCode::kPeerFailed, {"asynchronous error"});
 }
 
-TEST_F(NcclHangs, ACallIsNotWaitedForLongerThanItsPatience) {
-  call_patience_ = kShort;
-  Make(1);
-  control_.polls = kForEver;
+TEST_F(NcclHungTeardownTest, CallTimesOutDespiteHungAbort) {
+  call_timeout_ = kShort;
+  CreateGroup(1);
+  control_.polls = kForever;
   control_.faults.end.abort_hangs = true;
-  ExpectError(PutSum(0), StatusCode::kTimeout, {"allreduce: not within 0.03 s"});
+  ExpectError(EnqueueSum(0), StatusCode::kTimeout, {"allreduce: timed out after 0.03 s"});
 }
 
-TEST_F(NcclHangs, AnOrderlyEndIsLeftToItselfToo) {
-  time_to_end_of_0_ = kNcclTimeout;
-  Make(2);
+TEST_F(NcclHungTeardownTest, HungFinalizeLeaksCommunicator) {
+  rank0_shutdown_timeout_ = kNcclTimeout;
+  CreateGroup(2);
   control_.faults.rank = 1;
   control_.faults.end.finalize_hangs = true;
   EXPECT_TRUE(ranks_[0]->Shutdown());
   EXPECT_FALSE(ranks_[1]->Shutdown());
-  EXPECT_FALSE(ranks_[1]->Shutdown()) << "and waits no more";
-  EXPECT_EQ(aborts(), 0) << "nobody else calls NCCL meanwhile";
+  EXPECT_FALSE(ranks_[1]->Shutdown()) << "a second call does not wait";
+  EXPECT_EQ(aborts(), 0) << "the abort must not overlap the hung finalize";
 }
 
-TEST_F(NcclHangs, ARegistrationNeedNotWaitForThat) {
-  Make(1);
+TEST_F(NcclHungTeardownTest, ReleasingRegistrationDoesNotWaitForFinalize) {
+  CreateGroup(1);
   std::vector<std::byte> memory(4096);
   std::shared_ptr<void> held = ranks_[0]->Register(memory.data(), memory.size()).value();
   control_.faults.end.finalize_hangs = true;
@@ -133,41 +133,41 @@ TEST_F(NcclHangs, ARegistrationNeedNotWaitForThat) {
   held.reset();
 }
 
-TEST_F(NcclHangs, AMakingIsNotWaitedFor) {
-  NcclCommunicatorOptions options = OptionsOf(0, 2, kShort);  // alone
+TEST_F(NcclHungTeardownTest, CreateTimesOutDespiteHungAbort) {
+  NcclCommunicatorOptions options = OptionsOf(0, 2, kShort);  // rank 1 never joins
   options.shutdown_timeout = kShort;
   control_.faults.end.abort_hangs = true;
-  ExpectError(Create(options).error(), StatusCode::kTimeout, {"cannot form a group"});
+  ExpectError(Create(options).error(), StatusCode::kTimeout, {"cannot create a communicator"});
 }
 
-// What NCCL writes meanwhile is there as long as it is at it.
-TEST_F(NcclHangs, APartIsNotWaitedFor) {
-  call_patience_ = kShort;
-  Make(1);
-  control_.polls = kForEver;
+// The memory that NCCL writes during the split must outlive the timeout.
+TEST_F(NcclHungTeardownTest, SplitTimesOutDespiteHungAbort) {
+  call_timeout_ = kShort;
+  CreateGroup(1);
+  control_.polls = kForever;
   control_.faults.end.abort_hangs = true;
   ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout, {"cannot split"});
 }
 
-// NCCL wants one caller at a time, in an abort, too; but nobody has to wait to learn of it.
-TEST_F(NcclHangs, AnAbortWaitsForWhoeverIsInACall) {
-  Make(1);
-  std::latch inside(1), leaves(1);
-  auto calling = std::async(std::launch::async, [&] {
+// ncclCommAbort must not overlap another call, but the failure must be visible immediately.
+TEST_F(NcclHungTeardownTest, AbortWaitsForRunningCall) {
+  CreateGroup(1);
+  std::latch entered(1), may_return(1);
+  auto call_result = std::async(std::launch::async, [&] {
     return ranks_[0]->Enqueue("nothing", [&](const Api&, Comm) {
-      inside.count_down();
-      leaves.wait();
+      entered.count_down();
+      may_return.wait();
       return nccl::Result::kSuccess;
     });
   });
-  inside.wait();
-  EXPECT_TRUE(ranks_[0]->Check().ok()) << "it does not wait either";
+  entered.wait();
+  EXPECT_TRUE(ranks_[0]->Check().ok()) << "Check does not block";
   ranks_[0]->Abort(Error(StatusCode::kStalled, "it takes too long"));
   ExpectError(ranks_[0]->Check(), StatusCode::kStalled, {"it takes too long"});
   EXPECT_FALSE(ranks_[0]->Shutdown());
   EXPECT_EQ(aborts(), 0);
-  leaves.count_down();
-  EXPECT_TRUE(calling.get().ok()) << "was taken before";
+  may_return.count_down();
+  EXPECT_TRUE(call_result.get().ok()) << "the call was accepted before the abort";
   EXPECT_TRUE(HaveAborted(1));
 }
 

@@ -1,4 +1,4 @@
-// Which libnccl is opened, and what is said where there is none that would do.
+// Tests which libnccl is loaded, and the errors if none is usable.
 #include "hora/collectives/nccl/nccl_library.h"
 
 #include <initializer_list>
@@ -10,8 +10,8 @@ namespace {
 
 constexpr const char* kNotLoaded = "no such library";
 
-void ExpectRefused(const std::vector<std::string>& candidates, StatusCode code,
-                   std::initializer_list<const char*> parts) {
+void ExpectOpenFails(const std::vector<std::string>& candidates, StatusCode code,
+                     std::initializer_list<const char*> parts) {
   const auto opened = NcclLibrary::Open(candidates, kNotLoaded);
   ASSERT_FALSE(opened);
   EXPECT_EQ(opened.error().code(), code);
@@ -20,7 +20,7 @@ void ExpectRefused(const std::vector<std::string>& candidates, StatusCode code,
   }
 }
 
-TEST(NcclLibrary, TheFirstThatOpensIsTaken) {
+TEST(NcclLibrary, UsesFirstCandidateThatLoads) {
   const auto library =
       NcclLibrary::Open({"/nowhere/libnccl.so.2", HORA_FAKE_NCCL, HORA_PARTIAL_NCCL}, kNotLoaded);
   ASSERT_TRUE(library) << library.error().ToString();
@@ -30,33 +30,33 @@ TEST(NcclLibrary, TheFirstThatOpensIsTaken) {
   EXPECT_NE((*library)->api().register_buffer, nullptr);
 }
 
-TEST(NcclLibrary, OneThatTheProcessHasGoesFirst) {
+TEST(NcclLibrary, PrefersAlreadyLoadedLibrary) {
   const auto loaded = FakeNccl();
   const auto library = NcclLibrary::Open({HORA_PARTIAL_NCCL}, HORA_FAKE_NCCL);
   ASSERT_TRUE(library) << library.error().ToString();
   EXPECT_EQ((*library)->api().all_reduce, loaded->api().all_reduce);
 }
 
-TEST(NcclLibrary, NoneIsSaidWithAllThatWasTried) {
-  ExpectRefused({"/nowhere/libnccl.so.2", "libnccl-of-nobody.so"}, StatusCode::kResource,
-                {kNotLoaded, "/nowhere/libnccl.so.2", "libnccl-of-nobody.so", "pip install"});
-  ExpectRefused({}, StatusCode::kResource, {kNotLoaded, "pip install"});
+TEST(NcclLibrary, NotFoundErrorListsAllCandidates) {
+  ExpectOpenFails({"/nowhere/libnccl.so.2", "libnccl-missing.so"}, StatusCode::kResource,
+                  {kNotLoaded, "/nowhere/libnccl.so.2", "libnccl-missing.so", "pip install"});
+  ExpectOpenFails({}, StatusCode::kResource, {kNotLoaded, "pip install"});
 }
 
-TEST(NcclLibrary, AnythingElseIsNotNccl) {
-  ExpectRefused({"libm.so.6"}, StatusCode::kResource, {"libm.so.6", "is it NCCL?"});
+TEST(NcclLibrary, RejectsOtherLibrary) {
+  ExpectOpenFails({"libm.so.6"}, StatusCode::kResource, {"libm.so.6", "is it NCCL?"});
 }
 
-TEST(NcclLibrary, OneThatIsTooOldIsNamed) {
+TEST(NcclLibrary, RejectsOldVersion) {
   FakeNcclControls().version = 21705;
-  ExpectRefused({HORA_FAKE_NCCL}, StatusCode::kInvalidArgument,
-                {"NCCL 2.17.5", HORA_FAKE_NCCL, "too old", "2.18.0"});
+  ExpectOpenFails({HORA_FAKE_NCCL}, StatusCode::kInvalidArgument,
+                  {"NCCL 2.17.5", HORA_FAKE_NCCL, "too old", "2.18.0"});
   FakeNcclControls().version = 22809;
 }
 
-TEST(NcclLibrary, OneThatLacksAFunctionIsNamed) {
-  ExpectRefused({HORA_PARTIAL_NCCL}, StatusCode::kResource,
-                {"NCCL 2.28.9", HORA_PARTIAL_NCCL, "lacks ncclGetUniqueId"});
+TEST(NcclLibrary, RejectsLibraryWithMissingSymbol) {
+  ExpectOpenFails({HORA_PARTIAL_NCCL}, StatusCode::kResource,
+                  {"NCCL 2.28.9", HORA_PARTIAL_NCCL, "lacks ncclGetUniqueId"});
 }
 
 }  // namespace

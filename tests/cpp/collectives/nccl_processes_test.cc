@@ -1,4 +1,4 @@
-// Ranks as processes over the fake NCCL, as they are in a job.
+// Tests NcclBackend over the fake NCCL with one process per rank, as in a real job.
 #include <poll.h>
 
 #include <cstdio>
@@ -11,29 +11,29 @@ namespace {
 
 constexpr int kProcesses = 2;
 
-// How rank 0's text comes to rank 1: made before the fork.
-class SharingPipe {
+// Carries the unique ID from rank 0 to rank 1. Must be created before the fork.
+class UniqueIdPipe {
  public:
-  SharingPipe() { EXPECT_EQ(pipe(ends_), 0); }
-  SharingPipe(const SharingPipe&) = delete;
-  SharingPipe& operator=(const SharingPipe&) = delete;
-  ~SharingPipe() {
+  UniqueIdPipe() { EXPECT_EQ(pipe(ends_), 0); }
+  UniqueIdPipe(const UniqueIdPipe&) = delete;
+  UniqueIdPipe& operator=(const UniqueIdPipe&) = delete;
+  ~UniqueIdPipe() {
     close(ends_[0]);
     close(ends_[1]);
   }
 
   UniqueIdExchange Of(int rank) const {
-    return [this, rank](const std::string& mine, TimePoint deadline) -> Result<std::string> {
+    return [this, rank](const std::string& message, TimePoint deadline) -> Result<std::string> {
       if (rank == 0) {
-        const auto size = static_cast<ssize_t>(mine.size());
-        EXPECT_EQ(write(ends_[1], mine.data(), mine.size()), size);
-        return mine;
+        const auto size = static_cast<ssize_t>(message.size());
+        EXPECT_EQ(write(ends_[1], message.data(), message.size()), size);
+        return message;
       }
       const auto left = std::chrono::duration_cast<std::chrono::milliseconds>(
           deadline - SteadyClock::Instance().Now());
       pollfd ready{.fd = ends_[0], .events = POLLIN, .revents = 0};
       if (poll(&ready, 1, static_cast<int>(left.count())) != 1) {
-        return Fail(Error(StatusCode::kTimeout, "rank 0 shares nothing"));
+        return Fail(Error(StatusCode::kTimeout, "timed out waiting for rank 0's unique ID"));
       }
       std::string text(kMaxUniqueIdMessageBytes, '\0');
       text.resize(static_cast<std::size_t>(read(ends_[0], text.data(), text.size())));
@@ -48,16 +48,17 @@ class SharingPipe {
 // This process's rank of the group.
 class OwnRank final : public BackendGroup {
  public:
-  OwnRank(int rank, const SharingPipe& pipe, std::function<Status()> abort_reason = {}) : rank_(rank) {
-    auto made = NcclCommunicator::Create(FakeNccl(), pipe.Of(rank),
-                                         {.rank = rank,
-                                          .size = kProcesses,
-                                          .names = {},
-                                          .name = "all",
-                                          .timeout = kNcclTimeout,
-                                          .abort_reason = std::move(abort_reason)});
-    EXPECT_TRUE(made) << made.error().ToString();
-    own_ = std::make_unique<NcclOnHost>(device_, std::move(made).value());
+  OwnRank(int rank, const UniqueIdPipe& pipe, std::function<Status()> abort_reason = {})
+      : rank_(rank) {
+    auto created = NcclCommunicator::Create(FakeNccl(), pipe.Of(rank),
+                                            {.rank = rank,
+                                             .size = kProcesses,
+                                             .names = {},
+                                             .name = "all",
+                                             .timeout = kNcclTimeout,
+                                             .abort_reason = std::move(abort_reason)});
+    EXPECT_TRUE(created) << created.error().ToString();
+    own_ = std::make_unique<NcclOnHost>(device_, std::move(created).value());
   }
 
   int size() const override { return kProcesses; }
@@ -71,13 +72,13 @@ class OwnRank final : public BackendGroup {
   std::unique_ptr<NcclOnHost> own_;
 };
 
-int Outcome() {
-  std::fflush(nullptr);  // what was expected in vain
+int ExitStatus() {
+  std::fflush(nullptr);  // the child exits without flushing its failure messages
   return testing::Test::HasFailure() ? 1 : 0;
 }
 
-TEST(NcclProcesses, DoWhatEveryBackendDoes) {
-  const SharingPipe pipe;
+TEST(NcclProcesses, Conform) {
+  const UniqueIdPipe pipe;
   const auto run = [&pipe](int rank) {
     {
       OwnRank own(rank, pipe);
@@ -89,7 +90,7 @@ TEST(NcclProcesses, DoWhatEveryBackendDoes) {
       EXPECT_GT(FakeNcclControls().operations, 10);
     }
     EXPECT_EQ(FakeNcclControls().communicators, 0);
-    return Outcome();
+    return ExitStatus();
   };
   ForkedChild first([&] { return run(0); });
   ForkedChild second([&] { return run(1); });
@@ -106,9 +107,9 @@ Status Sum(OwnRank& own, int rank, float& value) {
   return own.backend(rank).backend().Execute(call);
 }
 
-// NCCL says nothing of a peer on the same host that is gone: hora's own heartbeat does, by `abort_reason`.
-TEST(NcclProcesses, APeerThatIsKilledIsNoticed) {
-  const SharingPipe pipe;
+// NCCL does not report a dead peer on the same host. hora's liveness check does, via abort_reason.
+TEST(NcclProcesses, KilledPeerIsDetected) {
+  const UniqueIdPipe pipe;
   const Signal summed;
   ForkedChild peer([&] {
     OwnRank own(1, pipe);
@@ -121,10 +122,10 @@ TEST(NcclProcesses, APeerThatIsKilledIsNoticed) {
     return 0;
   });
   OwnRank own(0, pipe, [pid = peer.pid()] {
-    siginfo_t ended{};
-    const int asked = waitid(P_PID, static_cast<id_t>(pid), &ended, WEXITED | WNOHANG | WNOWAIT);
-    return asked == 0 && ended.si_pid == pid
-               ? Error(StatusCode::kPeerFailed, "rank 1 was killed by signal {}", ended.si_status)
+    siginfo_t info{};
+    const int result = waitid(P_PID, static_cast<id_t>(pid), &info, WEXITED | WNOHANG | WNOWAIT);
+    return result == 0 && info.si_pid == pid
+               ? Error(StatusCode::kPeerFailed, "rank 1 was killed by signal {}", info.si_status)
                : Status::Ok();
   });
   float value = 1;
@@ -133,7 +134,7 @@ TEST(NcclProcesses, APeerThatIsKilledIsNoticed) {
   EXPECT_TRUE(own.Await().ok());
   EXPECT_EQ(value, 3);
 
-  EXPECT_TRUE(Sum(own, 0, value).ok());  // which the peer never joins
+  EXPECT_TRUE(Sum(own, 0, value).ok());  // the peer never joins this call
   EXPECT_TRUE(own.backend(0).backend().Check().ok());
   peer.Kill();
   Status status;

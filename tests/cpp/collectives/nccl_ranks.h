@@ -1,5 +1,4 @@
-// Ranks as threads of one process, each with a communicator of the fake NCCL and a stream of the
-// simulated device.
+// A group with one thread per rank, each with a fake NCCL communicator and a simulated stream.
 #pragma once
 
 #include <dlfcn.h>
@@ -32,8 +31,7 @@ inline FakeNcclControl& FakeNcclControls() {
   return controls;
 }
 
-// A NcclBackend for calls on memory of the host, as the conformance tests have them: they become
-// calls on the device's, and the stream is waited for.
+// Adapts NcclBackend to the conformance checks: marks each call as a device call and waits for it.
 class NcclOnHost final : public CollectiveBackend {
  public:
   NcclOnHost(std::shared_ptr<SimulatedDevice> device,
@@ -59,7 +57,7 @@ class NcclOnHost final : public CollectiveBackend {
     return status.ok() ? Await() : status;
   }
 
-  // Until the stream is past what is on it.
+  // Waits for all work on the stream.
   Status Await() {
     Status status = device_->Record(done_, stream_.get());
     return status.ok() ? device_->Await(done_, SteadyClock::Instance().Now() + kNcclTimeout)
@@ -73,7 +71,7 @@ class NcclOnHost final : public CollectiveBackend {
   std::shared_ptr<SimulatedDevice> device_;
   OwnedStream stream_;
   DeviceEvent done_;
-  std::unique_ptr<NcclBackend> backend_;  // before the stream ends: it releases what hangs there
+  std::unique_ptr<NcclBackend> backend_;  // destroyed first, which unblocks the stream
 };
 
 class NcclRanks final : public BackendGroup {
@@ -84,20 +82,20 @@ class NcclRanks final : public BackendGroup {
     backends_.resize(static_cast<std::size_t>(size));
     for (int rank = 0; rank < size; ++rank) {
       threads.emplace_back([&, rank] {
-        const UniqueIdExchange share = ExchangeViaStore(store_, "nccl/all", rank == 0, {});
-        auto made = NcclCommunicator::Create(FakeNccl(), share,
-                                             {.rank = rank,
-                                              .size = size,
-                                              .names = {},
-                                              .name = "all",
-                                              .timeout = timeout,
-                                              .abort_reason = {}});
+        const UniqueIdExchange exchange = ExchangeViaStore(store_, "nccl/all", rank == 0, {});
+        auto created = NcclCommunicator::Create(FakeNccl(), exchange,
+                                                {.rank = rank,
+                                                 .size = size,
+                                                 .names = {},
+                                                 .name = "all",
+                                                 .timeout = timeout,
+                                                 .abort_reason = {}});
         backends_[static_cast<std::size_t>(rank)] =
-            std::make_unique<NcclOnHost>(device_, std::move(made).value(), options);
+            std::make_unique<NcclOnHost>(device_, std::move(created).value(), options);
       });
     }
   }
-  // At the same time, as processes end: a rank's end may wait for the others'.
+  // Destroys the ranks concurrently, because a rank's shutdown may wait for its peers.
   ~NcclRanks() override {
     std::vector<std::jthread> threads;
     for (auto& backend : backends_) threads.emplace_back([&] { backend.reset(); });

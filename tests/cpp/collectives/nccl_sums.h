@@ -1,4 +1,4 @@
-// Communicators of the fake NCCL that go wrong: what their tests share.
+// Fixtures for testing NcclCommunicator with injected faults.
 #pragma once
 
 #include <future>
@@ -8,14 +8,14 @@
 
 namespace hora {
 
-using Made = Result<std::unique_ptr<NcclCommunicator>>;
+using CreateResult = Result<std::unique_ptr<NcclCommunicator>>;
 using nccl::Api;
 using nccl::Comm;
 using nccl::DataType;
 using nccl::RedOp;
 
 inline constexpr Duration kShort = std::chrono::milliseconds(30);
-inline constexpr int kForEver = 1 << 30;  // answers
+inline constexpr int kForever = 1 << 30;  // number of in-progress results
 
 inline NcclCommunicatorOptions OptionsOf(int rank, int size, Duration timeout = kNcclTimeout) {
   return {.rank = rank,
@@ -37,19 +37,22 @@ class NcclCommunicatorTest : public testing::Test {
     EXPECT_EQ(control_.late, 0);
   }
 
-  Made Create(const NcclCommunicatorOptions& options) {
+  CreateResult Create(const NcclCommunicatorOptions& options) {
     return NcclCommunicator::Create(
-        FakeNccl(), ExchangeViaStore(store_, "id", options.rank == 0, options.abort_reason), options);
+        FakeNccl(), ExchangeViaStore(store_, "id", options.rank == 0, options.abort_reason),
+        options);
   }
-  std::vector<std::future<Made>> BeginAll(const std::vector<NcclCommunicatorOptions>& all) {
-    std::vector<std::future<Made>> making;
+  std::vector<std::future<CreateResult>> CreateAsync(
+      const std::vector<NcclCommunicatorOptions>& all) {
+    std::vector<std::future<CreateResult>> futures;
     for (const NcclCommunicatorOptions& options : all) {
-      making.push_back(std::async(std::launch::async, [this, options] { return Create(options); }));
+      futures.push_back(
+          std::async(std::launch::async, [this, options] { return Create(options); }));
     }
-    return making;
+    return futures;
   }
   int aborts() const { return control_.aborts - aborts_before_; }
-  bool HaveAborted(int count) const {  // in a moment: nobody waits for it
+  bool HaveAborted(int count) const {  // polls, because aborts are asynchronous
     return Eventually([&] { return aborts() >= count; }) && aborts() == count;
   }
 
@@ -58,27 +61,28 @@ class NcclCommunicatorTest : public testing::Test {
   const std::shared_ptr<MemoryStore> store_ = std::make_shared<MemoryStore>();
 };
 
-// A group and a stream of each rank, on which it sums one number.
-class NcclSums : public NcclCommunicatorTest {
+// A group with one stream per rank, on which the rank allreduces one float.
+class NcclGroupTest : public NcclCommunicatorTest {
  protected:
-  // However long it takes: only what the test is about may be short.
-  void Make(int size) {
+  // Always uses the long creation timeout; tests shorten only the timeout that they check.
+  void CreateGroup(int size) {
     std::vector<NcclCommunicatorOptions> all;
     for (int rank = 0; rank < size; ++rank) {
       all.push_back(OptionsOf(rank, size));
-      all.back().call_timeout = call_patience_;
-      all.back().shutdown_timeout = rank == 0 ? time_to_end_of_0_.value_or(time_to_end_) : time_to_end_;
-      all.back().set_device = [this] { ++ends_; };
+      all.back().call_timeout = call_timeout_;
+      all.back().shutdown_timeout =
+          rank == 0 ? rank0_shutdown_timeout_.value_or(shutdown_timeout_) : shutdown_timeout_;
+      all.back().set_device = [this] { ++teardowns_; };
       all.back().abort_reason = [this] {
-        return lost_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();
+        return peer_died_ ? Error(StatusCode::kPeerFailed, "rank 13 has died") : Status::Ok();
       };
       streams_.push_back(OwnedStream::Create(device_, 0, false).value());
     }
     values_.assign(static_cast<std::size_t>(size), 1);
-    for (auto& one : BeginAll(all)) {
-      Made made = one.get();
-      ASSERT_TRUE(made) << made.error().ToString();
-      ranks_.push_back(std::move(*made));
+    for (auto& future : CreateAsync(all)) {
+      CreateResult created = future.get();
+      ASSERT_TRUE(created) << created.error().ToString();
+      ranks_.push_back(std::move(*created));
     }
   }
   void TearDown() override {
@@ -87,8 +91,8 @@ class NcclSums : public NcclCommunicatorTest {
     NcclCommunicatorTest::TearDown();
   }
 
-  Status PutSum(int rank) { return PutSum(*ranks_[rank], rank); }
-  Status PutSum(NcclCommunicator& on, int rank) {
+  Status EnqueueSum(int rank) { return EnqueueSum(*ranks_[rank], rank); }
+  Status EnqueueSum(NcclCommunicator& on, int rank) {
     return on.Enqueue("allreduce", [&](const Api& api, Comm comm) {
       float* const value = &values_[rank];
       return api.all_reduce(value, value, 1, DataType::kFloat32, RedOp::kSum, comm,
@@ -108,11 +112,11 @@ class NcclSums : public NcclCommunicatorTest {
     return status;
   }
 
-  std::atomic<bool> lost_ = false;
-  std::optional<Duration> call_patience_;
-  Duration time_to_end_ = kNcclTimeout;
-  std::optional<Duration> time_to_end_of_0_;
-  std::atomic<int> ends_ = 0;  // threads that have come to an end of a communicator
+  std::atomic<bool> peer_died_ = false;
+  std::optional<Duration> call_timeout_;
+  Duration shutdown_timeout_ = kNcclTimeout;
+  std::optional<Duration> rank0_shutdown_timeout_;
+  std::atomic<int> teardowns_ = 0;  // number of teardown threads started
   const std::shared_ptr<SimulatedDevice> device_ = std::make_shared<SimulatedDevice>();
   std::vector<OwnedStream> streams_;
   std::vector<float> values_;

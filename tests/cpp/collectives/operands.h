@@ -1,4 +1,4 @@
-// What ranks bring to a reduction, and what it must make of it.
+// Random operands and reference results for reduction tests.
 #pragma once
 
 #include <cstring>
@@ -29,7 +29,7 @@ void StoreAs(T value, std::byte* to) {
   std::memcpy(to, &value, sizeof(value));
 }
 
-// Random bits are fine for integers; floats get numbers whose sums need rounding.
+// Integers get random bits. Floats get values whose sums need rounding.
 inline Bytes RandomOperand(DType dtype, std::size_t elements, std::uint64_t seed) {
   if (dtype == DType::kComplex64) return RandomOperand(DType::kFloat32, 2 * elements, seed);
   if (dtype == DType::kComplex128) return RandomOperand(DType::kFloat64, 2 * elements, seed);
@@ -70,7 +70,7 @@ inline std::vector<Bytes> RandomOperands(DType dtype, std::size_t elements, int 
   return operands;
 }
 
-// The whole tensor in one kernel call: what the ranks' slices must add up to, bit by bit.
+// Reduces the whole tensor in one kernel call. Backends must match this result bitwise.
 inline Bytes Expected(const OpParams& params, const std::vector<Bytes>& operands, int divisor,
                       const RankSet& absent = {}) {
   const ReduceSpec spec{.dtype = params.dtype,

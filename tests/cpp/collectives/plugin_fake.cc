@@ -26,8 +26,8 @@ struct Contribution {
   const std::uint64_t* bytes = nullptr;  // by rank
 };
 
-// Where the ranks of a group meet.
-struct Room {
+// State shared by the ranks of one group.
+struct GroupState {
   std::mutex mutex;
   std::condition_variable changed;
   std::vector<Contribution> contributions;
@@ -37,12 +37,12 @@ struct Room {
   bool aborted = false;
 };
 
-std::mutex rooms_mutex;
-std::map<std::string, std::weak_ptr<Room>> rooms;
+std::mutex groups_mutex;
+std::map<std::string, std::weak_ptr<GroupState>> groups;
 
-void Measure(std::uint64_t bytes) {
-  std::uint64_t largest = FakeBehaviour().largest;
-  while (bytes > largest && !FakeBehaviour().largest.compare_exchange_weak(largest, bytes)) {
+void RecordBufferSize(std::uint64_t bytes) {
+  std::uint64_t largest = FakeBehavior().largest;
+  while (bytes > largest && !FakeBehavior().largest.compare_exchange_weak(largest, bytes)) {
   }
 }
 
@@ -58,37 +58,38 @@ class FakeGroup {
     const bool adds = op == ReduceOp::kSum || op == ReduceOp::kProduct;
     const bool integer = dtype <= DType::kInt64;
     const bool wide = dtype == DType::kFloat32 || dtype == DType::kFloat64;
-    return FakeBehaviour().reduces && (integer || (wide && adds));
+    return FakeBehavior().reduces && (integer || (wide && adds));
   }
 
-  explicit FakeGroup(const hora_plugin_group& wanted)
-      : rank_(static_cast<std::size_t>(wanted.rank)),
-        size_(static_cast<std::size_t>(wanted.size)),
-        timeout_(wanted.timeout_ms) {
-    TryStore(wanted);
-    const std::lock_guard lock(rooms_mutex);
-    room_ = rooms[wanted.name].lock();
-    if (room_ != nullptr) return;
-    room_ = std::make_shared<Room>();
-    room_->contributions.resize(size_);
-    rooms[wanted.name] = room_;
+  explicit FakeGroup(const hora_plugin_group& options)
+      : rank_(static_cast<std::size_t>(options.rank)),
+        size_(static_cast<std::size_t>(options.size)),
+        timeout_(options.timeout_ms) {
+    TryStore(options);
+    const std::lock_guard lock(groups_mutex);
+    state_ = groups[options.name].lock();
+    if (state_ != nullptr) return;
+    state_ = std::make_shared<GroupState>();
+    state_->contributions.resize(size_);
+    groups[options.name] = state_;
   }
 
   void Abort() noexcept {
-    const std::lock_guard lock(room_->mutex);
-    room_->aborted = true;
-    room_->changed.notify_all();
+    const std::lock_guard lock(state_->mutex);
+    state_->aborted = true;
+    state_->changed.notify_all();
   }
 
   void Allreduce(void* buffer, std::uint64_t count, hora_plugin_element element) {
     const ReduceSpec spec{.dtype = static_cast<DType>(element.dtype),
                           .op = static_cast<ReduceOp>(element.reduce_op)};
-    ++FakeBehaviour().allreduces;
-    Measure(count * SizeOf(spec.dtype));
+    ++FakeBehavior().allreduces;
+    RecordBufferSize(count * SizeOf(spec.dtype));
     std::vector<std::byte> result(count * SizeOf(spec.dtype));
     Exchange({.buffer = static_cast<std::byte*>(buffer)}, [&] {
       std::vector<const std::byte*> sources;
-      for (const Contribution& one : room_->contributions) sources.push_back(one.buffer);
+      for (const Contribution& contribution : state_->contributions)
+        sources.push_back(contribution.buffer);
       std::byte* const to = result.data();
       Reduce(spec, sources, {&to, 1}, count);
     });
@@ -96,22 +97,22 @@ class FakeGroup {
   }
 
   void Broadcast(void* buffer, std::uint64_t bytes, int root) {
-    Measure(bytes);
+    RecordBufferSize(bytes);
     Exchange({.buffer = static_cast<std::byte*>(buffer)}, [&] {
       const auto from = static_cast<std::size_t>(root);
       if (rank_ == from || bytes == 0) return;
-      std::memcpy(buffer, room_->contributions[from].buffer, bytes);
+      std::memcpy(buffer, state_->contributions[from].buffer, bytes);
     });
   }
 
   void Allgather(const void* input, void* output, const std::uint64_t* bytes_by_rank) {
-    ++FakeBehaviour().moves;
+    ++FakeBehavior().data_movements;
     Exchange({.input = static_cast<const std::byte*>(input)}, [&] {
-      Measure(Total(bytes_by_rank));
+      RecordBufferSize(Total(bytes_by_rank));
       auto* to = static_cast<std::byte*>(output);
       for (std::size_t rank = 0; rank < size_; ++rank) {
         const std::uint64_t bytes = bytes_by_rank[rank];
-        if (bytes > 0) std::memcpy(to, room_->contributions[rank].input, bytes);
+        if (bytes > 0) std::memcpy(to, state_->contributions[rank].input, bytes);
         to += bytes;
       }
     });
@@ -119,12 +120,12 @@ class FakeGroup {
 
   void Alltoall(const void* input, const std::uint64_t* bytes_to, void* output,
                 const std::uint64_t* bytes_from) {
-    ++FakeBehaviour().moves;
+    ++FakeBehavior().data_movements;
     Exchange({.input = static_cast<const std::byte*>(input), .bytes = bytes_to}, [&] {
-      Measure(std::max(Total(bytes_to), Total(bytes_from)));
+      RecordBufferSize(std::max(Total(bytes_to), Total(bytes_from)));
       auto* to = static_cast<std::byte*>(output);
       for (std::size_t rank = 0; rank < size_; ++rank) {
-        const Contribution& other = room_->contributions[rank];
+        const Contribution& other = state_->contributions[rank];
         const std::uint64_t begin =
             std::accumulate(other.bytes, other.bytes + rank_, std::uint64_t{0});
         const std::uint64_t bytes = bytes_from[rank];
@@ -136,19 +137,19 @@ class FakeGroup {
   }
 
  private:
-  // The callbacks are part of the interface: rank r tells, everybody reads.
-  static void TryStore(const hora_plugin_group& wanted) {
+  // Exercises the store callbacks: each rank sets one key and reads all keys.
+  static void TryStore(const hora_plugin_group& options) {
     hora_plugin_error error{};
     const auto require = [&](int code) {
       if (code != 0) throw std::runtime_error(error.text);
     };
-    const std::string own = std::to_string(wanted.rank);
-    require(wanted.set(wanted.store, own.c_str(), own.data(), own.size(), &error));
-    for (int rank = 0; rank < wanted.size; ++rank) {
+    const std::string own = std::to_string(options.rank);
+    require(options.set(options.store, own.c_str(), own.data(), own.size(), &error));
+    for (int rank = 0; rank < options.size; ++rank) {
       char value[8];
       std::size_t bytes = sizeof(value);
       const std::string key = std::to_string(rank);
-      require(wanted.get(wanted.store, key.c_str(), value, &bytes, &error));
+      require(options.get(options.store, key.c_str(), value, &bytes, &error));
       if (std::string(value, bytes) != key) throw std::runtime_error("the store has another value");
     }
   }
@@ -158,43 +159,43 @@ class FakeGroup {
   }
 
   // Waits until all ranks are at the same point.
-  void Meet() {
-    std::unique_lock lock(room_->mutex);
-    const std::uint64_t round = room_->round;
-    if (++room_->arrived == static_cast<int>(size_)) {
-      room_->arrived = 0;
-      ++room_->round;
-      room_->changed.notify_all();
+  void Barrier() {
+    std::unique_lock lock(state_->mutex);
+    const std::uint64_t round = state_->round;
+    if (++state_->arrived == static_cast<int>(size_)) {
+      state_->arrived = 0;
+      ++state_->round;
+      state_->changed.notify_all();
     }
-    const bool in_time = room_->changed.wait_for(
-        lock, timeout_, [&] { return room_->round != round || room_->aborted; });
-    if (room_->aborted) throw std::runtime_error("the group was aborted");
-    if (!in_time) throw std::runtime_error("some rank did not come");
+    const bool in_time = state_->changed.wait_for(
+        lock, timeout_, [&] { return state_->round != round || state_->aborted; });
+    if (state_->aborted) throw std::runtime_error("the group was aborted");
+    if (!in_time) throw std::runtime_error("timed out waiting for a rank");
   }
 
-  // Everybody shows what it has, reads what it needs from the others, and waits until all have.
-  void Exchange(const Contribution& mine, const std::function<void()>& read) {
+  // Publishes this rank's buffers and calls `read` between two barriers.
+  void Exchange(const Contribution& own, const std::function<void()>& read) {
     int fail = 1;
-    if (FakeBehaviour().fails_at.compare_exchange_strong(fail, 0)) {
-      throw std::runtime_error("the cable is unplugged");
+    if (FakeBehavior().fails_at.compare_exchange_strong(fail, 0)) {
+      throw std::runtime_error("injected fault");
     }
-    room_->contributions[rank_] = mine;
-    Meet();
+    state_->contributions[rank_] = own;
+    Barrier();
     read();
-    Meet();
+    Barrier();
   }
 
   const std::size_t rank_;
   const std::size_t size_;
   const std::chrono::milliseconds timeout_;
-  std::shared_ptr<Room> room_;
+  std::shared_ptr<GroupState> state_;
 };
 
 }  // namespace
 
-PluginFakeBehaviour& FakeBehaviour() {
-  static PluginFakeBehaviour behaviour;
-  return behaviour;
+PluginFakeBehavior& FakeBehavior() {
+  static PluginFakeBehavior behavior;
+  return behavior;
 }
 
 const hora_plugin* FakePlugin() {

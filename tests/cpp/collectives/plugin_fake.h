@@ -1,5 +1,5 @@
-// A plugin for threads of one process: every operation is a meeting at which all ranks copy from
-// each other's memory.
+// A fake plugin for ranks that are threads. In each operation, the ranks pass a barrier and copy
+// from each other's memory.
 #pragma once
 
 #include <atomic>
@@ -8,15 +8,15 @@
 
 namespace hora {
 
-// What the fake does besides its duty, for the tests that set it. Between two tests only.
-struct PluginFakeBehaviour {
+// Settings and counters of the fake. Change the settings only while no operation is running.
+struct PluginFakeBehavior {
   bool reduces = true;           // integers, and sums and products of floats
   std::atomic<int> fails_at{0};  // 1: the next call of any rank fails
   std::atomic<int> allreduces{0};
-  std::atomic<int> moves{0};              // allgathers and alltoalls
-  std::atomic<std::uint64_t> largest{0};  // bytes of a buffer, of any call
+  std::atomic<int> data_movements{0};     // allgathers and alltoalls
+  std::atomic<std::uint64_t> largest{0};  // size of the largest buffer in any call
 };
-PluginFakeBehaviour& FakeBehaviour();
+PluginFakeBehavior& FakeBehavior();
 
 const hora_plugin* FakePlugin();
 

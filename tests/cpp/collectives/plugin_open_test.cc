@@ -16,7 +16,7 @@ EnvironmentLookup Environment(Variables variables) {
   };
 }
 
-TEST(ChooseMpi, TakesTheFamilyOfTheLauncher) {
+TEST(ChooseMpi, SelectsFamilyFromLauncher) {
   const auto family = [](Variables variables) {
     return ChooseMpi(Environment(std::move(variables))).value().family;
   };
@@ -29,7 +29,7 @@ TEST(ChooseMpi, TakesTheFamilyOfTheLauncher) {
   EXPECT_EQ(family({{"OMPI_COMM_WORLD_RANK", "0"}, {"HORA_MPI", "mpich"}}), MpiFamily::kMpich);
 }
 
-TEST(ChooseMpi, TakesALibraryOrSaysWhatItTakes) {
+TEST(ChooseMpi, AcceptsPathAndRejectsInvalidValue) {
   EXPECT_EQ(ChooseMpi(Environment({{"HORA_MPI", "/opt/lib/libmpi.so"}})).value().library,
             "/opt/lib/libmpi.so");
   const auto wrong = ChooseMpi(Environment({{"HORA_MPI", "lam"}}));
@@ -38,7 +38,7 @@ TEST(ChooseMpi, TakesALibraryOrSaysWhatItTakes) {
   EXPECT_NE(wrong.error().message().find("HORA_MPI is 'lam'"), std::string::npos);
 }
 
-TEST(OpenMpiLibrary, SaysWhatTheLinkerSaid) {
+TEST(OpenMpiLibrary, ErrorIncludesLinkerMessage) {
   const auto opened = OpenMpiLibrary(
       {.family = {}, .library = "/nowhere/libmpi.so", .reason = "HORA_MPI=/nowhere/libmpi.so"}, "");
   ASSERT_FALSE(opened);
@@ -47,19 +47,19 @@ TEST(OpenMpiLibrary, SaysWhatTheLinkerSaid) {
   EXPECT_NE(opened.error().message().find("No such file"), std::string::npos);
 }
 
-void ExpectRefused(const Result<Plugin>& plugin, std::string_view why) {
+void ExpectPluginError(const Result<Plugin>& plugin, std::string_view expected) {
   ASSERT_FALSE(plugin);
   EXPECT_EQ(plugin.error().code(), StatusCode::kResource);
-  EXPECT_NE(plugin.error().message().find(why), std::string::npos) << plugin.error().message();
+  EXPECT_NE(plugin.error().message().find(expected), std::string::npos) << plugin.error().message();
 }
 
-TEST(OpenPlugin, SaysWhatToInstall) {
-  ExpectRefused(OpenPlugin("gloo", "/nowhere"), "there is no /nowhere/hora_gloo.so");
-  ExpectRefused(OpenPlugin("gloo", "/nowhere"), "apt-get install libgloo-dev");
-  ExpectRefused(OpenPlugin("nccl", "/nowhere"), "there are 'gloo' and 'mpi'");
+TEST(OpenPlugin, ErrorsNameCauseAndPackage) {
+  ExpectPluginError(OpenPlugin("gloo", "/nowhere"), "/nowhere/hora_gloo.so not found");
+  ExpectPluginError(OpenPlugin("gloo", "/nowhere"), "apt-get install libgloo-dev");
+  ExpectPluginError(OpenPlugin("nccl", "/nowhere"), "expected 'gloo' or 'mpi'");
   const std::filesystem::path folder = testing::TempDir();
   std::ofstream(folder / "hora_gloo.so") << "not a library";
-  ExpectRefused(OpenPlugin("gloo", folder), "file too short");
+  ExpectPluginError(OpenPlugin("gloo", folder), "file too short");
   std::filesystem::remove(folder / "hora_gloo.so");
 }
 

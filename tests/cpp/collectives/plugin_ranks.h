@@ -1,4 +1,4 @@
-// Ranks as threads of one process, each with a PluginBackend of its own.
+// A group with one thread and one PluginBackend per rank.
 #pragma once
 
 #include <atomic>
@@ -23,16 +23,16 @@ class PluginRanks final : public BackendGroup {
     std::vector<std::jthread> threads;
     for (int rank = 0; rank < size; ++rank) {
       threads.emplace_back([&, rank] {
-        auto made = PluginBackend::Create(plugin, store_,
-                                          {.rank = rank,
-                                           .size = size,
-                                           .names = {},
-                                           .group = name,
-                                           .timeout = timeout,
-                                           .chunk_bytes = chunk_bytes});
-        const auto place = static_cast<std::size_t>(rank);
-        if (made) backends_[place] = std::move(*made);
-        if (!made) statuses_[place] = made.error();
+        auto created = PluginBackend::Create(plugin, store_,
+                                             {.rank = rank,
+                                              .size = size,
+                                              .names = {},
+                                              .group = name,
+                                              .timeout = timeout,
+                                              .chunk_bytes = chunk_bytes});
+        const auto index = static_cast<std::size_t>(rank);
+        if (created) backends_[index] = std::move(*created);
+        if (!created) statuses_[index] = created.error();
       });
     }
     threads.clear();
@@ -40,7 +40,7 @@ class PluginRanks final : public BackendGroup {
     if (plugin.functions->uses_links != 0 && complete()) ConnectLinks(timeout);
   }
 
-  void TellLinksOfALoss() { is_lost_ = true; }
+  void AbortLinks() { is_aborted_ = true; }
   void CloseLinksOf(int rank) { backend(rank).links()->Connect(ChannelsByRank(1), {}); }
 
   int size() const override { return static_cast<int>(backends_.size()); }
@@ -58,19 +58,19 @@ class PluginRanks final : public BackendGroup {
       options.wait = WaitPolicy::For(size(), UsableCores());
       options.timeout = timeout;
       options.abort_reason = [this] {
-        return is_lost_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
+        return is_aborted_ ? Status(StatusCode::kPeerFailed, "rank 2 is lost") : Status();
       };
       backend(rank).links()->Connect(std::move(channels[static_cast<std::size_t>(rank)]), options);
     }
   }
 
-  std::atomic<bool> is_lost_ = false;
+  std::atomic<bool> is_aborted_ = false;
   MemoryStore store_;
   std::vector<Status> statuses_;
   std::vector<std::unique_ptr<PluginBackend>> backends_;
 };
 
-// Where the build puts the plugins, next to the folders of the tests.
+// Returns the build directory of the plugins.
 inline std::filesystem::path PluginDirectory() {
   const auto test = std::filesystem::read_symlink("/proc/self/exe");
   return test.parent_path().parent_path().parent_path() / "plugins";

@@ -1,10 +1,10 @@
-// Allreduces in which some ranks take part without bringing anything, because they have joined.
+// Tests allreduce with absent ranks, which have called join and contribute no operand.
 #include "collectives/operands.h"
 
 namespace hora {
 namespace {
 
-// What the absent ranks' memory holds means nothing, so it is filled with NaNs and large numbers.
+// Fills the absent ranks' memory with NaNs and large numbers, which must be ignored.
 void ExpectAllreduce(ShmGroup& group, const OpParams& params, const RankSet& absent, int divisor,
                      std::size_t elements, bool in_place, std::uint64_t seed) {
   SCOPED_TRACE(testing::Message() << elements << " x " << ToString(params.dtype) << " "
@@ -16,14 +16,14 @@ void ExpectAllreduce(ShmGroup& group, const OpParams& params, const RankSet& abs
   std::vector<Bytes> results(operands.size());
   group.RunOk([&](int rank, ShmBackend& backend) {
     const Bytes scratch(operands[rank].size(), std::byte{0xFF});
-    const bool brings = !absent.Contains(rank);
-    Pieces in(brings ? operands[rank] : scratch, 7, element, seed);
-    Pieces out(scratch, 5, element, seed + 1);
+    const bool contributes = !absent.Contains(rank);
+    SegmentedBuffer in(contributes ? operands[rank] : scratch, 7, element, seed);
+    SegmentedBuffer out(scratch, 5, element, seed + 1);
     CollectiveCall call =
         AllreduceCall(params, group.size(), in.Stream(), in_place ? in.Stream() : out.Stream());
     call.absent = absent;
     call.divisor = divisor;
-    if (!brings && !in_place) call.inputs.clear();
+    if (!contributes && !in_place) call.inputs.clear();
     Status status = backend.Execute(call);
     results[rank] = in_place ? in.Contents() : out.Contents();
     return status;
@@ -35,7 +35,7 @@ void ExpectAllreduce(ShmGroup& group, const OpParams& params, const RankSet& abs
 
 class ShmAbsent : public testing::TestWithParam<int> {};
 
-TEST_P(ShmAbsent, LeavesTheOperandOut) {
+TEST_P(ShmAbsent, ExcludesAbsentOperands) {
   const int size = GetParam();
   ShmGroup group(size, 1024);
   std::vector<RankSet> sets = {RankSet::Of(0), RankSet::Of(size - 1), RankSet::AllOf(size - 1)};
@@ -56,7 +56,7 @@ TEST_P(ShmAbsent, LeavesTheOperandOut) {
   }
 }
 
-TEST_P(ShmAbsent, DividesByWhatTheCallSays) {
+TEST_P(ShmAbsent, UsesDivisorOfCall) {
   const int size = GetParam();
   ShmGroup group(size, 1024);
   for (const DType dtype : {DType::kFloat64, DType::kInt32, DType::kBFloat16}) {
@@ -69,8 +69,8 @@ TEST_P(ShmAbsent, DividesByWhatTheCallSays) {
   }
 }
 
-// After a call without some ranks comes one with all of them.
-TEST_P(ShmAbsent, IsOfOneCallOnly) {
+// Alternates calls with and without absent ranks.
+TEST_P(ShmAbsent, AbsenceAppliesToOneCall) {
   const int size = GetParam();
   ShmGroup group(size, 1024);
   for (int round = 0; round < 20; ++round) {

@@ -13,13 +13,13 @@ void ExpectAllreduce(ShmGroup& group, const OpParams& params, std::size_t elemen
                                   << " ranks, layout " << static_cast<int>(layout));
   const auto operands = RandomOperands(params.dtype, elements, group.size(), seed);
   const Bytes expected = Expected(params, operands, group.size());
-  const int pieces = layout == Buffers::kFragmented ? 300 : 1;
+  const int segments = layout == Buffers::kFragmented ? 300 : 1;
   const std::size_t element = SizeOf(params.dtype);
   std::vector<Bytes> results(operands.size());
   group.RunOk([&](int rank, ShmBackend& backend) {
-    Pieces in(operands[rank], pieces, element, seed);
-    // Differently cut than the input, so that pieces of both must be matched.
-    Pieces out(Bytes(operands[rank].size()), pieces, element, seed + 1);
+    SegmentedBuffer in(operands[rank], segments, element, seed);
+    // Segmented differently from the input, so that the backend must pair up the segments.
+    SegmentedBuffer out(Bytes(operands[rank].size()), segments, element, seed + 1);
     const bool in_place = layout == Buffers::kInPlace;
     CollectiveCall call =
         AllreduceCall(params, group.size(), in.Stream(), in_place ? in.Stream() : out.Stream());
@@ -35,7 +35,7 @@ void ExpectAllreduce(ShmGroup& group, const OpParams& params, std::size_t elemen
 
 class ShmAllreduce : public testing::TestWithParam<int> {};
 
-TEST_P(ShmAllreduce, HasTheBitsOfOneReductionAtEverySize) {
+TEST_P(ShmAllreduce, MatchesReferenceAtEverySize) {
   constexpr std::size_t kWindow = 4096, kFloats = kWindow / 4;
   ShmGroup group(GetParam(), kWindow);
   std::uint64_t seed = 1;
@@ -49,7 +49,7 @@ TEST_P(ShmAllreduce, HasTheBitsOfOneReductionAtEverySize) {
   }
 }
 
-TEST_P(ShmAllreduce, NeedsNoMoreThanALineForAFewBytes) {
+TEST_P(ShmAllreduce, UsesInlineLineForTinyMessages) {
   ShmGroup group(GetParam(), 4096);
   for (std::size_t bytes = 1; bytes <= kLineBytes + 1; ++bytes) {
     for (const Buffers layout : {Buffers::kInPlace, Buffers::kWhole, Buffers::kFragmented}) {
@@ -61,12 +61,12 @@ TEST_P(ShmAllreduce, NeedsNoMoreThanALineForAFewBytes) {
   }
   for (int rank = 0; group.size() > 1 && rank < group.size(); ++rank) {
     const LaneFlags& flags = group.board().flags(rank).lane(Lane::kBulk);
-    EXPECT_EQ(flags.copied.load(), 3u) << "one step for each layout of what no line can take";
+    EXPECT_EQ(flags.copied.load(), 3u) << "one step per layout for the size that exceeds a line";
     EXPECT_GT(flags.lines[0].sequence.load(), kLineBytes);
   }
 }
 
-TEST_P(ShmAllreduce, IsTheSameWhereInputsAreFetchedEarly) {
+TEST_P(ShmAllreduce, MatchesReferenceWithPrefetching) {
   ShmGroup group(GetParam(), 256u << 10);
   for (const Buffers layout : {Buffers::kInPlace, Buffers::kWhole, Buffers::kFragmented}) {
     ExpectAllreduce(group, Params(DType::kFloat32, ReduceOp::kSum), kPrefetchMinBytes / 4 + 7,
@@ -74,7 +74,7 @@ TEST_P(ShmAllreduce, IsTheSameWhereInputsAreFetchedEarly) {
   }
 }
 
-TEST_P(ShmAllreduce, CrossesFromOnePhaseToTwoUnnoticed) {
+TEST_P(ShmAllreduce, MatchesReferenceAroundSmallThreshold) {
   ShmGroup group(GetParam(), 256u << 10);
   for (const std::size_t limit : {0u, 1u << 10, 16u << 10, 256u << 10, 1u << 20}) {
     group.Retune({.small_allreduce_bytes = limit});
@@ -85,7 +85,7 @@ TEST_P(ShmAllreduce, CrossesFromOnePhaseToTwoUnnoticed) {
   }
 }
 
-TEST_P(ShmAllreduce, ReducesEveryTypeByEveryOp) {
+TEST_P(ShmAllreduce, SupportsEveryDtypeAndOp) {
   ShmGroup group(GetParam(), 1024);
   std::uint64_t seed = 500;
   for (int type = 0; type < kDTypeCount; ++type) {
@@ -98,7 +98,7 @@ TEST_P(ShmAllreduce, ReducesEveryTypeByEveryOp) {
   }
 }
 
-TEST_P(ShmAllreduce, ScalesBeforeAndAfter) {
+TEST_P(ShmAllreduce, AppliesPrescaleAndPostscale) {
   ShmGroup group(GetParam(), 1024);
   for (const DType dtype : {DType::kFloat32, DType::kBFloat16, DType::kInt32}) {
     for (const std::size_t elements : {7u, 3000u}) {
@@ -113,8 +113,8 @@ TEST_P(ShmAllreduce, ScalesBeforeAndAfter) {
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmAllreduce, testing::Values(1, 2, 3, 4, 7),
                          testing::PrintToStringParamName());
 
-// Independent of the kernels: additions written out in the order of the ranks.
-TEST(ShmAllreduceOrder, IsTheOrderOfTheRanks) {
+// Writes out the additions, so that the reference does not depend on the kernels.
+TEST(ShmAllreduceOrder, AddsInRankOrder) {
   constexpr int kSize = 3;
   constexpr std::size_t kElements = 5000;
   std::vector<std::vector<float>> operands(kSize, std::vector<float>(kElements));

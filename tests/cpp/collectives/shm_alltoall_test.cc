@@ -11,15 +11,15 @@ Bytes Contents(std::uint64_t bytes, int from, int to, std::uint64_t seed) {
   return RandomBytes(bytes, seed * 4096 + static_cast<std::uint64_t>(from * 64 + to));
 }
 
-void ExpectAlltoall(ShmGroup& group, const Matrix& matrix, int pieces, std::uint64_t seed) {
+void ExpectAlltoall(ShmGroup& group, const Matrix& matrix, int segments, std::uint64_t seed) {
   SCOPED_TRACE(testing::Message() << testing::PrintToString(matrix) << ", seed " << seed);
   const int size = group.size();
   group.RunOk([&](int rank, ShmBackend& backend) {
-    std::vector<Pieces> inputs, outputs;
+    std::vector<SegmentedBuffer> inputs, outputs;
     for (int other = 0; other < size; ++other) {
-      inputs.emplace_back(Contents(matrix[rank * size + other], rank, other, seed), pieces, 1,
+      inputs.emplace_back(Contents(matrix[rank * size + other], rank, other, seed), segments, 1,
                           seed);
-      outputs.emplace_back(Bytes(matrix[other * size + rank]), pieces, 1, seed + 1);
+      outputs.emplace_back(Bytes(matrix[other * size + rank]), segments, 1, seed + 1);
     }
     CollectiveCall call = AlltoallCall(matrix, StreamsOf(inputs), StreamsOf(outputs));
     Status status = backend.Execute(call);
@@ -38,7 +38,7 @@ class ShmAlltoall : public testing::TestWithParam<int> {
   Matrix All(std::uint64_t bytes) const { return Matrix(size() * size(), bytes); }
 };
 
-TEST_P(ShmAlltoall, MovesEvenParts) {
+TEST_P(ShmAlltoall, TransfersEvenSplits) {
   ShmGroup group(size(), kAlltoallWindow);
   for (const std::uint64_t bytes :
        {std::size_t{0}, std::size_t{1}, std::size_t{64}, kAlltoallWindow - 1, kAlltoallWindow,
@@ -48,7 +48,7 @@ TEST_P(ShmAlltoall, MovesEvenParts) {
   }
 }
 
-TEST_P(ShmAlltoall, MovesRandomPartsWhateverTheChunk) {
+TEST_P(ShmAlltoall, TransfersRandomSplitsAtEveryChunkSize) {
   ShmGroup group(size(), kAlltoallWindow);
   Random random(8);
   std::uint64_t seed = 100;
@@ -66,27 +66,27 @@ TEST_P(ShmAlltoall, MovesRandomPartsWhateverTheChunk) {
   }
 }
 
-TEST_P(ShmAlltoall, MovesWhatOneRankSendsOrReceives) {
+TEST_P(ShmAlltoall, TransfersWithSingleSenderOrReceiver) {
   ShmGroup group(size(), kAlltoallWindow);
-  for (int one = 0; one < size(); ++one) {
-    Matrix sends = All(0), receives = All(0), alone = All(0);
+  for (int active = 0; active < size(); ++active) {
+    Matrix sends = All(0), receives = All(0), single_pair = All(0);
     for (int other = 0; other < size(); ++other) {
-      sends[one * size() + other] = 3 * kAlltoallWindow + 5;
-      receives[other * size() + one] = 3 * kAlltoallWindow + 5;
+      sends[active * size() + other] = 3 * kAlltoallWindow + 5;
+      receives[other * size() + active] = 3 * kAlltoallWindow + 5;
     }
-    alone[one * size() + (one + 1) % size()] = 9 * kAlltoallWindow + 1;
-    ExpectAlltoall(group, sends, 2, 200 + one);
-    ExpectAlltoall(group, receives, 2, 300 + one);
-    ExpectAlltoall(group, alone, 1, 400 + one);
+    single_pair[active * size() + (active + 1) % size()] = 9 * kAlltoallWindow + 1;
+    ExpectAlltoall(group, sends, 2, 200 + active);
+    ExpectAlltoall(group, receives, 2, 300 + active);
+    ExpectAlltoall(group, single_pair, 1, 400 + active);
   }
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmAlltoall, testing::Values(1, 2, 3, 4, 7),
                          testing::PrintToStringParamName());
 
-TEST(ShmAlltoallSteps, AreAsFewAsTheRankThatSendsMostNeeds) {
+TEST(ShmAlltoallSteps, AreMinimalForLargestSender) {
   ShmGroup group(3, kAlltoallWindow);
-  //                       own part            to one rank only
+  // Rank 0's own part takes no steps. Rank 1 sends the most, all of it to rank 0.
   ExpectAlltoall(group,
                  {99 * kAlltoallWindow, 0, 0, 7 * kAlltoallWindow, 0, 0, 0, 2 * kAlltoallWindow, 0},
                  1, 1);

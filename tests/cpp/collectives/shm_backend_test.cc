@@ -11,8 +11,8 @@ namespace {
 
 using Words = std::vector<std::uint32_t>;
 
-// For peers that never come; long against the delays of a busy machine.
-constexpr Duration kPatience = std::chrono::milliseconds(150);
+// Timeout for tests with a missing peer. Long compared with the delays of a busy machine.
+constexpr Duration kStallTimeout = std::chrono::milliseconds(150);
 
 ByteStream Stream(Words& words) { return ByteStream({std::as_writable_bytes(std::span(words))}); }
 
@@ -32,8 +32,8 @@ Words WordsOf(int op, int rank, std::size_t count) {
   return words;
 }
 
-// One rank's side of a long sequence of collectives. What is done next comes from a seed that all
-// ranks share; when it is done, from one of the rank's own.
+// Runs one rank's side of a long sequence of collectives. A shared seed selects the operations, and
+// a per-rank seed selects the delays between them.
 class MixedOps {
  public:
   MixedOps(int rank, int size, std::uint64_t seed, ShmBackend& backend)
@@ -79,17 +79,17 @@ class MixedOps {
     backend_.Retune({.chunk_bytes = chunk, .small_allreduce_bytes = small});
   }
 
-  // Mostly a few words, now and then many windows.
+  // Usually a few words, occasionally many windows.
   std::size_t Count() { return script_() % 6 == 0 ? script_() % 1500 : script_() % 40; }
 
-  // Now and then without one of the ranks.
+  // Occasionally marks one rank as absent.
   Status Allreduce(int op) {
     const std::size_t count = Count();
     Words words = WordsOf(op, rank_, count);
     CollectiveCall call = AllreduceCall(SumOfWords(), size_, Stream(words), Stream(words));
     if (script_() % 5 == 0) call.absent = RankSet::Of(static_cast<int>(script_() % size_));
     Status status = backend_.Execute(call);
-    return words == SumOf(op, count, call.absent) ? status : Wrong(op, "allreduce");
+    return words == SumOf(op, count, call.absent) ? status : ReportMismatch(op, "allreduce");
   }
 
   Words SumOf(int op, std::size_t count, const RankSet& absent) const {
@@ -101,7 +101,7 @@ class MixedOps {
     return sum;
   }
 
-  // What is for rank d has a number of operation of its own.
+  // Gives the data for each destination a distinct pattern.
   static int OpFor(int op, int destination) { return op * 64 + destination; }
 
   Status Reducescatter(int op) {
@@ -114,8 +114,8 @@ class MixedOps {
     Words out(ins[rank_].size());
     CollectiveCall call = ReducescatterCall(SumOfWords(), std::move(streams), Stream(out));
     Status status = backend_.Execute(call);
-    const bool right = out == SumOf(OpFor(op, rank_), out.size(), {});
-    return right ? status : Wrong(op, "reducescatter");
+    const bool is_correct = out == SumOf(OpFor(op, rank_), out.size(), {});
+    return is_correct ? status : ReportMismatch(op, "reducescatter");
   }
 
   Status Alltoall(int op) {
@@ -134,7 +134,7 @@ class MixedOps {
     Status status = backend_.Execute(call);
     for (int source = 0; source < size_; ++source) {
       if (outs[source] != WordsOf(OpFor(op, rank_), source, outs[source].size())) {
-        return Wrong(op, "alltoall");
+        return ReportMismatch(op, "alltoall");
       }
     }
     return status;
@@ -146,7 +146,7 @@ class MixedOps {
     Words in = WordsOf(op, rank_, count), out(count);
     CollectiveCall call = BroadcastCall(root, size_, Stream(in), Stream(out));
     Status status = backend_.Execute(call);
-    return out == WordsOf(op, root, count) ? status : Wrong(op, "broadcast");
+    return out == WordsOf(op, root, count) ? status : ReportMismatch(op, "broadcast");
   }
 
   Status Allgather(int op) {
@@ -160,7 +160,7 @@ class MixedOps {
     CollectiveCall call = AllgatherCall(Stream(in), std::move(streams));
     Status status = backend_.Execute(call);
     for (int rank = 0; rank < size_; ++rank) {
-      if (outs[rank] != WordsOf(op, rank, counts[rank])) return Wrong(op, "allgather");
+      if (outs[rank] != WordsOf(op, rank, counts[rank])) return ReportMismatch(op, "allgather");
     }
     return status;
   }
@@ -172,7 +172,7 @@ class MixedOps {
     return backend_.Execute(call);
   }
 
-  Status Wrong(int op, const char* kind) const {
+  Status ReportMismatch(int op, const char* kind) const {
     ADD_FAILURE() << "rank " << rank_ << ", op " << op << ": wrong result of " << kind;
     return Status::Ok();
   }
@@ -193,8 +193,8 @@ TEST_P(ShmStress, TenThousandMixedOpsBackToBack) {
   });
 }
 
-// As above, but from a few words on ranks read each other's memory.
-TEST_P(ShmStress, MixedOpsOfWhichSomeAreDirect) {
+// As above, with a DirectCopy threshold of a few words.
+TEST_P(ShmStress, MixedOpsWithDirectCopy) {
   ShmGroup group(GetParam(), 512, std::chrono::seconds(60), /*direct_copy_bytes=*/100);
   group.RunOk([&](int rank, ShmBackend& backend) {
     return MixedOps(rank, group.size(), 2027, backend).Run(5'000);
@@ -204,7 +204,7 @@ TEST_P(ShmStress, MixedOpsOfWhichSomeAreDirect) {
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmStress, testing::Values(2, 3, 4),
                          testing::PrintToStringParamName());
 
-TEST(ShmBackendSupports, CpuTensorsAndWhatTheKernelsReduce) {
+TEST(ShmBackendSupports, CpuTensorsWithAvailableKernels) {
   ShmGroup group(1, 4096);
   group.RunOk([](int, ShmBackend& backend) {
     OpParams params;
@@ -227,7 +227,7 @@ TEST(ShmBackendSupports, CpuTensorsAndWhatTheKernelsReduce) {
   });
 }
 
-TEST(ShmBackendChecks, StreamsThatDoNotFitWhatWasAgreed) {
+TEST(ShmBackendChecks, ThrowsOnInvalidCall) {
   ShmGroup group(1, 4096);
   group.RunOk([](int, ShmBackend& backend) {
     Words words(4);
@@ -249,7 +249,7 @@ TEST(ShmBackendChecks, StreamsThatDoNotFitWhatWasAgreed) {
   });
 }
 
-TEST(ShmBackendFailure, AnAbortEndsEveryRankWithItsCause) {
+TEST(ShmBackendFailure, AbortFailsAllRanksWithItsCause) {
   constexpr int kSize = 3;
   const Status cause(StatusCode::kPeerFailed, "rank 1 was killed by signal 9");
   ShmGroup group(kSize, 1024);
@@ -263,7 +263,7 @@ TEST(ShmBackendFailure, AnAbortEndsEveryRankWithItsCause) {
       group.board().Abort(1, cause);
       return cause;
     }
-    return backend.Execute(call);  // rank 1 never comes
+    return backend.Execute(call);  // rank 1 never joins this call
   });
   for (const Status& status : statuses) EXPECT_EQ(status, cause);
 }
@@ -279,29 +279,29 @@ void ExpectStall(ShmGroup& group, std::string_view kind,
     const Status& status = statuses[rank];
     EXPECT_EQ(status.code(), StatusCode::kStalled) << status.ToString();
     EXPECT_NE(status.message().find(kind), std::string::npos) << status.message();
-    EXPECT_NE(status.message().find("rank 2 (has brought 0 steps"), std::string::npos)
+    EXPECT_NE(status.message().find("rank 2 (copied 0 steps"), std::string::npos)
         << status.message();
     EXPECT_EQ(status.message().find("rank 0 ("), std::string::npos) << status.message();
   }
 }
 
-TEST(ShmBackendFailure, ARankThatNeverComesIsNamed) {
+TEST(ShmBackendFailure, StallErrorNamesMissingRank) {
   constexpr std::size_t kWords = 4096;  // many windows of 256 bytes
   for (const std::size_t count : {std::size_t{1}, kWords}) {
-    ShmGroup group(3, 256, kPatience);
+    ShmGroup group(3, 256, kStallTimeout);
     ExpectStall(group, "allreduce", [&](int, ShmBackend& backend) {
       Words words(count);
       CollectiveCall call = AllreduceCall(SumOfWords(), 3, Stream(words), Stream(words));
       return backend.Execute(call);
     });
   }
-  ShmGroup gathering(3, 256, kPatience);
+  ShmGroup gathering(3, 256, kStallTimeout);
   ExpectStall(gathering, "allgather", [&](int, ShmBackend& backend) {
     Words in(1), a(1), b(1), c(1);
     CollectiveCall call = AllgatherCall(Stream(in), {Stream(a), Stream(b), Stream(c)});
     return backend.Execute(call);
   });
-  ShmGroup exchanging(3, 256, kPatience);
+  ShmGroup exchanging(3, 256, kStallTimeout);
   ExpectStall(exchanging, "alltoall", [&](int, ShmBackend& backend) {
     std::vector<Words> memory(6, Words(1));
     CollectiveCall call = AlltoallCall(std::vector<std::uint64_t>(9, 4),
@@ -309,14 +309,14 @@ TEST(ShmBackendFailure, ARankThatNeverComesIsNamed) {
                                        {Stream(memory[3]), Stream(memory[4]), Stream(memory[5])});
     return backend.Execute(call);
   });
-  ShmGroup scattering(3, 256, kPatience);
+  ShmGroup scattering(3, 256, kStallTimeout);
   ExpectStall(scattering, "reducescatter", [&](int, ShmBackend& backend) {
     Words a(1), b(1), c(1), out(1);
     CollectiveCall call =
         ReducescatterCall(SumOfWords(), {Stream(a), Stream(b), Stream(c)}, Stream(out));
     return backend.Execute(call);
   });
-  ShmGroup receiving(3, 256, kPatience);
+  ShmGroup receiving(3, 256, kStallTimeout);
   ExpectStall(receiving, "broadcast", [&](int, ShmBackend& backend) {
     Words words(1);
     CollectiveCall call = BroadcastCall(2, 3, {}, Stream(words));
@@ -324,19 +324,19 @@ TEST(ShmBackendFailure, ARankThatNeverComesIsNamed) {
   });
 }
 
-TEST(ShmBackendFailure, RanksOfAProcessSetAreNamedAsTheJobKnowsThem) {
+TEST(ShmBackendFailure, StallErrorUsesGlobalRanks) {
   auto board = Board::Create({.size = 2, .window_bytes = 256}).value();
-  ShmBackend backend(board, {.rank = 0, .timeout = kPatience, .names = RankMap({3, 17})});
+  ShmBackend backend(board, {.rank = 0, .timeout = kStallTimeout, .names = RankMap({3, 17})});
   Words words(1);
   CollectiveCall call = AllreduceCall(SumOfWords(), 2, Stream(words), Stream(words));
   const Status status = backend.Execute(call);
   EXPECT_EQ(status.code(), StatusCode::kStalled);
   EXPECT_NE(status.message().find("rank 17 ("), std::string::npos) << status.message();
-  EXPECT_NE(status.message().find("Rank 3 gives up"), std::string::npos) << status.message();
+  EXPECT_NE(status.message().find("rank 3 timed out"), std::string::npos) << status.message();
 }
 
-TEST(ShmBackendFailure, ARootNamesTheReaderThatLags) {
-  ShmGroup group(2, 256, kPatience);
+TEST(ShmBackendFailure, BroadcastRootNamesLaggingReader) {
+  ShmGroup group(2, 256, kStallTimeout);
   const auto statuses = group.Run([](int rank, ShmBackend& backend) {
     Words words(4096);
     if (rank == 1) return Status::Ok();
@@ -347,8 +347,8 @@ TEST(ShmBackendFailure, ARootNamesTheReaderThatLags) {
   EXPECT_NE(statuses[0].message().find("rank 1 ("), std::string::npos) << statuses[0].message();
 }
 
-TEST(ShmBackendFailure, LaterCallsReturnTheSame) {
-  ShmGroup group(2, 256, kPatience);
+TEST(ShmBackendFailure, FailureIsPermanent) {
+  ShmGroup group(2, 256, kStallTimeout);
   group.Run([](int rank, ShmBackend& backend) {
     if (rank == 1) return Status::Ok();
     Words words(1);

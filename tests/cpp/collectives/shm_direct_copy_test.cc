@@ -23,7 +23,8 @@ Bytes Sent(std::uint64_t bytes, int from, int to) {
   return RandomBytes(bytes, static_cast<std::uint64_t>(from * 64 + to));
 }
 
-// Each rank sends `bytes` and a few more to each, in `count` pieces.
+// An alltoall in which each rank sends slightly more than `bytes` to each rank, in `count`
+// segments.
 struct Exchange {
   Exchange(int rank, int size, std::size_t bytes, int count) : rank_(rank) {
     for (int from = 0; from < size; ++from) {
@@ -39,7 +40,7 @@ struct Exchange {
     return bytes + static_cast<std::size_t>(3 * from + to);
   }
   CollectiveCall Call() { return AlltoallCall(matrix_, StreamsOf(inputs_), StreamsOf(outputs_)); }
-  bool IsRight() const {
+  bool IsCorrect() const {
     for (std::size_t other = 0; other < outputs_.size(); ++other) {
       const Bytes contents = outputs_[other].Contents();
       if (contents != Sent(contents.size(), static_cast<int>(other), rank_)) return false;
@@ -50,20 +51,20 @@ struct Exchange {
  private:
   int rank_;
   std::vector<std::uint64_t> matrix_;
-  std::vector<Pieces> inputs_, outputs_;
+  std::vector<SegmentedBuffer> inputs_, outputs_;
 };
 
 class ShmDirectCopy : public testing::TestWithParam<int> {};
 
-TEST_P(ShmDirectCopy, TakesTwoStepsHoweverLargeAndInWhateverPieces) {
+TEST_P(ShmDirectCopy, TakesTwoStepsAtAnySizeAndSegmentCount) {
   for (const std::size_t bytes : {std::size_t{1}, std::size_t{5000}, std::size_t{1300000}}) {
-    for (const int pieces : {1, 2, 60}) {
+    for (const int segments : {1, 2, 60}) {
       ShmGroup group(GetParam(), 4 * kCopyWindow, kLongTimeout, 1);
       group.RunOk([&](int rank, ShmBackend& backend) {
-        Exchange exchange(rank, group.size(), bytes, pieces);
+        Exchange exchange(rank, group.size(), bytes, segments);
         CollectiveCall call = exchange.Call();
         Status status = backend.Execute(call);
-        EXPECT_TRUE(exchange.IsRight()) << "rank " << rank << ", " << bytes << " bytes";
+        EXPECT_TRUE(exchange.IsCorrect()) << "rank " << rank << ", " << bytes << " bytes";
         return status;
       });
       EXPECT_EQ(StepsOf(group), 2u);
@@ -71,18 +72,18 @@ TEST_P(ShmDirectCopy, TakesTwoStepsHoweverLargeAndInWhateverPieces) {
   }
 }
 
-TEST_P(ShmDirectCopy, LeavesToTheWindowsWhatLiesInTooManyPieces) {
+TEST_P(ShmDirectCopy, FallsBackToWindowsWithTooManySegments) {
   ShmGroup group(GetParam(), kCopyWindow, kLongTimeout, 1);
-  for (const int pieces : {1000, 1}) {  // it may be direct again after that
+  for (const int segments : {1000, 1}) {  // the fallback applies to one call only
     const std::uint64_t before = StepsOf(group);
     group.RunOk([&](int rank, ShmBackend& backend) {
-      Exchange exchange(rank, group.size(), 20000, pieces);
+      Exchange exchange(rank, group.size(), 20000, segments);
       CollectiveCall call = exchange.Call();
       Status status = backend.Execute(call);
-      EXPECT_TRUE(exchange.IsRight()) << "rank " << rank << ", " << pieces << " pieces";
+      EXPECT_TRUE(exchange.IsCorrect()) << "rank " << rank << ", " << segments << " segments";
       return status;
     });
-    if (pieces == 1) {
+    if (segments == 1) {
       EXPECT_EQ(StepsOf(group) - before, 2u);
     } else {
       EXPECT_GT(StepsOf(group) - before, 2u);
@@ -94,8 +95,8 @@ TEST_P(ShmDirectCopy, GathersUnevenParts) {
   ShmGroup group(GetParam(), kCopyWindow, kLongTimeout, 1000);
   const auto length = [](int rank) { return static_cast<std::size_t>(rank % 2 * 70000 + rank); };
   group.RunOk([&](int rank, ShmBackend& backend) {
-    Pieces in(Sent(length(rank), rank, 0), 5, 1, 3);
-    std::vector<Pieces> outputs;
+    SegmentedBuffer in(Sent(length(rank), rank, 0), 5, 1, 3);
+    std::vector<SegmentedBuffer> outputs;
     for (int q = 0; q < group.size(); ++q) outputs.emplace_back(Bytes(length(q)), 1 + q, 1, 4);
     CollectiveCall call = AllgatherCall(in.Stream(), StreamsOf(outputs));
     Status status = backend.Execute(call);
@@ -107,29 +108,30 @@ TEST_P(ShmDirectCopy, GathersUnevenParts) {
   EXPECT_EQ(StepsOf(group), 2u);
 }
 
-std::atomic<int> reads_before_refusal{0};
+std::atomic<int> reads_before_denial{0};
 
-ssize_t ReadForAWhile(pid_t process, const iovec* here, unsigned long here_count,
-                      const iovec* there, unsigned long there_count, unsigned long flags) noexcept {
-  if (--reads_before_refusal >= 0) {
-    return process_vm_readv(process, here, here_count, there, there_count, flags);
+ssize_t ReadUntilDenied(pid_t process, const iovec* local, unsigned long local_count,
+                        const iovec* remote, unsigned long remote_count,
+                        unsigned long flags) noexcept {
+  if (--reads_before_denial >= 0) {
+    return process_vm_readv(process, local, local_count, remote, remote_count, flags);
   }
   errno = EPERM;
   return -1;
 }
 
-// One rank is refused, at the first read or later; all must hear of it, and no rank tries again.
-TEST_P(ShmDirectCopy, IsGivenUpByAllWhenOneIsRefused) {
+// The kernel denies one rank's first or a later read. All ranks must disable DirectCopy.
+TEST_P(ShmDirectCopy, IsDisabledOnAllRanksAfterDeniedRead) {
   const int size = GetParam();
   for (const int allowed : {0, 1, 2}) {
-    reads_before_refusal = allowed;
+    reads_before_denial = allowed;
     auto board = Board::Create({.size = size, .window_bytes = kCopyWindow}).value();
     std::vector<std::jthread> ranks;
     for (int rank = 0; rank < size; ++rank) {
       ranks.emplace_back([&, rank] {
         StagingWindows windows(board, {.rank = rank, .wait = WaitPolicy::For(size, UsableCores())});
-        DirectCopy direct(windows, 1, rank == size - 1 ? ReadForAWhile : process_vm_readv);
-        Exchange exchange(rank, size, 1 << 20, 1);  // more than one read from each
+        DirectCopy direct(windows, 1, rank == size - 1 ? ReadUntilDenied : process_vm_readv);
+        Exchange exchange(rank, size, 1 << 20, 1);  // needs several reads per peer
         CollectiveCall call = exchange.Call();
         EXPECT_TRUE(direct.IsFor(1 << 20));
         const Result<bool> done = direct.Run(windows, call, "alltoall");
@@ -144,8 +146,8 @@ TEST_P(ShmDirectCopy, IsGivenUpByAllWhenOneIsRefused) {
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmDirectCopy, testing::Values(2, 3, 4),
                          testing::PrintToStringParamName());
 
-// Where tests may not read another process's memory, the windows are used: also right.
-TEST(ShmDirectCopyOfProcesses, MovesTheRightBytes) {
+// Also passes if the system forbids process_vm_readv, because the backend then uses the windows.
+TEST(ShmDirectCopyOfProcesses, TransfersCorrectBytes) {
   auto board = Board::Create({.size = 2, .window_bytes = kCopyWindow}).value();
   const auto run = [&](int rank) {
     ShmBackend backend(board, {.rank = rank,
@@ -155,7 +157,7 @@ TEST(ShmDirectCopyOfProcesses, MovesTheRightBytes) {
     for (int i = 0; i < 3; ++i) {
       Exchange exchange(rank, 2, 300000, 3);
       CollectiveCall call = exchange.Call();
-      if (!backend.Execute(call).ok() || !exchange.IsRight()) return false;
+      if (!backend.Execute(call).ok() || !exchange.IsCorrect()) return false;
     }
     return true;
   };
@@ -168,17 +170,17 @@ TEST(ShmDirectCopyOfProcesses, MovesTheRightBytes) {
   EXPECT_EQ(status, 0);
 }
 
-TEST(CopyNonTemporal, CopiesWhateverTheAlignment) {
-  constexpr std::size_t kMost = 40000;
-  const Bytes source = RandomBytes(kMost + 64, 5);
+TEST(CopyNonTemporal, CopiesAtAnyAlignment) {
+  constexpr std::size_t kMaxCopyBytes = 40000;
+  const Bytes source = RandomBytes(kMaxCopyBytes + 64, 5);
   for (const std::size_t count : {0, 1, 63, 64, 130, 4096, 16384, 16385, 39999}) {
     for (const std::size_t from : {0, 1, 20}) {
       for (const std::size_t to : {0, 1, 16, 63}) {
-        Bytes expected(kMost + 128, std::byte{0xee});
+        Bytes expected(kMaxCopyBytes + 128, std::byte{0xee});
         std::copy_n(source.begin() + static_cast<std::ptrdiff_t>(from), count,
                     expected.begin() + static_cast<std::ptrdiff_t>(to));
         for (const LineOrder order : {LineOrder::kInterleavedPages, LineOrder::kSequential}) {
-          Bytes target(kMost + 128, std::byte{0xee});
+          Bytes target(kMaxCopyBytes + 128, std::byte{0xee});
           CopyNonTemporal(order, target.data() + to, source.data() + from, count);
           EXPECT_TRUE(target == expected) << count << " bytes from " << from << " to " << to;
         }
@@ -187,17 +189,17 @@ TEST(CopyNonTemporal, CopiesWhateverTheAlignment) {
   }
 }
 
-TEST(CopyNonTemporal, IsHowLargeResultsAreWritten) {
+TEST(CopyNonTemporal, WritesLargeResultsCorrectly) {
   constexpr std::size_t kLarge = kNonTemporalMinBytes / 2 + 12345;
   ShmGroup group(2, 1u << 20, kLongTimeout, /*direct_copy_bytes=*/std::uint64_t{1} << 40);
   group.RunOk([&](int rank, ShmBackend& backend) {
     Exchange exchange(rank, 2, kLarge, 3);
     CollectiveCall call = exchange.Call();
     Status status = backend.Execute(call);
-    EXPECT_TRUE(exchange.IsRight()) << "rank " << rank;
+    EXPECT_TRUE(exchange.IsCorrect()) << "rank " << rank;
     if (!status.ok()) return status;
-    Pieces in(Sent(kLarge, rank, 0), 2, 1, 3);
-    std::vector<Pieces> outputs(2, Pieces(Bytes(kLarge), 2, 1, 4));
+    SegmentedBuffer in(Sent(kLarge, rank, 0), 2, 1, 3);
+    std::vector<SegmentedBuffer> outputs(2, SegmentedBuffer(Bytes(kLarge), 2, 1, 4));
     call = AllgatherCall(in.Stream(), StreamsOf(outputs));
     status = backend.Execute(call);
     for (int q = 0; q < 2; ++q) EXPECT_TRUE(outputs[q].Contents() == Sent(kLarge, q, 0));

@@ -3,22 +3,22 @@
 namespace hora {
 namespace {
 
-constexpr std::size_t kMovesWindow = 1024;
+constexpr std::size_t kMovementWindow = 1024;
 
-class ShmMoves : public testing::TestWithParam<int> {};
+class ShmDataMovement : public testing::TestWithParam<int> {};
 
-void ExpectAllgather(ShmGroup& group, const std::vector<std::size_t>& sizes, int pieces,
+void ExpectAllgather(ShmGroup& group, const std::vector<std::size_t>& sizes, int segments,
                      bool in_place, std::uint64_t seed) {
   std::vector<Bytes> inputs;
   for (std::size_t q = 0; q < sizes.size(); ++q) {
     inputs.push_back(RandomBytes(sizes[q], seed * 64 + q));
   }
   group.RunOk([&](int rank, ShmBackend& backend) {
-    Pieces in(inputs[rank], pieces, 1, seed);
-    std::vector<Pieces> outputs;
+    SegmentedBuffer in(inputs[rank], segments, 1, seed);
+    std::vector<SegmentedBuffer> outputs;
     std::vector<ByteStream> streams;
     for (std::size_t q = 0; q < sizes.size(); ++q) {
-      outputs.emplace_back(Bytes(sizes[q]), pieces, 1, seed + q);
+      outputs.emplace_back(Bytes(sizes[q]), segments, 1, seed + q);
       if (in_place && static_cast<int>(q) == rank) outputs.back() = in;
     }
     for (auto& output : outputs) streams.push_back(output.Stream());
@@ -33,8 +33,8 @@ void ExpectAllgather(ShmGroup& group, const std::vector<std::size_t>& sizes, int
   });
 }
 
-TEST_P(ShmMoves, GathersUnevenParts) {
-  ShmGroup group(GetParam(), kMovesWindow);
+TEST_P(ShmDataMovement, GathersUnevenParts) {
+  ShmGroup group(GetParam(), kMovementWindow);
   Random random(11);
   for (int round = 0; round < 40; ++round) {
     std::vector<std::size_t> sizes(group.size());
@@ -42,11 +42,11 @@ TEST_P(ShmMoves, GathersUnevenParts) {
       const std::size_t around[] = {0,
                                     1,
                                     63,
-                                    kMovesWindow - 1,
-                                    kMovesWindow,
-                                    kMovesWindow + 1,
-                                    4 * kMovesWindow,
-                                    9 * kMovesWindow + 5,
+                                    kMovementWindow - 1,
+                                    kMovementWindow,
+                                    kMovementWindow + 1,
+                                    4 * kMovementWindow,
+                                    9 * kMovementWindow + 5,
                                     random() % 3000};
       bytes = around[random() % std::size(around)];
     }
@@ -54,8 +54,8 @@ TEST_P(ShmMoves, GathersUnevenParts) {
   }
 }
 
-TEST_P(ShmMoves, GathersAFewBytesThroughLines) {
-  ShmGroup group(GetParam(), kMovesWindow);
+TEST_P(ShmDataMovement, GathersTinyPartsInline) {
+  ShmGroup group(GetParam(), kMovementWindow);
   for (std::size_t longest = 1; longest <= kLineBytes + 1; longest += 8) {
     std::vector<std::size_t> sizes(group.size(), longest);
     for (std::size_t rank = 1; rank < sizes.size(); ++rank) sizes[rank] = longest * rank % 57;
@@ -63,24 +63,24 @@ TEST_P(ShmMoves, GathersAFewBytesThroughLines) {
   }
 }
 
-TEST_P(ShmMoves, GathersWhenOneRankHasEverything) {
-  ShmGroup group(GetParam(), kMovesWindow);
+TEST_P(ShmDataMovement, GathersWithSingleContributor) {
+  ShmGroup group(GetParam(), kMovementWindow);
   for (int owner = 0; owner < group.size(); ++owner) {
     std::vector<std::size_t> sizes(group.size(), 0);
     ExpectAllgather(group, sizes, 1, false, 1);
-    sizes[owner] = 17 * kMovesWindow + 3;
+    sizes[owner] = 17 * kMovementWindow + 3;
     ExpectAllgather(group, sizes, 3, false, 2);
   }
 }
 
-void ExpectBroadcast(ShmGroup& group, int root, std::size_t bytes, int pieces, bool in_place,
+void ExpectBroadcast(ShmGroup& group, int root, std::size_t bytes, int segments, bool in_place,
                      std::uint64_t seed) {
   const Bytes contents = RandomBytes(bytes, seed);
   group.RunOk([&](int rank, ShmBackend& backend) {
-    Pieces in(contents, pieces, 1, seed);
-    Pieces out(Bytes(bytes), pieces, 1, seed + 1);
+    SegmentedBuffer in(contents, segments, 1, seed);
+    SegmentedBuffer out(Bytes(bytes), segments, 1, seed + 1);
     const bool is_root = rank == root;
-    // Others hand in nothing at all: their input is never looked at.
+    // Non-root ranks pass an empty input, which must not be read.
     CollectiveCall call = BroadcastCall(root, group.size(), is_root ? in.Stream() : ByteStream(),
                                         is_root && in_place ? in.Stream() : out.Stream());
     Status status = backend.Execute(call);
@@ -89,12 +89,13 @@ void ExpectBroadcast(ShmGroup& group, int root, std::size_t bytes, int pieces, b
   });
 }
 
-TEST_P(ShmMoves, BroadcastsFromEveryRoot) {
-  ShmGroup group(GetParam(), kMovesWindow);
+TEST_P(ShmDataMovement, BroadcastsFromEveryRoot) {
+  ShmGroup group(GetParam(), kMovementWindow);
   std::uint64_t seed = 0;
   for (const std::size_t bytes :
-       {std::size_t{0}, std::size_t{1}, std::size_t{65}, kMovesWindow - 1, kMovesWindow,
-        kMovesWindow + 1, 4 * kMovesWindow, 5 * kMovesWindow + 1, 23 * kMovesWindow + 7}) {
+       {std::size_t{0}, std::size_t{1}, std::size_t{65}, kMovementWindow - 1, kMovementWindow,
+        kMovementWindow + 1, 4 * kMovementWindow, 5 * kMovementWindow + 1,
+        23 * kMovementWindow + 7}) {
     for (int root = 0; root < group.size(); ++root) {
       ExpectBroadcast(group, root, bytes, 1 + static_cast<int>(seed % 150), seed % 2 == 0, seed);
       ++seed;
@@ -102,28 +103,27 @@ TEST_P(ShmMoves, BroadcastsFromEveryRoot) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Ranks, ShmMoves, testing::Values(1, 2, 3, 4, 7),
+INSTANTIATE_TEST_SUITE_P(Ranks, ShmDataMovement, testing::Values(1, 2, 3, 4, 7),
                          testing::PrintToStringParamName());
 
-// A stream of more than 2^31 bytes without that much memory: the same megabytes again and again,
-// and an ending of its own.
-TEST(ShmMovesFar, OffsetsAreBeyond31Bits) {
+// Builds a stream of more than 2^31 bytes by repeating one buffer, followed by a distinct tail.
+TEST(ShmLargeBroadcast, SupportsOffsetsBeyond31Bits) {
   constexpr std::size_t kRepeated = 64u << 20, kRepeats = 33;
-  const Bytes ending = RandomBytes(5000, 1);
+  const Bytes tail = RandomBytes(5000, 1);
   ShmGroup group(2, 1u << 20);
   group.RunOk([&](int, ShmBackend& backend) {
     Bytes repeated(kRepeated);
-    Bytes last = ending;
+    Bytes last = tail;
     std::vector<std::span<std::byte>> segments(kRepeats, repeated);
     segments.push_back(last);
     ByteStream in(segments);
-    Bytes received(ending.size());
+    Bytes received(tail.size());
     segments.back() = received;
     ByteStream out(segments);
     EXPECT_GT(out.size(), std::size_t{1} << 31);
     CollectiveCall call = BroadcastCall(0, 2, in, out);
     Status status = backend.Execute(call);
-    EXPECT_TRUE(received == ending);
+    EXPECT_TRUE(received == tail);
     return status;
   });
 }

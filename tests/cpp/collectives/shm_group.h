@@ -1,4 +1,4 @@
-// Ranks of one host as threads of one process: each has its own backend over a shared board.
+// A single-host group with one thread and one ShmBackend per rank, and builders for calls.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -17,7 +17,7 @@ namespace hora {
 
 using Bytes = std::vector<std::byte>;
 
-// Run() may be called again: the backends, and so the numbers of the steps, live on.
+// Run may be called repeatedly. The backends and their step counters persist between calls.
 class ShmGroup {
  public:
   using Body = std::function<Status(int rank, ShmBackend& backend)>;
@@ -39,12 +39,12 @@ class ShmGroup {
 
   std::vector<Status> Run(const Body& body) {
     std::vector<Status> statuses(backends_.size());
-    std::latch all_there(size());
+    std::latch start_latch(size());
     {
       std::vector<std::jthread> threads;
       for (int rank = 0; rank < size(); ++rank) {
         threads.emplace_back([&, rank] {
-          all_there.arrive_and_wait();
+          start_latch.arrive_and_wait();
           statuses[rank] = body(rank, *backends_[rank]);
         });
       }
@@ -52,7 +52,7 @@ class ShmGroup {
     return statuses;
   }
 
-  // As a job does between two operations, on all ranks.
+  // Retunes all ranks, as the engine does between two operations.
   void Retune(const Tuning& tuning) {
     for (const auto& backend : backends_) backend->Retune(tuning);
   }
@@ -66,10 +66,10 @@ class ShmGroup {
   std::vector<std::unique_ptr<ShmBackend>> backends_;
 };
 
-// A tensor of bytes that lies in several pieces of memory, cut at multiples of `element` bytes.
-class Pieces {
+// A buffer stored in `count` separate allocations, split randomly at multiples of `element` bytes.
+class SegmentedBuffer {
  public:
-  Pieces(const Bytes& contents, int count, std::size_t element, std::uint64_t seed) {
+  SegmentedBuffer(const Bytes& contents, int count, std::size_t element, std::uint64_t seed) {
     Random random(seed);
     std::vector<std::size_t> cuts{0, contents.size()};
     for (int i = 1; i < count; ++i)
@@ -88,7 +88,7 @@ class Pieces {
 
   Bytes Contents() const {
     Bytes all;
-    for (const Bytes& piece : memory_) all.insert(all.end(), piece.begin(), piece.end());
+    for (const Bytes& segment : memory_) all.insert(all.end(), segment.begin(), segment.end());
     return all;
   }
 
@@ -96,10 +96,10 @@ class Pieces {
   std::vector<Bytes> memory_;
 };
 
-// Several tensors, each in pieces, as the streams of a collective.
-inline std::vector<ByteStream> StreamsOf(std::vector<Pieces>& tensors) {
+// Returns one stream per buffer.
+inline std::vector<ByteStream> StreamsOf(std::vector<SegmentedBuffer>& tensors) {
   std::vector<ByteStream> streams;
-  for (Pieces& tensor : tensors) streams.push_back(tensor.Stream());
+  for (SegmentedBuffer& tensor : tensors) streams.push_back(tensor.Stream());
   return streams;
 }
 
@@ -156,7 +156,7 @@ inline CollectiveCall ReducescatterCall(const OpParams& params, std::vector<Byte
   return call;
 }
 
-// `bytes`: what rank s sends to rank d, at s · size + d.
+// bytes[s · size + d] is the number of bytes that rank s sends to rank d.
 inline CollectiveCall AlltoallCall(std::vector<std::uint64_t> bytes, std::vector<ByteStream> in,
                                    std::vector<ByteStream> out) {
   CollectiveCall call;

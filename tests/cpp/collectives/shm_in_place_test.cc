@@ -1,4 +1,4 @@
-// Allreduce in memory that all ranks see: as here, where they are threads.
+// Tests the in-place allreduce. The ranks are threads, so ordinary memory is symmetric memory.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -15,17 +15,18 @@ namespace {
 
 constexpr std::size_t kPage = 4096;
 
-// Equal slices side by side, and a list of pieces that has the same places in each.
-class SharedList {
+// Simulates symmetric memory: one slice per rank, with the same list of ranges in each slice.
+class SymmetricRanges {
  public:
-  struct Place {
+  struct Extent {
     std::size_t offset;
     std::size_t bytes;
   };
 
-  SharedList(int ranks, std::vector<Place> places) : ranks_(ranks), places_(std::move(places)) {
+  SymmetricRanges(int ranks, std::vector<Extent> extents)
+      : ranks_(ranks), extents_(std::move(extents)) {
     std::size_t end = 0;
-    for (const Place& place : places_) end = std::max(end, place.offset + place.bytes);
+    for (const Extent& extent : extents_) end = std::max(end, extent.offset + extent.bytes);
     stride_ = (end + kPage) / kPage * kPage;
     memory_.resize(static_cast<std::size_t>(ranks) * stride_ + kPage, std::byte{0xee});
     const auto address = reinterpret_cast<std::uintptr_t>(memory_.data());
@@ -34,48 +35,48 @@ class SharedList {
 
   std::size_t bytes() const {
     std::size_t total = 0;
-    for (const Place& place : places_) total += place.bytes;
+    for (const Extent& extent : extents_) total += extent.bytes;
     return total;
   }
 
   void Write(int rank, const Bytes& values) {
     std::size_t at = 0;
-    for (const Place& place : places_) {
-      if (place.bytes > 0) std::memcpy(Slice(rank) + place.offset, &values[at], place.bytes);
-      at += place.bytes;
+    for (const Extent& extent : extents_) {
+      if (extent.bytes > 0) std::memcpy(Slice(rank) + extent.offset, &values[at], extent.bytes);
+      at += extent.bytes;
     }
   }
 
   Bytes Read(int rank) {
     Bytes values;
-    for (const Place& place : places_) {
-      std::byte* const from = Slice(rank) + place.offset;
-      values.insert(values.end(), from, from + place.bytes);
+    for (const Extent& extent : extents_) {
+      std::byte* const from = Slice(rank) + extent.offset;
+      values.insert(values.end(), from, from + extent.bytes);
     }
     return values;
   }
 
   ByteStream Stream(int rank) {
     std::vector<std::span<std::byte>> segments;
-    for (const Place& p : places_) segments.emplace_back(Slice(rank) + p.offset, p.bytes);
+    for (const Extent& p : extents_) segments.emplace_back(Slice(rank) + p.offset, p.bytes);
     return ByteStream(std::move(segments));
   }
 
   InPlacePlan Plan(std::uint64_t digest) {
     InPlacePlan plan{.digest = digest, .bytes = bytes()};
-    for (const Place& p : places_) plan.ranges.push_back({first_ + p.offset, stride_, p.bytes});
+    for (const Extent& p : extents_) plan.ranges.push_back({first_ + p.offset, stride_, p.bytes});
     return plan;
   }
 
-  // What lies between the pieces and around them.
+  // Returns whether all bytes outside the ranges are unchanged.
   bool NothingElseChanged() {
     for (int rank = 0; rank < ranks_; ++rank) {
-      std::vector<bool> in_a_piece(stride_);
-      for (const Place& p : places_) {
-        for (std::size_t i = 0; i < p.bytes; ++i) in_a_piece[p.offset + i] = true;
+      std::vector<bool> in_range(stride_);
+      for (const Extent& p : extents_) {
+        for (std::size_t i = 0; i < p.bytes; ++i) in_range[p.offset + i] = true;
       }
       for (std::size_t i = 0; i < stride_; ++i) {
-        if (!in_a_piece[i] && Slice(rank)[i] != std::byte{0xee}) return false;
+        if (!in_range[i] && Slice(rank)[i] != std::byte{0xee}) return false;
       }
     }
     return true;
@@ -85,23 +86,23 @@ class SharedList {
   std::byte* Slice(int rank) { return first_ + static_cast<std::size_t>(rank) * stride_; }
 
   int ranks_;
-  std::vector<Place> places_;
+  std::vector<Extent> extents_;
   std::size_t stride_ = 0;
   Bytes memory_;
   std::byte* first_ = nullptr;
 };
 
-std::vector<SharedList::Place> RandomPlaces(std::size_t element, Random& random) {
-  std::vector<SharedList::Place> places;
+std::vector<SymmetricRanges::Extent> RandomExtents(std::size_t element, Random& random) {
+  std::vector<SymmetricRanges::Extent> extents;
   std::size_t next = 0;
   const std::size_t count = 1 + random() % 6;
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t gap = random() % 3 == 0 ? 0 : random() % 40;
     const std::size_t elements = random() % 4 == 0 ? random() % 3 : random() % 20'000;
-    places.push_back({next + gap * element, elements * element});
-    next = places.back().offset + places.back().bytes;
+    extents.push_back({next + gap * element, elements * element});
+    next = extents.back().offset + extents.back().bytes;
   }
-  return places;
+  return extents;
 }
 
 class InPlace : public ::testing::TestWithParam<int> {};
@@ -114,7 +115,7 @@ constexpr DType kReduced[] = {DType::kUInt8,     DType::kInt16,     DType::kInt3
                               DType::kFloat32,   DType::kFloat64,   DType::kBool,
                               DType::kComplex64, DType::kComplex128};
 
-TEST_P(InPlace, HasTheBitsOfTheReductionForEveryListTypeAndOp) {
+TEST_P(InPlace, MatchesReferenceForEveryLayoutDtypeAndOp) {
   const int size = GetParam();
   ShmGroup group(size, 1u << 16);
   Random random(static_cast<std::uint64_t>(size));
@@ -123,7 +124,7 @@ TEST_P(InPlace, HasTheBitsOfTheReductionForEveryListTypeAndOp) {
       if (!IsReducible(dtype, op)) continue;
       const bool scaled = op != ReduceOp::kMin && dtype == DType::kFloat32;
       const OpParams params = scaled ? Params(dtype, op, 0.5, 1.25) : Params(dtype, op);
-      SharedList list(size, RandomPlaces(SizeOf(dtype), random));
+      SymmetricRanges list(size, RandomExtents(SizeOf(dtype), random));
       const auto operands =
           RandomOperands(dtype, list.bytes() / SizeOf(dtype), size, random() % 1000);
       for (int rank = 0; rank < size; ++rank) list.Write(rank, operands[rank]);
@@ -144,16 +145,16 @@ TEST_P(InPlace, HasTheBitsOfTheReductionForEveryListTypeAndOp) {
   }
 }
 
-TEST_P(InPlace, RanksThatDisagreeUseTheWindows) {
+TEST_P(InPlace, FallsBackToWindowsIfDigestsDiffer) {
   const int size = GetParam();
   ShmGroup group(size, 1u << 14);
   const OpParams params = Params(DType::kFloat32, ReduceOp::kSum);
   Random random(7);
   for (int round = 0; round < 20; ++round) {
-    SharedList list(size, RandomPlaces(4, random));
+    SymmetricRanges list(size, RandomExtents(4, random));
     const auto operands = RandomOperands(DType::kFloat32, list.bytes() / 4, size, round);
     for (int rank = 0; rank < size; ++rank) list.Write(rank, operands[rank]);
-    // Nobody, one rank alone, all but one, and all in different ways.
+    // Cycles through nonzero digests on no rank, one rank, all but one, and distinct on all.
     const auto digest = [&](int rank) -> std::uint64_t {
       if (round % 4 == 0) return 0;
       if (round % 4 == 1) return rank == round % size ? 9 : 0;
@@ -174,23 +175,23 @@ TEST_P(InPlace, RanksThatDisagreeUseTheWindows) {
   }
 }
 
-// Tensors in symmetric memory and elsewhere in one batch, and ordinary calls between such calls.
-TEST_P(InPlace, WhatLiesElsewhereGoesThroughTheWindows) {
+// Mixes symmetric and ordinary tensors in one batch, and interleaves ordinary calls.
+TEST_P(InPlace, ReducesOtherTensorsThroughWindows) {
   const int size = GetParam();
   ShmGroup group(size, 1u << 14);
   const OpParams params = Params(DType::kInt32, ReduceOp::kSum);
   Random random(3);
   for (int round = 0; round < 20; ++round) {
-    SharedList list(size, RandomPlaces(4, random));
+    SymmetricRanges list(size, RandomExtents(4, random));
     const std::size_t others = (1 + random() % 9'000) * 4;
     const auto shared = RandomOperands(DType::kInt32, list.bytes() / 4, size, round);
     const auto own = RandomOperands(DType::kInt32, others / 4, size, 100 + round);
     for (int rank = 0; rank < size; ++rank) list.Write(rank, shared[rank]);
     std::vector<Bytes> results(static_cast<std::size_t>(size), Bytes(others));
     group.RunOk([&](int rank, ShmBackend& backend) {
-      Pieces input(own[rank], 3, 4, static_cast<std::uint64_t>(round));
+      SegmentedBuffer input(own[rank], 3, 4, static_cast<std::uint64_t>(round));
       const auto output = [&] { return ByteStream({std::span<std::byte>(results[rank])}); };
-      // Streams over everything in any order: they only matter when ranks disagree.
+      // The call's own streams are used only if the digests differ.
       CollectiveCall call = AllreduceCall(params, size, input.Stream(), output());
       InPlacePlan plan = list.Plan(5);
       plan.other_inputs = input.Stream();

@@ -5,26 +5,26 @@
 namespace hora {
 namespace {
 
-// counts[d]: the elements that rank d receives.
+// counts[d] is the number of elements that rank d receives.
 void ExpectReducescatter(ShmGroup& group, const OpParams& params,
-                         const std::vector<std::size_t>& counts, int pieces, std::uint64_t seed) {
+                         const std::vector<std::size_t>& counts, int segments, std::uint64_t seed) {
   SCOPED_TRACE(testing::Message() << testing::PrintToString(counts) << " x "
                                   << ToString(params.dtype) << " " << ToString(params.reduce_op)
                                   << ", seed " << seed);
   const auto size = static_cast<std::size_t>(group.size());
   const std::size_t element = SizeOf(params.dtype);
-  // operands[d][s]: what rank s brings for rank d.
+  // operands[d][s] is rank s's operand for rank d.
   std::vector<std::vector<Bytes>> operands;
   for (std::size_t d = 0; d < size; ++d) {
     operands.push_back(RandomOperands(params.dtype, counts[d], group.size(), seed * 10 + d));
   }
   std::vector<Bytes> results(size);
   group.RunOk([&](int rank, ShmBackend& backend) {
-    std::vector<Pieces> inputs;
+    std::vector<SegmentedBuffer> inputs;
     for (std::size_t d = 0; d < size; ++d) {
-      inputs.emplace_back(operands[d][rank], pieces, element, seed + d);
+      inputs.emplace_back(operands[d][rank], segments, element, seed + d);
     }
-    Pieces output(Bytes(counts[rank] * element), pieces, element, seed + 77);
+    SegmentedBuffer output(Bytes(counts[rank] * element), segments, element, seed + 77);
     CollectiveCall call = ReducescatterCall(params, StreamsOf(inputs), output.Stream());
     Status status = backend.Execute(call);
     results[rank] = output.Contents();
@@ -40,7 +40,7 @@ void ExpectReducescatter(ShmGroup& group, const OpParams& params,
 
 class ShmReducescatter : public testing::TestWithParam<int> {};
 
-TEST_P(ShmReducescatter, HasTheBitsOfOneReductionWhateverTheChunk) {
+TEST_P(ShmReducescatter, MatchesReferenceAtEveryChunkSize) {
   constexpr std::size_t kWindow = 4096;
   ShmGroup group(GetParam(), kWindow);
   Random random(4);
@@ -59,7 +59,7 @@ TEST_P(ShmReducescatter, HasTheBitsOfOneReductionWhateverTheChunk) {
   }
 }
 
-TEST_P(ShmReducescatter, SpreadsWhatDoesNotDivide) {
+TEST_P(ShmReducescatter, HandlesRowsNotDivisibleBySize) {
   ShmGroup group(GetParam(), 1024);
   for (const std::size_t rows : {0, 1, 5, 7, 64, 1000}) {
     std::vector<std::size_t> counts;
@@ -71,7 +71,7 @@ TEST_P(ShmReducescatter, SpreadsWhatDoesNotDivide) {
   }
 }
 
-TEST_P(ShmReducescatter, GivesEverythingToOneRank) {
+TEST_P(ShmReducescatter, HandlesSingleLargeDestination) {
   ShmGroup group(GetParam(), 512);
   for (int owner = 0; owner < group.size(); ++owner) {
     std::vector<std::size_t> counts(group.size(), 0);
@@ -83,8 +83,8 @@ TEST_P(ShmReducescatter, GivesEverythingToOneRank) {
   }
 }
 
-// Windows that have no room for a part of every rank.
-TEST_P(ShmReducescatter, TakesTurnsInTinyWindows) {
+// These windows are too small for one part per rank.
+TEST_P(ShmReducescatter, UsesSeveralRoundsWithTinyWindows) {
   for (const std::size_t window : {64, 128, 192, 256, 384}) {
     ShmGroup group(GetParam(), window);
     std::vector<std::size_t> counts(group.size());
@@ -95,7 +95,7 @@ TEST_P(ShmReducescatter, TakesTurnsInTinyWindows) {
   }
 }
 
-TEST_P(ShmReducescatter, ReducesEveryTypeByEveryOp) {
+TEST_P(ShmReducescatter, SupportsEveryDtypeAndOp) {
   ShmGroup group(GetParam(), 1024);
   std::uint64_t seed = 900;
   for (int type = 0; type < kDTypeCount; ++type) {
@@ -113,8 +113,8 @@ TEST_P(ShmReducescatter, ReducesEveryTypeByEveryOp) {
 INSTANTIATE_TEST_SUITE_P(Ranks, ShmReducescatter, testing::Values(1, 2, 3, 4, 7),
                          testing::PrintToStringParamName());
 
-// Fewer steps than the largest part times the ranks: those that get nothing take no room.
-TEST(ShmReducescatterSteps, AreAsFewAsTheWholeNeeds) {
+// Destinations that receive nothing use no window space.
+TEST(ShmReducescatterSteps, DependOnTotalSizeOnly) {
   constexpr std::size_t kWindow = 4096;
   ShmGroup group(4, kWindow);
   ExpectReducescatter(group, Params(DType::kUInt8, ReduceOp::kSum), {10 * kWindow, 0, 0, 0}, 1, 1);

@@ -1,4 +1,4 @@
-// Host staging does with tensors of a device what its inner backend does with the host's.
+// Tests that StagedBackend gives device tensors the results that its inner backend gives host ones.
 #include <algorithm>
 
 #include "collectives/staged_ranks.h"
@@ -10,20 +10,20 @@ namespace {
 class StagedConformance : public testing::TestWithParam<int> {};
 
 TEST_P(StagedConformance, PassesOverSharedMemory) {
-  StagedRanks group(ShmBackends(GetParam()), kStagedPiece);
-  ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedPiece}});
+  StagedRanks group(ShmBackends(GetParam()), kStagedChunk);
+  ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedChunk}});
 }
 
 TEST_P(StagedConformance, PassesOverTcp) {
-  StagedRanks group(TcpBackends(GetParam()), kStagedPiece);
-  ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedPiece, 3 * kStagedPiece}});
+  StagedRanks group(TcpBackends(GetParam()), kStagedChunk);
+  ExpectConformance(group, {.in_rank_order = true, .edges = {kStagedChunk, 3 * kStagedChunk}});
 }
 
 INSTANTIATE_TEST_SUITE_P(Ranks, StagedConformance, testing::Values(1, 2, 3),
                          testing::PrintToStringParamName());
 
-TEST(StagedBackend, SupportsWhatTheInnerOneDoesAndAdasum) {
-  StagedRanks group(ShmBackends(1), kStagedPiece);
+TEST(StagedBackend, SupportsInnerOperationsAndAdasum) {
+  StagedRanks group(ShmBackends(1), kStagedChunk);
   CollectiveBackend& backend = group.backend(0);
   EXPECT_TRUE(backend.Supports(Params(DType::kBFloat16, ReduceOp::kAverage)));
   EXPECT_FALSE(backend.Supports(Params(DType::kBool, ReduceOp::kAverage)));
@@ -31,12 +31,12 @@ TEST(StagedBackend, SupportsWhatTheInnerOneDoesAndAdasum) {
   EXPECT_FALSE(backend.Supports(Params(DType::kInt32, ReduceOp::kAdasum)));
 }
 
-// --- What the inner backend is called with -------------------------------------------------------
+// --- Calls of the inner backend ------------------------------------------------------------------
 
-// Negates every byte of an input, in a group of one, and notes what it was given.
-class Negation final : public CollectiveBackend {
+// A single-rank backend that inverts every input byte and records the size of each call.
+class InvertingBackend final : public CollectiveBackend {
  public:
-  explicit Negation(std::vector<std::uint64_t>& bytes) : bytes_(bytes) {}
+  explicit InvertingBackend(std::vector<std::uint64_t>& bytes) : bytes_(bytes) {}
 
   std::string_view name() const override { return "negation"; }
   bool Supports(const OpParams& params) const override {
@@ -58,17 +58,18 @@ class Negation final : public CollectiveBackend {
   std::vector<std::uint64_t>& bytes_;
 };
 
-class StagedPieces : public testing::Test {
+class StagedChunks : public testing::Test {
  protected:
-  // The sizes of the inner calls for `bytes` bytes, which lie in so many segments.
-  std::vector<std::uint64_t> CutsOf(OpKind kind, std::size_t bytes, int segments,
-                                    std::size_t chunk_bytes = kStagedPiece, bool in_place = false) {
-    std::vector<std::uint64_t> cuts;
+  // Returns the sizes of the inner calls for a batch of `bytes` bytes in `segments` segments.
+  std::vector<std::uint64_t> ChunkSizes(OpKind kind, std::size_t bytes, int segments,
+                                        std::size_t chunk_bytes = kStagedChunk,
+                                        bool in_place = false) {
+    std::vector<std::uint64_t> sizes;
     Backends inner;
-    inner.push_back(std::make_unique<Negation>(cuts));
+    inner.push_back(std::make_unique<InvertingBackend>(sizes));
     StagedRanks group(std::move(inner), chunk_bytes);
     const Bytes contents = RandomBytes(bytes, bytes + 1);
-    Pieces in(contents, segments, 1, 5), out(Bytes(bytes), segments, 1, 6);
+    SegmentedBuffer in(contents, segments, 1, 5), out(Bytes(bytes), segments, 1, 6);
     CollectiveCall call = AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 1, in.Stream(),
                                         in_place ? in.Stream() : out.Stream());
     call.params.kind = kind;
@@ -76,68 +77,68 @@ class StagedPieces : public testing::Test {
     const Status status = group.backend(0).Execute(call);
     EXPECT_TRUE(status.ok()) << status.ToString();
     launches_ = group.device().launches();
-    if (in_place) return cuts;
+    if (in_place) return sizes;
     Bytes negated = contents;
     for (std::byte& byte : negated) byte = ~byte;
     EXPECT_TRUE(out.Contents() == negated) << bytes << " bytes in " << segments << " segments";
-    return cuts;
+    return sizes;
   }
 
-  int launches_ = 0;  // of the last one
+  int launches_ = 0;  // kernel launches of the last batch
 };
 
-TEST_F(StagedPieces, AreCutEvenlyWhateverTheTensorsAre) {
+TEST_F(StagedChunks, AreEvenAndIndependentOfSegments) {
   for (const OpKind kind : {OpKind::kAllreduce, OpKind::kBroadcast}) {
     for (const std::size_t bytes :
-         {std::size_t{0}, std::size_t{1}, kStagedPiece - 1, kStagedPiece, kStagedPiece + 1,
-          2 * kStagedPiece - 1, 2 * kStagedPiece, 2 * kStagedPiece + 1, 3 * kStagedPiece,
-          3 * kStagedPiece + 1, 9 * kStagedPiece + 65}) {
-      const auto cuts = CutsOf(kind, bytes, 1);
-      EXPECT_EQ(cuts, CutsOf(kind, bytes, 40)) << "the cut depends on the segments";
-      EXPECT_EQ(cuts.size(), std::max<std::size_t>(1, (bytes + kStagedPiece - 1) / kStagedPiece))
+         {std::size_t{0}, std::size_t{1}, kStagedChunk - 1, kStagedChunk, kStagedChunk + 1,
+          2 * kStagedChunk - 1, 2 * kStagedChunk, 2 * kStagedChunk + 1, 3 * kStagedChunk,
+          3 * kStagedChunk + 1, 9 * kStagedChunk + 65}) {
+      const auto sizes = ChunkSizes(kind, bytes, 1);
+      EXPECT_EQ(sizes, ChunkSizes(kind, bytes, 40)) << "the chunks depend on the segments";
+      EXPECT_EQ(sizes.size(), std::max<std::size_t>(1, (bytes + kStagedChunk - 1) / kStagedChunk))
           << bytes;
-      EXPECT_EQ(std::accumulate(cuts.begin(), cuts.end(), std::uint64_t{0}), bytes);
-      for (std::size_t i = 0; i + 1 < cuts.size(); ++i) {
-        EXPECT_EQ(cuts[i], cuts[0]);
-        EXPECT_EQ(cuts[i] % 64, 0u) << "an element may be cut";
-        EXPECT_LE(cuts[i], kStagedPiece);
+      EXPECT_EQ(std::accumulate(sizes.begin(), sizes.end(), std::uint64_t{0}), bytes);
+      for (std::size_t i = 0; i + 1 < sizes.size(); ++i) {
+        EXPECT_EQ(sizes[i], sizes[0]);
+        EXPECT_EQ(sizes[i] % 64, 0u) << "a chunk boundary may split an element";
+        EXPECT_LE(sizes[i], kStagedChunk);
       }
     }
   }
 }
 
-TEST_F(StagedPieces, AreACacheLineAtLeast) {
-  EXPECT_EQ(CutsOf(OpKind::kAllreduce, 200, 3, 1), (std::vector<std::uint64_t>{64, 64, 64, 8}));
+TEST_F(StagedChunks, AreAtLeastOneCacheLine) {
+  EXPECT_EQ(ChunkSizes(OpKind::kAllreduce, 200, 3, 1), (std::vector<std::uint64_t>{64, 64, 64, 8}));
 }
 
-TEST_F(StagedPieces, AreNotMadeOfWhatIsNotElementWise) {
-  EXPECT_EQ(CutsOf(OpKind::kAlltoall, 3 * kStagedPiece, 4),
-            std::vector<std::uint64_t>{3 * kStagedPiece});
-  EXPECT_EQ(CutsOf(OpKind::kAllgather, 3 * kStagedPiece, 4),
-            std::vector<std::uint64_t>{3 * kStagedPiece});
+TEST_F(StagedChunks, AreNotUsedForAlltoallOrAllgather) {
+  EXPECT_EQ(ChunkSizes(OpKind::kAlltoall, 3 * kStagedChunk, 4),
+            std::vector<std::uint64_t>{3 * kStagedChunk});
+  EXPECT_EQ(ChunkSizes(OpKind::kAllgather, 3 * kStagedChunk, 4),
+            std::vector<std::uint64_t>{3 * kStagedChunk});
 }
 
-TEST_F(StagedPieces, GoDownInOneLaunchAndUpInAnother) {
-  CutsOf(OpKind::kAllreduce, kStagedPiece, 40);
+TEST_F(StagedChunks, NeedOneLaunchPerDirection) {
+  ChunkSizes(OpKind::kAllreduce, kStagedChunk, 40);
   EXPECT_EQ(launches_, 2);
-  CutsOf(OpKind::kBroadcast, kStagedPiece, 40, kStagedPiece, /*in_place=*/true);
-  EXPECT_EQ(launches_, 1) << "the root's memory has what it sends";
+  ChunkSizes(OpKind::kBroadcast, kStagedChunk, 40, kStagedChunk, /*in_place=*/true);
+  EXPECT_EQ(launches_, 1) << "an in-place root needs no copy back";
 }
 
-TEST(StagedBackend, HandsOnBarriersAndLeavesTuningToTheOwner) {
+TEST(StagedBackend, ForwardsBarrierAndDoesNotRetuneInner) {
   std::vector<std::uint64_t> seen;
   Backends inner;
-  inner.push_back(std::make_unique<Negation>(seen));
-  StagedRanks group(std::move(inner), kStagedPiece);
+  inner.push_back(std::make_unique<InvertingBackend>(seen));
+  StagedRanks group(std::move(inner), kStagedChunk);
   group.Retune({.chunk_bytes = 12345});
   EXPECT_EQ(seen, std::vector<std::uint64_t>{12345});  // by DeviceRank, once
   CollectiveCall barrier{.params = {.kind = OpKind::kBarrier}};
   EXPECT_TRUE(group.backend(0).Execute(barrier).ok());
 }
 
-TEST(StagedBackend, KeepsNoMorePinnedMemoryThanTwoOperationsNeed) {
-  StagedRanks group(ShmBackends(2), kStagedPiece);
-  ExpectMixedOps(group, {.edges = {kStagedPiece}}, 200);
+TEST(StagedBackend, RetainsPinnedMemoryOfAtMostTwoOperations) {
+  StagedRanks group(ShmBackends(2), kStagedChunk);
+  ExpectMixedOps(group, {.edges = {kStagedChunk}}, 200);
   // Two ranks, two operations with three areas each; powers of two from 4 to 64 KiB.
   EXPECT_LE(group.device().allocated_pinned(), 2u * 2 * 3 * 5);
 }
@@ -146,8 +147,8 @@ TEST(StagedBackend, KeepsNoMorePinnedMemoryThanTwoOperationsNeed) {
 
 class StagedAdasum : public testing::TestWithParam<DType> {};
 
-// By a tensor of the host and by one of the device: the same arithmetic.
-TEST_P(StagedAdasum, HasTheBitsOfTheHosts) {
+// Runs Adasum on host tensors and on device tensors, and compares the results.
+TEST_P(StagedAdasum, MatchesHostResultBitwise) {
   constexpr int kRanks = 3;
   const std::size_t element = SizeOf(GetParam());
   const std::vector<std::uint64_t> tensors = {7 * element, 0, 3000 * element, element};
@@ -155,9 +156,10 @@ TEST_P(StagedAdasum, HasTheBitsOfTheHosts) {
   for (const RankSet& absent : {RankSet(), RankSet::Of(1)}) {
     for (const bool in_place : {false, true}) {
       const auto operands = RandomOperands(GetParam(), elements, kRanks, 3);
-      std::vector<Bytes> of_host(kRanks), of_device(kRanks);
+      std::vector<Bytes> host_results(kRanks), device_results(kRanks);
       const auto run = [&](int rank, std::vector<Bytes>& results, const auto& execute) {
-        Pieces in(operands[rank], 5, element, 1), out(Bytes(operands[rank].size()), 4, element, 2);
+        SegmentedBuffer in(operands[rank], 5, element, 1),
+            out(Bytes(operands[rank].size()), 4, element, 2);
         CollectiveCall call = AllreduceCall(Params(GetParam(), ReduceOp::kAdasum, 0.5, 3), kRanks,
                                             in.Stream(), in_place ? in.Stream() : out.Stream());
         call.absent = absent;
@@ -168,14 +170,14 @@ TEST_P(StagedAdasum, HasTheBitsOfTheHosts) {
       };
       ShmGroup host(kRanks, 1024);
       host.RunOk([&](int rank, ShmBackend& backend) {
-        return run(rank, of_host, [&](auto& call) { return RunAdasum(backend, rank, call); });
+        return run(rank, host_results, [&](auto& call) { return RunAdasum(backend, rank, call); });
       });
-      StagedRanks staged(ShmBackends(kRanks), kStagedPiece);
+      StagedRanks staged(ShmBackends(kRanks), kStagedChunk);
       staged.RunOk([&](int rank, CollectiveBackend& backend) {
-        return run(rank, of_device, [&](auto& call) { return backend.Execute(call); });
+        return run(rank, device_results, [&](auto& call) { return backend.Execute(call); });
       });
-      EXPECT_TRUE(of_device == of_host);
-      EXPECT_TRUE(of_device[0] == of_device[1]);
+      EXPECT_TRUE(device_results == host_results);
+      EXPECT_TRUE(device_results[0] == device_results[1]);
     }
   }
 }

@@ -1,4 +1,4 @@
-// Host staging: its order among a stream's other work, devices that hang or are lost.
+// Tests the stream order of StagedBackend, and its behavior with hung or lost devices.
 #include <future>
 #include <semaphore>
 
@@ -10,23 +10,23 @@ namespace {
 
 Bytes SomeBytes(std::size_t count) { return RandomBytes(count, std::uint64_t{2026}); }
 
-// One rank, whose stream and tensors the test has in its hands.
+// A single rank whose device and stream the test controls.
 class OneRank {
  public:
-  explicit OneRank(StagingOptions options = Patient(), Backends inner = ShmBackends(1))
+  explicit OneRank(StagingOptions options = LongTimeoutOptions(), Backends inner = ShmBackends(1))
       : inner_(std::move(inner[0])), options_(std::move(options)) {
-    options_.chunk_bytes = kStagedPiece;
+    options_.chunk_bytes = kStagedChunk;
     staged_ = std::make_unique<StagedBackend>(device_, 0, pinned_, *inner_, options_);
   }
 
-  static StagingOptions Patient() {
+  static StagingOptions LongTimeoutOptions() {
     StagingOptions options;
     options.timeout = kLongTimeout;
     return options;
   }
 
-  // Any kind has one stream and one total in a group of one.
-  Status Execute(OpKind kind, Pieces& in, Pieces& out) {
+  // In a group of one, every kind of call has one input, one output and one size.
+  Status Execute(OpKind kind, SegmentedBuffer& in, SegmentedBuffer& out) {
     CollectiveCall call =
         AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 1, in.Stream(), out.Stream());
     call.params.kind = kind;
@@ -46,9 +46,9 @@ class OneRank {
     device_->Destroy(end);
   }
 
-  // All that is left of the device when the backend and the pool have gone. (Streams and events
-  // that are left end the process when the device goes.)
-  std::size_t PinnedInTheEnd() {
+  // Destroys the backend and the pool, and returns the number of leaked pinned allocations. (Leaked
+  // streams or events abort the process when the device is destroyed.)
+  std::size_t LeakedPinnedAllocations() {
     staged_.reset();
     pinned_.reset();
     return device_->allocated_pinned();
@@ -68,16 +68,16 @@ class OneRank {
 
 // --- Order ---------------------------------------------------------------------------------------
 
-TEST(StagedOrder, ReadsWhatTheStreamWritesBefore) {
+TEST(StagedOrder, ReadsInputAfterEarlierStreamWork) {
   std::binary_semaphore waits(0);
-  std::atomic<bool> told = false;
-  StagingOptions options = OneRank::Patient();
+  std::atomic<bool> signaled = false;
+  StagingOptions options = OneRank::LongTimeoutOptions();
   options.abort_reason = [&] {
-    if (!told.exchange(true)) waits.release();
+    if (!signaled.exchange(true)) waits.release();
     return Status::Ok();
   };
   OneRank rank(options);
-  const Bytes late = SomeBytes(3 * kStagedPiece);
+  const Bytes late = SomeBytes(3 * kStagedChunk);
   Bytes input(late.size()), output(late.size());
   rank.device().Hold(rank.stream());
   ASSERT_TRUE(rank.device().Copy(input.data(), late.data(), late.size(), rank.stream()).ok());
@@ -87,24 +87,24 @@ TEST(StagedOrder, ReadsWhatTheStreamWritesBefore) {
                       ByteStream({std::span(output)}));
     return rank.Execute(call);
   });
-  EXPECT_TRUE(waits.try_acquire_for(kLongTimeout)) << "nobody waits for the stream";
+  EXPECT_TRUE(waits.try_acquire_for(kLongTimeout)) << "Execute does not wait for the stream";
   rank.device().Release(rank.stream());
   EXPECT_TRUE(executed.get().ok());
   rank.AwaitStream();
   EXPECT_TRUE(output == late);
 }
 
-// What brings nothing waits for nothing, but is written in the order of the stream.
-TEST(StagedOrder, WritesBetweenWhatIsOnTheStreamBeforeAndAfter) {
+// A rank without an operand does not block, but its output is still written in stream order.
+TEST(StagedOrder, WritesOutputInStreamOrder) {
   Backends inner = ShmBackends(2);
   const std::unique_ptr<CollectiveBackend> root = std::move(inner[0]);
   inner.erase(inner.begin());
-  StagingOptions options = OneRank::Patient();
+  StagingOptions options = OneRank::LongTimeoutOptions();
   options.rank = 1;
   OneRank rank(options, std::move(inner));
 
   Bytes sent = SomeBytes(1000), received(sent.size()), before(sent.size()), after(sent.size());
-  auto rooted = std::async(std::launch::async, [&] {
+  auto root_result = std::async(std::launch::async, [&] {
     const ByteStream stream({std::span(sent)});
     CollectiveCall call = BroadcastCall(0, 2, stream, stream);
     return root->Execute(call);
@@ -115,7 +115,7 @@ TEST(StagedOrder, WritesBetweenWhatIsOnTheStreamBeforeAndAfter) {
   CollectiveCall call = BroadcastCall(0, 2, ByteStream(), ByteStream({std::span(received)}));
   EXPECT_TRUE(rank.Execute(call).ok());
   ASSERT_TRUE(device.Copy(after.data(), received.data(), sent.size(), rank.stream()).ok());
-  EXPECT_TRUE(rooted.get().ok());
+  EXPECT_TRUE(root_result.get().ok());
   EXPECT_TRUE(received == Bytes(sent.size())) << "the stream is held";
   device.Release(rank.stream());
   rank.AwaitStream();
@@ -123,14 +123,14 @@ TEST(StagedOrder, WritesBetweenWhatIsOnTheStreamBeforeAndAfter) {
   EXPECT_TRUE(after == sent);
 }
 
-// --- A device that does not go on ----------------------------------------------------------------
+// --- Hung device ---------------------------------------------------------------------------------
 
-TEST(StagedFailures, AStreamThatHangsIsNamedAndFinal) {
+TEST(StagedFailures, HungStreamTimesOutPermanently) {
   StagingOptions options;
   options.timeout = std::chrono::milliseconds(30);
   options.names = RankMap({7});
   OneRank rank(options);
-  Pieces in(SomeBytes(3 * kStagedPiece), 5, 1, 1), out(Bytes(3 * kStagedPiece), 1, 1, 1);
+  SegmentedBuffer in(SomeBytes(3 * kStagedChunk), 5, 1, 1), out(Bytes(3 * kStagedChunk), 1, 1, 1);
   rank.device().Hold(rank.stream());
   const Status status = rank.Execute(OpKind::kAllreduce, in, out);
   EXPECT_EQ(status.code(), StatusCode::kStalled);
@@ -138,71 +138,72 @@ TEST(StagedFailures, AStreamThatHangsIsNamedAndFinal) {
     EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
   }
   rank.device().Release(rank.stream());
-  rank.AwaitStream();  // and with it for what is on its way into `out`
+  rank.AwaitStream();  // also waits for the pending copies into `out`
   EXPECT_EQ(rank.Execute(OpKind::kAllreduce, in, out), status);
-  EXPECT_EQ(rank.PinnedInTheEnd(), 0u);
+  EXPECT_EQ(rank.LeakedPinnedAllocations(), 0u);
 }
 
-TEST(StagedFailures, TheEndOfTheGroupEndsAWait) {
-  StagingOptions options = OneRank::Patient();
-  const Status ended(StatusCode::kPeerFailed, "rank 3 has died");
-  options.abort_reason = [&] { return ended; };
+TEST(StagedFailures, AbortReasonEndsWait) {
+  StagingOptions options = OneRank::LongTimeoutOptions();
+  const Status cause(StatusCode::kPeerFailed, "rank 3 has died");
+  options.abort_reason = [&] { return cause; };
   OneRank rank(options);
-  Pieces in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
+  SegmentedBuffer in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
   rank.device().Hold(rank.stream());
-  EXPECT_EQ(rank.Execute(OpKind::kAlltoall, in, out), ended);
+  EXPECT_EQ(rank.Execute(OpKind::kAlltoall, in, out), cause);
   rank.device().Release(rank.stream());
-  EXPECT_EQ(rank.PinnedInTheEnd(), 0u);
+  EXPECT_EQ(rank.LeakedPinnedAllocations(), 0u);
 }
 
-TEST(StagedFailures, AWaitGivesWay) {
-  OneRank* of_callbacks = nullptr;
-  int gave_way = 0;
-  StagingOptions options = OneRank::Patient();
-  options.preemption = {.requested = [&] { return gave_way == 0; },
-                          .yield =
-                              [&] {
-                                ++gave_way;
-                                of_callbacks->device().Release(of_callbacks->stream());
-                                return Status::Ok();
-                              }};
+TEST(StagedFailures, WaitYieldsToUrgentWork) {
+  OneRank* rank_pointer = nullptr;
+  int yields = 0;
+  StagingOptions options = OneRank::LongTimeoutOptions();
+  options.preemption = {.requested = [&] { return yields == 0; },
+                        .yield =
+                            [&] {
+                              ++yields;
+                              rank_pointer->device().Release(rank_pointer->stream());
+                              return Status::Ok();
+                            }};
   OneRank rank(options);
-  of_callbacks = &rank;
-  Pieces in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
+  rank_pointer = &rank;
+  SegmentedBuffer in(SomeBytes(100), 2, 1, 1), out(Bytes(100), 1, 1, 1);
   rank.device().Hold(rank.stream());
   EXPECT_TRUE(rank.Execute(OpKind::kAllreduce, in, out).ok());
-  EXPECT_EQ(gave_way, 1);
+  EXPECT_EQ(yields, 1);
   rank.AwaitStream();
   EXPECT_TRUE(out.Contents() == in.Contents());
 }
 
-// --- A device that is lost -----------------------------------------------------------------------
+// --- Lost device ---------------------------------------------------------------------------------
 
 class StagedLoss : public testing::TestWithParam<OpKind> {};
 
-// At the first call of the runtime, at the second, …, until it lasts.
-TEST_P(StagedLoss, AtEveryCallIsClearFinalAndLeaksNothing) {
+// Loses the device at the first runtime call, then at the second, and so on until no call fails.
+TEST_P(StagedLoss, AtAnyCallFailsPermanentlyWithoutLeaks) {
   int losses = 0;
-  for (bool lasted = false; !lasted; ++losses) {
+  for (bool survived = false; !survived; ++losses) {
     ASSERT_LT(losses, 1000);
-    Pieces in(SomeBytes(4 * kStagedPiece + 8), 7, 1, 1), out(Bytes(4 * kStagedPiece + 8), 9, 1, 2);
+    SegmentedBuffer in(SomeBytes(4 * kStagedChunk + 8), 7, 1, 1),
+        out(Bytes(4 * kStagedChunk + 8), 9, 1, 2);
     OneRank rank;
     rank.device().LoseAfter(losses + 1);
     Status status = rank.Execute(GetParam(), in, out);
     if (status.ok()) status = rank.Execute(GetParam(), in, out);
-    lasted = status.ok();
-    if (lasted) {
+    survived = status.ok();
+    if (survived) {
       rank.device().LoseAfter(0);
       rank.AwaitStream();
       EXPECT_TRUE(out.Contents() == in.Contents());
     } else {
       EXPECT_EQ(status.code(), StatusCode::kInternal) << status.ToString();
-      for (const char* part : {"rank 0: ", "device 0 is lost", "start the job again"}) {
+      for (const char* part : {"rank 0: ", "device 0 is lost", "restart the job"}) {
         EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
       }
       EXPECT_EQ(rank.Execute(GetParam(), in, out), status);
     }
-    EXPECT_EQ(rank.PinnedInTheEnd(), 0u) << "lost at call " << losses + 1;
+    EXPECT_EQ(rank.LeakedPinnedAllocations(), 0u) << "lost at call " << losses + 1;
   }
   EXPECT_GT(losses, 20) << "two operations have more calls";
 }
@@ -212,12 +213,12 @@ INSTANTIATE_TEST_SUITE_P(Kinds, StagedLoss,
                                          OpKind::kAlltoall, OpKind::kReducescatter),
                          [](const auto& tested) { return std::string(ToString(tested.param)); });
 
-// The others learn of it from their inner backend, which has a patience of its own.
-TEST(StagedFailures, OneDeviceThatIsLostEndsTheGroup) {
+// The other ranks detect the failure through the timeout of their inner backend.
+TEST(StagedFailures, LostDeviceFailsAllRanks) {
   Backends inner = ShmBackends(2, 1024, std::chrono::milliseconds(200));
   std::vector<std::unique_ptr<OneRank>> ranks;
   for (int rank = 0; rank < 2; ++rank) {
-    StagingOptions options = OneRank::Patient();
+    StagingOptions options = OneRank::LongTimeoutOptions();
     options.rank = rank;
     Backends own;
     own.push_back(std::move(inner[static_cast<std::size_t>(rank)]));
@@ -225,7 +226,7 @@ TEST(StagedFailures, OneDeviceThatIsLostEndsTheGroup) {
   }
   ranks[1]->device().LoseAfter(5);
   const auto run = [&](int rank) {
-    Bytes values(10 * kStagedPiece);
+    Bytes values(10 * kStagedChunk);
     const ByteStream stream({std::span(values)});
     CollectiveCall call = AllreduceCall(Params(DType::kUInt8, ReduceOp::kSum), 2, stream, stream);
     const Status status = ranks[static_cast<std::size_t>(rank)]->Execute(call);

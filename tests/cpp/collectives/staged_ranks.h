@@ -1,4 +1,4 @@
-// Ranks as threads of one process that share one simulated device, each with a staged backend.
+// A group with one thread and one StagedBackend per rank, sharing one simulated device.
 #pragma once
 
 #include <functional>
@@ -16,7 +16,7 @@ namespace hora {
 
 using Backends = std::vector<std::unique_ptr<CollectiveBackend>>;  // by rank
 
-inline constexpr std::size_t kStagedPiece = 4096;  // small, so that tensors have several
+inline constexpr std::size_t kStagedChunk = 4096;  // small, so that tensors span several chunks
 
 inline Backends ShmBackends(int size, std::size_t window_bytes = 1024,
                             Duration timeout = std::chrono::seconds(60)) {
@@ -44,30 +44,31 @@ inline Backends TcpBackends(int size) {
   return backends;
 }
 
-// Memory of a device for every piece of memory that a call names: the same for the same. What is in
-// it is copied there and back on the call's stream, so that anything out of order shows.
-class DeviceTwins {
+// Mirrors each host segment of a call in device memory, preserving aliasing. The copies run on the
+// call's stream, so an ordering bug produces a wrong result.
+class DeviceMirror {
  public:
-  DeviceTwins(SimulatedDevice& device, DeviceStream stream) : device_(device), stream_(stream) {}
-  ~DeviceTwins() {
-    for (const auto& [host, twin] : twins_) device_.FreeDevice(twin.data());
+  DeviceMirror(SimulatedDevice& device, DeviceStream stream) : device_(device), stream_(stream) {}
+  ~DeviceMirror() {
+    for (const auto& [host, copy] : mirrors_) device_.FreeDevice(copy.data());
   }
-  DeviceTwins(const DeviceTwins&) = delete;
-  DeviceTwins& operator=(const DeviceTwins&) = delete;
+  DeviceMirror(const DeviceMirror&) = delete;
+  DeviceMirror& operator=(const DeviceMirror&) = delete;
 
   void Replace(std::vector<ByteStream>& streams) {
     for (ByteStream& stream : streams) {
       std::vector<std::span<std::byte>> segments;
-      stream.ForEachSegment(0, stream.size(),
-                          [&](std::span<std::byte> piece) { segments.push_back(TwinOf(piece)); });
+      stream.ForEachSegment(0, stream.size(), [&](std::span<std::byte> segment) {
+        segments.push_back(MirrorOf(segment));
+      });
       stream = ByteStream(std::move(segments));
     }
   }
 
-  // Everything that is on the stream is done when it returns.
+  // Copies the mirrors back to the host and waits for the stream.
   Status CopyBack() {
-    for (const auto& [host, twin] : twins_) {
-      Status status = device_.Copy(host.first, twin.data(), twin.size(), stream_);
+    for (const auto& [host, copy] : mirrors_) {
+      Status status = device_.Copy(host.first, copy.data(), copy.size(), stream_);
       if (!status.ok()) return status;
     }
     const Result<DeviceEvent> end = device_.CreateEvent(0);
@@ -81,23 +82,23 @@ class DeviceTwins {
   }
 
  private:
-  std::span<std::byte> TwinOf(std::span<std::byte> host) {
+  std::span<std::byte> MirrorOf(std::span<std::byte> host) {
     const auto key = std::pair(host.data(), host.size());
-    auto found = twins_.find(key);
-    if (found == twins_.end()) {
-      std::byte* const twin = device_.AllocateDevice(0, host.size()).value();
-      EXPECT_TRUE(device_.Copy(twin, host.data(), host.size(), stream_).ok());
-      found = twins_.emplace(key, std::span(twin, host.size())).first;
+    auto found = mirrors_.find(key);
+    if (found == mirrors_.end()) {
+      std::byte* const copy = device_.AllocateDevice(0, host.size()).value();
+      EXPECT_TRUE(device_.Copy(copy, host.data(), host.size(), stream_).ok());
+      found = mirrors_.emplace(key, std::span(copy, host.size())).first;
     }
     return found->second;
   }
 
   SimulatedDevice& device_;
   const DeviceStream stream_;
-  std::map<std::pair<std::byte*, std::size_t>, std::span<std::byte>> twins_;
+  std::map<std::pair<std::byte*, std::size_t>, std::span<std::byte>> mirrors_;
 };
 
-// Takes calls of host memory, and does them with tensors of the device.
+// Adapts StagedBackend to the host-memory calls of the conformance checks.
 class DeviceRank final : public CollectiveBackend {
  public:
   DeviceRank(std::shared_ptr<SimulatedDevice> device, std::shared_ptr<PinnedPool> pinned,
@@ -109,10 +110,10 @@ class DeviceRank final : public CollectiveBackend {
 
   std::string_view name() const override { return staged_.name(); }
   bool Supports(const OpParams& params) const override {
-    OpParams of_device = params;
-    of_device.device = Device{DeviceType::kCuda};
-    EXPECT_FALSE(staged_.Supports(params)) << "host tensors are for others";
-    return staged_.Supports(of_device);
+    OpParams device_params = params;
+    device_params.device = Device{DeviceType::kCuda};
+    EXPECT_FALSE(staged_.Supports(params)) << "host tensors are not supported";
+    return staged_.Supports(device_params);
   }
   void Retune(const Tuning& tuning) override {
     inner_->Retune(tuning);
@@ -120,13 +121,13 @@ class DeviceRank final : public CollectiveBackend {
   }
 
   Status Execute(CollectiveCall& call) override {
-    DeviceTwins twins(*device_, stream_.get());
-    twins.Replace(call.inputs);
-    twins.Replace(call.outputs);
+    DeviceMirror mirror(*device_, stream_.get());
+    mirror.Replace(call.inputs);
+    mirror.Replace(call.outputs);
     call.params.device = Device{DeviceType::kCuda};
     call.stream = stream_.get();
     const Status status = staged_.Execute(call);
-    const Status copied = twins.CopyBack();
+    const Status copied = mirror.CopyBack();
     return status.ok() ? copied : status;
   }
 

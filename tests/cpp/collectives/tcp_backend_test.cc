@@ -1,4 +1,4 @@
-// The TCP backend: what is asked of every backend, and what only a network does to it.
+// Tests TcpBackend: conformance, algorithm selection and network failures.
 #include <atomic>
 
 #include "collectives/tcp_ranks.h"
@@ -22,7 +22,7 @@ std::string NameOfCase(const testing::TestParamInfo<Case>& tested) {
 
 class TcpConformance : public testing::TestWithParam<Case> {};
 
-TEST_P(TcpConformance, DoesWhatEveryBackendDoes) {
+TEST_P(TcpConformance, Conforms) {
   TcpRanks group(GetParam().size, GetParam().security_mode);
   ExpectConformance(group,
                     {.in_rank_order = GetParam().size < 5, .edges = {10 * kKiB, 130 * kKiB}});
@@ -40,24 +40,24 @@ CollectiveCall InPlaceSum(std::vector<float>& values, int size) {
   return AllreduceCall(Params(DType::kFloat32, ReduceOp::kSum), size, stream, stream);
 }
 
-TEST(TcpBackend, DoublesWhatManyRanksHave) {
+TEST(TcpBackend, ConformsWithRecursiveDoubling) {
   TcpRanks group(11);
-  const Conformance little{.in_rank_order = true, .edges = {256}};
-  ExpectAllreduces(group, little);
-  ExpectAbsences(group, little);
-  ExpectBroadcasts(group, little);
+  const Conformance small{.in_rank_order = true, .edges = {256}};
+  ExpectAllreduces(group, small);
+  ExpectAbsentRanks(group, small);
+  ExpectBroadcasts(group, small);
 }
 
-TEST(TcpBackend, MovesBulkAmongManyRanks) {
+TEST(TcpBackend, TransfersLargeMessagesInLargeGroup) {
   TcpRanks group(11);
-  const Conformance much{.in_rank_order = true, .edges = {20 * kKiB}};
-  ExpectAllgathers(group, much);
-  ExpectAlltoalls(group, much);
+  const Conformance large{.in_rank_order = true, .edges = {20 * kKiB}};
+  ExpectAllgathers(group, large);
+  ExpectAlltoalls(group, large);
 }
 
-// Whole numbers, which no order of sums rounds.
+// Uses integer values, so that the result does not depend on the reduction order.
 template <class T>
-void ExpectSumsAround(TcpRanks& group, DType dtype, ReduceOp op, T expected) {
+void ExpectRingResult(TcpRanks& group, DType dtype, ReduceOp op, T expected) {
   constexpr std::size_t kBytes = 5 * kTcpRingMinSliceBytes + 72;
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     std::vector<T> values(kBytes / sizeof(T), static_cast<T>(rank + 1));
@@ -72,19 +72,20 @@ void ExpectSumsAround(TcpRanks& group, DType dtype, ReduceOp op, T expected) {
   });
 }
 
-TEST(TcpBackend, SendsSumsAround) {
+TEST(TcpBackend, RingAllreduceIsCorrect) {
   TcpRanks group(5);
-  ExpectSumsAround<float>(group, DType::kFloat32, ReduceOp::kAverage, 3);
-  ExpectSumsAround<float>(group, DType::kFloat32, ReduceOp::kProduct, 120);
-  ExpectSumsAround<double>(group, DType::kFloat64, ReduceOp::kSum, 15);
-  ExpectSumsAround<std::uint8_t>(group, DType::kUInt8, ReduceOp::kProduct, 120);
-  ExpectSumsAround<std::int16_t>(group, DType::kInt16, ReduceOp::kMin, 1);
-  ExpectSumsAround<std::int64_t>(group, DType::kInt64, ReduceOp::kMax, 5);
-  ExpectSumsAround<std::int8_t>(group, DType::kInt8, ReduceOp::kAverage, 3);  // not in the ring
+  ExpectRingResult<float>(group, DType::kFloat32, ReduceOp::kAverage, 3);
+  ExpectRingResult<float>(group, DType::kFloat32, ReduceOp::kProduct, 120);
+  ExpectRingResult<double>(group, DType::kFloat64, ReduceOp::kSum, 15);
+  ExpectRingResult<std::uint8_t>(group, DType::kUInt8, ReduceOp::kProduct, 120);
+  ExpectRingResult<std::int16_t>(group, DType::kInt16, ReduceOp::kMin, 1);
+  ExpectRingResult<std::int64_t>(group, DType::kInt64, ReduceOp::kMax, 5);
+  // does not use the ring
+  ExpectRingResult<std::int8_t>(group, DType::kInt8, ReduceOp::kAverage, 3);
 }
 
-// The least that an allreduce can do: each byte leaves 2 (n - 1) / n times.
-TEST(TcpBackend, SendsNoByteTwice) {
+// The lower bound for an allreduce is 2 (n - 1) / n times the message size per rank.
+TEST(TcpBackend, AllreduceSendsMinimumBytes) {
   constexpr std::size_t kBytes = 960 * kKiB;
   for (const int size : {2, 3, 4, 5, 6}) {
     TcpRanks group(size);
@@ -94,13 +95,13 @@ TEST(TcpBackend, SendsNoByteTwice) {
       return backend.Execute(call);
     });
     for (int rank = 0; rank < size; ++rank) {
-      const auto least = static_cast<double>(2 * kBytes * (size - 1)) / size;
-      EXPECT_NEAR(static_cast<double>(group.backend(rank).sent_bytes()), least, 0.001 * least);
+      const auto minimum = static_cast<double>(2 * kBytes * (size - 1)) / size;
+      EXPECT_NEAR(static_cast<double>(group.backend(rank).sent_bytes()), minimum, 0.001 * minimum);
     }
   }
 }
 
-TEST(TcpBackend, MovesABatchOfManyLittleTensors) {
+TEST(TcpBackend, ReducesBatchOfManySmallTensors) {
   TcpRanks group(3);
   ExpectAllreduces(group, {.in_rank_order = true, .edges = {6 * kKiB}});
   group.RunOk([&](int, CollectiveBackend& backend) {
@@ -124,28 +125,30 @@ TEST(TcpBackend, MovesABatchOfManyLittleTensors) {
 
 class TcpLoss : public testing::TestWithParam<Case> {};
 
-// A peer that goes away after any number of bytes: everybody else returns soon, with its name.
-TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
+// A peer disconnects after a given number of bytes. The others must fail promptly with its address.
+TEST_P(TcpLoss, PeerDisconnectFailsAllRanksPromptly) {
   const auto [size, security_mode] = GetParam();
   for (const std::size_t point :
        {std::size_t{0}, std::size_t{1}, std::size_t{77}, 40 * kKiB, 300 * kKiB, kMiB, 3 * kMiB}) {
     SCOPED_TRACE(point);
-    std::atomic<std::size_t> gave_way{0};
-    TcpRanks* whole = nullptr;
-    // The last rank goes when it has sent so many bytes.
+    std::atomic<std::size_t> yields{0};
+    TcpRanks* group_pointer = nullptr;
+    // The last rank disconnects once it has sent `point` bytes.
     const auto options_of = [&](int rank) {
       TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
       if (rank != size - 1) return options;
-      options.preemption.requested = [&] { return whole->backend(size - 1).sent_bytes() >= point; };
+      options.preemption.requested = [&] {
+        return group_pointer->backend(size - 1).sent_bytes() >= point;
+      };
       options.preemption.yield = [&] {
-        ++gave_way;
-        whole->CloseSocketsOf(size - 1);
+        ++yields;
+        group_pointer->CloseSocketsOf(size - 1);
         return Status(StatusCode::kShutDown, "this rank leaves");
       };
       return options;
     };
     TcpRanks group(size, security_mode, options_of);
-    whole = &group;
+    group_pointer = &group;
     const TimePoint start = SteadyClock::Instance().Now();
     const auto statuses = group.Run([&](int, CollectiveBackend& backend) {
       auto values = Ones(4 * kMiB);
@@ -159,7 +162,7 @@ TEST_P(TcpLoss, EndsEverybodySoonWhereverAPeerGoesAway) {
       return status;
     });
     EXPECT_LT(SteadyClock::Instance().Now() - start, 5 * kSoon);
-    EXPECT_EQ(gave_way, 1u);
+    EXPECT_EQ(yields, 1u);
     for (int rank = 0; rank + 1 < size; ++rank) {
       const Status& status = statuses[static_cast<std::size_t>(rank)];
       EXPECT_EQ(status.code(), StatusCode::kPeerFailed) << status.ToString();
@@ -172,24 +175,25 @@ INSTANTIATE_TEST_SUITE_P(Ranks, TcpLoss,
                          testing::Values(Case{2}, Case{3}, Case{5}, Case{3, SecurityMode::kTls}),
                          NameOfCase);
 
-TEST(TcpBackend, TellsWhyTheGroupHasEndedRatherThanThatASocketHas) {
-  std::atomic<bool> abort_reason{false};
+TEST(TcpBackend, ReportsAbortReasonInsteadOfSocketError) {
+  std::atomic<bool> peer_died{false};
   TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.abort_reason = [&] {
-      return abort_reason ? Status(StatusCode::kPeerFailed, "rank 1 was killed by signal 9") : Status();
+      return peer_died ? Status(StatusCode::kPeerFailed, "rank 1 was killed by signal 9")
+                       : Status();
     };
     return options;
   });
   group.CloseSocketsOf(1);
-  std::jthread tells([&] { abort_reason = true; });  // now or a little later
+  std::jthread aborter([&] { peer_died = true; });  // may run before or during Execute
   auto values = Ones(64);
   CollectiveCall call = InPlaceSum(values, 2);
   EXPECT_EQ(group.backend(0).Execute(call).message(), "rank 1 was killed by signal 9");
   EXPECT_EQ(group.backend(0).Execute(call).message(), "rank 1 was killed by signal 9");
 }
 
-TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
+TEST(TcpBackend, AbortReasonFailsCallWithOpenSockets) {
   TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.abort_reason = [] { return Status(StatusCode::kShutDown, "the job has ended"); };
@@ -200,7 +204,7 @@ TEST(TcpBackend, EndsWhenTheGroupDoesAlthoughNoSocketDoes) {
   EXPECT_EQ(group.backend(0).Execute(call).message(), "the job has ended");
 }
 
-TEST(TcpBackend, NamesWhoHasNotSentWhat) {
+TEST(TcpBackend, StallErrorListsProgressOfEachPeer) {
   TcpRanks group(3, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     options.names = RankMap({4, 5, 6});
@@ -215,27 +219,27 @@ TEST(TcpBackend, NamesWhoHasNotSentWhat) {
       << status.message();
 }
 
-TEST(TcpBackend, GivesWayWhileItWaits) {
-  std::atomic<int> given{0};
+TEST(TcpBackend, YieldsToUrgentWorkWhileWaiting) {
+  std::atomic<int> yields{0};
   TcpRanks group(2, SecurityMode::kChecksum, [&](int rank) {
     TcpBackendOptions options = TcpRanks::DefaultOptions(rank);
     if (rank == 1) return options;
-    options.preemption.requested = [&] { return given == 0; };
+    options.preemption.requested = [&] { return yields == 0; };
     options.preemption.yield = [&] {
-      ++given;
+      ++yields;
       return Status::Ok();
     };
     return options;
   });
   group.RunOk([&](int rank, CollectiveBackend& backend) {
     if (rank == 1) {
-      while (given == 0) std::this_thread::yield();
+      while (yields == 0) std::this_thread::yield();
     }
     auto values = Ones(16);
     CollectiveCall call = InPlaceSum(values, 2);
     return backend.Execute(call);
   });
-  EXPECT_EQ(given, 1);
+  EXPECT_EQ(yields, 1);
 }
 
 }  // namespace

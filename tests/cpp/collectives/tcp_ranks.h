@@ -1,4 +1,4 @@
-// Ranks as threads of one process, each with a TcpBackend of its own over loopback.
+// A group with one thread and one TcpBackend per rank, connected over loopback.
 #pragma once
 
 #include <memory>
@@ -14,7 +14,7 @@ namespace hora {
 
 using ChannelsByRank = std::vector<std::optional<Channel>>;
 
-// By rank: its channels to the others.
+// Returns each rank's channels to all other ranks.
 inline std::vector<ChannelsByRank> ConnectRanks(int size, SecurityMode security_mode) {
   std::vector<ChannelsByRank> channels(static_cast<std::size_t>(size));
   for (auto& of_rank : channels) of_rank.resize(static_cast<std::size_t>(size));
@@ -56,7 +56,7 @@ class TcpRanks final : public BackendGroup {
   int size() const override { return static_cast<int>(backends_.size()); }
   TcpBackend& backend(int rank) override { return *backends_[static_cast<std::size_t>(rank)]; }
 
-  // As the end of the rank's process does.
+  // Simulates the exit of the rank's process.
   void CloseSocketsOf(int rank) const {
     for (const int fd : sockets_[static_cast<std::size_t>(rank)]) {
       if (fd >= 0) shutdown(fd, SHUT_RDWR);

@@ -9,7 +9,7 @@
 
 #include "hora/kernels/reduce/reduce.h"
 
-// Of the executable that has opened the library: see simulated_device.h.
+// Exported by the test executable that loads this library. See simulated_device.h.
 extern "C" void simulated_stream_enqueue(void* stream, void (*work)(void*), void (*release)(void*),
                                          void* context);
 
@@ -46,7 +46,7 @@ struct OnStream {
 std::size_t BytesOf(DataType type) { return SizeOf(DTypeOf(type)); }
 
 Communicator::Communicator(std::string name, int rank, int size, bool blocking)
-    : meeting_(std::move(name), rank, size), blocking_(blocking) {
+    : region_(std::move(name), rank, size), blocking_(blocking) {
   ++Control().communicators;
   polls_left_ = Control().polls;
 }
@@ -59,7 +59,7 @@ Communicator::~Communicator() {
 
 bool Communicator::IsFaulty() const {
   const int rank = Control().faults.rank;
-  return rank == -1 || rank == meeting_.rank();
+  return rank == -1 || rank == region_.rank();
 }
 
 NcclResult Communicator::Fail(NcclResult result) {
@@ -72,16 +72,16 @@ NcclResult Communicator::Poll() {
   std::function<void()> due;
   {
     const std::lock_guard lock(mutex_);
-    if (!meeting_.complete() || (Control().faults.creation_hangs && IsFaulty())) {
+    if (!region_.complete() || (Control().faults.creation_hangs && IsFaulty())) {
       return NcclResult::kInProgress;
     }
     if (polls_left_ > 0) {
       --polls_left_;
       return NcclResult::kInProgress;
     }
-    if (made_) std::exchange(made_, nullptr)();
-    if (part_ && !part_()) return NcclResult::kInProgress;
-    part_ = {};
+    if (on_created_) std::exchange(on_created_, nullptr)();
+    if (pending_split_ && !pending_split_()) return NcclResult::kInProgress;
+    pending_split_ = {};
     if (finalizing_ && on_streams_ != 0) return NcclResult::kInProgress;
     due = std::exchange(due_, {});
   }
@@ -101,7 +101,7 @@ NcclResult Communicator::Launch(std::vector<Operation> group, void* stream) {
     return error_;
   }
   const std::lock_guard lock(mutex_);
-  if (due_) ++Control().late;  // the caller did not wait until the last one was through
+  if (due_) ++Control().late;  // the caller did not wait for the previous call
   polls_left_ = Control().polls;
   due_ = [this, group = std::move(group), stream] { Enqueue(group, stream); };
   return NcclResult::kInProgress;
@@ -110,20 +110,20 @@ NcclResult Communicator::Launch(std::vector<Operation> group, void* stream) {
 void Communicator::Enqueue(std::vector<Operation> group, void* stream) {
   const bool hangs = IsReached(Control().faults.hang_at);
   const bool fails = IsReached(Control().faults.fail_async_at);
-  // As long as a stream or a graph may come to it.
+  // Counted for as long as a stream or a graph holds the work.
   ++on_streams_;
   const std::shared_ptr<void> counted(nullptr,
                                       [self = shared_from_this()](void*) { --self->on_streams_; });
   auto work = [this, counted, group = std::move(group), hangs, fails] {
     std::this_thread::sleep_for(std::chrono::microseconds(Control().delay_us));
     if (fails) Fail(Control().faults.failure);
-    if (hangs || fails || !Run(group)) meeting_.Await([this] { return aborted_.load(); });
+    if (hangs || fails || !Run(group)) region_.Await([this] { return aborted_.load(); });
   };
   simulated_stream_enqueue(stream, OnStream::Run, OnStream::Release, new OnStream{std::move(work)});
 }
 
 void Communicator::HangWhile(const std::atomic<bool>& fault) {
-  if (IsFaulty()) meeting_.Await([&] { return !fault.load(); });
+  if (IsFaulty()) region_.Await([&] { return !fault.load(); });
 }
 
 void Communicator::Finalize() {
@@ -136,11 +136,11 @@ void Communicator::Abort() {
   ++Control().aborts;
   HangWhile(Control().faults.end.abort_hangs);
   aborted_ = true;
-  meeting_.Wake();
+  region_.Wake();
   const std::lock_guard lock(mutex_);
   due_ = {};
-  part_ = {};
-  if (made_) std::exchange(made_, nullptr)();
+  pending_split_ = {};
+  if (on_created_) std::exchange(on_created_, nullptr)();
 }
 
 void* Communicator::Register(const void* memory, std::size_t bytes) {
@@ -153,14 +153,14 @@ void* Communicator::Register(const void* memory, std::size_t bytes) {
 
 bool Communicator::IsRegistered(const Operation& operation) {
   const std::lock_guard lock(mutex_);
-  const auto knows = [this](const void* memory) {
+  const auto is_registered = [this](const void* memory) {
     const auto* const at = static_cast<const std::byte*>(memory);
     return std::ranges::any_of(registered_, [at](const auto& each) {
       const auto& [begin, bytes] = each.second;
       return at >= begin && at < begin + bytes;
     });
   };
-  return knows(operation.from) && knows(operation.to);
+  return is_registered(operation.from) && is_registered(operation.to);
 }
 
 bool Communicator::Deregister(void* handle) {
@@ -171,21 +171,21 @@ bool Communicator::Deregister(void* handle) {
   return true;
 }
 
-void Communicator::WhenMade(std::function<void()> done) {
+void Communicator::OnCreated(std::function<void()> done) {
   const std::lock_guard lock(mutex_);
-  made_ = std::move(done);
+  on_created_ = std::move(done);
 }
 
-void Communicator::BeginPart(std::function<bool()> make) {
+void Communicator::BeginSplit(std::function<bool()> make) {
   const std::lock_guard lock(mutex_);
-  part_ = std::move(make);
+  pending_split_ = std::move(make);
   polls_left_ = Control().polls;
 }
 
 std::uint32_t Communicator::Vote(int color, int key) {
   const std::lock_guard lock(mutex_);
   ++split_round_;
-  SplitVote& vote = meeting_.vote(rank(), split_round_);
+  SplitVote& vote = region_.vote(rank(), split_round_);
   vote.color = color;
   vote.key = key;
   vote.round = split_round_;
@@ -195,7 +195,7 @@ std::uint32_t Communicator::Vote(int color, int key) {
 bool Communicator::TrySplit(std::uint32_t round, int color, std::shared_ptr<Communicator>& part) {
   std::vector<std::pair<int, int>> members;  // key, rank
   for (int other = 0; other < size(); ++other) {
-    SplitVote& vote = meeting_.vote(other, round);
+    SplitVote& vote = region_.vote(other, round);
     if (vote.round != round) return false;
     if (vote.color == color) members.emplace_back(vote.key, other);
   }
@@ -209,7 +209,7 @@ bool Communicator::TrySplit(std::uint32_t round, int color, std::shared_ptr<Comm
   return true;
 }
 
-// Collectives one after the other, what goes from one rank to another all at once, as in NCCL.
+// Like NCCL, runs collectives sequentially and all sends and receives concurrently.
 bool Communicator::Run(const std::vector<Operation>& group) {
   for (const Operation& operation : group) {
     const bool is_transfer = operation.kind == Kind::kSend || operation.kind == Kind::kRecv;
@@ -221,56 +221,56 @@ bool Communicator::Run(const std::vector<Operation>& group) {
 bool Communicator::RunTransfers(const std::vector<Operation>& group) {
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
-  for (const Operation& one : group) {
-    const Header header{static_cast<std::uint32_t>(Kind::kSend), 0, one.count * BytesOf(one.type)};
-    if (one.kind == Kind::kSend) out.push_back({one.root, header, At(one.from, 0)});
-    if (one.kind == Kind::kRecv) in.push_back({one.root, header, At(one.to, 0)});
+  for (const Operation& op : group) {
+    const Header header{static_cast<std::uint32_t>(Kind::kSend), 0, op.count * BytesOf(op.type)};
+    if (op.kind == Kind::kSend) out.push_back({op.root, header, At(op.from, 0)});
+    if (op.kind == Kind::kRecv) in.push_back({op.root, header, At(op.to, 0)});
   }
-  return meeting_.Exchange(std::move(out), std::move(in), [this] { return aborted_.load(); });
+  return region_.Exchange(std::move(out), std::move(in), [this] { return aborted_.load(); });
 }
 
-// Everybody sends what the others need of it, and reduces in the order of the ranks.
-bool Communicator::RunOne(const Operation& one) {
-  const std::size_t bytes = one.count * BytesOf(one.type);
-  const auto kind = static_cast<std::uint32_t>(one.kind);
-  const bool rooted = one.kind == Kind::kReduce || one.kind == Kind::kBroadcast;
-  // Ranks with registered memory speak with each other first, and wait for those without.
-  const Header header{kind, rooted ? static_cast<std::uint32_t>(one.root) : 0, bytes,
-                      one.registered && !rooted ? 1u : 0u};
-  const bool gathers = one.kind == Kind::kAllGather || one.kind == Kind::kBroadcast;
-  const bool sends = one.kind != Kind::kBroadcast || one.root == rank();
-  const bool receives = one.kind != Kind::kReduce || one.root == rank();
-  const auto place = static_cast<std::size_t>(size());
-  std::vector<std::byte> operands(bytes * place);  // not in place: peers may still be reading
+// Each rank sends its operands directly to the ranks that need them, which reduce in rank order.
+bool Communicator::RunOne(const Operation& op) {
+  const std::size_t bytes = op.count * BytesOf(op.type);
+  const auto kind = static_cast<std::uint32_t>(op.kind);
+  const bool rooted = op.kind == Kind::kReduce || op.kind == Kind::kBroadcast;
+  // Like NCCL, hangs if only some ranks use registered memory.
+  const Header header{kind, rooted ? static_cast<std::uint32_t>(op.root) : 0, bytes,
+                      op.registered && !rooted ? 1u : 0u};
+  const bool gathers = op.kind == Kind::kAllGather || op.kind == Kind::kBroadcast;
+  const bool sends = op.kind != Kind::kBroadcast || op.root == rank();
+  const bool receives = op.kind != Kind::kReduce || op.root == rank();
+  const auto group_size = static_cast<std::size_t>(size());
+  std::vector<std::byte> operands(bytes * group_size);  // not in place: peers may still be reading
   std::vector<Outgoing> out;
   std::vector<Incoming> in;
   for (int peer = 0; peer < size(); ++peer) {
     const auto slot = static_cast<std::size_t>(peer);
-    const std::size_t offset = one.kind == Kind::kReduceScatter ? slot * bytes : 0;
-    if (sends && (one.kind != Kind::kReduce || peer == one.root)) {
-      out.push_back({peer, header, At(one.from, offset)});
+    const std::size_t offset = op.kind == Kind::kReduceScatter ? slot * bytes : 0;
+    if (sends && (op.kind != Kind::kReduce || peer == op.root)) {
+      out.push_back({peer, header, At(op.from, offset)});
     }
-    if (receives && (one.kind != Kind::kBroadcast || peer == one.root)) {
+    if (receives && (op.kind != Kind::kBroadcast || peer == op.root)) {
       in.push_back({peer, header, operands.data() + slot * bytes});
     }
   }
-  if (!meeting_.Exchange(std::move(out), std::move(in), [this] { return aborted_.load(); })) {
+  if (!region_.Exchange(std::move(out), std::move(in), [this] { return aborted_.load(); })) {
     return false;
   }
   if (!receives || bytes == 0) return true;
   if (gathers) {
-    const bool all = one.kind == Kind::kAllGather;
-    const std::size_t from = all ? 0 : static_cast<std::size_t>(one.root) * bytes;
-    std::memcpy(one.to, operands.data() + from, all ? operands.size() : bytes);
+    const bool all = op.kind == Kind::kAllGather;
+    const std::size_t from = all ? 0 : static_cast<std::size_t>(op.root) * bytes;
+    std::memcpy(op.to, operands.data() + from, all ? operands.size() : bytes);
     return true;
   }
   std::vector<const std::byte*> sources;
-  for (std::size_t peer = 0; peer < place; ++peer) {
+  for (std::size_t peer = 0; peer < group_size; ++peer) {
     sources.push_back(operands.data() + peer * bytes);
   }
-  std::byte* const to = At(one.to, 0);
-  Reduce({.dtype = DTypeOf(one.type), .op = ReduceOpOf(one.op), .divisor = size()}, sources,
-         {&to, 1}, one.count);
+  std::byte* const to = At(op.to, 0);
+  Reduce({.dtype = DTypeOf(op.type), .op = ReduceOpOf(op.op), .divisor = size()}, sources, {&to, 1},
+         op.count);
   return true;
 }
 

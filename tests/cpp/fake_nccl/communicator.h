@@ -1,4 +1,5 @@
-// A communicator of the fake NCCL: what is put on streams, and how it is answered for.
+// A communicator of the fake NCCL: enqueues operations on simulated streams and reports their
+// state.
 #pragma once
 
 #include <atomic>
@@ -12,6 +13,7 @@
 
 #include "fake_nccl/exchange.h"
 #include "fake_nccl/fake_nccl.h"
+#include "hora/base/thread_annotations.h"
 
 namespace hora::fake_nccl {
 
@@ -39,38 +41,38 @@ struct Operation {
   DataType type = DataType::kUint8;
   RedOp op = RedOp::kSum;
   int root = 0;             // or peer
-  bool registered = false;  // all of its memory is: then that of all ranks must be
+  bool registered = false;  // whether its buffers are registered; must match on all ranks
 };
 
 std::size_t BytesOf(DataType type);
 
-// Shared by the handle that the caller has and by what is on streams. Any thread.
+// Shared by the caller's handle and the enqueued work. Thread-safe.
 class Communicator : public std::enable_shared_from_this<Communicator> {
  public:
   Communicator(std::string name, int rank, int size, bool blocking);
   ~Communicator();
 
-  int rank() const { return meeting_.rank(); }
-  int size() const { return meeting_.size(); }
-  const std::string& name() const { return meeting_.name(); }
+  int rank() const { return region_.rank(); }
+  int size() const { return region_.size(); }
+  const std::string& name() const { return region_.name(); }
   bool blocking() const { return blocking_; }
 
-  // Where non-blocking answers come from: does what is due.
+  // Implements ncclCommGetAsyncError, and completes the pending call once it is due.
   NcclResult Poll();
-  // Takes the operations of a group: at once, or when it has been polled for long enough.
+  // Enqueues the operations of a group, immediately or after the configured number of polls.
   NcclResult Launch(std::vector<Operation> group, void* stream);
   void Finalize();
   void Abort();
   NcclResult Fail(NcclResult result);
-  // Waits until the test clears the fault, if it is this rank's.
+  // Blocks until the test clears `fault`, if faults apply to this rank.
   void HangWhile(const std::atomic<bool>& fault);
 
-  // Once it is ready, or aborted: what making it does last, as in NCCL.
-  void WhenMade(std::function<void()> done);
-  // What makes a part of it, once it has been polled for long enough. False: not yet.
-  void BeginPart(std::function<bool()> make);
-  // Takes part in a split; what comes of it, once all ranks have said their colors: false: not yet,
-  // else `part`, null without a color.
+  // Sets a callback for when creation completes or is aborted, to mimic NCCL's late writes.
+  void OnCreated(std::function<void()> done);
+  // Starts a split. Poll calls `make` until it returns true.
+  void BeginSplit(std::function<bool()> make);
+  // Vote publishes this rank's color and returns the round. TrySplit returns false until all ranks
+  // have voted, then sets `part`, unless the color is negative.
   std::uint32_t Vote(int color, int key);
   bool TrySplit(std::uint32_t round, int color, std::shared_ptr<Communicator>& part);
 
@@ -86,7 +88,7 @@ class Communicator : public std::enable_shared_from_this<Communicator> {
   bool RunOne(const Operation& operation);
   bool RunTransfers(const std::vector<Operation>& group);
 
-  Meeting meeting_;
+  SharedRegion region_;
   const bool blocking_;
   std::atomic<bool> aborted_{false};
   std::atomic<NcclResult> error_{NcclResult::kSuccess};
@@ -94,13 +96,14 @@ class Communicator : public std::enable_shared_from_this<Communicator> {
   std::atomic<int> launched_{0};
 
   std::mutex mutex_;
-  int polls_left_ = 0;         // mutex_
-  std::function<void()> due_;  // mutex_; once no polls are left
-  bool finalizing_ = false;    // mutex_
-  std::map<void*, std::pair<const std::byte*, std::size_t>> registered_;  // mutex_; by handle
-  std::uint32_t split_round_ = 0;                                         // mutex_
-  std::function<bool()> part_;                                            // mutex_
-  std::function<void()> made_;                                            // mutex_
+  int polls_left_ HORA_GUARDED_BY(mutex_) = 0;
+  std::function<void()> due_ HORA_GUARDED_BY(mutex_);  // runs once no polls are left
+  bool finalizing_ HORA_GUARDED_BY(mutex_) = false;
+  // Keyed by registration handle.
+  std::map<void*, std::pair<const std::byte*, std::size_t>> registered_ HORA_GUARDED_BY(mutex_);
+  std::uint32_t split_round_ HORA_GUARDED_BY(mutex_) = 0;
+  std::function<bool()> pending_split_ HORA_GUARDED_BY(mutex_);
+  std::function<void()> on_created_ HORA_GUARDED_BY(mutex_);
 };
 
 }  // namespace hora::fake_nccl

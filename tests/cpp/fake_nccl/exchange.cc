@@ -15,9 +15,9 @@
 
 namespace hora::fake_nccl {
 
-struct Meeting::Area {
+struct SharedRegion::Area {
   std::atomic<int> joined;
-  std::atomic<std::uint32_t> bell;  // changes with everything
+  std::atomic<std::uint32_t> bell;  // incremented on every change
   std::array<std::array<SplitVote, kMaxRanks>, 2> votes;
 
   Ring* rings() { return reinterpret_cast<Ring*>(this + 1); }
@@ -25,7 +25,7 @@ struct Meeting::Area {
 
 namespace {
 
-// How far one message has come: the header first, then the bytes.
+// The progress of one message, whose header precedes its payload.
 template <class Message>
 struct Progress {
   Message message;
@@ -36,8 +36,8 @@ struct Progress {
 
 std::uint64_t Put(Ring& ring, const void* from, std::uint64_t bytes) {
   const std::uint64_t written = ring.written.load();
-  const std::uint64_t room = Ring::kBytes - (written - ring.read.load());
-  const std::uint64_t count = std::min(bytes, room);
+  const std::uint64_t space = Ring::kBytes - (written - ring.read.load());
+  const std::uint64_t count = std::min(bytes, space);
   const std::uint64_t at = written % Ring::kBytes;
   const std::uint64_t first = std::min<std::uint64_t>(count, Ring::kBytes - at);
   if (first != 0) std::memcpy(ring.data.data() + at, from, first);
@@ -61,34 +61,34 @@ std::uint64_t Take(Ring& ring, void* to, std::uint64_t bytes) {
   return count;
 }
 
-bool Advance(Progress<Outgoing>& going, Ring& ring) {
-  const Header& header = going.message.header;
-  if (!going.started) {
+bool Advance(Progress<Outgoing>& sending, Ring& ring) {
+  const Header& header = sending.message.header;
+  if (!sending.started) {
     if (Ring::kBytes - (ring.written.load() - ring.read.load()) < sizeof(header)) return false;
     Put(ring, &header, sizeof(header));
-    going.started = true;
+    sending.started = true;
     return true;
   }
   const std::uint64_t moved =
-      Put(ring, going.message.data + going.moved, header.bytes - going.moved);
-  going.moved += moved;
+      Put(ring, sending.message.data + sending.moved, header.bytes - sending.moved);
+  sending.moved += moved;
   return moved != 0;
 }
 
-// `mismatch`: the other side does something else.
-bool Advance(Progress<Incoming>& coming, Ring& ring, bool& mismatch) {
-  const Header& header = coming.message.header;
-  if (!coming.started) {
+// Sets `mismatch` if the sender's header differs from the expected one.
+bool Advance(Progress<Incoming>& receiving, Ring& ring, bool& mismatch) {
+  const Header& header = receiving.message.header;
+  if (!receiving.started) {
     Header got;
     if (ring.written.load() - ring.read.load() < sizeof(got)) return false;
     Take(ring, &got, sizeof(got));
     mismatch = mismatch || got != header;
-    coming.started = true;
+    receiving.started = true;
     return true;
   }
   const std::uint64_t moved =
-      Take(ring, coming.message.data + coming.moved, header.bytes - coming.moved);
-  coming.moved += moved;
+      Take(ring, receiving.message.data + receiving.moved, header.bytes - receiving.moved);
+  receiving.moved += moved;
   return moved != 0;
 }
 
@@ -99,24 +99,24 @@ std::vector<Progress<Message>> Begin(std::vector<Message> messages) {
   return all;
 }
 
-// Calls advance for the first message of each peer that is not done; whether anything moved.
+// Advances the first unfinished message of each peer. Returns whether any bytes were transferred.
 template <class Message, class Step>
 bool AdvanceAll(std::vector<Progress<Message>>& all, bool& done, const Step& advance) {
-  std::array<bool, Meeting::kMaxRanks> busy{};
+  std::array<bool, SharedRegion::kMaxRanks> busy{};
   bool moved = false;
-  for (Progress<Message>& one : all) {
-    bool& of_peer = busy[static_cast<std::size_t>(one.message.peer)];
-    if (of_peer || one.done()) continue;
-    while (!one.done() && advance(one)) moved = true;
-    of_peer = !one.done();
-    done = done && !of_peer;
+  for (Progress<Message>& progress : all) {
+    bool& peer_is_busy = busy[static_cast<std::size_t>(progress.message.peer)];
+    if (peer_is_busy || progress.done()) continue;
+    while (!progress.done() && advance(progress)) moved = true;
+    peer_is_busy = !progress.done();
+    done = done && !peer_is_busy;
   }
   return moved;
 }
 
 }  // namespace
 
-Meeting::Meeting(std::string name, int rank, int size)
+SharedRegion::SharedRegion(std::string name, int rank, int size)
     : name_(std::move(name)), rank_(rank), size_(size) {
   const int fd = shm_open(name_.c_str(), O_CREAT | O_RDWR | O_CLOEXEC, 0600);
   const std::size_t bytes =
@@ -133,28 +133,28 @@ Meeting::Meeting(std::string name, int rank, int size)
   Wake();
 }
 
-Meeting::~Meeting() {
+SharedRegion::~SharedRegion() {
   if (!complete()) shm_unlink(name_.c_str());
   munmap(area_, sizeof(Area) + sizeof(Ring) * static_cast<std::size_t>(size_) *
                                    static_cast<std::size_t>(size_));
 }
 
-bool Meeting::complete() const { return area_->joined.load() == size_; }
+bool SharedRegion::complete() const { return area_->joined.load() == size_; }
 
-SplitVote& Meeting::vote(int rank, std::uint32_t round) {
+SplitVote& SharedRegion::vote(int rank, std::uint32_t round) {
   return area_->votes[round % 2][static_cast<std::size_t>(rank)];
 }
 
-Ring& Meeting::ring(int from, int to) {
+Ring& SharedRegion::ring(int from, int to) {
   return area_->rings()[static_cast<std::size_t>(from * size_ + to)];
 }
 
-void Meeting::Wake() {
+void SharedRegion::Wake() {
   area_->bell.fetch_add(1);
   FutexWakeAll(area_->bell);
 }
 
-void Meeting::Await(const std::function<bool()>& ready) {
+void SharedRegion::Await(const std::function<bool()>& ready) {
   while (true) {
     const std::uint32_t seen = area_->bell.load();
     if (ready()) return;
@@ -162,26 +162,26 @@ void Meeting::Await(const std::function<bool()>& ready) {
   }
 }
 
-bool Meeting::Exchange(std::vector<Outgoing> out, std::vector<Incoming> in,
-                       const std::function<bool()>& given_up) {
-  auto going = Begin(std::move(out));
-  auto coming = Begin(std::move(in));
+bool SharedRegion::Exchange(std::vector<Outgoing> out, std::vector<Incoming> in,
+                            const std::function<bool()>& is_aborted) {
+  auto sending = Begin(std::move(out));
+  auto receiving = Begin(std::move(in));
   bool done = false, mismatch = false;
   Await([&] {
     bool moved = true;
     while (moved && !mismatch) {
       done = true;
-      const bool sent = AdvanceAll(going, done, [&](Progress<Outgoing>& one) {
-        return Advance(one, ring(rank_, one.message.peer));
+      const bool sent = AdvanceAll(sending, done, [&](Progress<Outgoing>& progress) {
+        return Advance(progress, ring(rank_, progress.message.peer));
       });
-      const bool received = AdvanceAll(coming, done, [&](Progress<Incoming>& one) {
-        return Advance(one, ring(one.message.peer, rank_), mismatch);
+      const bool received = AdvanceAll(receiving, done, [&](Progress<Incoming>& progress) {
+        return Advance(progress, ring(progress.message.peer, rank_), mismatch);
       });
       moved = sent || received;
       if (moved) Wake();
       if (done && !mismatch) return true;
     }
-    return given_up();
+    return is_aborted();
   });
   return done && !mismatch;
 }

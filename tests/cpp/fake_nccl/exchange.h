@@ -1,4 +1,4 @@
-// Bytes from rank to rank through shared memory.
+// The shared-memory transport of the fake NCCL.
 #pragma once
 
 #include <array>
@@ -12,7 +12,7 @@
 
 namespace hora::fake_nccl {
 
-// Says of a message what both ends must agree on; where they do not, NCCL hangs.
+// The fields of a message that both ends must agree on. A mismatch hangs, as in NCCL.
 struct Header {
   std::uint32_t kind = 0;
   std::uint32_t root = 0;
@@ -33,7 +33,7 @@ struct Incoming {
   std::byte* data = nullptr;
 };
 
-// One message stream; zero bytes are its initial state.
+// A one-way byte stream. All-zero memory is a valid initial state.
 struct Ring {
   static constexpr std::size_t kBytes = 32u << 10;
   std::atomic<std::uint64_t> written;
@@ -41,23 +41,23 @@ struct Ring {
   std::array<std::byte, kBytes> data;
 };
 
-// What a rank says in a split, of even and odd ones.
+// A rank's color and key in a split. Even and odd rounds use separate slots.
 struct SplitVote {
   std::atomic<std::uint32_t> round;
   std::atomic<std::int32_t> color;
   std::atomic<std::int32_t> key;
 };
 
-// The shared memory of a communicator: made by whoever comes first, and without a name once all
-// ranks have joined. Threads of one process and processes.
-class Meeting {
+// The shared memory of a communicator, for threads or processes. The first rank creates it, and the
+// last rank to join unlinks it.
+class SharedRegion {
  public:
   static constexpr int kMaxRanks = 16;
 
-  Meeting(std::string name, int rank, int size);
-  ~Meeting();
-  Meeting(const Meeting&) = delete;
-  Meeting& operator=(const Meeting&) = delete;
+  SharedRegion(std::string name, int rank, int size);
+  ~SharedRegion();
+  SharedRegion(const SharedRegion&) = delete;
+  SharedRegion& operator=(const SharedRegion&) = delete;
 
   const std::string& name() const { return name_; }
   int rank() const { return rank_; }
@@ -65,12 +65,12 @@ class Meeting {
   bool complete() const;
   SplitVote& vote(int rank, std::uint32_t round);
 
-  // Moves all of it, messages of one peer in order; false once `given_up`, which never ends before
-  // where the other side does something else.
+  // Transfers all messages, in order per peer. Returns false once `is_aborted` returns true. After
+  // a header mismatch, blocks until then.
   bool Exchange(std::vector<Outgoing> out, std::vector<Incoming> in,
-                const std::function<bool()>& given_up);
-  void Wake();  // whoever waits looks at `given_up` again
-  // Until `ready`.
+                const std::function<bool()>& is_aborted);
+  void Wake();  // makes waiters recheck their condition
+  // Blocks until `ready` returns true.
   void Await(const std::function<bool()>& ready);
 
  private:

@@ -1,4 +1,4 @@
-// NCCL's C symbols.
+// The C entry points of the fake NCCL.
 #include "fake_nccl/fake_nccl.h"
 
 #include <unistd.h>
@@ -11,12 +11,12 @@
 
 #include "fake_nccl/communicator.h"
 
-// Of the executable that has opened the library: see simulated_device.h.
+// Exported by the test executable that loads this library. See simulated_device.h.
 extern "C" bool simulated_memory_permits(std::size_t bytes);
 
 namespace hora::nccl {
 
-// What a handle points to.
+// The object behind an ncclComm_t.
 struct CommOpaque {
   std::shared_ptr<fake_nccl::Communicator> own;
 };
@@ -34,14 +34,14 @@ namespace {
 
 using nccl::Comm;
 
-// What this thread has called since the outermost group_start, by communicator and stream.
+// This thread's calls since the outermost ncclGroupStart, by communicator and stream.
 struct Group {
   int depth = 0;
   std::vector<std::pair<std::pair<Communicator*, void*>, std::vector<Operation>>> calls;
   std::vector<std::shared_ptr<Communicator>> held;
 };
-// In the thread's own block: what is allocated for a library some other thread frees, which
-// ThreadSanitizer takes for a race.
+// Uses static TLS. Another thread may free a library's dynamic TLS, which ThreadSanitizer reports
+// as a race.
 __attribute__((tls_model("initial-exec"))) thread_local Group group;
 
 NcclResult LaunchGroup() {
@@ -71,7 +71,7 @@ NcclResult Accept(Comm comm) {
   return comm->own->Poll();
 }
 
-// Whether creating it is to fail on this rank.
+// Returns whether faults apply to `rank`.
 bool IsFaulty(int rank) {
   const int faulty = Control().faults.rank;
   return faulty == -1 || faulty == rank;
@@ -118,7 +118,7 @@ Result ncclCommInitRankConfig(Comm* comm, int ranks, UniqueId id, int rank, Conf
   const bool blocking = hora::fake_nccl::IsBlocking(config);
   *comm = new hora::nccl::CommOpaque{
       std::make_shared<Communicator>(id.internal, rank, ranks, blocking)};
-  (*comm)->own->WhenMade([comm, made = *comm] { *comm = made; });
+  (*comm)->own->OnCreated([comm, made = *comm] { *comm = made; });
   return hora::fake_nccl::Accept(*comm);
 }
 
@@ -152,7 +152,7 @@ const char* ncclGetErrorString(Result result) {
   return kTexts[static_cast<int>(result)];
 }
 
-const char* ncclGetLastError(Comm) { return "as the test wanted"; }
+const char* ncclGetLastError(Comm) { return "injected fault"; }
 
 Result ncclGroupStart() {
   ++hora::fake_nccl::group.depth;
@@ -205,7 +205,7 @@ Result ncclCommSplit(Comm comm, int color, int key, Comm* part, Config*) {
   if (fault != Result::kSuccess && hora::fake_nccl::IsFaulty(comm->own->rank())) return fault;
   Communicator* const parent = comm->own.get();
   const std::uint32_t round = parent->Vote(color, key);
-  parent->BeginPart([=] {
+  parent->BeginSplit([=] {
     std::shared_ptr<Communicator> made;
     if (!parent->TrySplit(round, color, made)) return false;
     if (made != nullptr) *part = new hora::nccl::CommOpaque{std::move(made)};
@@ -223,7 +223,7 @@ Result ncclMemAlloc(void** memory, std::size_t bytes) {
 }
 
 Result ncclMemFree(void* memory) {
-  simulated_memory_permits(0);  // to free minds captures as well
+  simulated_memory_permits(0);  // freeing also conflicts with a graph capture
   std::free(memory);
   --Control().allocations;
   return Result::kSuccess;

@@ -1,4 +1,4 @@
-// What a test tells the fake NCCL, and what the fake tells the test.
+// Fault injection and counters of the fake NCCL.
 #pragma once
 
 #include <atomic>
@@ -7,21 +7,21 @@
 
 namespace hora {
 
-// Which operation goes wrong, counted from 1 on each communicator of `rank`, or of all with -1; 0:
-// none.
+// Faults apply to `rank`, or to all ranks if it is -1. The *_at fields select an operation by its
+// 1-based index on each communicator; 0 disables the fault.
 struct FakeNcclFaults {
   std::atomic<int> rank{-1};
   std::atomic<int> hang_at{0};                                    // until aborted
-  std::atomic<int> fail_at{0};                                    // when it is put on a stream
+  std::atomic<int> fail_at{0};                                    // when it is enqueued
   std::atomic<int> fail_async_at{0};                              // on the stream, which then hangs
-  std::atomic<nccl::Result> failure{nccl::Result::kSystemError};  // what those fail with
-  // What these fail with, unless kSuccess.
+  std::atomic<nccl::Result> failure{nccl::Result::kSystemError};  // the error for these two
+  // The results of these calls; kSuccess disables the fault.
   std::atomic<nccl::Result> unique_id{nccl::Result::kSuccess};
   std::atomic<nccl::Result> creation{nccl::Result::kSuccess};
   std::atomic<nccl::Result> splitting{nccl::Result::kSuccess};
   std::atomic<nccl::Result> allocation{nccl::Result::kSuccess};
   std::atomic<bool> creation_hangs{false};  // until aborted
-  struct End {                              // these: until it is cleared
+  struct End {                              // these hang until cleared
     std::atomic<bool> abort_hangs{false};
     std::atomic<bool> finalize_hangs{false};
   } end;
@@ -36,21 +36,21 @@ struct FakeNcclFaults {
   }
 };
 
-// One per process. The library's symbol `fake_nccl_control` gives it; any thread.
+// One per process, returned by the exported function `fake_nccl_control`. Thread-safe.
 struct FakeNcclControl {
   std::atomic<int> version{22809};
-  std::atomic<int> polls{0};     // in-progress answers before a non-blocking call is through
-  std::atomic<int> delay_us{0};  // of every operation, on its stream
-  FakeNcclFaults faults;         // in force from the next call on
+  std::atomic<int> polls{0};     // in-progress results before a non-blocking call completes
+  std::atomic<int> delay_us{0};  // added to every operation on its stream
+  FakeNcclFaults faults;         // take effect at the next call
 
-  // Things that are alive: what is left at the end of a test has leaked.
+  // Live objects. A nonzero count at the end of a test is a leak.
   std::atomic<int> communicators{0};
   std::atomic<int> registrations{0};
   std::atomic<int> allocations{0};
-  // How often.
+  // Event counts.
   std::atomic<int> operations{0};
   std::atomic<int> aborts{0};
-  std::atomic<int> late{0};  // operations put on a stream while a group was still in progress
+  std::atomic<int> late{0};  // operations launched while the previous group was in progress
 };
 
 using FakeNcclControlOf = FakeNcclControl* (*)();  // of "fake_nccl_control"

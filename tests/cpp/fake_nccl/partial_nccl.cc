@@ -1,4 +1,4 @@
-// A library that says it is NCCL, and has none of its functions.
+// A library that reports an NCCL version but exports no other NCCL function.
 #include "hora/collectives/nccl/nccl_api.h"
 
 extern "C" __attribute__((visibility("default"))) hora::nccl::Result ncclGetVersion(int* version);

@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-// What a new thread claims as rank 0, while rank 1 has the core on which it starts.
+// Checks the core that the calling thread records as rank 0 when rank 1 has taken its current core.
 void ExpectClaim(bool is_bound) {
   const std::shared_ptr<Board> board = *Board::Create({.size = 2});
   const int taken = CurrentCore();
@@ -26,11 +26,24 @@ void ExpectClaim(bool is_bound) {
   EXPECT_EQ(UsableCores(), cores);
 }
 
-TEST(OwnCore, ARankLeavesTheCoreOfAnotherAndStaysUnbound) {
+TEST(CoreSpreading, MovesOffTakenCoreWithoutChangingAffinity) {
   const std::jthread rank(ExpectClaim, false);
 }
 
-TEST(OwnCore, WhoIsBoundStays) { const std::jthread rank(ExpectClaim, true); }
+TEST(CoreSpreading, PinnedThreadStays) { const std::jthread rank(ExpectClaim, true); }
+
+TEST(CoreTable, IsTakenConsidersOnlyOtherRanksOfTheSameLane) {
+  const std::shared_ptr<Board> board = *Board::Create({.size = 3});
+  const CoreTable own(*board, 0, Lane::kBulk);
+  EXPECT_FALSE(own.IsTaken(0));
+  own.Record(4);
+  CoreTable(*board, 2, Lane::kBulk).Record(0);
+  CoreTable(*board, 1, Lane::kUrgent).Record(5);
+  CoreTable(*board, 1).Record(6);
+  EXPECT_TRUE(own.IsTaken(0));
+  EXPECT_FALSE(own.IsTaken(0, 0, 2));
+  for (const int core : {4, 5, 6}) EXPECT_FALSE(own.IsTaken(core)) << core;
+}
 
 }  // namespace
 }  // namespace hora
