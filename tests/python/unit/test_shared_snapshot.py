@@ -9,7 +9,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
-from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out  # noqa: E402
+from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, restore_tensors, extract_tensors  # noqa: E402
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def addresses(data) -> set[int]:
 def write(copies: HostCopies, key: StateKey, rank: int, value: float):
     """Returns what is left for the rank."""
     data = state(value)
-    own, shared = take_out(data, addresses(data))
+    own, shared = extract_tensors(data, addresses(data))
     copies.write(key, rank, shared)
     return own
 
@@ -51,10 +51,10 @@ def test_a_state_is_whole_when_every_rank_has_copied_its_part(join, ranks):
     reader = join()
     own = write(join(), key, 0, 3.5)
     for rank in range(1, ranks):
-        assert put_back(own, key, reader) is None
+        assert restore_tensors(own, key, reader) is None
         write(join(), key, rank, 3.5)
     assert "image" not in [name for name, one in own["model"].items() if torch.is_tensor(one)]
-    found, expected = put_back(own, key, reader), state(3.5)
+    found, expected = restore_tensors(own, key, reader), state(3.5)
     assert found["epoch"] == 3.5
     moments = [one["optimizer"]["state"][0] for one in (found, expected)]
     for name, other in (expected["model"] | moments[1]).items():
@@ -69,12 +69,12 @@ def test_one_state_is_whole_while_they_write_the_next(join):
     before = None
     for value, key in enumerate(keys):
         own = write(first, key, 0, value)
-        assert put_back(own, key, second) is None
+        assert restore_tensors(own, key, second) is None
         if before:
-            assert put_back(before[0], before[1], second)["model"]["long"][-1] == value - 1
+            assert restore_tensors(before[0], before[1], second)["model"]["long"][-1] == value - 1
         write(second, key, 1, value)
         before = own, key
-    assert put_back(own, keys[0], first) is None  # the last ones have replaced it
+    assert restore_tensors(own, keys[0], first) is None  # the last ones have replaced it
 
 
 def test_a_part_that_is_being_written_is_not_read(join):
@@ -88,9 +88,9 @@ def test_a_part_that_is_being_written_is_not_read(join):
                 raise KeyboardInterrupt
             return super().__torch_function__(function, types, args, kwargs)
 
-    _, shared = take_out(data := state(2), addresses(data))
+    _, shared = extract_tensors(data := state(2), addresses(data))
     last = max(shared)
     broken = shared | {last: shared[last].as_subclass(Broken)}
     with pytest.raises(KeyboardInterrupt):
         copies.write(StateKey(1, 3, 1), 0, broken)
-    assert put_back(own, key, copies) is None
+    assert restore_tensors(own, key, copies) is None

@@ -31,7 +31,7 @@ from hora.membership import detect
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.replication import adopt_replicas, replicate_state, match_state_to_rank
 from hora.torch.elastic.shards import Shards
-from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, put_back, take_out
+from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, restore_tensors, extract_tensors
 from hora.torch.elastic.snapshot import Snapshot
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
@@ -285,7 +285,7 @@ class TorchState(ObjectState):
         if not (addresses := self._identical_tensors()):
             return dict(data)
         key = StateKey(self._group, number, runtime.local_size())
-        own, tensors = take_out(data, addresses)
+        own, tensors = extract_tensors(data, addresses)
         self._shared_snapshot.write(key, runtime.local_rank(), tensors)
         return {**own, _SHARED: tuple(key)}
 
@@ -331,7 +331,7 @@ class TorchState(ObjectState):
             if key is None:
                 return data
             assert self._shared_snapshot
-            complete: dict[str, Any] | None = put_back(data, StateKey(*key), self._shared_snapshot)
+            complete: dict[str, Any] | None = restore_tensors(data, StateKey(*key), self._shared_snapshot)
             if complete is not None:
                 return complete
             self._snapshot.undo()

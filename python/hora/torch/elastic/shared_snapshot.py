@@ -15,7 +15,7 @@ import torch
 
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
-__all__ = ["HostCopies", "StateKey", "put_back", "take_out"]
+__all__ = ["HostCopies", "StateKey", "restore_tensors", "extract_tensors"]
 
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
 # The file starts with one entry per rank: its StateKey and the layout checksum.
@@ -75,7 +75,7 @@ class HostCopies:
         return all(entry == (*key, layout) for entry in _ENTRY.iter_unpack(entries))
 
 
-def take_out(data: Any, addresses: Collection[int]) -> tuple[Any, dict[str, torch.Tensor]]:
+def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[str, torch.Tensor]]:
     """Replaces the tensors at ``addresses`` with placeholders.
 
     Returns the new data and the extracted tensors by path. ``restore_tensors`` is the inverse.
@@ -93,7 +93,7 @@ def take_out(data: Any, addresses: Collection[int]) -> tuple[Any, dict[str, torc
     return replace(data, ""), found
 
 
-def put_back(data: Any, key: StateKey, snapshot: HostCopies) -> Any:
+def restore_tensors(data: Any, key: StateKey, snapshot: HostCopies) -> Any:
     """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
     placeholders = dict(_find_placeholders(data))
     specs = {
