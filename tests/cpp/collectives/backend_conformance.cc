@@ -1,6 +1,6 @@
 #include "collectives/backend_conformance.h"
 
-#include "collectives/backend_conformance_judge.h"
+#include "collectives/result_checker.h"
 #include "hora/collectives/adasum.h"
 
 namespace hora {

@@ -1,5 +1,5 @@
 // Tests creation, calls, splits and registrations. nccl_handle_test.cc covers shutdown.
-#include "collectives/nccl_sums.h"
+#include "collectives/nccl_fixtures.h"
 
 namespace hora {
 namespace {

@@ -1,7 +1,7 @@
 // Tests the shutdown of a communicator, including NCCL calls that never return.
 #include <latch>
 
-#include "collectives/nccl_sums.h"
+#include "collectives/nccl_fixtures.h"
 
 namespace hora {
 namespace {
