@@ -86,7 +86,8 @@ std::vector<AcceptedConnection> Acceptor::Poll() {
   }
   const TimePoint now = Now();
   while (!pending_.empty() && pending_.begin()->second.deadline() <= now) {
-    Reject(pending_.begin(), Status(StatusCode::kTimeout, "the handshake timed out"));
+    const auto oldest = pending_.begin();
+    Reject(oldest, oldest->second.MakeError(StatusCode::kTimeout, "the handshake timed out"));
   }
   if (paused_until_ != TimePoint() && paused_until_ <= now) {
     paused_until_ = {};
@@ -118,7 +119,8 @@ bool Acceptor::EvictPending() {
   };
   const auto found = std::find_if(pending_.begin(), pending_.end(), is_evictable);
   if (found == pending_.end()) return false;
-  Reject(found, Status(StatusCode::kTimeout, "evicted while idle to admit new connections"));
+  Reject(found, found->second.MakeError(StatusCode::kTimeout,
+                                        "evicted while idle to admit new connections"));
   return true;
 }
 
@@ -165,7 +167,8 @@ bool Acceptor::BeginHandshake(PendingConnection& connection) {
       .role = Handshake::Role::kListener,
       .security_mode = security_mode,
       .credentials = options_.credentials,
-      .self = {.rank = options_.rank, .generation = connection.generation, .channel_id = {}}};
+      .self = {.rank = options_.rank, .generation = connection.generation, .channel_id = {}},
+      .peer_name = connection.address};
   connection.handshake = std::make_unique<Handshake>(std::move(connection.socket), options);
   return true;
 }
@@ -177,13 +180,16 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
   char first = 0;
   if (!connection.has_sent && recv(connection.fd, &first, 1, MSG_PEEK) == 0) {
     // Launchers and schedulers probe ports this way, so it is not logged.
-    return Reject(found, Status(StatusCode::kPeerFailed, "connection closed before the hello"),
-                  /*is_logged=*/false);
+    return Reject(
+        found,
+        found->second.MakeError(StatusCode::kPeerFailed, "connection closed before the hello"),
+        /*is_logged=*/false);
   }
   connection.has_sent = true;
   if (connection.handshake == nullptr && !BeginHandshake(connection)) {
     // With SO_RCVLOWAT set, only end of stream or an error wakes epoll before a complete hello.
-    return Reject(found, Status(StatusCode::kPeerFailed, "connection closed before the hello"));
+    return Reject(found, found->second.MakeError(StatusCode::kPeerFailed,
+                                                 "connection closed before the hello"));
   }
   const Handshake::Progress progress = connection.handshake->Advance();
   switch (progress) {
@@ -209,15 +215,10 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
   pending_.erase(found);
 }
 
-void Acceptor::Reject(PendingMap::iterator connection, const Status& cause, bool is_logged) {
+void Acceptor::Reject(PendingMap::iterator connection, const Status& error, bool is_logged) {
   ++rejected_;
-  // What a handshake says has the name already.
-  const std::string& other_end = connection->second.address;
-  last_reason_ = cause.message().starts_with(other_end)
-                     ? cause.message()
-                     : fmt::format("{}: {}", other_end, cause.message());
-  if (cause.code() == StatusCode::kInvalidArgument)
-    incompatible_peer_ = cause.WithMessage(last_reason_);
+  last_reason_ = error.message();
+  if (error.code() == StatusCode::kInvalidArgument) incompatible_peer_ = error;
   if (is_logged && Now() >= next_log_) {
     Log(LogLevel::kWarning, options_.rank,
         fmt::format("rejected a connection to {} from {} ({} so far)", address().ToString(),

@@ -77,6 +77,9 @@ class Acceptor {
     bool has_sent = false;
 
     TimePoint deadline() const { return since + kHandshakeTimeout; }
+    Status MakeError(StatusCode code, const char* text) const {
+      return {code, address + ": " + text};
+    }
   };
   using PendingMap = std::map<std::uint64_t, PendingConnection>;  // oldest first
 
@@ -89,7 +92,8 @@ class Acceptor {
   void AddPending(UniqueFd socket);
   bool BeginHandshake(PendingConnection& connection);  // false if the hello is incomplete
   void Advance(std::uint64_t id, std::vector<AcceptedConnection>& completed);
-  void Reject(PendingMap::iterator connection, const Status& cause, bool is_logged = true);
+  // `error` must start with the peer's address.
+  void Reject(PendingMap::iterator connection, const Status& error, bool is_logged = true);
   void Drop(PendingMap::iterator connection);
 
   TcpListener listener_;

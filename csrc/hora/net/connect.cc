@@ -41,7 +41,9 @@ Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& di
         Now() + (is_busy ? RandomBackoff(deadline) : kHandshakeRetryInterval);
     while (CheckCancelled().ok() && Now() < retry_at)
       poll(nullptr, 0, PollTimeoutMs(NextCancellationCheck(retry_at)));
-    if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
+    if (Status status = CheckCancelled(); !status.ok()) {
+      return Fail(WithPeerName(options.peer_name, status));
+    }
   }
 }
 

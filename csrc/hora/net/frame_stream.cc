@@ -58,8 +58,8 @@ Result<std::optional<std::span<const std::byte>>> FrameStream::Receive() {
       const std::size_t bytes = LoadLittle<std::uint32_t>(length_);
       if (bytes > most_bytes_) {
         return Fail(Error(StatusCode::kInternal,
-                          "it announced a message of {} bytes; {} are allowed", bytes,
-                          most_bytes_));
+                          "{}: the peer sent a message of {} bytes; at most {} are allowed",
+                          peer_name(), bytes, most_bytes_));
       }
       const std::size_t have = received_ - kFrameLengthBytes;
       if (have == bytes) break;

@@ -27,6 +27,7 @@ class FrameStream {
   FrameStream(Channel channel, std::size_t most_bytes);
 
   int fd() const { return channel_.fd(); }
+  const std::string& peer_name() const { return channel_.peer_name(); }
 
   // One frame at a time, as far as the socket takes it at once; the rest by Flush.
   Status Send(Frame frame);

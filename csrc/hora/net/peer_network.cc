@@ -59,8 +59,9 @@ Result<AcceptReply> AwaitAcceptReply(Channel& channel, TimePoint deadline) {
     if (!got) return Fail(got.error());
     if (*got == bytes.size()) return static_cast<AcceptReply>(bytes.front());
     if (!AwaitSocket(channel.fd(), POLLIN, deadline)) {
-      return Fail(
-          Status(StatusCode::kTimeout, "timed out waiting for the peer to accept the channel"));
+      return Fail(Error(StatusCode::kTimeout,
+                        "{}: timed out waiting for the peer to accept the channel",
+                        channel.peer_name()));
     }
   }
 }
@@ -191,19 +192,15 @@ Result<Channel> PeerNetwork::Loop::Connect(int peer, const ChannelId& channel_id
     return Fail(Error(StatusCode::kInternal, "rank {} has no peer {} among {} ranks for {}", rank(),
                       peer, group->addresses.size(), DescribeChannel(channel_id)));
   }
-  Result<Channel> channel = peer > rank() ? AwaitAccepted(peer, channel_id, deadline)
-                                          : DialPeer(peer, channel_id, *group, deadline);
-  if (!channel) return Fail(About(peer, channel_id, *group, channel.error()));
-  return channel;
-}
-
-Status PeerNetwork::Loop::About(int peer, const ChannelId& channel_id, const Group& group,
-                                const Status& cause) const {
-  const std::string address = group.addresses[static_cast<std::size_t>(peer)].ToString();
-  const bool named = cause.message().starts_with(address);
-  return Error(cause, "rank {} has no {} channel to rank {}{}: {}", rank(),
-               DescribeChannel(channel_id), peer, named ? "" : " at " + address, cause.message())
-      .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer));
+  const std::string peer_name = group->addresses[static_cast<std::size_t>(peer)].ToString();
+  const bool dials = peer < rank();
+  Result<Channel> channel = dials ? DialPeer(peer, channel_id, *group, deadline)
+                                  : AwaitAccepted(peer, channel_id, deadline);
+  if (channel) return channel;
+  const Status cause = dials ? channel.error() : WithPeerName(peer_name, channel.error());
+  return Fail(Error(cause, "rank {} has no {} channel to rank {} at {}", rank(),
+                    DescribeChannel(channel_id), peer, cause.message())
+                  .WithReason(ErrorReason::kUnreachable, RankSet::Of(peer)));
 }
 
 Result<Channel> PeerNetwork::Loop::AwaitAccepted(int peer, const ChannelId& channel_id,
@@ -238,7 +235,10 @@ Result<Channel> PeerNetwork::Loop::DialPeer(int peer, const ChannelId& channel_i
     const TimePoint retry_at = Now() + backoff;
     if (retry_at >= deadline) return Fail(Status(StatusCode::kTimeout, last_error));
     if (retry_at >= next_check) {
-      if (Status aborted = CheckAborted(); !aborted.ok()) return Fail(std::move(aborted));
+      if (Status aborted = CheckAborted(); !aborted.ok()) {
+        return Fail(
+            WithPeerName(group.addresses[static_cast<std::size_t>(peer)].ToString(), aborted));
+      }
       next_check = retry_at + kAbortCheckInterval;
     }
     poll(nullptr, 0, PollTimeoutMs(retry_at));
@@ -263,7 +263,8 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
       .role = Handshake::Role::kDialer,
       .security_mode = SecurityModeFor(channel_id),
       .credentials = options_.credentials,
-      .self = {.rank = rank(), .generation = group.generation, .channel_id = channel_id}};
+      .self = {.rank = rank(), .generation = group.generation, .channel_id = channel_id},
+      .peer_name = address.ToString()};
   const TimePoint attempt_deadline = std::min(deadline, Now() + kHandshakeTimeout);
   PeerInfo remote;
   Result<Channel> channel = Handshake::Run(std::move(*socket), options, attempt_deadline, &remote);
@@ -271,15 +272,16 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
     return Fail(std::move(channel.error()));
   }
   if (!channel) return retry(channel.error().message());
+  const std::string& name = options.peer_name;
   if (remote.rank != peer) {
-    return Fail(Error(StatusCode::kPeerFailed, "rank {} listens there instead", remote.rank));
+    return Fail(
+        Error(StatusCode::kPeerFailed, "{}: rank {} listens there instead", name, remote.rank));
   }
   if (remote.generation > group.generation) {
-    return Fail(
-        Error(StatusCode::kPeerFailed,
-              "the peer is in generation {}, this process still in {}: the other ranks have "
-              "re-rendezvoused without this process",
-              remote.generation, group.generation));
+    return Fail(Error(StatusCode::kPeerFailed,
+                      "{}: the peer is in generation {}, this process still in {}: the other ranks "
+                      "have completed a new rendezvous without this process",
+                      name, remote.generation, group.generation));
   }
   const Result<AcceptReply> reply = AwaitAcceptReply(*channel, attempt_deadline);
   if (!reply) return retry(reply.error().message());
@@ -287,19 +289,19 @@ Result<std::optional<Channel>> PeerNetwork::Loop::TryToDial(int peer, const Chan
     case AcceptReply::kAccepted:
       return std::optional<Channel>(std::move(*channel));
     case AcceptReply::kOtherGeneration:
-      return retry(fmt::format(
-          "the peer is in generation {}, this process in {}: the peer has not completed "
-          "the last rendezvous",
-          remote.generation, group.generation));
+      return retry(
+          fmt::format("{}: the peer is in generation {}, this process in {}: the peer has not "
+                      "completed the last rendezvous",
+                      name, remote.generation, group.generation));
     case AcceptReply::kAtCapacity:
-      return retry("the peer has too many unclaimed connections");
+      return retry(name + ": the peer has too many unclaimed connections");
     case AcceptReply::kInvalidChannel:
       break;
   }
   return Fail(Error(StatusCode::kInternal,
-                    "the peer rejected this channel (reply {}); check that all ranks were "
+                    "{}: the peer rejected this channel (reply {}); check that all ranks were "
                     "started with the same settings",
-                    static_cast<int>(*reply)));
+                    name, static_cast<int>(*reply)));
 }
 
 Result<std::unique_ptr<PeerNetwork>> PeerNetwork::Open(PeerNetworkOptions options) {

@@ -57,7 +57,7 @@ class PeerNetwork::Loop {
   void PollAcceptor();
   AcceptReply CheckAdmission(const AcceptedConnection& accepted, const Group& group);
 
-  // Run on the caller's thread.
+  // Run on the caller's thread. Errors of DialPeer and TryToDial start with the peer's address.
   Result<Channel> AwaitAccepted(int peer, const ChannelId& channel_id, TimePoint deadline);
   Result<Channel> DialPeer(int peer, const ChannelId& channel_id, const Group& group,
                            TimePoint deadline);
@@ -67,8 +67,6 @@ class PeerNetwork::Loop {
                                            std::string& last_error);
   Status CheckAborted() const { return abort_check_ == nullptr ? Status::Ok() : abort_check_(); }
   SecurityMode SecurityModeFor(const ChannelId& channel_id) const;
-  Status About(int peer, const ChannelId& channel_id, const Group& group,
-               const Status& cause) const;
   std::shared_ptr<const Group> group();
 
   const PeerNetworkOptions options_;

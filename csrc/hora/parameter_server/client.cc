@@ -168,7 +168,9 @@ Status ParameterClient::Impl::Connect(Link& link) {
   const TimePoint deadline = link.lost_at.value_or(Now()) + options_.reconnect_timeout;
   const auto dial = [&]() -> Result<UniqueFd> {
     for (;;) {
-      if (Status status = options_.interrupted(); !status.ok()) return Fail(std::move(status));
+      if (Status status = options_.interrupted(); !status.ok()) {
+        return Fail(WithPeerName(link.address.ToString(), status));
+      }
       const TimePoint until = std::min(deadline, Now() + kInterruptCheckInterval);
       Result<UniqueFd> socket = Dial(link.address, until);
       if (socket || Now() < until || until == deadline) return socket;
@@ -180,12 +182,13 @@ Status ParameterClient::Impl::Connect(Link& link) {
       .credentials = options_.credentials,
       .self = {.rank = options_.rank,
                .generation = 0,
-               .channel_id = {.kind = ChannelId::Kind::kParameters}}};
+               .channel_id = {.kind = ChannelId::Kind::kParameters}},
+      .peer_name = link.address.ToString()};
   const Duration timeout = link.lost_at ? options_.reconnect_timeout : kFirstHandshakeRetry;
   Result<Channel> channel = ConnectAuthenticated(dial, handshake, deadline, timeout);
   if (!channel) {
-    return Error(channel.error(), "the parameter server at {} cannot be reached: {}",
-                 link.address.ToString(), channel.error().message());
+    return Error(channel.error(), "cannot reach the parameter server at {}",
+                 channel.error().message());
   }
   link.stream.emplace(std::move(*channel), kMaxServerMessageBytes);
   link.unseeded.clear();
@@ -229,7 +232,7 @@ Status ParameterClient::Impl::Receive(Link& link) {
     if (!frame) return frame.error();
     if (!frame->has_value()) return Status::Ok();
     const Result<ServerMessage> message = DecodeServerMessage(**frame);
-    if (!message) return message.error();
+    if (!message) return WithPeerName(link.stream->peer_name(), message.error());
     link.last_reply = Now();
     if (const auto* error = std::get_if<ErrorMessage>(&*message)) {
       return Error(static_cast<StatusCode>(error->code), "the parameter server at {}: {}",

@@ -39,6 +39,11 @@ std::uint32_t RequestTimeoutMs(TimePoint deadline) {
       std::clamp<std::int64_t>(left, 0, std::numeric_limits<std::uint32_t>::max()));
 }
 
+// `cause` must start with the store's address.
+Status WithStorePrefix(const Status& cause) {
+  return Error(cause, "the store at {}", cause.message());
+}
+
 class StoreClient final : public Store {
  public:
   StoreClient(const SocketAddress& address, int rank, const JobCredentials& credentials,
@@ -50,7 +55,8 @@ class StoreClient final : public Store {
                                    .key = credentials.key},
                    .self = {.rank = rank,
                             .generation = JobAttempt::Of(credentials.job_id).number,
-                            .channel_id = {}}} {}
+                            .channel_id = {}},
+                   .peer_name = address.ToString()} {}
 
   Status Connect(TimePoint deadline, bool wait_for_server);
 
@@ -66,7 +72,9 @@ class StoreClient final : public Store {
   Result<StoreMessage> RoundTrip(const StoreMessage& request, TimePoint deadline);
   Result<StoreMessage> AwaitReply(TimePoint deadline);
   Result<UniqueFd> DialWithWarning(TimePoint deadline);
-  Status About(const Status& cause) const;
+  Status StoreError(const Status& cause) const {
+    return WithStorePrefix(WithPeerName(handshake_.peer_name, cause));
+  }
 
   const SocketAddress address_;
   const Handshake::Options handshake_;
@@ -85,7 +93,7 @@ Status StoreClient::Connect(TimePoint deadline, bool wait_for_server) {
                            : Dial(address_, deadline, /*retry_refused=*/false);
   };
   Result<Channel> channel = ConnectAuthenticated(dial, handshake_, deadline);
-  if (!channel) return About(channel.error());
+  if (!channel) return WithStorePrefix(channel.error());
   stream_.emplace(std::move(*channel), kMaxStoreReplyBytes);
   return Status::Ok();
 }
@@ -121,8 +129,8 @@ Result<RendezvousResult> StoreClient::Rendezvous(int rank, int size, const std::
       });
   if (!reply) return Fail(std::move(reply.error()));
   if (reply->payloads.size() != static_cast<std::size_t>(size)) {
-    return Fail(About(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
-                            reply->payloads.size(), size)));
+    return Fail(StoreError(Error(StatusCode::kInternal, "the reply has {} payloads, expected {}",
+                                 reply->payloads.size(), size)));
   }
   return RendezvousResult{reply->generation, std::move(reply->payloads)};
 }
@@ -159,7 +167,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
   {
     std::unique_lock lock(mutex_);
     if (!idle_.wait_until(lock, deadline, [&] { return !busy_; })) {
-      return Fail(About(
+      return Fail(StoreError(
           Error(StatusCode::kTimeout, "{}: timed out behind the request of another thread", what)));
     }
     busy_ = true;
@@ -183,7 +191,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
   }
   if (ErrorReply* error = std::get_if<ErrorReply>(&*reply)) return Fail(std::move(error->status));
   if (Reply* expected = std::get_if<Reply>(&*reply)) return std::move(*expected);
-  return Fail(About(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));
+  return Fail(StoreError(Error(StatusCode::kInternal, "{}: unexpected reply type", what)));
 }
 
 Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoint deadline) {
@@ -192,31 +200,24 @@ Result<StoreMessage> StoreClient::RoundTrip(const StoreMessage& request, TimePoi
   // Even if sending fails, the store may have sent an error before it closed the connection.
   const Status sent = stream_->Send(std::move(*frame));
   Result<StoreMessage> reply = AwaitReply(deadline);
-  if (!reply && !sent.ok()) return Fail(About(sent));
+  if (!reply && !sent.ok()) return Fail(WithStorePrefix(sent));
   return reply;
 }
 
 Result<StoreMessage> StoreClient::AwaitReply(TimePoint deadline) {
   for (;;) {
     Result<std::optional<StoreMessage>> reply = stream_->Receive();
-    if (!reply) return Fail(About(reply.error()));
+    if (!reply) return Fail(WithStorePrefix(reply.error()));
     if (reply->has_value()) return std::move(**reply);
     const Result<bool> flushed = stream_->Flush();
     const bool is_sending = flushed && !*flushed;
     if (!AwaitSocket(stream_->fd(), is_sending ? POLLIN | POLLOUT : POLLIN, deadline)) {
       if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
-      return Fail(
-          About(Error(StatusCode::kTimeout,
-                      "timed out waiting for a reply; its host may be overloaded or unreachable")));
+      return Fail(StoreError(
+          Error(StatusCode::kTimeout,
+                "timed out waiting for a reply; its host may be overloaded or unreachable")));
     }
   }
-}
-
-// Most causes begin with the address.
-Status StoreClient::About(const Status& cause) const {
-  const std::string address = address_.ToString();
-  const bool named = cause.message().starts_with(address);
-  return Error(cause, "the store at {}{}", named ? "" : address + ": ", cause.message());
 }
 
 }  // namespace

@@ -6,6 +6,7 @@
 
 #include "hora/base/format.h"
 #include "hora/membership/store_generated.h"
+#include "hora/net/socket/io.h"
 #include "hora/wire/limits.h"
 
 namespace hora {
@@ -223,7 +224,7 @@ Result<std::optional<StoreMessage>> StoreStream::Receive() {
   if (!frame) return Fail(frame.error());
   if (!frame->has_value()) return std::nullopt;
   Result<StoreMessage> message = DecodeStoreMessage(**frame);
-  if (!message) return Fail(std::move(message.error()));
+  if (!message) return Fail(WithPeerName(peer_name(), message.error()));
   return std::optional<StoreMessage>(std::move(*message));
 }
 

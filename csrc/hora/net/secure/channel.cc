@@ -7,14 +7,15 @@
 #include "hora/base/format.h"
 #include "hora/net/secure/records.h"
 #include "hora/net/socket/io.h"
-#include "hora/net/socket/tcp_socket.h"
 
 namespace hora {
 
-Channel::Channel(UniqueFd socket, SecurityMode security_mode, std::unique_ptr<Records> records)
-    : socket_(std::move(socket)), protection_(security_mode), records_(std::move(records)) {
-  records_->peer_ = PeerName(socket_.get());
-}
+Channel::Channel(UniqueFd socket, std::string peer_name, SecurityMode security_mode,
+                 std::unique_ptr<Records> records)
+    : socket_(std::move(socket)),
+      peer_name_(std::move(peer_name)),
+      security_mode_(security_mode),
+      records_(std::move(records)) {}
 
 Channel::Channel(Channel&&) noexcept = default;
 Channel& Channel::operator=(Channel&&) noexcept = default;
@@ -24,9 +25,9 @@ template <class T>
 Result<T> Channel::CheckResult(Result<T> result) const {
   if (records_->aborted_.load(std::memory_order_relaxed)) {
     return Fail(
-        Error(StatusCode::kPeerFailed, "{}: connection aborted by this process", records_->peer_));
+        Error(StatusCode::kPeerFailed, "{}: connection aborted by this process", peer_name_));
   }
-  if (!result) return Fail(WithPeerName(records_->peer_, result.error()));
+  if (!result) return Fail(WithPeerName(peer_name_, result.error()));
   return result;
 }
 

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <memory>
 #include <span>
+#include <string>
 
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"
@@ -24,13 +25,15 @@ class Channel {
  public:
   class Records;  // the record layer of one SecurityMode
 
-  Channel(UniqueFd socket, SecurityMode security_mode, std::unique_ptr<Records> records);
+  Channel(UniqueFd socket, std::string peer_name, SecurityMode security_mode,
+          std::unique_ptr<Records> records);
   Channel(Channel&&) noexcept;
   Channel& operator=(Channel&&) noexcept;
   ~Channel();
 
-  SecurityMode security_mode() const { return protection_; }
+  SecurityMode security_mode() const { return security_mode_; }
   int fd() const { return socket_.get(); }
+  const std::string& peer_name() const { return peer_name_; }  // the address that errors start with
 
   // Returns the number of leading bytes accepted, or 0 if the call would block. The next call must
   // start with the remaining bytes, because a record header that covers them may have been sent.
@@ -52,7 +55,8 @@ class Channel {
   Result<T> CheckResult(Result<T> result) const;
 
   UniqueFd socket_;
-  SecurityMode protection_;
+  std::string peer_name_;
+  SecurityMode security_mode_;
   std::unique_ptr<Records> records_;
 };
 

@@ -35,7 +35,9 @@ Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role
 class Handshake::State {
  public:
   State(UniqueFd socket, const Options& options)
-      : socket_(std::move(socket)), options_(options), peer_name_(PeerName(socket_.get())) {}
+      : socket_(std::move(socket)),
+        options_(options),
+        peer_name_(options.peer_name.empty() ? PeerName(socket_.get()) : options.peer_name) {}
   State(const State&) = delete;
 
   Progress Advance();
@@ -279,7 +281,7 @@ Status Handshake::State::MakeRecords() {
 Channel Handshake::State::Take() {
   Check(step_ == Step::kDone && records_ != nullptr,
         "Handshake::Take must be called once, after kDone");
-  return Channel(std::move(socket_), options_.security_mode, std::move(records_));
+  return Channel(std::move(socket_), peer_name_, options_.security_mode, std::move(records_));
 }
 
 Handshake::Handshake(UniqueFd socket, const Options& options)

@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <string>
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
@@ -56,7 +57,8 @@ class Handshake {
     Role role = Role::kDialer;
     SecurityMode security_mode = SecurityMode::kTls;
     JobCredentials credentials;
-    PeerInfo self;  // a listener adopts the dialer's channel id
+    PeerInfo self;            // a listener adopts the dialer's channel id
+    std::string peer_name{};  // the address that errors start with; empty: PeerName(socket)
   };
 
   Handshake(UniqueFd socket, const Options& options);

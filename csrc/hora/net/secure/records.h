@@ -3,7 +3,6 @@
 
 #include <atomic>
 #include <memory>
-#include <string>
 
 #include "hora/base/result.h"
 #include "hora/net/secure/channel.h"
@@ -24,7 +23,6 @@ class Channel::Records {
 
  private:
   friend class Channel;
-  std::string peer_;  // the peer's address, kept because a closed socket no longer has it
   std::atomic<bool> aborted_{false};
 };
 

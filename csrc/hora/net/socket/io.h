@@ -32,6 +32,9 @@ bool IsReady(int fd, short events);  // the same check, without waiting
 bool HasClosed(int fd);
 
 // Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
+//
+// Every error of Dial, Handshake, Channel and FrameStream starts with this prefix. Code above them
+// therefore calls WithPeerName only for errors that it creates, and the address appears once.
 Status WithPeerName(const std::string& peer, const Status& cause);
 
 }  // namespace hora

@@ -182,7 +182,9 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
     if (!retryable || left <= Duration::zero()) {
       return Fail(DialError(to, error));
     }
-    if (Status status = CheckCancelled(); !status.ok()) return Fail(std::move(status));
+    if (Status status = CheckCancelled(); !status.ok()) {
+      return Fail(WithPeerName(to.ToString(), status));
+    }
     SleepUninterrupted(std::min(backoff, left));
     backoff = std::min(2 * backoff, kMaxDialBackoff);
   }

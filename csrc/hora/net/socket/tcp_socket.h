@@ -31,7 +31,7 @@ class TcpListener {
 
 // Connects to `to`, blocking until the deadline at most. Retries while the host is unreachable
 // and, if `retry_refused`, while the connection is refused because the peer may not listen yet.
-// Errors give the reason of the last attempt.
+// Errors start with the address and give the reason of the last attempt.
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
 
 // Returns the peer's address for messages, or "?" if the socket is not connected.
