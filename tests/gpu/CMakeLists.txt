@@ -1,8 +1,8 @@
-# What only a GPU can show; compiled wherever nvcc is found, skipped where no GPU is. `make test-gpu`.
+# Tests that need a GPU (`make test-gpu`). Built if nvcc is found, and skipped without a GPU.
 include(GoogleTest)
 
 file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/*_test.cc")
-# What is asked of every backend is asked of NCCL here as well.
+# Includes the backend conformance checks, to run them against NCCL.
 add_executable(gpu_test ${sources}
                         "${PROJECT_SOURCE_DIR}/tests/cpp/collectives/backend_conformance.cc")
 target_link_libraries(gpu_test PRIVATE hora_collectives hora_simulated_device GTest::gtest_main)

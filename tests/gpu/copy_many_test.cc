@@ -1,4 +1,4 @@
-// Batches of copies against the CPU's kernels.
+// Compares the GPU's batched copies with the CPU kernels.
 #include <algorithm>
 #include <cstring>
 #include <random>
@@ -10,14 +10,14 @@
 namespace hora {
 namespace {
 
-struct Piece {
-  std::size_t from, to;  // bytes
+struct SegmentSpec {
+  std::size_t from, to;  // byte offsets
   std::uint64_t elements;
 };
 
 class CopyManyTest : public GpuTest {
  protected:
-  // Random bits, as they are for whatever is not a float, else of ordinary numbers.
+  // Returns normally distributed floats, or random bits if `any_bits` is set or for other dtypes.
   std::vector<std::byte> Source(DType dtype, std::size_t elements, bool any_bits) {
     std::vector<std::byte> bytes(elements * SizeOf(dtype));
     for (std::byte& byte : bytes) byte = static_cast<std::byte>(random_());
@@ -25,29 +25,29 @@ class CopyManyTest : public GpuTest {
     std::vector<double> values(elements);
     std::normal_distribution<double> normal(0.0, 100.0);
     for (double& value : values) value = normal(random_);
-    const SegmentCopy piece{reinterpret_cast<const std::byte*>(values.data()), bytes.data(),
-                          elements};
-    OnCpu({&piece, 1}, {.from = DType::kFloat64, .to = dtype});
+    const SegmentCopy segment{reinterpret_cast<const std::byte*>(values.data()), bytes.data(),
+                              elements};
+    OnCpu({&segment, 1}, {.from = DType::kFloat64, .to = dtype});
     return bytes;
   }
 
-  // The same on a device of the host's.
-  static void OnCpu(std::span<const SegmentCopy> pieces, const ElementCopy& element) {
+  // Runs the reference copy on the simulated device.
+  static void OnCpu(std::span<const SegmentCopy> segments, const ElementCopy& element) {
     const auto cpu = std::make_shared<SimulatedDevice>();
     auto stream = OwnedStream::Create(cpu, 0, false);
     const auto events = std::make_shared<EventPool>(cpu, 0);
     const auto event = events->Take();
     ASSERT_TRUE(stream && event);
-    Expect(cpu->CopyMany(pieces, element, stream->get()));
+    Expect(cpu->CopyMany(segments, element, stream->get()));
     Expect(cpu->Record(**event, stream->get()));
     Expect(cpu->Await(**event, Soon()));
   }
 
-  void Check(const std::vector<Piece>& pieces, const ElementCopy& element, bool any_bits) {
+  void Check(const std::vector<SegmentSpec>& segments, const ElementCopy& element, bool any_bits) {
     std::size_t from_bytes = 0, to_bytes = 0;
-    for (const Piece& piece : pieces) {
-      from_bytes = std::max(from_bytes, piece.from + piece.elements * SizeOf(element.from));
-      to_bytes = std::max(to_bytes, piece.to + piece.elements * SizeOf(element.to));
+    for (const SegmentSpec& segment : segments) {
+      from_bytes = std::max(from_bytes, segment.from + segment.elements * SizeOf(element.from));
+      to_bytes = std::max(to_bytes, segment.to + segment.elements * SizeOf(element.to));
     }
     const std::vector<std::byte> source =
         Source(element.from, (from_bytes + 15) / SizeOf(element.from) + 1, any_bits);
@@ -55,9 +55,10 @@ class CopyManyTest : public GpuTest {
     std::byte* const from = Upload(source);
     std::byte* const to = Upload(expected);
     std::vector<SegmentCopy> on_gpu, on_cpu;
-    for (const Piece& piece : pieces) {
-      on_gpu.push_back({from + piece.from, to + piece.to, piece.elements});
-      on_cpu.push_back({source.data() + piece.from, expected.data() + piece.to, piece.elements});
+    for (const SegmentSpec& segment : segments) {
+      on_gpu.push_back({from + segment.from, to + segment.to, segment.elements});
+      on_cpu.push_back(
+          {source.data() + segment.from, expected.data() + segment.to, segment.elements});
     }
     OnCpu(on_cpu, element);
     Expect(gpu_->CopyMany(on_gpu, element, stream()));
@@ -68,17 +69,17 @@ class CopyManyTest : public GpuTest {
         << " / " << element.divisor << ": byte " << differ.first - result.begin();
   }
 
-  // Pieces one after the other, with a gap here and there, so that addresses are of all kinds.
-  std::vector<Piece> Awkward(DType from, DType to, std::size_t count) {
-    std::vector<Piece> pieces;
+  // Returns consecutive segments with random gaps, which produce all alignments.
+  std::vector<SegmentSpec> RandomSegments(DType from, DType to, std::size_t count) {
+    std::vector<SegmentSpec> segments;
     std::size_t from_at = 0, to_at = 0;
     for (std::size_t i = 0; i < count; ++i) {
       const std::uint64_t elements = random_() % 10 == 0 ? random_() % 30'000 : random_() % 70;
-      pieces.push_back({from_at, to_at, elements});
+      segments.push_back({from_at, to_at, elements});
       from_at += (elements + random_() % 3) * SizeOf(from);
       to_at += (elements + random_() % 3) * SizeOf(to);
     }
-    return pieces;
+    return segments;
   }
 
   std::mt19937 random_{99};
@@ -89,7 +90,7 @@ constexpr DType kFloats[] = {DType::kFloat16, DType::kBFloat16, DType::kFloat32,
 TEST_F(CopyManyTest, CopiesEveryType) {
   for (int dtype = 0; dtype < kDTypeCount; ++dtype) {
     const auto type = static_cast<DType>(dtype);
-    Check(Awkward(type, type, 100), {.from = type, .to = type}, true);
+    Check(RandomSegments(type, type, 100), {.from = type, .to = type}, true);
   }
 }
 
@@ -99,7 +100,7 @@ TEST_F(CopyManyTest, CastsAndScalesAllFloats) {
       for (const double scale : {1.0, 0.3, -2.0}) {
         for (const int divisor : {1, 3}) {
           const ElementCopy element{.from = from, .to = to, .scale = scale, .divisor = divisor};
-          Check(Awkward(from, to, 60), element, from == to);
+          Check(RandomSegments(from, to, 60), element, from == to);
         }
       }
     }
@@ -114,7 +115,7 @@ TEST_F(CopyManyTest, ScalesEveryReducibleType) {
       for (const int divisor : {1, 3}) {
         if (type == DType::kBool && divisor != 1) continue;
         const ElementCopy element{.from = type, .to = type, .scale = scale, .divisor = divisor};
-        Check(Awkward(type, type, 60), element, true);
+        Check(RandomSegments(type, type, 60), element, true);
       }
     }
   }
@@ -126,16 +127,16 @@ TEST_F(CopyManyTest, CopiesAtAnyAddress) {
       Check({{from, to, 40'000}}, {.from = DType::kUInt8, .to = DType::kUInt8}, true);
     }
   }
-  for (std::size_t shift = 0; shift < 8; ++shift) {  // also between elements
+  for (std::size_t shift = 0; shift < 8; ++shift) {  // also misaligned elements
     Check({{shift, 0, 5000}}, {.from = DType::kFloat32, .to = DType::kFloat16}, false);
     Check({{0, shift, 5000}}, {.from = DType::kFloat16, .to = DType::kFloat32}, false);
   }
 }
 
-TEST_F(CopyManyTest, CopiesThousandsOfPieces) {
+TEST_F(CopyManyTest, CopiesThousandsOfSegments) {
   for (const std::size_t count : {0u, 1u, 63u, 64u, 65u, 1023u, 1024u, 1025u, 5000u}) {
-    Check(Awkward(DType::kFloat32, DType::kFloat32, count), {}, true);
-    Check(Awkward(DType::kFloat32, DType::kBFloat16, count),
+    Check(RandomSegments(DType::kFloat32, DType::kFloat32, count), {}, true);
+    Check(RandomSegments(DType::kFloat32, DType::kBFloat16, count),
           {.from = DType::kFloat32, .to = DType::kBFloat16}, false);
   }
 }
@@ -148,8 +149,8 @@ TEST_F(CopyManyTest, CopiesMoreThanFourGigabytes) {
   const std::byte zero{0}, one{1};
   Expect(gpu_->Fill(source->data(), {&one, 1}, kBytes, stream()));
   Expect(gpu_->Fill(destination->data(), {&zero, 1}, kBytes, stream()));
-  const SegmentCopy piece{source->data(), destination->data(), kBytes};
-  Expect(gpu_->CopyMany({&piece, 1}, {.from = DType::kInt8, .to = DType::kInt8}, stream()));
+  const SegmentCopy segment{source->data(), destination->data(), kBytes};
+  Expect(gpu_->CopyMany({&segment, 1}, {.from = DType::kInt8, .to = DType::kInt8}, stream()));
   EXPECT_EQ(Download(destination->data() + kBytes - 20'000, 20'000),
             std::vector<std::byte>(20'000, one));
 }
@@ -159,18 +160,18 @@ TEST_F(CopyManyTest, ScalesInPlace) {
   std::vector<std::byte> bytes(values.size() * 4);
   std::memcpy(bytes.data(), values.data(), bytes.size());
   std::byte* const memory = Upload(bytes);
-  const SegmentCopy piece{memory, memory, values.size()};
-  Expect(gpu_->CopyMany({&piece, 1}, {.scale = 2.0}, stream()));
+  const SegmentCopy segment{memory, memory, values.size()};
+  Expect(gpu_->CopyMany({&segment, 1}, {.scale = 2.0}, stream()));
   std::fill(values.begin(), values.end(), 6.0f);
   std::memcpy(bytes.data(), values.data(), bytes.size());
   EXPECT_EQ(Download(memory, bytes.size()), bytes);
 }
 
-TEST_F(CopyManyTest, RefusesCastsOfIntegers) {
+TEST_F(CopyManyTest, RejectsCastsOfIntegers) {
   std::byte* const memory = Upload(std::vector<std::byte>(100));
-  const SegmentCopy piece{memory, memory, 1};
+  const SegmentCopy segment{memory, memory, 1};
   const Status status =
-      gpu_->CopyMany({&piece, 1}, {.from = DType::kInt32, .to = DType::kFloat32}, stream());
+      gpu_->CopyMany({&segment, 1}, {.from = DType::kInt32, .to = DType::kFloat32}, stream());
   EXPECT_EQ(status.code(), StatusCode::kResource);
 }
 

@@ -1,4 +1,4 @@
-// A GPU and a stream for each test; the test is skipped where there is none.
+// A fixture that provides a GPU and a stream, and skips the test if there is no GPU.
 #pragma once
 
 #include <dlfcn.h>
@@ -40,17 +40,17 @@ class GpuTest : public testing::Test {
 
   static void Expect(const Status& status) { ASSERT_TRUE(status.ok()) << status.message(); }
 
-  // Memory of the device with `bytes` in it.
+  // Copies `bytes` to a new device buffer.
   std::byte* Upload(const std::vector<std::byte>& bytes) {
     memory_.push_back(std::make_unique<DeviceBuffer>(gpu_, 0));
-    const auto room = memory_.back()->Reserve(bytes.size() + 1);
-    if (!room) {
-      ADD_FAILURE() << room.error().message();
+    const auto buffer = memory_.back()->Reserve(bytes.size() + 1);
+    if (!buffer) {
+      ADD_FAILURE() << buffer.error().message();
       return nullptr;
     }
-    Expect(gpu_->Copy(room->data(), bytes.data(), bytes.size(), stream()));
+    Expect(gpu_->Copy(buffer->data(), bytes.data(), bytes.size(), stream()));
     Finish();
-    return room->data();
+    return buffer->data();
   }
 
   std::vector<std::byte> Download(const std::byte* from, std::size_t bytes) {
@@ -68,7 +68,7 @@ class GpuTest : public testing::Test {
   std::vector<std::unique_ptr<DeviceBuffer>> memory_;
 };
 
-// The plugin's functions themselves; OpenCuda has opened it.
+// Returns the plugin's raw function table.
 inline const hora_cuda* CudaFunctions() {
   const std::string path = std::string(HORA_PLUGINS) + "/hora_cuda.so";
   void* const library = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL);

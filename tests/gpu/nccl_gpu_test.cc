@@ -1,5 +1,6 @@
-// NCCL itself, as far as one GPU goes: a rank by itself that calls it for everything. With the fake
-// NCCL of tests/cpp/collectives the same runs without a GPU.
+// Tests the real NCCL with a single rank. tests/cpp/collectives runs the same checks against the
+// fake
+// NCCL, without a GPU.
 #include <cstdlib>
 #include <thread>
 
@@ -16,18 +17,18 @@ class NcclGpuTest : public GpuTest {
     if (IsSkipped() || HasFatalFailure()) return;
     const char* const named = std::getenv("HORA_NCCL_LIBRARY");
     const auto library = NcclLibrary::Open({named == nullptr ? "libnccl.so.2" : named});
-    if (!library) GTEST_SKIP() << library.error().message() << "; HORA_NCCL_LIBRARY names a file";
+    if (!library) GTEST_SKIP() << library.error().message() << "; set HORA_NCCL_LIBRARY";
     nccl_ = *library;
   }
 
   std::shared_ptr<const NcclLibrary> nccl_;
 };
 
-TEST_F(NcclGpuTest, DoesAllOfItAlone) { ExpectNcclSingleRankConformance(gpu_, nccl_); }
+TEST_F(NcclGpuTest, SingleRankPassesConformance) { ExpectNcclSingleRankConformance(gpu_, nccl_); }
 
-TEST_F(NcclGpuTest, LeavesTheCallersDeviceAsItIs) {
+TEST_F(NcclGpuTest, PreservesTheCallersDevice) {
   if (gpu_->device_count() < 2) GTEST_SKIP() << "there is one GPU only";
-  std::thread caller([&] {  // a thread of its own: devices are the thread's
+  std::thread caller([&] {  // a new thread, because the current device is per thread
     NcclSingleRank group(gpu_, nccl_);
     ASSERT_TRUE(group.is_there());
     Expect(gpu_->MakeCurrent(1));

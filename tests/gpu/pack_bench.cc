@@ -1,6 +1,6 @@
-// How fast the gradients of ResNet-50 get into one buffer and out again: by one launch each, by one
-// copy per tensor, and what a device copies at all. Prints one line of JSON per way; bytes are
-// counted as read and as written.
+// Benchmarks packing and unpacking ResNet-50's gradients: batched copies, one copy per tensor, and
+// the device's peak bandwidth. Prints one JSON line per method. Counts bytes read plus bytes
+// written.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -58,7 +58,7 @@ class Bench {
         tensors_(gpu_, 0),
         fused_(gpu_, 0) {}
 
-  // The median of rounds, each of several calls in a row: seconds per call.
+  // Returns the seconds per call: the median over several rounds of back-to-back calls.
   double Seconds(const std::function<void()>& call) {
     constexpr int kRounds = 11, kCalls = 20;
     std::vector<double> seconds;
@@ -89,9 +89,9 @@ class Bench {
     const std::span<std::byte> fused = Value(fused_.Reserve(1u << 30));
     for (const std::uint64_t count : elements) {
       std::byte* const tensor = tensors.data() + tensor_bytes;
-      std::byte* const place = fused.data() + fused_bytes;
-      pack.push_back({tensor, place, count});
-      unpack.push_back({place, tensor, count});
+      std::byte* const slot = fused.data() + fused_bytes;
+      pack.push_back({tensor, slot, count});
+      unpack.push_back({slot, tensor, count});
       bytes += 4 * count;
       tensor_bytes += (4 * count + kTensorAlignment - 1) / kTensorAlignment * kTensorAlignment;
       fused_bytes += (4 * count + kFusedAlignment - 1) / kFusedAlignment * kFusedAlignment;
@@ -115,9 +115,9 @@ class Bench {
              Expect(gpu_->CopyMany(unpack, widen, stream));
            }));
     Report("one copy per tensor, there and back", 4 * bytes, Seconds([&] {
-             for (const auto* pieces : {&pack, &unpack}) {
-               for (const SegmentCopy& piece : *pieces) {
-                 Expect(gpu_->Copy(piece.to, piece.from, 4 * piece.elements, stream));
+             for (const auto* segments : {&pack, &unpack}) {
+               for (const SegmentCopy& segment : *segments) {
+                 Expect(gpu_->Copy(segment.to, segment.from, 4 * segment.elements, stream));
                }
              }
            }));

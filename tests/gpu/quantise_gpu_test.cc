@@ -1,4 +1,4 @@
-// Quantised blocks have the bits that the CPU gives them.
+// Checks that GPU quantization is bitwise identical to the CPU's.
 #include <cmath>
 #include <cstring>
 #include <limits>
@@ -56,7 +56,7 @@ class QuantizeGpuTest : public GpuTest {
   std::mt19937 random_{5};
 };
 
-TEST_F(QuantizeGpuTest, HasTheBitsOfTheCpu) {
+TEST_F(QuantizeGpuTest, MatchesTheCpuBitwise) {
   for (const QuantizedFormat& format : {kInt8Blocks, kInt4Blocks}) {
     for (const DType dtype : {DType::kFloat32, DType::kFloat16, DType::kBFloat16}) {
       for (const std::size_t elements :
@@ -67,7 +67,7 @@ TEST_F(QuantizeGpuTest, HasTheBitsOfTheCpu) {
   }
 }
 
-TEST_F(QuantizeGpuTest, RefusesOtherBlocks) {
+TEST_F(QuantizeGpuTest, RejectsUnsupportedBlockSizes) {
   const hora_cuda_blocks blocks{.dtype = 0, .bits = 8, .block = 100};
   hora_cuda_error error{};
   EXPECT_NE(CudaFunctions()->quantize(nullptr, nullptr, 1, &blocks, stream().native, &error), 0);

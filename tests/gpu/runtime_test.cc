@@ -8,8 +8,8 @@
 namespace hora {
 namespace {
 
-// Also where there is no GPU, and there first of all.
-TEST(CudaPlugin, OpensOrSaysWhatIsMissing) {
+// Runs without a GPU too, which is its main purpose.
+TEST(CudaPlugin, OpensOrReportsWhatIsMissing) {
   const auto runtime = OpenCuda(HORA_PLUGINS);
   if (runtime) {
     EXPECT_GE((*runtime)->device_count(), 1);
@@ -37,7 +37,7 @@ TEST(CudaPlugin, HasEveryFunction) {
 
 using GpuRuntimeTest = GpuTest;
 
-TEST_F(GpuRuntimeTest, KnowsItsDevices) {
+TEST_F(GpuRuntimeTest, ReportsDeviceProperties) {
   for (int device = 0; device < gpu_->device_count(); ++device) {
     const auto properties = gpu_->GetProperties(device);
     ASSERT_TRUE(properties) << properties.error().message();
@@ -71,7 +71,7 @@ TEST_F(GpuRuntimeTest, AStreamWaitsForAnEventOfAnother) {
   EXPECT_TRUE(*gpu_->IsDone(**filled));
 }
 
-TEST_F(GpuRuntimeTest, AwaitKeepsItsDeadline) {
+TEST_F(GpuRuntimeTest, AwaitHonorsItsDeadline) {
   constexpr std::size_t kBytes = 1u << 30;
   std::byte* const memory = Upload(std::vector<std::byte>(kBytes));
   const auto event = events_->Take();
@@ -89,20 +89,20 @@ TEST_F(GpuRuntimeTest, AThreadNeedsNoCurrentDevice) {
     auto stream = OwnedStream::Create(gpu_, device, false);
     const auto events = std::make_shared<EventPool>(gpu_, device);
     DeviceBuffer memory(gpu_, device);
-    const auto room = memory.Reserve(4096);
+    const auto buffer = memory.Reserve(4096);
     const auto event = events->Take();
-    ASSERT_TRUE(stream && room && event);
+    ASSERT_TRUE(stream && buffer && event);
     const std::byte value{3};
-    Expect(gpu_->Fill(room->data(), {&value, 1}, 4096, stream->get()));
+    Expect(gpu_->Fill(buffer->data(), {&value, 1}, 4096, stream->get()));
     Expect(gpu_->Record(**event, stream->get()));
     Expect(gpu_->Await(**event, Soon()));
   });
   thread.join();
 }
 
-TEST_F(GpuRuntimeTest, ADeviceIsCurrentForAScopeOnly) {
+TEST_F(GpuRuntimeTest, DeviceGuardRestoresThePreviousDevice) {
   std::thread thread([&] {
-    EXPECT_EQ(*gpu_->Current(), -1);  // and asking does not change that
+    EXPECT_EQ(*gpu_->Current(), -1);  // the query must not create a context
     EXPECT_EQ(*gpu_->Current(), -1);
     const int last = gpu_->device_count() - 1;
     Expect(gpu_->MakeCurrent(last));
@@ -118,21 +118,21 @@ TEST_F(GpuRuntimeTest, ADeviceIsCurrentForAScopeOnly) {
 
 TEST_F(GpuRuntimeTest, PinnedMemoryIsReadByKernels) {
   const auto pool = std::make_shared<PinnedPool>(gpu_, 1u << 20);
-  const auto piece = pool->Take(10'000);
-  ASSERT_TRUE(piece);
-  std::memset(piece->get(), 0x5A, 10'000);
+  const auto pinned = pool->Take(10'000);
+  ASSERT_TRUE(pinned);
+  std::memset(pinned->get(), 0x5A, 10'000);
   std::byte* const to = Upload(std::vector<std::byte>(10'000));
-  const SegmentCopy copy{piece->get(), to, 10'000};
+  const SegmentCopy copy{pinned->get(), to, 10'000};
   Expect(gpu_->CopyMany({&copy, 1}, {.from = DType::kUInt8, .to = DType::kUInt8}, stream()));
   EXPECT_EQ(Download(to, 10'000), std::vector<std::byte>(10'000, std::byte{0x5A}));
 }
 
-TEST_F(GpuRuntimeTest, TooMuchMemoryIsAnErrorAndNothingElse) {
+TEST_F(GpuRuntimeTest, OutOfMemoryIsRecoverable) {
   const auto memory = gpu_->AllocateDevice(0, std::size_t{1} << 50);
   ASSERT_FALSE(memory);
   EXPECT_EQ(memory.error().code(), StatusCode::kResource);
   EXPECT_NE(memory.error().message().find("cudaErrorMemoryAllocation"), std::string::npos);
-  Upload(std::vector<std::byte>(100));  // goes on
+  Upload(std::vector<std::byte>(100));  // the device still works
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// A job whose throughput depends on its tuning in a known way, on a machine that is never quiet.
+// A simulated job whose throughput is a known function of its tuning, plus noise.
 #pragma once
 
 #include <cmath>
@@ -16,18 +16,18 @@ using Surface = std::function<double(const Tuning&)>;
 class NoisyJob {
  public:
   // `noise`: the standard deviation of a step's speed, as a fraction. One step in `hiccup_every`
-  // takes ten times as long (0: none does).
+  // takes ten times as long; 0 disables this.
   NoisyJob(Surface surface, double noise, unsigned seed, int hiccup_every = 0)
       : surface_(std::move(surface)), noise_(noise), random_(seed), hiccup_every_(hiccup_every) {}
 
-  // Runs steps until the tuner has settled; true when it did within `max_steps`.
+  // Runs steps until the tuner has settled. Returns false if that takes more than `max_steps`.
   bool Run(Tuner& tuner, const Tuning& start, int max_steps) {
     Tuning tuning = start;
     for (int step = 0; step < max_steps && !tuner.settled(); ++step) {
       const double speed = surface_(tuning) * std::exp(noise_ * normal_(random_));
       const bool hiccup = hiccup_every_ > 0 && random_() % hiccup_every_ == 0;
       const std::uint64_t bytes = mixed_sizes ? kBytes >> random_() % 16 : kBytes;
-      const double small = std::pow(static_cast<double>(bytes) / kBytes, 0.3);  // steps are slower
+      const double small = std::pow(static_cast<double>(bytes) / kBytes, 0.3);  // size penalty
       const double seconds = static_cast<double>(bytes) / (speed * small * 1e9) * (hiccup ? 10 : 1);
       const TimePoint began = now_;
       now_ += std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
@@ -39,7 +39,7 @@ class NoisyJob {
     return tuner.settled();
   }
 
-  const Tuning& last() const { return last_; }  // what the job goes on with
+  const Tuning& last() const { return last_; }  // the tuning in effect at the end
 
   Duration idle{0};          // between steps
   bool mixed_sizes = false;  // steps of 2 KiB to 64 MiB, at random

@@ -23,7 +23,7 @@ double Distance(std::uint64_t value, std::uint64_t from) {
          std::log2(static_cast<double>(from));
 }
 
-// Best with chunks of 32 KiB and a cut-over at 16 KiB; one doubling off costs 10 %.
+// Peaks at 32 KiB chunks and a 16 KiB small-allreduce limit. Each factor of two costs 10%.
 double Hill(const Tuning& tuning) {
   const double chunk = Distance(tuning.chunk_bytes, 32 * kKiB);
   const double small = Distance(tuning.small_allreduce_bytes, 16 * kKiB);
@@ -42,7 +42,7 @@ TEST(Tuner, ClimbsTheHillWithoutNoise) {
   EXPECT_EQ(job.last(), tuner.best());
 }
 
-TEST(Tuner, TriesNoSmallerChunksThanItMay) {
+TEST(Tuner, RespectsTheMinimumChunkSize) {
   TunerOptions options = Options();
   options.min_chunk_bytes = 64 * kKiB;
   Tuner tuner(options);
@@ -81,7 +81,7 @@ TEST(Tuner, IsNotMisledByHiccups) {
   EXPECT_GE(good, 90);
 }
 
-TEST(Tuner, KeepsTheStartWhereNothingHelps) {
+TEST(Tuner, KeepsTheStartOnAFlatSurface) {
   int kept = 0;
   for (unsigned seed = 0; seed < 200; ++seed) {
     Tuner tuner(Options());
@@ -89,7 +89,7 @@ TEST(Tuner, KeepsTheStartWhereNothingHelps) {
     ASSERT_TRUE(job.Run(tuner, kStart, kManySteps));
     kept += tuner.best() == kStart ? 1 : 0;
   }
-  EXPECT_GE(kept, 190);  // where nothing helps, moving does no harm either
+  EXPECT_GE(kept, 190);  // a rare move is harmless on a flat surface
 }
 
 TEST(Tuner, IsNotMisledByTheMixOfSizes) {
@@ -113,7 +113,7 @@ TEST(Tuner, IsNotMisledByTheMixOfSizes) {
   EXPECT_GE(kept, 90);
 }
 
-TEST(Tuner, GoesBackToTheStartWhenTheBestWasLuck) {
+TEST(Tuner, RevertsToTheStartIfTheFinalCheckFails) {
   // The first candidate looks better until the check, as after a change of the machine's load.
   int samples = 0;
   const Surface fades = [&](const Tuning& tuning) {
@@ -129,7 +129,7 @@ TEST(Tuner, GoesBackToTheStartWhenTheBestWasLuck) {
   EXPECT_EQ(job.last(), kStart);
 }
 
-TEST(Tuner, DoesNotCountTimeInWhichNothingIsExecuted) {
+TEST(Tuner, IgnoresIdleTimeBetweenSteps) {
   Tuner busy(Options());
   Tuner idle(Options());
   NoisyJob first(Hill, 0.02, 7);
@@ -140,7 +140,7 @@ TEST(Tuner, DoesNotCountTimeInWhichNothingIsExecuted) {
   EXPECT_EQ(busy.TakeLog(), idle.TakeLog());
 }
 
-TEST(Tuner, KeepsToItsBudgetOfSamples) {
+TEST(Tuner, StaysWithinItsSampleBudget) {
   TunerOptions options = Options();
   options.max_samples = 25;
   options.warmup_samples = 2;
@@ -148,11 +148,11 @@ TEST(Tuner, KeepsToItsBudgetOfSamples) {
   NoisyJob job(Hill, 0.05, 5);
   ASSERT_TRUE(job.Run(tuner, kStart, kManySteps));
   const std::string log = tuner.TakeLog();
-  // A header, the samples, and one line that says on what the search has settled.
+  // The header, the samples, and one line with the final tuning.
   EXPECT_LE(std::count(log.begin(), log.end(), '\n'), 1 + 2 + 25 + 1);
 }
 
-TEST(Tuner, LeavesStepsOfAnOldTuningOut) {
+TEST(Tuner, SkipsStepsAfterATuningChange) {
   TunerOptions options = Options();
   options.warmup_samples = 0;
   options.steps_per_sample = 2;
@@ -164,7 +164,7 @@ TEST(Tuner, LeavesStepsOfAnOldTuningOut) {
     ASSERT_LT(++until_change, 100);
   }
   static_cast<void>(tuner.TakeLog());
-  for (int step = 0; step < 4; ++step) {  // three to skip, and one of two
+  for (int step = 0; step < 4; ++step) {  // three skipped steps, then half a sample
     tuner.Step(1000, now, now + std::chrono::microseconds(1));
   }
   EXPECT_EQ(tuner.TakeLog(), "");
@@ -188,7 +188,7 @@ TEST(Tuner, StaysInItsBounds) {
   }
 }
 
-// "hora bench plot" knows a log by this line.
+// "hora bench plot" recognizes a log by this header.
 TEST(Tuner, NamesEveryColumnOfItsLog) {
   TunerOptions options = Options();
   options.max_samples = 1;
@@ -204,7 +204,7 @@ TEST(Tuner, NamesEveryColumnOfItsLog) {
   EXPECT_EQ(std::count(first.begin(), first.end(), ','), 9);
 }
 
-TEST(Tuner, ReadsNoChunkAsAWholeWindow) {
+TEST(Tuner, TreatsChunkSizeZeroAsTheWindowSize) {
   TunerOptions options = Options();
   options.start.chunk_bytes = 0;
   EXPECT_EQ(Tuner(options).best().chunk_bytes, options.window_bytes);

@@ -7,20 +7,20 @@
 namespace hora {
 namespace {
 
-TEST(CheckCancelled, IsAskedUntilItIsSo) {
+TEST(CheckCancelled, RunsTheCheckUntilItFails) {
   const TimePoint deadline = Now() + std::chrono::hours(1);
   EXPECT_EQ(NextCancellationCheck(deadline), deadline);
-  int asked = 0;
+  int calls = 0;
   {
-    const CancellationScope interruptible([&asked] {
-      return ++asked < 3 ? Status::Ok() : Status(StatusCode::kShutDown, "called away");
+    const CancellationScope scope([&calls] {
+      return ++calls < 3 ? Status::Ok() : Status(StatusCode::kShutDown, "cancelled");
     });
     EXPECT_LT(NextCancellationCheck(deadline), deadline);
     EXPECT_TRUE(CheckCancelled().ok());
-    std::thread([] { EXPECT_TRUE(CheckCancelled().ok()); }).join();  // nobody asks for this one
+    std::thread([] { EXPECT_TRUE(CheckCancelled().ok()); }).join();  // has no scope
     EXPECT_TRUE(CheckCancelled().ok());
-    for (int i = 0; i < 5; ++i) EXPECT_EQ(CheckCancelled().message(), "called away");
-    EXPECT_EQ(asked, 3);
+    for (int i = 0; i < 5; ++i) EXPECT_EQ(CheckCancelled().message(), "cancelled");
+    EXPECT_EQ(calls, 3);
   }
   EXPECT_TRUE(CheckCancelled().ok());
 }

@@ -13,7 +13,7 @@ cpu_set_t Allowed() {
   return allowed;
 }
 
-TEST(Cores, AThreadLeavesATakenCoreAndMayStillRunOnAll) {
+TEST(CpuAffinity, LeavesATakenCoreAndRestoresTheMask) {
   const cpu_set_t before = Allowed();
   if (CPU_COUNT(&before) < 2) GTEST_SKIP() << "one core";
   const int here = CurrentCore();
@@ -23,7 +23,7 @@ TEST(Cores, AThreadLeavesATakenCoreAndMayStillRunOnAll) {
   EXPECT_TRUE(CPU_EQUAL(&before, &after));
 }
 
-TEST(Cores, StaysWhereAllAreTaken) {
+TEST(CpuAffinity, StaysIfAllCoresAreTaken) {
   EXPECT_FALSE(MoveToCore([](int) { return true; }));
 }
 

@@ -38,11 +38,11 @@ TEST_F(Logging, FollowsTheThreshold) {
   EXPECT_TRUE(LogEnabled(LogLevel::kError));
 }
 
-TEST_F(Logging, OffIsNoLevelToLogAt) {
+TEST_F(Logging, OffSuppressesAllMessages) {
   SetLogLevel(LogLevel::kOff);
   testing::internal::CaptureStderr();
-  Log(LogLevel::kError, 0, "unheard");
-  Log(LogLevel::kOff, 0, "unheard");
+  Log(LogLevel::kError, 0, "suppressed");
+  Log(LogLevel::kOff, 0, "suppressed");
   EXPECT_EQ(testing::internal::GetCapturedStderr(), "");
 }
 
@@ -50,7 +50,7 @@ TEST_F(Logging, SurvivesAClosedStderr) {
   const int saved = dup(STDERR_FILENO);
   ASSERT_GE(saved, 0);
   close(STDERR_FILENO);
-  Log(LogLevel::kError, 0, "into the void");
+  Log(LogLevel::kError, 0, "discarded");
   dup2(saved, STDERR_FILENO);
   close(saved);
 }

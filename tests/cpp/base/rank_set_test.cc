@@ -31,7 +31,7 @@ TEST(RankSet, PrintsRunsAsRanges) {
   EXPECT_EQ(SetOf({62, 63, 64, 65, 200}).ToString(), "62-65, 200");
 }
 
-TEST(RankSet, HoldsAllOfASize) {
+TEST(RankSet, AllOfHoldsEveryRank) {
   for (const int size : {0, 1, 2, 63, 64, 65, 128, 1000}) {
     const RankSet all = RankSet::AllOf(size);
     EXPECT_EQ(all.count(), size);
@@ -41,7 +41,7 @@ TEST(RankSet, HoldsAllOfASize) {
   }
 }
 
-TEST(RankSet, EqualSetsAreEqualHoweverTheyCameAbout) {
+TEST(RankSet, EqualityIgnoresTrailingZeroWords) {
   RankSet set = SetOf({1, 500});
   set.Remove(500);
   EXPECT_EQ(set, RankSet::Of(1));
@@ -53,7 +53,7 @@ TEST(RankSet, EqualSetsAreEqualHoweverTheyCameAbout) {
   EXPECT_EQ(all, RankSet());
 }
 
-TEST(RankSet, UnitesAndSubtracts) {
+TEST(RankSet, ComputesUnionAndDifference) {
   RankSet set = SetOf({0, 70});
   set.Add(SetOf({1, 200}));
   EXPECT_EQ(set, SetOf({0, 1, 70, 200}));

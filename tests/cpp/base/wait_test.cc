@@ -27,28 +27,28 @@ TEST(WaitPolicy, SpinsOnlyWhileEveryRankHasACore) {
   EXPECT_EQ(WaitPolicy::For(3, 2).spins, 0);
 }
 
-TEST(WaitPolicy, StaysAwakeLongerOnACoreOfItsOwn) {
+TEST(WaitPolicy, YieldsLongerWithACorePerRank) {
   EXPECT_GT(WaitPolicy::For(2, 2).yield_for, WaitPolicy::For(3, 2).yield_for);
 }
 
-TEST(Wait, KnowsAtLeastOneCore) { EXPECT_GE(UsableCores(), 1); }
+TEST(Wait, ReportsAtLeastOneUsableCore) { EXPECT_GE(UsableCores(), 1); }
 
-TEST(YieldBackoff, EndWithThePatience) {
+TEST(YieldBackoff, EndsAfterTheYieldPhase) {
   const WaitPolicy policy{.spins = 0, .yield_for = milliseconds(1)};
   const TimePoint begin = In(seconds(0));
-  YieldBackoff turns(policy, begin);
-  for (int i = 0; i < 10; ++i) EXPECT_TRUE(turns.Take(begin + microseconds(100 * i))) << i;
-  EXPECT_FALSE(turns.Take(begin + milliseconds(1)));
+  YieldBackoff backoff(policy, begin);
+  for (int i = 0; i < 10; ++i) EXPECT_TRUE(backoff.Take(begin + microseconds(100 * i))) << i;
+  EXPECT_FALSE(backoff.Take(begin + milliseconds(1)));
 }
 
-TEST(YieldBackoff, EndWhenSomebodyElseKeepsTheCore) {
+TEST(YieldBackoff, EndsWhenAnotherThreadKeepsTheCore) {
   const WaitPolicy policy{.spins = 0, .yield_for = seconds(1)};
   const TimePoint begin = In(seconds(0));
-  YieldBackoff turns(policy, begin);
-  EXPECT_TRUE(turns.Take(begin + microseconds(300)));
-  EXPECT_TRUE(turns.Take(begin + microseconds(600)));
-  EXPECT_FALSE(turns.Take(begin + milliseconds(3)));
-  EXPECT_FALSE(turns.Take(begin + milliseconds(3) + microseconds(1)));
+  YieldBackoff backoff(policy, begin);
+  EXPECT_TRUE(backoff.Take(begin + microseconds(300)));
+  EXPECT_TRUE(backoff.Take(begin + microseconds(600)));
+  EXPECT_FALSE(backoff.Take(begin + milliseconds(3)));
+  EXPECT_FALSE(backoff.Take(begin + milliseconds(3) + microseconds(1)));
 }
 
 TEST(FutexWait, ReturnsAtOnceWhenTheWordHasChanged) {
@@ -63,14 +63,14 @@ TEST(FutexWait, EndsAtItsDeadline) {
   EXPECT_GE(SteadyClock::Instance().Now(), deadline);
 }
 
-TEST(FutexWait, TakesPassedDeadlinesForWhatTheyAre) {
+TEST(FutexWait, ReturnsImmediatelyIfTheDeadlineHasPassed) {
   std::atomic<std::uint32_t> word{0};
   EXPECT_EQ(FutexWait(word, 0, In(seconds(-1))), WakeReason::kDeadline);
   EXPECT_EQ(FutexWait(word, 0, TimePoint(Duration(-5))), WakeReason::kDeadline);
   EXPECT_EQ(FutexWait(word, 0, TimePoint::min()), WakeReason::kDeadline);
 }
 
-// Waits as users of FutexWait do: as long as the word has not changed.
+// Loops on FutexWait, as callers must, until the word changes.
 bool AwaitChange(std::atomic<std::uint32_t>& word, TimePoint deadline) {
   while (word.load() == 0) {
     if (FutexWait(word, 0, deadline) == WakeReason::kDeadline) return word.load() != 0;
@@ -112,34 +112,33 @@ TEST(FutexWake, ReachesAnotherProcess) {
   munmap(shared, sizeof(word));
 }
 
-TEST(SpinUntil, SeesWhatIsReady) {
+TEST(SpinUntil, ReturnsOnceReady) {
   EXPECT_TRUE(SpinUntil(WaitPolicy{}, [] { return true; }));
-  int looks = 0;
-  EXPECT_TRUE(SpinUntil(WaitPolicy{.spins = 10}, [&] { return ++looks == 5; }));
-  EXPECT_EQ(looks, 5);
+  int checks = 0;
+  EXPECT_TRUE(SpinUntil(WaitPolicy{.spins = 10}, [&] { return ++checks == 5; }));
+  EXPECT_EQ(checks, 5);
 }
 
-// When: see YieldBackoff.
-TEST(SpinUntil, LosesPatience) {
-  int looks = 0;
+TEST(SpinUntil, FailsAfterTheYieldPhase) {
+  int checks = 0;
   const WaitPolicy policy{.spins = 3, .yield_for = milliseconds(2)};
-  EXPECT_FALSE(SpinUntil(policy, [&] { return ++looks < 0; }));
-  EXPECT_GE(looks, 5);  // the spins, one after a yield at least, and a last one
+  EXPECT_FALSE(SpinUntil(policy, [&] { return ++checks < 0; }));
+  EXPECT_GE(checks, 5);  // three spins, at least one yield, and the final check
 }
 
-// It may end early when somebody else needs the core, which does not lose a turn.
 TEST(SpinUntil, EndsAtTheDeadline) {
-  int looks = 0;
+  int checks = 0;
   EXPECT_FALSE(SpinUntil(
-      {.spins = 0, .yield_for = seconds(60)}, [&] { return ++looks < 0; }, Now()));
-  EXPECT_EQ(looks, 1);
+      {.spins = 0, .yield_for = seconds(60)}, [&] { return ++checks < 0; }, Now()));
+  EXPECT_EQ(checks, 1);
 }
 
+// SpinUntil may return early if another thread needs the core, so `wait_for` retries.
 TEST(SpinUntil, HandsOverBetweenThreads) {
   std::atomic<int> turn{0};
   const WaitPolicy policy{.yield_for = seconds(60)};
   const TimePoint deadline = In(seconds(60));
-  const auto comes = [&](int wanted) {
+  const auto wait_for = [&](int wanted) {
     while (!SpinUntil(policy, [&] { return turn.load() == wanted; })) {
       if (SteadyClock::Instance().Now() > deadline) return false;
     }
@@ -147,13 +146,13 @@ TEST(SpinUntil, HandsOverBetweenThreads) {
   };
   std::jthread other([&] {
     for (int i = 0; i < 100; ++i) {
-      if (!comes(2 * i + 1)) return;
+      if (!wait_for(2 * i + 1)) return;
       turn.store(2 * i + 2);
     }
   });
   for (int i = 0; i < 100; ++i) {
     turn.store(2 * i + 1);
-    ASSERT_TRUE(comes(2 * i + 2));
+    ASSERT_TRUE(wait_for(2 * i + 2));
   }
 }
 

@@ -19,14 +19,14 @@
 namespace hora {
 namespace {
 
-// What a launch does. Threads of a block may come in any order: here backwards.
+// Emulates a launch. Runs each block's threads in reverse, because their order must not matter.
 template <class Split, class Part>
-void Launch(std::span<const SegmentCopy> pieces, const Part& run) {
+void Launch(std::span<const SegmentCopy> segments, const Part& run) {
   const auto table = std::make_unique<CopyTable<kLargeTableCapacity>>();
-  for (const SegmentCopy& piece : pieces) {
+  for (const SegmentCopy& segment : segments) {
     const std::uint64_t blocks =
-        BlocksOf(Split::Of(piece.from, piece.to, piece.elements), Split::kPerBlock);
-    ASSERT_TRUE(table->Add(piece.from, piece.to, piece.elements, blocks));
+        BlocksOf(Split::Of(segment.from, segment.to, segment.elements), Split::kPerBlock);
+    ASSERT_TRUE(table->Add(segment.from, segment.to, segment.elements, blocks));
   }
   for (std::uint32_t block = 0; block < table->blocks; ++block) {
     for (std::uint32_t thread = kThreadsPerBlock; thread-- > 0;) {
@@ -43,7 +43,7 @@ class CopyBlockTest : public testing::Test {
     return bytes;
   }
 
-  // All finite: what becomes of NaNs is tested by value.
+  // Returns finite values only; NaNs have their own test.
   template <class Element>
   std::vector<std::byte> Elements(std::size_t count) {
     using Stored = typename Element::Stored;
@@ -56,7 +56,7 @@ class CopyBlockTest : public testing::Test {
     return bytes;
   }
 
-  // `operation` over pieces of awkward sizes at awkward addresses against one element at a time.
+  // Compares `operation` over odd-sized, misaligned segments with an element-wise reference.
   template <class Operation>
   void CheckTransform(const Operation& operation, const std::vector<std::byte>& source) {
     using From = typename Operation::From;
@@ -75,15 +75,15 @@ class CopyBlockTest : public testing::Test {
       std::byte* const input = from.data() + shift * sizeof(From) % 17;
       std::byte* const output = to.data() + shift * sizeof(To) % 19;
       std::memcpy(input, source.data(), source.size());
-      std::vector<SegmentCopy> pieces;
+      std::vector<SegmentCopy> segments;
       std::size_t at = 0;
       for (const std::size_t count :
            {std::size_t{1}, std::size_t{7}, std::size_t{30}, std::size_t{5000}, elements - 5038}) {
-        pieces.push_back({input + at * sizeof(From), output + at * sizeof(To), count});
+        segments.push_back({input + at * sizeof(From), output + at * sizeof(To), count});
         at += count;
       }
       Launch<ElementSplit<Operation>>(
-          pieces, [&](const ThreadPart& part) { TransformPart(operation, part); });
+          segments, [&](const ThreadPart& part) { TransformPart(operation, part); });
       ASSERT_EQ(std::memcmp(output, expected.data(), expected.size()), 0) << shift;
       const auto untouched = [](std::byte byte) { return byte == std::byte{0}; };
       ASSERT_TRUE(std::all_of(to.data(), output, untouched));
@@ -91,7 +91,7 @@ class CopyBlockTest : public testing::Test {
     }
   }
 
-  // One element at a time is what a reduction of one source is.
+  // Checks that `Operation` equals a single-source Reduce.
   template <class Operation>
   void CheckAgainstReduce(DType dtype, const std::vector<std::byte>& source) {
     for (const double scale : {1.0, 0.37, -3.0, 1e30}) {
@@ -121,19 +121,19 @@ class CopyBlockTest : public testing::Test {
   std::mt19937 random_{42};
 };
 
-TEST_F(CopyBlockTest, BytesArriveWhereverTheyLie) {
+TEST_F(CopyBlockTest, CopiesBytesAtAnyAlignment) {
   const std::vector<std::byte> source = Bytes(70'000);
   for (std::size_t shifts = 0; shifts < 256; shifts += 5) {
     std::vector<std::byte> to(source.size() + 64);
     const std::byte* const from = source.data() + shifts % 16;
     std::byte* const output = to.data() + shifts / 16;
-    std::vector<SegmentCopy> pieces;
+    std::vector<SegmentCopy> segments;
     std::size_t at = 0;
     for (const std::size_t bytes : {1u, 2u, 15u, 33u, 4096u, 16384u, 49'000u}) {
-      pieces.push_back({from + at, output + at, bytes});
+      segments.push_back({from + at, output + at, bytes});
       at += bytes;
     }
-    Launch<ByteSplit>(pieces, [](const ThreadPart& part) { CopyPart(part); });
+    Launch<ByteSplit>(segments, [](const ThreadPart& part) { CopyPart(part); });
     ASSERT_EQ(std::memcmp(output, from, at), 0) << shifts;
     for (std::size_t i = at; output + i < to.data() + to.size(); ++i) {
       ASSERT_EQ(output[i], std::byte{0});
@@ -141,7 +141,7 @@ TEST_F(CopyBlockTest, BytesArriveWhereverTheyLie) {
   }
 }
 
-TEST_F(CopyBlockTest, CastsArriveWhereverTheyLie) {
+TEST_F(CopyBlockTest, CastsAtAnyAlignment) {
   CheckTransform(CastElement<Float32Element, Float16Element>(0.5, 3),
                  Elements<Float32Element>(12'000));
   CheckTransform(CastElement<Float16Element, Float32Element>(1, 1),
@@ -156,7 +156,7 @@ TEST_F(CopyBlockTest, CastsArriveWhereverTheyLie) {
   CheckTransform(ScaleInteger<std::int8_t>(0.5, 1), Bytes(20'000));
 }
 
-TEST_F(CopyBlockTest, ScalesAsAReductionOfOneSourceDoes) {
+TEST_F(CopyBlockTest, ScalingMatchesSingleSourceReduce) {
   // Random bits: NaNs, infinities and subnormals are among them.
   const std::vector<std::byte> bits = Bytes(16'000);
   CheckAgainstReduce<ScaleElement<Float16Element>>(DType::kFloat16, bits);
@@ -175,7 +175,7 @@ TEST_F(CopyBlockTest, ScalesAsAReductionOfOneSourceDoes) {
   CheckAgainstReduce<ScaleInteger<std::int64_t>>(DType::kInt64, bits);
 }
 
-TEST_F(CopyBlockTest, NotANumberStaysOneInEveryCast) {
+TEST_F(CopyBlockTest, CastsPreserveNaN) {
   const float nan = std::numeric_limits<float>::quiet_NaN();
   EXPECT_EQ((CastElement<Float32Element, Float16Element>(2, 1)(nan)), 0x7E00);
   EXPECT_EQ((CastElement<Float32Element, BFloat16Element>(2, 1)(-nan)), 0x7FC0);

@@ -24,7 +24,7 @@ static_assert(ElementsPerBlock(4, 2) == 4096 && ElementsPerBlock(2, 8) == 2048);
 static_assert(VectorsInFlight(8, 8) == 4 && VectorsInFlight(4, 8) == 2 &&
               VectorsInFlight(8, 2) == 1);
 
-// Whatever the addresses, the three parts make the piece, and vectors are aligned on both sides.
+// For any addresses, head, vectors and tail cover the segment, and the vectors are aligned.
 TEST(SegmentSplit, CoversEveryElementOnceAndAligned) {
   for (const std::uint32_t from_bytes : {1u, 2u, 4u, 8u}) {
     for (const std::uint32_t to_bytes : {1u, 2u, 4u, 8u}) {
@@ -45,8 +45,8 @@ TEST(SegmentSplit, CoversEveryElementOnceAndAligned) {
   }
 }
 
-// A piece goes one by one only where no number of elements makes both addresses even.
-TEST(SegmentSplit, FindsTheVectorsThatThereAre) {
+// The width is 1 only if no head length aligns both addresses.
+TEST(SegmentSplit, UsesVectorsWheneverPossible) {
   for (const std::uint32_t from_bytes : {2u, 4u, 8u}) {
     for (const std::uint32_t to_bytes : {2u, 4u, 8u}) {
       for (unsigned shifts = 0; shifts < 256; ++shifts) {
@@ -61,7 +61,7 @@ TEST(SegmentSplit, FindsTheVectorsThatThereAre) {
   }
 }
 
-TEST(SegmentSplit, BytesGoByTheWidestTypeOfBothAddresses) {
+TEST(SegmentSplit, ByteCopyUsesTheWidestCommonAlignment) {
   for (std::uintptr_t from = kBase; from < kBase + 16; ++from) {
     for (std::uintptr_t to = kBase; to < kBase + 16; ++to) {
       const SegmentSplit split = SplitBytes(from, to, 1000);
@@ -82,10 +82,9 @@ TEST(BlockRange, BlocksFollowEachOtherWithoutGaps) {
     for (const std::uint32_t width : {1u, 4u, 16u}) {
       const SegmentSplit split = SplitAt(width / 2, width, elements);
       const std::uint64_t blocks = BlocksOf(split, 16384);
-      const std::uint64_t looked_at = std::min<std::uint64_t>(blocks, 5);
-      for (std::uint64_t i = 0; i < 2 * looked_at; ++i) {  // the first ones and the last ones
-        const auto block =
-            static_cast<std::uint32_t>(i < looked_at ? i : blocks - (2 * looked_at - i));
+      const std::uint64_t checked = std::min<std::uint64_t>(blocks, 5);
+      for (std::uint64_t i = 0; i < 2 * checked; ++i) {  // the first ones and the last ones
+        const auto block = static_cast<std::uint32_t>(i < checked ? i : blocks - (2 * checked - i));
         const BlockRange range = RangeOf(split, 16384, block);
         ASSERT_EQ(range.first, std::uint64_t{block} * (16384 / width));
         ASSERT_EQ(range.has_head, block == 0);
@@ -97,24 +96,24 @@ TEST(BlockRange, BlocksFollowEachOtherWithoutGaps) {
   }
 }
 
-TEST(CopyTable, FindsThePieceOfEachBlock) {
+TEST(CopyTable, FindsTheSegmentOfEachBlock) {
   std::mt19937 random{7};
   const auto table = std::make_unique<CopyTable<kLargeTableCapacity>>();
-  std::vector<std::uint32_t> piece_of;
-  std::uint32_t piece = 0;
+  std::vector<std::uint32_t> segment_of;
+  std::uint32_t segment = 0;
   while (true) {
     const std::uint64_t blocks = 1 + (random() % 8 == 0 ? random() % 100 : 0);
-    if (!table->Add(nullptr, nullptr, piece, blocks)) break;
-    piece_of.insert(piece_of.end(), blocks, piece++);
+    if (!table->Add(nullptr, nullptr, segment, blocks)) break;
+    segment_of.insert(segment_of.end(), blocks, segment++);
   }
-  EXPECT_EQ(piece, static_cast<std::uint32_t>(kLargeTableCapacity));
-  ASSERT_EQ(table->blocks, piece_of.size());
+  EXPECT_EQ(segment, static_cast<std::uint32_t>(kLargeTableCapacity));
+  ASSERT_EQ(table->blocks, segment_of.size());
   for (std::uint32_t block = 0; block < table->blocks; ++block) {
-    ASSERT_EQ(table->SegmentAt(block), piece_of[block]);
+    ASSERT_EQ(table->SegmentAt(block), segment_of[block]);
   }
 }
 
-TEST(CopyTable, TakesNoMoreBlocksThanAGridHas) {
+TEST(CopyTable, RejectsMoreBlocksThanAGridHolds) {
   CopyTable<kSmallTableCapacity> table;
   EXPECT_TRUE(table.Add(nullptr, nullptr, 1, 0x7FFFFFFF));
   EXPECT_FALSE(table.Add(nullptr, nullptr, 1, 1));
@@ -144,7 +143,7 @@ void CheckLanes() {
   }
 }
 
-TEST(QuantizeLanes, EveryElementIsSomeonesAndEachBlockHasOneLead) {
+TEST(QuantizeLanes, CoverEveryElementAndWriteEachScaleOnce) {
   CheckLanes<QuantizeLanes<8, 256>, 8, 256>();
   CheckLanes<QuantizeLanes<4, 64>, 4, 64>();
   const QuantizeLane far = QuantizeLanes<8, 256>::At(std::uint64_t{1} << 40, 0x7FFFFFFF, 255);

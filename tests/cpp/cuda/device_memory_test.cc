@@ -28,18 +28,18 @@ TEST_F(DeviceMemoryTest, StreamsMoveAndAreDestroyedOnce) {
   const DeviceStream native = first->get();
   OwnedStream moved = std::move(*first);
   EXPECT_EQ(moved.get(), native);
-  EXPECT_EQ(first->get(), DeviceStream{});  // NOLINT: what is left is what is looked at
+  EXPECT_EQ(first->get(), DeviceStream{});  // NOLINT: checks the moved-from state
   moved = std::move(*second);
   EXPECT_NE(moved.get(), native);
 }
 
-TEST_F(DeviceMemoryTest, NoStreamOnAStrangeDevice) {
+TEST_F(DeviceMemoryTest, StreamOnUnknownDeviceFails) {
   const Result<OwnedStream> stream = OwnedStream::Create(device_, 2, false);
   ASSERT_FALSE(stream);
   EXPECT_EQ(stream.error().code(), StatusCode::kInvalidArgument);
 }
 
-TEST_F(DeviceMemoryTest, EventsAreUsedAgain) {
+TEST_F(DeviceMemoryTest, EventsAreReused) {
   const auto pool = std::make_shared<EventPool>(device_, 1);
   DeviceEvent first;
   {
@@ -70,7 +70,7 @@ TEST_F(DeviceMemoryTest, EventsOutliveTheirPool) {
   lease.reset();
 }
 
-TEST_F(DeviceMemoryTest, ALostDeviceGivesNoEvent) {
+TEST_F(DeviceMemoryTest, LostDeviceFailsEventCreation) {
   const auto pool = std::make_shared<EventPool>(device_, 0);
   device_->LoseAfter(1);
   const Result<EventPool::Lease> lease = pool->Take();
@@ -78,7 +78,7 @@ TEST_F(DeviceMemoryTest, ALostDeviceGivesNoEvent) {
   EXPECT_EQ(lease.error().code(), StatusCode::kInternal);
 }
 
-TEST_F(DeviceMemoryTest, EventsGoRoundBetweenThreads) {
+TEST_F(DeviceMemoryTest, EventPoolIsThreadSafe) {
   const auto pool = std::make_shared<EventPool>(device_, 0);
   std::vector<std::thread> threads;
   for (int t = 0; t < 4; ++t) {
@@ -92,7 +92,7 @@ TEST_F(DeviceMemoryTest, EventsGoRoundBetweenThreads) {
   for (std::thread& thread : threads) thread.join();
 }
 
-TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
+TEST_F(DeviceMemoryTest, PinnedMemoryIsCachedBySizeUpToTheLimit) {
   const auto pool = std::make_shared<PinnedPool>(device_, 24u << 10);
   Result<PinnedPool::Buffer> small = pool->Take(5000);
   Result<PinnedPool::Buffer> large = pool->Take(16u << 10);
@@ -102,7 +102,7 @@ TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
   std::byte* const address = small->get();
   small->reset();
   EXPECT_EQ(pool->kept_bytes(), 8u << 10);
-  huge->reset();  // larger than what is kept in all
+  huge->reset();  // exceeds the cache limit
   EXPECT_EQ(device_->allocated_pinned(), 2u);
   large->reset();  // just fits
   EXPECT_EQ(pool->kept_bytes(), 24u << 10);
@@ -117,16 +117,16 @@ TEST_F(DeviceMemoryTest, PinnedMemoryIsKeptBySizeUpToTheLimit) {
 TEST_F(DeviceMemoryTest, PinnedMemoryOutlivesItsPool) {
   auto pool = std::make_shared<PinnedPool>(device_, 1u << 20);
   {
-    const Result<PinnedPool::Buffer> piece = pool->Take(1);
-    ASSERT_TRUE(piece);
-    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(piece->get()) % 64, 0u);
+    const Result<PinnedPool::Buffer> pinned = pool->Take(1);
+    ASSERT_TRUE(pinned);
+    EXPECT_EQ(reinterpret_cast<std::uintptr_t>(pinned->get()) % 64, 0u);
     pool.reset();
     EXPECT_EQ(device_->allocated_pinned(), 1u);
   }
   EXPECT_EQ(device_->allocated_pinned(), 0u);
 }
 
-TEST_F(DeviceMemoryTest, WhatIsKeptMakesRoomWhereMemoryIsShort) {
+TEST_F(DeviceMemoryTest, FailedAllocationEmptiesThePinnedCache) {
   const auto pool = std::make_shared<PinnedPool>(device_, 1u << 20);
   pool->Take(4096)->reset();
   EXPECT_EQ(pool->kept_bytes(), 4096u);
@@ -137,7 +137,7 @@ TEST_F(DeviceMemoryTest, WhatIsKeptMakesRoomWhereMemoryIsShort) {
   EXPECT_EQ(pool->Take(SIZE_MAX).error().code(), StatusCode::kResource);
 }
 
-TEST_F(DeviceMemoryTest, ABufferGrowsWithoutTakingMemoryAwayFromAStream) {
+TEST_F(DeviceMemoryTest, BufferKeepsOutgrownAllocations) {
   {
     DeviceBuffer buffer(device_, 0);
     const Result<std::span<std::byte>> first = buffer.Reserve(1000);
@@ -157,25 +157,25 @@ TEST_F(DeviceMemoryTest, ABufferGrowsWithoutTakingMemoryAwayFromAStream) {
   EXPECT_EQ(device_->allocated_device(), 0u);
 }
 
-TEST_F(DeviceMemoryTest, ABufferMakesDoWithLessAndAsksForRoom) {
-  int asked = 0;
+TEST_F(DeviceMemoryTest, BufferFallsBackToExactSizeThenReclaimsMemory) {
+  int reclaims = 0;
   {
-    DeviceBuffer buffer(device_, 0, [&] { ++asked; });
+    DeviceBuffer buffer(device_, 0, [&] { ++reclaims; });
     ASSERT_TRUE(buffer.Reserve(1000));
     device_->LimitMemory(1500);
-    EXPECT_TRUE(buffer.Reserve(1200));  // and not twice the first
-    EXPECT_EQ(asked, 0);
-    const auto refused = buffer.Reserve(1501);
-    EXPECT_EQ(asked, 1);
-    ASSERT_FALSE(refused);
-    EXPECT_EQ(refused.error().code(), StatusCode::kResource);
+    EXPECT_TRUE(buffer.Reserve(1200));  // doubling would not fit
+    EXPECT_EQ(reclaims, 0);
+    const auto failed = buffer.Reserve(1501);
+    EXPECT_EQ(reclaims, 1);
+    ASSERT_FALSE(failed);
+    EXPECT_EQ(failed.error().code(), StatusCode::kResource);
     for (const char* part : {"cuda:0", "1501 bytes", "HORA_FUSION_THRESHOLD_BYTES"}) {
-      EXPECT_NE(refused.error().message().find(part), std::string::npos) << part;
+      EXPECT_NE(failed.error().message().find(part), std::string::npos) << part;
     }
-    EXPECT_EQ(buffer.Reserve(1200)->size(), 1200u);  // all is as before
+    EXPECT_EQ(buffer.Reserve(1200)->size(), 1200u);  // the buffer is unchanged
     device_->LoseAfter(1);
     EXPECT_EQ(buffer.Reserve(5000).error().code(), StatusCode::kInternal);
-    EXPECT_EQ(asked, 1);  // a lost device is not short of memory
+    EXPECT_EQ(reclaims, 1);  // a lost device is not retried
     device_->LoseAfter(0);
     device_->LimitMemory(SIZE_MAX);
   }

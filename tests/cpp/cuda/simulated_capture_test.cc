@@ -1,4 +1,4 @@
-// The simulated device captures what a CUDA graph would, and refuses what CUDA refuses.
+// Checks that graph capture on the simulated device follows CUDA's rules.
 #include <gtest/gtest.h>
 
 #include <thread>
@@ -45,7 +45,7 @@ TEST_F(SimulatedCaptureTest, RunsNothingBeforeItIsReplayed) {
   }
 }
 
-TEST_F(SimulatedCaptureTest, EventsDrawStreamsIn) {
+TEST_F(SimulatedCaptureTest, WaitingForAnEventJoinsTheCapture) {
   const OwnedStream stream = NewStream(), side = NewStream();
   const EventPool::Lease begin = NewEvent(), end = NewEvent();
   device_->BeginCapture(stream.get());
@@ -61,11 +61,11 @@ TEST_F(SimulatedCaptureTest, EventsDrawStreamsIn) {
   device_->Replay(*graph, stream.get());
   Await(stream);
   EXPECT_EQ(c_, std::byte{1});
-  EXPECT_TRUE(Put(&a_, &b_, side).ok());  // which is free again
+  EXPECT_TRUE(Put(&a_, &b_, side).ok());  // `side` is no longer captured
   Await(side);
 }
 
-TEST_F(SimulatedCaptureTest, FailsWhereNobodyWaitsForAStreamThatWasDrawnIn) {
+TEST_F(SimulatedCaptureTest, FailsIfAForkedStreamIsNotJoined) {
   const OwnedStream stream = NewStream(), side = NewStream();
   const EventPool::Lease begin = NewEvent();
   device_->BeginCapture(stream.get());
@@ -75,7 +75,7 @@ TEST_F(SimulatedCaptureTest, FailsWhereNobodyWaitsForAStreamThatWasDrawnIn) {
   EXPECT_FALSE(device_->EndCapture(stream.get()));
 }
 
-TEST_F(SimulatedCaptureTest, FailsWhereTheHostAsksForItsEvents) {
+TEST_F(SimulatedCaptureTest, FailsIfTheHostQueriesACapturedEvent) {
   const OwnedStream stream = NewStream();
   const EventPool::Lease event = NewEvent();
   for (const bool waits : {true, false}) {
@@ -90,17 +90,17 @@ TEST_F(SimulatedCaptureTest, FailsWhereTheHostAsksForItsEvents) {
   EXPECT_TRUE(device_->Await(*event, Soon()).ok());
 }
 
-TEST_F(SimulatedCaptureTest, FailsWhereItWaitsForWhatIsOutside) {
+TEST_F(SimulatedCaptureTest, FailsIfAStreamWaitsForAnOutsideEvent) {
   const OwnedStream stream = NewStream(), outside = NewStream();
   const EventPool::Lease event = NewEvent();
   device_->BeginCapture(stream.get());
-  EXPECT_TRUE(device_->Wait(stream.get(), *event).ok()) << "nobody has recorded it";
+  EXPECT_TRUE(device_->Wait(stream.get(), *event).ok()) << "the event was never recorded";
   EXPECT_TRUE(device_->Record(*event, outside.get()).ok());
   EXPECT_EQ(device_->Wait(stream.get(), *event).code(), StatusCode::kResource);
   EXPECT_FALSE(device_->EndCapture(stream.get()));
 }
 
-TEST_F(SimulatedCaptureTest, KnowsWhoIsCaptured) {
+TEST_F(SimulatedCaptureTest, IsCapturingReportsEveryCapturedStream) {
   const OwnedStream stream = NewStream(), side = NewStream();
   const EventPool::Lease event = NewEvent();
   EXPECT_FALSE(*device_->IsCapturing(stream.get()));
@@ -114,20 +114,20 @@ TEST_F(SimulatedCaptureTest, KnowsWhoIsCaptured) {
   EXPECT_FALSE(*device_->IsCapturing(stream.get()) || *device_->IsCapturing(side.get()));
 }
 
-// Whether a library may allocate on a thread in `own` mode while a stream is captured in `theirs`,
-// by the same thread or another one; whoever may not has broken the capture.
-bool MayAllocate(SimulatedDevice& device, DeviceStream stream, CaptureMode theirs, CaptureMode own,
-                 bool on_other_thread) {
+// Returns whether a thread in `thread_mode` may allocate during a capture in `capture_mode`. Also
+// checks that a rejected allocation invalidates the capture.
+bool MayAllocate(SimulatedDevice& device, DeviceStream stream, CaptureMode capture_mode,
+                 CaptureMode thread_mode, bool on_other_thread) {
   bool may = false;
   const auto allocate = [&] {
-    const CaptureMode before = device.ExchangeCaptureMode(own);
+    const CaptureMode before = device.ExchangeCaptureMode(thread_mode);
     EXPECT_EQ(before, CaptureMode::kGlobal);
     const Result<std::byte*> memory = device.AllocateMinding(0, 1);
     may = memory.has_value();
     if (may) device.FreeDevice(*memory);
-    EXPECT_EQ(device.ExchangeCaptureMode(before), own);
+    EXPECT_EQ(device.ExchangeCaptureMode(before), thread_mode);
   };
-  device.BeginCapture(stream, theirs);
+  device.BeginCapture(stream, capture_mode);
   if (on_other_thread) {
     std::jthread(allocate).join();
   } else {
@@ -137,11 +137,11 @@ bool MayAllocate(SimulatedDevice& device, DeviceStream stream, CaptureMode their
   return may;
 }
 
-TEST_F(SimulatedCaptureTest, MindsWhatItsModeSays) {
+TEST_F(SimulatedCaptureTest, CaptureModesDecideWhichAllocationsConflict) {
   using enum CaptureMode;
   const OwnedStream stream = NewStream();
-  const auto may = [&](CaptureMode theirs, CaptureMode own, bool on_other_thread) {
-    return MayAllocate(*device_, stream.get(), theirs, own, on_other_thread);
+  const auto may = [&](CaptureMode capture_mode, CaptureMode thread_mode, bool on_other_thread) {
+    return MayAllocate(*device_, stream.get(), capture_mode, thread_mode, on_other_thread);
   };
   for (const bool on_other_thread : {true, false}) {
     EXPECT_FALSE(may(kGlobal, kGlobal, on_other_thread));
@@ -152,11 +152,11 @@ TEST_F(SimulatedCaptureTest, MindsWhatItsModeSays) {
   }
 }
 
-TEST_F(SimulatedCaptureTest, AScopeIsBesideIt) {
+TEST_F(SimulatedCaptureTest, GuardAllowsAllocationDuringACapture) {
   const OwnedStream stream = NewStream();
   device_->BeginCapture(stream.get());
   std::jthread([this] {
-    const CaptureModeGuard beside(*device_);
+    const CaptureModeGuard guard(*device_);
     const Result<std::byte*> memory = device_->AllocateMinding(0, 1);
     ASSERT_TRUE(memory);
     device_->FreeDevice(*memory);

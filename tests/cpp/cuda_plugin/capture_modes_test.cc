@@ -1,5 +1,4 @@
-// The plugin's own code over a CUDA of a few lines, which refuses what CUDA refuses while somebody
-// captures a graph.
+// Runs the plugin's host code against a fake CUDA runtime that enforces the rules of graph capture.
 #include <cuda_runtime_api.h>
 #include <gtest/gtest.h>
 
@@ -16,21 +15,21 @@ namespace {
 struct FakeCuda {
   cudaStreamCaptureMode mode = cudaStreamCaptureModeGlobal;  // of the calling thread
   cudaStreamCaptureStatus capture = cudaStreamCaptureStatusNone;
-  std::vector<std::string> breaking;  // calls that have broken that capture
+  std::vector<std::string> unsafe_calls;  // calls that invalidated the capture
   int exchanges = 0;
-  int streams = 0;  // made in all
+  int streams = 0;  // number created
 } cuda;
 
-// What CUDA's documentation calls potentially unsafe.
+// A call that CUDA's documentation lists as potentially unsafe during a capture.
 cudaError_t Unsafe(const char* what) {
   if (cuda.mode == cudaStreamCaptureModeRelaxed) return cudaSuccess;
-  cuda.breaking.push_back(what);
+  cuda.unsafe_calls.push_back(what);
   return cudaErrorStreamCaptureUnsupported;
 }
 
-int thing = 0;  // whatever a stream, an event or memory is
+int dummy = 0;  // its address stands in for any stream, event or memory
 
-// Contexts as the driver has them: the streams of this test belong to one of their own.
+// Fake driver contexts. Streams belong to a different context than the calling thread.
 int streams_context = 0, threads_context = 0;
 void* current_context = &threads_context;
 std::vector<void*> made_current;
@@ -51,7 +50,7 @@ void* DriverFunction(std::string_view name) {
 
 }  // namespace
 
-// --- CUDA's runtime, as far as the plugin calls it ---
+// --- The parts of the CUDA runtime that the plugin calls ---
 
 extern "C" {
 
@@ -67,12 +66,12 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* 
 }
 cudaError_t cudaEventQuery(cudaEvent_t) { return Unsafe("cudaEventQuery"); }
 cudaError_t cudaMalloc(void** memory, size_t) {
-  *memory = &thing;
+  *memory = &dummy;
   return Unsafe("cudaMalloc");
 }
 cudaError_t cudaFree(void*) { return Unsafe("cudaFree"); }
 cudaError_t cudaHostAlloc(void** memory, size_t, unsigned) {
-  *memory = &thing;
+  *memory = &dummy;
   return Unsafe("cudaHostAlloc");
 }
 cudaError_t cudaFreeHost(void*) { return Unsafe("cudaFreeHost"); }
@@ -92,7 +91,7 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
 }
 cudaError_t cudaStreamWaitEvent(cudaStream_t, cudaEvent_t, unsigned) { return cudaSuccess; }
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
-  return *event = reinterpret_cast<cudaEvent_t>(&thing), cudaSuccess;
+  return *event = reinterpret_cast<cudaEvent_t>(&dummy), cudaSuccess;
 }
 cudaError_t cudaEventDestroy(cudaEvent_t) { return cudaSuccess; }
 cudaError_t cudaEventRecord(cudaEvent_t, cudaStream_t) { return cudaSuccess; }
@@ -113,7 +112,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
 
 namespace hora {
 
-// --- the plugin's kernels, which need nvcc ---
+// --- Stubs for the plugin's kernels, which need nvcc ---
 
 int CopyMany(const hora_cuda_segment*, std::size_t, const hora_cuda_element*, void*,
              hora_cuda_error*) {
@@ -138,28 +137,28 @@ class CaptureModes : public testing::Test {
   hora_cuda_error error_{};
 };
 
-// The runtime's own question for it needs a driver of CUDA 12.8.
-TEST_F(CaptureModes, AStreamsContextIsCurrentForACallOnly) {
+// Uses contexts, because cudaStreamGetDevice needs a CUDA 12.8 driver.
+TEST_F(CaptureModes, StreamContextIsCurrentOnlyDuringTheCall) {
   made_current.clear();
-  EXPECT_EQ(plugin_.copy(&thing, &thing, 1, &thing, &error_), 0) << error_.text;
+  EXPECT_EQ(plugin_.copy(&dummy, &dummy, 1, &dummy, &error_), 0) << error_.text;
   EXPECT_EQ(made_current, (std::vector<void*>{&streams_context, &threads_context}));
 }
 
-TEST_F(CaptureModes, NothingThatOthersCaptureIsBroken) {
+TEST_F(CaptureModes, NoCallInvalidatesAnotherThreadsCapture) {
   void *stream = nullptr, *event = nullptr, *memory = nullptr, *pinned = nullptr;
-  std::int32_t answer = 0;
+  std::int32_t result = 0;
   char text[64];
   hora_cuda_properties properties{};
-  EXPECT_EQ(plugin_.describe(text, sizeof(text), &answer, &error_), 0);
+  EXPECT_EQ(plugin_.describe(text, sizeof(text), &result, &error_), 0);
   EXPECT_EQ(plugin_.get_properties(0, &properties, &error_), 0);
   EXPECT_EQ(plugin_.make_current(0, &error_), 0);
   EXPECT_EQ(plugin_.create_stream(0, 1, &stream, &error_), 0);
   EXPECT_EQ(plugin_.create_event(0, &event, &error_), 0);
   EXPECT_EQ(plugin_.record(event, stream, &error_), 0);
   EXPECT_EQ(plugin_.wait(stream, event, &error_), 0);
-  EXPECT_EQ(plugin_.is_capturing(stream, &answer, &error_), 0);
-  EXPECT_EQ(plugin_.is_done(event, &answer, &error_), 0) << error_.text;
-  EXPECT_EQ(answer, 1);
+  EXPECT_EQ(plugin_.is_capturing(stream, &result, &error_), 0);
+  EXPECT_EQ(plugin_.is_done(event, &result, &error_), 0) << error_.text;
+  EXPECT_EQ(result, 1);
   EXPECT_EQ(plugin_.allocate_device(0, 1, &memory, &error_), 0) << error_.text;
   EXPECT_EQ(plugin_.allocate_pinned(1, &pinned, &error_), 0) << error_.text;
   EXPECT_EQ(plugin_.copy(memory, pinned, 1, stream, &error_), 0);
@@ -167,19 +166,19 @@ TEST_F(CaptureModes, NothingThatOthersCaptureIsBroken) {
   plugin_.free_device(memory);
   plugin_.destroy_event(event);
   plugin_.destroy_stream(stream);
-  EXPECT_EQ(cuda.breaking, std::vector<std::string>{});
-  EXPECT_EQ(cuda.mode, cudaStreamCaptureModeGlobal) << "the thread is as it was";
+  EXPECT_EQ(cuda.unsafe_calls, std::vector<std::string>{});
+  EXPECT_EQ(cuda.mode, cudaStreamCaptureModeGlobal) << "the thread's mode is restored";
 }
 
-TEST_F(CaptureModes, WhatOnlyPutsSomethingOnAStreamChangesNoMode) {
-  plugin_.record(&thing, &thing, &error_);
-  plugin_.wait(&thing, &thing, &error_);
-  plugin_.copy(&thing, &thing, 1, &thing, &error_);
+TEST_F(CaptureModes, EnqueueCallsDoNotChangeTheMode) {
+  plugin_.record(&dummy, &dummy, &error_);
+  plugin_.wait(&dummy, &dummy, &error_);
+  plugin_.copy(&dummy, &dummy, 1, &dummy, &error_);
   EXPECT_EQ(cuda.exchanges, 0);
 }
 
-// PyTorch may come back to one on which it has made a result.
-TEST_F(CaptureModes, StreamsAreUsedAgainAndNeverDestroyed) {
+// PyTorch may access a stream on which it allocated an output.
+TEST_F(CaptureModes, StreamsAreReusedAndNeverDestroyed) {
   void *first = nullptr, *second = nullptr, *other = nullptr;
   ASSERT_EQ(plugin_.create_stream(3, 1, &first, &error_), 0);
   ASSERT_EQ(plugin_.create_stream(3, 0, &other, &error_), 0);
@@ -188,7 +187,7 @@ TEST_F(CaptureModes, StreamsAreUsedAgainAndNeverDestroyed) {
   EXPECT_EQ(second, first);
   EXPECT_NE(other, first);
   ASSERT_EQ(plugin_.create_stream(3, 1, &second, &error_), 0);
-  EXPECT_NE(second, first) << "that one is in use";
+  EXPECT_NE(second, first) << "the first stream is in use";
 }
 
 TEST_F(CaptureModes, AModeIsExchangedForOtherLibraries) {
@@ -206,13 +205,13 @@ TEST_F(CaptureModes, AStreamIsCapturedUntilItsCaptureHasEnded) {
                                          {cudaStreamCaptureStatusActive, 1},
                                          {cudaStreamCaptureStatusInvalidated, 1}}) {
     cuda.capture = status;
-    std::int32_t answer = -1;
-    EXPECT_EQ(plugin_.is_capturing(&thing, &answer, &error_), 0);
-    EXPECT_EQ(answer, captured);
+    std::int32_t result = -1;
+    EXPECT_EQ(plugin_.is_capturing(&dummy, &result, &error_), 0);
+    EXPECT_EQ(result, captured);
     for (void* const default_stream :
          {static_cast<void*>(nullptr), static_cast<void*>(cudaStreamLegacy)}) {
-      EXPECT_EQ(plugin_.is_capturing(default_stream, &answer, &error_), 0);
-      EXPECT_EQ(answer, 0) << "the default stream never is";
+      EXPECT_EQ(plugin_.is_capturing(default_stream, &result, &error_), 0);
+      EXPECT_EQ(result, 0) << "the default stream is never captured";
     }
   }
 }

@@ -51,7 +51,7 @@ Response Scatter(std::int64_t rows, std::int64_t columns) {
   return response;
 }
 
-Response Alone(OpKind kind) {
+Response Unfusable(OpKind kind) {
   Response response;
   response.params.kind = kind;
   response.params.shape = {0, 4};
@@ -90,13 +90,13 @@ TEST(PlanFusion, FillsABatchToTheLastByte) {
   EXPECT_EQ(Members(responses, 64), (Plan{{0, 1, 2}}));
 }
 
-TEST(PlanFusion, SkipsErrorsAndKeepsBarriersAlone) {
+TEST(PlanFusion, SkipsErrorsAndDoesNotFuseBarriers) {
   std::vector<Response> responses{Reduction(1), Barrier(), Reduction(1), Barrier(), Reduction(1)};
   responses[2].error = Status(StatusCode::kMismatch, "shapes differ");
   EXPECT_EQ(Members(responses, 1024), (Plan{{0, 4}, {1}, {3}}));
 }
 
-TEST(PlanFusion, SeparatesWhatCannotShareOneReduction) {
+TEST(PlanFusion, SeparatesDifferentReductionParameters) {
   std::vector<Response> responses(8, Reduction(1));
   responses[1].params.dtype = DType::kBFloat16;
   responses[2].params.reduce_op = ReduceOp::kMax;
@@ -117,7 +117,7 @@ TEST(PlanFusion, FusesBroadcastsOfAnyTypeFromOneRoot) {
   EXPECT_EQ(plan[0].bytes_per_rank, (std::vector<std::uint64_t>{19}));
 }
 
-TEST(PlanFusion, CountsWhatEveryRankGathers) {
+TEST(PlanFusion, AllgatherCountsTheBytesOfEveryRank) {
   const std::vector<Response> responses{Gather({1, 0, 2}, 4), Gather({0, 3, 0}, 1)};
   const auto plan = PlanFusion(Share(responses), kSize, 60);
   ASSERT_EQ(plan.size(), 1u);
@@ -125,7 +125,7 @@ TEST(PlanFusion, CountsWhatEveryRankGathers) {
   EXPECT_EQ(PlanFusion(Share(responses), kSize, 59).size(), 2u);
 }
 
-TEST(PlanFusion, AScatterCountsWhatEveryRankReceives) {
+TEST(PlanFusion, ReducescatterCountsTheBytesOfEveryRank) {
   const std::vector<Response> responses{Scatter(7, 2), Scatter(2, 1)};
   const auto plan = PlanFusion(Share(responses), kSize, 64);
   ASSERT_EQ(plan.size(), 1u);
@@ -133,16 +133,16 @@ TEST(PlanFusion, AScatterCountsWhatEveryRankReceives) {
   EXPECT_EQ(PlanFusion(Share(responses), kSize, 63).size(), 2u);
 }
 
-TEST(PlanFusion, JoinsAndAlltoallsStayAlone) {
-  const std::vector<Response> responses{Alone(OpKind::kAlltoall), Alone(OpKind::kAlltoall),
-                                        Alone(OpKind::kJoin), Alone(OpKind::kJoin)};
+TEST(PlanFusion, DoesNotFuseJoinsOrAlltoalls) {
+  const std::vector<Response> responses{Unfusable(OpKind::kAlltoall), Unfusable(OpKind::kAlltoall),
+                                        Unfusable(OpKind::kJoin), Unfusable(OpKind::kJoin)};
   const auto plan = PlanFusion(Share(responses), kSize, 1024);
   ASSERT_EQ(plan.size(), 4u);
   EXPECT_TRUE(plan[0].bytes_per_rank.empty());
   EXPECT_EQ(plan[3].bytes_per_rank, std::vector<std::uint64_t>{0});
 }
 
-TEST(PlanFusion, AGroupIsPartedByDTypeOnlyAndMayExceedTheThreshold) {
+TEST(PlanFusion, GroupIsSplitOnlyByDTypeAndMayExceedTheThreshold) {
   const std::vector<Response> responses{
       Reduction(1), GroupOf({{DType::kFloat32, {2}}, {DType::kInt8, {3}}, {DType::kFloat32, {4}}}),
       Reduction(1)};
@@ -159,7 +159,7 @@ TEST(PlanFusion, AGroupIsPartedByDTypeOnlyAndMayExceedTheThreshold) {
   EXPECT_EQ(PlanFusion(Share(responses), kSize, 0).size(), 4u);
 }
 
-TEST(PlanFusion, AGroupOfGathersKnowsItsRows) {
+TEST(PlanFusion, GroupedAllgatherCountsTheRowsOfEachTensor) {
   Response response = Gather({1, 10, 2, 20, 3, 30}, 2);  // of two tensors, rank by rank
   response.params.rest = {{DType::kFloat32, {0}}};
   const auto plan = PlanFusion(Share(std::vector{response}), kSize, 4096);
@@ -167,7 +167,7 @@ TEST(PlanFusion, AGroupOfGathersKnowsItsRows) {
   EXPECT_EQ(plan[0].bytes_per_rank, (std::vector<std::uint64_t>{48, 96, 144}));
 }
 
-TEST(PlanFusion, SeparatesTheAbsentAndAdasum) {
+TEST(PlanFusion, SeparatesByAbsentRanksAndAdasum) {
   std::vector<Response> responses(6, Reduction(1));
   responses[1].absent = RankSet::Of(2);
   responses[3].absent = RankSet::Of(2);
@@ -175,7 +175,7 @@ TEST(PlanFusion, SeparatesTheAbsentAndAdasum) {
   EXPECT_EQ(Members(responses, 1024), (Plan{{0, 2}, {1, 3}, {4, 5}}));
 }
 
-TEST(RowsOfRank, PartTheRowsInOrder) {
+TEST(RowsOfRank, PartitionsTheRowsInOrder) {
   for (std::int64_t rows = 0; rows < 20; ++rows) {
     for (int size = 1; size < 8; ++size) {
       std::int64_t next = 0;
@@ -193,11 +193,11 @@ TEST(RowsOfRank, PartTheRowsInOrder) {
   }
 }
 
-TEST(PlanFusion, ThresholdZeroTurnsItOff) {
+TEST(PlanFusion, ThresholdZeroDisablesFusion) {
   EXPECT_EQ(Members({Reduction(0), Reduction(0), Reduction(1)}, 0), (Plan{{0}, {1}, {2}}));
 }
 
-TEST(PlanFusion, OneThatIsTooLargeLeavesTheOpenBatchOpen) {
+TEST(PlanFusion, OversizedTensorLeavesTheOpenBatchOpen) {
   EXPECT_EQ(Members({Reduction(1), Reduction(1000), Reduction(1)}, 100), (Plan{{0, 2}, {1}}));
 }
 
@@ -212,7 +212,8 @@ Response Random(std::mt19937_64& random) {
   Response response;
   switch (random() % 11) {
     case 0:
-      response = random() % 2 ? Barrier() : Alone(random() % 2 ? OpKind::kJoin : OpKind::kAlltoall);
+      response =
+          random() % 2 ? Barrier() : Unfusable(random() % 2 ? OpKind::kJoin : OpKind::kAlltoall);
       break;
     case 1:
       response = Broadcast(random() % 40, DType(random() % 20), random() % kSize);
@@ -271,19 +272,19 @@ OpParams Ignoring(OpParams params, DType dtype) {
   return params;
 }
 
-// One response, all of whose tensors of the batch's dtype are in the batch.
+// Returns whether the batch holds exactly one response's tensors of one dtype.
 bool IsOneUnit(const Batch& batch, const std::vector<Response>& responses) {
   const auto response = batch.members.front().response;
   const OpParams& params = responses[response].params;
-  std::size_t alike = 0;
+  std::size_t same_dtype = 0;
   for (std::size_t tensor = 0; tensor < params.tensor_count(); ++tensor) {
-    alike += params.dtype_of(tensor) == batch.params.dtype ? 1 : 0;
+    same_dtype += params.dtype_of(tensor) == batch.params.dtype ? 1 : 0;
   }
-  return batch.members.back().response == response && batch.members.size() == alike;
+  return batch.members.back().response == response && batch.members.size() == same_dtype;
 }
 
-void ExpectSound(const std::vector<Response>& responses, const std::vector<Batch>& plan,
-                 std::size_t threshold) {
+void ExpectValidPlan(const std::vector<Response>& responses, const std::vector<Batch>& plan,
+                     std::size_t threshold) {
   std::map<std::pair<std::uint32_t, std::uint32_t>, int> seen;
   std::map<std::pair<std::uint32_t, DType>, const Batch*> batch_of;
   std::pair<std::uint32_t, std::uint32_t> last_first;
@@ -321,7 +322,7 @@ void ExpectSound(const std::vector<Response>& responses, const std::vector<Batch
   }
 }
 
-TEST(FusionPlan, PlansAnewOnlyWhatIsNotARepeat) {
+TEST(FusionPlan, ReplansOnlyWhenTheInputChanges) {
   FusionPlan plan(kSize);
   const std::vector<SharedResponse> agreed =
       Share({Reduction(4), Barrier(), Reduction(5), Reduction(6, DType::kFloat64)});
@@ -341,14 +342,14 @@ TEST(FusionPlan, PlansAnewOnlyWhatIsNotARepeat) {
   batches(Share({Reduction(4), Barrier(), Reduction(5), Reduction(7)}), 16);
 }
 
-TEST(PlanFusion, IsSoundForAnyResponses) {
+TEST(PlanFusion, InvariantsHoldForRandomResponses) {
   std::mt19937_64 random(7);
   for (int round = 0; round < 500; ++round) {
     std::vector<Response> responses(random() % 40);
     for (auto& response : responses) response = Random(random);
     const std::size_t threshold = random() % 5 == 0 ? 0 : random() % 600;
     const auto plan = PlanFusion(Share(responses), kSize, threshold);
-    ExpectSound(responses, plan, threshold);
+    ExpectValidPlan(responses, plan, threshold);
     const auto again = PlanFusion(Share(std::vector(responses)), kSize, threshold);
     ASSERT_EQ(again.size(), plan.size());
     for (std::size_t i = 0; i < plan.size(); ++i) EXPECT_EQ(again[i].members, plan[i].members);

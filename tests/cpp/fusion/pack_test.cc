@@ -27,7 +27,7 @@ std::vector<std::byte> Contents(ByteStream& stream) {
   return bytes;
 }
 
-Response Gathered(std::vector<std::int64_t> rows, std::int64_t columns, DType dtype) {
+Response AllgatherResponse(std::vector<std::int64_t> rows, std::int64_t columns, DType dtype) {
   Response response;
   response.params.kind = OpKind::kAllgather;
   response.params.dtype = dtype;
@@ -56,9 +56,9 @@ TEST(Pack, StreamsFollowTheMembersInOrder) {
 }
 
 TEST(Pack, AnAllgatherHasAStreamPerSourceRank) {
-  // Ranks bring 1, 0 and 2 rows of [·, 2] bytes, and 2, 1 and 0 rows of [·, 1] int16.
-  const std::vector<Response> responses{Response{}, Gathered({1, 0, 2}, 2, DType::kUInt8),
-                                        Gathered({2, 1, 0}, 1, DType::kInt16)};
+  // Ranks send 1, 0 and 2 rows of uint8 [n, 2], and 2, 1 and 0 rows of int16 [n, 1].
+  const std::vector<Response> responses{Response{}, AllgatherResponse({1, 0, 2}, 2, DType::kUInt8),
+                                        AllgatherResponse({2, 1, 0}, 1, DType::kInt16)};
   std::vector<std::byte> first(6), second(6), unused;
   const std::array<MemberBuffers, 2> buffers{
       MemberBuffers{View(unused, {0, 2}), View(first, {3, 2})},
@@ -83,9 +83,9 @@ TEST(Pack, AnAllgatherHasAStreamPerSourceRank) {
   EXPECT_EQ(second, bytes({2, 3, 4, 5, 6, 7}));
 }
 
-TEST(Pack, AGroupOfGathersHasItsRowsByTensor) {
-  // One response of two tensors: ranks bring 1 and 2 rows of [·, 2], and 2 and 1 rows of [·].
-  Response group = Gathered({1, 2, 2, 1}, 2, DType::kUInt8);
+TEST(Pack, GroupedAllgatherUsesTheRowsOfEachTensor) {
+  // One response with two tensors: ranks send 1 and 2 rows of [n, 2], and 2 and 1 rows of [n].
+  Response group = AllgatherResponse({1, 2, 2, 1}, 2, DType::kUInt8);
   group.params.rest = {{DType::kUInt8, {0}}};
   const std::vector<Response> responses{group};
   std::vector<std::byte> first(6), second(3), unused;
@@ -132,17 +132,17 @@ TEST(Pack, AScatterHasAStreamPerDestination) {
 TEST(Pack, SplitsByRows) {
   auto memory = Counting(12);
   const TensorView view = View(memory, {3, 2}, DType::kInt16);
-  auto pieces = SplitByRows(view, std::vector<std::int64_t>{2, 0, 1});
-  ASSERT_EQ(pieces.size(), 3u);
-  EXPECT_EQ(Contents(pieces[0]), Counting(8));
-  EXPECT_TRUE(pieces[1].empty());
-  EXPECT_EQ(Contents(pieces[2]), Counting(4, 8));
+  auto streams = SplitByRows(view, std::vector<std::int64_t>{2, 0, 1});
+  ASSERT_EQ(streams.size(), 3u);
+  EXPECT_EQ(Contents(streams[0]), Counting(8));
+  EXPECT_TRUE(streams[1].empty());
+  EXPECT_EQ(Contents(streams[2]), Counting(4, 8));
   EXPECT_THROW(SplitByRows(view, std::vector<std::int64_t>{2, 2}), InvariantError);
   EXPECT_THROW(SplitByRows(view, std::vector<std::int64_t>{-1, 4}), InvariantError);
 }
 
-TEST(Pack, RefusesAnOutputThatIsTooSmall) {
-  const std::vector<Response> responses{Gathered({1, 2}, 4, DType::kUInt8)};
+TEST(Pack, RejectsAnOutputThatIsTooSmall) {
+  const std::vector<Response> responses{AllgatherResponse({1, 2}, 4, DType::kUInt8)};
   std::vector<std::byte> input(4), output(11);
   const std::array<MemberBuffers, 1> buffers{
       MemberBuffers{View(input, {1, 4}), View(output, {11})}};

@@ -1,3 +1,4 @@
+// Converts responses to the shared form that the fusion code takes.
 #pragma once
 
 #include <memory>
@@ -7,7 +8,6 @@
 
 namespace hora {
 
-// As the executor hands them on.
 inline std::vector<SharedResponse> Share(const std::vector<Response>& responses) {
   std::vector<SharedResponse> agreed;
   for (const Response& response : responses) {

@@ -29,31 +29,31 @@ Floats Normal(std::size_t elements, unsigned seed = 7) {
   return values;
 }
 
-// With guards around both ends, so that a byte too many shows.
-Floats ThereAndBack(const Compression& how, const Floats& values) {
+// Encodes and decodes. A guard byte detects writes past the end.
+Floats RoundTrip(const Compression& compression, const Floats& values) {
   constexpr std::byte kGuard{0xA5};
-  const std::size_t bytes = EncodedBytes(how, values.size());
-  std::vector<std::byte> coded(bytes + 1, kGuard);
-  Encode(how, values, coded.data());
-  EXPECT_EQ(coded.back(), kGuard) << ToString(how);
-  Floats back(values.size(), -1.0f);
-  Decode(how, coded.data(), back);
-  return back;
+  const std::size_t bytes = EncodedBytes(compression, values.size());
+  std::vector<std::byte> encoded(bytes + 1, kGuard);
+  Encode(compression, values, encoded.data());
+  EXPECT_EQ(encoded.decoded(), kGuard) << ToString(compression);
+  Floats decoded(values.size(), -1.0f);
+  Decode(compression, encoded.data(), decoded);
+  return decoded;
 }
 
 double RelativeError(const Floats& wanted, const Floats& got) {
-  double lost = 0, all = 0;
+  double residual = 0, all = 0;
   for (std::size_t i = 0; i < wanted.size(); ++i) {
-    lost += std::pow(wanted[i] - got[i], 2);
+    residual += std::pow(wanted[i] - got[i], 2);
     all += std::pow(wanted[i], 2);
   }
-  return std::sqrt(lost / all);
+  return std::sqrt(residual / all);
 }
 
-TEST(Coding, LosesAsLittleAsItsBitsAllow) {
+TEST(CodecTest, ErrorIsWithinTheBoundOfEachCodec) {
   const Floats values = Normal(kChunkElements);
-  const auto error = [&](const Compression& how) {
-    return RelativeError(values, ThereAndBack(how, values));
+  const auto error = [&](const Compression& compression) {
+    return RelativeError(values, RoundTrip(compression, values));
   };
   EXPECT_LE(error(kBFloat16), 0.0018);
   EXPECT_LE(error(kFloat16), 0.0003);
@@ -63,10 +63,10 @@ TEST(Coding, LosesAsLittleAsItsBitsAllow) {
   EXPECT_LE(error(kTopTenth), 0.76);
 }
 
-TEST(Coding, TakesTheBytesThatItsBitsNeed) {
+TEST(CodecTest, ReachesTheExpectedCompressionRatios) {
   constexpr double kFloatBits = 32.0 * kChunkElements;
-  const auto ratio = [&](const Compression& how) {
-    return kFloatBits / static_cast<double>(8 * EncodedBytes(how, kChunkElements));
+  const auto ratio = [&](const Compression& compression) {
+    return kFloatBits / static_cast<double>(8 * EncodedBytes(compression, kChunkElements));
   };
   EXPECT_DOUBLE_EQ(ratio(kBFloat16), 2);
   EXPECT_GT(ratio(kInt8), 3.9);
@@ -75,72 +75,72 @@ TEST(Coding, TakesTheBytesThatItsBitsNeed) {
   EXPECT_GT(ratio({.codec = Codec::kTopK, .share = 0.01f}), 129);
 }
 
-TEST(Coding, WorksForEveryNumberOfElements) {
+TEST(CodecTest, WorksForEveryNumberOfElements) {
   for (const std::size_t elements : {1u, 2u, 7u, 63u, 64u, 65u, 127u, 129u, 255u, 257u, 4095u}) {
     const Floats values = Normal(elements, static_cast<unsigned>(elements));
-    for (const Compression& how : kCodecs) {
-      const Floats back = ThereAndBack(how, values);
-      EXPECT_LT(RelativeError(values, back), 1.0) << ToString(how) << ", " << elements;
-      EXPECT_TRUE(std::ranges::all_of(back, [](float v) { return std::isfinite(v); }));
+    for (const Compression& compression : kCodecs) {
+      const Floats decoded = RoundTrip(compression, values);
+      EXPECT_LT(RelativeError(values, decoded), 1.0) << ToString(compression) << ", " << elements;
+      EXPECT_TRUE(std::ranges::all_of(decoded, [](float v) { return std::isfinite(v); }));
     }
   }
 }
 
-TEST(Coding, KeepsTheLargestAndOfEqualOnesTheFirst) {
+TEST(CodecTest, TopKKeepsTheLargestAndBreaksTiesByIndex) {
   const Compression quarter{.codec = Codec::kTopK, .share = 0.25f};
-  EXPECT_EQ(ThereAndBack(quarter, {1, -2, 2, 0, 2, -8, 2, 1}), (Floats{0, -2, 0, 0, 0, -8, 0, 0}));
-  EXPECT_EQ(ThereAndBack(quarter, Floats(8, 0.0f)), Floats(8, 0.0f));
+  EXPECT_EQ(RoundTrip(quarter, {1, -2, 2, 0, 2, -8, 2, 1}), (Floats{0, -2, 0, 0, 0, -8, 0, 0}));
+  EXPECT_EQ(RoundTrip(quarter, Floats(8, 0.0f)), Floats(8, 0.0f));
   Floats values = Normal(kChunkElements);
-  const Floats back = ThereAndBack(kTopTenth, values);
-  const auto kept = std::ranges::count_if(back, [](float value) { return value != 0; });
+  const Floats decoded = RoundTrip(kTopTenth, values);
+  const auto kept = std::ranges::count_if(decoded, [](float value) { return value != 0; });
   EXPECT_EQ(kept, 410);  // a tenth, rounded up
   std::ranges::sort(values, std::greater<>(), [](float value) { return std::fabs(value); });
-  for (std::size_t i = 0; i < back.size(); ++i) {
-    if (back[i] == 0) continue;
-    EXPECT_GE(std::fabs(back[i]), std::fabs(values[409]) * 0.99f);
+  for (std::size_t i = 0; i < decoded.size(); ++i) {
+    if (decoded[i] == 0) continue;
+    EXPECT_GE(std::fabs(decoded[i]), std::fabs(values[409]) * 0.99f);
   }
 }
 
-TEST(Coding, SignsKeepTheLengthOfABlockWhereErrorsAreKept) {
-  EXPECT_EQ(ThereAndBack(kOneBit, {1, -7}), (Floats{4, -4}));
-  EXPECT_EQ(ThereAndBack({.codec = Codec::kOneBit, .feedback = true}, {1, -7}), (Floats{5, -5}));
+TEST(CodecTest, OneBitPreservesTheNormWithErrorFeedback) {
+  EXPECT_EQ(RoundTrip(kOneBit, {1, -7}), (Floats{4, -4}));
+  EXPECT_EQ(RoundTrip({.codec = Codec::kOneBit, .feedback = true}, {1, -7}), (Floats{5, -5}));
 }
 
-TEST(Coding, TellsWhatIsNotFinite) {
-  for (const Compression& how : kCodecs) {
-    for (const float odd :
+TEST(CodecTest, DetectsNonFiniteValues) {
+  for (const Compression& compression : kCodecs) {
+    for (const float non_finite :
          {std::numeric_limits<float>::infinity(), -std::numeric_limits<float>::infinity(),
           std::numeric_limits<float>::quiet_NaN()}) {
       Floats values = Normal(1000);
-      std::vector<std::byte> coded(EncodedBytes(how, values.size()));
-      Encode(how, values, coded.data());
-      EXPECT_TRUE(IsFinite(how, coded.data(), values.size())) << ToString(how);
-      values[777] = odd;
-      Encode(how, values, coded.data());
-      EXPECT_FALSE(IsFinite(how, coded.data(), values.size())) << ToString(how);
-      Floats back(values.size());
-      Decode(how, coded.data(), back);
-      EXPECT_FALSE(std::isfinite(back[777])) << ToString(how);
-      EXPECT_TRUE(std::isfinite(back[0])) << ToString(how);
+      std::vector<std::byte> encoded(EncodedBytes(compression, values.size()));
+      Encode(compression, values, encoded.data());
+      EXPECT_TRUE(IsFinite(compression, encoded.data(), values.size())) << ToString(compression);
+      values[777] = non_finite;
+      Encode(compression, values, encoded.data());
+      EXPECT_FALSE(IsFinite(compression, encoded.data(), values.size())) << ToString(compression);
+      Floats decoded(values.size());
+      Decode(compression, encoded.data(), decoded);
+      EXPECT_FALSE(std::isfinite(decoded[777])) << ToString(compression);
+      EXPECT_TRUE(std::isfinite(decoded[0])) << ToString(compression);
     }
   }
 }
 
-TEST(Coding, ReadsAndWritesEveryCompressibleType) {
+TEST(CodecTest, ReadsAndWritesEveryCompressibleType) {
   const Floats values = {0.5f, -1.25f, 3.0f, -0.0f};
   for (const DType dtype : {DType::kFloat16, DType::kBFloat16, DType::kFloat32}) {
     std::vector<std::byte> stored(values.size() * SizeOf(dtype));
     StoreFloats(dtype, values, stored.data());
-    Floats back(values.size());
-    LoadFloats(dtype, stored.data(), 2.0f, back);
-    EXPECT_EQ(back, (Floats{1.0f, -2.5f, 6.0f, -0.0f}));
+    Floats decoded(values.size());
+    LoadFloats(dtype, stored.data(), 2.0f, decoded);
+    EXPECT_EQ(decoded, (Floats{1.0f, -2.5f, 6.0f, -0.0f}));
   }
 }
 
-TEST(Coding, WhatIsLostEndsAtNothing) {
-  Floats lost(3, 1.0f);
-  StoreResidual(Floats{1.5f, 0x1p-101f, -0x1p-140f}, Floats{1.0f, 0, 0}, lost);
-  EXPECT_EQ(lost, (Floats{0.5f, 0, 0}));
+TEST(CodecTest, TinyResidualsAreFlushedToZero) {
+  Floats residual(3, 1.0f);
+  StoreResidual(Floats{1.5f, 0x1p-101f, -0x1p-140f}, Floats{1.0f, 0, 0}, residual);
+  EXPECT_EQ(residual, (Floats{0.5f, 0, 0}));
 }
 
 }  // namespace

@@ -23,7 +23,7 @@ std::vector<std::byte> RandomBytes(std::size_t count) {
   return bytes;
 }
 
-// One bit after the other, straight from the definition.
+// The bitwise reference implementation.
 std::uint32_t BitByBit(std::span<const std::byte> bytes) {
   std::uint32_t state = 0xffffffff;
   for (const std::byte byte : bytes) {
@@ -33,7 +33,7 @@ std::uint32_t BitByBit(std::span<const std::byte> bytes) {
   return ~state;
 }
 
-// Every test runs on the tables, on the instruction, and on the best that this CPU has.
+// Every test runs with the tables, the CRC instruction, and the best level of this CPU.
 class Crc32cTest : public testing::TestWithParam<CpuLevel> {
  protected:
   void SetUp() override { SetCpuLevel(GetParam()); }
@@ -65,7 +65,7 @@ TEST_P(Crc32cTest, AgreesWithTheDefinitionAtEveryLengthAndAlignment) {
   }
 }
 
-TEST_P(Crc32cTest, GoesOnWhereAnotherCallEnded) {
+TEST_P(Crc32cTest, ExtendsAPreviousChecksum) {
   const std::vector<std::byte> bytes = RandomBytes(30'000);
   const std::uint32_t whole = Crc32c(bytes);
   for (const std::size_t cut : {0u, 1u, 7u, 768u, 12'288u, 29'999u, 30'000u}) {

@@ -28,48 +28,50 @@ std::vector<float> Numbers(std::size_t count) {
   return numbers;
 }
 
-TEST(CodedVector, WhatIsLostComesLater) {
+TEST(EncodedTensor, ErrorFeedbackPreservesTheSum) {
   constexpr int kSteps = 20;
-  for (const Compression& how : EveryCodec()) {
+  for (const Compression& compression : EveryCodec()) {
     for (const std::size_t count : {std::size_t{1}, kChunkElements, 2 * kChunkElements + 77}) {
       const std::vector<float> values = Numbers(count);
-      std::vector<float> lost(count), received(count), sum(count);
-      std::vector<std::byte> coded(EncodedTensorBytes(how, count));
+      std::vector<float> residual(count), received(count), sum(count);
+      std::vector<std::byte> encoded(EncodedTensorBytes(compression, count));
       for (int step = 0; step < kSteps; ++step) {
-        EncodeTensor(how, values, lost, coded.data());
-        ASSERT_TRUE(DecodeTensor(how, coded, received));
+        EncodeTensor(compression, values, residual, encoded.data());
+        ASSERT_TRUE(DecodeTensor(compression, encoded, received));
         Add(received, sum);
       }
       for (std::size_t i = 0; i < count; ++i) {
-        ASSERT_NEAR(sum[i] + lost[i], kSteps * values[i], 1e-3) << ToString(how) << " " << i;
+        ASSERT_NEAR(sum[i] + residual[i], kSteps * values[i], 1e-3)
+            << ToString(compression) << " " << i;
       }
     }
   }
 }
 
-TEST(CodedVector, WithoutMemoryEachIsEncodedByItself) {
-  for (const Compression& how : EveryCodec()) {
+TEST(EncodedTensor, EmptyResidualEncodesLikeAZeroResidual) {
+  for (const Compression& compression : EveryCodec()) {
     const std::vector<float> values = Numbers(kChunkElements + 3);
-    std::vector<float> lost(values.size());
-    std::vector<std::byte> alone(EncodedTensorBytes(how, values.size())), first = alone;
-    EncodeTensor(how, values, {}, alone.data());
-    EncodeTensor(how, values, lost, first.data());
-    EXPECT_EQ(alone, first) << ToString(how);
+    std::vector<float> residual(values.size());
+    std::vector<std::byte> without_feedback(EncodedTensorBytes(compression, values.size())),
+        first = without_feedback;
+    EncodeTensor(compression, values, {}, without_feedback.data());
+    EncodeTensor(compression, values, residual, first.data());
+    EXPECT_EQ(without_feedback, first) << ToString(compression);
   }
 }
 
-TEST(CodedVector, WhatNobodyEncodesIsRefused) {
+TEST(EncodedTensor, DecodeRejectsMalformedInput) {
   std::vector<float> values(kChunkElements + 3);
-  for (const Compression& how : EveryCodec()) {
-    const std::vector<std::byte> coded(EncodedTensorBytes(how, values.size()) + 4);
-    EXPECT_FALSE(DecodeTensor(how, coded, values)) << ToString(how);
+  for (const Compression& compression : EveryCodec()) {
+    const std::vector<std::byte> encoded(EncodedTensorBytes(compression, values.size()) + 4);
+    EXPECT_FALSE(DecodeTensor(compression, encoded, values)) << ToString(compression);
   }
   const Compression top{.codec = Codec::kTopK, .share = 0.1f};
-  std::vector<std::byte> coded(EncodedTensorBytes(top, values.size()));
-  EncodeTensor(top, values, {}, coded.data());
-  EXPECT_TRUE(DecodeTensor(top, coded, values));
-  coded.back() = std::byte{0};  // the last number has no place
-  EXPECT_FALSE(DecodeTensor(top, coded, values));
+  std::vector<std::byte> encoded(EncodedTensorBytes(top, values.size()));
+  EncodeTensor(top, values, {}, encoded.data());
+  EXPECT_TRUE(DecodeTensor(top, encoded, values));
+  encoded.back() = std::byte{0};  // erases the last index
+  EXPECT_FALSE(DecodeTensor(top, encoded, values));
 }
 
 }  // namespace

@@ -46,7 +46,7 @@ TEST_P(Float8, WidensAll256Values) {
   }
 }
 
-TEST_P(Float8, KeepsEveryValueThatItHas) {
+TEST_P(Float8, EveryValueRoundTrips) {
   for (int bits = 0; bits < 256; ++bits) {
     const auto byte = static_cast<std::uint8_t>(bits);
     const float value = WidenFloat8(format(), byte);
@@ -58,8 +58,8 @@ TEST_P(Float8, KeepsEveryValueThatItHas) {
   }
 }
 
-// Between neighbours: the middle, and one float to either side of it.
-TEST_P(Float8, RoundsToTheNearestAndMiddlesToEven) {
+// Checks the midpoint of each pair of neighboring values, and the floats on either side of it.
+TEST_P(Float8, RoundsToNearestEven) {
   const Float8Definition definition = DefinitionOf(GetParam());
   for (int bits = 0; bits <= LargestFloat8(definition); ++bits) {
     const double low = Float8Magnitude(definition, bits);
@@ -90,8 +90,8 @@ INSTANTIATE_TEST_SUITE_P(Formats, Float8,
                                          DType::kFloat8E5M2, DType::kFloat8E5M2FNUZ),
                          NameOfFormat);
 
-// As PyTorch 2.13 casts them.
-TEST(Float8Overflow, IsWhatPyTorchMakesOfIt) {
+// The expected values are from PyTorch 2.13.
+TEST(Float8Overflow, MatchesPyTorch) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   struct Case {
     float value;

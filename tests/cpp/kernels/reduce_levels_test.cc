@@ -1,5 +1,5 @@
-// Every CPU level gives the bits that the contract demands: all dtypes × operations × scales, at
-// odd counts and addresses, in place and not, with the special values of each type.
+// Compares every CPU level bitwise with the reference: all dtypes, operators and scales, with odd
+// counts and addresses, in place and out of place, and with each type's special values.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -30,8 +30,8 @@ constexpr std::size_t kCounts[] = {0, 1, 3, 16, 31, 65, 127, 260, 1031};
 
 enum class Aliasing : std::uint8_t { kNone, kFirst, kAll };
 
-// Bit patterns with many of the values that go wrong: NaNs of either kind and sign, infinities,
-// subnormals, both zeros, the ends of the ranges.
+// Returns random bits, often a special value: NaN, infinity, subnormal, signed zero or a range
+// limit.
 std::uint64_t Pattern(DType dtype, std::mt19937_64& random) {
   const std::uint64_t bits = random();
   const bool special = random() % 4 == 0;
@@ -100,7 +100,7 @@ class ReduceLevels : public testing::TestWithParam<std::tuple<CpuLevel, DType>> 
   void Expect(const ReduceSpec& spec, std::size_t ranks, std::size_t count, std::size_t shift,
               Aliasing aliasing) {
     const std::size_t bytes = count * SizeOf(dtype());
-    // Rank r is shifted r times as much, so that no two operands are aligned alike.
+    // The shift grows with the rank, so that the operands have different alignments.
     std::vector<std::vector<std::byte>> memory(2 * ranks, std::vector<std::byte>(bytes + 256));
     std::vector<const std::byte*> sources;
     std::vector<std::byte*> destinations;
@@ -161,7 +161,7 @@ class ReduceLevels : public testing::TestWithParam<std::tuple<CpuLevel, DType>> 
   std::vector<std::vector<std::byte>> inputs_;
 };
 
-TEST_P(ReduceLevels, GiveTheBitsOfTheContract) {
+TEST_P(ReduceLevels, MatchTheReferenceBitwise) {
   for (const ReduceOp op :
        {ReduceOp::kAverage, ReduceOp::kSum, ReduceOp::kMin, ReduceOp::kMax, ReduceOp::kProduct}) {
     if (!IsReducible(dtype(), op)) continue;
@@ -180,10 +180,10 @@ TEST_P(ReduceLevels, GiveTheBitsOfTheContract) {
   }
 }
 
-// Ties, overflows and NaNs are too few among random numbers to be met in every lane.
+// Exhaustive, because random values rarely produce ties, overflows and NaNs in every lane.
 class SixteenBitLevels : public ReduceLevels {};
 
-TEST_P(SixteenBitLevels, RoundEveryValueAsOneElementIsRounded) {
+TEST_P(SixteenBitLevels, RoundEveryValueLikeTheScalarLevel) {
   std::vector<std::uint16_t> all(1u << 16);
   std::iota(all.begin(), all.end(), std::uint16_t{0});
   const auto sum = [&](CpuLevel at, std::uint16_t other, double postscale) {

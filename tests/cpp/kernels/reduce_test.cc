@@ -1,5 +1,4 @@
-// What the numbers of a reduction are, by hand; the bits of every CPU level are in
-// reduce_levels_test.cc.
+// Checks Reduce against explicit expected values. reduce_levels_test.cc compares the CPU levels.
 #include "hora/kernels/reduce/reduce.h"
 
 #include <gtest/gtest.h>
@@ -64,14 +63,14 @@ TEST(Reduce, KeepsTheSignOfZero) {
 }
 
 TEST(Reduce, RoundsSixteenBitFloatsOnce) {
-  // Next to 1 the step of a bfloat16 is 2^-7: half a step rounds to even, two halves are a step.
+  // The ulp of a bfloat16 at 1 is 2^-7. Half an ulp rounds to even, but two halves add up.
   const std::uint16_t one = FloatToBFloat16(1.0f);
   const std::uint16_t half_a_step = FloatToBFloat16(0x1p-8f);
   const ReduceSpec sum{.dtype = DType::kBFloat16};
   EXPECT_EQ(ReducedOne<std::uint16_t>(sum, {one, half_a_step}), one);
   EXPECT_EQ(ReducedOne<std::uint16_t>(sum, {one, half_a_step, half_a_step}), one + 1);
 
-  // The sum of two halves may leave their range, their average does not.
+  // The sum of two float16 values may overflow, but their average does not.
   const std::uint16_t large = FloatToHalf(60000.0f);
   const ReduceSpec average{.dtype = DType::kFloat16, .op = ReduceOp::kAverage, .divisor = 2};
   EXPECT_EQ(ReducedOne<std::uint16_t>(average, {large, large}), large);
@@ -142,7 +141,7 @@ TEST(Reduce, ClampsScaledIntegersThatDoNotFit) {
   EXPECT_EQ(ReducedOne<std::int32_t>(nan, {1, 1}), 0);
 }
 
-TEST(Reduce, TreatsBoolAsTruth) {
+TEST(Reduce, ReducesBoolWithLogicalOperators) {
   const std::vector<std::vector<std::uint8_t>> ranks = {{0, 0, 1, 2}, {0, 1, 1, 255}};
   for (const ReduceOp op : {ReduceOp::kSum, ReduceOp::kMax}) {
     EXPECT_EQ(Reduced(ReduceSpec{.dtype = DType::kBool, .op = op}, ranks),
@@ -167,7 +166,7 @@ TEST(Reduce, AddsComplexNumbersByComponent) {
 TEST(Reduce, RoundsEightBitFloatsOnce) {
   const ReduceSpec sum{.dtype = DType::kFloat8E4M3FN};
   const std::uint8_t sixteen = 0x58, one = 0x38, large = 0x7E;
-  // Next to 16 the step is 2: 17 is a middle and goes to even, 18 is there.
+  // The ulp at 16 is 2: 17 is a tie and rounds to even, and 18 is exact.
   EXPECT_EQ(ReducedOne<std::uint8_t>(sum, {sixteen, one}), sixteen);
   EXPECT_EQ(ReducedOne<std::uint8_t>(sum, {sixteen, one, one}), sixteen + 1);
   // 448 is the largest; the sum leaves the range, the average does not.
@@ -192,7 +191,7 @@ TEST(Reduce, CopiesASingleSource) {
 }
 
 #if defined(__x86_64__)
-TEST(Reduce, KeepsTheSmallestNumbersWhateverTheProgramHasSet) {
+TEST(Reduce, PreservesSubnormalsDespiteFlushToZero) {
   constexpr unsigned kFlush = 1u << 15 | 1u << 6;
   const std::vector<float> tiny(33, std::numeric_limits<float>::denorm_min());
   std::vector<float> sum(tiny.size());
@@ -204,12 +203,12 @@ TEST(Reduce, KeepsTheSmallestNumbersWhateverTheProgramHasSet) {
   Reduce({}, sources, to, tiny.size());
   const unsigned after = _mm_getcsr();
   _mm_setcsr(before);
-  EXPECT_EQ(after & kFlush, kFlush) << "the program's own arithmetic stays as it was";
+  EXPECT_EQ(after & kFlush, kFlush) << "the caller's floating-point mode is restored";
   for (const float value : sum) EXPECT_NE(value, 0.0f);
 }
 #endif
 
-TEST(Reduce, RefusesWhatHasNoSum) {
+TEST(Reduce, RejectsUnsupportedReductions) {
   float x = 0;
   const auto* const from = reinterpret_cast<const std::byte*>(&x);
   std::byte* const to = reinterpret_cast<std::byte*>(&x);

@@ -1,5 +1,4 @@
-// The 8-bit float formats from their definitions: a table of all 256 values, and rounding as the
-// search for the nearest of them.
+// Reference 8-bit float conversions, computed from the definitions. Rounding searches all values.
 #pragma once
 
 #include <cmath>
@@ -34,7 +33,7 @@ inline bool IsFloat8(DType dtype) {
   return dtype >= DType::kFloat8E4M3FN && dtype <= DType::kFloat8E5M2FNUZ;
 }
 
-// Of the bits without the sign, as if all of them were numbers.
+// Returns the value of the low seven bits, ignoring the encodings of infinity and NaN.
 inline double Float8Magnitude(const Float8Definition& format, int magnitude) {
   const int exponent = magnitude >> format.mantissa_bits;
   const int fraction = magnitude & ((1 << format.mantissa_bits) - 1);
@@ -68,7 +67,7 @@ inline std::uint8_t FloatToFloat8(DType dtype, float value) {
   const double target = std::abs(static_cast<double>(value));
   int nearest = 0;
   double distance = target;
-  // One more than there are: what is nearest to that has overflowed.
+  // The extra candidate above the largest value represents overflow.
   for (int candidate = 1; candidate <= LargestFloat8(format) + 1; ++candidate) {
     const double d = std::abs(Float8Magnitude(format, candidate) - target);
     if (d < distance || (d == distance && candidate % 2 == 0)) {

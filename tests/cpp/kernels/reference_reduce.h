@@ -1,4 +1,4 @@
-// Reduce() once more, one element at a time and straight from its contract, to compare with.
+// A scalar reference implementation of Reduce(), written from its documentation.
 #pragma once
 
 #include <cmath>
@@ -95,15 +95,14 @@ T ReduceIntegers(const ReduceSpec& spec, const std::vector<T>& operands) {
   return ScaleInteger<T>(result, spec.postscale);
 }
 
-inline std::uint8_t ReduceTruths(const ReduceSpec& spec,
-                                 const std::vector<std::uint8_t>& operands) {
+inline std::uint8_t ReduceBools(const ReduceSpec& spec, const std::vector<std::uint8_t>& operands) {
   const bool all = spec.op == ReduceOp::kMin || spec.op == ReduceOp::kProduct;
   bool result = all;
   for (const std::uint8_t x : operands) result = all ? result && x != 0 : result || x != 0;
   return result ? 1 : 0;
 }
 
-// of({x0, x1, …}) of every element, as bytes.
+// Returns the bytes of of({x0, x1, ...}) for every element.
 template <class T, class Of>
 std::vector<std::byte> ForEachElement(std::span<const std::byte* const> sources, std::size_t count,
                                       Of&& of) {
@@ -129,9 +128,9 @@ std::vector<std::byte> ReduceHalves(const ReduceSpec& spec,
   });
 }
 
-inline std::vector<std::byte> ReduceEights(const ReduceSpec& spec,
-                                           std::span<const std::byte* const> sources,
-                                           std::size_t count) {
+inline std::vector<std::byte> ReduceFloat8s(const ReduceSpec& spec,
+                                            std::span<const std::byte* const> sources,
+                                            std::size_t count) {
   return ForEachElement<std::uint8_t>(sources, count, [&](const std::vector<std::uint8_t>& bits) {
     std::vector<float> operands;
     for (const std::uint8_t x : bits) operands.push_back(Float8ToFloat(spec.dtype, x));
@@ -192,10 +191,10 @@ inline std::vector<std::byte> ReferenceReduce(const ReduceSpec& spec,
     case DType::kFloat8E4M3FNUZ:
     case DType::kFloat8E5M2:
     case DType::kFloat8E5M2FNUZ:
-      return ReduceEights(spec, sources, count);
+      return ReduceFloat8s(spec, sources, count);
     default:
       return ForEachElement<std::uint8_t>(
-          sources, count, [&](const auto& operands) { return ReduceTruths(spec, operands); });
+          sources, count, [&](const auto& operands) { return ReduceBools(spec, operands); });
   }
 }
 

@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-TEST(Metrics, CountsWhatTheEngineTells) {
+TEST(Metrics, CountsEngineEvents) {
   Metrics metrics;
   metrics.OnSubmit({.kind = OpKind::kAllreduce, .name = "x"}, 100);
   metrics.OnSubmit({.kind = OpKind::kAllgather, .name = "y"}, 20);

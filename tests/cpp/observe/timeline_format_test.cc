@@ -9,13 +9,14 @@ namespace {
 
 constexpr TimePoint kStart{};
 
-// The text of a whole file of one rank, event by event.
-class Text {
+// Builds one rank's trace, event by event.
+class TraceBuilder {
  public:
-  explicit Text(bool mark_cycles = false)
+  explicit TraceBuilder(bool mark_cycles = false)
       : format_(2, mark_cycles, {.moment = kStart, .since_epoch_ns = 1'700'000'000'000'000'500}) {}
 
-  Text& Add(TracePoint point, OpKind op, std::string_view name, std::string_view error = "") {
+  TraceBuilder& Add(TracePoint point, OpKind op, std::string_view name,
+                    std::string_view error = "") {
     TraceBatch batch;
     batch.events.push_back({.point = point,
                             .op = op,
@@ -47,7 +48,7 @@ class Text {
 };
 
 TEST(TimelineFormat, WritesPhasesOnTheTensorsTrack) {
-  Text text;
+  TraceBuilder text;
   text.Add(TracePoint::kSubmit, OpKind::kAllreduce, "w")
       .Add(TracePoint::kAgreed, OpKind::kAllreduce, "w")
       .Add(TracePoint::kComplete, OpKind::kAllreduce, "w");
@@ -61,22 +62,22 @@ TEST(TimelineFormat, WritesPhasesOnTheTensorsTrack) {
 {"ph":"E","pid":2,"tid":1,"ts":1700000000000003.500,"args":{}})");
 }
 
-TEST(TimelineFormat, SaysWithWhichErrorAnOperationEnded) {
-  Text text;
+TEST(TimelineFormat, IncludesTheErrorOfAFailedOperation) {
+  TraceBuilder text;
   text.Add(TracePoint::kSubmit, OpKind::kBroadcast, "w")
       .Add(TracePoint::kComplete, OpKind::kBroadcast, "w", "rank 1 has \"[3]\"");
   EXPECT_NE(text.out().find(R"("args":{"error":"rank 1 has \"[3]\""}})"), std::string::npos);
 }
 
-TEST(TimelineFormat, EndsNoPhaseThatItHasNotSeenBegin) {
-  Text text;
+TEST(TimelineFormat, OmitsAnEndWithoutABegin) {
+  TraceBuilder text;
   text.Add(TracePoint::kComplete, OpKind::kAllreduce, "w")
       .Add(TracePoint::kBatchEnd, OpKind::kAllreduce, "w");
   EXPECT_EQ(text.out().find("\"ph\":\"E\""), std::string::npos);
 }
 
 TEST(TimelineFormat, EndsAPhaseBeforeTheNext) {
-  Text text;  // the end of the first was dropped
+  TraceBuilder text;  // the end of the first was dropped
   text.Add(TracePoint::kSubmit, OpKind::kAllreduce, "w")
       .Add(TracePoint::kSubmit, OpKind::kAllreduce, "w");
   const std::size_t first = text.out().find("\"ph\":\"B\"");
@@ -85,8 +86,8 @@ TEST(TimelineFormat, EndsAPhaseBeforeTheNext) {
   EXPECT_LT(end, text.out().find("\"ph\":\"B\"", first + 1));
 }
 
-TEST(TimelineFormat, KeepsKindsAndProcessSetsApart) {
-  Text text;
+TEST(TimelineFormat, SeparatesKindsAndProcessSets) {
+  TraceBuilder text;
   text.Add(TracePoint::kSubmit, OpKind::kAllreduce, "w")
       .Add(TracePoint::kSubmit, OpKind::kAllgather, "w");
   text.set = 4;
@@ -100,13 +101,13 @@ TEST(TimelineFormat, KeepsKindsAndProcessSetsApart) {
 }
 
 TEST(TimelineFormat, DoesNotRepeatTheKindOfAnOperationWithoutAName) {
-  Text text;
+  TraceBuilder text;
   text.Add(TracePoint::kSubmit, OpKind::kAllreduce, "allreduce.noname.3");
   EXPECT_NE(text.out().find("{\"name\":\"allreduce.noname.3\"}"), std::string::npos);
 }
 
 TEST(TimelineFormat, MarksEveryAgreementOnce) {
-  Text text(/*mark_cycles=*/true);
+  TraceBuilder text(/*mark_cycles=*/true);
   for (int agreement = 0; agreement < 2; ++agreement) {
     text.Add(TracePoint::kAgreed, OpKind::kAllreduce, "a")
         .Add(TracePoint::kAgreed, OpKind::kAllreduce, "b")
@@ -119,22 +120,22 @@ TEST(TimelineFormat, MarksEveryAgreementOnce) {
   EXPECT_EQ(text.out().find("CYCLE_START", second + 1), std::string::npos);
 }
 
-TEST(TimelineFormat, TellsWhatWasDropped) {
-  Text text;
+TEST(TimelineFormat, ReportsDroppedEvents) {
+  TraceBuilder text;
   text.Drop(7);
   EXPECT_NE(text.out().find("\"7 events dropped\""), std::string::npos);
 }
 
-TEST(JsonEscaped, LeavesNothingThatBreaksAString) {
+TEST(JsonEscaped, EscapesQuotesAndControlCharacters) {
   EXPECT_EQ(JsonEscaped("a\"b\\c\n\x01"), "a\\\"b\\\\c\\u000a\\u0001");
   EXPECT_EQ(JsonEscaped("Überschrift €, 𝄞"), "Überschrift €, 𝄞");
 }
 
-TEST(JsonEscaped, ReplacesWhatIsNotUtf8) {
+TEST(JsonEscaped, ReplacesInvalidUtf8) {
   EXPECT_EQ(JsonEscaped("\xff"), "\uFFFD");
-  EXPECT_EQ(JsonEscaped("a\xc3"), "a\uFFFD");                              // cut short
-  EXPECT_EQ(JsonEscaped("\xc0\xaf"), "\uFFFD\uFFFD");                      // longer than needed
-  EXPECT_EQ(JsonEscaped("\xed\xa0\x80"), "\uFFFD\uFFFD\uFFFD");            // half a surrogate pair
+  EXPECT_EQ(JsonEscaped("a\xc3"), "a\uFFFD");                              // truncated
+  EXPECT_EQ(JsonEscaped("\xc0\xaf"), "\uFFFD\uFFFD");                      // overlong
+  EXPECT_EQ(JsonEscaped("\xed\xa0\x80"), "\uFFFD\uFFFD\uFFFD");            // surrogate
   EXPECT_EQ(JsonEscaped("\xf4\x90\x80\x80"), "\uFFFD\uFFFD\uFFFD\uFFFD");  // beyond Unicode
 }
 

@@ -47,7 +47,7 @@ void RunOne(Observer& observer, const OpLabel& label) {
   observer.OnComplete(label, Status::Ok());
 }
 
-TEST_F(TimelineFile, HoldsTheLifeOfAnOperation) {
+TEST_F(TimelineFile, RecordsEveryPhaseOfAnOperation) {
   Timeline timeline(3);
   ASSERT_TRUE(timeline.Start(path_, true).ok());
   RunOne(timeline, {.kind = OpKind::kAllreduce, .name = "grad.w"});
@@ -78,7 +78,7 @@ TEST_F(TimelineFile, RecordsNothingWhileItIsOff) {
   EXPECT_EQ(text.find("CYCLE_START"), text.npos);
 }
 
-TEST_F(TimelineFile, WithoutAThreadThereIsNoFile) {
+TEST_F(TimelineFile, StartFailsCleanlyWithoutAWriterThread) {
   pthread_attr_t usual, impossible;
   ASSERT_EQ(pthread_getattr_default_np(&usual), 0);
   ASSERT_EQ(pthread_attr_init(&impossible), 0);
@@ -88,7 +88,7 @@ TEST_F(TimelineFile, WithoutAThreadThereIsNoFile) {
   const Status status = timeline.Start(path_, false);
   ASSERT_EQ(pthread_setattr_default_np(&usual), 0);
   EXPECT_EQ(status.code(), StatusCode::kResource);
-  EXPECT_NE(status.message().find("has no thread to write it"), std::string::npos)
+  EXPECT_NE(status.message().find("cannot start its writer thread"), std::string::npos)
       << status.message();
   EXPECT_FALSE(timeline.on());
   EXPECT_EQ(timeline.Stop().code(), StatusCode::kInvalidArgument);
@@ -98,7 +98,7 @@ TEST_F(TimelineFile, WithoutAThreadThereIsNoFile) {
   EXPECT_NE(Read(path_).find("later"), std::string::npos);
 }
 
-TEST_F(TimelineFile, RefusesWhatCannotBe) {
+TEST_F(TimelineFile, RejectsStopWhileOffAndUnwritablePaths) {
   Timeline timeline(0);
   EXPECT_EQ(timeline.Stop().code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(timeline.Start("/nowhere/at/all.json", false).code(), StatusCode::kResource);
@@ -120,7 +120,7 @@ TEST_F(TimelineFile, IsCompletedWhenAnotherOneIsStarted) {
   EXPECT_EQ(timeline.Stop().code(), StatusCode::kInvalidArgument);
 }
 
-TEST_F(TimelineFile, SaysWhenTheDiskIsFull) {
+TEST_F(TimelineFile, ReportsAFullDisk) {
   if (access("/dev/full", W_OK) != 0) GTEST_SKIP() << "no /dev/full";
   Timeline timeline(0);
   ASSERT_TRUE(timeline.Start("/dev/full", false).ok());
@@ -139,7 +139,7 @@ TEST_F(TimelineFile, IsCompleteAfterDestruction) {
   EXPECT_TRUE(Read(path_).ends_with("}\n]\n"));
 }
 
-TEST_F(TimelineFile, GoesOnAndOffWhileOperationsRun) {
+TEST_F(TimelineFile, StartsAndStopsWhileOperationsRun) {
   Timeline timeline(0);
   ObserverList observers({&timeline});
   std::atomic<bool> done{false};
@@ -157,14 +157,14 @@ TEST_F(TimelineFile, GoesOnAndOffWhileOperationsRun) {
     ASSERT_TRUE(timeline.Stop().ok());
     const std::string text = Read(path_);
     ASSERT_TRUE(text.ends_with("}\n]\n")) << round;
-    // A phase that was open when the timeline stopped is all that may lack its end.
+    // Only phases that were open at Stop may lack their end event.
     ASSERT_LE(Count(text, "\"ph\":\"E\""), Count(text, "\"ph\":\"B\"")) << round;
   }
   done.store(true);
   for (std::thread& rank : ranks) rank.join();
 }
 
-TEST(TraceQueue, CountsWhatDoesNotFit) {
+TEST(TraceQueue, CountsDroppedEvents) {
   ManualClock clock;
   TraceQueue queue;
   queue.Open();
@@ -182,7 +182,7 @@ TEST(TraceQueue, CountsWhatDoesNotFit) {
   EXPECT_EQ(batch.dropped, 1u);
 }
 
-TEST(TraceQueue, HandsOutTheRestWhenClosed) {
+TEST(TraceQueue, DrainsAfterClose) {
   ManualClock clock;
   TraceQueue queue;
   queue.Push({.point = TracePoint::kSubmit}, "before it was open", "", clock);

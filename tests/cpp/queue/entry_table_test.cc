@@ -10,19 +10,19 @@ namespace {
 
 TensorEntry Named(std::string name) { return {.request = {.name = std::move(name)}}; }
 
-TEST(EntryTable, RefusesANameThatIsTaken) {
+TEST(EntryTable, RejectsADuplicateName) {
   EntryTable table;
   TensorEntry* const first = table.Insert(Named("x"));
   TensorEntry again = Named("x");
   EXPECT_EQ(table.Insert(std::move(again)), nullptr);
-  EXPECT_EQ(again.request.name, "x") << "what is refused stays the caller's";
+  EXPECT_EQ(again.request.name, "x") << "a rejected entry is not moved from";
   EXPECT_EQ(table.Find("x"), first);
   table.Erase(first);
   EXPECT_EQ(table.Find("x"), nullptr);
   EXPECT_NE(table.Insert(std::move(again)), nullptr);
 }
 
-TEST(EntryTable, EntriesStayWhereTheyAreWhileItGrows) {
+TEST(EntryTable, AddressesAreStableAcrossGrowth) {
   EntryTable table;
   std::vector<TensorEntry*> entries;
   for (int i = 0; i < 1000; ++i) entries.push_back(table.Insert(Named(std::to_string(i))));
@@ -36,7 +36,7 @@ TEST(EntryTable, EntriesStayWhereTheyAreWhileItGrows) {
   EXPECT_EQ(table.Find("7"), nullptr);
 }
 
-TEST(EntryTable, ReusesTheMemoryOfWhatIsDone) {
+TEST(EntryTable, ReusesErasedEntries) {
   EntryTable table;
   TensorEntry* const first = table.Insert(Named("a"));
   table.Erase(first);

@@ -9,7 +9,7 @@
 namespace hora {
 namespace {
 
-TEST(Handle, CompletesOnceWithWhatThereIs) {
+TEST(Handle, CompletesOnceWithItsOutcome) {
   Handle handle("x");
   EXPECT_FALSE(handle.done());
   const auto gathered =

@@ -48,16 +48,16 @@ TEST(TensorQueue, DrainsInOrderOfSubmissionOnce) {
 TEST(TensorQueue, ANameIsFreeAgainOnceRemoved) {
   TensorQueue queue;
   ASSERT_TRUE(queue.Push(Entry("x")).ok());
-  const Status refused = queue.Push(Entry("x"));
-  EXPECT_EQ(refused.code(), StatusCode::kInvalidArgument);
-  EXPECT_NE(refused.message().find("'x'"), std::string::npos);
+  const Status rejected = queue.Push(Entry("x"));
+  EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
+  EXPECT_NE(rejected.message().find("'x'"), std::string::npos);
   ASSERT_NE(queue.Find("x"), nullptr);
   EXPECT_EQ(queue.Remove(queue.Find("x"))->name(), "x");
   EXPECT_EQ(queue.Find("x"), nullptr);
   EXPECT_TRUE(queue.Push(Entry("x")).ok());
 }
 
-TEST(TensorQueue, RemovesManyInOrderAndTheirPlacesServeTheNext) {
+TEST(TensorQueue, RemovesManyInOrderAndReusesTheirEntries) {
   TensorQueue queue;
   std::vector<TensorEntry*> first;
   for (int i = 0; i < 300; ++i) ASSERT_TRUE(queue.Push(Entry("t" + std::to_string(i))).ok());
@@ -75,7 +75,7 @@ TEST(TensorQueue, RemovesManyInOrderAndTheirPlacesServeTheNext) {
   EXPECT_EQ(queue.Find("t100"), nullptr);
 }
 
-TEST(TensorQueue, PendingTellsWhatIsNotDoneAndSinceWhen) {
+TEST(TensorQueue, PendingListsOperationsInSubmissionOrder) {
   TensorQueue queue;
   const TimePoint before = SteadyClock::Instance().Now() - std::chrono::milliseconds(20);
   ASSERT_TRUE(queue.Push(Entry("b")).ok());
@@ -92,13 +92,13 @@ TEST(TensorQueue, PendingTellsWhatIsNotDoneAndSinceWhen) {
   EXPECT_EQ(queue.Pending().size(), 1u);
 }
 
-TEST(TensorQueue, WhoHasJoinedSubmitsNothingUntilTheJoinIsDone) {
+TEST(TensorQueue, RejectsSubmissionsWhileAJoinIsPending) {
   TensorQueue queue;
   ASSERT_TRUE(queue.Push(Entry("before")).ok());
   ASSERT_TRUE(queue.Push(Join("join")).ok());
-  for (const Status& refused : {queue.Push(Entry("after")), queue.Push(Join("again"))}) {
-    EXPECT_EQ(refused.code(), StatusCode::kInvalidArgument);
-    EXPECT_NE(refused.message().find("has joined"), std::string::npos) << refused.message();
+  for (const Status& rejected : {queue.Push(Entry("after")), queue.Push(Join("again"))}) {
+    EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
+    EXPECT_NE(rejected.message().find("has joined"), std::string::npos) << rejected.message();
   }
   queue.Remove(queue.Find("before"));
   EXPECT_FALSE(queue.Push(Entry("after")).ok());
@@ -117,7 +117,7 @@ TEST(TensorQueue, FreshBytesCountEveryTensorOfAGroup) {
   EXPECT_EQ(queue.fresh_bytes(), 4u * 3 + 8u * 2);
 }
 
-TEST(TensorQueue, CloseGivesBackWhatIsPendingAndRefusesTheRest) {
+TEST(TensorQueue, CloseReturnsPendingHandlesAndRejectsPushes) {
   TensorQueue queue;
   ASSERT_TRUE(queue.Push(Entry("x")).ok());
   const Status why(StatusCode::kShutDown, "gone");

@@ -11,7 +11,7 @@ namespace {
 
 namespace fs = std::filesystem;
 
-// A machine with 8 GiB free, as its files describe it.
+// A fake /proc and /sys of a machine with 8 GiB available.
 class AvailableMemoryTest : public ::testing::Test {
  protected:
   AvailableMemoryTest() { Write("proc/meminfo", "MemTotal: 9 kB\nMemAvailable: 8388608 kB\n"); }
@@ -26,14 +26,14 @@ class AvailableMemoryTest : public ::testing::Test {
       fs::temp_directory_path() / ("hora-available-memory-" + std::to_string(getpid()));
 };
 
-TEST_F(AvailableMemoryTest, IsWhatTheMachineHasWithoutGroups) {
+TEST_F(AvailableMemoryTest, IsTheHostMemoryWithoutACgroupLimit) {
   EXPECT_EQ(AvailableMemory(root_), std::size_t{8} << 30);
   Write("proc/self/cgroup", "0::/a/b\n");
   Write("sys/fs/cgroup/a/b/memory.max", "max\n");
   EXPECT_EQ(AvailableMemory(root_), std::size_t{8} << 30);
 }
 
-TEST_F(AvailableMemoryTest, IsLimitedByTheOwnGroupAndThoseAbove) {
+TEST_F(AvailableMemoryTest, IsLimitedByTheCgroupAndItsAncestors) {
   Write("proc/self/cgroup", "0::/job/rank\n");
   Write("sys/fs/cgroup/job/rank/memory.max", "5000\n");
   Write("sys/fs/cgroup/job/rank/memory.current", "3000\n");
@@ -44,7 +44,7 @@ TEST_F(AvailableMemoryTest, IsLimitedByTheOwnGroupAndThoseAbove) {
   EXPECT_EQ(AvailableMemory(root_), 1000u);
 }
 
-TEST_F(AvailableMemoryTest, KnowsTheFirstVersionToo) {
+TEST_F(AvailableMemoryTest, SupportsCgroupV1) {
   Write("proc/self/cgroup", "5:cpu,cpuacct:/\n4:hugetlb,memory:/job\n0::/\n");
   Write("sys/fs/cgroup/memory/job/memory.limit_in_bytes", "7000\n");
   Write("sys/fs/cgroup/memory/job/memory.usage_in_bytes", "2000\n");
@@ -52,7 +52,7 @@ TEST_F(AvailableMemoryTest, KnowsTheFirstVersionToo) {
   EXPECT_EQ(AvailableMemory(root_), 5500u);
 }
 
-TEST_F(AvailableMemoryTest, IsReadAtTheTopWhereAContainerSeesItsOwnGroupOnly) {
+TEST_F(AvailableMemoryTest, ReadsTheMountRootInAContainer) {
   Write("proc/self/cgroup", "4:memory:/docker/0123\n");
   Write("sys/fs/cgroup/memory/memory.limit_in_bytes", "7000\n");
   Write("sys/fs/cgroup/memory/memory.usage_in_bytes", "6000\n");

@@ -29,7 +29,7 @@ std::shared_ptr<Board> NewBoard() {
   return *board;
 }
 
-TEST(Board, IsCrowdedWithMoreRanksThanTheHostHasCores) {
+TEST(Board, IsOversubscribedWithMoreRanksThanCores) {
   const auto cores = static_cast<int>(sysconf(_SC_NPROCESSORS_ONLN));
   for (const int size : {cores, cores + 1}) {
     const BoardOptions options{.size = size, .window_bytes = 4096};
@@ -38,7 +38,7 @@ TEST(Board, IsCrowdedWithMoreRanksThanTheHostHasCores) {
   }
 }
 
-TEST(Board, WindowsAreApartPageAlignedAndZero) {
+TEST(Board, WindowsAreDisjointPageAlignedAndZero) {
   auto board = NewBoard();
   std::set<std::byte*> starts;
   for (int number = 0; number < kLaneCount * 3; ++number) {
@@ -53,7 +53,7 @@ TEST(Board, WindowsAreApartPageAlignedAndZero) {
       starts.insert(window.data());
     }
   }
-  EXPECT_EQ(starts.size(), 36u);
+  EXPECT_EQ(starts.size(), 24u);  // 2 lanes, 3 ranks, 4 windows
   EXPECT_GE(*std::next(starts.begin()) - *starts.begin(), 5000);
   for (int rank = 0; rank < 3; ++rank) {
     EXPECT_EQ(board->flags(rank).lane(Lane::kBulk).copied, 0u);
@@ -66,7 +66,7 @@ TEST(Board, WindowsAreApartPageAlignedAndZero) {
   EXPECT_THROW(board->UpRing(-1), InvariantError);
 }
 
-TEST(Board, RingsDoNotTouchEachOtherOrTheWindows) {
+TEST(Board, RingsDoNotOverlapEachOtherOrTheWindows) {
   auto board = NewBoard();
   const std::vector<std::byte> full(kControlRingBytes, std::byte{0xee});
   for (int rank = 0; rank < 3; ++rank) {
@@ -89,7 +89,7 @@ TEST(Board, AttachedBoardIsTheSameBoard) {
   EXPECT_EQ((*attached)->generation(), 9u);
 }
 
-TEST(Board, AttachRefusesWhatItDoesNotExpect) {
+TEST(Board, AttachRejectsMismatchedOptions) {
   auto board = NewBoard();
   const BoardOptions others[] = {{.size = 2, .window_bytes = 5000, .generation = 9},
                                  {.size = 3, .window_bytes = 5001, .generation = 9},
@@ -102,44 +102,44 @@ TEST(Board, AttachRefusesWhatItDoesNotExpect) {
   }
   EXPECT_FALSE(Board::Attach(dup(board->fd()), {.size = -1, .window_bytes = 1}));
 
-  auto stranger = Segment::Create(1 << 20);
-  ASSERT_TRUE(stranger);
-  const auto attached = Board::Attach(dup(stranger->fd()), kOptions);
+  auto not_a_board = Segment::Create(1 << 20);
+  ASSERT_TRUE(not_a_board);
+  const auto attached = Board::Attach(dup(not_a_board->fd()), kOptions);
   ASSERT_FALSE(attached);
   EXPECT_NE(attached.error().message().find("not a board"), std::string::npos);
   auto tiny = Segment::Create(16);
   EXPECT_FALSE(Board::Attach(dup(tiny->fd()), kOptions));
 }
 
-TEST(Board, OfAProcessSetLivesBehindTheHosts) {
+TEST(Board, ProcessSetBoardFollowsTheHostBoard) {
   auto host = NewBoard();
   const BoardOptions options{.size = 2, .window_bytes = 5000, .generation = 12};
   const std::size_t offset = Board::BytesFor(kOptions);
   EXPECT_EQ(offset % static_cast<std::size_t>(sysconf(_SC_PAGESIZE)), 0u);
-  EXPECT_FALSE(Board::AttachWithin(*host, offset, options)) << "nobody has made it yet";
-  auto made = Board::CreateWithin(*host, offset, options);
-  ASSERT_TRUE(made) << made.error().ToString();
+  EXPECT_FALSE(Board::AttachWithin(*host, offset, options)) << "not created yet";
+  auto created = Board::CreateWithin(*host, offset, options);
+  ASSERT_TRUE(created) << created.error().ToString();
   auto other_host = *Board::Attach(dup(host->fd()), kOptions);
   auto seen = Board::AttachWithin(*other_host, offset, options);
   ASSERT_TRUE(seen) << seen.error().ToString();
   EXPECT_FALSE(Board::AttachWithin(*host, offset, {.size = 2, .window_bytes = 5000}))
-      << "of another generation";
+      << "the generation differs";
 
   host.reset();
-  (*made)->window(Lane::kBulk, 1, 3)[4999] = std::byte{5};
+  (*created)->window(Lane::kBulk, 1, 3)[4999] = std::byte{5};
   EXPECT_EQ((*seen)->window(Lane::kBulk, 1, 3)[4999], std::byte{5});
-  (*made)->Abort(1, Status(StatusCode::kPeerFailed, "gone"));
+  (*created)->Abort(1, Status(StatusCode::kPeerFailed, "gone"));
   EXPECT_TRUE((*seen)->aborted());
-  EXPECT_FALSE(other_host->aborted()) << "each board is aborted by itself";
+  EXPECT_FALSE(other_host->aborted()) << "boards abort independently";
 }
 
-TEST(Board, MemoryOfARemovedProcessSetIsGivenBack) {
+TEST(Board, FreeWithinReleasesTheMemory) {
   auto host = NewBoard();
   const BoardOptions options{.size = 3, .window_bytes = 1u << 20, .generation = 1};
   const auto blocks = [&] {
-    struct stat about {};
-    EXPECT_EQ(fstat(host->fd(), &about), 0);
-    return about.st_blocks;
+    struct stat info {};
+    EXPECT_EQ(fstat(host->fd(), &info), 0);
+    return info.st_blocks;
   };
   const auto before = blocks();
   std::size_t offset = Board::BytesFor(kOptions);
@@ -153,7 +153,7 @@ TEST(Board, MemoryOfARemovedProcessSetIsGivenBack) {
             StatusCode::kInvalidArgument);
 }
 
-TEST(Board, RefusesSizesWithoutSense) {
+TEST(Board, RejectsInvalidSizes) {
   EXPECT_EQ(Board::Create({.size = 0}).error().code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(Board::Create({.size = 1 << 30}).error().code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(Board::Create({.window_bytes = 0}).error().code(), StatusCode::kInvalidArgument);
@@ -177,7 +177,7 @@ TEST(Board, TheFirstAbortWins) {
   }
 }
 
-TEST(Board, ALongCauseIsCutBetweenCharacters) {
+TEST(Board, LongCauseIsTruncatedAtACharacterBoundary) {
   auto board = NewBoard();
   std::string text = "x";
   for (int i = 0; i < 400; ++i) text += "é";

@@ -25,7 +25,7 @@ class ByteRingTest : public ::testing::Test {
   std::array<std::byte, kCapacity> storage_{};
 };
 
-// The n-th byte of a stream that does not repeat with the capacity.
+// Returns a stream byte. The pattern's period differs from the ring's capacity.
 std::byte Pattern(std::uint64_t position) { return static_cast<std::byte>(position * 31 + 7); }
 
 std::vector<std::byte> Stream(std::uint64_t from, std::size_t count) {
@@ -41,22 +41,22 @@ TEST_F(ByteRingTest, EveryPairOfSizesKeepsTheStream) {
   std::uint64_t read = 0;
   for (std::size_t put = 0; put <= kCapacity + 2; ++put) {
     for (std::size_t get = 0; get <= kCapacity + 2; ++get) {
-      const std::size_t room = kCapacity - (written - read);
-      ASSERT_EQ(writer.Write(Stream(written, put)), std::min(put, room));
-      written += std::min(put, room);
+      const std::size_t free_bytes = kCapacity - (written - read);
+      ASSERT_EQ(writer.Write(Stream(written, put)), std::min(put, free_bytes));
+      written += std::min(put, free_bytes);
       std::vector<std::byte> got(get);
-      const std::size_t given = reader.Read(got);
-      ASSERT_EQ(given, std::min<std::size_t>(get, written - read));
-      got.resize(given);
-      ASSERT_EQ(got, Stream(read, given));
-      read += given;
+      const std::size_t count = reader.Read(got);
+      ASSERT_EQ(count, std::min<std::size_t>(get, written - read));
+      got.resize(count);
+      ASSERT_EQ(got, Stream(read, count));
+      read += count;
       ASSERT_EQ(reader.empty(), written == read);
       ASSERT_EQ(writer.full(), written - read == kCapacity);
     }
   }
 }
 
-TEST_F(ByteRingTest, WritesHeadAndBodyAsOnePiece) {
+TEST_F(ByteRingTest, WritesHeadAndBodyTogether) {
   ByteRing ring = View();
   const auto head = Stream(0, 4);
   EXPECT_EQ(ring.Write(head, Stream(4, 10)), 14u);
@@ -68,7 +68,7 @@ TEST_F(ByteRingTest, WritesHeadAndBodyAsOnePiece) {
   EXPECT_EQ(ring.Write(head, Stream(4, 10)), 2u);
 }
 
-TEST_F(ByteRingTest, ReaderOfAFullRingKnowsThatTheWriterMayWait) {
+TEST_F(ByteRingTest, ReadFromAFullRingSetsWriterMayWait) {
   ByteRing ring = View();
   std::vector<std::byte> got(1);
   ring.Write(Stream(0, kCapacity - 1));
@@ -81,7 +81,7 @@ TEST_F(ByteRingTest, ReaderOfAFullRingKnowsThatTheWriterMayWait) {
   EXPECT_FALSE(ring.writer_may_wait());
 }
 
-TEST_F(ByteRingTest, ImpossiblePositionsBreakIt) {
+TEST_F(ByteRingTest, InvalidPositionsBreakTheRing) {
   std::vector<std::byte> got(8);
   const struct {
     std::uint64_t written, read;
@@ -98,7 +98,7 @@ TEST_F(ByteRingTest, ImpossiblePositionsBreakIt) {
   }
 }
 
-TEST_F(ByteRingTest, PositionsThatGoBackBreakIt) {
+TEST_F(ByteRingTest, DecreasingPositionsBreakTheRing) {
   ByteRing ring = View();
   std::vector<std::byte> got(8);
   ring.Write(Stream(0, 20));
@@ -107,7 +107,7 @@ TEST_F(ByteRingTest, PositionsThatGoBackBreakIt) {
   EXPECT_EQ(ring.Read(got), 0u);
   EXPECT_TRUE(ring.broken());
   state_.written = 20;
-  EXPECT_EQ(ring.Read(got), 0u) << "once broken, nothing is moved any more";
+  EXPECT_EQ(ring.Read(got), 0u) << "a broken ring stays broken";
 }
 
 TEST_F(ByteRingTest, TwoThreadsKeepTheStream) {
@@ -127,10 +127,10 @@ TEST_F(ByteRingTest, TwoThreadsKeepTheStream) {
   std::uint64_t wrong = 0;
   for (std::uint64_t received = 0; received < kTotal;) {
     std::vector<std::byte> got(1 + random() % 90);
-    const std::size_t given = ring.Read(got);
-    for (std::size_t i = 0; i < given; ++i) wrong += got[i] != Pattern(received + i) ? 1 : 0;
-    received += given;
-    if (given == 0) SpinUntil(policy, [&] { return !ring.empty(); });
+    const std::size_t count = ring.Read(got);
+    for (std::size_t i = 0; i < count; ++i) wrong += got[i] != Pattern(received + i) ? 1 : 0;
+    received += count;
+    if (count == 0) SpinUntil(policy, [&] { return !ring.empty(); });
   }
   producer.join();
   EXPECT_EQ(wrong, 0u);

@@ -24,7 +24,7 @@ void AwaitSleeper(const Doorbell& bell, Sleep depth) {
   while (bell.sleepers(depth) == 0) YieldCore();
 }
 
-// Each side sleeps until the other one has moved; a lost wake-up ends in the deadline.
+// Each side sleeps until the other has advanced, so a lost wakeup causes a timeout.
 Status PingPong(const Board& board, int self, std::uint64_t rounds) {
   const int other = 1 - self;
   for (std::uint64_t round = 1; round <= rounds; ++round) {
@@ -67,16 +67,14 @@ TEST(Doorbell, LosesNoWakeUpBetweenProcesses) {
   EXPECT_EQ(status, 0);
 }
 
-// What a sleeper of this depth saw after one ring: kDeadline when it slept through it.
+// Rings while a thread sleeps in state `depth`. Returns kDeadline if the thread was not woken.
 WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool is_polled, Duration timeout) {
   Doorbell bell;
   WakeReason reason{};
-  std::thread sleeper(
-      [&] { reason = bell.SleepUnless([] { return false; }, depth, In(timeout)); });
+  std::thread sleeper([&] { reason = bell.SleepUnless([] { return false; }, depth, In(timeout)); });
   AwaitSleeper(bell, depth);
   if (is_polled) bell.BeginPolling();
-  // A ring may come before the sleeper has read the counter, where it would count as slept through
-  // only if nothing rings later: so keep ringing.
+  // Keep ringing, because a ring can come before the sleeper has read the counter.
   while (bell.sleepers(depth) != 0) {
     bell.Ring(urgent);
     YieldCore();
@@ -85,7 +83,7 @@ WakeReason ReasonAfterRing(Sleep depth, bool urgent, bool is_polled, Duration ti
   return reason;
 }
 
-TEST(Doorbell, WakesWhomItShould) {
+TEST(Doorbell, WakesMatchingSleepers) {
   const Duration never = seconds(30);
   EXPECT_EQ(ReasonAfterRing(Sleep::kWaiting, false, false, never), WakeReason::kWoken);
   EXPECT_EQ(ReasonAfterRing(Sleep::kWaiting, false, true, never), WakeReason::kWoken);
@@ -94,7 +92,7 @@ TEST(Doorbell, WakesWhomItShould) {
   EXPECT_EQ(ReasonAfterRing(Sleep::kIdle, true, false, never), WakeReason::kWoken);
 }
 
-TEST(Doorbell, LeavesAsleepWhomItNeedNotWake) {
+TEST(Doorbell, NonUrgentRingSkipsIdleAndBackupSleepers) {
   const Duration soon = milliseconds(50);
   EXPECT_EQ(ReasonAfterRing(Sleep::kIdle, false, false, soon), WakeReason::kDeadline);
   Doorbell bell;
@@ -111,7 +109,7 @@ TEST(Doorbell, LeavesAsleepWhomItNeedNotWake) {
   ringer.join();
 }
 
-TEST(Doorbell, CallsTheKernelOnceForASleeperThatHasYetToGetUp) {
+TEST(Doorbell, WakesEachSleepOnlyOnce) {
   Doorbell bell;
   const auto is_rung_often = [&] {
     for (int i = 0; i < 100; ++i) bell.Ring(true);
@@ -123,7 +121,7 @@ TEST(Doorbell, CallsTheKernelOnceForASleeperThatHasYetToGetUp) {
   }
 }
 
-TEST(Doorbell, DoesNotSleepWhenThereIsSomethingToSee) {
+TEST(Doorbell, DoesNotSleepIfAlreadyReady) {
   Doorbell bell;
   EXPECT_EQ(bell.SleepUnless([] { return true; }, Sleep::kIdle, In(seconds(30))),
             WakeReason::kWoken);

@@ -42,24 +42,24 @@ TEST(Segment, IsClosedOnExecAndMayGrowButNotShrink) {
 }
 
 off_t BlocksOf(int fd) {
-  struct stat about {};
-  EXPECT_EQ(fstat(fd, &about), 0);
-  return about.st_blocks;
+  struct stat info {};
+  EXPECT_EQ(fstat(fd, &info), 0);
+  return info.st_blocks;
 }
 
-TEST(Segment, PartsAreSharedTakeMemoryWithUseAndGiveItBack) {
+TEST(Segment, PartsAreSharedAllocatedOnUseAndFreed) {
   Result<Segment> whole = Segment::Create(4096);
   ASSERT_TRUE(whole);
   const std::size_t offset = 1u << 20;
   EXPECT_EQ(Segment::AttachPart(whole->fd(), offset, 8192).error().code(), StatusCode::kInternal)
-      << "nobody has made it yet";
+      << "not created yet";
   const off_t before = BlocksOf(whole->fd());
-  Result<Segment> made = Segment::CreatePart(whole->fd(), offset, 8192);
+  Result<Segment> created = Segment::CreatePart(whole->fd(), offset, 8192);
   Result<Segment> seen = Segment::AttachPart(whole->fd(), offset, 8192);
-  ASSERT_TRUE(made && seen);
-  EXPECT_EQ(made->fd(), -1);
+  ASSERT_TRUE(created && seen);
+  EXPECT_EQ(created->fd(), -1);
   EXPECT_EQ(BlocksOf(whole->fd()), before);
-  made->bytes()[8191] = std::byte{7};
+  created->bytes()[8191] = std::byte{7};
   EXPECT_GT(BlocksOf(whole->fd()), before);
   EXPECT_EQ(seen->bytes()[8191], std::byte{7});
   EXPECT_EQ(whole->bytes()[0], std::byte{0});
@@ -71,13 +71,13 @@ TEST(Segment, PartsAreSharedTakeMemoryWithUseAndGiveItBack) {
   EXPECT_EQ(again->bytes()[8191], std::byte{0});
 }
 
-TEST(Segment, APartThatCannotBeMadeLeavesNothingBehind) {
+TEST(Segment, FailedCreatePartLeaksNoMemory) {
   Result<Segment> whole = Segment::Create(4096);
   ASSERT_TRUE(whole);
   const off_t before = BlocksOf(whole->fd());
-  const auto refused = Segment::CreatePart(whole->fd(), 4096, std::size_t{1} << 46);
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code(), StatusCode::kResource);
+  const auto failed = Segment::CreatePart(whole->fd(), 4096, std::size_t{1} << 46);
+  ASSERT_FALSE(failed);
+  EXPECT_EQ(failed.error().code(), StatusCode::kResource);
   EXPECT_EQ(BlocksOf(whole->fd()), before);
   EXPECT_EQ(Segment::CreatePart(whole->fd(), 4096, 0).error().code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(Segment::CreatePart(whole->fd(), ~std::size_t{0} - 4095, 4096).error().code(),
@@ -87,12 +87,12 @@ TEST(Segment, APartThatCannotBeMadeLeavesNothingBehind) {
 TEST(Segment, ReservesItsMemoryAtOnce) {
   Result<Segment> segment = Segment::Create(1u << 20);
   ASSERT_TRUE(segment);
-  struct stat about {};
-  ASSERT_EQ(fstat(segment->fd(), &about), 0);
-  EXPECT_GE(about.st_blocks * 512, 1 << 20);
+  struct stat info {};
+  ASSERT_EQ(fstat(segment->fd(), &info), 0);
+  EXPECT_GE(info.st_blocks * 512, 1 << 20);
 }
 
-TEST(Segment, MoreThanThereIsSaysWhatIsNeededAndAvailable) {
+TEST(Segment, OutOfMemoryErrorStatesNeededAndAvailableSize) {
   const Result<Segment> segment = Segment::Create(std::size_t{1} << 46);
   ASSERT_FALSE(segment);
   EXPECT_EQ(segment.error().code(), StatusCode::kResource);
@@ -116,7 +116,7 @@ TEST(Segment, RespectsTheFileSizeLimit) {
   EXPECT_TRUE(WIFEXITED(status) && WEXITSTATUS(status) == 0) << status;
 }
 
-TEST(Segment, RefusesWhatCouldShrinkUnderneath) {
+TEST(Segment, AttachRejectsUnsealedDescriptors) {
   const int unsealed = memfd_create("test", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   ASSERT_EQ(ftruncate(unsealed, 4096), 0);
   EXPECT_EQ(Segment::Attach(unsealed).error().code(), StatusCode::kInternal);

@@ -15,7 +15,7 @@ namespace {
 
 using Region = std::shared_ptr<SymmetricMemory>;
 
-// The ranks of a set, each with its own view of the memory behind one descriptor.
+// The heaps of all ranks of a set, over one memfd.
 class Ranks {
  public:
   explicit Ranks(int size, int set = 0) {
@@ -33,9 +33,9 @@ class Ranks {
   }
 
   std::size_t UsedBytes() const {
-    struct stat about {};
-    EXPECT_EQ(fstat(segment_.fd(), &about), 0);
-    return static_cast<std::size_t>(about.st_blocks) * 512;
+    struct stat info {};
+    EXPECT_EQ(fstat(segment_.fd(), &info), 0);
+    return static_cast<std::size_t>(info.st_blocks) * 512;
   }
 
   std::vector<std::shared_ptr<SymmetricHeap>> heaps;
@@ -70,7 +70,7 @@ TEST(SymmetricMemory, IsZeroAndSeenByEveryRank) {
   }
 }
 
-TEST(SymmetricMemory, OffsetsAreAlignedAlikeInAllSlices) {
+TEST(SymmetricMemory, AllSlicesArePageAligned) {
   Ranks ranks(2);
   for (const std::size_t bytes : {100u, 3u << 20}) {
     for (const Region& region : ranks.Allocate(bytes)) {
@@ -104,7 +104,7 @@ TEST(SymmetricMemory, IsFoundByAddressWhileItLives) {
   EXPECT_EQ(heap.Find(all[1][1]->slice().data(), 1), all[1][1].get());
 }
 
-TEST(SymmetricMemory, GoesBackToTheSystemWithTheLastRank) {
+TEST(SymmetricMemory, LastReleaseFreesTheMemory) {
   Ranks ranks(2);
   const std::size_t before = ranks.UsedBytes();
   for (int round = 0; round < 3; ++round) {
@@ -129,7 +129,7 @@ TEST(SymmetricMemory, OutlivesItsHeapAndDescriptor) {
   EXPECT_EQ(SliceOf(*regions[1], 0)[9'999], std::byte{7});
 }
 
-TEST(SymmetricMemory, TheEndOfAForkedChildFreesNothing) {
+TEST(SymmetricMemory, ForkedChildExitFreesNothing) {
   Ranks ranks(2);
   std::vector<Region> regions = ranks.Allocate(1u << 20);
   const pid_t child = fork();
@@ -145,7 +145,7 @@ TEST(SymmetricMemory, TheEndOfAForkedChildFreesNothing) {
   EXPECT_GE(ranks.UsedBytes(), 2u << 20);
 }
 
-TEST(SymmetricMemory, SetsHaveMemoryOfTheirOwn) {
+TEST(SymmetricMemory, ProcessSetsHaveSeparateMemory) {
   const Segment segment = Segment::Create(4096).value();
   const auto one = SymmetricHeap::Create(segment.fd(), 0, 0, 2).value();
   const auto other = SymmetricHeap::Create(segment.fd(), 7, 1, 2).value();
@@ -158,7 +158,7 @@ TEST(SymmetricMemory, SetsHaveMemoryOfTheirOwn) {
   EXPECT_EQ(other->Find(first->slice().data(), 1), nullptr);
 }
 
-TEST(SymmetricMemory, TooMuchIsAnErrorBeforeAnythingIsTouched) {
+TEST(SymmetricMemory, OversizedRegionFailsBeforeAllocating) {
   Ranks ranks(2);
   const std::size_t before = ranks.UsedBytes();
   for (const std::size_t bytes : {std::size_t{1} << 40, std::size_t{1} << 50, ~std::size_t{0}}) {

@@ -15,18 +15,18 @@
 namespace hora {
 namespace {
 
-// As CUDA has them, of all runtimes of this process.
+// As in CUDA, this state is per thread and shared by all runtimes of the process.
 thread_local int current_device = -1;
 thread_local CaptureMode capture_mode = CaptureMode::kGlobal;
 
-// For libraries that know of none.
-struct Living {
+// All live SimulatedDevices, for fake libraries that have no pointer to one.
+struct Registry {
   std::mutex mutex;
-  std::set<SimulatedDevice*> devices;  // mutex
+  std::set<SimulatedDevice*> devices HORA_GUARDED_BY(mutex);
 };
-Living& TheLiving() {
-  static auto* const living = new Living;  // never destroyed
-  return *living;
+Registry& GetRegistry() {
+  static auto* const registry = new Registry;  // never destroyed
+  return *registry;
 }
 
 SimulatedStream& At(DeviceStream stream) {
@@ -35,7 +35,7 @@ SimulatedStream& At(DeviceStream stream) {
 }
 
 SimulatedEvent& At(DeviceEvent event) {
-  Check(event.native != nullptr, "an event is needed");
+  Check(event.native != nullptr, "the event must not be null");
   return *static_cast<SimulatedEvent*>(event.native);
 }
 
@@ -70,10 +70,10 @@ void Store(DType dtype, double value, std::byte* to) {
   }
 }
 
-void CopyPiece(const SegmentCopy& piece, const ElementCopy& element) {
+void CopySegment(const SegmentCopy& segment, const ElementCopy& element) {
   const std::size_t from_bytes = SizeOf(element.from), to_bytes = SizeOf(element.to);
   if (element.scale == 1.0 && element.divisor == 1 && element.from == element.to) {
-    std::memmove(piece.to, piece.from, piece.elements * from_bytes);
+    std::memmove(segment.to, segment.from, segment.elements * from_bytes);
     return;
   }
   if (element.from == element.to) {
@@ -81,34 +81,34 @@ void CopyPiece(const SegmentCopy& piece, const ElementCopy& element) {
                           .op = element.divisor == 1 ? ReduceOp::kSum : ReduceOp::kAverage,
                           .prescale = element.scale,
                           .divisor = element.divisor};
-    Reduce(spec, {&piece.from, 1}, {&piece.to, 1}, piece.elements);
+    Reduce(spec, {&segment.from, 1}, {&segment.to, 1}, segment.elements);
     return;
   }
   const bool wide = element.from == DType::kFloat64 || element.to == DType::kFloat64;
   const double factor = element.scale / element.divisor;
-  for (std::uint64_t i = 0; i < piece.elements; ++i) {
-    const double value = Load(element.from, piece.from + i * from_bytes);
+  for (std::uint64_t i = 0; i < segment.elements; ++i) {
+    const double value = Load(element.from, segment.from + i * from_bytes);
     const double scaled =
         wide ? value * factor : static_cast<float>(value) * static_cast<float>(factor);
-    Store(element.to, scaled, piece.to + i * to_bytes);
+    Store(element.to, scaled, segment.to + i * to_bytes);
   }
 }
 
 }  // namespace
 
 SimulatedDevice::SimulatedDevice(int devices) : devices_(devices) {
-  Living& living = TheLiving();
-  const std::lock_guard lock(living.mutex);
-  living.devices.insert(this);
+  Registry& registry = GetRegistry();
+  const std::lock_guard lock(registry.mutex);
+  registry.devices.insert(this);
 }
 
 SimulatedDevice::~SimulatedDevice() {
   {
-    Living& living = TheLiving();
-    const std::lock_guard lock(living.mutex);
-    living.devices.erase(this);
+    Registry& registry = GetRegistry();
+    const std::lock_guard lock(registry.mutex);
+    registry.devices.erase(this);
   }
-  Check(alive_ == 0, "streams and events are destroyed first");
+  Check(alive_ == 0, "streams and events must be destroyed before the device");
 }
 
 std::string SimulatedDevice::description() const {
@@ -127,11 +127,11 @@ Status SimulatedDevice::Call(const char* what, int device) {
 }
 
 Result<DeviceProperties> SimulatedDevice::GetProperties(int device) {
-  if (Status status = Call("facts", device); !status.ok()) return Fail(status);
+  if (Status status = Call("get properties", device); !status.ok()) return Fail(status);
   return DeviceProperties{.name = "simulated device",
-                     .uuid = fmt::format("SIM-{}", device),
-                     .compute_major = 9,
-                     .memory_bytes = 1u << 30};
+                          .uuid = fmt::format("SIM-{}", device),
+                          .compute_major = 9,
+                          .memory_bytes = 1u << 30};
 }
 
 Status SimulatedDevice::MakeCurrent(int device) {
@@ -168,18 +168,18 @@ void SimulatedDevice::Destroy(DeviceEvent event) noexcept {
 
 Status SimulatedDevice::Record(DeviceEvent event, DeviceStream stream) {
   if (Status status = Call("record", At(stream).device()); !status.ok()) return status;
-  Check(At(event).device() == At(stream).device(), "an event is recorded on its own device");
+  Check(At(event).device() == At(stream).device(), "an event must be recorded on its own device");
   At(event).Record(At(stream));
   return Status::Ok();
 }
 
 Status SimulatedDevice::Wait(DeviceStream stream, DeviceEvent event) {
   if (Status status = Call("wait", At(stream).device()); !status.ok()) return status;
-  return At(event).LetWait(At(stream));
+  return At(event).EnqueueWait(At(stream));
 }
 
 Result<bool> SimulatedDevice::IsCapturing(DeviceStream stream) {
-  if (Status status = Call("ask for a capture", At(stream).device()); !status.ok()) {
+  if (Status status = Call("query capture status", At(stream).device()); !status.ok()) {
     return Fail(status);
   }
   return At(stream).capture() != nullptr;
@@ -199,12 +199,13 @@ Status SimulatedDevice::Await(DeviceEvent event, TimePoint deadline) {
   const Result<bool> reached = At(event).AwaitUntil(deadline);
   if (!reached) return reached.error();
   if (*reached) return Status::Ok();
-  return Error(StatusCode::kTimeout, "device {} has not come to the event", At(event).device());
+  return Error(StatusCode::kTimeout, "timed out waiting for an event on device {}",
+               At(event).device());
 }
 
 Result<std::byte*> SimulatedDevice::AllocateDevice(int device, std::size_t bytes) {
   if (Status status = Call("allocate", device); !status.ok()) return Fail(status);
-  if (Status status = MindLimit(device, bytes); !status.ok()) return Fail(status);
+  if (Status status = CheckMemoryLimit(device, bytes); !status.ok()) return Fail(status);
   ++allocations_;
   ++allocated_device_;
   return static_cast<std::byte*>(std::aligned_alloc(256, (bytes + 255) / 256 * 256));
@@ -217,33 +218,33 @@ void SimulatedDevice::FreeDevice(std::byte* memory) noexcept {
 }
 
 Result<std::byte*> SimulatedDevice::AllocateMinding(int device, std::size_t bytes) {
-  if (Status status = MindCaptures("allocate"); !status.ok()) return Fail(status);
+  if (Status status = CheckCaptures("allocate"); !status.ok()) return Fail(status);
   return AllocateDevice(device, bytes);
 }
 
-Status SimulatedDevice::PermitMinding(std::size_t bytes) {
-  if (Status status = MindCaptures("allocate"); !status.ok()) return status;
-  return MindLimit(current_device, bytes);
+Status SimulatedDevice::CheckUnguardedAllocation(std::size_t bytes) {
+  if (Status status = CheckCaptures("allocate"); !status.ok()) return status;
+  return CheckMemoryLimit(current_device, bytes);
 }
 
-Status SimulatedDevice::MindLimit(int device, std::size_t bytes) const {
-  const int short_device = short_device_;
-  const bool is_short = short_device == -1 || short_device == device;
-  if (bytes <= largest_piece_ || !is_short) return Status::Ok();
+Status SimulatedDevice::CheckMemoryLimit(int device, std::size_t bytes) const {
+  const int limited_device = limited_device_;
+  const bool is_limited = limited_device == -1 || limited_device == device;
+  if (bytes <= max_allocation_ || !is_limited) return Status::Ok();
   return Error(StatusCode::kResource, "allocate: device {} is out of memory", device);
 }
 
-Status SimulatedDevice::MindCaptures(const char* what) {
+Status SimulatedDevice::CheckCaptures(const char* what) {
   if (capture_mode == CaptureMode::kRelaxed) return Status::Ok();
   Status status;
   const std::lock_guard lock(captures_mutex_);
   for (const auto& [stream, capture] : captures_) {
     const bool is_own = capture.thread == std::this_thread::get_id();
-    const bool minds =
+    const bool conflicts =
         is_own ? capture.mode != CaptureMode::kRelaxed
                : capture.mode == CaptureMode::kGlobal && capture_mode == CaptureMode::kGlobal;
-    if (!minds) continue;
-    capture.recorded->Invalidate("somebody allocates or asks while it is under way");
+    if (!conflicts) continue;
+    capture.recorded->Invalidate("an unsafe call was made during the capture");
     status = Error(StatusCode::kResource, "{}: not permitted while a stream is captured", what);
   }
   return status;
@@ -265,16 +266,16 @@ void SimulatedDevice::FreePinned(std::byte* memory) noexcept {
 Status SimulatedDevice::Copy(std::byte* to, const std::byte* from, std::size_t bytes,
                              DeviceStream stream) {
   if (Status status = Call("copy", At(stream).device()); !status.ok()) return status;
-  At(stream).Put([=] { std::memmove(to, from, bytes); });
+  At(stream).Enqueue([=] { std::memmove(to, from, bytes); });
   return Status::Ok();
 }
 
-Status SimulatedDevice::CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
+Status SimulatedDevice::CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
                                  DeviceStream stream) {
   if (Status status = Call("copy", At(stream).device()); !status.ok()) return status;
   ++launches_;
-  At(stream).Put([own = std::vector(pieces.begin(), pieces.end()), element] {
-    for (const SegmentCopy& piece : own) CopyPiece(piece, element);
+  At(stream).Enqueue([owned = std::vector(segments.begin(), segments.end()), element] {
+    for (const SegmentCopy& segment : owned) CopySegment(segment, element);
   });
   return Status::Ok();
 }
@@ -283,9 +284,9 @@ Status SimulatedDevice::Fill(std::byte* to, std::span<const std::byte> element, 
                              DeviceStream stream) {
   if (Status status = Call("fill", At(stream).device()); !status.ok()) return status;
   ++launches_;
-  At(stream).Put([=, own = std::vector(element.begin(), element.end())] {
+  At(stream).Enqueue([=, owned = std::vector(element.begin(), element.end())] {
     for (std::uint64_t i = 0; i < count; ++i) {
-      std::memcpy(to + i * own.size(), own.data(), own.size());
+      std::memcpy(to + i * owned.size(), owned.data(), owned.size());
     }
   });
   return Status::Ok();
@@ -295,7 +296,7 @@ void SimulatedDevice::Hold(DeviceStream stream) { At(stream).SetHeld(true); }
 void SimulatedDevice::Release(DeviceStream stream) { At(stream).SetHeld(false); }
 
 void SimulatedDevice::BeginCapture(DeviceStream stream, CaptureMode mode) {
-  Check(At(stream).capture() == nullptr, "a stream is captured once at a time");
+  Check(At(stream).capture() == nullptr, "the stream must not already be captured");
   auto capture = std::make_shared<SimulatedCapture>();
   At(stream).SetCapture(capture);
   const std::lock_guard lock(captures_mutex_);
@@ -306,15 +307,15 @@ Result<SimulatedGraph> SimulatedDevice::EndCapture(DeviceStream stream) {
   CaptureRef capture;
   {
     const std::lock_guard lock(captures_mutex_);
-    Check(captures_.contains(stream.native), "the capture began on this stream");
+    Check(captures_.contains(stream.native), "the capture must have begun on this stream");
     capture = std::move(captures_.extract(stream.native).mapped().recorded);
   }
   At(stream).SetCapture(nullptr);
-  return capture->End(&At(stream));  // and the last reference goes: all other streams leave it
+  return capture->End(&At(stream));  // drops the last reference, which frees the other streams
 }
 
 void SimulatedDevice::Replay(const SimulatedGraph& graph, DeviceStream stream) {
-  At(stream).Put([graph] {
+  At(stream).Enqueue([graph] {
     for (const SimulatedWork& work : *graph) work();
   });
 }
@@ -322,18 +323,17 @@ void SimulatedDevice::Replay(const SimulatedGraph& graph, DeviceStream stream) {
 }  // namespace hora
 
 extern "C" bool simulated_memory_permits(std::size_t bytes) {
-  hora::Living& living = hora::TheLiving();
-  const std::lock_guard lock(living.mutex);
+  hora::Registry& registry = hora::GetRegistry();
+  const std::lock_guard lock(registry.mutex);
   bool permits = true;
-  for (hora::SimulatedDevice* const each : living.devices) {
-    if (!each->PermitMinding(bytes).ok()) permits = false;
+  for (hora::SimulatedDevice* const device : registry.devices) {
+    if (!device->CheckUnguardedAllocation(bytes).ok()) permits = false;
   }
   return permits;
 }
 
 extern "C" void simulated_stream_enqueue(void* stream, void (*work)(void*), void (*release)(void*),
                                          void* context) {
-  hora::At(hora::DeviceStream{stream}).Put([work, own = std::shared_ptr<void>(context, release)] {
-    work(own.get());
-  });
+  hora::At(hora::DeviceStream{stream})
+      .Enqueue([work, owned = std::shared_ptr<void>(context, release)] { work(owned.get()); });
 }

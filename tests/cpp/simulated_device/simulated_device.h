@@ -1,5 +1,4 @@
-// A device without hardware: its memory is the host's, each stream is a thread that does what was
-// put on it, in order.
+// A DeviceRuntime without a GPU. Device memory is host memory, and each stream is a thread.
 #pragma once
 
 #include <atomic>
@@ -14,13 +13,12 @@
 
 namespace hora {
 
-// `devices` of them, all on this host's memory. Everything is checked that a driver would refuse:
-// streams and events of another device, device memory that was freed. Streams can be held, so that
-// a test sees whether anybody waits for what it should.
+// Simulates `devices` GPUs and rejects what a driver would reject, such as recording an event on
+// another device's stream. Tests can hold a stream to check that dependent work waits for it.
 class SimulatedDevice final : public DeviceRuntime {
  public:
   explicit SimulatedDevice(int devices = 1);
-  ~SimulatedDevice() override;  // all streams and events have been destroyed: else it aborts
+  ~SimulatedDevice() override;  // aborts unless all streams and events were destroyed
 
   std::string description() const override;
   int device_count() const override { return devices_; }
@@ -46,40 +44,41 @@ class SimulatedDevice final : public DeviceRuntime {
 
   Status Copy(std::byte* to, const std::byte* from, std::size_t bytes,
               DeviceStream stream) override;
-  Status CopyMany(std::span<const SegmentCopy> pieces, const ElementCopy& element,
+  Status CopyMany(std::span<const SegmentCopy> segments, const ElementCopy& element,
                   DeviceStream stream) override;
   Status Fill(std::byte* to, std::span<const std::byte> element, std::uint64_t count,
               DeviceStream stream) override;
 
-  // The stream does nothing of what is put on it from now on, until it is released.
+  // Pauses the stream until Release.
   void Hold(DeviceStream stream);
   void Release(DeviceStream stream);
 
-  // What is put on a captured stream is recorded, and nothing happens, as in a CUDA graph. Events
-  // that are recorded there order streams, which they draw into the capture; the host must not ask
-  // for them, or the capture fails. `mode`: what else makes it fail meanwhile.
+  // Work on a captured stream is recorded instead of run, as in a CUDA graph. A stream that waits
+  // for
+  // an event of the capture joins it, and querying such an event from the host invalidates it.
+  // `mode`
+  // selects which other calls invalidate it.
   void BeginCapture(DeviceStream stream, CaptureMode mode = CaptureMode::kGlobal);
   Result<SimulatedGraph> EndCapture(DeviceStream stream);
   void Replay(const SimulatedGraph& graph, DeviceStream stream);
 
-  // As the driver allocates for libraries that do not say that it is beside all captures: refused
-  // while somebody's capture minds, which then fails.
+  // Allocates like a library that uses no CaptureModeGuard: fails if the call conflicts with a
+  // capture, and invalidates that capture.
   Result<std::byte*> AllocateMinding(int device, std::size_t bytes);
-  // The same for a library with memory of its own: on the thread's current device, if it is one of
-  // these.
-  Status PermitMinding(std::size_t bytes);
+  // Runs the same checks on the current device, for a library that allocates its own memory.
+  Status CheckUnguardedAllocation(std::size_t bytes);
 
-  // Every call from the `count`-th on fails as one of a lost device does; 0: none.
+  // Makes every call from the `count`-th on fail as if the device were lost. 0 disables this.
   void LoseAfter(int count) { calls_left_ = count; }
-  // Larger pieces of its memory cannot be had of this device, or of any with -1.
+  // Makes allocations above `bytes` fail on `device`, or on all devices if it is -1.
   void LimitMemory(std::size_t bytes, int device = -1) {
-    short_device_ = device;
-    largest_piece_ = bytes;
+    limited_device_ = device;
+    max_allocation_ = bytes;
   }
 
-  int launches() const { return launches_; }                          // of CopyMany and Fill
-  int allocations() const { return allocations_; }                    // of any memory, so far
-  std::size_t allocated_device() const { return allocated_device_; }  // pieces not freed
+  int launches() const { return launches_; }                          // calls of CopyMany and Fill
+  int allocations() const { return allocations_; }                    // device and pinned, in total
+  std::size_t allocated_device() const { return allocated_device_; }  // live allocations
   std::size_t allocated_pinned() const { return allocated_pinned_; }
 
  private:
@@ -90,29 +89,28 @@ class SimulatedDevice final : public DeviceRuntime {
   };
 
   Status Call(const char* what, int device);
-  Status MindCaptures(const char* what);
-  Status MindLimit(int device, std::size_t bytes) const;
+  Status CheckCaptures(const char* what);
+  Status CheckMemoryLimit(int device, std::size_t bytes) const;
 
   const int devices_;
   std::atomic<int> calls_left_{0};
-  std::atomic<std::size_t> largest_piece_{SIZE_MAX};
-  std::atomic<int> short_device_{-1};
+  std::atomic<std::size_t> max_allocation_{SIZE_MAX};
+  std::atomic<int> limited_device_{-1};
   std::atomic<int> launches_{0};
   std::atomic<int> allocations_{0};
   std::atomic<std::size_t> allocated_device_{0};
   std::atomic<std::size_t> allocated_pinned_{0};
   std::atomic<int> alive_{0};  // streams and events
   std::mutex captures_mutex_;
-  std::map<void*, Capture> captures_;  // captures_mutex_; by the stream where they began
+  std::map<void*, Capture> captures_ HORA_GUARDED_BY(captures_mutex_);  // by origin stream
 };
 
 }  // namespace hora
 
-// For a fake library that allocates by itself: whether all simulated devices let it, which mind
-// captures as in AllocateMinding.
+// For fake libraries: returns whether CheckUnguardedAllocation passes on all simulated devices.
 extern "C" __attribute__((visibility("default"))) bool simulated_memory_permits(std::size_t bytes);
 
-// For a fake library that is opened at run time: puts `work(context)` on the stream. It is called
-// as often as the stream comes to it; `release(context)` once, when it never will again.
+// For fake libraries: enqueues `work(context)`, which runs again on every graph replay. Calls
+// `release(context)` once the work can no longer run.
 extern "C" __attribute__((visibility("default"))) void simulated_stream_enqueue(
     void* stream, void (*work)(void*), void (*release)(void*), void* context);

@@ -35,7 +35,7 @@ Result<SimulatedGraph> SimulatedCapture::End(const SimulatedStream* origin) {
   const std::lock_guard lock(mutex_);
   for (const auto& [stream, recorded] : streams_) {
     if (stream != origin && recorded.joined < recorded.works && invalid_.empty()) {
-      invalid_ = "nothing waits for what another stream has recorded";
+      invalid_ = "another stream has work that was never joined";
     }
   }
   if (!invalid_.empty()) {
@@ -58,7 +58,7 @@ SimulatedStream::~SimulatedStream() {
   thread_.join();
 }
 
-void SimulatedStream::Put(SimulatedWork work) {
+void SimulatedStream::Enqueue(SimulatedWork work) {
   {
     const std::lock_guard lock(mutex_);
     if (const CaptureRef capture = capture_.lock()) return capture->Add(this, std::move(work));
@@ -94,7 +94,7 @@ void SimulatedStream::Work() {
     work_.pop_front();
     lock.unlock();
     next();
-    next = nullptr;  // what it has goes before anything else happens
+    next = nullptr;  // release its captures before taking the lock
     lock.lock();
   }
 }
@@ -113,57 +113,59 @@ void SimulatedEvent::Record(SimulatedStream& stream) {
   }
   const std::uint64_t record = ++state_->recorded;
   lock.unlock();
-  stream.Put([state = state_, record] {
+  stream.Enqueue([state = state_, record] {
     const std::lock_guard reaching(state->mutex);
     state->reached = std::max(state->reached, record);
     state->changed.notify_all();
   });
 }
 
-Status SimulatedEvent::LetWait(SimulatedStream& stream) const {
-  const CaptureRef own = stream.capture();
+Status SimulatedEvent::EnqueueWait(SimulatedStream& stream) const {
+  const CaptureRef stream_capture = stream.capture();
   std::unique_lock lock(state_->mutex);
   if (state_->captured) {
-    const CaptureRef others = state_->capture.lock();
-    if (others == nullptr || (own != nullptr && own != others)) {
-      if (own != nullptr) own->Invalidate("a stream waits for an event of another capture");
+    const CaptureRef event_capture = state_->capture.lock();
+    if (event_capture == nullptr ||
+        (stream_capture != nullptr && stream_capture != event_capture)) {
+      if (stream_capture != nullptr)
+        stream_capture->Invalidate("a stream waits for an event of another capture");
       return Error(StatusCode::kResource, "the event belongs to another capture");
     }
-    others->Join(state_->stream, state_->works);
-    if (own == nullptr) stream.SetCapture(others);
+    event_capture->Join(state_->stream, state_->works);
+    if (stream_capture == nullptr) stream.SetCapture(event_capture);
     return Status::Ok();
   }
   const std::uint64_t record = state_->recorded;
   if (record == 0) return Status::Ok();
-  if (own != nullptr) {
-    own->Invalidate("a stream waits for an event that was recorded outside");
+  if (stream_capture != nullptr) {
+    stream_capture->Invalidate("a stream waits for an event that was recorded outside");
     return Error(StatusCode::kResource, "the event was recorded outside of the capture");
   }
   lock.unlock();
-  stream.Put([state = state_, record] {
+  stream.Enqueue([state = state_, record] {
     std::unique_lock waiting(state->mutex);
     state->changed.wait(waiting, [&] { return state->reached >= record; });
   });
   return Status::Ok();
 }
 
-Status SimulatedEvent::NotCaptured() const {
+Status SimulatedEvent::CheckNotCaptured() const {
   if (!state_->captured) return Status::Ok();
   if (const CaptureRef capture = state_->capture.lock()) {
-    capture->Invalidate("the host asks for an event of it");
+    capture->Invalidate("the host queried one of its events");
   }
-  return Error(StatusCode::kResource, "an event of a capture never comes");
+  return Error(StatusCode::kResource, "a captured event cannot be queried");
 }
 
 Result<bool> SimulatedEvent::IsDone() const {
   const std::lock_guard lock(state_->mutex);
-  if (Status status = NotCaptured(); !status.ok()) return Fail(status);
+  if (Status status = CheckNotCaptured(); !status.ok()) return Fail(status);
   return state_->reached >= state_->recorded;
 }
 
 Result<bool> SimulatedEvent::AwaitUntil(TimePoint deadline) const {
   std::unique_lock lock(state_->mutex);
-  if (Status status = NotCaptured(); !status.ok()) return Fail(status);
+  if (Status status = CheckNotCaptured(); !status.ok()) return Fail(status);
   return state_->changed.wait_until(lock, deadline,
                                     [&] { return state_->reached >= state_->recorded; });
 }

@@ -1,4 +1,4 @@
-// What a simulated device does its work with.
+// Streams, events and graph captures of the simulated device.
 #pragma once
 
 #include <condition_variable>
@@ -14,26 +14,27 @@
 
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
+#include "hora/base/thread_annotations.h"
 
 namespace hora {
 
 using SimulatedWork = std::function<void()>;
-// What was captured, in an order that respects every dependency. Replayed as often as one likes.
+// Captured work, in dependency order. Can be replayed any number of times.
 using SimulatedGraph = std::shared_ptr<const std::vector<SimulatedWork>>;
 
 class SimulatedStream;
 
-// What is recorded instead of run while streams are captured: of the one where it began, and of
-// those that have waited for an event of the capture. Any thread.
+// Records the work of the origin stream, and of streams that waited for an event of the capture.
+// Thread-safe.
 class SimulatedCapture {
  public:
   void Add(const SimulatedStream* stream, SimulatedWork work);
   std::uint64_t CountOf(const SimulatedStream* stream);
-  // Somebody waits for the first `count` works of the stream.
+  // Notes that another stream waits for the first `count` work items of `stream`.
   void Join(const SimulatedStream* stream, std::uint64_t count);
-  void Invalidate(std::string why);  // the first reason counts
-  // The capture of `origin` is over. kInvalidArgument: something forbidden was done, or nothing
-  // that is left waits for what another stream has recorded.
+  void Invalidate(std::string why);  // keeps the first reason
+  // Ends the capture that began on `origin`. Returns kInvalidArgument if it was invalidated, or if
+  // another stream has work that was never joined.
   Result<SimulatedGraph> End(const SimulatedStream* origin);
 
  private:
@@ -41,21 +42,21 @@ class SimulatedCapture {
     std::uint64_t works = 0, joined = 0;
   };
   std::mutex mutex_;
-  std::vector<SimulatedWork> work_;                     // mutex_
-  std::map<const SimulatedStream*, Recorded> streams_;  // mutex_
-  std::string invalid_;                                 // mutex_
+  std::vector<SimulatedWork> work_ HORA_GUARDED_BY(mutex_);
+  std::map<const SimulatedStream*, Recorded> streams_ HORA_GUARDED_BY(mutex_);
+  std::string invalid_ HORA_GUARDED_BY(mutex_);
 };
 
 using CaptureRef = std::shared_ptr<SimulatedCapture>;
 
-// A thread that does what was put on it, in order. Any thread.
+// A thread that runs enqueued work in order. Thread-safe.
 class SimulatedStream {
  public:
   explicit SimulatedStream(int device);
-  ~SimulatedStream();  // what is on it is done, held or not
+  ~SimulatedStream();  // finishes all work, even if the stream is held
 
   int device() const { return device_; }
-  void Put(SimulatedWork work);  // onto the capture, where there is one
+  void Enqueue(SimulatedWork work);  // adds to the capture, if there is one
   void SetHeld(bool held);
   void SetCapture(CaptureRef capture);
   CaptureRef capture();  // null: not captured, or its capture has ended
@@ -66,21 +67,21 @@ class SimulatedStream {
   const int device_;
   std::mutex mutex_;
   std::condition_variable changed_;
-  std::deque<SimulatedWork> work_;           // mutex_
-  std::weak_ptr<SimulatedCapture> capture_;  // mutex_
-  bool held_ = false;                        // mutex_
-  bool ended_ = false;                       // mutex_
-  std::thread thread_;                       // last: uses all of the above
+  std::deque<SimulatedWork> work_ HORA_GUARDED_BY(mutex_);
+  std::weak_ptr<SimulatedCapture> capture_ HORA_GUARDED_BY(mutex_);
+  bool held_ HORA_GUARDED_BY(mutex_) = false;
+  bool ended_ HORA_GUARDED_BY(mutex_) = false;
+  std::thread thread_;  // declared last, because it uses the other members
 };
 
-// How often it was recorded, and how often a stream has come to that. Any thread.
+// Counts how often the event was recorded, and how many of those records completed. Thread-safe.
 class SimulatedEvent {
  public:
   explicit SimulatedEvent(int device) : device_(device) {}
 
   int device() const { return device_; }
   void Record(SimulatedStream& stream);
-  Status LetWait(SimulatedStream& stream) const;  // for what is recorded now
+  Status EnqueueWait(SimulatedStream& stream) const;  // waits for the latest record
   Result<bool> IsDone() const;
   Result<bool> AwaitUntil(TimePoint deadline) const;
 
@@ -90,16 +91,16 @@ class SimulatedEvent {
     std::condition_variable changed;
     std::uint64_t recorded = 0;
     std::uint64_t reached = 0;
-    // Of the last time it was recorded.
+    // These describe the latest record.
     bool captured = false;
     std::weak_ptr<SimulatedCapture> capture;
     const SimulatedStream* stream = nullptr;
-    std::uint64_t works = 0;  // of the stream in the capture
+    std::uint64_t works = 0;  // captured work items of `stream`
   };
-  Status NotCaptured() const;  // mutex is held
+  Status CheckNotCaptured() const;  // requires state_->mutex
 
   const int device_;
-  std::shared_ptr<State> state_ = std::make_shared<State>();  // what is on streams outlives it
+  std::shared_ptr<State> state_ = std::make_shared<State>();  // shared with enqueued work
 };
 
 }  // namespace hora

@@ -12,7 +12,7 @@
 namespace hora {
 namespace {
 
-// Buffers of the given sizes, numbered through: stream byte i holds i modulo 251.
+// Buffers of the given sizes, in which stream byte i holds i % 251.
 class Buffers {
  public:
   explicit Buffers(const std::vector<std::size_t>& sizes) {
@@ -49,8 +49,8 @@ TEST(ByteStream, IsEmptyWithoutBytes) {
   ByteStream none;
   EXPECT_TRUE(none.empty());
   none.Gather(0, {});
-  Buffers hollow({0, 0});
-  ByteStream stream = hollow.Stream();
+  Buffers empty_buffers({0, 0});
+  ByteStream stream = empty_buffers.Stream();
   EXPECT_TRUE(stream.empty());
   stream.Scatter(0, {});
 }
@@ -91,15 +91,16 @@ TEST(ByteStream, FollowsOffsetsInAnyOrder) {
   }
 }
 
-TEST(ByteStream, VisitsPiecesInOrderAndNoEmptyOnes) {
+TEST(ByteStream, VisitsNonEmptySegmentsInOrder) {
   Buffers buffers({2, 0, 3, 4});
   ByteStream stream = buffers.Stream();
   std::vector<std::size_t> sizes;
-  stream.ForEachSegment(1, 6, [&](std::span<std::byte> piece) { sizes.push_back(piece.size()); });
+  stream.ForEachSegment(1, 6,
+                        [&](std::span<std::byte> segment) { sizes.push_back(segment.size()); });
   EXPECT_EQ(sizes, (std::vector<std::size_t>{1, 3, 2}));
 }
 
-TEST(ByteStream, TellsHowFarItIsContiguous) {
+TEST(ByteStream, FirstSegmentReturnsTheContiguousPrefix) {
   Buffers buffers({4, 0, 6, 1});
   ByteStream stream = buffers.Stream();
   EXPECT_EQ(stream.FirstSegment(5, 100).size(), 5u);
@@ -109,7 +110,7 @@ TEST(ByteStream, TellsHowFarItIsContiguous) {
   EXPECT_THROW(stream.FirstSegment(11, 1), InvariantError);
 }
 
-TEST(ByteStream, RefusesToLeaveItsBytes) {
+TEST(ByteStream, RejectsOutOfBoundsRanges) {
   Buffers buffers({2, 3});
   ByteStream stream = buffers.Stream();
   std::vector<std::byte> three(3);

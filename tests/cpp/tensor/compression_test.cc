@@ -5,7 +5,7 @@
 namespace hora {
 namespace {
 
-TEST(Compression, SaysHowNumbersTravel) {
+TEST(Compression, ToStringDescribesAllOptions) {
   EXPECT_EQ(ToString(Compression{}), "none");
   EXPECT_EQ(ToString(Compression{.codec = Codec::kInt8, .feedback = true}), "int8 with feedback");
   EXPECT_EQ(ToString(Compression{.codec = Codec::kTopK, .inside_hosts = true, .share = 0.015f}),

@@ -1,4 +1,4 @@
-// The enumerations that travel on the wire: numbers, names, sizes.
+// Values, names and sizes of the enums that are part of the wire format.
 #include "hora/tensor/dtype.h"
 
 #include <gtest/gtest.h>
@@ -32,7 +32,7 @@ TEST(DType, HasSizesAndPyTorchsNames) {
   EXPECT_EQ(ToString(DType::kFloat8E4M3FNUZ), "float8_e4m3fnuz");
 }
 
-TEST(DType, NumbersAreThoseOfTheWire) {
+TEST(DType, ValuesMatchTheWireFormat) {
   EXPECT_EQ(static_cast<int>(DType::kUInt8), 0);
   EXPECT_EQ(static_cast<int>(DType::kInt64), 7);
   EXPECT_EQ(static_cast<int>(DType::kFloat32), 10);
@@ -47,7 +47,7 @@ TEST(DType, NamesAreDistinct) {
   EXPECT_EQ(names.count(""), 0u);
 }
 
-TEST(DType, KnowsWhatCanBeReduced) {
+TEST(DType, ClassifiesReducibleAndFloatingPointTypes) {
   int reducible = 0;
   int floating = 0;
   for (int i = 0; i < kDTypeCount; ++i) {
@@ -62,11 +62,11 @@ TEST(DType, KnowsWhatCanBeReduced) {
   EXPECT_FALSE(IsFloatingPoint(DType::kFloat8E5M2));
 }
 
-TEST(DType, KnowsWhatEachReductionTakes) {
+TEST(DType, SupportsTheExpectedReduceOps) {
   using Ops = std::vector<ReduceOp>;
   const Ops elementwise = {ReduceOp::kAverage, ReduceOp::kSum, ReduceOp::kMin, ReduceOp::kMax,
                            ReduceOp::kProduct};
-  const auto takes = [](DType dtype) {
+  const auto supported_ops = [](DType dtype) {
     Ops ops;
     for (int op = 0; op <= static_cast<int>(ReduceOp::kProduct); ++op) {
       if (IsReducible(dtype, static_cast<ReduceOp>(op))) ops.push_back(static_cast<ReduceOp>(op));
@@ -75,20 +75,20 @@ TEST(DType, KnowsWhatEachReductionTakes) {
   };
   for (const DType dtype : {DType::kUInt8, DType::kInt64, DType::kUInt64, DType::kFloat8E4M3FN,
                             DType::kFloat8E4M3FNUZ, DType::kFloat8E5M2, DType::kFloat8E5M2FNUZ}) {
-    EXPECT_EQ(takes(dtype), elementwise) << ToString(dtype);
+    EXPECT_EQ(supported_ops(dtype), elementwise) << ToString(dtype);
   }
   for (const DType dtype : {DType::kFloat16, DType::kBFloat16, DType::kFloat32, DType::kFloat64}) {
-    EXPECT_EQ(takes(dtype).size(), 6u) << ToString(dtype);
+    EXPECT_EQ(supported_ops(dtype).size(), 6u) << ToString(dtype);
   }
-  EXPECT_EQ(takes(DType::kBool),
+  EXPECT_EQ(supported_ops(DType::kBool),
             (Ops{ReduceOp::kSum, ReduceOp::kMin, ReduceOp::kMax, ReduceOp::kProduct}));
-  EXPECT_EQ(takes(DType::kComplex64), (Ops{ReduceOp::kAverage, ReduceOp::kSum}));
-  EXPECT_EQ(takes(DType::kComplex128), takes(DType::kComplex64));
-  EXPECT_EQ(takes(DType::kFloat8E8M0FNU), Ops{});
-  EXPECT_EQ(takes(DType::kComplex32), Ops{});
+  EXPECT_EQ(supported_ops(DType::kComplex64), (Ops{ReduceOp::kAverage, ReduceOp::kSum}));
+  EXPECT_EQ(supported_ops(DType::kComplex128), supported_ops(DType::kComplex64));
+  EXPECT_EQ(supported_ops(DType::kFloat8E8M0FNU), Ops{});
+  EXPECT_EQ(supported_ops(DType::kComplex32), Ops{});
 }
 
-TEST(DType, RefusesANumberThatIsNone) {
+TEST(DType, RejectsAnOutOfRangeValue) {
   EXPECT_THROW(SizeOf(static_cast<DType>(kDTypeCount)), InvariantError);
   EXPECT_THROW(ToString(static_cast<DType>(255)), InvariantError);
 }

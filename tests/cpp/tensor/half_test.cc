@@ -12,8 +12,8 @@ namespace {
 
 constexpr float kInfinity = std::numeric_limits<float>::infinity();
 
-// What the bits of a 16-bit float mean, by arithmetic; NaN for NaNs.
-double Meaning(std::uint16_t bits, int exponent_bits) {
+// Computes the value of a 16-bit float from its definition.
+double ReferenceValue(std::uint16_t bits, int exponent_bits) {
   const int mantissa_bits = 15 - exponent_bits;
   const int exponent = bits >> mantissa_bits & ((1 << exponent_bits) - 1);
   const int mantissa = bits & ((1 << mantissa_bits) - 1);
@@ -27,22 +27,22 @@ double Meaning(std::uint16_t bits, int exponent_bits) {
 using Widen = float (*)(std::uint16_t);
 using Narrow = std::uint16_t (*)(float);
 
-void ExpectAllBitsMeanWhatTheySay(Widen widen, Narrow narrow, int exponent_bits) {
+void ExpectAllPatternsRoundTrip(Widen widen, Narrow narrow, int exponent_bits) {
   for (int i = 0; i <= 0xFFFF; ++i) {
     const auto bits = static_cast<std::uint16_t>(i);
-    const double meaning = Meaning(bits, exponent_bits);
-    if (std::isnan(meaning)) {
+    const double expected = ReferenceValue(bits, exponent_bits);
+    if (std::isnan(expected)) {
       ASSERT_TRUE(std::isnan(widen(bits))) << bits;
-      ASSERT_TRUE(std::isnan(Meaning(narrow(widen(bits)), exponent_bits))) << bits;
+      ASSERT_TRUE(std::isnan(ReferenceValue(narrow(widen(bits)), exponent_bits))) << bits;
       continue;
     }
-    ASSERT_EQ(widen(bits), meaning) << bits;
+    ASSERT_EQ(widen(bits), expected) << bits;
     ASSERT_EQ(std::signbit(widen(bits)), (bits & 0x8000) != 0) << bits;
     ASSERT_EQ(narrow(widen(bits)), bits);
   }
 }
 
-// Between each neighbouring pair: below the middle rounds down, above it up, the middle to even.
+// Checks the midpoint of each pair of neighboring values, and the floats on either side of it.
 void ExpectRoundingToNearestEven(Widen widen, Narrow narrow, std::uint16_t last_finite) {
   for (std::uint16_t low = 0; low < last_finite; ++low) {
     const auto high = static_cast<std::uint16_t>(low + 1);
@@ -54,9 +54,7 @@ void ExpectRoundingToNearestEven(Widen widen, Narrow narrow, std::uint16_t last_
   }
 }
 
-TEST(Half, EveryBitPatternMeansWhatIeeeSays) {
-  ExpectAllBitsMeanWhatTheySay(HalfToFloat, FloatToHalf, 5);
-}
+TEST(Half, EveryBitPatternMatchesIeee) { ExpectAllPatternsRoundTrip(HalfToFloat, FloatToHalf, 5); }
 
 TEST(Half, RoundsToNearestEven) { ExpectRoundingToNearestEven(HalfToFloat, FloatToHalf, 0x7BFF); }
 
@@ -79,8 +77,8 @@ TEST(Half, QuietsNaNsAsTheHardwareDoes) {
   EXPECT_EQ(FloatToHalf(std::bit_cast<float>(0x7FC02000u)), 0x7E01);
 }
 
-TEST(BFloat16, EveryBitPatternMeansWhatItSays) {
-  ExpectAllBitsMeanWhatTheySay(BFloat16ToFloat, FloatToBFloat16, 8);
+TEST(BFloat16, EveryBitPatternMatchesTheDefinition) {
+  ExpectAllPatternsRoundTrip(BFloat16ToFloat, FloatToBFloat16, 8);
 }
 
 TEST(BFloat16, RoundsToNearestEven) {

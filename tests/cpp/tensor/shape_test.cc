@@ -41,7 +41,7 @@ TEST(Shape, HoldsAnyNumberOfDimensions) {
     std::vector<std::int64_t> dims(rank);
     std::iota(dims.begin(), dims.end(), 2);
     const Shape shape(dims);
-    const Shape copy = shape;  // NOLINT(performance-unnecessary-copy-initialization): the point
+    const Shape copy = shape;  // NOLINT(performance-unnecessary-copy-initialization): under test
     EXPECT_EQ(shape.rank(), static_cast<int>(rank));
     EXPECT_TRUE(std::equal(dims.begin(), dims.end(), copy.dims().begin(), copy.dims().end()));
     EXPECT_EQ(copy, shape);
@@ -61,7 +61,7 @@ TEST(Shape, PrintsAsPyTorchDoes) {
   EXPECT_EQ(Shape({2, 3}).ToString(), "[2, 3]");
 }
 
-TEST(TensorView, KnowsItsBytes) {
+TEST(TensorView, ComputesItsByteSize) {
   std::byte storage[48];
   const TensorView view{.data = storage, .dtype = DType::kFloat64, .device = {}, .shape = {2, 3}};
   EXPECT_EQ(view.nbytes(), 48u);

@@ -1,5 +1,5 @@
-// The bytes of SampleMessages. A change here means that ranks of different builds no longer
-// understand each other: change the file identifier in control.fbs as well.
+// The encoded bytes of SampleMessages. Changing them breaks compatibility between builds, so also
+// change the file identifier in control.fbs.
 #pragma once
 
 #include <map>

@@ -1,4 +1,4 @@
-// One message of every kind, with every field set to something that is not its default.
+// One message of every kind, with non-default values in every field.
 #pragma once
 
 #include <map>

@@ -35,12 +35,12 @@ std::string DecodeError(const ControlMessage& message) {
   return decoded.error().message();
 }
 
-// With params that only a hostile or broken peer can send.
+// Wraps params, including invalid ones that only a faulty peer would send, in a message.
 ControlMessage WithParams(const OpParams& params) {
   return Agreement{.sequence = 1, .responses = {{.name = "x", .params = params}}};
 }
 
-TEST(Codec, EveryMessageSurvives) {
+TEST(Serialization, EveryMessageRoundTrips) {
   for (const auto& [name, message] : SampleMessages()) {
     const Result<ControlMessage> decoded = Decode(Encoded(message));
     ASSERT_TRUE(decoded.has_value()) << name << ": " << decoded.error().ToString();
@@ -48,14 +48,14 @@ TEST(Codec, EveryMessageSurvives) {
   }
 }
 
-TEST(Codec, BytesStayWhatTheyAre) {
+TEST(Serialization, MatchesTheGoldenFrames) {
   for (const auto& [name, message] : SampleMessages()) {
     EXPECT_EQ(Hex(Encoded(message)), GoldenFrames().at(name)) << name;
   }
   EXPECT_EQ(GoldenFrames().size(), SampleMessages().size());
 }
 
-TEST(Codec, AFrameDoesNotDependOnWhatWasEncodedBefore) {
+TEST(Serialization, AFrameDoesNotDependOnWhatWasEncodedBefore) {
   const ControlMessage small = SampleMessages().at("one_bit");
   const std::vector<std::byte> alone = Encoded(small);
   Encoded(
@@ -63,9 +63,11 @@ TEST(Codec, AFrameDoesNotDependOnWhatWasEncodedBefore) {
   EXPECT_EQ(Encoded(small), alone);
 }
 
-TEST(Codec, ABitIsSmall) { EXPECT_LE(Encoded(SampleMessages().at("one_bit")).size(), 72u); }
+TEST(Serialization, CachedReadinessIsSmall) {
+  EXPECT_LE(Encoded(SampleMessages().at("one_bit")).size(), 72u);
+}
 
-TEST(Codec, ManyRequestsSurvive) {
+TEST(Serialization, ManyRequestsRoundTrip) {
   Readiness readiness;
   for (int i = 0; i < 1000; ++i) {
     readiness.requests.push_back(
@@ -76,7 +78,7 @@ TEST(Codec, ManyRequestsSurvive) {
   EXPECT_EQ(*decoded, ControlMessage(readiness));
 }
 
-TEST(Codec, ReadsFramesAtAnyAddress) {
+TEST(Serialization, ReadsFramesAtAnyAddress) {
   const ControlMessage message = SampleMessages().at("readiness");
   const std::vector<std::byte> frame = Encoded(message);
   for (std::size_t shift = 0; shift < 8; ++shift) {
@@ -88,7 +90,7 @@ TEST(Codec, ReadsFramesAtAnyAddress) {
   }
 }
 
-TEST(Codec, NamesTheFieldThatIsOutOfRange) {
+TEST(Serialization, NamesTheFieldThatIsOutOfRange) {
   OpParams params = SampleParams();
   params.kind = static_cast<OpKind>(kOpKindCount);
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: kind is 7");
@@ -112,7 +114,7 @@ TEST(Codec, NamesTheFieldThatIsOutOfRange) {
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape has 65 items, at most 64");
 }
 
-TEST(Codec, SaysHowNumbersTravel) {
+TEST(Serialization, CompressionRoundTripsAndIsValidated) {
   OpParams params = SampleGroupParams();
   params.compression = {
       .codec = Codec::kTopK, .feedback = true, .inside_hosts = true, .share = 0.25f};
@@ -129,7 +131,7 @@ TEST(Codec, SaysHowNumbersTravel) {
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: codec is 7, its share 0");
 }
 
-TEST(Codec, BoundsGroups) {
+TEST(Serialization, BoundsGroups) {
   OpParams params = SampleGroupParams();
   params.rest[1].dtype = static_cast<DType>(kDTypeCount);
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: dtype is 21");
@@ -143,7 +145,7 @@ TEST(Codec, BoundsGroups) {
             "malformed frame: list has 65536 items, at most 65535");
 }
 
-TEST(Codec, EveryOperationAndReductionTravels) {
+TEST(Serialization, EveryOperationAndReductionRoundTrips) {
   for (int kind = 0; kind < kOpKindCount; ++kind) {
     for (int op = 0; op <= static_cast<int>(ReduceOp::kProduct); ++op) {
       const OpParams params{.kind = static_cast<OpKind>(kind),
@@ -155,7 +157,7 @@ TEST(Codec, EveryOperationAndReductionTravels) {
   }
 }
 
-TEST(Codec, BoundsNamesRanksAndStatus) {
+TEST(Serialization, BoundsNamesRanksAndStatus) {
   EXPECT_EQ(DecodeError(StallProbe{.name = std::string(kMaxNameBytes, 'x')}), "");
   EXPECT_EQ(DecodeError(StallProbe{.name = std::string(kMaxNameBytes + 1, 'x')}),
             "malformed frame: name has 4097 items, at most 4096");
@@ -172,14 +174,14 @@ TEST(Codec, BoundsNamesRanksAndStatus) {
             "malformed frame: variants is empty");
 }
 
-TEST(Codec, CutsALongErrorText) {
+TEST(Serialization, TruncatesALongErrorMessage) {
   const Abort abort{.origin = 0, .status = Status(StatusCode::kInternal, std::string(100000, 'e'))};
   const auto decoded = Decode(Encoded(abort));
   ASSERT_TRUE(decoded.has_value());
   EXPECT_EQ(std::get<Abort>(*decoded).status.message().size(), kMaxMessageBytes);
 }
 
-TEST(Codec, RefusesWhatIsTooLarge) {
+TEST(Serialization, RejectsOversizedFrames) {
   std::vector<std::byte> frame;
   Response response{.name = "x"};
   response.first_dims.resize(kMaxFrameBytes / 8);
@@ -187,8 +189,8 @@ TEST(Codec, RefusesWhatIsTooLarge) {
   EXPECT_FALSE(Decode(std::vector<std::byte>(kMaxFrameBytes + 1)).has_value());
 }
 
-// Many references to one large table: a small frame that would unfold into gigabytes.
-TEST(Codec, RefusesFieldsThatShareBytes) {
+// Many references to one large table make a small frame that would expand to gigabytes.
+TEST(Serialization, RejectsFieldsThatShareBytes) {
   flatbuffers::FlatBufferBuilder to;
   const auto name = to.CreateString(std::string(kMaxNameBytes, 'x'));
   const wire::OpScalars scalars(0, 0, 0, 0, 0, 0, 0, 1.0, 1.0);
@@ -208,7 +210,7 @@ TEST(Codec, RefusesFieldsThatShareBytes) {
   }
 }
 
-// Whatever arrives: a message that can be sent on, or an error; the sanitizers watch.
+// Any input must yield an error or a message that round-trips. Sanitizers catch invalid reads.
 void ExpectBounded(std::span<const std::byte> frame) {
   const Result<ControlMessage> decoded = Decode(frame);
   if (!decoded.has_value()) {
@@ -221,11 +223,11 @@ void ExpectBounded(std::span<const std::byte> frame) {
   EXPECT_EQ(*again, *decoded);
 }
 
-TEST(Codec, TruncatedFramesAreRefused) {
+TEST(Serialization, DecodeSurvivesTruncation) {
   for (const auto& [name, message] : SampleMessages()) {
     const std::vector<std::byte> frame = Encoded(message);
     for (std::size_t size = 0; size < frame.size(); ++size) {
-      // A copy of exactly this size, so that reading beyond it is noticed.
+      // Copy to an exact-size buffer, so that sanitizers detect an over-read.
       const std::vector<std::byte> part(frame.begin(),
                                         frame.begin() + static_cast<std::ptrdiff_t>(size));
       ExpectBounded(part);
@@ -234,7 +236,7 @@ TEST(Codec, TruncatedFramesAreRefused) {
   }
 }
 
-TEST(Codec, AnyChangedByteIsAMessageOrAnError) {
+TEST(Serialization, DecodeSurvivesAnySingleCorruptByte) {
   for (const auto& [name, message] : SampleMessages()) {
     std::vector<std::byte> frame = Encoded(message);
     for (std::byte& byte : frame) {
@@ -248,7 +250,7 @@ TEST(Codec, AnyChangedByteIsAMessageOrAnError) {
   }
 }
 
-TEST(Codec, SeveralChangedBytesAreAMessageOrAnError) {
+TEST(Serialization, DecodeSurvivesRandomCorruption) {
   std::uint32_t state = 12345;
   const auto next = [&] { return (state = state * 1664525u + 1013904223u) >> 8; };
   for (const auto& [name, message] : SampleMessages()) {
