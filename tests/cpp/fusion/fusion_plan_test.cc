@@ -8,7 +8,7 @@
 #include <span>
 #include <utility>
 
-#include "fusion/sharing.h"
+#include "fusion/shared_responses.h"
 
 namespace hora {
 namespace {

@@ -5,7 +5,7 @@
 #include <array>
 #include <numeric>
 
-#include "fusion/sharing.h"
+#include "fusion/shared_responses.h"
 #include "hora/base/check.h"
 
 namespace hora {
