@@ -13,8 +13,8 @@ _H = TypeVar("_H", bound="Handle")
 
 UpdateRule = tuple[int, float, float, float, float, float]  # see ParameterClient
 Tensors = Sequence[tuple[str, Any, Any, UpdateRule, Sequence[Any], int]]
-CodecTerms = tuple[int, bool, bool, float]  # the parameters of a hora.codecs.Codec
-Codecs = Sequence[CodecTerms]
+CodecParams = tuple[int, bool, bool, float]  # the parameters of a hora.codecs.Codec
+Codecs = Sequence[CodecParams]
 
 # OpKind
 ALLREDUCE: int
@@ -49,7 +49,7 @@ class Options:
     process_set: int  # accepts a ProcessSet or its id
     splits: list[int] | None  # alltoall: rows for each rank of the set; None splits evenly
     priority: int
-    compression: CodecTerms
+    compression: CodecParams
     def __new__(
         cls,
         kind: int,
@@ -62,7 +62,7 @@ class Options:
         process_set: ProcessSet | int = 0,
         splits: list[int] | None = None,
         priority: int = 0,
-        compression: CodecTerms = ...,
+        compression: CodecParams = ...,
     ) -> Self: ...
 
 class Handle:
@@ -149,11 +149,11 @@ def join_group(
     store: str,
     job_id: str,
     interfaces: list[str],
-    patience: float,
+    timeout: float,
 ) -> int:
     """Starts an engine for a standalone group, like ``init``, and returns the group's id.
 
-    ``Options`` accept the id as a process set. The timeout, in seconds, applies to the rendezvous
+    ``Options`` accept the id as a process set. ``timeout``, in seconds, applies to the rendezvous
     and to waiting for other ranks to submit an operation.
     """
 
@@ -208,10 +208,10 @@ class ParameterClient:
         job_id: str,
         key: bytes,
         rank: int,
-        place: tuple[int, int, int],
+        membership: tuple[int, int, int],
         staleness: float,
         damps: bool,
-        patience: float,
+        timeout: float,
     ) -> None: ...
     def exchange(self, step: int, weight: float, tensors: Tensors, codecs: Codecs = ()) -> None:
         """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply."""
@@ -224,13 +224,13 @@ class ParameterClient:
 def moments_of(rule: UpdateRule) -> int:
     """Returns the number of state values that the rule keeps per parameter element."""
 
-def coded_bytes(codec: CodecTerms, count: int) -> int:
+def coded_bytes(codec: CodecParams, count: int) -> int:
     """Returns the encoded size of ``count`` elements."""
 
-def encode(codec: CodecTerms, values: Any, to: Any) -> None:
+def encode(codec: CodecParams, values: Any, to: Any) -> None:
     """Encodes a float32 CPU tensor into the uint8 tensor ``to``."""
 
-def decode(codec: CodecTerms, message: Any, values: Any) -> None:
+def decode(codec: CodecParams, message: Any, values: Any) -> None:
     """Decodes ``message`` into ``values``. Raises ValueError for an invalid message."""
 
 def copy_past_caches(to: Any, source: Any) -> bool:
@@ -258,10 +258,10 @@ def tell_peers(
     job_id: str,
     key: bytes,
     rank: int,
-    problem: str,
+    message: str,
     exited: bool = False,
 ) -> None:
-    """Makes the ranks that wait at this rendezvous fail with the given message.
+    """Makes the ranks that wait at this rendezvous fail with ``message``.
 
     ``rank`` is the failed rank, or -1, and ``exited`` means that its process exited. Best effort:
     blocks for up to two seconds and ignores an unreachable endpoint.
@@ -334,10 +334,10 @@ def remove_process_set(process_set: int) -> None:
 def process_sets() -> dict[int, list[int]]:
     """Returns the global ranks of every set by id, including sets without this rank."""
 
-def symmetric_memory(process_set: int, nbytes: int, what: str) -> SymmetricMemory | None:
+def symmetric_memory(process_set: int, nbytes: int, description: str) -> SymmetricMemory | None:
     """Allocates zeroed memory that all ranks of the set map; None for zero bytes or one rank.
 
-    Collective over the set, with equal arguments; the last one describes the request in errors. An
+    Collective over the set, with equal arguments; ``description`` is used in errors. An
     error is the same on every rank and leaves the set usable.
     """
 

@@ -60,9 +60,9 @@ py::dict Processor() {
   const bool interleaved = FasterLineOrder() == LineOrder::kInterleavedPages;
   py::dict chosen;
   chosen["kernels"] = ToString(ActiveCpuLevel());
-  chosen["copies"] = interleaved ? "pages by turns" : "page after page";
+  chosen["copies"] = interleaved ? "interleaved pages" : "sequential";
   const bool is_direct = DefaultDirectCopyBytes() == kDirectCopyBytes;
-  chosen["gathers"] = is_direct ? "from each other's memory" : "through shared memory";
+  chosen["gathers"] = is_direct ? "directly from peer memory" : "through shared memory";
   return chosen;
 }
 

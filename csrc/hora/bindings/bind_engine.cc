@@ -133,7 +133,7 @@ void BindGroups(py::module_& module) {
         return InstallGroup(Start(topology, args, timeout));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
-      py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("patience"));
+      py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"));
   module.def(
       "set_patience",
       [](int group, double seconds) { EngineOf(group)->SetTimeout(FromSeconds(seconds)); },

@@ -146,7 +146,7 @@ void BindNetwork(py::module_& module) {
                                  exited ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed));
       },
       py::arg("store"), py::arg("rendezvous"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
-      py::arg("problem"), py::arg("exited") = false);
+      py::arg("message"), py::arg("exited") = false);
   module.def("choose_address", &ChooseAddress, py::arg("wanted"), py::arg("towards"));
   module.def("network_interfaces", &Interfaces);
   module.def("describe_plugin", &DescribePlugin, py::arg("name"), py::arg("directory"));

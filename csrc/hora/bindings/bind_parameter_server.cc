@@ -182,8 +182,8 @@ void BindParameterServer(py::module_& module) {
       .def(py::init<const std::vector<std::string>&, std::string, const py::bytes&, int,
                     const std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>&, double, bool,
                     double>(),
-           py::arg("servers"), py::arg("job_id"), py::arg("key"), py::arg("rank"), py::arg("place"),
-           py::arg("staleness"), py::arg("damps"), py::arg("patience"))
+           py::arg("servers"), py::arg("job_id"), py::arg("key"), py::arg("rank"),
+           py::arg("membership"), py::arg("staleness"), py::arg("damps"), py::arg("timeout"))
       .def("exchange", &PyParameterClient::Exchange, py::arg("step"), py::arg("weight"),
            py::arg("tensors"), py::arg("codecs") = std::vector<py::object>())
       .def("read", &PyParameterClient::Read, py::arg("tensors"))

@@ -46,7 +46,7 @@ std::shared_ptr<ProcessSet> Find(int id) {
 
 py::list GetResiduals(int id, const std::string& prefix) {
   py::list all;
-  Find(id)->compression_errors().ForEach(
+  Find(id)->error_feedback().ForEach(
       [&](const std::string& name, std::uint32_t tensor, std::span<float> residual) {
         if (!name.starts_with(prefix)) return;
         all.append(py::make_tuple(
@@ -60,7 +60,7 @@ void SetResidual(int id, const std::string& name, std::uint32_t tensor, const py
   const py::buffer_info info = values.request();
   const auto bytes = static_cast<std::size_t>(info.size * info.itemsize);
   const std::span<float> residual =
-      Find(id)->compression_errors().Of(name, tensor, bytes / sizeof(float));
+      Find(id)->error_feedback().Of(name, tensor, bytes / sizeof(float));
   std::memcpy(residual.data(), info.ptr, residual.size_bytes());
 }
 

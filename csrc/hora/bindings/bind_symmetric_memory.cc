@@ -37,7 +37,7 @@ void BindSymmetricMemory(py::module_& module) {
                             const py::kwargs&) { return ExportDLPack(memory, memory->slice()); })
       .def("__dlpack_device__", [](const SymmetricMemory&) { return DLPackDevice({}); });
   module.def("symmetric_memory", &Allocate, py::arg("process_set"), py::arg("nbytes"),
-             py::arg("what"));
+             py::arg("description"));
 }
 
 }  // namespace hora::bindings

@@ -50,7 +50,7 @@ Result<Engine::Owner> Engine::Start(const Topology& topology, const Config& conf
                             std::move(set_topology), std::move(open)));
   } catch (const std::exception& failure) {  // out of memory or threads
     return Fail(Error(StatusCode::kResource, "rank {}: the engine cannot start: {}", topology.rank,
-                      failure.description()));
+                      failure.what()));
   }
 }
 
@@ -225,7 +225,7 @@ Result<std::shared_ptr<ProcessSet>> Engine::AttachSet(int id, const Entry& entry
   try {
     return MakeSet(id, names, rank, std::move(*board), std::move(set_topology));
   } catch (const std::exception& failure) {  // out of memory or threads
-    return Fail(Status(StatusCode::kResource, failure.description()));
+    return Fail(Status(StatusCode::kResource, failure.what()));
   }
 }
 

@@ -49,7 +49,7 @@ class ProcessSet {
   int size() const { return size_; }
   const RankMap& names() const { return options_.names; }
   const TensorQueue& queue() const { return queue_; }
-  ErrorFeedbackStore& compression_errors() const { return *error_feedback_; }
+  ErrorFeedbackStore& error_feedback() const { return *error_feedback_; }
   Tuning tuning() const;  // the current tuning
 
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
@@ -151,7 +151,8 @@ class ProcessSet {
   const bool has_spare_cores_;  // the host has more cores than ranks
   const WaitPolicy wait_policy_;
   TensorQueue queue_;
-  const std::shared_ptr<ErrorFeedbackStore> error_feedback_ = std::make_shared<ErrorFeedbackStore>();
+  const std::shared_ptr<ErrorFeedbackStore> error_feedback_ =
+      std::make_shared<ErrorFeedbackStore>();
 
   std::mutex progress_mutex_;
   ControlPlane control_;  // guarded too, except for NeedsAttention and Arm

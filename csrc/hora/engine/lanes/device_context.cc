@@ -99,14 +99,14 @@ Result<EventPool::Lease> DeviceContext::Mark(DeviceStream stream) {
   return mark;
 }
 
-void DeviceContext::SetAllocator(Allocate allocate, PoolDeleter empty_cache) {
+void DeviceContext::SetAllocator(Allocate allocate, EmptyCacheFn empty_cache) {
   const std::lock_guard lock(mutex_);
   allocate_ = std::move(allocate);
   empty_cache_ = std::move(empty_cache);
 }
 
 void DeviceContext::EmptyAllocatorCache() {
-  PoolDeleter empty_cache;
+  EmptyCacheFn empty_cache;
   std::optional<int> device;
   std::shared_ptr<DeviceRuntime> runtime;
   {

@@ -45,8 +45,8 @@ class DeviceContext {
 
   // Replaces the runtime's allocator, which frees memory only after all streams have finished. The
   // optional `empty_cache` releases the new allocator's cached memory.
-  using PoolDeleter = std::function<void(int device)>;
-  void SetAllocator(Allocate allocate, PoolDeleter empty_cache = {});
+  using EmptyCacheFn = std::function<void(int device)>;
+  void SetAllocator(Allocate allocate, EmptyCacheFn empty_cache = {});
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes, DeviceStream stream);
   // Calls `empty_cache`, when the device is out of memory. May wait for the device.
   void EmptyAllocatorCache();
