@@ -9,7 +9,7 @@
 namespace hora {
 namespace {
 
-TEST(SplitTable, KnowsWhatEachRankReceives) {
+TEST(SplitTable, ReturnsTheRowsThatEachRankReceives) {
   SplitTable table(2);
   table.RowsFrom(0)[1] = 3;
   table.RowsFrom(1)[1] = 4;
@@ -17,7 +17,7 @@ TEST(SplitTable, KnowsWhatEachRankReceives) {
   EXPECT_EQ(table.Bytes(8).value(), (std::vector<std::uint64_t>{0, 24, 0, 32}));
 }
 
-TEST(SplitTable, RefusesMoreThanMemoryCanHold) {
+TEST(SplitTable, RejectsNegativeAndOverflowingRows) {
   SplitTable table(2);
   for (const std::int64_t rows : {std::int64_t{-1}, std::numeric_limits<std::int64_t>::max() / 4}) {
     table.RowsFrom(0)[1] = rows;
@@ -27,7 +27,7 @@ TEST(SplitTable, RefusesMoreThanMemoryCanHold) {
   }
 }
 
-TEST(SplitExchange, TellsEveryRankAllSplits) {
+TEST(ExchangeSplits, GivesEveryRankAllSplits) {
   ShmGroup group(3, 1024);
   const OpParams integers{.kind = OpKind::kAllgather, .dtype = DType::kInt64, .shape = Shape{0}};
   const auto statuses = group.Run([&](int rank, ShmBackend& backend) {

@@ -1,4 +1,4 @@
-// Small operations overtake large ones, and neither spoils the other.
+// Tests that urgent operations overtake bulk ones and that both give correct results.
 
 #include <gtest/gtest.h>
 
@@ -21,13 +21,13 @@ using testing::RankContext;
 using testing::RankGroupOptions;
 using testing::RunRanks;
 
-constexpr Duration kPatience = std::chrono::seconds(60);
-constexpr std::size_t kLarge = 300'000;  // floats: several steps of the windows
+constexpr Duration kTimeout = std::chrono::seconds(60);
+constexpr std::size_t kLarge = 300'000;  // floats; spans several windows
 constexpr std::size_t kSmall = 16;
 
-TimePoint Deadline() { return SteadyClock::Instance().Now() + kPatience; }
+TimePoint Deadline() { return SteadyClock::Instance().Now() + kTimeout; }
 
-// Stands in the way of one rank's batch until it is opened, and remembers the batches' names.
+// An observer that records batch names and blocks the batch named `held` until Open is called.
 class Gate final : public Observer {
  public:
   explicit Gate(std::string held = {}) : held_(std::move(held)) {}
@@ -62,7 +62,7 @@ class Gate final : public Observer {
   std::vector<std::string> batches_;
 };
 
-// The ranks of one set in one process, with an observer each and no engine around them.
+// The ranks of one process set without engines, each with its own observer.
 class Lanes : public ::testing::Test {
  protected:
   void Make(std::vector<Observer*> observers) {
@@ -126,14 +126,14 @@ TEST_F(Lanes, ASmallOperationOvertakesALargeOne) {
   }
   std::jthread other([&] {
     const auto slow = Allreduce(1, "large", large[1]);
-    held.AwaitReached();  // this rank's background thread is in the middle of it
+    held.AwaitReached();  // this rank's background thread is now in the batch
     const auto quick = Allreduce(1, "small", small[1], 0, true);
     EXPECT_TRUE(Wait(1, *quick).ok());
     EXPECT_FALSE(slow->done());
     held.Open();
     EXPECT_TRUE(Wait(1, *slow).ok());
   });
-  // One thread: while it waits for the large one, it must look after the small one as well.
+  // A single thread: while it waits for the large operation, it must also run the small one.
   const auto slow = Allreduce(0, "large", large[0]);
   const auto quick = Allreduce(0, "small", small[0]);
   EXPECT_TRUE(Wait(0, *slow).ok());
@@ -143,7 +143,7 @@ TEST_F(Lanes, ASmallOperationOvertakesALargeOne) {
   EXPECT_EQ(small[1], std::vector<float>(kSmall, 4.0f));
 }
 
-TEST_F(Lanes, PriorityDecidesWhoOvertakes) {
+TEST_F(Lanes, PriorityOverridesSize) {
   Gate free, held("large");
   Make({&free, &held});
   std::vector<float> large[2], urgent[2];
@@ -152,7 +152,7 @@ TEST_F(Lanes, PriorityDecidesWhoOvertakes) {
     urgent[rank].assign(kLarge, 2.0f);
   }
   std::jthread other([&] {
-    const auto slow = Allreduce(1, "large", large[1], -1);  // small, but it may wait
+    const auto slow = Allreduce(1, "large", large[1], -1);  // small, but low priority
     held.AwaitReached();
     const auto quick = Allreduce(1, "urgent", urgent[1], 1, true);
     EXPECT_TRUE(Wait(1, *quick).ok());
@@ -168,21 +168,21 @@ TEST_F(Lanes, PriorityDecidesWhoOvertakes) {
   EXPECT_EQ(urgent[0], std::vector<float>(kLarge, 4.0f));
 }
 
-TEST_F(Lanes, WhatIsAgreedTogetherRunsByPriority) {
+TEST_F(Lanes, OperationsOfOneAgreementRunByPriority) {
   Gate held("first");
   Make({&held});
   std::vector<std::vector<float>> values(5, std::vector<float>(kSmall, 1.0f));
   std::vector<std::shared_ptr<Handle>> handles;
   handles.push_back(Allreduce(0, "first", values[0], 1, true));
   std::jthread waiter([&] { EXPECT_TRUE(Wait(0, *handles[0]).ok()); });
-  held.AwaitReached();  // what is submitted now is agreed at once, after it
+  held.AwaitReached();  // the next submissions form one agreement
   int number = 1;
   for (const int priority : {1, 3, 2}) {
     const std::string name = fmt::format("priority {}", priority);
-    // Other scales, so that they do not travel in one batch.
-    std::vector<float>& mine = values[static_cast<std::size_t>(number++)];
+    // Different scale factors prevent fusion.
+    std::vector<float>& tensor = values[static_cast<std::size_t>(number++)];
     TensorEntry entry;
-    const TensorView view{.data = reinterpret_cast<std::byte*>(mine.data()),
+    const TensorView view{.data = reinterpret_cast<std::byte*>(tensor.data()),
                           .dtype = DType::kFloat32,
                           .device = {},
                           .shape = {kSmall}};
@@ -203,7 +203,7 @@ TEST_F(Lanes, WhatIsAgreedTogetherRunsByPriority) {
             (std::vector<std::string>{"first", "priority 3", "priority 2", "priority 1"}));
 }
 
-TEST_F(Lanes, AnAbortEndsBothLanesAndEveryHandle) {
+TEST_F(Lanes, AbortFailsEveryHandleOfBothLanes) {
   Gate free, held("large");
   Make({&free, &held});
   std::vector<float> large[2], small(kSmall, 1.0f);
@@ -211,17 +211,17 @@ TEST_F(Lanes, AnAbortEndsBothLanesAndEveryHandle) {
   std::jthread other([&] {
     const auto slow = Allreduce(1, "large", large[1]);
     held.AwaitReached();
-    set(1).Abort(Error(StatusCode::kPeerFailed, "rank 1 was told to stop"));
+    set(1).Abort(Error(StatusCode::kPeerFailed, "rank 1 was stopped"));
     held.Open();
-    EXPECT_EQ(Wait(1, *slow).message(), "rank 1 was told to stop");
+    EXPECT_EQ(Wait(1, *slow).message(), "rank 1 was stopped");
   });
   const auto slow = Allreduce(0, "large", large[0]);
   const auto quick = Allreduce(0, "small", small);
-  EXPECT_EQ(Wait(0, *slow).message(), "rank 1 was told to stop");
-  EXPECT_EQ(Wait(0, *quick).message(), "rank 1 was told to stop");
+  EXPECT_EQ(Wait(0, *slow).message(), "rank 1 was stopped");
+  EXPECT_EQ(Wait(0, *quick).message(), "rank 1 was stopped");
 }
 
-// Sizes on both sides of the line, priorities, orders and ways of waiting at random.
+// Random sizes on both sides of urgent_bytes, priorities, submission orders and will_wait flags.
 TEST(LanesOfEngines, RandomMixturesAreExact) {
   RankGroupOptions options{.size = 3, .config = {}};
   options.config.data_plane.urgent_bytes = 4096;
@@ -242,12 +242,12 @@ TEST(LanesOfEngines, RandomMixturesAreExact) {
       std::ranges::shuffle(order, own);
       std::vector<std::shared_ptr<Handle>> handles(values.size());
       for (const int i : order) {
-        auto& mine = values[static_cast<std::size_t>(i)];
-        const auto bytes = std::as_writable_bytes(std::span(mine));
+        auto& tensor = values[static_cast<std::size_t>(i)];
+        const auto bytes = std::as_writable_bytes(std::span(tensor));
         Request request{.name = fmt::format("t{}", i),
                         .params = {.dtype = DType::kFloat32,
                                    .priority = priorities[static_cast<std::size_t>(i)],
-                                   .shape = {static_cast<std::int64_t>(mine.size())}},
+                                   .shape = {static_cast<std::int64_t>(tensor.size())}},
                         .first_dims = {}};
         const bool waits = own() % 3 == 0;
         handles[static_cast<std::size_t>(i)] = self.Submit(std::move(request), bytes, bytes, waits);
@@ -255,16 +255,16 @@ TEST(LanesOfEngines, RandomMixturesAreExact) {
       std::ranges::shuffle(order, own);
       for (const int i : order) {
         ASSERT_TRUE(self.Wait(handles[static_cast<std::size_t>(i)]).ok());
-        const auto& mine = values[static_cast<std::size_t>(i)];
-        ASSERT_EQ(std::ranges::count(mine, static_cast<float>(3 + 3 * i)),
-                  static_cast<std::ptrdiff_t>(mine.size()));
+        const auto& tensor = values[static_cast<std::size_t>(i)];
+        ASSERT_EQ(std::ranges::count(tensor, static_cast<float>(3 + 3 * i)),
+                  static_cast<std::ptrdiff_t>(tensor.size()));
       }
     }
   });
 }
 
-// The background thread leaves the lane to whoever waits, who may have fallen asleep meanwhile.
-TEST(BulkLane, TellsWhenItIsFreeAgainWithWorkLeft) {
+// The background thread leaves the lane to a waiter, which may have gone to sleep meanwhile.
+TEST(BulkLane, NotifiesWhenItStopsWithWorkLeft) {
   TensorQueue queue;
   Observer observer;
   BulkLane lane(std::make_unique<Executor>(ExecutorOptions{},
@@ -273,9 +273,9 @@ TEST(BulkLane, TellsWhenItIsFreeAgainWithWorkLeft) {
                 /*timed=*/false);
   lane.Add({.agreed = {}, .tuning = Tuning{}});
   bool is_free = false;
-  int looks = 0;
-  const auto comes_once_it_runs = [&] { return ++looks > 1; };
-  EXPECT_TRUE(lane.Run(comes_once_it_runs, [&] { is_free = lane.needs_runner(); }).ok());
+  int calls = 0;
+  const auto stops_on_second_call = [&] { return ++calls > 1; };
+  EXPECT_TRUE(lane.Run(stops_on_second_call, [&] { is_free = lane.needs_runner(); }).ok());
   EXPECT_TRUE(is_free);
 }
 

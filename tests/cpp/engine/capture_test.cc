@@ -13,8 +13,8 @@ using testing::FloatsOf;
 using testing::ProgramStream;
 using testing::RankContext;
 
-// Results come from a library's allocator, which asks the driver without a word about captures.
-void AllocateAsALibraryDoes(SimulatedDevice& device, RankContext& self) {
+// Installs an allocator that, like PyTorch's, calls the driver without handling captures.
+void InstallCaptureUnawareAllocator(SimulatedDevice& device, RankContext& self) {
   self.engine().device().SetAllocator(
       [&device](int index, std::size_t bytes, DeviceStream) -> Result<std::shared_ptr<std::byte>> {
         Result<std::byte*> memory = device.AllocateMinding(index, bytes);
@@ -25,17 +25,18 @@ void AllocateAsALibraryDoes(SimulatedDevice& device, RankContext& self) {
 }
 
 class Capture : public ::testing::TestWithParam<const char*> {};
-INSTANTIATE_TEST_SUITE_P(Ways, Capture, ::testing::Values("nccl", "staged"),
-                         [](const auto& way) { return std::string(way.param); });
+INSTANTIATE_TEST_SUITE_P(Backends, Capture, ::testing::Values("nccl", "staged"),
+                         [](const auto& test) { return std::string(test.param); });
 
-TEST_P(Capture, OfAnotherThreadGoesOnBesideCollectives) {
+TEST_P(Capture, CollectivesDoNotInvalidateAnotherThreadsCapture) {
   DeviceJob job(2, 2, GetParam());
   job.Run([&](RankContext& self) {
-    AllocateAsALibraryDoes(job.device(), self);
+    InstallCaptureUnawareAllocator(job.device(), self);
     ProgramStream captured(job.device(), self);
     job.device().BeginCapture(captured.get(), CaptureMode::kGlobal);
-    // On a thread of its own, as what is captured is this one's: streams, memory and NCCL's group
-    // are made, events asked for, results allocated.
+    // Use a thread other than the capturing one. It creates streams, memory and the NCCL
+    // communicator,
+    // queries events and allocates outputs.
     std::jthread([&] {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(100, 1.0f), rows(10, static_cast<float>(self.rank()));

@@ -12,7 +12,7 @@ namespace {
 
 using Frame = std::vector<std::byte>;
 
-// What has come over one edge, and what was sent there.
+// The frames received and sent on one edge.
 struct Wire {
   std::deque<Frame> arrived;
   std::vector<Frame> sent;
@@ -42,7 +42,7 @@ class FakeLink final : public Link {
   Status status_;
 };
 
-// Rank 1 of three, with the parent 0 and the child 2, which are global ranks 10, 11 and 12.
+// Group rank 1 of three, with parent 0 and child 2. The global ranks are 10, 11 and 12.
 class ControlPlaneTest : public ::testing::Test {
  protected:
   static std::vector<ControlPlane::Edge> EdgesOver(Wire& parent, Wire& child) {
@@ -57,25 +57,26 @@ class ControlPlaneTest : public ::testing::Test {
   Negotiator negotiator_{NegotiatorOptions{.position = TreePosition::Of(1, 3, 1)}};
 };
 
-TEST_F(ControlPlaneTest, SendsEachMessageToItsNeighbour) {
+TEST_F(ControlPlaneTest, SendsEachMessageToItsNeighbor) {
   const std::vector<NegotiatorActions::Outgoing> outgoing{{2, StallProbe{"x", 1}, true}};
   EXPECT_TRUE(plane_.Send(outgoing).ok());
   EXPECT_TRUE(parent_.sent.empty());
   ASSERT_EQ(child_.sent.size(), 1u);
   EXPECT_TRUE(Decode(child_.sent[0]));
-  const std::vector<NegotiatorActions::Outgoing> astray{{5, StallProbe{"x", 1}, true}};
-  EXPECT_THROW(static_cast<void>(plane_.Send(astray)), InvariantError);
+  const std::vector<NegotiatorActions::Outgoing> to_non_neighbor{{5, StallProbe{"x", 1}, true}};
+  EXPECT_THROW(static_cast<void>(plane_.Send(to_non_neighbor)), InvariantError);
 }
 
-TEST_F(ControlPlaneTest, NamesTheNeighbourThatSendsNonsense) {
+TEST_F(ControlPlaneTest, InvalidMessageNamesItsSender) {
   child_.arrived.push_back(Frame(7));
   EXPECT_TRUE(plane_.NeedsAttention());
   const Status status = plane_.Receive(negotiator_, TimePoint());
   EXPECT_EQ(status.code(), StatusCode::kInternal);
-  EXPECT_TRUE(status.message().starts_with("rank 12 sent a control message")) << status.message();
+  EXPECT_TRUE(status.message().starts_with("rank 12 sent an invalid control message"))
+      << status.message();
 }
 
-TEST_F(ControlPlaneTest, ChildrenDoNotWaitForTheParent) {
+TEST_F(ControlPlaneTest, FlushToChildrenIgnoresABlockedParent) {
   parent_.is_full = true;
   EXPECT_FALSE(plane_.Flush());
   EXPECT_TRUE(plane_.FlushToChildren());

@@ -13,7 +13,7 @@
 namespace hora {
 namespace {
 
-DeviceContext::Open Having(std::shared_ptr<DeviceRuntime> runtime) {
+DeviceContext::Open OpenerOf(std::shared_ptr<DeviceRuntime> runtime) {
   return [runtime] { return runtime; };
 }
 
@@ -21,8 +21,8 @@ std::shared_ptr<SimulatedDevice> Devices(int count) {
   return std::make_shared<SimulatedDevice>(count);
 }
 
-TEST(DeviceContext, IsTheOneThatIsChosenFirst) {
-  DeviceContext device(3, 0, 0, Having(Devices(2)));
+TEST(DeviceContext, KeepsTheFirstSelectedGpu) {
+  DeviceContext device(3, 0, 0, OpenerOf(Devices(2)));
   EXPECT_FALSE(device.index());
   EXPECT_TRUE(device.Select(1).ok());
   EXPECT_TRUE(device.Select(1).ok());
@@ -31,27 +31,29 @@ TEST(DeviceContext, IsTheOneThatIsChosenFirst) {
 
   const Status other = device.Select(0);
   EXPECT_EQ(other.code(), StatusCode::kInvalidArgument);
-  EXPECT_EQ(other.message(),
-            "rank 3 works on cuda:1, and cannot on cuda:0 besides: a rank has one GPU, which "
-            "hvd.set_device() chooses before the first operation");
+  EXPECT_EQ(
+      other.message(),
+      "rank 3 already uses cuda:1 and cannot also use cuda:0. A rank has one GPU; select it with "
+      "hvd.set_device() before the first operation");
   EXPECT_EQ(device.index(), 1);
 }
 
-TEST(DeviceContext, TakesTurnsWhereNobodyChooses) {
+TEST(DeviceContext, DefaultsToLocalRankModuloGpuCount) {
   const auto devices = Devices(2);
   std::vector<int> chosen;
   for (int local_rank = 0; local_rank < 4; ++local_rank) {
-    chosen.push_back(DeviceContext(local_rank, local_rank, 0, Having(devices)).SelectedOrDefault().value());
+    chosen.push_back(
+        DeviceContext(local_rank, local_rank, 0, OpenerOf(devices)).SelectedOrDefault().value());
   }
   EXPECT_EQ(chosen, (std::vector{0, 1, 0, 1}));
 }
 
-TEST(DeviceContext, SaysWhichDevicesThereAre) {
-  DeviceContext one(2, 0, 0, Having(Devices(1)));
+TEST(DeviceContext, InvalidIndexListsTheAvailableGpus) {
+  DeviceContext one(2, 0, 0, OpenerOf(Devices(1)));
   EXPECT_EQ(one.Select(1).message(),
             "rank 2: there is no cuda:1; this process has cuda:0 (CUDA_VISIBLE_DEVICES may hide "
             "others)");
-  DeviceContext three(2, 0, 0, Having(Devices(3)));
+  DeviceContext three(2, 0, 0, OpenerOf(Devices(3)));
   EXPECT_EQ(three.Select(-1).message(),
             "rank 2: there is no cuda:-1; this process has cuda:0 to cuda:2 (CUDA_VISIBLE_DEVICES "
             "may hide others)");
@@ -59,13 +61,13 @@ TEST(DeviceContext, SaysWhichDevicesThereAre) {
   EXPECT_FALSE(three.index());
 }
 
-TEST(DeviceContext, SaysWhyThereIsNoneAndAsksOnce) {
+TEST(DeviceContext, CachesTheErrorOfOpeningTheRuntime) {
   int asked = 0;
   DeviceContext device(1, 0, 0, [&]() -> Result<std::shared_ptr<DeviceRuntime>> {
     ++asked;
     return Fail(Error(StatusCode::kResource, "no driver; install one"));
   });
-  EXPECT_EQ(asked, 0) << "who has no GPU tensors pays nothing";
+  EXPECT_EQ(asked, 0) << "the runtime is opened lazily";
   EXPECT_EQ(device.Select(0).ToString(), device.runtime().error().ToString());
   EXPECT_EQ(device.SelectedOrDefault().error().message(), "rank 1: no driver; install one");
   EXPECT_EQ(device.SelectedOrDefault().error().code(), StatusCode::kResource);
@@ -73,14 +75,14 @@ TEST(DeviceContext, SaysWhyThereIsNoneAndAsksOnce) {
   EXPECT_FALSE(device.AllocateResult(8, {}));
   EXPECT_EQ(asked, 1);
 
-  DeviceContext none(0, 0, 0, Having(Devices(0)));
+  DeviceContext none(0, 0, 0, OpenerOf(Devices(0)));
   EXPECT_EQ(none.SelectedOrDefault().error().message(),
             "rank 0: there is no GPU for this process (simulated, 0 device(s))");
 }
 
-TEST(DeviceContext, MarksAStreamOfItsDevice) {
+TEST(DeviceContext, RecordsAnEventOnAStream) {
   const auto devices = Devices(2);
-  DeviceContext device(0, 0, 0, Having(devices));
+  DeviceContext device(0, 0, 0, OpenerOf(devices));
   ASSERT_TRUE(device.Select(1).ok());
   const OwnedStream stream = OwnedStream::Create(devices, 1, false).value();
   devices->Hold(stream.get());
@@ -90,9 +92,9 @@ TEST(DeviceContext, MarksAStreamOfItsDevice) {
   EXPECT_TRUE(devices->Await(*mark, SteadyClock::Instance().Now() + std::chrono::seconds(60)).ok());
 }
 
-TEST(DeviceContext, ResultsComeFromTheAllocatorOnceThereIsOne) {
+TEST(DeviceContext, AllocatesOutputsWithTheInstalledAllocator) {
   const auto devices = Devices(2);
-  DeviceContext device(0, 1, 0, Having(devices));
+  DeviceContext device(0, 1, 0, OpenerOf(devices));
   {
     const auto own = device.AllocateResult(100, {}).value();
     EXPECT_NE(own, nullptr);
@@ -111,9 +113,9 @@ TEST(DeviceContext, ResultsComeFromTheAllocatorOnceThereIsOne) {
   EXPECT_EQ(device.AllocateResult(101, {}).error().message(), "out of memory");
 }
 
-TEST(DeviceContext, AsksWhoeverAllocatesToGiveMemoryBack) {
-  DeviceContext device(0, 1, 0, Having(Devices(2)));
-  device.EmptyAllocatorCache();  // there is nobody
+TEST(DeviceContext, EmptiesTheAllocatorCacheOfTheSelectedGpu) {
+  DeviceContext device(0, 1, 0, OpenerOf(Devices(2)));
+  device.EmptyAllocatorCache();  // no callback is set yet
   int asked = -1;
   device.SetAllocator({}, [&](int index) { asked = index; });
   device.EmptyAllocatorCache();
@@ -123,16 +125,16 @@ TEST(DeviceContext, AsksWhoeverAllocatesToGiveMemoryBack) {
   EXPECT_EQ(asked, 1);
 }
 
-TEST(DeviceContext, IsChosenByOneOfManyThreads) {
-  DeviceContext device(0, 0, 1 << 20, Having(Devices(2)));
-  std::atomic<int> refused{0};
+TEST(DeviceContext, ConcurrentSelectionsHaveOneWinner) {
+  DeviceContext device(0, 0, 1 << 20, OpenerOf(Devices(2)));
+  std::atomic<int> rejected{0};
   {
     std::vector<std::jthread> threads;
     for (int i = 0; i < 8; ++i) {
-      threads.emplace_back([&, i] { refused += device.Select(i % 2).ok() ? 0 : 1; });
+      threads.emplace_back([&, i] { rejected += device.Select(i % 2).ok() ? 0 : 1; });
     }
   }
-  EXPECT_EQ(refused, 4);
+  EXPECT_EQ(rejected, 4);
   EXPECT_NE(device.pinned(), nullptr);
 }
 

@@ -1,5 +1,4 @@
-// What becomes of a process set, and of what it has of a GPU, when that or NCCL does not do what it
-// should.
+// Tests a process set and its GPU resources when the GPU or NCCL fails or hangs.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -28,12 +27,13 @@ class DeviceFailures : public ::testing::Test {
   }
 };
 
-// --- What is on the device when something fails ---
+// --- Work that is on the device at the time of a failure ---
 
-TEST_F(DeviceFailures, WhatFailsOnItsWayNamesWhatIsOnTheDevice) {
+TEST_F(DeviceFailures, FailedOperationCarriesAnEventForItsEnqueuedWork) {
   FakeNccl().faults.fail_at = 1;
   DeviceJob job(2, 2, "nccl");
-  std::atomic<int> at_work = 0;  // one rank at least: the other may learn before it has begun
+  std::atomic<int> busy_ranks =
+      0;  // at least one rank; the other may see the abort before it starts
   job.Run([&](RankContext& self) {
     ProgramStream stream(job.device(), self);
     stream.Hold();
@@ -41,15 +41,15 @@ TEST_F(DeviceFailures, WhatFailsOnItsWayNamesWhatIsOnTheDevice) {
     std::vector<std::vector<float>> group(2, std::vector<float>(1000, 1.0f));
     const auto handle = gpu.GroupedAllreduce("packed", group);
     EXPECT_FALSE(gpu.WaitForHandle(handle).ok());
-    const EventPool::Lease& rest = handle->outcome().on_device;
-    if (rest != nullptr && !job.device().IsDone(*rest).value()) ++at_work;
+    const EventPool::Lease& event = handle->outcome().on_device;
+    if (event != nullptr && !job.device().IsDone(*event).value()) ++busy_ranks;
     stream.Release();
     gpu.WaitForDevice(*handle);
   });
-  EXPECT_GT(at_work, 0) << "operands were still to be packed";
+  EXPECT_GT(busy_ranks, 0) << "operands were still to be packed";
 }
 
-TEST_F(DeviceFailures, SoDoesWhatTheEndOfTheSetOvertakes) {
+TEST_F(DeviceFailures, OperationCancelledByAnAbortCarriesAnEvent) {
   FakeNccl().faults.hang_at = 1;
   DeviceJob job(2, 2, "nccl");
   job.config().stall_abort = seconds(4);
@@ -67,16 +67,16 @@ TEST_F(DeviceFailures, SoDoesWhatTheEndOfTheSetOvertakes) {
   });
 }
 
-// --- What NCCL does not come back from ---
+// --- NCCL calls that hang ---
 
-TEST_F(DeviceFailures, AnAbortThatHangsKeepsNobodyFromKnowing) {
+TEST_F(DeviceFailures, HangingAbortDoesNotDelayTheError) {
   FakeNccl().faults.rank = 1;
   FakeNccl().faults.fail_async_at = 1;
   FakeNccl().faults.end.abort_hangs = true;
   DeviceJob job(3, 3, "nccl");
   job.config().stall_abort = seconds(4);
   job.set_leaks();
-  std::latch all_are_there(3);
+  std::latch all_submitted(3);
   job.Run([&](RankContext& self) {
     ProgramStream stream(job.device(), self);
     stream.Hold();
@@ -84,22 +84,22 @@ TEST_F(DeviceFailures, AnAbortThatHangsKeepsNobodyFromKnowing) {
     std::vector<float> values(10, 1.0f);
     const auto handle = gpu.Allreduce("gpu", values);
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
-    all_are_there.arrive_and_wait();
+    all_submitted.arrive_and_wait();
     stream.Release();
     ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed, {"NCCL, rank 1 ", "system error"});
-    EXPECT_TRUE(self.engine().Shutdown().ok()) << "the GPU keeps what is on it";
+    EXPECT_TRUE(self.engine().Shutdown().ok()) << "the GPU resources are leaked";
     if (self.rank() == 1) FakeNccl().faults.Clear();
     gpu.WaitForDevice(*handle);
   });
 }
 
-// --- The end of a set ---
+// --- Shutdown of a set ---
 
-TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
+TEST_F(DeviceFailures, RemovingASetFreesItsGpuResources) {
   DeviceJob job(2, 2, "nccl");
   job.Run([&](RankContext& self) {
     const int id = self.AddSet({0, 1});
-    RankContext member = self.In(id);  // holds the set until the end, as handles do
+    RankContext member = self.In(id);  // keeps the set alive, as handles do
     RankContext gpu = member.OnDevice();
     std::vector<std::vector<float>> group(2, std::vector<float>(1000, 1.0f));
     EXPECT_TRUE(gpu.Wait(gpu.GroupedAllreduce("packed", group)).ok());
@@ -114,26 +114,26 @@ TEST_F(DeviceFailures, WhoLeavesGivesBackTheGpu) {
   });
 }
 
-TEST_F(DeviceFailures, WhoIsStuckInAnOperationIsNotWaitedForInVain) {
+TEST_F(DeviceFailures, LeaveTimesOutOnAStuckThreadAndCanBeRetried) {
   DeviceJob job(1, 1, "nccl");
   job.Run([&](RankContext& self) {
-    std::latch asked(1), answered(1);
+    std::latch entered(1), released(1);
     self.engine().device().SetAllocator(
         [&](int, std::size_t, DeviceStream) -> Result<std::shared_ptr<std::byte>> {
-          asked.count_down();
-          answered.wait();
+          entered.count_down();
+          released.wait();
           return Fail(Error(StatusCode::kResource, "no memory"));
         });
     RankContext gpu = self.OnDevice();
     std::vector<float> rows(10, 1.0f);
     const auto handle = gpu.Allgather("stuck", rows);
-    asked.wait();
+    entered.wait();
     ExpectError(self.set().Leave(std::chrono::milliseconds(10)), StatusCode::kStalled,
                 {"rank 0 cannot leave", "not freed"});
     EXPECT_FALSE(handle->done()) << "its memory is in use";
     EXPECT_EQ(self.Allreduce("late", rows)->status().code(), StatusCode::kShutDown);
-    answered.count_down();
-    EXPECT_TRUE(self.set().Leave().ok()) << "once it has come back";
+    released.count_down();
+    EXPECT_TRUE(self.set().Leave().ok()) << "the thread has returned";
     EXPECT_EQ(handle->status().code(), StatusCode::kShutDown) << handle->status().ToString();
   });
 }

@@ -1,4 +1,4 @@
-// Jobs whose ranks have GPUs: simulated ones, and a fake of NCCL.
+// A test job whose ranks use simulated GPUs and a fake NCCL.
 #pragma once
 
 #include <dlfcn.h>
@@ -26,10 +26,10 @@ inline FakeNcclControl& FakeNccl() {
   return control;
 }
 
-// What a job's ranks have. Once it has ended nothing of it is left, on the devices and in NCCL.
+// Runs the ranks, then checks that no device memory or NCCL resource has leaked.
 class DeviceJob {
  public:
-  // `backend`: HORA_GPU_BACKEND. With fewer devices than ranks, ranks share them.
+  // `backend` is HORA_GPU_BACKEND. With fewer devices than ranks, ranks share devices.
   DeviceJob(int size, int devices, const std::string& backend)
       : device_(std::make_shared<SimulatedDevice>(devices)) {
     options_.size = size;
@@ -40,12 +40,12 @@ class DeviceJob {
   RankGroupOptions& options() { return options_; }
   Config& config() { return options_.config; }
   SimulatedDevice& device() { return *device_; }
-  // Something is to be left to the devices.
+  // Disables the leak check.
   void set_leaks() { leaks_ = true; }
 
   void Run(const std::function<void(RankContext&)>& body) {
     RunRanks(options_, [&](RankContext& self) {
-      // On several hosts too, each has its own as far as they go.
+      // Select by global rank, so that ranks on different hosts get different devices if possible.
       static_cast<void>(
           self.engine().device().Select(self.global_rank() % device_->device_count()));
       body(self);
@@ -63,7 +63,7 @@ class DeviceJob {
   bool leaks_ = false;
 };
 
-// The stream of a rank's program, which the test can hold: what is submitted after `mark` waits.
+// A user's stream that the test can pause. An operation submitted with Mark's event then waits.
 class ProgramStream {
  public:
   ProgramStream(SimulatedDevice& device, RankContext& self)
@@ -85,7 +85,7 @@ class ProgramStream {
   OwnedStream stream_;
 };
 
-// Operations on the CPU until one fails, as all do once the set has ended.
+// Runs CPU allreduces until one fails, as happens once the set is aborted, and returns its error.
 inline Status RunUntilFailure(RankContext& self) {
   const TimePoint deadline = In(kLongTimeout);
   while (SteadyClock::Instance().Now() < deadline) {

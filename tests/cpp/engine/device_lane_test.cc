@@ -1,5 +1,4 @@
-// What an engine promises about GPU tensors besides their values: order, and what happens when
-// things go wrong.
+// Tests stream ordering and error handling of GPU operations.
 #include <gtest/gtest.h>
 
 #include <chrono>
@@ -34,7 +33,7 @@ void Fill(SimulatedDevice& device, std::vector<float>& values, const float& valu
 
 class DeviceLaneTest : public ::testing::Test {
  protected:
-  // The next test starts as this one did.
+  // Resets the fake NCCL for the next test.
   ~DeviceLaneTest() override {
     FakeNcclFaults& faults = FakeNccl().faults;
     faults.rank = -1;
@@ -47,9 +46,9 @@ class DeviceLaneTest : public ::testing::Test {
   }
 };
 
-TEST(BulkLane, TakesWhatIsOnAGpuInOneOrder) {
+TEST(BulkLane, TakesEveryGpuOperation) {
   OpParams params{.priority = 5, .device = {DeviceType::kCuda, 0}};
-  EXPECT_TRUE(WillBeBulk(params, 4, {})) << "however small and urgent it is";
+  EXPECT_TRUE(WillBeBulk(params, 4, {})) << "even a small one of high priority";
   EXPECT_TRUE(IsBulk({.params = params}, 2, {}));
   params.kind = OpKind::kBarrier;
   EXPECT_FALSE(WillBeBulk(params, 0, {}));
@@ -87,7 +86,7 @@ TEST_F(DeviceLaneTest, StagesNothingBeforeItIsReady) {
     RankContext gpu = self.OnDevice(stream.Mark(self));
     const auto handle = gpu.Allreduce("gpu", values);
     std::vector<float> cpu(10, 1.0f);
-    EXPECT_TRUE(self.Wait(self.Allreduce("cpu", cpu)).ok()) << "it gives way meanwhile";
+    EXPECT_TRUE(self.Wait(self.Allreduce("cpu", cpu)).ok()) << "the staged operation yields";
     EXPECT_FALSE(handle->done());
     stream.Release();
     EXPECT_TRUE(gpu.Wait(handle).ok()) << handle->status().ToString();
@@ -95,7 +94,7 @@ TEST_F(DeviceLaneTest, StagesNothingBeforeItIsReady) {
   });
 }
 
-TEST_F(DeviceLaneTest, AllAreToldWhichRankHasNoGpuAndGoOnWithout) {
+TEST_F(DeviceLaneTest, MissingGpuIsReportedOnAllRanksAndCpuOperationsContinue) {
   DeviceJob job(3, 1, "auto");
   job.options().without_device.Add(1);
   job.Run([&](RankContext& self) {
@@ -103,7 +102,7 @@ TEST_F(DeviceLaneTest, AllAreToldWhichRankHasNoGpuAndGoOnWithout) {
     for (int round = 0; round < 2; ++round) {
       std::vector<float> values(10, 1.0f);
       ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
-                 {"rank 1 cannot work on GPU tensors: rank 1: this test has no GPU", "to the CPU"});
+                  {"rank 1 cannot use GPU tensors: rank 1: this test has no GPU", "to the CPU"});
       std::vector<std::vector<float>> group(3, std::vector<float>(10, 1.0f));
       EXPECT_FALSE(gpu.Wait(gpu.GroupedAllreduce("group", group)).ok());
       EXPECT_TRUE(self.Wait(self.Allreduce("cpu", values)).ok());
@@ -112,7 +111,7 @@ TEST_F(DeviceLaneTest, AllAreToldWhichRankHasNoGpuAndGoOnWithout) {
   });
 }
 
-TEST_F(DeviceLaneTest, ARankThatHasJoinedMayLackAGpu) {
+TEST_F(DeviceLaneTest, JoinedRankWithoutAGpuIsReported) {
   DeviceJob job(2, 1, "auto");
   job.options().without_device.Add(1);
   job.Run([&](RankContext& self) {
@@ -125,7 +124,7 @@ TEST_F(DeviceLaneTest, ARankThatHasJoinedMayLackAGpu) {
   });
 }
 
-TEST_F(DeviceLaneTest, ASecondGpuIsTheSubmissionsOwnError) {
+TEST_F(DeviceLaneTest, SubmissionOnASecondGpuIsRejected) {
   DeviceJob job(1, 2, "auto");
   job.Run([&](RankContext& self) {
     std::vector<float> values(10, 1.0f);
@@ -142,26 +141,26 @@ TEST_F(DeviceLaneTest, ASecondGpuIsTheSubmissionsOwnError) {
     entry.request = request;
     entry.handle = std::make_shared<Handle>("other");
     ExpectError(self.set().Submit(std::move(entry), false), StatusCode::kInvalidArgument,
-               {"'other'", "works on cuda:0, and cannot on cuda:1"});
+                {"'other'", "already uses cuda:0 and cannot also use cuda:1"});
   });
 }
 
-TEST_F(DeviceLaneTest, WishesThatDifferAreRefusedOnAll) {
+TEST_F(DeviceLaneTest, RequiredNcclOnASharedGpuFailsOnAllRanks) {
   DeviceJob job(2, 1, "auto");
   job.config().device.backend = "nccl";  // on one device
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
-               {"HORA_GPU_BACKEND=nccl", "ranks 0-1 share a GPU"});
+                {"HORA_GPU_BACKEND=nccl", "ranks 0-1 share a GPU"});
   });
 }
 
-TEST_F(DeviceLaneTest, StagesWhereNcclCannotStart) {
+TEST_F(DeviceLaneTest, FallsBackToStagingIfNcclFailsToInitialize) {
   FakeNccl().faults.rank = 1;
   FakeNccl().faults.creation = nccl::Result::kSystemError;
   DeviceJob job(2, 2, "auto");
-  job.config().stall_abort = seconds(6);  // half of it is for NCCL
+  job.config().stall_abort = seconds(6);  // NCCL gets half of it
   job.Run([&](RankContext& self) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
@@ -171,7 +170,7 @@ TEST_F(DeviceLaneTest, StagesWhereNcclCannotStart) {
   });
 }
 
-TEST_F(DeviceLaneTest, RefusesWhereNcclWasAskedForAndCannotStart) {
+TEST_F(DeviceLaneTest, FailsIfRequiredNcclFailsToInitialize) {
   FakeNccl().faults.rank = 0;
   FakeNccl().faults.creation = nccl::Result::kSystemError;
   DeviceJob job(2, 2, "nccl");
@@ -180,17 +179,17 @@ TEST_F(DeviceLaneTest, RefusesWhereNcclWasAskedForAndCannotStart) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kResource,
-               {"which does not work: NCCL, rank 0 (cuda:0)", "system error"});
+                {"failed to initialize: NCCL, rank 0 (cuda:0)", "system error"});
     EXPECT_TRUE(self.Wait(self.Allreduce("cpu", values)).ok());
   });
 }
 
-// Nobody waits for the operation, and yet everybody learns.
-TEST_F(DeviceLaneTest, WhatFailsOnTheDeviceEndsTheSetForAll) {
+// No thread waits for the operation, yet every rank gets the error.
+TEST_F(DeviceLaneTest, AsynchronousNcclErrorAbortsTheSetOnAllRanks) {
   FakeNccl().faults.rank = 1;
   FakeNccl().faults.fail_async_at = 1;
   DeviceJob job(3, 3, "nccl");
-  std::latch all_are_there(3);
+  std::latch all_submitted(3);
   job.Run([&](RankContext& self) {
     ProgramStream stream(job.device(), self);
     stream.Hold();
@@ -198,15 +197,15 @@ TEST_F(DeviceLaneTest, WhatFailsOnTheDeviceEndsTheSetForAll) {
     std::vector<float> values(10, 1.0f);
     const auto handle = gpu.Allreduce("gpu", values);
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
-    all_are_there.arrive_and_wait();
+    all_submitted.arrive_and_wait();
     stream.Release();
-    gpu.WaitForDevice(*handle);  // the lane's goes on
+    gpu.WaitForDevice(*handle);  // the lane's stream is unblocked
     ExpectError(RunUntilFailure(self), StatusCode::kPeerFailed,
-               {"NCCL, rank 1 (cuda:1) of 'process set 0', ranks 0-2", "system error"});
+                {"NCCL, rank 1 (cuda:1) of 'process set 0', ranks 0-2", "system error"});
   });
 }
 
-TEST_F(DeviceLaneTest, WhatHangsOnTheDeviceEndsTheSetWithinThePatience) {
+TEST_F(DeviceLaneTest, HangingOperationTimesOut) {
   FakeNccl().faults.hang_at = 1;
   DeviceJob job(2, 2, "nccl");
   job.config().stall_abort = seconds(6);
@@ -217,11 +216,11 @@ TEST_F(DeviceLaneTest, WhatHangsOnTheDeviceEndsTheSetWithinThePatience) {
     EXPECT_TRUE(gpu.WaitForHandle(handle).ok()) << handle->status().ToString();
     gpu.WaitForDevice(*handle);
     ExpectError(RunUntilFailure(self), StatusCode::kStalled,
-               {"has not come to the end of an operation of process set 0 for 6 s"});
+                {"timed out on an operation of process set 0 after 6 s"});
   });
 }
 
-TEST_F(DeviceLaneTest, WhatNcclDoesNotTakeFailsTheOperation) {
+TEST_F(DeviceLaneTest, SynchronousNcclErrorFailsTheOperation) {
   FakeNccl().faults.fail_at = 1;
   FakeNccl().faults.failure = nccl::Result::kInternalError;
   DeviceJob job(2, 2, "nccl");
@@ -229,11 +228,11 @@ TEST_F(DeviceLaneTest, WhatNcclDoesNotTakeFailsTheOperation) {
     RankContext gpu = self.OnDevice();
     std::vector<float> values(10, 1.0f);
     ExpectError(gpu.Wait(gpu.Allreduce("gpu", values)), StatusCode::kInternal,
-               {"NCCL, rank", "internal error"});
+                {"NCCL, rank", "internal error"});
   });
 }
 
-TEST_F(DeviceLaneTest, WhoeverWaitsOnTheDeviceIsFreeWhenARankDies) {
+TEST_F(DeviceLaneTest, AbortUnblocksRanksThatWaitOnTheDevice) {
   DeviceJob job(3, 3, "nccl");
   std::latch on_all_devices(3), others_know(2);
   job.Run([&](RankContext& self) {
@@ -258,23 +257,23 @@ TEST_F(DeviceLaneTest, WhoeverWaitsOnTheDeviceIsFreeWhenARankDies) {
   });
 }
 
-TEST_F(DeviceLaneTest, LeavesOnceTheDeviceIsPastItsWork) {
+TEST_F(DeviceLaneTest, ShutdownWaitsForTheDeviceWithoutAborting) {
   FakeNccl().delay_us = 200'000;
   DeviceJob job(2, 2, "nccl");
   std::vector<std::vector<float>> values(2, std::vector<float>(1000, 1.0f));
   std::vector<std::shared_ptr<Handle>> handles(2);
   const int aborts = FakeNccl().aborts;
   job.Run([&](RankContext& self) {
-    const auto place = static_cast<std::size_t>(self.rank());
+    const auto index = static_cast<std::size_t>(self.rank());
     RankContext gpu = self.OnDevice();
-    handles[place] = gpu.Allreduce("gpu", values[place]);
-    EXPECT_TRUE(gpu.WaitForHandle(handles[place]).ok());
+    handles[index] = gpu.Allreduce("gpu", values[index]);
+    EXPECT_TRUE(gpu.WaitForHandle(handles[index]).ok());
   });
   EXPECT_EQ(FakeNccl().aborts, aborts);
   for (const auto& each : values) EXPECT_EQ(each, std::vector<float>(1000, 2.0f));
 }
 
-TEST_F(DeviceLaneTest, LeavesADeviceThatStaysBusy) {
+TEST_F(DeviceLaneTest, ShutdownReturnsIfTheDeviceHangs) {
   FakeNccl().faults.hang_at = 1;
   DeviceJob job(2, 2, "nccl");
   job.Run([&](RankContext& self) {
@@ -285,7 +284,7 @@ TEST_F(DeviceLaneTest, LeavesADeviceThatStaysBusy) {
   });
 }
 
-TEST_F(DeviceLaneTest, ALostDeviceEndsTheSet) {
+TEST_F(DeviceLaneTest, DeviceFailureFailsTheOperation) {
   DeviceJob job(2, 1, "staged");
   std::latch both_have_used_it(2);
   job.Run([&](RankContext& self) {

@@ -1,5 +1,4 @@
-// Every kind of operation on GPU tensors, by each way that they may take, against the same on the
-// CPU.
+// Compares every kind of GPU operation, on every GPU backend, with the same operation on the CPU.
 #include <gtest/gtest.h>
 
 #include <cstring>
@@ -17,7 +16,7 @@ using testing::FakeNccl;
 using testing::FloatsOf;
 using testing::RankContext;
 
-struct Way {
+struct Setup {
   const char* name;
   const char* backend;
   int ranks;
@@ -25,33 +24,34 @@ struct Way {
   std::vector<int> hosts = {};
 };
 
-const Way kWays[] = {
+const Setup kSetups[] = {
     {"NcclSingleRank", "auto", 1, 1},
     {"NcclOfTwo", "auto", 2, 2},
     {"NcclOfFour", "nccl", 4, 4},
-    {"StagedAlone", "staged", 1, 1},
+    {"StagedSingleRank", "staged", 1, 1},
     {"StagedOnOneDevice", "auto", 3, 1},
-    {"StagedOnTheirOwn", "staged", 2, 2},
+    {"StagedOnSeparateDevices", "staged", 2, 2},
     {"StagedOverTwoHosts", "staged", 3, 3, {2, 1}},
-    {"LayersOverTwoHosts", "auto", 3, 3, {2, 1}},
+    {"HierarchicalOverTwoHosts", "auto", 3, 3, {2, 1}},
     {"NcclOverTwoHosts", "nccl", 3, 3, {2, 1}},
 };
 
-class DeviceOperations : public ::testing::TestWithParam<Way> {
+class DeviceOperations : public ::testing::TestWithParam<Setup> {
  protected:
-  // `body(cpu, gpu)`: the same rank, once for each kind of memory.
-  void Run(const std::function<void(RankContext&, RankContext&)>& body, bool in_layers = false) {
-    const Way& way = GetParam();
-    DeviceJob job(way.ranks, way.devices, way.backend);
-    job.options().hosts = way.hosts;
+  // Calls body(cpu, gpu) with two contexts of the same rank, one for each kind of memory.
+  void Run(const std::function<void(RankContext&, RankContext&)>& body,
+           bool hierarchical_uses_nccl = false) {
+    const Setup& setup = GetParam();
+    DeviceJob job(setup.ranks, setup.devices, setup.backend);
+    job.options().hosts = setup.hosts;
     const int before = FakeNccl().operations;
     job.Run([&](RankContext& self) {
       RankContext gpu = self.OnDevice();
       body(self, gpu);
     });
-    const std::string name = way.name;
-    if (name.starts_with("Layers") && !in_layers) return;
-    if (!name.starts_with("Staged") && way.ranks > 1) {
+    const std::string name = setup.name;
+    if (name.starts_with("Hierarchical") && !hierarchical_uses_nccl) return;
+    if (!name.starts_with("Staged") && setup.ranks > 1) {
       EXPECT_GT(FakeNccl().operations, before);
     } else {
       EXPECT_EQ(FakeNccl().operations, before);
@@ -59,10 +59,10 @@ class DeviceOperations : public ::testing::TestWithParam<Way> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Ways, DeviceOperations, ::testing::ValuesIn(kWays),
+INSTANTIATE_TEST_SUITE_P(Backends, DeviceOperations, ::testing::ValuesIn(kSetups),
                          [](const auto& test) { return std::string(test.param.name); });
 
-// Small whole numbers, whose sums are exact in any order.
+// Returns small integers, whose sums are exact in any order.
 std::vector<float> Numbers(std::size_t count, int rank) {
   std::mt19937 random(static_cast<unsigned>(rank) + 1);
   std::vector<float> values(count);
@@ -70,7 +70,7 @@ std::vector<float> Numbers(std::size_t count, int rank) {
   return values;
 }
 
-// Means of more than two may be rounded differently, by the way they take.
+// Backends may round the mean of more than two values differently.
 void ExpectClose(const std::vector<float>& values, const std::vector<float>& expected) {
   ASSERT_EQ(values.size(), expected.size());
   for (std::size_t i = 0; i < values.size(); ++i) ASSERT_FLOAT_EQ(values[i], expected[i]) << i;
@@ -100,7 +100,7 @@ TEST_P(DeviceOperations, Allreduce) {
           }
         }
       },
-      /*in_layers=*/true);
+      /*hierarchical_uses_nccl=*/true);
 }
 
 TEST_P(DeviceOperations, AllreduceOfOtherTypesAndScales) {
@@ -130,7 +130,7 @@ TEST_P(DeviceOperations, AllreduceOfOtherTypesAndScales) {
   });
 }
 
-TEST_P(DeviceOperations, GroupsAndManyAtOnce) {
+TEST_P(DeviceOperations, GroupedAndConcurrentAllreduces) {
   Run([](RankContext& cpu, RankContext& gpu) {
     std::vector<std::vector<float>> expected;
     for (const std::size_t count : {1u, 0u, 1000u, 70'000u}) {
@@ -196,10 +196,10 @@ TEST_P(DeviceOperations, Reducescatter) {
   Run([](RankContext& cpu, RankContext& gpu) {
     std::vector<float> rows = Numbers(1001, cpu.rank());
     const auto share = static_cast<std::size_t>(RowsOfRank(1001, cpu.rank(), cpu.size()).count);
-    std::vector<float> expected(share), mine(share);
+    std::vector<float> expected(share), output(share);
     ExpectOk(cpu, cpu.Reducescatter("cpu", rows, expected, ReduceOp::kAverage));
-    ExpectOk(gpu, gpu.Reducescatter("gpu", rows, mine, ReduceOp::kAverage));
-    ExpectClose(mine, expected);
+    ExpectOk(gpu, gpu.Reducescatter("gpu", rows, output, ReduceOp::kAverage));
+    ExpectClose(output, expected);
   });
 }
 
@@ -221,7 +221,7 @@ TEST_P(DeviceOperations, RanksThatHaveJoinedTakePart) {
   });
 }
 
-TEST_P(DeviceOperations, OnAPartOfTheRanks) {
+TEST_P(DeviceOperations, AllreduceOnASubsetOfRanks) {
   Run([](RankContext& cpu, RankContext& gpu) {
     std::vector<float> all(10, 1.0f);
     ExpectOk(gpu, gpu.Allreduce("all", all));
@@ -238,7 +238,7 @@ TEST_P(DeviceOperations, OnAPartOfTheRanks) {
   });
 }
 
-// NCCL has none of it, so it is staged beside.
+// NCCL has no Adasum, so it is staged while other operations use NCCL.
 TEST_P(DeviceOperations, Adasum) {
   Run([](RankContext& cpu, RankContext& gpu) {
     std::vector<float> first(8, 1.0f);

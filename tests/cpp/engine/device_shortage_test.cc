@@ -1,4 +1,4 @@
-// A GPU whose memory is full, and a single rank that has one.
+// Tests a GPU that is out of memory, and NCCL with a single rank.
 #include <gtest/gtest.h>
 
 #include <chrono>
@@ -15,15 +15,15 @@ using testing::DeviceJob;
 using testing::FakeNccl;
 using testing::RankContext;
 
-class DeviceShortage : public ::testing::Test {
+class DeviceOutOfMemory : public ::testing::Test {
  protected:
-  ~DeviceShortage() override { EXPECT_EQ(FakeNccl().allocations.load(), 0); }
+  ~DeviceOutOfMemory() override { EXPECT_EQ(FakeNccl().allocations.load(), 0); }
 
   using Tensors = std::vector<std::vector<float>>;
   static Tensors Two(float value) { return Tensors(2, std::vector<float>(100, value)); }
 };
 
-TEST_F(DeviceShortage, OfOneRankEndsTheGroupOnAllWithTheCause) {
+TEST_F(DeviceOutOfMemory, OneRankAbortsAllRanksWithTheCause) {
   DeviceJob job(2, 2, "nccl");
   job.device().LimitMemory(64, 1);
   job.Run([&](RankContext& self) {
@@ -31,7 +31,7 @@ TEST_F(DeviceShortage, OfOneRankEndsTheGroupOnAllWithTheCause) {
     Status status;
     const TimePoint deadline = SteadyClock::Instance().Now() + std::chrono::seconds(60);
     Tensors tensors = Two(1);
-    // Who has put the first one on its stream learns with the next.
+    // A rank that has already enqueued one operation sees the error with the next.
     for (int i = 0; status.ok() && SteadyClock::Instance().Now() < deadline; ++i) {
       status = gpu.Wait(gpu.GroupedAllreduce(fmt::format("gradients {}", i), tensors));
     }
@@ -43,7 +43,7 @@ TEST_F(DeviceShortage, OfOneRankEndsTheGroupOnAllWithTheCause) {
   });
 }
 
-TEST_F(DeviceShortage, IsOverWhereOthersGiveMemoryBack) {
+TEST_F(DeviceOutOfMemory, RecoversAfterEmptyingTheAllocatorCache) {
   DeviceJob job(2, 2, "nccl");
   job.device().LimitMemory(64, 1);
   job.Run([&](RankContext& self) {
@@ -59,10 +59,10 @@ TEST_F(DeviceShortage, IsOverWhereOthersGiveMemoryBack) {
   });
 }
 
-TEST(DeviceAlone, NcclIsCalledWhereThatIsAskedFor) {
-  for (const bool is_asked : {false, true}) {
+TEST(DeviceSingleRank, CallsNcclOnlyIfConfigured) {
+  for (const bool enabled : {false, true}) {
     DeviceJob job(1, 1, "nccl");
-    job.config().device.nccl_alone = is_asked;
+    job.config().device.nccl_alone = enabled;
     const int before = FakeNccl().operations;
     job.Run([&](RankContext& self) {
       RankContext gpu = self.OnDevice();
@@ -70,7 +70,7 @@ TEST(DeviceAlone, NcclIsCalledWhereThatIsAskedFor) {
       EXPECT_TRUE(gpu.Wait(gpu.Allreduce("gpu", values)).ok());
       EXPECT_EQ(values, std::vector<float>(10, 3.0F));
     });
-    EXPECT_EQ(FakeNccl().operations - before, is_asked ? 1 : 0);
+    EXPECT_EQ(FakeNccl().operations - before, enabled ? 1 : 0);
   }
 }
 

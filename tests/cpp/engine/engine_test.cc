@@ -68,15 +68,17 @@ TEST_P(EngineOnRanks, NamesMayBeSubmittedInAnyOrder) {
   });
 }
 
-// Larger than the rings between ranks, both ways: the root is last, so all is agreed at once.
-TEST_P(EngineOnRanks, AThousandLongNamesAreAgreedAtOnce) {
+// The names overflow the control rings in both directions. Rank 0 submits last, so all are agreed
+// at once.
+TEST_P(EngineOnRanks, ManyLongNamesAreAgreedAtOnce) {
   RunRanks(GetParam(), [](RankContext& self) {
     constexpr int kTensors = 1500;
-    std::vector<std::vector<float>> values(kTensors, {1.0f});
+    std::vector<std::vector<float>> values;
+    for (int i = 0; i < kTensors; ++i) values.push_back({static_cast<float>(i + 1)});
     ASSERT_TRUE(self.Wait(self.Barrier("ready")).ok());
     std::vector<float> others_are_ready;
     if (self.rank() == 0) {
-      // Each of the others contributes its row after it has submitted all the rest.
+      // Each other rank joins this allgather after it has submitted all its allreduces.
       ASSERT_TRUE(self.Wait(self.Allgather("submitted", others_are_ready)).ok());
     }
     std::vector<std::shared_ptr<Handle>> handles;
@@ -88,7 +90,10 @@ TEST_P(EngineOnRanks, AThousandLongNamesAreAgreedAtOnce) {
       ASSERT_TRUE(self.Wait(self.Allgather("submitted", others_are_ready)).ok());
     }
     for (const auto& handle : handles) ASSERT_TRUE(self.Wait(handle).ok());
-    EXPECT_EQ(values.back().front(), static_cast<float>(self.size()));
+    for (int i = 0; i < kTensors; ++i) {
+      ASSERT_EQ(values[static_cast<std::size_t>(i)][0], static_cast<float>((i + 1) * self.size()))
+          << i;
+    }
   });
 }
 
@@ -136,7 +141,7 @@ TEST_P(EngineOnRanks, MismatchIsAnErrorEverywhereAndTheEngineStaysUsable) {
   });
 }
 
-TEST_P(EngineOnRanks, NobodyPassesABarrierEarly) {
+TEST_P(EngineOnRanks, NoRankPassesABarrierEarly) {
   std::atomic<int> arrived{0};
   RunRanks(GetParam(), [&](RankContext& self) {
     for (int round = 1; round <= 50; ++round) {
@@ -147,7 +152,7 @@ TEST_P(EngineOnRanks, NobodyPassesABarrierEarly) {
   });
 }
 
-TEST(Engine, ANameInUseIsRefusedAndTheFirstUseIsUnharmed) {
+TEST(Engine, DuplicateNameIsRejectedWithoutAffectingTheFirstUse) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> first{1.0f};
     std::vector<float> second{1.0f};
@@ -164,7 +169,7 @@ TEST(Engine, ANameInUseIsRefusedAndTheFirstUseIsUnharmed) {
   });
 }
 
-TEST(Engine, WhatOneRankNeverSubmitsEndsInAStallErrorOnAll) {
+TEST(Engine, MissingSubmissionIsAStallErrorOnAllRanks) {
   RankGroupOptions options{.size = 3, .config = {}};
   options.config.stall_warning = std::chrono::milliseconds(400);
   options.config.stall_abort = std::chrono::milliseconds(1500);
@@ -179,8 +184,7 @@ TEST(Engine, WhatOneRankNeverSubmitsEndsInAStallErrorOnAll) {
       raised.fetch_add(1);
     } else {
       while (raised.load() < 2) YieldCore();
-      // Too late: the others have given up, and so has this rank's engine, which had nothing to
-      // wait for.
+      // The stall has also aborted this rank's engine, although it had nothing pending.
       EXPECT_EQ(self.Wait(self.Allreduce("lost", values)).code(), StatusCode::kStalled);
     }
   });
@@ -197,7 +201,7 @@ TEST(Engine, AnAbortReachesRanksThatWait) {
   });
 }
 
-TEST(Engine, AllKnowWhichRankLacksSomething) {
+TEST(Engine, FailedRankIsTheOriginOfTheAbort) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
     if (self.rank() == 1) self.engine().Abort(Status(StatusCode::kResource, "no memory"));
@@ -206,7 +210,7 @@ TEST(Engine, AllKnowWhichRankLacksSomething) {
   });
 }
 
-TEST(Engine, ARankThatLeavesFailsWhatNeedsIt) {
+TEST(Engine, ShutdownOfOneRankFailsOperationsThatNeedIt) {
   RunRanks(3, [](RankContext& self) {
     std::vector<float> values{1.0f};
     ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
@@ -220,7 +224,7 @@ TEST(Engine, ARankThatLeavesFailsWhatNeedsIt) {
   });
 }
 
-TEST(Engine, AsynchronousWorkGetsDoneWhileNobodyWaits) {
+TEST(Engine, AsynchronousOperationCompletesWithoutAWaiter) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> values(1000, 1.0f);
     const auto handle = self.Allreduce("x", values);
@@ -246,7 +250,7 @@ TEST(Engine, ManyThreadsOfARankMaySubmitAndWait) {
   });
 }
 
-TEST(Engine, AutotuningChangesEveryRankAlikeAndKeepsALog) {
+TEST(Engine, AutotuningAppliesToAllRanksAndWritesALog) {
   const std::string path =
       ::testing::TempDir() + "hora_autotune_" + std::to_string(getpid()) + ".csv";
   RankGroupOptions options{.size = 3, .config = {}};
@@ -273,24 +277,24 @@ TEST(Engine, AutotuningChangesEveryRankAlikeAndKeepsALog) {
   std::filesystem::remove(path);
 }
 
-TEST(Engine, AWaitEndsAtItsDeadlineAndTheOperationGoesOn) {
+TEST(Engine, WaitTimesOutAndTheOperationContinues) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> values{1.0f};
     if (self.rank() == 0) {
       const auto handle = self.Allreduce("x", values);
       const TimePoint soon = SteadyClock::Instance().Now() + std::chrono::milliseconds(20);
       EXPECT_EQ(self.set().Wait(*handle, soon), WakeReason::kDeadline);
-      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 gave up waiting")).ok());
+      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 timed out")).ok());
       EXPECT_TRUE(self.Wait(handle).ok());
     } else {
-      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 gave up waiting")).ok());
+      ASSERT_TRUE(self.Wait(self.Barrier("rank 0 timed out")).ok());
       EXPECT_TRUE(self.Wait(self.Allreduce("x", values)).ok());
     }
     EXPECT_EQ(values[0], 2.0f);
   });
 }
 
-TEST(Engine, AWaitEndsAtItsDeadlineWhileOtherOperationsKeepComing) {
+TEST(Engine, WaitTimesOutWhileOtherOperationsKeepArriving) {
   constexpr std::size_t kMany = 20'000;
   std::atomic<bool> waits = false;
   RunRanks(2, [&](RankContext& self) {

@@ -1,4 +1,4 @@
-// Every kind of operation, on the global set and on a part of it.
+// Tests every kind of operation on the global set and on a subset.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -17,12 +17,12 @@ using testing::RankContext;
 using testing::RankGroupOptions;
 using testing::RunRanks;
 
-// Runs `body` as the ranks 1 … n of n + 1 ranks, or as all of n ranks.
+// Runs `body` on all of n ranks, or on a process set of ranks 1 to n of n + 1.
 class Operations : public ::testing::TestWithParam<std::tuple<int, bool>> {
  protected:
   static void Run(const std::function<void(RankContext&)>& body) {
-    const auto [size, part] = GetParam();
-    if (!part) return RunRanks(size, body);
+    const auto [size, is_subset] = GetParam();
+    if (!is_subset) return RunRanks(size, body);
     RunRanks(size + 1, [&, members = size](RankContext& self) {
       std::vector<int> ranks(static_cast<std::size_t>(members));
       std::iota(ranks.begin(), ranks.end(), 1);
@@ -38,7 +38,7 @@ INSTANTIATE_TEST_SUITE_P(Sizes, Operations,
                          ::testing::Combine(::testing::Values(1, 2, 3, 5), ::testing::Bool()),
                          [](const auto& test) {
                            return std::to_string(std::get<0>(test.param)) +
-                                  (std::get<1>(test.param) ? "OfMore" : "OfAll");
+                                  (std::get<1>(test.param) ? "OfSubset" : "OfAll");
                          });
 
 TEST_P(Operations, AGroupIsReducedTogether) {
@@ -58,7 +58,7 @@ TEST_P(Operations, AGroupIsReducedTogether) {
   });
 }
 
-// Nobody may begin to execute while children wait for the rest of the agreement.
+// No rank may start executing while its children wait for the rest of the agreement.
 TEST_P(Operations, AnAgreementMayBeLargerThanTheRingsThatCarryIt) {
   Run([](RankContext& self) {
     for (const char* name : {"one", "another"}) {
@@ -146,13 +146,13 @@ TEST_P(Operations, ReducescatterGivesEachRankItsRows) {
         rows[i] = static_cast<float>(i % 1000) + static_cast<float>(self.rank());
       }
       const RowRange range = RowsOfRank(count, self.rank(), self.size());
-      std::vector<float> mine(static_cast<std::size_t>(range.count));
-      const auto handle = self.Reducescatter("x", rows, mine, ReduceOp::kAverage);
+      std::vector<float> output(static_cast<std::size_t>(range.count));
+      const auto handle = self.Reducescatter("x", rows, output, ReduceOp::kAverage);
       ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
-      for (std::size_t i = 0; i < mine.size(); ++i) {
+      for (std::size_t i = 0; i < output.size(); ++i) {
         const auto row = static_cast<std::size_t>(range.first) + i;
         ASSERT_FLOAT_EQ(
-            mine[i], static_cast<float>(row % 1000) + static_cast<float>(self.size() - 1) / 2.0f);
+            output[i], static_cast<float>(row % 1000) + static_cast<float>(self.size() - 1) / 2.0f);
       }
     }
   });
@@ -171,7 +171,7 @@ TEST_P(Operations, AdasumOfEqualGradientsIsTheGradient) {
 
 TEST_P(Operations, JoinedRanksHaveNoWeightUntilAllHaveJoined) {
   Run([](RankContext& self) {
-    // Rank r has r + 1 steps of data; the last one has most.
+    // Rank r has r + 1 steps of data.
     for (int round = 0; round < 2; ++round) {
       for (int step = 0; step <= self.rank(); ++step) {
         const int present = self.size() - step;  // ranks from `step` on
@@ -191,7 +191,7 @@ TEST_P(Operations, JoinedRanksHaveNoWeightUntilAllHaveJoined) {
       EXPECT_EQ(join->last_joined(), self.set().names().Of(self.size() - 1));
       std::vector<float> values(10, 1.0f);
       ASSERT_TRUE(self.Wait(self.Allreduce("a0", values)).ok());
-      EXPECT_EQ(values[0], static_cast<float>(self.size())) << "nobody has joined any more";
+      EXPECT_EQ(values[0], static_cast<float>(self.size())) << "the join has been reset";
     }
   });
 }
@@ -211,7 +211,7 @@ TEST(Join, MayDivideByTheSizeOfTheSet) {
   });
 }
 
-TEST(Join, OtherOperationsNameWhoHasJoined) {
+TEST(Join, UnsupportedOperationNamesTheJoinedRank) {
   RunRanks(3, [](RankContext& self) {
     const int id = self.AddSet({0, 2});
     if (self.rank() == 1) return;
@@ -231,13 +231,13 @@ TEST(Join, OtherOperationsNameWhoHasJoined) {
   });
 }
 
-TEST(Join, WhoHasJoinedSubmitsNothingElse) {
+TEST(Join, JoinedRankCannotSubmit) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> values(3, 4.0f);
     if (self.rank() == 1) {
       const auto join = self.Join();
-      const Status refused = self.Allreduce("late", values)->status();
-      EXPECT_EQ(refused.code(), StatusCode::kInvalidArgument);
+      const Status rejected = self.Allreduce("late", values)->status();
+      EXPECT_EQ(rejected.code(), StatusCode::kInvalidArgument);
       ASSERT_TRUE(self.Wait(join).ok());
     } else {
       ASSERT_TRUE(self.Wait(self.Allreduce("x", values)).ok());

@@ -8,7 +8,7 @@
 namespace hora {
 namespace {
 
-GpuCapabilities CardOf(int gpu, const std::string& requested = "auto", int version = 22809) {
+GpuCapabilities CapsOf(int gpu, const std::string& requested = "auto", int version = 22809) {
   return {.requested = requested,
           .uuid = "GPU-" + std::to_string(gpu),
           .nccl_version = version,
@@ -16,109 +16,114 @@ GpuCapabilities CardOf(int gpu, const std::string& requested = "auto", int versi
           .error = {}};
 }
 
-Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& cards, std::vector<int> hosts = {},
-                            const RankMap& names = {}, bool flat = false) {
-  if (hosts.empty()) hosts = {static_cast<int>(cards.size())};
-  return SelectGpuBackend(cards, names, HostLayout(std::move(hosts)), flat);
+Result<GpuBackendSelection> Select(const std::vector<GpuCapabilities>& all_caps,
+                                   std::vector<int> hosts = {}, const RankMap& names = {},
+                                   bool flat = false) {
+  if (hosts.empty()) hosts = {static_cast<int>(all_caps.size())};
+  return SelectGpuBackend(all_caps, names, HostLayout(std::move(hosts)), flat);
 }
 
-void ExpectStaged(const Result<GpuBackendSelection>& choice, const std::string& fallback_reason) {
-  ASSERT_TRUE(choice) << choice.error().ToString();
-  EXPECT_EQ(choice->backend, GpuBackend::kStaged);
-  EXPECT_EQ(choice->fallback_reason, fallback_reason);
+void ExpectStaged(const Result<GpuBackendSelection>& selection,
+                  const std::string& fallback_reason) {
+  ASSERT_TRUE(selection) << selection.error().ToString();
+  EXPECT_EQ(selection->backend, GpuBackend::kStaged);
+  EXPECT_EQ(selection->fallback_reason, fallback_reason);
 }
 
-void ExpectRefused(const Result<GpuBackendSelection>& choice, StatusCode code, const std::string& text) {
-  ASSERT_FALSE(choice);
-  EXPECT_EQ(choice.error().code(), code);
-  EXPECT_EQ(choice.error().message(), text);
+void ExpectFailure(const Result<GpuBackendSelection>& selection, StatusCode code,
+                   const std::string& text) {
+  ASSERT_FALSE(selection);
+  EXPECT_EQ(selection.error().code(), code);
+  EXPECT_EQ(selection.error().message(), text);
 }
 
-TEST(GpuBackendSelection, TakesNcclWhereEveryRankHasAGpuOfItsOwn) {
+TEST(GpuBackendSelection, SelectsNcclIfEveryRankHasItsOwnGpu) {
   for (const char* requested : {"auto", "nccl"}) {
     for (const int ranks : {1, 4}) {
-      std::vector<GpuCapabilities> cards;
-      for (int rank = 0; rank < ranks; ++rank) cards.push_back(CardOf(rank, requested));
-      const auto choice = Select(cards);
-      ASSERT_TRUE(choice);
-      EXPECT_EQ(choice->backend, GpuBackend::kNccl);
-      EXPECT_EQ(choice->fallback_reason, "");
+      std::vector<GpuCapabilities> all_caps;
+      for (int rank = 0; rank < ranks; ++rank) all_caps.push_back(CapsOf(rank, requested));
+      const auto selection = Select(all_caps);
+      ASSERT_TRUE(selection);
+      EXPECT_EQ(selection->backend, GpuBackend::kNccl);
+      EXPECT_EQ(selection->fallback_reason, "");
     }
   }
 }
 
-TEST(GpuBackendSelection, StagesWhereItIsAskedTo) {
-  ExpectStaged(Select({CardOf(0, "staged"), CardOf(1, "staged", 0)}), "");
+TEST(GpuBackendSelection, StagesIfRequested) {
+  ExpectStaged(Select({CapsOf(0, "staged"), CapsOf(1, "staged", 0)}), "");
 }
 
-TEST(GpuBackendSelection, StagesWhereRanksShareAGpu) {
-  ExpectStaged(Select({CardOf(0), CardOf(1), CardOf(0)}), "ranks 0, 2 share a GPU");
+TEST(GpuBackendSelection, StagesIfRanksShareAGpu) {
+  ExpectStaged(Select({CapsOf(0), CapsOf(1), CapsOf(0)}), "ranks 0, 2 share a GPU");
 }
 
-TEST(GpuBackendSelection, StagesWhereNcclIsMissing) {
-  ExpectStaged(Select({CardOf(0), CardOf(1, "auto", 0)}),
+TEST(GpuBackendSelection, StagesIfNcclIsMissing) {
+  ExpectStaged(Select({CapsOf(0), CapsOf(1, "auto", 0)}),
                "rank 1 has no NCCL: libnccl.so.2 is not installed");
-  ExpectStaged(Select({CardOf(0, "auto", 0)}), "rank 0 has no NCCL: libnccl.so.2 is not installed");
+  ExpectStaged(Select({CapsOf(0, "auto", 0)}), "rank 0 has no NCCL: libnccl.so.2 is not installed");
 }
 
-TEST(GpuBackendSelection, StagesWhereVersionsDiffer) {
-  ExpectStaged(Select({CardOf(0), CardOf(1, "auto", 22703), CardOf(2)}),
+TEST(GpuBackendSelection, StagesIfNcclVersionsDiffer) {
+  ExpectStaged(Select({CapsOf(0), CapsOf(1, "auto", 22703), CapsOf(2)}),
                "the ranks have different versions: NCCL 2.28.9 on ranks 0, 2, NCCL 2.27.3 on "
                "rank 1");
 }
 
-TEST(GpuBackendSelection, GoesInLayersOverHosts) {
-  const std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
-  const auto choice = Select(cards, {2, 1});
-  ASSERT_TRUE(choice);
-  EXPECT_EQ(choice->backend, GpuBackend::kHierarchical);
-  const auto flat = Select(cards, {2, 1}, {}, /*flat=*/true);
+TEST(GpuBackendSelection, IsHierarchicalAcrossHosts) {
+  const std::vector<GpuCapabilities> all_caps = {CapsOf(0), CapsOf(1), CapsOf(2)};
+  const auto selection = Select(all_caps, {2, 1});
+  ASSERT_TRUE(selection);
+  EXPECT_EQ(selection->backend, GpuBackend::kHierarchical);
+  const auto flat = Select(all_caps, {2, 1}, {}, /*flat=*/true);
   ASSERT_TRUE(flat);
   EXPECT_EQ(flat->backend, GpuBackend::kStaged);
 }
 
-TEST(GpuBackendSelection, AsksForNcclAcrossHosts) {
-  ExpectStaged(Select({CardOf(0), CardOf(1)}, {1, 1}),
-               "the ranks are on 2 hosts, between which NCCL neither authenticates nor encrypts; "
-               "on a network of your own, HORA_GPU_BACKEND=nccl lets it");
-  const auto choice = Select({CardOf(0, "nccl"), CardOf(1, "nccl")}, {1, 1});
-  ASSERT_TRUE(choice);
-  EXPECT_EQ(choice->backend, GpuBackend::kNccl);
+TEST(GpuBackendSelection, UsesNcclAcrossHostsOnlyIfRequested) {
+  ExpectStaged(
+      Select({CapsOf(0), CapsOf(1)}, {1, 1}),
+      "the ranks are on 2 hosts, and NCCL neither authenticates nor encrypts; on a trusted "
+      "network, set HORA_GPU_BACKEND=nccl to use it");
+  const auto selection = Select({CapsOf(0, "nccl"), CapsOf(1, "nccl")}, {1, 1});
+  ASSERT_TRUE(selection);
+  EXPECT_EQ(selection->backend, GpuBackend::kNccl);
 }
 
-TEST(GpuBackendSelection, RefusesWhereARankHasNoGpu) {
-  std::vector<GpuCapabilities> cards = {CardOf(0), CardOf(1), CardOf(2)};
-  cards[1].error = "there is no driver; install one";
-  ExpectRefused(Select(cards), StatusCode::kResource,
-                "rank 1 cannot work on GPU tensors: there is no driver; install one. Until that is "
-                "mended, move the tensors to the CPU first, on all ranks");
-  cards[2].error = "another";
-  ExpectRefused(Select(cards), StatusCode::kResource,
-                "rank 1 cannot work on GPU tensors (nor can rank 2): there is no driver; "
-                "install one. Until that is mended, move the tensors to the CPU first, on all "
-                "ranks");
+TEST(GpuBackendSelection, FailsIfARankHasNoGpu) {
+  std::vector<GpuCapabilities> all_caps = {CapsOf(0), CapsOf(1), CapsOf(2)};
+  all_caps[1].error = "there is no driver; install one";
+  ExpectFailure(
+      Select(all_caps), StatusCode::kResource,
+      "rank 1 cannot use GPU tensors: there is no driver; install one. Until that is fixed, "
+      "move the tensors to the CPU on all ranks");
+  all_caps[2].error = "another";
+  ExpectFailure(
+      Select(all_caps), StatusCode::kResource,
+      "rank 1 cannot use GPU tensors (nor can rank 2): there is no driver; install one. Until "
+      "that is fixed, move the tensors to the CPU on all ranks");
 }
 
-TEST(GpuBackendSelection, RefusesWhatNcclCannotDoWhereItIsAskedFor) {
-  ExpectRefused(Select({CardOf(0, "nccl"), CardOf(0, "nccl")}), StatusCode::kResource,
-                "HORA_GPU_BACKEND=nccl asks for NCCL, which cannot go: ranks 0-1 share a GPU. "
-                "HORA_GPU_BACKEND=auto goes through the host's memory instead");
+TEST(GpuBackendSelection, FailsIfRequestedNcclIsUnusable) {
+  ExpectFailure(Select({CapsOf(0, "nccl"), CapsOf(0, "nccl")}), StatusCode::kResource,
+                "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: ranks 0-1 share a GPU. Set "
+                "HORA_GPU_BACKEND=auto to stage through host memory instead");
 }
 
-TEST(GpuBackendSelection, RefusesWhereRanksAskForDifferentBackends) {
-  ExpectRefused(Select({CardOf(0, "nccl"), CardOf(1), CardOf(2)}), StatusCode::kMismatch,
+TEST(GpuBackendSelection, FailsIfRanksRequestDifferentBackends) {
+  ExpectFailure(Select({CapsOf(0, "nccl"), CapsOf(1), CapsOf(2)}), StatusCode::kMismatch,
                 "HORA_GPU_BACKEND differs between ranks: nccl on rank 0, auto on ranks 1-2; set "
-                "it alike on all of them");
+                "the same value on all ranks");
 }
 
-TEST(GpuBackendSelection, CallsRanksAsTheJobDoes) {
-  ExpectStaged(Select({CardOf(0), CardOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
+TEST(GpuBackendSelection, MessagesUseGlobalRanks) {
+  ExpectStaged(Select({CapsOf(0), CapsOf(0)}, {}, RankMap({3, 7})), "ranks 3, 7 share a GPU");
 }
 
-TEST(GpuCapabilities, TravelsAsText) {
-  GpuCapabilities card = CardOf(3, "nccl", 0);
-  card.error = "one\ntwo";
-  const std::string text = card.ToText();
+TEST(GpuCapabilities, RoundTripsThroughText) {
+  GpuCapabilities caps = CapsOf(3, "nccl", 0);
+  caps.error = "one\ntwo";
+  const std::string text = caps.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
   EXPECT_EQ(read.requested, "nccl");
@@ -128,19 +133,19 @@ TEST(GpuCapabilities, TravelsAsText) {
   EXPECT_EQ(read.error, "one two");
 }
 
-TEST(GpuCapabilities, IsCutToItsPlace) {
+TEST(GpuCapabilities, TruncatesLongFields) {
   const std::string large(5000, 'x');
-  const GpuCapabilities card{
+  const GpuCapabilities caps{
       .requested = large, .uuid = large, .nccl_version = 1, .nccl_error = large, .error = large};
-  const std::string text = card.ToText();
+  const std::string text = caps.ToText();
   EXPECT_LE(text.size(), GpuCapabilities::kBytes);
   const GpuCapabilities read = GpuCapabilities::FromText(text).value();
   EXPECT_TRUE(read.error.ends_with("…"));
   EXPECT_EQ(read.nccl_version, 1);
 }
 
-TEST(GpuCapabilities, IsNothingElse) {
-  const std::string good = CardOf(0).ToText();
+TEST(GpuCapabilities, RejectsMalformedText) {
+  const std::string good = CapsOf(0).ToText();
   EXPECT_FALSE(GpuCapabilities::FromText(""));
   EXPECT_FALSE(GpuCapabilities::FromText(good.substr(0, good.size() - 1)));
   EXPECT_FALSE(GpuCapabilities::FromText(good + "x"));

@@ -1,4 +1,4 @@
-// The engine over several hosts: what one host does must come out the same.
+// Tests that the engine gives the same results on several hosts as on one.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -40,7 +40,7 @@ INSTANTIATE_TEST_SUITE_P(Layouts, EngineOnHosts,
                            return name;
                          });
 
-TEST_P(EngineOnHosts, ReducesSmallAndLargeAgainAndAgain) {
+TEST_P(EngineOnHosts, ReducesSmallAndLargeTensorsRepeatedly) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     for (int round = 0; round < 3; ++round) {
       for (const std::size_t count : {1u, 14u, 1000u, 300'000u, 3'000'000u}) {
@@ -53,13 +53,13 @@ TEST_P(EngineOnHosts, ReducesSmallAndLargeAgainAndAgain) {
 TEST_P(EngineOnHosts, RunsEveryOperation) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int size = rank.size();
-    const auto mine = static_cast<float>(rank.rank());
+    const auto value = static_cast<float>(rank.rank());
     for (int root = 0; root < size; ++root) {
-      std::vector<float> values(5000, mine);
+      std::vector<float> values(5000, value);
       ASSERT_TRUE(rank.Wait(rank.Broadcast("b" + std::to_string(root), values, root)).ok());
       EXPECT_EQ(values, std::vector<float>(5000, static_cast<float>(root)));
     }
-    std::vector<float> rows(static_cast<std::size_t>(rank.rank() + 1) * 700, mine);
+    std::vector<float> rows(static_cast<std::size_t>(rank.rank() + 1) * 700, value);
     const auto gathered = rank.Allgather("g", rows);
     ASSERT_TRUE(rank.Wait(gathered).ok());
     std::vector<float> expected;
@@ -67,7 +67,7 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
       expected.insert(expected.end(), (r + 1) * 700, static_cast<float>(r));
     EXPECT_EQ(FloatsOf(*gathered->gathered().front()), expected);
 
-    std::vector<float> pieces(static_cast<std::size_t>(size) * 300, mine);
+    std::vector<float> pieces(static_cast<std::size_t>(size) * 300, value);
     const auto exchanged =
         rank.Alltoall("a", pieces, std::vector<std::int64_t>(static_cast<std::size_t>(size), 300));
     ASSERT_TRUE(rank.Wait(exchanged).ok());
@@ -75,7 +75,7 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
     for (int r = 0; r < size; ++r) expected.insert(expected.end(), 300, static_cast<float>(r));
     EXPECT_EQ(FloatsOf(*exchanged->gathered().front()), expected);
 
-    std::vector<float> operand(static_cast<std::size_t>(size) * 1000, mine + 1);
+    std::vector<float> operand(static_cast<std::size_t>(size) * 1000, value + 1);
     std::vector<float> share(1000);
     ASSERT_TRUE(rank.Wait(rank.Reducescatter("r", operand, share)).ok());
     EXPECT_EQ(share, std::vector<float>(1000, SumOfRanks(size)));
@@ -83,17 +83,17 @@ TEST_P(EngineOnHosts, RunsEveryOperation) {
   });
 }
 
-TEST_P(EngineOnHosts, SetsOfSomeRanksWorkByThemselves) {
+TEST_P(EngineOnHosts, ProcessSetsWorkIndependently) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int last = rank.size() - 1;
     const int ends = rank.AddSet({0, last});
-    const int lonely = rank.AddSet({last});
+    const int single = rank.AddSet({last});
     if (rank.rank() == 0 || rank.rank() == last) {
       RankContext in = rank.In(ends);
       for (const std::size_t count : {1u, 200'000u}) ExpectAllreduce(in, "ends", count);
     }
     if (rank.rank() == last) {
-      RankContext in = rank.In(lonely);
+      RankContext in = rank.In(single);
       ExpectAllreduce(in, "alone", 100);
     }
     ExpectAllreduce(rank, "all", 100);
@@ -102,7 +102,7 @@ TEST_P(EngineOnHosts, SetsOfSomeRanksWorkByThemselves) {
   });
 }
 
-TEST(EngineOnGloo, KeepsTheProtectionThatIsAskedFor) {
+TEST(EngineOnGloo, TlsDataPlaneLogsNoWarning) {
   RankGroupOptions options = OnHosts({2, 1});
   const auto test = std::filesystem::read_symlink("/proc/self/exe");
   options.config.network.backend = "gloo";
@@ -114,8 +114,8 @@ TEST(EngineOnGloo, KeepsTheProtectionThatIsAskedFor) {
   }
   ::testing::internal::CaptureStderr();
   RunRanks(options, [](RankContext& rank) { ExpectAllreduce(rank, "sum", 1000); });
-  const std::string said = ::testing::internal::GetCapturedStderr();
-  EXPECT_EQ(said, "");
+  const std::string log = ::testing::internal::GetCapturedStderr();
+  EXPECT_EQ(log, "");
 }
 
 TEST_P(EngineOnHosts, JoinsAreAgreedByAllHosts) {
@@ -134,21 +134,21 @@ TEST_P(EngineOnHosts, AnAbortReachesEveryHostWithItsCause) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     const int last = rank.size() - 1;
     if (rank.rank() == last) {
-      rank.engine().Abort(Status(StatusCode::kPeerFailed, "the last rank fell over a cable"));
+      rank.engine().Abort(Status(StatusCode::kPeerFailed, "the last rank failed on purpose"));
     }
     std::vector<float> values(1000, 1.0f);
     const Status status = rank.Wait(rank.Allreduce("never", values));
     EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
-    EXPECT_NE(status.message().find("fell over a cable"), std::string::npos) << status.message();
+    EXPECT_NE(status.message().find("failed on purpose"), std::string::npos) << status.message();
   });
 }
 
-TEST_P(EngineOnHosts, MistakesAreToldAlikeEverywhere) {
+TEST_P(EngineOnHosts, MismatchIsReportedOnAllHosts) {
   RunRanks(OnHosts(GetParam()), [](RankContext& rank) {
     std::vector<float> values(rank.rank() == 0 ? 10 : 11, 1.0f);
     const Status status = rank.Wait(rank.Allreduce("shapes", values));
     EXPECT_EQ(status.code(), StatusCode::kMismatch) << status.ToString();
-    ExpectAllreduce(rank, "and on", 10);
+    ExpectAllreduce(rank, "after", 10);
   });
 }
 

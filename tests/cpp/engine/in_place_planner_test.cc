@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-// The memory of one rank alone, and a tensor in it or anywhere else.
+// A single rank's symmetric heap with one region.
 class InPlacePlannerTest : public ::testing::Test {
  protected:
   InPlacePlannerTest() { EXPECT_TRUE(region_->AllocateSlice().ok()); }
@@ -25,7 +25,7 @@ class InPlacePlannerTest : public ::testing::Test {
   InPlacePlanner in_place_planner_{heap_};
 };
 
-TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
+TEST_F(InPlacePlannerTest, MergesAdjacentMembersAndSkipsOtherMemory) {
   std::array<float, 4> elsewhere{};
   auto* const other = reinterpret_cast<std::byte*>(elsewhere.data());
   const std::array members{InPlace(At(0), 4), InPlace(other, 4), InPlace(At(16), 2),
@@ -38,7 +38,7 @@ TEST_F(InPlacePlannerTest, JoinsNeighboursAndLeavesTheRestToOthers) {
   EXPECT_EQ(plan.other_inputs.size(), sizeof(elsewhere));
 }
 
-TEST_F(InPlacePlannerTest, TheDigestSaysWhichMembersLieWhere) {
+TEST_F(InPlacePlannerTest, DigestDependsOnMemberLocations) {
   const auto digest = [&](std::span<const MemberBuffers> members) {
     return in_place_planner_.Plan(members).digest;
   };
@@ -49,7 +49,7 @@ TEST_F(InPlacePlannerTest, TheDigestSaysWhichMembersLieWhere) {
   EXPECT_NE(digest(first), digest(swapped));
 }
 
-TEST_F(InPlacePlannerTest, WhatIsNotInPlaceOrNotAlignedStaysOut) {
+TEST_F(InPlacePlannerTest, SkipsOutOfPlaceAndMisalignedMembers) {
   MemberBuffers copied = InPlace(At(0), 4);
   copied.output.data = At(64);
   const std::array members{copied, InPlace(At(2), 1)};

@@ -5,7 +5,7 @@
 namespace hora {
 namespace {
 
-TEST(JobSettings, AChunkIsNoLargerThanAWindow) {
+TEST(JobConfig, ChunkSizeIsLimitedToTheWindowSize) {
   Config config;
   config.data_plane.window_bytes = 4096;
   config.data_plane.chunk_bytes = 8192;
@@ -15,7 +15,7 @@ TEST(JobSettings, AChunkIsNoLargerThanAWindow) {
   EXPECT_EQ(tunables.join_divides_by_size, 1u);
 }
 
-TEST(JobSettings, AProtectionThatNobodyAskedForStaysOpen) {
+TEST(JobConfig, DataSecurityModeIsUnsetUnlessConfigured) {
   Config config;
   config.network.control_plane = "mac";
   config.network.data_plane = "";

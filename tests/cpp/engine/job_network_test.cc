@@ -1,4 +1,4 @@
-// What keeps a job over several hosts from starting once its ranks have met.
+// Tests the connection phase of a multi-host job, after its rendezvous.
 #include "hora/engine/job_network.h"
 
 #include <gtest/gtest.h>
@@ -17,14 +17,14 @@ namespace {
 
 constexpr int kSize = 3;
 
-// Nobody listens there: the port was free, and the kernel gives it out again after many others.
-SocketAddress Nowhere() {
+// Returns a loopback address without a listener. The kernel does not reuse the port soon.
+SocketAddress ClosedAddress() {
   auto closed = PeerNetwork::Open({.bind = Loopback(), .credentials = SampleCredentials()});
   EXPECT_TRUE(closed) << closed.error().ToString();
   return (*closed)->address();
 }
 
-// Three hosts of one rank each, as they are after a meeting.
+// Three hosts with one rank each, in the state after the rendezvous.
 class JobNetworkStart : public ::testing::Test {
  protected:
   void SetUp() override {
@@ -41,15 +41,15 @@ class JobNetworkStart : public ::testing::Test {
     }
   }
   Result<std::unique_ptr<JobNetwork>> Open(int rank, std::vector<SocketAddress> addresses) {
-    const auto place = static_cast<std::size_t>(rank);
-    networks_[place]->Begin(1, std::move(addresses));
+    const auto index = static_cast<std::size_t>(rank);
+    networks_[index]->Begin(1, std::move(addresses));
     auto host = FormHostGroup({.tunables = TunablesOf(config_)});
     EXPECT_TRUE(host) << host.error().ToString();
     JobGroup group{.host = std::move(*host),
                    .layout = HostLayout({1, 1, 1}),
                    .host_names = {"h1", "h2", "h3"},
                    .store = store_.Connect(rank),
-                   .network = networks_[place],
+                   .network = networks_[index],
                    .generation = 1};
     return JobNetwork::Open(rank, config_, std::move(group));
   }
@@ -67,21 +67,21 @@ TEST_F(JobNetworkStart, ConnectsAllRanks) {
   });
 }
 
-TEST_F(JobNetworkStart, ARankThatCannotConnectTellsThoseWhoWaitForIt) {
+TEST_F(JobNetworkStart, ConnectionErrorReachesTheWaitingRanks) {
   std::vector<SocketAddress> wrong = addresses_;
-  wrong.front() = Nowhere();
-  std::array<Status, kSize> said;
+  wrong.front() = ClosedAddress();
+  std::array<Status, kSize> errors;
   const TimePoint begun = SteadyClock::Instance().Now();
   OnThreads(kSize, [&](int rank) {
     const auto network = Open(rank, rank == 1 ? wrong : addresses_);
-    if (!network) said[static_cast<std::size_t>(rank)] = network.error();
+    if (!network) errors[static_cast<std::size_t>(rank)] = network.error();
   });
   EXPECT_LT(SteadyClock::Instance().Now() - begun, std::chrono::seconds(20));
-  for (const Status& status : said) {
+  for (const Status& status : errors) {
     EXPECT_NE(status.message().find(wrong.front().ToString()), std::string::npos)
         << status.ToString();
   }
-  EXPECT_NE(said[0].message().find("rank 1 on h2"), std::string::npos) << said[0].ToString();
+  EXPECT_NE(errors[0].message().find("rank 1 on h2"), std::string::npos) << errors[0].ToString();
 }
 
 }  // namespace

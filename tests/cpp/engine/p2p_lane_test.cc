@@ -33,15 +33,15 @@ std::shared_ptr<Handle> ReceiveFrom(RankContext& self, int from, std::vector<flo
   return handle;
 }
 
-// On one host, over two, and where each rank is on a host of its own.
-class Messages : public ::testing::TestWithParam<std::vector<int>> {
+// Three ranks on one, two and three hosts.
+class PointToPoint : public ::testing::TestWithParam<std::vector<int>> {
  protected:
   void Run(const std::function<void(RankContext&)>& body) const {
     RunRanks({.size = 3, .config = {}, .hosts = GetParam()}, body);
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Hosts, Messages,
+INSTANTIATE_TEST_SUITE_P(Hosts, PointToPoint,
                          ::testing::Values(std::vector<int>{}, std::vector<int>{2, 1},
                                            std::vector<int>{1, 1, 1}),
                          [](const auto& hosts) {
@@ -49,14 +49,14 @@ INSTANTIATE_TEST_SUITE_P(Hosts, Messages,
                                   std::to_string(std::max<std::size_t>(hosts.param.size(), 1));
                          });
 
-TEST_P(Messages, GoRoundBesideACollective) {
+TEST_P(PointToPoint, RingExchangeRunsAlongsideACollective) {
   Run([](RankContext& self) {
     const int next = (self.rank() + 1) % 3, before = (self.rank() + 2) % 3;
     for (const std::size_t count : {1u, 500'000u}) {
-      std::vector<float> sum(count, 1.0f), mine(count, static_cast<float>(self.rank()));
+      std::vector<float> sum(count, 1.0f), sent(count, static_cast<float>(self.rank()));
       std::vector<float> got(count);
       const Handles open{self.Allreduce("x", sum), ReceiveFrom(self, before, got),
-                         SendTo(self, next, mine)};
+                         SendTo(self, next, sent)};
       for (const auto& handle : open) {
         ASSERT_TRUE(self.Wait(handle).ok()) << handle->status().ToString();
       }
@@ -67,8 +67,8 @@ TEST_P(Messages, GoRoundBesideACollective) {
   });
 }
 
-// The receiver has asked for it, and computes meanwhile.
-TEST_P(Messages, ComeWhileNobodyWaits) {
+// The receiver has posted its receive but does not call Wait.
+TEST_P(PointToPoint, ReceiveCompletesWithoutAWaiter) {
   Run([](RankContext& self) {
     std::vector<float> values(300'000, 7.0f);
     if (self.rank() == 0) {
@@ -84,7 +84,7 @@ TEST_P(Messages, ComeWhileNobodyWaits) {
   });
 }
 
-TEST_P(Messages, EndWithTheRankThatLeaves) {
+TEST_P(PointToPoint, ReceiveFailsWhenThePeerShutsDown) {
   Run([](RankContext& self) {
     std::vector<float> value(1);
     if (self.rank() == 1) return;
@@ -95,16 +95,17 @@ TEST_P(Messages, EndWithTheRankThatLeaves) {
   });
 }
 
-TEST(P2pLane, RefusesRanksThatThereAreNot) {
+TEST(P2pLane, RejectsInvalidPeers) {
   RunRanks(2, [](RankContext& self) {
     std::vector<float> value(1);
     for (const int peer : {self.rank(), 2, -2}) {
       const auto handle = SendTo(self, peer, value);
       EXPECT_EQ(handle->status().code(), StatusCode::kInvalidArgument);
     }
-    EXPECT_EQ(SendTo(self, 2, value)->status().message(),
-              "rank " + std::to_string(self.rank()) +
-                  " has no messages with rank 2: they go to another one, from 0 to 1");
+    EXPECT_EQ(
+        SendTo(self, 2, value)->status().message(),
+        "rank " + std::to_string(self.rank()) +
+            " cannot send to or receive from rank 2: the peer must be another rank from 0 to 1");
   });
 }
 

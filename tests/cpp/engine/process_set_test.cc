@@ -18,7 +18,7 @@ using testing::RankContext;
 using testing::RankGroupOptions;
 using testing::RunRanks;
 
-// 512-byte blocks of all shared memory that this process holds a descriptor of.
+// Returns the 512-byte blocks of all shared memory for which this process has a descriptor.
 std::int64_t SharedBlocks() {
   std::int64_t blocks = 0;
   for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
@@ -41,11 +41,11 @@ bool Contains(const std::vector<int>& ranks, int rank) {
   return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
 }
 
-// One progress lane for all sets would deadlock: every rank is inside another set's collective.
+// A progress lock shared by all sets would deadlock: each rank is in a different set's collective.
 TEST(ProcessSet, OverlappingSetsRunInAnyOrder) {
   RunRanks(3, [](RankContext& self) {
     const int ids[] = {self.AddSet({0, 1}), self.AddSet({1, 2}), self.AddSet({0, 2})};
-    // Rank r comes first to set r, then to the other one that it is in.
+    // Rank r submits to set r first, then to its other set.
     const int first = ids[self.rank()];
     const int second = ids[(self.rank() + 2) % 3];
     for (int round = 0; round < 50; ++round) {
@@ -97,15 +97,15 @@ TEST(ProcessSet, DisjointSetsAndASetOfOne) {
   RunRanks(5, [](RankContext& self) {
     const int low = self.AddSet({0, 1});
     const int high = self.AddSet({2, 3});
-    const int alone = self.AddSet({4});
+    const int single = self.AddSet({4});
     EXPECT_EQ(self.engine().RanksOfSets().at(high), (std::vector<int>{2, 3}));
     EXPECT_EQ(self.engine().RanksOfSets().size(), 4u);
-    RankContext mine = self.In(self.rank() < 2 ? low : self.rank() < 4 ? high : alone);
+    RankContext member = self.In(self.rank() < 2 ? low : self.rank() < 4 ? high : single);
     for (int round = 0; round < 20; ++round) {
-      std::vector<float> values(1000, static_cast<float>(mine.rank()));
-      ASSERT_TRUE(mine.Wait(mine.Broadcast("x", values, mine.size() - 1)).ok());
-      EXPECT_EQ(values[999], static_cast<float>(mine.size() - 1));
-      ASSERT_TRUE(mine.Wait(mine.Barrier("b")).ok());
+      std::vector<float> values(1000, static_cast<float>(member.rank()));
+      ASSERT_TRUE(member.Wait(member.Broadcast("x", values, member.size() - 1)).ok());
+      EXPECT_EQ(values[999], static_cast<float>(member.size() - 1));
+      ASSERT_TRUE(member.Wait(member.Barrier("b")).ok());
     }
   });
 }
@@ -117,16 +117,17 @@ TEST(ProcessSet, UnknownAndForeignSetsAreNamed) {
     const auto unknown = self.engine().Find(3);
     ASSERT_FALSE(unknown);
     EXPECT_EQ(unknown.error().code(), StatusCode::kInvalidArgument);
-    EXPECT_EQ(unknown.error().message(), "process set 3 does not exist; those that do: 0, 1");
+    EXPECT_EQ(unknown.error().message(),
+              "process set 3 does not exist; existing process sets: 0, 1");
     const auto found = self.engine().Find(1);
     EXPECT_EQ(found.has_value(), self.rank() != 2);
     if (!found) {
       EXPECT_EQ(found.error().message(), "rank 2 is not in process set 1 (ranks 0-1)");
     }
     for (const std::vector<int>& ranks : {std::vector<int>{}, {1, 0}, {0, 0}, {-1, 0}, {0, 3}}) {
-      const auto refused = self.engine().AddProcessSet(ranks);
-      ASSERT_FALSE(refused);
-      EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
+      const auto rejected = self.engine().AddProcessSet(ranks);
+      ASSERT_FALSE(rejected);
+      EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
     }
     EXPECT_FALSE(self.engine().RemoveProcessSet(0).ok());
     EXPECT_FALSE(self.engine().RemoveProcessSet(7).ok());
@@ -167,7 +168,7 @@ TEST(ProcessSet, MayBeAddedAndRemovedManyTimes) {
   });
 }
 
-TEST(ProcessSet, WithoutMemoryNobodyHasTheSetAndItMayBeTriedAgain) {
+TEST(ProcessSet, OutOfMemoryAddsNoSetAndMayBeRetried) {
   rlimit limit{};
   ASSERT_EQ(getrlimit(RLIMIT_FSIZE, &limit), 0);
   RunRanks(3, [&](RankContext& self) {
@@ -180,13 +181,13 @@ TEST(ProcessSet, WithoutMemoryNobodyHasTheSetAndItMayBeTriedAgain) {
       ASSERT_TRUE(self.Wait(self.Barrier("after")).ok());
     };
     limit_to(1u << 20);
-    const auto refused = self.engine().AddProcessSet({1, 2});
+    const auto rejected = self.engine().AddProcessSet({1, 2});
     limit_to(limit.rlim_cur);
-    ASSERT_FALSE(refused);
-    EXPECT_EQ(refused.error().code(), StatusCode::kResource);
+    ASSERT_FALSE(rejected);
+    EXPECT_EQ(rejected.error().code(), StatusCode::kResource);
     for (const char* part : {"ranks 1-2", "rank 1: ", "file size limit"}) {
-      EXPECT_NE(refused.error().message().find(part), std::string::npos)
-          << refused.error().message();
+      EXPECT_NE(rejected.error().message().find(part), std::string::npos)
+          << rejected.error().message();
     }
     EXPECT_EQ(self.engine().RanksOfSets().size(), 1u);
     const int id = self.AddSet({1, 2});
@@ -197,7 +198,7 @@ TEST(ProcessSet, WithoutMemoryNobodyHasTheSetAndItMayBeTriedAgain) {
   });
 }
 
-TEST(ProcessSet, AnAbortOfTheJobWakesThoseWhoWaitInASet) {
+TEST(ProcessSet, JobAbortWakesWaitersInASet) {
   std::atomic<int> waiting{0};
   RunRanks(3, [&](RankContext& self) {
     const int id = self.AddSet({1, 2});
@@ -220,7 +221,7 @@ TEST(ProcessSet, AnAbortOfTheJobWakesThoseWhoWaitInASet) {
   });
 }
 
-TEST(ProcessSet, ASetThatFailsEndsTheJob) {
+TEST(ProcessSet, FailureOfASetAbortsTheJob) {
   RankGroupOptions options{.size = 3, .config = {}};
   options.config.stall_warning = std::chrono::milliseconds(400);
   options.config.stall_abort = std::chrono::milliseconds(1500);
@@ -271,7 +272,7 @@ TEST(ProcessSet, ShutdownLeavesOpenSets) {
   }
 }
 
-TEST(ProcessSet, WhoLeavesTheJobFailsWhatASetStillNeeds) {
+TEST(ProcessSet, ShutdownOfAMemberFailsPendingOperations) {
   RunRanks(3, [](RankContext& self) {
     const int id = self.AddSet({1, 2});
     if (self.rank() == 0) return;
@@ -284,8 +285,9 @@ TEST(ProcessSet, WhoLeavesTheJobFailsWhatASetStillNeeds) {
   });
 }
 
-// More control data than a ring holds: rank 0 must not wait to hand the second agreement down while
-// the others wait for it in the first one's operations.
+// The control data overflows a ring. Rank 0 must not block on sending the second agreement while
+// the
+// other ranks wait for it in the first agreement's operations.
 TEST(ProcessSet, MoreNamesThanOneAgreementHolds) {
   constexpr int kNames = 6000;
   RunRanks(3, [](RankContext& self) {

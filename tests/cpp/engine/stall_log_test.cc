@@ -19,8 +19,9 @@ TEST(StallLog, NamesTheFirstFewAndCountsTheRest) {
                      "rank 6"),
             std::string::npos)
       << log;
-  EXPECT_NE(log.find("2 more wait as well"), std::string::npos) << log;
-  EXPECT_NE(log.find("the job ends when something has waited 300 s"), std::string::npos) << log;
+  EXPECT_NE(log.find("2 more operations are stalled"), std::string::npos) << log;
+  EXPECT_NE(log.find("the job aborts when an operation has waited 300 s"), std::string::npos)
+      << log;
   EXPECT_EQ(std::ranges::count(log, '\n'), 7);
 }
 

@@ -18,7 +18,7 @@
 namespace hora::testing {
 namespace {
 
-constexpr Duration kPatience = std::chrono::seconds(30);  // sanitizers on a busy machine
+constexpr Duration kTimeout = std::chrono::seconds(30);  // sanitizers on a busy machine
 constexpr int kSlowConnections = 30;
 
 Bytes Joined(std::span<const std::byte> first, std::span<const std::byte> second) {
@@ -31,25 +31,25 @@ std::span<const std::byte> BytesOf(std::string_view text) {
   return std::as_bytes(std::span(text.data(), text.size()));
 }
 
-// As much as the listener takes; it may end the conversation at any word.
-bool SendAll(int fd, std::span<const std::byte> words) {
-  const TimePoint deadline = In(kPatience);
-  while (!words.empty()) {
-    const Result<std::size_t> sent = SendSome(fd, words);
+// Returns false if the listener closes the connection, which it may do at any byte.
+bool SendAll(int fd, std::span<const std::byte> payload) {
+  const TimePoint deadline = In(kTimeout);
+  while (!payload.empty()) {
+    const Result<std::size_t> sent = SendSome(fd, payload);
     if (!sent || (*sent == 0 && !AwaitSocket(fd, POLLOUT, deadline))) return false;
-    words = words.subspan(*sent);
+    payload = payload.subspan(*sent);
   }
   return true;
 }
 
-// Hands over what has come; false when the connection is over.
-bool PassOn(int from, int to, Bytes* copy) {
+// Forwards the available bytes. Returns false once the connection is closed.
+bool Forward(int from, int to, Bytes* copy) {
   std::array<std::byte, 4096> buffer;
   const Result<std::size_t> got = ReceiveSome(from, buffer);
   if (!got) return false;
-  const auto words = std::span(buffer).first(*got);
-  if (copy != nullptr) copy->insert(copy->end(), words.begin(), words.end());
-  return SendAll(to, words);
+  const auto payload = std::span(buffer).first(*got);
+  if (copy != nullptr) copy->insert(copy->end(), payload.begin(), payload.end());
+  return SendAll(to, payload);
 }
 
 }  // namespace
@@ -73,7 +73,7 @@ std::vector<SocketAddress> Listeners() {
 
 Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
                    SecurityMode security_mode) {
-  Bytes said;
+  Bytes recorded_bytes;
   int ends[2] = {-1, -1};
   EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, ends), 0);
   const UniqueFd between(ends[1]);
@@ -81,22 +81,22 @@ Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentia
                                        .security_mode = security_mode,
                                        .credentials = credentials,
                                        .self = {}});
-  const auto listener = Dial(address, In(kPatience));
+  const auto listener = Dial(address, In(kTimeout));
   EXPECT_TRUE(listener) << listener.error().ToString();
-  if (!listener) return said;
-  const TimePoint deadline = In(kPatience);
+  if (!listener) return recorded_bytes;
+  const TimePoint deadline = In(kTimeout);
   for (;;) {
     const Handshake::Progress progress = member.Advance();
-    if (!PassOn(between.get(), listener->get(), &said)) break;
+    if (!Forward(between.get(), listener->get(), &recorded_bytes)) break;
     if (progress == Handshake::Progress::kDone || progress == Handshake::Progress::kFailed) {
       EXPECT_EQ(progress, Handshake::Progress::kDone) << member.failure().ToString();
       break;
     }
     EXPECT_TRUE(AwaitSocket(listener->get(), POLLIN, deadline));
-    if (!PassOn(listener->get(), between.get(), nullptr)) break;
+    if (!Forward(listener->get(), between.get(), nullptr)) break;
   }
-  EXPECT_GT(said.size(), kHelloBytes);
-  return said;
+  EXPECT_GT(recorded_bytes.size(), kHelloBytes);
+  return recorded_bytes;
 }
 
 void Stranger::AttackInEveryWay() {
@@ -120,9 +120,9 @@ void Stranger::Scan() {
 void Stranger::SayRandomBytes() {
   std::mt19937_64 random(6);
   for (const std::size_t count : {1u, 7u, 8u, 64u, 127u, 128u, 129u, 4096u, 100'000u}) {
-    Bytes words(count);
-    for (std::byte& word : words) word = static_cast<std::byte>(random());
-    EXPECT_EQ(Say(words, After::kLeave), 0u) << count << " random bytes";
+    Bytes payload(count);
+    for (std::byte& next_byte : payload) next_byte = static_cast<std::byte>(random());
+    EXPECT_EQ(Say(payload, After::kLeave), 0u) << count << " random bytes";
   }
 }
 
@@ -140,23 +140,23 @@ void Stranger::CutRecordings() {
     const std::span<const std::byte> all(stream);
     for (const std::size_t count : {std::size_t{1}, std::size_t{8}, std::size_t{12},
                                     kHelloBytes - 1, kHelloBytes + 1, all.size() - 1}) {
-      const std::size_t heard = Say(all.first(count), After::kLeave);
-      EXPECT_EQ(count < kHelloBytes ? heard : 0u, 0u) << count << " bytes of a hello";
+      const std::size_t received = Say(all.first(count), After::kLeave);
+      EXPECT_EQ(count < kHelloBytes ? received : 0u, 0u) << count << " bytes of a hello";
     }
   }
 }
 
-// All that a member once said, at once and in turn with the answers: it proves the key to nobody.
+// Replays a recorded handshake, all at once and then step by step. Neither may authenticate.
 void Stranger::Replay() {
   for (const Bytes& stream : recorded_) {
     Say(stream, After::kListen);
     const std::span<const std::byte> all(stream);
     const UniqueFd connection = Connect();
     ++conversations_;
-    std::array<std::byte, kHelloBytes> answer;
+    std::array<std::byte, kHelloBytes> reply;
     if (!SendAll(connection.get(), all.first(kHelloBytes)) ||
-        !AwaitSocket(connection.get(), POLLIN, In(kPatience)) ||
-        !ReceiveSome(connection.get(), answer)) {
+        !AwaitSocket(connection.get(), POLLIN, In(kTimeout)) ||
+        !ReceiveSome(connection.get(), reply)) {
       continue;
     }
     SendAll(connection.get(), all.subspan(kHelloBytes));
@@ -171,10 +171,10 @@ void Stranger::AnnounceGigabytes() {
   constexpr std::string_view kTlsRecord("\x16\x03\x03\xff\xff", 5);
   const Bytes rest(1024, std::byte{1});
   for (const std::string_view length : {kLittle, kBig, kLongTimeout, kTlsRecord}) {
-    const Bytes words = Joined(BytesOf(length), rest);
-    EXPECT_EQ(Say(words, After::kLeave), 0u);
+    const Bytes payload = Joined(BytesOf(length), rest);
+    EXPECT_EQ(Say(payload, After::kLeave), 0u);
     for (const Bytes& stream : recorded_) {
-      Say(Joined(std::span(stream).first(kHelloBytes), words), After::kLeave);
+      Say(Joined(std::span(stream).first(kHelloBytes), payload), After::kLeave);
     }
   }
 }
@@ -183,11 +183,11 @@ void Stranger::ConnectSlowly() {
   for (int i = 0; i < kSlowConnections; ++i) slow_.push_back(Connect());
 }
 
-// Of a right hello, so that nothing is wrong with it but the time that it takes.
+// Sends the next byte of a valid hello, so that only the slowness is wrong.
 void Stranger::Drip() {
-  const auto word = std::span(recorded_.front()).subspan(dripped_++, 1);
+  const auto next_byte = std::span(recorded_.front()).subspan(dripped_++, 1);
   for (const UniqueFd& connection : slow_) {
-    (void)SendSome(connection.get(), word);  // which may have been closed
+    (void)SendSome(connection.get(), next_byte);  // the connection may be closed
   }
 }
 
@@ -200,29 +200,29 @@ void Stranger::AwaitTheEndOfTheSlow() {
 }
 
 UniqueFd Stranger::Connect() {
-  Result<UniqueFd> connection = Dial(target_, In(kPatience), false);
+  Result<UniqueFd> connection = Dial(target_, In(kTimeout), false);
   EXPECT_TRUE(connection) << connection.error().ToString();
   return connection ? std::move(*connection) : UniqueFd();
 }
 
-std::size_t Stranger::Say(std::span<const std::byte> words, After after) {
+std::size_t Stranger::Say(std::span<const std::byte> payload, After after) {
   const UniqueFd connection = Connect();
   ++conversations_;
-  SendAll(connection.get(), words);
+  SendAll(connection.get(), payload);
   if (after == After::kLeave) shutdown(connection.get(), SHUT_WR);
   return ListenToTheEnd(connection.get());
 }
 
 std::size_t Stranger::ListenToTheEnd(int fd) {
-  std::size_t heard = 0;
-  const TimePoint deadline = In(kPatience);
+  std::size_t received = 0;
+  const TimePoint deadline = In(kTimeout);
   for (std::array<std::byte, 4096> buffer;;) {
     const Result<std::size_t> got = ReceiveSome(fd, buffer);
-    if (!got) return heard;
-    heard += *got;
+    if (!got) return received;
+    received += *got;
     if (*got == 0 && !AwaitSocket(fd, POLLIN, deadline)) {
-      ADD_FAILURE() << target_.ToString() << " keeps a connection to a stranger open";
-      return heard;
+      ADD_FAILURE() << target_.ToString() << " keeps an unauthenticated connection open";
+      return received;
     }
   }
 }

@@ -1,4 +1,4 @@
-// Somebody who reaches the ports of a job, and has no key.
+// A client without the job key that sends invalid input to the test job's own loopback listeners.
 #pragma once
 
 #include <cstddef>
@@ -15,24 +15,23 @@ namespace hora::testing {
 
 using Bytes = std::vector<std::byte>;
 
-// Wherever this process can be reached over TCP.
+// Returns the addresses of this process's listening TCP sockets.
 std::vector<SocketAddress> Listeners();
 
-// What a member with the key says to the listener at `address` until it is believed, as who sits
-// between the two hears it.
+// Returns the bytes that a peer with the key sends to `address` during a successful handshake.
 Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
                    SecurityMode security_mode);
 
-// Attacks one listener. Each conversation ends when the listener ends it; one that does not end,
-// or in which somebody who has said no hello is answered, fails the test. Blocks; one thread.
+// Sends invalid input to one listener. Fails the test if the listener keeps a connection open, or
+// replies to a client that has not sent a valid hello. Blocks; not thread-safe.
 class Stranger {
  public:
-  // `recorded`: of RecordMember, at least one.
+  // `recorded` holds at least one result of RecordMember.
   Stranger(const SocketAddress& target, std::vector<Bytes> recorded)
       : target_(target), recorded_(std::move(recorded)) {}
 
   void AttackInEveryWay();
-  // Connections that say a byte of a hello now and then: the listener has to close all of them.
+  // Expects the listener to close the connections that send their hello one byte at a time.
   void AwaitTheEndOfTheSlow();
 
   std::size_t conversations() const { return conversations_; }
@@ -50,14 +49,14 @@ class Stranger {
   void Drip();
 
   UniqueFd Connect();
-  // How many bytes came back.
+  // Sends the bytes on a new connection and returns the size of the reply.
   std::size_t Say(std::span<const std::byte> words, After after);
   std::size_t ListenToTheEnd(int fd);
 
   const SocketAddress target_;
   const std::vector<Bytes> recorded_;
   std::vector<UniqueFd> slow_;
-  std::size_t dripped_ = 0;  // bytes, on each of them
+  std::size_t dripped_ = 0;  // bytes sent on each slow connection
   std::size_t conversations_ = 0;
 };
 

@@ -1,6 +1,7 @@
-// A job over several hosts, all of whose ports strangers attack: it stays exact and open to its
-// members. Under AddressSanitizer this is also the proof that nothing else than a hello is read of
-// who has no key.
+// Tests that a multi-host job stays correct and accepts its members while clients without the job
+// key
+// send invalid input to its ports. Under AddressSanitizer, this also checks that nothing beyond the
+// hello of such a client is parsed.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -22,7 +23,7 @@ struct Planes {
   SecurityMode security_mode;  // of the control plane
 };
 
-class Strangers : public ::testing::TestWithParam<Planes> {
+class UnauthenticatedPeers : public ::testing::TestWithParam<Planes> {
  protected:
   static RankGroupOptions Job() {
     RankGroupOptions options;
@@ -35,7 +36,7 @@ class Strangers : public ::testing::TestWithParam<Planes> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Planes, Strangers,
+INSTANTIATE_TEST_SUITE_P(Planes, UnauthenticatedPeers,
                          ::testing::Values(Planes{"tls", "tls", SecurityMode::kTls},
                                            Planes{"tls", "auth", SecurityMode::kTls},
                                            Planes{"mac", "auth", SecurityMode::kMac}),
@@ -43,7 +44,7 @@ INSTANTIATE_TEST_SUITE_P(Planes, Strangers,
                            return std::string(planes.param.control) + "And" + planes.param.data;
                          });
 
-// Sums of small whole numbers are exact in any order.
+// Sums of small integers are exact in any order.
 void ExpectExactSums(RankContext& rank, int step) {
   for (const std::size_t count : {1u, 1000u, 200'000u}) {
     std::vector<float> values(count);
@@ -59,7 +60,7 @@ void ExpectExactSums(RankContext& rank, int step) {
   }
 }
 
-// Its members have to connect while strangers do.
+// The members of a new set must connect while the unauthenticated clients do.
 void ExpectNewSetWorks(RankContext& rank) {
   const int ends = rank.AddSet({0, kRanks - 1});
   if (rank.rank() == 0 || rank.rank() == kRanks - 1) {
@@ -71,18 +72,18 @@ void ExpectNewSetWorks(RankContext& rank) {
   rank.RemoveSet(ends);
 }
 
-// Until all ranks have heard that it is enough; how many steps there were.
-int Train(RankContext& rank, const std::atomic<bool>& enough) {
+// Runs steps until all ranks have seen `done`, and returns the number of steps.
+int Train(RankContext& rank, const std::atomic<bool>& done) {
   for (int step = 0;; ++step) {
     ExpectExactSums(rank, step);
     if (step % 4 == 0 && !::testing::Test::HasFatalFailure()) ExpectNewSetWorks(rank);
     if (::testing::Test::HasFatalFailure()) return step;
-    std::vector<float> stop(1, enough ? 1.0f : 0.0f);
+    std::vector<float> stop(1, done ? 1.0f : 0.0f);
     if (!rank.Wait(rank.Allreduce("stop", stop, ReduceOp::kMax)).ok() || stop[0] != 0) return step;
   }
 }
 
-void AttackEverything(SecurityMode security_mode) {
+void ProbeAllListeners(SecurityMode security_mode) {
   const std::vector<SocketAddress> targets = Listeners();
   EXPECT_EQ(targets.size(), 1u + kRanks);  // the store's, and each rank's
   std::vector<Bytes> recorded;
@@ -91,28 +92,28 @@ void AttackEverything(SecurityMode security_mode) {
   }
   std::size_t conversations = 0;
   for (const SocketAddress& target : targets) {
-    Stranger stranger(target, {recorded.front(), recorded.back()});
-    stranger.AttackInEveryWay();
-    stranger.AwaitTheEndOfTheSlow();
-    conversations += stranger.conversations();
+    Stranger client(target, {recorded.front(), recorded.back()});
+    client.AttackInEveryWay();
+    client.AwaitTheEndOfTheSlow();
+    conversations += client.conversations();
   }
   EXPECT_GT(conversations, 50u * targets.size());
 }
 
-TEST_P(Strangers, ChangeNothing) {
-  std::atomic<bool> enough{false};
-  std::jthread attack;
+TEST_P(UnauthenticatedPeers, DoNotAffectTheJob) {
+  std::atomic<bool> done{false};
+  std::jthread prober;
   RunRanks(Job(), [&](RankContext& rank) {
-    // All ranks are connected once the first of them is here.
+    // All ranks are connected once any of them gets here.
     if (rank.rank() == 0) {
-      attack = std::jthread([&] {
-        AttackEverything(GetParam().security_mode);
-        enough = true;
+      prober = std::jthread([&] {
+        ProbeAllListeners(GetParam().security_mode);
+        done = true;
       });
     }
-    EXPECT_GT(Train(rank, enough), 0);
+    EXPECT_GT(Train(rank, done), 0);
   });
-  attack.join();
+  prober.join();
 }
 
 }  // namespace

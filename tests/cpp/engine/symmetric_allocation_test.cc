@@ -1,4 +1,4 @@
-// Symmetric memory from the allocation to the allreduce, with ranks as threads.
+// Tests symmetric memory from allocation to allreduce, with ranks as threads.
 
 #include <gtest/gtest.h>
 
@@ -85,7 +85,7 @@ TEST_P(SymmetricOnRanks, ReducesWithoutACopyToTheSameBits) {
   });
 }
 
-TEST_P(SymmetricOnRanks, RanksMayDifferInWhatTheyPlace) {
+TEST_P(SymmetricOnRanks, RanksMayUseDifferentLocations) {
   RunRanks(GetParam(), [](RankContext& self) {
     constexpr std::size_t kCount = 50'000;
     const Region region = Allocate(self, 2 * kCount);
@@ -98,21 +98,21 @@ TEST_P(SymmetricOnRanks, RanksMayDifferInWhatTheyPlace) {
       std::mt19937 random(static_cast<unsigned>(round));  // the same on all ranks
       std::vector<std::size_t> chosen;
       for (int rank = 0; rank < self.size(); ++rank) chosen.push_back(random() % choices.size());
-      const std::span<float> mine = choices[chosen[static_cast<std::size_t>(self.rank())]];
-      for (std::size_t i = 0; i < kCount; ++i) mine[i] = static_cast<float>(self.rank() + 1);
+      const std::span<float> operand = choices[chosen[static_cast<std::size_t>(self.rank())]];
+      for (std::size_t i = 0; i < kCount; ++i) operand[i] = static_cast<float>(self.rank() + 1);
       const bool same = std::ranges::adjacent_find(chosen, std::not_equal_to<>()) == chosen.end();
       const std::uint64_t before = InPlaceBytes(self);
-      ASSERT_TRUE(Reduce(self, "x", mine).ok());
+      ASSERT_TRUE(Reduce(self, "x", operand).ok());
       const auto sum = static_cast<float>(self.size() * (self.size() + 1) / 2);
-      ASSERT_TRUE(std::ranges::all_of(mine, [&](float v) { return v == sum; })) << round;
+      ASSERT_TRUE(std::ranges::all_of(operand, [&](float v) { return v == sum; })) << round;
       const bool in_place = same && chosen[0] != 0;
       EXPECT_EQ(InPlaceBytes(self) - before, in_place ? kCount * sizeof(float) : 0u);
     }
   });
 }
 
-// Bursts of named tensors, some of them in the region, in an order of its own on each rank; what is
-// fused with what is up to the agreement.
+// Each rank submits a burst of tensors in its own order, some of them in the region. The agreements
+// decide which are fused.
 TEST_P(SymmetricOnRanks, BurstsMixMembersInAndOutOfTheRegion) {
   RunRanks(GetParam(), [](RankContext& self) {
     constexpr std::size_t kTensors = 40;
@@ -172,7 +172,7 @@ TEST_P(SymmetricOnRanks, AGroupIsReducedInPlaceAsAWhole) {
   });
 }
 
-TEST_P(SymmetricOnRanks, WhoHasJoinedSpoilsNothing) {
+TEST_P(SymmetricOnRanks, JoinedRankDisablesInPlaceReduction) {
   RunRanks(GetParam(), [](RankContext& self) {
     const Region region = Allocate(self, 20'000);
     std::ranges::fill(FloatsIn(region), 1.0f);
@@ -185,10 +185,10 @@ TEST_P(SymmetricOnRanks, WhoHasJoinedSpoilsNothing) {
   });
 }
 
-TEST(SymmetricAllocation, SetsHaveTheirOwn) {
+TEST(SymmetricAllocation, EachProcessSetHasItsOwnMemory) {
   RunRanks(3, [](RankContext& self) {
     const int id = self.AddSet({0, 2});
-    std::vector<float> everybody(10'000, 1.0f);
+    std::vector<float> global_values(10'000, 1.0f);
     if (self.rank() != 1) {
       RankContext pair = self.In(id);
       const Region region = Allocate(pair, 10'000);
@@ -197,16 +197,16 @@ TEST(SymmetricAllocation, SetsHaveTheirOwn) {
       EXPECT_EQ(FloatsIn(region)[9'999], 2.0f);
       EXPECT_EQ(InPlaceBytes(self), 40'000u);
     } else {
-      const auto refused = self.engine().AllocateSymmetric(id, 4, "float32 [1]");
-      EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
+      const auto rejected = self.engine().AllocateSymmetric(id, 4, "float32 [1]");
+      EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
     }
-    ASSERT_TRUE(Reduce(self, "all", everybody).ok());
-    EXPECT_EQ(everybody[0], 3.0f);
+    ASSERT_TRUE(Reduce(self, "all", global_values).ok());
+    EXPECT_EQ(global_values[0], 3.0f);
     self.RemoveSet(id);
   });
 }
 
-TEST(SymmetricAllocation, DifferentWishesAreAMismatchEverywhere) {
+TEST(SymmetricAllocation, DifferentRequestsAreAMismatchOnAllRanks) {
   RunRanks(3, [](RankContext& self) {
     const std::size_t bytes = self.rank() == 1 ? 8 : 4;
     const auto region = self.engine().AllocateSymmetric(0, bytes, "memory");
@@ -215,11 +215,11 @@ TEST(SymmetricAllocation, DifferentWishesAreAMismatchEverywhere) {
     for (const char* part : {"rank 0: memory (4 bytes)", "rank 1: memory (8 bytes)"}) {
       EXPECT_NE(region.error().message().find(part), std::string::npos) << region.error().message();
     }
-    EXPECT_EQ(FloatsIn(Allocate(self, 5)).size(), 5u) << "the set goes on";
+    EXPECT_EQ(FloatsIn(Allocate(self, 5)).size(), 5u) << "the set stays usable";
   });
 }
 
-TEST(SymmetricAllocation, TooMuchIsAnErrorEverywhereAndLeavesTheSetUsable) {
+TEST(SymmetricAllocation, OutOfMemoryFailsOnAllRanksAndLeavesTheSetUsable) {
   RunRanks(2, [](RankContext& self) {
     const auto region = self.engine().AllocateSymmetric(0, std::size_t{1} << 40, "uint8 [2^40]");
     ASSERT_FALSE(region);
@@ -231,12 +231,12 @@ TEST(SymmetricAllocation, TooMuchIsAnErrorEverywhereAndLeavesTheSetUsable) {
   });
 }
 
-TEST(SymmetricAllocation, NothingToShareIsNoMemory) {
+TEST(SymmetricAllocation, ReturnsNullForZeroBytesOrOneRank) {
   RunRanks(2, [](RankContext& self) { EXPECT_EQ(Allocate(self, 0), nullptr); });
   RunRanks(1, [](RankContext& self) { EXPECT_EQ(Allocate(self, 100), nullptr); });
 }
 
-TEST(SymmetricAllocation, MemoryComesAndGoesWhileTheJobGoesOn) {
+TEST(SymmetricAllocation, RegionsMayBeAllocatedAndFreedDuringTheJob) {
   RunRanks(3, [](RankContext& self) {
     std::vector<Region> kept;
     for (int round = 0; round < 30; ++round) {
@@ -244,7 +244,7 @@ TEST(SymmetricAllocation, MemoryComesAndGoesWhileTheJobGoesOn) {
       std::ranges::fill(FloatsIn(kept.back()), 1.0f);
       ASSERT_TRUE(Reduce(self, "x", FloatsIn(kept.back())).ok());
       ASSERT_EQ(FloatsIn(kept.back()).back(), 3.0f);
-      // Each rank drops its own at a time of its own.
+      // The ranks free their regions at different times.
       if (round % (self.rank() + 2) == 0) kept.erase(kept.begin());
     }
     EXPECT_GT(InPlaceBytes(self), 30u * 5'000u * sizeof(float) - 1);
@@ -259,7 +259,7 @@ TEST(SymmetricAllocation, OutlivesItsJob) {
     ASSERT_TRUE(Reduce(self, "x", FloatsIn(region)).ok());
     regions[static_cast<std::size_t>(self.rank())] = std::move(region);
   });
-  // In the next job it is memory like any other.
+  // The next job treats the old region as ordinary memory.
   RunRanks(2, [&](RankContext& self) {
     const std::span<float> old = FloatsIn(regions[static_cast<std::size_t>(self.rank())]);
     const Region fresh = Allocate(self, 10'000);
@@ -269,20 +269,20 @@ TEST(SymmetricAllocation, OutlivesItsJob) {
   });
 }
 
-TEST(SymmetricAllocation, ALostRankEndsAnAllocationForAll) {
+TEST(SymmetricAllocation, StalledRankFailsTheAllocationOnAllRanks) {
   RankGroupOptions options{.size = 3, .config = {}};
   options.config.stall_abort = std::chrono::milliseconds(1500);
   options.config.stall_warning = std::chrono::milliseconds(400);
-  std::atomic<int> told{0};
+  std::atomic<int> failed{0};
   RunRanks(options, [&](RankContext& self) {
     if (self.rank() == 2) {
-      while (told.load() < 2) YieldCore();
+      while (failed.load() < 2) YieldCore();
       return;
     }
     const auto region = self.engine().AllocateSymmetric(0, 4'000, "float32 [1000]");
     EXPECT_FALSE(region);
     EXPECT_EQ(region.error().code(), StatusCode::kStalled) << region.error().ToString();
-    told.fetch_add(1);
+    failed.fetch_add(1);
   });
 }
 

@@ -1,4 +1,4 @@
-// What tests of things that fail share: waiting for what others do, and reading what is said.
+// Assertions for failure tests: waiting for a condition, and matching an error.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -14,7 +14,7 @@
 
 namespace hora {
 
-// Until `ready`, which somebody else makes so.
+// Polls `ready` until it is true. Returns false on timeout.
 template <class Ready>
 bool Eventually(const Ready& ready) {
   const TimePoint deadline = In(kLongTimeout);
@@ -26,7 +26,7 @@ bool Eventually(const Ready& ready) {
 }
 
 inline void ExpectError(const Status& status, StatusCode code,
-                       std::initializer_list<std::string_view> parts) {
+                        std::initializer_list<std::string_view> parts) {
   EXPECT_EQ(status.code(), code) << status.ToString();
   for (const std::string_view part : parts) {
     EXPECT_NE(status.message().find(part), std::string::npos) << status.message();

@@ -1,4 +1,4 @@
-// The time that tests give to what they wait for.
+// Timeouts and deadlines for tests.
 #pragma once
 
 #include <chrono>
@@ -7,7 +7,7 @@
 
 namespace hora {
 
-// More than anything takes on a busy machine, also with sanitizers.
+// Long enough for anything on a busy machine, even with sanitizers.
 inline constexpr Duration kLongTimeout = std::chrono::seconds(60);
 
 inline TimePoint In(Duration duration) { return SteadyClock::Instance().Now() + duration; }

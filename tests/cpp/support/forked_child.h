@@ -1,3 +1,4 @@
+// Forked child processes for tests.
 #pragma once
 
 #include <signal.h>
@@ -10,8 +11,7 @@
 
 namespace hora {
 
-// A process of its own that runs `body` and exits with what it returns. Killed when it is still
-// there at the end of the test.
+// A child process that runs `body` and exits with its result. The destructor kills it if necessary.
 class ForkedChild {
  public:
   explicit ForkedChild(const std::function<int()>& body) : pid_(fork()) {
@@ -29,7 +29,7 @@ class ForkedChild {
   pid_t pid() const { return pid_; }
   void Kill() const { kill(pid_, SIGKILL); }
 
-  // The exit status, or minus the signal that ended it.
+  // Waits for the child and returns its exit status, or the negated signal that killed it.
   int Join() {
     int status = 0;
     EXPECT_EQ(waitpid(pid_, &status, 0), pid_);
@@ -41,25 +41,25 @@ class ForkedChild {
   pid_t pid_;
 };
 
-// One side says when, the other one waits for it. Made before the fork.
+// A semaphore between two processes. Create it before the fork.
 class Signal {
  public:
-  Signal() { EXPECT_EQ(pipe(ends_), 0); }
+  Signal() { EXPECT_EQ(pipe(fds_), 0); }
   Signal(const Signal&) = delete;
   Signal& operator=(const Signal&) = delete;
   ~Signal() {
-    close(ends_[0]);
-    close(ends_[1]);
+    close(fds_[0]);
+    close(fds_[1]);
   }
 
-  void Give() const { EXPECT_EQ(write(ends_[1], "!", 1), 1); }
+  void Give() const { EXPECT_EQ(write(fds_[1], "!", 1), 1); }
   void Take() const {
-    char said = 0;
-    EXPECT_EQ(read(ends_[0], &said, 1), 1);
+    char byte = 0;
+    EXPECT_EQ(read(fds_[0], &byte, 1), 1);
   }
 
  private:
-  int ends_[2] = {-1, -1};
+  int fds_[2] = {-1, -1};
 };
 
 }  // namespace hora

@@ -1,4 +1,4 @@
-// What tests of ranks over the loopback interface share.
+// Addresses, credentials and threads for tests that connect ranks over the loopback interface.
 #pragma once
 
 #include <functional>
@@ -19,7 +19,7 @@ inline JobCredentials SampleCredentials(unsigned char key = 7) {
   return {.job_id = "a-job", .key = JobKey(secret)};
 }
 
-// Each rank on a thread of its own.
+// Runs body(i) on `count` threads and joins them.
 inline void OnThreads(int count, const std::function<void(int)>& body) {
   std::vector<std::jthread> threads;
   for (int i = 0; i < count; ++i) threads.emplace_back(body, i);

@@ -1,4 +1,4 @@
-// Where the ranks of a test meet that are threads of one process.
+// An in-memory Store for tests whose ranks are threads of one process.
 #pragma once
 
 #include <condition_variable>
@@ -12,35 +12,37 @@
 
 namespace hora {
 
-// A Store in this process's memory. Any thread.
+// Thread-safe.
 class MemoryStore final : public Store {
  public:
-  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& tells, TimePoint deadline) override {
+  Result<RendezvousResult> Rendezvous(int rank, int size, const std::string& payload,
+                                      TimePoint deadline) override {
     std::unique_lock lock(mutex_);
-    if (told_.empty()) {
+    if (arrived_.empty()) {
       size_ = size;
-      disagreed_ = false;
+      mismatch_ = false;
     }
     const std::uint64_t round = round_;
-    if (size != size_ || !told_.emplace(rank, tells).second) {
-      disagreed_ = true;
-      told_.clear();
+    if (size != size_ || !arrived_.emplace(rank, payload).second) {
+      mismatch_ = true;
+      arrived_.clear();
       ++round_;
       changed_.notify_all();
-    } else if (told_.size() == static_cast<std::size_t>(size)) {
+    } else if (arrived_.size() == static_cast<std::size_t>(size)) {
       last_.generation += 1;
       last_.payloads.clear();
-      for (auto& [of, text] : told_) last_.payloads.push_back(std::move(text));
-      told_.clear();
+      for (auto& [of, text] : arrived_) last_.payloads.push_back(std::move(text));
+      arrived_.clear();
       ++round_;
       changed_.notify_all();
     }
     if (!changed_.wait_until(lock, deadline, [&] { return round_ != round; })) {
-      told_.erase(rank);
-      return Fail(Error(StatusCode::kTimeout, "only {} of {} ranks came", told_.size() + 1, size));
+      arrived_.erase(rank);
+      return Fail(
+          Error(StatusCode::kTimeout, "only {} of {} ranks arrived", arrived_.size() + 1, size));
     }
-    if (disagreed_) {
-      return Fail(Error(StatusCode::kMismatch, "rank {} came twice, or sizes differ", rank));
+    if (mismatch_) {
+      return Fail(Error(StatusCode::kMismatch, "rank {} arrived twice, or sizes differ", rank));
     }
     return last_;
   }
@@ -55,7 +57,7 @@ class MemoryStore final : public Store {
   Result<std::string> Get(const std::string& key, TimePoint deadline) override {
     std::unique_lock lock(mutex_);
     if (!changed_.wait_until(lock, deadline, [&] { return values_.contains(key); })) {
-      return Fail(Error(StatusCode::kTimeout, "nobody set '{}'", key));
+      return Fail(Error(StatusCode::kTimeout, "timed out waiting for key '{}'", key));
     }
     return values_[key];
   }
@@ -64,10 +66,10 @@ class MemoryStore final : public Store {
   std::mutex mutex_;
   std::condition_variable changed_;
   std::map<std::string, std::string> values_;
-  std::map<int, std::string> told_;  // of the meeting that is not complete
+  std::map<int, std::string> arrived_;  // of the rendezvous in progress
   int size_ = 0;
-  std::uint64_t round_ = 0;  // of meetings that ended
-  bool disagreed_ = false;   // the last of them
+  std::uint64_t round_ = 0;  // the number of finished rendezvous
+  bool mismatch_ = false;    // the last one ended in a mismatch
   RendezvousResult last_;
 };
 

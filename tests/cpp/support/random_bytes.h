@@ -1,4 +1,4 @@
-// Bytes without a pattern, the same for the same seed.
+// Reproducible random bytes.
 #pragma once
 
 #include <algorithm>

@@ -19,7 +19,7 @@
 namespace hora::testing {
 namespace {
 
-constexpr Duration kPatience = std::chrono::seconds(60);  // sanitizers on a busy machine
+constexpr Duration kTimeout = std::chrono::seconds(60);  // sanitizers on a busy machine
 
 Request FloatRequest(OpKind kind, const std::string& name, std::size_t count) {
   return {.name = name,
@@ -47,8 +47,8 @@ Topology TopologyOf(int rank, const RankGroupOptions& options) {
           .cross_size = layout.hosts()};
 }
 
-// How each rank comes to its group.
-using Former = std::function<Result<JobGroup>(const Topology& topology)>;
+// Forms one rank's group.
+using FormGroup = std::function<Result<JobGroup>(const Topology& topology)>;
 
 DeviceContext::Open Opener(int rank, const RankGroupOptions& options) {
   return [options, rank]() -> Result<std::shared_ptr<DeviceRuntime>> {
@@ -57,7 +57,7 @@ DeviceContext::Open Opener(int rank, const RankGroupOptions& options) {
   };
 }
 
-void RunRank(int rank, const RankGroupOptions& options, const Former& form,
+void RunRank(int rank, const RankGroupOptions& options, const FormGroup& form,
              const std::function<void(RankContext&)>& body) {
   const Topology topology = TopologyOf(rank, options);
   Result<JobGroup> group = form(topology);
@@ -100,7 +100,7 @@ RankContext RankContext::In(int id) {
 
 RankContext RankContext::OnDevice(EventPool::Lease ready) {
   RankContext other = *this;
-  // Who has no GPU may still be asked to work on one.
+  // A rank without a GPU may still submit GPU operations.
   const int index = engine_->device().SelectedOrDefault().value_or(0);
   other.device_ = {.type = DeviceType::kCuda, .index = static_cast<std::int16_t>(index)};
   other.ready_ = std::move(ready);
@@ -158,13 +158,13 @@ Status RankContext::Wait(const std::shared_ptr<Handle>& handle) {
 void RankContext::WaitForDevice(const Handle& handle) {
   const EventPool::Lease& mark = handle.outcome().on_device;
   if (mark == nullptr) return;
-  const TimePoint deadline = SteadyClock::Instance().Now() + kPatience;
+  const TimePoint deadline = SteadyClock::Instance().Now() + kTimeout;
   const Status status = engine_->device().runtime().value()->Await(*mark, deadline);
   if (!status.ok()) throw std::runtime_error(handle.name() + ": " + status.ToString());
 }
 
 Status RankContext::WaitForHandle(const std::shared_ptr<Handle>& handle) {
-  const TimePoint deadline = SteadyClock::Instance().Now() + kPatience;
+  const TimePoint deadline = SteadyClock::Instance().Now() + kTimeout;
   while (!handle->done()) {
     if (set_->Wait(*handle, deadline) == WakeReason::kDeadline) {
       throw std::runtime_error("rank " + std::to_string(global_rank()) + " hangs in '" +
@@ -202,10 +202,10 @@ std::shared_ptr<Handle> RankContext::Alltoall(const std::string& name, std::vect
 
 std::shared_ptr<Handle> RankContext::Reducescatter(const std::string& name,
                                                    std::vector<float>& rows,
-                                                   std::vector<float>& mine, ReduceOp op) {
+                                                   std::vector<float>& output, ReduceOp op) {
   Request request = FloatRequest(OpKind::kReducescatter, name, rows.size());
   request.params.reduce_op = op;
-  return Submit(std::move(request), BytesOf(rows), BytesOf(mine));
+  return Submit(std::move(request), BytesOf(rows), BytesOf(output));
 }
 
 std::shared_ptr<Handle> RankContext::GroupedAllreduce(const std::string& name,
@@ -250,7 +250,7 @@ void RunRanks(const RankGroupOptions& options, const std::function<void(RankCont
                                ControlSecurityMode(options.config))
                 .value();
   }
-  const Former form = [&](const Topology& topology) -> Result<JobGroup> {
+  const FormGroup form = [&](const Topology& topology) -> Result<JobGroup> {
     if (store == nullptr) {
       return JobGroup::OnOneHost(std::move(groups[static_cast<std::size_t>(topology.rank)]));
     }

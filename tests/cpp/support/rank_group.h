@@ -1,4 +1,4 @@
-// N ranks as N threads of the test process, each with a real engine on one shared board.
+// Runs N ranks as N threads of the test process, each with a real engine.
 #pragma once
 
 #include <cstdint>
@@ -13,8 +13,8 @@
 
 namespace hora::testing {
 
-// What a test does as one rank of one process set. Blocking calls fail the test instead of hanging:
-// each has a deadline.
+// A test's view of one rank in one process set. Blocking calls have a deadline and fail the test
+// instead of hanging.
 class RankContext {
  public:
   struct Buffers {
@@ -22,11 +22,10 @@ class RankContext {
     std::span<std::byte> output;
   };
 
-  // The global set, to begin with.
   RankContext(Engine& engine, std::shared_ptr<ProcessSet> set)
       : engine_(&engine), set_(std::move(set)) {}
 
-  int rank() const { return set_->rank(); }  // place in the set
+  int rank() const { return set_->rank(); }  // group rank
   int size() const { return set_->size(); }
   int global_rank() const { return engine_->topology().rank; }
   Engine& engine() { return *engine_; }
@@ -35,20 +34,21 @@ class RankContext {
   // Collective over all ranks; a failure throws.
   int AddSet(const std::vector<int>& ranks);
   void RemoveSet(int id);
-  RankContext In(int id);  // the same rank, as a member of another set
-  // The same rank, whose tensors are said to be on the GPU that the engine has chosen; what it
-  // submits starts after `ready`. The device works on memory of the host, so any vector will do.
+  RankContext In(int id);  // the same rank as a member of another set
+  // Returns a context that submits tensors as being on this rank's GPU, ordered after `ready`. The
+  // simulated device works on host memory, so any vector can be used.
   RankContext OnDevice(EventPool::Lease ready = nullptr);
 
-  // Submits and returns the handle; a refused submission is in the handle's status, already done.
+  // Submits and returns the handle. A rejected submission returns a completed handle with the
+  // error.
   std::shared_ptr<Handle> Submit(Request request, std::span<std::byte> input,
                                  std::span<std::byte> output, bool will_wait = false);
   std::shared_ptr<Handle> SubmitGroup(Request request, const std::vector<Buffers>& group,
                                       std::vector<std::int64_t> splits = {},
                                       bool will_wait = false);
-  // The status of the finished operation; what is on a device has been waited for.
+  // Waits for the handle and the device, and returns the operation's status.
   Status Wait(const std::shared_ptr<Handle>& handle);
-  Status WaitForHandle(const std::shared_ptr<Handle>& handle);  // only
+  Status WaitForHandle(const std::shared_ptr<Handle>& handle);  // does not wait for the device
   void WaitForDevice(const Handle& handle);
 
   std::shared_ptr<Handle> Allreduce(const std::string& name, std::vector<float>& values,
@@ -57,9 +57,9 @@ class RankContext {
   std::shared_ptr<Handle> Allgather(const std::string& name, std::vector<float>& rows);
   std::shared_ptr<Handle> Alltoall(const std::string& name, std::vector<float>& rows,
                                    std::vector<std::int64_t> splits);
-  // `rows`: one number each; `mine`: this rank's share, of the right size already.
+  // Each element of `rows` is one row. `output` must already have the size of this rank's share.
   std::shared_ptr<Handle> Reducescatter(const std::string& name, std::vector<float>& rows,
-                                        std::vector<float>& mine, ReduceOp op = ReduceOp::kSum);
+                                        std::vector<float>& output, ReduceOp op = ReduceOp::kSum);
   std::shared_ptr<Handle> GroupedAllreduce(const std::string& name,
                                            std::vector<std::vector<float>>& tensors);
   std::shared_ptr<Handle> Barrier(const std::string& name);
@@ -77,15 +77,16 @@ std::vector<float> FloatsOf(const Gathered& gathered);
 struct RankGroupOptions {
   int size = 2;
   Config config;
-  // Ranks on each of several hosts, `size` in all: they share no board, and meet over loopback TCP.
-  // None: one host.
+  // The number of ranks on each simulated host, adding up to `size`; empty for one host. Hosts
+  // share
+  // no board and connect over loopback TCP.
   std::vector<int> hosts;
-  std::shared_ptr<DeviceRuntime> device;  // of all ranks but `without_device`; null: of none
+  std::shared_ptr<DeviceRuntime> device;  // the GPU runtime of the ranks; null for none
   RankSet without_device;
 };
 
-// Starts the engines, runs `body` on every rank's thread, shuts down (concurrently, as processes
-// would). The first exception of any rank is rethrown.
+// Starts the engines, runs `body` on every rank's thread, and shuts the engines down concurrently.
+// Rethrows the first exception of any rank.
 void RunRanks(const RankGroupOptions& options, const std::function<void(RankContext&)>& body);
 inline void RunRanks(int size, const std::function<void(RankContext&)>& body) {
   RunRanks(RankGroupOptions{.size = size, .config = {}}, body);

@@ -1,4 +1,4 @@
-// Two ranks as threads of one process, which think that they are on two hosts.
+// Two ranks as threads of one process that simulate two hosts.
 #pragma once
 
 #include <functional>
@@ -12,7 +12,7 @@
 
 namespace hora {
 
-// One of them: it has a board of its own, and reaches the other over its network.
+// One of the two ranks, with its own board and network.
 struct RankOfTwo {
   int rank = 0;
   std::shared_ptr<Board> board;
