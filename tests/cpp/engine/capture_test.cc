@@ -10,7 +10,7 @@ namespace {
 
 using testing::DeviceJob;
 using testing::FloatsOf;
-using testing::ProgramStream;
+using testing::UserStream;
 using testing::RankContext;
 
 // Installs an allocator that, like PyTorch's, calls the driver without handling captures.
@@ -32,7 +32,7 @@ TEST_P(Capture, CollectivesDoNotInvalidateAnotherThreadsCapture) {
   DeviceJob job(2, 2, GetParam());
   job.Run([&](RankContext& self) {
     InstallCaptureUnawareAllocator(job.device(), self);
-    ProgramStream captured(job.device(), self);
+    UserStream captured(job.device(), self);
     job.device().BeginCapture(captured.get(), CaptureMode::kGlobal);
     // Use a thread other than the capturing one. It creates streams, memory and the NCCL
     // communicator,

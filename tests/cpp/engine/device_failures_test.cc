@@ -15,7 +15,7 @@ namespace {
 using std::chrono::seconds;
 using testing::DeviceJob;
 using testing::FakeNccl;
-using testing::ProgramStream;
+using testing::UserStream;
 using testing::RankContext;
 using testing::RunUntilFailure;
 
@@ -35,7 +35,7 @@ TEST_F(DeviceFailures, FailedOperationCarriesAnEventForItsEnqueuedWork) {
   std::atomic<int> busy_ranks =
       0;  // at least one rank; the other may see the abort before it starts
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     stream.Hold();
     RankContext gpu = self.OnDevice(stream.Mark(self));
     std::vector<std::vector<float>> group(2, std::vector<float>(1000, 1.0f));
@@ -78,7 +78,7 @@ TEST_F(DeviceFailures, HangingAbortDoesNotDelayTheError) {
   job.set_leaks();
   std::latch all_submitted(3);
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     stream.Hold();
     RankContext gpu = self.OnDevice(stream.Mark(self));
     std::vector<float> values(10, 1.0f);

@@ -64,14 +64,14 @@ class DeviceJob {
 };
 
 // A user's stream that the test can pause. An operation submitted with Mark's event then waits.
-class ProgramStream {
+class UserStream {
  public:
-  ProgramStream(SimulatedDevice& device, RankContext& self)
+  UserStream(SimulatedDevice& device, RankContext& self)
       : device_(device),
         stream_(OwnedStream::Create(self.engine().device().runtime().value(),
                                     self.engine().device().SelectedOrDefault().value(), false)
                     .value()) {}
-  ~ProgramStream() { device_.Release(stream_.get()); }
+  ~UserStream() { device_.Release(stream_.get()); }
 
   void Hold() { device_.Hold(stream_.get()); }
   void Release() { device_.Release(stream_.get()); }

@@ -15,7 +15,7 @@ namespace {
 using std::chrono::seconds;
 using testing::DeviceJob;
 using testing::FakeNccl;
-using testing::ProgramStream;
+using testing::UserStream;
 using testing::RankContext;
 using testing::RunUntilFailure;
 
@@ -57,7 +57,7 @@ TEST(BulkLane, TakesEveryGpuOperation) {
 TEST_F(DeviceLaneTest, HandlesAreDoneBeforeTheDeviceIs) {
   DeviceJob job(2, 2, "nccl");
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     stream.Hold();
     std::vector<float> values(1000, 99.0f);
     Fill(job.device(), values, 3.0f, stream.get());
@@ -79,7 +79,7 @@ TEST_F(DeviceLaneTest, HandlesAreDoneBeforeTheDeviceIs) {
 TEST_F(DeviceLaneTest, StagesNothingBeforeItIsReady) {
   DeviceJob job(2, 1, "auto");
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     stream.Hold();
     std::vector<float> values(300'000, 99.0f);
     Fill(job.device(), values, 3.0f, stream.get());
@@ -191,7 +191,7 @@ TEST_F(DeviceLaneTest, AsynchronousNcclErrorAbortsTheSetOnAllRanks) {
   DeviceJob job(3, 3, "nccl");
   std::latch all_submitted(3);
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     stream.Hold();
     RankContext gpu = self.OnDevice(stream.Mark(self));
     std::vector<float> values(10, 1.0f);
@@ -236,7 +236,7 @@ TEST_F(DeviceLaneTest, AbortUnblocksRanksThatWaitOnTheDevice) {
   DeviceJob job(3, 3, "nccl");
   std::latch on_all_devices(3), others_know(2);
   job.Run([&](RankContext& self) {
-    ProgramStream stream(job.device(), self);
+    UserStream stream(job.device(), self);
     const bool dies = self.rank() == 1;
     if (dies) stream.Hold();
     std::vector<float> values(10, 1.0f);

@@ -71,7 +71,7 @@ std::vector<SocketAddress> Listeners() {
   return found;
 }
 
-Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
+Bytes RecordHandshake(const SocketAddress& address, const JobCredentials& credentials,
                    SecurityMode security_mode) {
   Bytes recorded_bytes;
   int ends[2] = {-1, -1};
@@ -99,17 +99,17 @@ Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentia
   return recorded_bytes;
 }
 
-void Stranger::AttackInEveryWay() {
+void UnauthenticatedClient::SendAllInvalidInputs() {
   ConnectSlowly();
   for (const auto attack :
-       {&Stranger::Scan, &Stranger::SayRandomBytes, &Stranger::SpeakHttp, &Stranger::CutRecordings,
-        &Stranger::Replay, &Stranger::AnnounceGigabytes}) {
+       {&UnauthenticatedClient::Scan, &UnauthenticatedClient::SendRandomBytes, &UnauthenticatedClient::SendHttp, &UnauthenticatedClient::SendTruncatedHandshakes,
+        &UnauthenticatedClient::Replay, &UnauthenticatedClient::SendHugeLengths}) {
     (this->*attack)();
     Drip();
   }
 }
 
-void Stranger::Scan() {
+void UnauthenticatedClient::Scan() {
   for (int i = 0; i < 20; ++i) {
     const UniqueFd connection = Connect();
     const linger reset{1, 0};
@@ -117,42 +117,42 @@ void Stranger::Scan() {
   }
 }
 
-void Stranger::SayRandomBytes() {
+void UnauthenticatedClient::SendRandomBytes() {
   std::mt19937_64 random(6);
   for (const std::size_t count : {1u, 7u, 8u, 64u, 127u, 128u, 129u, 4096u, 100'000u}) {
     Bytes payload(count);
     for (std::byte& next_byte : payload) next_byte = static_cast<std::byte>(random());
-    EXPECT_EQ(Say(payload, After::kLeave), 0u) << count << " random bytes";
+    EXPECT_EQ(Send(payload, After::kLeave), 0u) << count << " random bytes";
   }
 }
 
-void Stranger::SpeakHttp() {
+void UnauthenticatedClient::SendHttp() {
   for (const std::string_view request :
        {"GET / HTTP/1.1\r\nHost: job\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         "POST /api HTTP/1.1\r\nHost: job\r\nContent-Length: 1073741824\r\nX: 0123456789"
         "0123456789012345678901234567890123456789012345678901234567890123456789\r\n\r\n"}) {
-    EXPECT_EQ(Say(BytesOf(request), After::kLeave), 0u) << request;
+    EXPECT_EQ(Send(BytesOf(request), After::kLeave), 0u) << request;
   }
 }
 
-void Stranger::CutRecordings() {
+void UnauthenticatedClient::SendTruncatedHandshakes() {
   for (const Bytes& stream : recorded_) {
     const std::span<const std::byte> all(stream);
     for (const std::size_t count : {std::size_t{1}, std::size_t{8}, std::size_t{12},
                                     kHelloBytes - 1, kHelloBytes + 1, all.size() - 1}) {
-      const std::size_t received = Say(all.first(count), After::kLeave);
+      const std::size_t received = Send(all.first(count), After::kLeave);
       EXPECT_EQ(count < kHelloBytes ? received : 0u, 0u) << count << " bytes of a hello";
     }
   }
 }
 
 // Replays a recorded handshake, all at once and then step by step. Neither may authenticate.
-void Stranger::Replay() {
+void UnauthenticatedClient::Replay() {
   for (const Bytes& stream : recorded_) {
-    Say(stream, After::kListen);
+    Send(stream, After::kListen);
     const std::span<const std::byte> all(stream);
     const UniqueFd connection = Connect();
-    ++conversations_;
+    ++connections_;
     std::array<std::byte, kHelloBytes> reply;
     if (!SendAll(connection.get(), all.first(kHelloBytes)) ||
         !AwaitSocket(connection.get(), POLLIN, In(kTimeout)) ||
@@ -160,11 +160,11 @@ void Stranger::Replay() {
       continue;
     }
     SendAll(connection.get(), all.subspan(kHelloBytes));
-    ListenToTheEnd(connection.get());
+    ReadUntilClosed(connection.get());
   }
 }
 
-void Stranger::AnnounceGigabytes() {
+void UnauthenticatedClient::SendHugeLengths() {
   constexpr std::string_view kLittle("\0\0\0\x40", 4);
   constexpr std::string_view kBig("\x40\0\0\0", 4);
   constexpr std::string_view kLongTimeout("\0\0\0\x40\0\0\0\0", 8);
@@ -172,48 +172,48 @@ void Stranger::AnnounceGigabytes() {
   const Bytes rest(1024, std::byte{1});
   for (const std::string_view length : {kLittle, kBig, kLongTimeout, kTlsRecord}) {
     const Bytes payload = Joined(BytesOf(length), rest);
-    EXPECT_EQ(Say(payload, After::kLeave), 0u);
+    EXPECT_EQ(Send(payload, After::kLeave), 0u);
     for (const Bytes& stream : recorded_) {
-      Say(Joined(std::span(stream).first(kHelloBytes), payload), After::kLeave);
+      Send(Joined(std::span(stream).first(kHelloBytes), payload), After::kLeave);
     }
   }
 }
 
-void Stranger::ConnectSlowly() {
+void UnauthenticatedClient::ConnectSlowly() {
   for (int i = 0; i < kSlowConnections; ++i) slow_.push_back(Connect());
 }
 
 // Sends the next byte of a valid hello, so that only the slowness is wrong.
-void Stranger::Drip() {
+void UnauthenticatedClient::Drip() {
   const auto next_byte = std::span(recorded_.front()).subspan(dripped_++, 1);
   for (const UniqueFd& connection : slow_) {
     (void)SendSome(connection.get(), next_byte);  // the connection may be closed
   }
 }
 
-void Stranger::AwaitTheEndOfTheSlow() {
+void UnauthenticatedClient::ExpectSlowConnectionsClosed() {
   for (const UniqueFd& connection : slow_) {
-    EXPECT_EQ(ListenToTheEnd(connection.get()), 0u);
+    EXPECT_EQ(ReadUntilClosed(connection.get()), 0u);
   }
-  conversations_ += slow_.size();
+  connections_ += slow_.size();
   slow_.clear();
 }
 
-UniqueFd Stranger::Connect() {
+UniqueFd UnauthenticatedClient::Connect() {
   Result<UniqueFd> connection = Dial(target_, In(kTimeout), false);
   EXPECT_TRUE(connection) << connection.error().ToString();
   return connection ? std::move(*connection) : UniqueFd();
 }
 
-std::size_t Stranger::Say(std::span<const std::byte> payload, After after) {
+std::size_t UnauthenticatedClient::Send(std::span<const std::byte> payload, After after) {
   const UniqueFd connection = Connect();
-  ++conversations_;
+  ++connections_;
   SendAll(connection.get(), payload);
   if (after == After::kLeave) shutdown(connection.get(), SHUT_WR);
-  return ListenToTheEnd(connection.get());
+  return ReadUntilClosed(connection.get());
 }
 
-std::size_t Stranger::ListenToTheEnd(int fd) {
+std::size_t UnauthenticatedClient::ReadUntilClosed(int fd) {
   std::size_t received = 0;
   const TimePoint deadline = In(kTimeout);
   for (std::array<std::byte, 4096> buffer;;) {

@@ -19,45 +19,45 @@ using Bytes = std::vector<std::byte>;
 std::vector<SocketAddress> Listeners();
 
 // Returns the bytes that a peer with the key sends to `address` during a successful handshake.
-Bytes RecordMember(const SocketAddress& address, const JobCredentials& credentials,
+Bytes RecordHandshake(const SocketAddress& address, const JobCredentials& credentials,
                    SecurityMode security_mode);
 
 // Sends invalid input to one listener. Fails the test if the listener keeps a connection open, or
 // replies to a client that has not sent a valid hello. Blocks; not thread-safe.
-class Stranger {
+class UnauthenticatedClient {
  public:
-  // `recorded` holds at least one result of RecordMember.
-  Stranger(const SocketAddress& target, std::vector<Bytes> recorded)
+  // `recorded` holds at least one result of RecordHandshake.
+  UnauthenticatedClient(const SocketAddress& target, std::vector<Bytes> recorded)
       : target_(target), recorded_(std::move(recorded)) {}
 
-  void AttackInEveryWay();
+  void SendAllInvalidInputs();
   // Expects the listener to close the connections that send their hello one byte at a time.
-  void AwaitTheEndOfTheSlow();
+  void ExpectSlowConnectionsClosed();
 
-  std::size_t conversations() const { return conversations_; }
+  std::size_t connections() const { return connections_; }
 
  private:
   enum class After { kLeave, kListen };
 
   void Scan();
-  void SayRandomBytes();
-  void SpeakHttp();
-  void CutRecordings();
+  void SendRandomBytes();
+  void SendHttp();
+  void SendTruncatedHandshakes();
   void Replay();
-  void AnnounceGigabytes();
+  void SendHugeLengths();
   void ConnectSlowly();
   void Drip();
 
   UniqueFd Connect();
   // Sends the bytes on a new connection and returns the size of the reply.
-  std::size_t Say(std::span<const std::byte> words, After after);
-  std::size_t ListenToTheEnd(int fd);
+  std::size_t Send(std::span<const std::byte> words, After after);
+  std::size_t ReadUntilClosed(int fd);
 
   const SocketAddress target_;
   const std::vector<Bytes> recorded_;
   std::vector<UniqueFd> slow_;
   std::size_t dripped_ = 0;  // bytes sent on each slow connection
-  std::size_t conversations_ = 0;
+  std::size_t connections_ = 0;
 };
 
 }  // namespace hora::testing

@@ -88,16 +88,16 @@ void ProbeAllListeners(SecurityMode security_mode) {
   EXPECT_EQ(targets.size(), 1u + kRanks);  // the store's, and each rank's
   std::vector<Bytes> recorded;
   for (const SocketAddress& target : targets) {
-    recorded.push_back(RecordMember(target, {.job_id = "test"}, security_mode));
+    recorded.push_back(RecordHandshake(target, {.job_id = "test"}, security_mode));
   }
-  std::size_t conversations = 0;
+  std::size_t connections = 0;
   for (const SocketAddress& target : targets) {
-    Stranger client(target, {recorded.front(), recorded.back()});
-    client.AttackInEveryWay();
-    client.AwaitTheEndOfTheSlow();
-    conversations += client.conversations();
+    UnauthenticatedClient client(target, {recorded.front(), recorded.back()});
+    client.SendAllInvalidInputs();
+    client.ExpectSlowConnectionsClosed();
+    connections += client.connections();
   }
-  EXPECT_GT(conversations, 50u * targets.size());
+  EXPECT_GT(connections, 50u * targets.size());
 }
 
 TEST_P(UnauthenticatedPeers, DoNotAffectTheJob) {
