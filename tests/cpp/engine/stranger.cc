@@ -72,7 +72,7 @@ std::vector<SocketAddress> Listeners() {
 }
 
 Bytes RecordHandshake(const SocketAddress& address, const JobCredentials& credentials,
-                   SecurityMode security_mode) {
+                      SecurityMode security_mode) {
   Bytes recorded_bytes;
   int ends[2] = {-1, -1};
   EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, ends), 0);
@@ -101,10 +101,11 @@ Bytes RecordHandshake(const SocketAddress& address, const JobCredentials& creden
 
 void UnauthenticatedClient::SendAllInvalidInputs() {
   ConnectSlowly();
-  for (const auto attack :
-       {&UnauthenticatedClient::Scan, &UnauthenticatedClient::SendRandomBytes, &UnauthenticatedClient::SendHttp, &UnauthenticatedClient::SendTruncatedHandshakes,
+  for (const auto step :
+       {&UnauthenticatedClient::Scan, &UnauthenticatedClient::SendRandomBytes,
+        &UnauthenticatedClient::SendHttp, &UnauthenticatedClient::SendTruncatedHandshakes,
         &UnauthenticatedClient::Replay, &UnauthenticatedClient::SendHugeLengths}) {
-    (this->*attack)();
+    (this->*step)();
     Drip();
   }
 }
@@ -122,7 +123,7 @@ void UnauthenticatedClient::SendRandomBytes() {
   for (const std::size_t count : {1u, 7u, 8u, 64u, 127u, 128u, 129u, 4096u, 100'000u}) {
     Bytes payload(count);
     for (std::byte& next_byte : payload) next_byte = static_cast<std::byte>(random());
-    EXPECT_EQ(Send(payload, After::kLeave), 0u) << count << " random bytes";
+    EXPECT_EQ(Send(payload, After::kHalfClose), 0u) << count << " random bytes";
   }
 }
 
@@ -131,7 +132,7 @@ void UnauthenticatedClient::SendHttp() {
        {"GET / HTTP/1.1\r\nHost: job\r\n\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         "POST /api HTTP/1.1\r\nHost: job\r\nContent-Length: 1073741824\r\nX: 0123456789"
         "0123456789012345678901234567890123456789012345678901234567890123456789\r\n\r\n"}) {
-    EXPECT_EQ(Send(BytesOf(request), After::kLeave), 0u) << request;
+    EXPECT_EQ(Send(BytesOf(request), After::kHalfClose), 0u) << request;
   }
 }
 
@@ -140,7 +141,7 @@ void UnauthenticatedClient::SendTruncatedHandshakes() {
     const std::span<const std::byte> all(stream);
     for (const std::size_t count : {std::size_t{1}, std::size_t{8}, std::size_t{12},
                                     kHelloBytes - 1, kHelloBytes + 1, all.size() - 1}) {
-      const std::size_t received = Send(all.first(count), After::kLeave);
+      const std::size_t received = Send(all.first(count), After::kHalfClose);
       EXPECT_EQ(count < kHelloBytes ? received : 0u, 0u) << count << " bytes of a hello";
     }
   }
@@ -149,7 +150,7 @@ void UnauthenticatedClient::SendTruncatedHandshakes() {
 // Replays a recorded handshake, all at once and then step by step. Neither may authenticate.
 void UnauthenticatedClient::Replay() {
   for (const Bytes& stream : recorded_) {
-    Send(stream, After::kListen);
+    Send(stream, After::kKeepOpen);
     const std::span<const std::byte> all(stream);
     const UniqueFd connection = Connect();
     ++connections_;
@@ -172,9 +173,9 @@ void UnauthenticatedClient::SendHugeLengths() {
   const Bytes rest(1024, std::byte{1});
   for (const std::string_view length : {kLittle, kBig, kLongTimeout, kTlsRecord}) {
     const Bytes payload = Joined(BytesOf(length), rest);
-    EXPECT_EQ(Send(payload, After::kLeave), 0u);
+    EXPECT_EQ(Send(payload, After::kHalfClose), 0u);
     for (const Bytes& stream : recorded_) {
-      Send(Joined(std::span(stream).first(kHelloBytes), payload), After::kLeave);
+      Send(Joined(std::span(stream).first(kHelloBytes), payload), After::kHalfClose);
     }
   }
 }
@@ -209,7 +210,7 @@ std::size_t UnauthenticatedClient::Send(std::span<const std::byte> payload, Afte
   const UniqueFd connection = Connect();
   ++connections_;
   SendAll(connection.get(), payload);
-  if (after == After::kLeave) shutdown(connection.get(), SHUT_WR);
+  if (after == After::kHalfClose) shutdown(connection.get(), SHUT_WR);
   return ReadUntilClosed(connection.get());
 }
 

@@ -20,7 +20,7 @@ std::vector<SocketAddress> Listeners();
 
 // Returns the bytes that a peer with the key sends to `address` during a successful handshake.
 Bytes RecordHandshake(const SocketAddress& address, const JobCredentials& credentials,
-                   SecurityMode security_mode);
+                      SecurityMode security_mode);
 
 // Sends invalid input to one listener. Fails the test if the listener keeps a connection open, or
 // replies to a client that has not sent a valid hello. Blocks; not thread-safe.
@@ -37,7 +37,7 @@ class UnauthenticatedClient {
   std::size_t connections() const { return connections_; }
 
  private:
-  enum class After { kLeave, kListen };
+  enum class After { kHalfClose, kKeepOpen };
 
   void Scan();
   void SendRandomBytes();
@@ -50,7 +50,7 @@ class UnauthenticatedClient {
 
   UniqueFd Connect();
   // Sends the bytes on a new connection and returns the size of the reply.
-  std::size_t Send(std::span<const std::byte> words, After after);
+  std::size_t Send(std::span<const std::byte> payload, After after);
   std::size_t ReadUntilClosed(int fd);
 
   const SocketAddress target_;
