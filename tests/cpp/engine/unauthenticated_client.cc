@@ -1,4 +1,4 @@
-#include "engine/stranger.h"
+#include "engine/unauthenticated_client.h"
 
 #include <gtest/gtest.h>
 #include <poll.h>

@@ -9,7 +9,7 @@
 #include <thread>
 #include <vector>
 
-#include "engine/stranger.h"
+#include "engine/unauthenticated_client.h"
 #include "support/rank_group.h"
 
 namespace hora::testing {
