@@ -4,14 +4,18 @@
 
 namespace hora {
 
-Status TooLarge(std::span<const std::byte> frame, int neighbor) {
+FrameReader MakeControlFrameReader(int neighbor) {
+  return {kMaxFrameBytes, fmt::format("rank {} sent a control message", neighbor)};
+}
+
+Status FrameTooLargeError(std::span<const std::byte> frame, int neighbor) {
   return Error(StatusCode::kResource,
                "a control message of {} bytes to rank {} is too large; at most {} are allowed",
                frame.size(), neighbor, kMaxFrameBytes);
 }
 
 void UnsentBytes::Append(std::span<const std::byte> bytes) {
-  // Moving the rest to the front costs no more than what has been sent since the last time.
+  // Compaction moves fewer bytes than were sent since the last one, so its cost is amortized.
   if (head_ > bytes_.size() / 2) {
     bytes_.erase(bytes_.begin(), bytes_.begin() + static_cast<std::ptrdiff_t>(head_));
     head_ = 0;
@@ -24,12 +28,6 @@ void UnsentBytes::Drop(std::size_t sent) {
   if (!empty()) return;
   bytes_.clear();
   head_ = 0;
-}
-
-Status FrameReader::TooLong(std::uint32_t length) const {
-  return Error(StatusCode::kInternal,
-               "rank {} sent a control message of {} bytes; at most {} are allowed", neighbor_,
-               length, kMaxFrameBytes);
 }
 
 }  // namespace hora

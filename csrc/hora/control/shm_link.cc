@@ -32,7 +32,7 @@ ShmLink::ShmLink(std::shared_ptr<Board> board, int neighbor, int neighbor_rank, 
       neighbor_rank_(neighbor_rank),
       outgoing_(outgoing),
       incoming_(incoming),
-      reader_(neighbor_rank) {}
+      reader_(MakeControlFrameReader(neighbor_rank)) {}
 
 Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
   if (Status status = CheckFrame(frame, neighbor_rank_); !status.ok()) return status;

@@ -13,7 +13,7 @@ TcpLink::TcpLink(Channel channel, int neighbor, std::shared_ptr<PeerNetwork> net
     : channel_(std::move(channel)),
       neighbor_(neighbor),
       network_(std::move(network)),
-      reader_(neighbor) {
+      reader_(MakeControlFrameReader(neighbor)) {
   network_->Watch(channel_.fd(), std::move(wake));
 }
 

@@ -1,31 +1,23 @@
 #include "hora/net/frame_stream.h"
 
 #include <algorithm>
-#include <cstdint>
 #include <utility>
 
 #include "hora/base/check.h"
-#include "hora/base/format.h"
-#include "hora/net/socket/byte_order.h"
 
 namespace hora {
-namespace {
-
-constexpr std::size_t kGrowthBytes = 64u << 10;  // a message grows with what has come of it
-
-}  // namespace
 
 Frame MakeFrame(std::vector<std::byte> length_and_message) {
-  StoreLittle(length_and_message,
-              static_cast<std::uint32_t>(length_and_message.size() - kFrameLengthBytes));
+  std::ranges::copy(PrefixOf(std::span(length_and_message).subspan(kFrameLengthBytes)),
+                    length_and_message.begin());
   return std::make_shared<const std::vector<std::byte>>(std::move(length_and_message));
 }
 
-FrameStream::FrameStream(Channel channel, std::size_t most_bytes)
-    : channel_(std::move(channel)), most_bytes_(most_bytes) {}
+FrameStream::FrameStream(Channel channel, std::size_t max_bytes)
+    : channel_(std::move(channel)), reader_(max_bytes, peer_name() + ": the peer sent a message") {}
 
 Status FrameStream::Send(Frame frame) {
-  Check(sending_ == nullptr, "a stream sends one message at a time");
+  Check(sending_ == nullptr, "the previous frame is still being sent");
   sending_ = std::move(frame);
   sent_ = 0;
   const Result<bool> flushed = Flush();
@@ -46,33 +38,15 @@ Result<bool> FrameStream::Flush() {
 }
 
 Result<std::optional<std::span<const std::byte>>> FrameStream::Receive() {
-  if (std::exchange(is_read_, false)) {
-    received_ = 0;
-    message_.clear();
-  }
-  for (;;) {
-    std::span<std::byte> into;
-    if (received_ < kFrameLengthBytes) {
-      into = std::span(length_).subspan(received_);
-    } else {
-      const std::size_t bytes = LoadLittle<std::uint32_t>(length_);
-      if (bytes > most_bytes_) {
-        return Fail(Error(StatusCode::kInternal,
-                          "{}: the peer sent a message of {} bytes; at most {} are allowed",
-                          peer_name(), bytes, most_bytes_));
-      }
-      const std::size_t have = received_ - kFrameLengthBytes;
-      if (have == bytes) break;
-      if (have == message_.size()) message_.resize(std::min(bytes, have + kGrowthBytes));
-      into = std::span(message_).subspan(have);
-    }
+  Status status;
+  const auto read = [&](std::span<std::byte> into) {
     const Result<std::size_t> got = channel_.Read(into);
-    if (!got) return Fail(got.error());
-    if (*got == 0) return std::nullopt;
-    received_ += *got;
-  }
-  is_read_ = true;
-  return std::span<const std::byte>(message_);
+    if (!got) status = got.error();
+    return got.value_or(0);
+  };
+  if (reader_.Next(read, status)) return reader_.message();
+  if (!status.ok()) return Fail(std::move(status));
+  return std::nullopt;
 }
 
 }  // namespace hora

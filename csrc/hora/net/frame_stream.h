@@ -1,52 +1,48 @@
-// Messages over a channel: each after its length.
+// Sends and receives length-prefixed messages over a Channel.
 #pragma once
 
-#include <array>
 #include <cstddef>
 #include <memory>
 #include <optional>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "hora/base/result.h"
+#include "hora/net/framing.h"
 #include "hora/net/secure/channel.h"
 
 namespace hora {
 
-// A message as it travels, with its length before it. Immutable: one may go to many.
+// A message with its length prefix. Immutable, so that several streams can send the same frame.
 using Frame = std::shared_ptr<const std::vector<std::byte>>;
 
-inline constexpr std::size_t kFrameLengthBytes = 4;  // little-endian
-// Makes a frame of what has room for the length before the message.
+// Makes a frame from a buffer that reserves kFrameLengthBytes before the message.
 Frame MakeFrame(std::vector<std::byte> length_and_message);
 
-// Owns the channel. One thread, nothing blocks. Errors are final: kPeerFailed when the other end
-// has gone, kInternal when it announces more than `most_bytes`.
+// Owns the channel. Not thread-safe. No call blocks. Errors are permanent: kPeerFailed if the
+// connection is closed, kInternal if the peer announces more than `max_bytes`.
 class FrameStream {
  public:
-  FrameStream(Channel channel, std::size_t most_bytes);
+  FrameStream(Channel channel, std::size_t max_bytes);
 
   int fd() const { return channel_.fd(); }
   const std::string& peer_name() const { return channel_.peer_name(); }
 
-  // One frame at a time, as far as the socket takes it at once; the rest by Flush.
+  // Starts sending `frame`; Flush sends what the socket does not accept. Requires !is_sending().
   Status Send(Frame frame);
-  Result<bool> Flush();  // true when nothing is left
+  Result<bool> Flush();  // returns true when the frame is sent
   bool is_sending() const { return sending_ != nullptr; }
 
-  // The next message when it is complete, until the next call; nullopt: not yet, wait until fd is
-  // readable.
+  // Returns the next message, which is valid until the next call, or nullopt if the caller must
+  // wait until fd() is readable.
   Result<std::optional<std::span<const std::byte>>> Receive();
 
  private:
   Channel channel_;
-  const std::size_t most_bytes_;
+  FrameReader reader_;
   Frame sending_;
   std::size_t sent_ = 0;
-  std::array<std::byte, kFrameLengthBytes> length_{};
-  std::vector<std::byte> message_;
-  std::size_t received_ = 0;  // of both
-  bool is_read_ = false;      // the message has been handed out
 };
 
 }  // namespace hora

@@ -56,7 +56,7 @@ TEST(FrameReader, PutsTogetherWhatComesInPieces) {
   for (const std::size_t at_once : {1u, 3u, 4096u, 1u << 20}) {
     Source source(at_once);
     for (const std::size_t size : sizes) source.Append(Sample(size, 1));
-    FrameReader reader(1);
+    FrameReader reader = MakeControlFrameReader(1);
     Bytes frame;
     for (const std::size_t size : sizes) {
       Status status;
@@ -75,7 +75,7 @@ TEST(FrameReader, BelievesALengthOnlyAsFarAsItsBytesHaveCome) {
   const auto length = static_cast<std::uint32_t>(kMaxFrameBytes);
   source.AppendRaw(std::as_bytes(std::span(&length, 1)));
   source.AppendRaw(Sample(1000, 1));
-  FrameReader reader(1);
+  FrameReader reader = MakeControlFrameReader(1);
   Bytes frame;
   Status status;
   while (!source.done()) ASSERT_FALSE(reader.Receive(source, frame, status));
@@ -88,7 +88,7 @@ TEST(FrameReader, AnImpossibleLengthNamesWhoSentIt) {
   Source source(4);
   const std::uint32_t length = kMaxFrameBytes + 1;
   source.AppendRaw(std::as_bytes(std::span(&length, 1)));
-  FrameReader reader(7);
+  FrameReader reader = MakeControlFrameReader(7);
   Bytes frame;
   for (int again = 0; again < 3; ++again) {
     Status status;
@@ -124,7 +124,7 @@ TEST(UnsentBytes, GivesBackInOrderWhatItWasGiven) {
 TEST(Framing, SteadyStateDoesNotAllocate) {
   const Bytes small = Sample(300, 1), large = Sample(200'000, 2);
   UnsentBytes unsent;
-  FrameReader reader(1);
+  FrameReader reader = MakeControlFrameReader(1);
   Bytes frame;
   const auto read = [&](std::span<std::byte> to) {
     const std::size_t given = std::min(to.size(), unsent.bytes().size());
