@@ -29,7 +29,7 @@ def hvd(core):
         module.init()
         # It would be a call of its own; tests on several ranks look at what it does.
         optimizers = import_module("hora.torch.optimizer.distributed_optimizer")
-        optimizers.refuse_others = lambda *_: None
+        optimizers.verify_same_parameters = lambda *_: None
         yield module
         core.release()
         module.shutdown()

@@ -93,9 +93,9 @@ os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 """
 
 # Two ranks train with Adam, and are killed while they commit: before they have copied their part of
-# the state (where "HostCopies" is named), or between that and the rest.
+# the state (where "SharedSnapshot" is named), or between that and the rest.
 COMMITS = f"""{BOTH}
-from hora.torch.elastic.shared_snapshot import HostCopies
+from hora.torch.elastic.shared_snapshot import SharedSnapshot
 from hora.torch.elastic.snapshot import Snapshot
 
 def dying(owner):
@@ -129,7 +129,7 @@ def train():
     return model.state_dict() | moments
 
 steps = [0]
-dying(HostCopies)
+dying(SharedSnapshot)
 dying(Snapshot)
 disturbed = train()
 hvd.shutdown()
@@ -207,7 +207,7 @@ def test_every_algorithm_learns_as_if_nobody_had_been_killed(tmp_path):
 
 def test_whoever_is_killed_while_it_commits(tmp_path):
     """Also when the other one is, a moment later or in the same commit."""
-    killed = ("1.HostCopies.4", "0.HostCopies.15", "1.Snapshot.15")
+    killed = ("1.SharedSnapshot.4", "0.SharedSnapshot.15", "1.Snapshot.15")
     found = run(tmp_path, COMMITS, "-np", "2", "--min-np", "2", killed=killed)
     assert found == ["differing: []"] * 2
 

@@ -164,7 +164,7 @@ def test_a_failure_in_the_first_step_leaves_nothing_under_way(hvd, monkeypatch):
         raise hvd.PeerFailedError("gone")
 
     regroup(hvd)  # optimizers are numbered anew
-    monkeypatch.setattr("hora.torch.optimizer.distributed_optimizer.refuse_others", fail)
+    monkeypatch.setattr("hora.torch.optimizer.distributed_optimizer.verify_same_parameters", fail)
     training = Training(hvd, {})
     with pytest.raises(hvd.PeerFailedError):
         training.run(1)

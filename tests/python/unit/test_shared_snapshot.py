@@ -9,14 +9,14 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
-from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, restore_tensors, extract_tensors  # noqa: E402
+from hora.torch.elastic.shared_snapshot import SharedSnapshot, StateKey, restore_tensors, extract_tensors  # noqa: E402
 
 
 @pytest.fixture
 def join():
     """Another rank that has the same memory."""
     memory = [os.memfd_create("test") for _ in range(2)]
-    yield lambda: HostCopies([os.dup(one) for one in memory])
+    yield lambda: SharedSnapshot([os.dup(one) for one in memory])
     for one in memory:
         os.close(one)
 
@@ -37,7 +37,7 @@ def addresses(data) -> set[int]:
     return {tensor.data_ptr() for tensor in found}
 
 
-def write(copies: HostCopies, key: StateKey, rank: int, value: float):
+def write(copies: SharedSnapshot, key: StateKey, rank: int, value: float):
     """Returns what is left for the rank."""
     data = state(value)
     own, shared = extract_tensors(data, addresses(data))

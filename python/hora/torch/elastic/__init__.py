@@ -31,7 +31,7 @@ from hora.membership import detect
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
 from hora.torch.elastic.replication import adopt_replicas, replicate_state, match_state_to_rank
 from hora.torch.elastic.shards import Shards
-from hora.torch.elastic.shared_snapshot import HostCopies, StateKey, restore_tensors, extract_tensors
+from hora.torch.elastic.shared_snapshot import SharedSnapshot, StateKey, restore_tensors, extract_tensors
 from hora.torch.elastic.snapshot import Snapshot
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
@@ -199,7 +199,7 @@ class TorchState(ObjectState):
         self._opaque_copies: dict[int, dict[str, Any]] = {}  # their copies, by snapshot number
         memory = [] if TorchState._checkpoint_memory_in_use else detect.lasting_memory()
         self._snapshot = Snapshot(*memory[:1])
-        self._shared_snapshot = HostCopies(memory[1:]) if memory[1:] else None
+        self._shared_snapshot = SharedSnapshot(memory[1:]) if memory[1:] else None
         self._is_collective = False  # all ranks save the same commit and then synchronize
         TorchState._checkpoint_memory_in_use = True
         self._checkpoint: DiskCheckpoint | None = None

@@ -15,7 +15,7 @@ import torch
 
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
-__all__ = ["HostCopies", "StateKey", "restore_tensors", "extract_tensors"]
+__all__ = ["SharedSnapshot", "StateKey", "restore_tensors", "extract_tensors"]
 
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
 # The file starts with one entry per rank: its StateKey and the layout checksum.
@@ -33,7 +33,7 @@ class StateKey(NamedTuple):
     ranks: int  # the number of ranks that write a part
 
 
-class HostCopies:
+class SharedSnapshot:
     """Owns two file descriptors that all ranks of the host share. Not thread-safe.
 
     A rank may write a state only after all ranks have written the previous one.
@@ -93,7 +93,7 @@ def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[st
     return replace(data, ""), found
 
 
-def restore_tensors(data: Any, key: StateKey, snapshot: HostCopies) -> Any:
+def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
     """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
     placeholders = dict(_find_placeholders(data))
     specs = {

@@ -40,7 +40,7 @@ from hora.torch.optimizer.reducer.groups import Groups, group_indices, resolve_g
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import averaged_loss
 from hora.torch.optimizer.strategy import AllReduce, Strategy
-from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, refuse_others
+from hora.torch.optimizer.verify_parameters import drain_on_peer_failure, verify_same_parameters
 from hora.torch.optimizer.wrapped_optimizer import WrappedOptimizer
 
 __all__ = ["DistributedOptimizer"]
@@ -276,7 +276,7 @@ class DistributedOptimizer(WrappedOptimizer):
             name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
             parameters = reducer.named_parameters(), reducer.all_parameters()
             with drain_on_peer_failure(reducer):
-                refuse_others(name, *parameters, self.process_set)
+                verify_same_parameters(name, *parameters, self.process_set)
         if stopwatch.is_running and not reducer.is_reduced:
             self._finish_timed()
         else:

@@ -19,7 +19,7 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["drain_on_peer_failure", "refuse_others"]
+__all__ = ["drain_on_peer_failure", "verify_same_parameters"]
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
@@ -46,7 +46,7 @@ def drain_on_peer_failure(reducer: GradientReducer) -> Iterator[None]:
         raise
 
 
-def refuse_others(
+def verify_same_parameters(
     op_name: str,
     parameters: Sequence[tuple[str, torch.Tensor]],
     all_parameters: Sequence[torch.Tensor],
