@@ -4,7 +4,7 @@
 #include <cstdlib>
 #include <thread>
 
-#include "collectives/nccl_alone.h"
+#include "collectives/nccl_single_rank.h"
 #include "gpu/gpu_fixture.h"
 
 namespace hora {

@@ -1,7 +1,7 @@
 // Tests NcclBackend over the fake NCCL: conformance, stream order and device memory.
 #include <thread>
 
-#include "collectives/nccl_alone.h"
+#include "collectives/nccl_single_rank.h"
 #include "collectives/nccl_ranks.h"
 
 namespace hora {
