@@ -122,7 +122,7 @@ bool MayAllocate(SimulatedDevice& device, DeviceStream stream, CaptureMode captu
   const auto allocate = [&] {
     const CaptureMode before = device.ExchangeCaptureMode(thread_mode);
     EXPECT_EQ(before, CaptureMode::kGlobal);
-    const Result<std::byte*> memory = device.AllocateMinding(0, 1);
+    const Result<std::byte*> memory = device.AllocateUnguarded(0, 1);
     may = memory.has_value();
     if (may) device.FreeDevice(*memory);
     EXPECT_EQ(device.ExchangeCaptureMode(before), thread_mode);
@@ -157,7 +157,7 @@ TEST_F(SimulatedCaptureTest, GuardAllowsAllocationDuringACapture) {
   device_->BeginCapture(stream.get());
   std::jthread([this] {
     const CaptureModeGuard guard(*device_);
-    const Result<std::byte*> memory = device_->AllocateMinding(0, 1);
+    const Result<std::byte*> memory = device_->AllocateUnguarded(0, 1);
     ASSERT_TRUE(memory);
     device_->FreeDevice(*memory);
   }).join();

@@ -17,7 +17,7 @@ using testing::RankContext;
 void InstallCaptureUnawareAllocator(SimulatedDevice& device, RankContext& self) {
   self.engine().device().SetAllocator(
       [&device](int index, std::size_t bytes, DeviceStream) -> Result<std::shared_ptr<std::byte>> {
-        Result<std::byte*> memory = device.AllocateMinding(index, bytes);
+        Result<std::byte*> memory = device.AllocateUnguarded(index, bytes);
         if (!memory) return Fail(std::move(memory.error()));
         return std::shared_ptr<std::byte>(*memory,
                                           [&device](std::byte* each) { device.FreeDevice(each); });

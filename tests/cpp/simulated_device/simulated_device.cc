@@ -217,7 +217,7 @@ void SimulatedDevice::FreeDevice(std::byte* memory) noexcept {
   --allocated_device_;
 }
 
-Result<std::byte*> SimulatedDevice::AllocateMinding(int device, std::size_t bytes) {
+Result<std::byte*> SimulatedDevice::AllocateUnguarded(int device, std::size_t bytes) {
   if (Status status = CheckCaptures("allocate"); !status.ok()) return Fail(status);
   return AllocateDevice(device, bytes);
 }

@@ -64,7 +64,7 @@ class SimulatedDevice final : public DeviceRuntime {
 
   // Allocates like a library that uses no CaptureModeGuard: fails if the call conflicts with a
   // capture, and invalidates that capture.
-  Result<std::byte*> AllocateMinding(int device, std::size_t bytes);
+  Result<std::byte*> AllocateUnguarded(int device, std::size_t bytes);
   // Runs the same checks on the current device, for a library that allocates its own memory.
   Status CheckUnguardedAllocation(std::size_t bytes);
 
