@@ -37,7 +37,7 @@ from hora.torch.elastic import State
 
 class Messages:
     def empty(self):
-        while not detect.is_awaited():
+        while not detect.session.has_waiting_workers():
             time.sleep(0.05)
 
 State._host_messages = Messages()

@@ -60,7 +60,7 @@ def run(
     def call(state: _State, *args: _Rest.args, **kwargs: _Rest.kwargs) -> _Result:
         _begin()
         sets = registration_batches()
-        detect.can_be_replaced()
+        detect.session.report_preload_modules()
         save_sequence_counters()
         has_regrouped = False
         while True:
@@ -100,22 +100,20 @@ def _begin() -> None:
 
 
 def _regroup(sets: list[list[ProcessSet]]) -> None:
-    """Forms another group with whoever runs. Others may fail while they meet.
+    """Leaves the group and forms a new one with the ranks that are still running.
 
-    A new process adds ``sets`` on its way to the training function, so all others do that, too.
+    A new process registers ``sets`` on its way to the training function, so the others must too.
     """
-    while True:
+
+    def rejoin() -> None:
         runtime.shutdown()
-        detect.meet_anew()
-        try:
-            runtime.init()
-            for together in sets:
-                if all(one.ranks[-1] < runtime.size() for one in together):
-                    add_process_sets(together)
-            return
-        except NoNextGroupError:
-            raise
-        except ReleasedError:
-            sys.exit(0)
-        except (PeerFailedError, ShutDownError):
-            continue
+        detect.session.invalidate_rendezvous()
+        runtime.init()
+        for batch in sets:
+            if all(process_set.ranks[-1] < runtime.size() for process_set in batch):
+                add_process_sets(batch)
+
+    try:
+        runtime.retry_on_peer_failure(rejoin)
+    except ReleasedError:
+        sys.exit(0)

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError
-from hora.membership import detect as bootstrap
+from hora.membership.detect import session
+from hora.membership.launcher_protocol import Failure, SecondaryFailure
 from hora.worker_topology import current_topology
 
 __all__ = ["describe", "leave", "tell_failure", "uncaught", "watch_exit", "when_main_thread_ends"]
@@ -111,10 +112,10 @@ def tell_failure(owner_pid: int) -> None:
     culprit = failure.culprit if failure else _named()  # also for "raise SystemExit(3)"
     if culprit is not None:
         with contextlib.suppress(HoraError):  # horarun has ended, and soon ends this process
-            bootstrap.is_consequence(culprit)
+            session.send_to_launcher(SecondaryFailure(() if culprit < 0 else (culprit,)))
     elif failure:
         with contextlib.suppress(HoraError):
-            bootstrap.has_failed(failure.exit_code)  # first: the others may end at once
+            session.send_to_launcher(Failure(failure.exit_code))  # first: peers may exit at once
         with contextlib.suppress(HoraError):
             _core.abort(f"rank {_rank} ended with {failure.what}")
 

@@ -1,4 +1,4 @@
-"""The life of this process in its group: ``init``, ``shutdown`` and who it is in between."""
+"""Joining and leaving the group (``init``, ``shutdown``), and this rank's position in it."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import os
 import sys
 import threading
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
-from hora.config.env_vars import unknown_variable_warnings, first_invalid_variable, normalize_env
+from hora.config.env_vars import first_invalid_variable, normalize_env, unknown_variable_warnings
 from hora.config.parsers import marks_cycles, timeline_path
 from hora.errors import (
     ErrorReason,
@@ -20,7 +20,8 @@ from hora.errors import (
     WaitTimeoutError,
     why_no_core,
 )
-from hora.membership import detect as bootstrap
+from hora.membership.detect import detect, is_elastic, session
+from hora.membership.launcher_protocol import PeerUnreachable
 from hora.membership.launchers.horarun import NoNextGroupError
 from hora.ops import forget_names, reset_sequence_counters
 
@@ -29,7 +30,7 @@ try:
 except ImportError as error:
     raise ImportError(why_no_core(error)) from error
 
-# Only now, as they would fail with a worse message.
+# These import _core too, and would fail with a less helpful message.
 from hora.exit_hooks import watch_exit
 from hora.process_sets import (
     ProcessSet,
@@ -37,7 +38,13 @@ from hora.process_sets import (
     unregister_all_process_sets,
     unregistered,
 )
-from hora.worker_topology import clear_topology, has_topology, is_worker, current_topology, publish_topology
+from hora.worker_topology import (
+    clear_topology,
+    current_topology,
+    has_topology,
+    is_worker,
+    publish_topology,
+)
 
 __all__ = [
     "cross_rank",
@@ -53,36 +60,43 @@ __all__ = [
 
 _START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS"
 
-_lock = threading.RLock()  # a signal handler may call shutdown() while init() waits
-_numbers: tuple[int, ...] = ()  # of this rank in the last group
+_lock = threading.RLock()  # A signal handler may call shutdown() while init() waits.
+_last_topology: tuple[int, ...] = ()  # In the most recent group; empty before the first one.
 
 
 def init(
     comm: Iterable[int] | Any = None,
     process_sets: Iterable[ProcessSet] | Literal["dynamic"] | None = None,
 ) -> None:
-    """Joins the group of ranks that the launcher started; blocks until all of them are here.
+    """Joins the group of ranks that the launcher started, and blocks until all have joined.
 
-    Started without a launcher, the group is this process alone. In a worker that a rank has started
-    with ``multiprocessing``, such as a data loader's, it does nothing. When already initialised, it
-    only adds those ``process_sets`` that are not registered. A failure (``HoraError``: ranks
-    missing, a bad variable, ranks that disagree, …) leaves the process as before, and ``init`` may
-    be tried again. Waits at most ``HORA_START_TIMEOUT_SECONDS`` (default 30).
+    Without a launcher, the group is this process alone. In a ``multiprocessing`` child of a rank,
+    such as a DataLoader worker, ``init`` does nothing. If hora is already initialized, it only
+    registers the ``process_sets`` that are new. Waits at most ``HORA_START_TIMEOUT_SECONDS``
+    (default 30).
 
     Args:
-        comm: None, or all ranks (also as an mpi4py communicator). For some of them, make a process
-            set.
-        process_sets: sets to register at once, the same on all ranks. ``"dynamic"`` is Horovod's
-            word for allowing ``add_process_set`` later, which is always allowed here.
+        comm: None, or all ranks, as a list or an mpi4py communicator. To use a subset of the
+            ranks, create a process set.
+        process_sets: Process sets to register, identical on all ranks. Horovod's ``"dynamic"`` is
+            accepted and ignored, because ``add_process_set`` is always allowed.
+
+    Raises:
+        HoraError: Ranks are missing, a variable is invalid, or the ranks disagree. The process is
+            left uninitialized and may call ``init`` again.
     """
     sets = [] if process_sets is None or process_sets == "dynamic" else list(process_sets)
     if is_worker():
         return
     with _lock:
         is_new = not _core.is_initialized()
-        if is_new:
-            _join_whoever_is_left(comm)
+        if is_new and is_elastic() and not _last_topology:
+            retry_on_peer_failure(lambda: _join(comm))  # elastic.run does not cover the first init.
+        elif is_new:
+            _join(comm)
         try:
+            if is_new:
+                _warn_about_unknown_variables()
             has_marks = marks_cycles(os.environ)
             trace = timeline_path(os.environ, _core.topology().rank) if is_new else None
             if trace is not None:
@@ -95,70 +109,77 @@ def init(
             raise
 
 
-def _join_whoever_is_left(comm: Iterable[int] | Any) -> None:
-    """The first ``init`` of an elastic script comes before anything that would call it again."""
+def retry_on_peer_failure(join: Callable[[], None]) -> None:
+    """Calls ``join`` until no peer fails during the rendezvous, or until the job ends."""
     while True:
         try:
-            return _join(comm)
-        except (PeerFailedError, ShutDownError) as error:
-            if _numbers or not bootstrap.is_elastic() or isinstance(error, NoNextGroupError):
-                raise
+            return join()
+        except NoNextGroupError:
+            raise
+        except (PeerFailedError, ShutDownError):
+            continue
 
 
 def _join(comm: Iterable[int] | Any) -> None:
     normalize_env(os.environ)
-    if problem := first_invalid_variable(os.environ):
-        bootstrap.cannot_join(problem)
-        raise UsageError(problem)
-    place = bootstrap.detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
-    _check_comm(comm, place.size)
-    if place.store and (problem := _core.settings_problem()):
-        bootstrap.cannot_join(problem, place)  # init raises it
-    numbers = place.numbers
+    if message := first_invalid_variable(os.environ):
+        session.report_init_failure(message)
+        raise UsageError(message)
+    bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
+    _check_comm(comm, bootstrap.size)
+    if bootstrap.store and (message := _core.settings_problem()):
+        session.report_init_failure(message, bootstrap)  # _core.init raises the error.
+    topology = bootstrap.as_tuple()
     try:
-        _core.init(_core.Topology(*numbers), *place.meeting, check=bootstrap.refuse_broken_group)
+        _core.init(
+            _core.Topology(*topology),
+            *bootstrap.rendezvous_args(),
+            check=session.raise_if_peer_lost,
+        )
     except HoraError as error:
-        bootstrap.have_left()
-        if isinstance(error, PeerFailedError) and (problem := bootstrap.problem_of_another()):
-            raise UsageError(problem, reason=ErrorReason.PEER_INIT_FAILED) from error
-        if _is_without_a_rank(error, place.generation):
-            raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
-        raise
-    publish_topology(numbers)
-    bootstrap.have_met()
-    if place.rank == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # which has said it
-        for remark in unknown_variable_warnings(os.environ):
-            warnings.warn(remark, stacklevel=4)
+        session.on_group_left()
+        if isinstance(error, PeerFailedError) and (message := session.peer_init_error()):
+            raise UsageError(message, reason=ErrorReason.PEER_INIT_FAILED) from error
+        if not _is_peer_loss(error, bootstrap.generation):
+            raise
+        if isinstance(error, WaitTimeoutError) and error.unreachable_rank is not None:
+            # It evicts one of us.
+            session.send_to_launcher(PeerUnreachable(error.unreachable_rank))
+        raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
+    publish_topology(topology)
+    session.on_rendezvous_complete()
     forget_names()
-    _forget_graphs_of_others(numbers)
+    _reset_dynamo_if_topology_changed(topology)
     watch_exit()
 
 
-def _is_without_a_rank(error: HoraError, generation: int) -> bool:
-    """Whether one of the others has ended, or does not come to a group that forms anew."""
-    if error.reason is ErrorReason.PEER_INIT_FAILED and bootstrap.is_elastic():
+def _is_peer_loss(error: HoraError, generation: int) -> bool:
+    """Returns whether ``error`` means that a peer has exited or is missing from a new generation."""
+    if error.reason is ErrorReason.PEER_INIT_FAILED and is_elastic():
         return True
     if isinstance(error, UsageError):
         return error.reason is ErrorReason.PEER_EXITED
-    if not isinstance(error, WaitTimeoutError) or generation == 1 or not bootstrap.is_elastic():
-        return False
-    if error.unreachable_rank is not None:  # the next group is without one of the two
-        bootstrap.cannot_reach(error.unreachable_rank)
-    return True
+    return isinstance(error, WaitTimeoutError) and generation != 1 and is_elastic()
 
 
-def _forget_graphs_of_others(numbers: tuple[int, ...]) -> None:
-    """Drops what torch.compile made in a group where this rank had other numbers."""
-    global _numbers  # noqa: PLW0603
-    if _numbers not in ((), numbers) and "torch._dynamo" in sys.modules:
+def _warn_about_unknown_variables() -> None:
+    if rank() == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # horarun warns itself.
+        for message in unknown_variable_warnings(os.environ):
+            warnings.warn(message, stacklevel=3)
+
+
+def _reset_dynamo_if_topology_changed(topology: tuple[int, ...]) -> None:
+    """Discards compiled graphs, which contain the previous rank and size as constants."""
+    global _last_topology  # noqa: PLW0603
+    if _last_topology not in ((), topology) and "torch._dynamo" in sys.modules:
         sys.modules["torch._dynamo"].reset()
-    _numbers = numbers
+    _last_topology = topology
 
 
 def _check_comm(comm: Iterable[int] | Any, size: int) -> None:
     if comm is None:
         return
-    if hasattr(comm, "Get_size"):  # an mpi4py communicator
+    if hasattr(comm, "Get_size"):  # An mpi4py communicator.
         if comm.Get_size() == size:
             return
         given = f"a communicator of {comm.Get_size()} ranks"
@@ -177,60 +198,64 @@ def _leave_group() -> None:
     clear_topology()
     if _core.is_initialized():
         reset_sequence_counters()
-        bootstrap.have_left()
+        session.on_group_left()
     _core.shutdown()
     unregister_all_process_sets()
 
 
 def shutdown() -> None:
-    """Leaves the group; open operations of this rank end with ``ShutDownError``.
+    """Leaves the group. This rank's pending operations fail with ``ShutDownError``.
 
-    Does nothing when not initialised. Process sets are no longer registered. ``init`` may follow.
+    Unregisters all process sets. Does nothing if hora is not initialized. ``init`` may be called
+    again afterward.
     """
     with _lock:
         _leave_group()
 
 
 def is_initialized() -> bool:
-    """Whether this process is a member of a group, or one of its workers.
+    """Returns whether this process is a rank of a group, or a worker process of such a rank.
 
-    A process that ``multiprocessing`` has forked or started, such as a data loader's worker, knows
-    the numbers of its rank; operations raise ``NotInitializedError`` there.
+    A ``multiprocessing`` child, such as a DataLoader worker, can query ``rank()`` and ``size()``,
+    but its collectives raise ``NotInitializedError``.
     """
     return has_topology()
 
 
 def rank() -> int:
-    """This process's number in the group, 0 … size-1. Raises ``NotInitializedError``."""
+    """Returns this process's rank, from 0 to ``size() - 1``. Raises ``NotInitializedError``."""
     return current_topology().rank
 
 
 def size() -> int:
-    """How many ranks the group has. Raises ``NotInitializedError``."""
+    """Returns the number of ranks. Raises ``NotInitializedError``."""
     return current_topology().size
 
 
 def local_rank() -> int:
-    """This process's number among the ranks of its host. Raises ``NotInitializedError``."""
+    """Returns this process's rank on its host. Raises ``NotInitializedError``."""
     return current_topology().local_rank
 
 
 def local_size() -> int:
-    """How many ranks this host has. Raises ``NotInitializedError``."""
+    """Returns the number of ranks on this host. Raises ``NotInitializedError``."""
     return current_topology().local_size
 
 
 def cross_rank() -> int:
-    """This host's number among those that have this local rank. Raises ``NotInitializedError``."""
+    """Returns this host's index among those with this local rank.
+
+    Raises ``NotInitializedError``.
+    """
     return current_topology().cross_rank
 
 
 def cross_size() -> int:
-    """How many hosts have this local rank. Raises ``NotInitializedError``."""
+    """Returns the number of hosts that have this local rank. Raises ``NotInitializedError``."""
     return current_topology().cross_size
 
 
-# A graph of torch.compile belongs to the group in which it was made: these are constants in it.
-# This is what torch.compiler.assume_constant_result sets; calling it would import torch.
+# torch.compile treats these results as constants, so a graph is valid for one group only.
+# torch.compiler.assume_constant_result sets the same attribute, but would import torch.
 for _function in (rank, size, local_rank, local_size, cross_rank, cross_size):
     _function._dynamo_marked_constant = True  # type: ignore[attr-defined]

@@ -1,9 +1,8 @@
-"""Who this process is: a member of a group, or a worker that a member has started.
+"""Makes a rank's topology available to its worker processes, such as DataLoader workers.
 
-A data loader's worker knows the numbers of its rank, so that it can take that rank's share. They
-are in memory of the rank, which a forked worker inherits. Any other one looks for it at those who
-have started it, so that it may be older than the group. When the rank goes on to another group, its
-workers know that, too.
+The rank writes its topology to shared memory. A forked worker inherits the mapping; a spawned
+worker finds it among the descriptors of its ancestors. A worker may therefore be older than the
+group, and it sees the new topology after the rank has joined another group.
 """
 
 from __future__ import annotations
@@ -21,109 +20,112 @@ from multiprocessing import current_process, parent_process
 from hora import _core
 from hora.errors import HoraError
 from hora.membership.launchers import horarun
-from hora.membership.rendezvous.local_error_store import ancestors
+from hora.membership.processes import ancestors
 
-__all__ = ["clear_topology", "has_topology", "is_worker", "current_topology", "publish_topology"]
+__all__ = ["clear_topology", "current_topology", "has_topology", "is_worker", "publish_topology"]
 
-_NAME = "hora-place"
-_CLOSE_ON_EXEC = 1
-_NUMBERS = struct.Struct("6i")  # of a topology; zeros: in no group
-# What multiprocessing, its sibling with dill, and joblib run.
-_OF_POOL = re.compile(r"from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
+_MEMFD_NAME = "hora-place"
+_MFD_CLOEXEC = 1
+_LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no group.
+# Matches the command line of a worker of multiprocessing, multiprocess or joblib.
+_WORKER_COMMAND = re.compile(r"from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
 
-_writer = 0  # the process whose numbers are in the memory
+_writer_pid = 0  # The rank that owns `_memory`.
 _memory: mmap.mmap | None = None
-_known: _core.Topology | None = None  # what was there last, while the rank was in a group
+_cached: _core.Topology | None = None  # The last topology in `_memory` that was not all zeros.
 
 
-def publish_topology(numbers: tuple[int, ...]) -> None:
-    """This process has joined a group; ``numbers`` are those of its topology, for workers."""
-    global _known, _memory, _writer  # noqa: PLW0603
-    if _memory is None or _writer != os.getpid():
-        _writer, _memory = os.getpid(), _new_memory()
-    _memory[:] = _NUMBERS.pack(*numbers)
-    _known = _core.Topology(*numbers)
+def publish_topology(topology: tuple[int, ...]) -> None:
+    """Publishes the topology of the group that this process has joined."""
+    global _cached, _memory, _writer_pid  # noqa: PLW0603
+    if _memory is None or _writer_pid != os.getpid():
+        _writer_pid, _memory = os.getpid(), _new_memory()
+    _memory[:] = _LAYOUT.pack(*topology)
+    _cached = _core.Topology(*topology)
 
 
 def clear_topology() -> None:
-    """It has left the group. Does nothing in a worker."""
-    global _known  # noqa: PLW0603
-    if _memory is not None and _writer == os.getpid():
-        _memory[:] = bytes(_NUMBERS.size)
-        _known = None
+    """Records that this process has left its group. Does nothing in a worker."""
+    global _cached  # noqa: PLW0603
+    if _memory is not None and _writer_pid == os.getpid():
+        _memory[:] = bytes(_LAYOUT.size)
+        _cached = None
 
 
 def has_topology() -> bool:
-    """Whether ``current_topology`` would not raise."""
-    return _core.is_initialized() or _of_parent() is not None
+    """Returns whether ``current_topology`` would succeed."""
+    return _core.is_initialized() or _parent_topology() is not None
 
 
 def current_topology() -> _core.Topology:
-    """That of this process, or of the rank whose worker it is. Raises ``NotInitializedError``."""
-    return _of_parent() or _core.topology()
+    """Returns the topology of this process or of its parent rank.
+
+    Raises ``NotInitializedError``.
+    """
+    return _parent_topology() or _core.topology()
 
 
 def is_worker() -> bool:
-    """Whether it is not for this process to join a group, but for the rank that has started it.
+    """Returns whether this process is a worker of a rank, and must not join a group itself.
 
-    A worker of a single process may form a group of its own, unless horarun waits for that process.
+    A worker of a one-rank job may form its own group, unless horarun has started that job.
     """
-    if parent := _of_parent():
+    if parent := _parent_topology():
         return parent.size > 1 or horarun.VARIABLE in os.environ
-    return hasattr(current_process(), "_inheriting")  # runs the script's first lines once more
+    return hasattr(current_process(), "_inheriting")  # Spawn is re-importing the main module.
 
 
-def _of_parent() -> _core.Topology | None:
-    global _known, _memory  # noqa: PLW0603
-    if _core.is_initialized() or _writer == os.getpid():
+def _parent_topology() -> _core.Topology | None:
+    global _cached, _memory  # noqa: PLW0603
+    if _core.is_initialized() or _writer_pid == os.getpid():
         return None
-    if _memory is None and (parent_process() or _is_of_pool(sys.orig_argv)):
+    if _memory is None and (parent_process() or _is_worker_command(sys.orig_argv)):
         _memory = _memory_of_parent()
     if _memory is not None:
-        numbers = _NUMBERS.unpack(_memory[:])
-        if any(numbers):
-            _known = _core.Topology(*numbers)
-    return _known
+        topology = _LAYOUT.unpack(_memory[:])
+        if any(topology):
+            _cached = _core.Topology(*topology)
+    return _cached
 
 
 def _new_memory() -> mmap.mmap:
-    # Not every Python has it in os.
-    file = ctypes.CDLL(None).memfd_create(_NAME.encode(), _CLOSE_ON_EXEC)
-    if file < 0:  # a sandbox forbids it: only forked workers see this
-        return mmap.mmap(-1, _NUMBERS.size)
+    # Not every Python build has os.memfd_create.
+    file = ctypes.CDLL(None).memfd_create(_MEMFD_NAME.encode(), _MFD_CLOEXEC)
+    if file < 0:  # A sandbox forbids it. Only forked workers will see the topology.
+        return mmap.mmap(-1, _LAYOUT.size)
     try:
-        os.ftruncate(file, _NUMBERS.size)
-        return mmap.mmap(file, _NUMBERS.size)  # with a descriptor of its own
+        os.ftruncate(file, _LAYOUT.size)
+        return mmap.mmap(file, _LAYOUT.size)  # mmap duplicates the descriptor.
     finally:
         os.close(file)
 
 
 def _memory_of_parent() -> mmap.mmap | None:
-    """That of the nearest ancestor that is no worker itself; None as long as it has none.
+    """Maps the memory of the nearest ancestor that is not a worker. Returns None if it has none.
 
-    Raises HoraError where nobody can tell: a worker that took itself for alone would read all data.
+    Raises HoraError if access is denied: a worker that assumed size 1 would read the whole dataset.
     """
-    for one in ancestors():
-        folder = f"/proc/{one.pid}/fd"
+    for ancestor in ancestors():
+        directory = f"/proc/{ancestor.pid}/fd"
         try:
-            files = os.listdir(folder)
+            files = os.listdir(directory)
         except PermissionError as error:
             raise HoraError(
-                f"this worker cannot see which rank process {one.pid} is, which has started it: "
-                f"{error.strerror} for {folder}"
+                f"this worker cannot determine the rank of its parent process {ancestor.pid}: "
+                f"{error.strerror} for {directory}"
             ) from None
-        except (FileNotFoundError, ProcessLookupError):  # ended meanwhile
+        except (FileNotFoundError, ProcessLookupError):  # The process has exited.
             break
         for name in files:
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # or closed
-                if os.readlink(f"{folder}/{name}").startswith(f"/memfd:{_NAME} "):
-                    with open(f"{folder}/{name}", "rb") as file:
-                        return mmap.mmap(file.fileno(), _NUMBERS.size, access=mmap.ACCESS_READ)
-        if not _is_of_pool(one.words):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Or closed the file.
+                if os.readlink(f"{directory}/{name}").startswith(f"/memfd:{_MEMFD_NAME} "):
+                    with open(f"{directory}/{name}", "rb") as file:
+                        return mmap.mmap(file.fileno(), _LAYOUT.size, access=mmap.ACCESS_READ)
+        if not _is_worker_command(ancestor.argv):
             break
     return None
 
 
-def _is_of_pool(words: Iterable[str]) -> bool:
-    """Whether this command line is a worker's, and not that of a program with its own purpose."""
-    return any(map(_OF_POOL.match, words))
+def _is_worker_command(argv: Iterable[str]) -> bool:
+    """Returns whether ``argv`` is the command line of a pool worker."""
+    return any(map(_WORKER_COMMAND.match, argv))

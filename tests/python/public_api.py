@@ -13,6 +13,7 @@ import dis
 import importlib
 import inspect
 import io
+import itertools
 import re
 from pathlib import Path
 from unittest import mock
@@ -104,7 +105,7 @@ def _attributes(cls):
     code = list(dis.get_instructions(constructor)) if inspect.isfunction(constructor) else []
     return [
         store.argval
-        for load, store in zip(code, code[1:], strict=False)
+        for load, store in itertools.pairwise(code)
         if store.opname == "STORE_ATTR" and "self" in str(load.argval)
     ]
 

@@ -53,7 +53,7 @@ def call(folder: Path, rank: int) -> None:
 
 def _last_rank(first: int) -> int:
     """Ranks of an elastic job get other numbers."""
-    numbers = getattr(sys.modules.get("hora.runtime"), "_numbers", ())
+    numbers = getattr(sys.modules.get("hora.runtime"), "_last_topology", ())
     return numbers[0] if numbers else first
 
 

@@ -1,1 +1,1 @@
-"""Who this process is in its job, and how it finds its peers, whatever has started it."""
+"""Rank discovery and rendezvous under every supported launcher. ``detect`` is the entry point."""

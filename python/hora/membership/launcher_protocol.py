@@ -13,11 +13,11 @@ import secrets
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from hora.errors import ErrorReason
-from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, protect_key, open_listener
+from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, open_listener, protect_key
 
 PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
@@ -61,11 +61,9 @@ class RendezvousEndpoint:
 
     def bootstrap_for(self, place: RankTopology) -> Bootstrap:
         """Returns the bootstrap information for one rank."""
-        numbers = asdict(place)
-        del numbers["host"]
         listener = self.listener if place.rank == 0 else None
         return Bootstrap(
-            **numbers, rendezvous=self.rendezvous, key=memoryview(bytes.fromhex(self.key)),
+            *place.as_tuple(), rendezvous=self.rendezvous, key=memoryview(bytes.fromhex(self.key)),
             listen_fd=listener.fileno() if listener else None, launcher="horarun",
             job_id=self.job_id, store=self.store, interfaces=self.interfaces,
             generation=self.generation,
@@ -256,14 +254,14 @@ def send_message(channel: socket.socket, message: Message) -> None:
 def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
     bootstrap = message.bootstrap
     values = {one.name: getattr(bootstrap, one.name) for one in fields(bootstrap)}
-    del values["launcher"], values["listen_fd"]
+    del values["host"], values["launcher"], values["listen_fd"]
     return {**values, "version": PROTOCOL_VERSION, "key": bootstrap.key.hex()}
 
 
 def _parse_bootstrap(values: dict[str, Any], listen_fd: int | None) -> Bootstrap:
     version = values.pop("version")
     key = protect_key(bytes.fromhex(values.pop("key")))
-    bootstrap = Bootstrap(**values, key=key, listen_fd=listen_fd, launcher="horarun")
+    bootstrap = Bootstrap(**values, key=key, listen_fd=listen_fd, launcher="horarun", host=-1)
     pairs = (
         (bootstrap.rank, bootstrap.size),
         (bootstrap.local_rank, bootstrap.local_size),

@@ -1,4 +1,4 @@
-"""Where the ranks of several hosts meet: the store's server, and the addresses it may have."""
+"""The store server for multi-host rendezvous, and the choice of its network address."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 INTERFACES = "HORA_NETWORK_INTERFACES"
 LOOPBACK = "127.0.0.1"
-# An address that nobody has (RFC 5737): the way there is that of the default route.
+# A reserved address (RFC 5737). Traffic to it would take the default route.
 DEFAULT_ROUTE_TARGET = "198.51.100.1"
 
 
 class StoreHost:
-    """Owns a listening store (its thread is native). Raises HoraError when it cannot listen."""
+    """Owns a store server, which runs on a C++ thread. Raises HoraError if it cannot listen."""
 
     def __init__(self, address: str, job_id: str, key: str) -> None:
         server = _native("StoreServer")
@@ -31,48 +31,54 @@ class StoreHost:
 
     @property
     def address(self) -> str:
-        """Where ranks reach it: "ip:port"."""
+        """The address that ranks connect to, as "ip:port"."""
         return str(self._server.address)
 
     def close(self) -> None:
-        """Whoever waits in the store is told that it is gone."""
+        """Stops the server. Clients that are waiting get an error."""
         self._server.close()
 
 
 def needs_store(environ: Mapping[str, str]) -> bool:
-    """Whether the ranks of one host, too, exchange data over a network."""
+    """Returns whether ranks use the network, and so need a store, even on a single host."""
     return environ.get("HORA_BACKEND", "").startswith("flat-")
 
 
 def start_store(
     address: str, port: int, job_id: str, key: str, settings: Mapping[str, str]
 ) -> StoreHost:
-    """Starts a store on a name or number of this host; port 0: any. Raises HoraError.
+    """Starts a store server on a local name or address. Port 0 picks a free port.
 
-    The core reads this process's environment, which therefore gets those of the ranks' ``settings``
-    that are hora's: a store must be protected in the way that the ranks expect.
+    ``settings`` is the ranks' environment. Raises HoraError.
     """
-    os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
+    _export_settings(settings)
     return StoreHost(endpoint(resolve(address), port), job_id, key)
 
 
-def notify_waiting_ranks(point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, problem: str) -> None:
-    """Says to all ranks that wait to meet why ``rank`` will not come; nothing once all have.
+def notify_waiting_ranks(
+    point: RendezvousEndpoint, settings: Mapping[str, str], rank: int, message: str
+) -> None:
+    """Tells the ranks waiting at ``point`` that ``rank`` has exited. No-op after the rendezvous.
 
-    Blocks for a second or two; tells nobody where nobody listens. The core reads this process's
-    environment, as in ``start_store``.
+    Blocks for a second or two. ``settings`` is the ranks' environment.
     """
-    os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
+    _export_settings(settings)
     key = bytes.fromhex(point.key)
-    tell = _native("tell_peers")
-    tell(point.store, point.rendezvous, point.job_id, key, rank, problem, exited=True)
+    _native("tell_peers")(
+        point.store, point.rendezvous, point.job_id, key, rank, message, exited=True
+    )
+
+
+def _export_settings(settings: Mapping[str, str]) -> None:
+    """Copies the HORA_* variables to this process, so the core uses the ranks' security mode."""
+    os.environ.update({name: value for name, value in settings.items() if name[:5] == "HORA_"})
 
 
 def choose_address(interfaces: Sequence[str], towards: str) -> str:
     """Returns the numeric address of this host on the first of ``interfaces`` that is up.
 
-    ``towards`` is a numeric address: without interfaces, the kernel's choice for reaching it.
-    Raises HoraError that names what was wanted and what there is.
+    Without interfaces, returns the source address of the route to the numeric address ``towards``.
+    Raises HoraError with the requested and the available interfaces.
     """
     choose = _native("choose_address")
     try:
@@ -82,7 +88,7 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
 
 
 def listen_on(address: str, count: int) -> socket.socket:
-    """A listener on any port of ``address`` that ``count`` hosts may try; nobody accepts them."""
+    """Returns a listener on a free port that ``count`` hosts can connect to without an accept."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     return socket.create_server((address, 0), family=family, backlog=count + 16)
 
@@ -93,38 +99,35 @@ def endpoint(address: str, port: int) -> str:
 
 
 def split_endpoint(text: str) -> tuple[str, int]:
-    """The opposite of ``endpoint``."""
+    """Returns the address and the port of an ``endpoint`` string."""
     address, _, port = text.rpartition(":")
     return address.strip("[]"), int(port)
 
 
 def resolve(host: str) -> str:
-    """Returns the first numeric address of a host; raises HoraError that names it.
-
-    Blocks for as long as the resolver takes.
-    """
+    """Returns the first numeric address of ``host``. Blocks on the resolver; raises HoraError."""
     try:
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise HoraError(f"{host}: no address is known for this name ({error.strerror})") from None
+        raise HoraError(f"{host}: cannot resolve this host name ({error.strerror})") from None
     address = found[0][4]
-    # Python leaves out what a link-local address (fe80::…) means nothing without.
+    # Python omits the zone, which a link-local address (fe80::…) needs.
     zone = int(address[3]) if len(address) == 4 else 0
     return f"{address[0]}%{socket.if_indextoname(zone)}" if zone else str(address[0])
 
 
 def configured_interfaces(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """The interfaces and networks that a job may use; none: the kernel's choice."""
-    return tuple(filter(None, (word.strip() for word in environ.get(INTERFACES, "").split(","))))
+    """Returns the interfaces and networks in HORA_NETWORK_INTERFACES; empty if it is unset."""
+    return tuple(filter(None, (text.strip() for text in environ.get(INTERFACES, "").split(","))))
 
 
-def parse_interfaces(word: str) -> str:
-    """A reader for the option: names or networks with commas between them. Raises ValueError."""
-    words = [part.strip() for part in word.split(",")]
+def parse_interfaces(text: str) -> str:
+    """Normalizes a comma-separated list of interfaces or networks. Raises ValueError."""
+    names = [part.strip() for part in text.split(",")]
     allowed = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/@%")
-    if not all(words) or any(part[0] == "-" or set(part) - allowed for part in words):
-        raise ValueError(f"{word!r} is not a list of interfaces or networks, as in eth0,10.0.0.0/8")
-    return ",".join(words)
+    if not all(names) or any(part[0] == "-" or set(part) - allowed for part in names):
+        raise ValueError(f"{text!r} is not a list of interfaces or networks, as in eth0,10.0.0.0/8")
+    return ",".join(names)
 
 
 def _native(name: str) -> Any:

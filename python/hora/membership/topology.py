@@ -1,4 +1,4 @@
-"""A rank's place in the job and the way to its peers, and how variables that say so are read."""
+"""A rank's position in the job, and the information it needs to connect to its peers."""
 
 from __future__ import annotations
 
@@ -6,76 +6,19 @@ import importlib
 import mmap
 import secrets
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-
-from hora.errors import UsageError
 
 MAX_SIZE = 1 << 20
 
 
 @dataclass(frozen=True)
 class RankTopology:
-    """One rank's numbers. ``cross_*`` count the hosts that have a rank of this ``local_rank``."""
+    """The position of one rank in the job.
 
-    rank: int
-    size: int
-    local_rank: int
-    local_size: int
-    cross_rank: int
-    cross_size: int
-    host: int
-
-
-@dataclass(frozen=True)
-class HostLayout:
-    """How many ranks each host has; every host has at least one."""
-
-    sizes: tuple[int, ...]
-
-    @classmethod
-    def fill(cls, slots: Sequence[int], size: int) -> HostLayout:
-        """Fills the hosts in their order; the last ones may stay empty and are left out."""
-        sizes: list[int] = []
-        for room in slots:
-            taken = min(room, size - sum(sizes))
-            sizes += [taken] * (taken > 0)
-        return cls(tuple(sizes))
-
-    @property
-    def size(self) -> int:
-        """The number of ranks."""
-        return sum(self.sizes)
-
-    def ranks_of(self, host: int) -> range:
-        """The ranks of one host."""
-        first = sum(self.sizes[:host])
-        return range(first, first + self.sizes[host])
-
-    def place(self, rank: int) -> RankTopology:
-        """Where the rank is."""
-        ends = list(accumulate(self.sizes))
-        host = next(index for index, end in enumerate(ends) if rank < end)
-        local_rank = rank - (ends[host] - self.sizes[host])
-        peers = [index for index, count in enumerate(self.sizes) if count > local_rank]
-        local_size = self.sizes[host]
-        cross = (peers.index(host), len(peers))
-        return RankTopology(rank, self.size, local_rank, local_size, *cross, host)
-
-
-@dataclass(frozen=True)
-class Bootstrap:
-    """One rank's place in the job and the way to its peers.
-
-    ``rendezvous`` is the abstract AF_UNIX name (without the leading NUL) that rank 0 listens on,
-    "" for a single process and for a job over several hosts. ``key`` is the 32-byte job secret, as
-    of ``protect_key``; ``repr`` leaves it out. ``listen_fd`` is rank 0's listening socket, None
-    elsewhere. ``launcher`` is "horarun", "torchrun", "openmpi", "mpich", "slurm", "caller" (Ray,
-    Spark), "c10d" (a group of torch.distributed) or "none". ``store`` is the address ("ip:port")
-    where the ranks of several hosts meet, "" on one host. ``interfaces`` are the names or networks
-    that a rank may listen on there; none: the kernel's choice towards the store. ``generation``
-    counts the groups that horarun's ranks have formed.
+    ``cross_rank`` and ``cross_size`` count the hosts that have a rank with this ``local_rank``. A
+    size of 0 means that it, and the corresponding rank, are unknown until the rendezvous.
     """
 
     rank: int
@@ -84,6 +27,78 @@ class Bootstrap:
     local_size: int
     cross_rank: int
     cross_size: int
+    host: int = field(default=-1, kw_only=True)  # Index in the HostLayout; -1 if unknown.
+
+    @staticmethod
+    def partial(rank: int, size: int, local_rank: int = 0, local_size: int = 0) -> RankTopology:
+        """Returns the part of a topology that a launcher's variables can provide."""
+        return RankTopology(rank, size, local_rank, local_size, 0, 0)
+
+    @property
+    def is_single_host(self) -> bool:
+        """Whether all ranks run on this host."""
+        return self.local_size == self.size
+
+    def as_tuple(self) -> tuple[int, int, int, int, int, int]:
+        """Returns the arguments of ``_core.Topology``."""
+        return (
+            self.rank, self.size, self.local_rank, self.local_size, self.cross_rank,
+            self.cross_size,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True)
+class HostLayout:
+    """The number of ranks on each host. Every host has at least one."""
+
+    sizes: tuple[int, ...]
+
+    @classmethod
+    def fill(cls, slots: Sequence[int], size: int) -> HostLayout:
+        """Assigns ``size`` ranks to the hosts in order and omits hosts that stay empty."""
+        sizes: list[int] = []
+        for capacity in slots:
+            taken = min(capacity, size - sum(sizes))
+            sizes += [taken] * (taken > 0)
+        return cls(tuple(sizes))
+
+    @property
+    def size(self) -> int:
+        """The total number of ranks."""
+        return sum(self.sizes)
+
+    def ranks_of(self, host: int) -> range:
+        """Returns the ranks of the host with this index."""
+        first = sum(self.sizes[:host])
+        return range(first, first + self.sizes[host])
+
+    def place(self, rank: int) -> RankTopology:
+        """Returns the topology of ``rank``."""
+        ends = list(accumulate(self.sizes))
+        host = next(index for index, end in enumerate(ends) if rank < end)
+        local_rank = rank - (ends[host] - self.sizes[host])
+        peers = [index for index, count in enumerate(self.sizes) if count > local_rank]
+        cross = (peers.index(host), len(peers))
+        return RankTopology(rank, self.size, local_rank, self.sizes[host], *cross, host=host)
+
+
+@dataclass(frozen=True)
+class Bootstrap(RankTopology):
+    """A rank's topology, with the endpoint and the key for connecting to its peers.
+
+    Attributes:
+        rendezvous: The abstract AF_UNIX name (without the leading NUL) that rank 0 listens on.
+            Empty for a single process and for a multi-host job.
+        key: The 32-byte job key, from ``protect_key``. Omitted from ``repr``.
+        listen_fd: Rank 0's listening socket; None on other ranks.
+        launcher: "horarun", "torchrun", "openmpi", "mpich", "slurm", "caller" (Ray, Spark),
+            "c10d" (a torch.distributed group) or "none".
+        store: The address ("ip:port") of the store of a multi-host job; empty on one host.
+        interfaces: The interfaces or networks that a rank may listen on. If empty, the kernel
+            chooses the route to the store.
+        generation: The number of groups that horarun's ranks have formed, including this one.
+    """
+
     rendezvous: str
     key: memoryview = field(repr=False)
     listen_fd: int | None
@@ -93,55 +108,32 @@ class Bootstrap:
     interfaces: tuple[str, ...] = ()
     generation: int = 1
 
-    @property
-    def numbers(self) -> tuple[int, int, int, int, int, int]:
-        """In the order in which the engine takes them."""
-        return (
-            self.rank, self.size, self.local_rank, self.local_size, self.cross_rank,
-            self.cross_size,
-        )  # fmt: skip
-
-    @property
-    def meeting(self) -> tuple[str, bytes, int, str, str, list[str]]:
-        """How the ranks find and know each other, as the engine takes it after the numbers."""
+    def rendezvous_args(self) -> tuple[str, bytes, int, str, str, list[str]]:
+        """Returns the arguments that follow the topology in ``_core.init``."""
         listen_fd = -1 if self.listen_fd is None else self.listen_fd
         return (
             self.rendezvous, bytes(self.key), listen_fd, self.store, self.job_id,
             list(self.interfaces),
         )  # fmt: skip
 
+    def broadcast_init_error(self, rank: int, message: str) -> None:
+        """Notifies the ranks waiting at the endpoint that ``rank`` (-1: unknown) will not join.
 
-@dataclass(frozen=True)
-class Position:
-    """What a launcher's variables tell one rank of its place; ``launcher`` as in ``Bootstrap``.
-
-    ``problem`` says why the job cannot be, if this rank knows; the others may not. ``local_size``
-    is 0 where nobody has said which ranks share a host: ``find_host`` finds out.
-    """
-
-    rank: int
-    size: int
-    local_rank: int
-    local_size: int
-    launcher: str
-    how_by_host: str  # the launcher's option that numbers the ranks host by host
-    problem: str = ""
-
-    @property
-    def is_on_one_host(self) -> bool:
-        """Whether all ranks are on this host."""
-        return self.local_size == self.size
+        Blocks for a second or two. Unreachable ranks are skipped.
+        """
+        core = importlib.import_module("hora._core")  # The launcher imports this module without it.
+        core.tell_peers(self.store, self.rendezvous, self.job_id, bytes(self.key), rank, message)
 
 
-def alone(launcher: str) -> Bootstrap:
-    """The only rank of its job."""
+def single_rank_bootstrap(launcher: str) -> Bootstrap:
+    """Returns the bootstrap of a job with one rank."""
     return Bootstrap(0, 1, 0, 1, 0, 1, "", protect_key(secrets.token_bytes(32)), None, launcher)
 
 
 def protect_key(key: bytes) -> memoryview:
-    """Copies a key into a page of its own that core dumps leave out; it lives as long as the view.
+    """Copies ``key`` to a page that is excluded from core dumps and lives as long as the view.
 
-    The bytes given stay where they are until Python uses their memory again.
+    The original bytes stay in memory until Python reuses it.
     """
     page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     page.madvise(mmap.MADV_DONTDUMP)
@@ -149,66 +141,10 @@ def protect_key(key: bytes) -> memoryview:
     return memoryview(page)[: len(key)].toreadonly()
 
 
-def tell_peers(place: Bootstrap, rank: int, problem: str) -> None:
-    """Says to all who wait to meet that ``rank`` (-1: somebody) will not come, and why.
-
-    Blocks for a second or two; whoever cannot be reached is not told.
-    """
-    core = importlib.import_module("hora._core")  # launchers, which import this, need none
-    core.tell_peers(place.store, place.rendezvous, place.job_id, bytes(place.key), rank, problem)
-
-
 def open_listener(size: int) -> tuple[str, socket.socket]:
-    """Makes the socket that rank 0 accepts its ``size - 1`` peers on; returns (name, socket)."""
+    """Returns the name and the socket on which rank 0 accepts its ``size - 1`` peers."""
     name = f"hora-{secrets.token_hex(16)}"
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind("\0" + name)
     listener.listen(size + 16)
     return name, listener
-
-
-def require_all(environ: Mapping[str, str], names: Sequence[str], who: str) -> None:
-    """Raises UsageError when some of the variables are set and others are not."""
-    missing = [name for name in names if name not in environ]
-    if missing:
-        present = [name for name in names if name in environ]
-        raise UsageError(
-            f"{', '.join(missing)} not set although {', '.join(present)} set: {who} sets all of "
-            "them; unset them all for a single process"
-        )
-
-
-def require_alike(environ: Mapping[str, str], pairs: Mapping[str, str], who: str) -> None:
-    """Raises UsageError where a variable and the one that says the same again do not agree."""
-    for name, again in pairs.items():
-        if name in environ and environ.get(again, environ[name]) != environ[name]:
-            raise UsageError(
-                f"{name}={environ[name]!r}, but {again}={environ[again]!r}: {who} sets both alike"
-            )
-
-
-def read_position(
-    environ: Mapping[str, str], names: Sequence[str], launcher: str, how_by_host: str
-) -> Position:
-    """Reads rank, size, local rank and local size from the variables of these names, in order.
-
-    Without names for the last two, they are not known. Raises UsageError that names the variable,
-    its value and the range.
-    """
-    of_rank, of_size, *of_host = names
-    size = whole_number(of_size, environ[of_size], 1, MAX_SIZE)
-    rank = whole_number(of_rank, environ[of_rank], 0, size - 1)
-    if not of_host:
-        return Position(rank, size, 0, 0, launcher, how_by_host)
-    of_local_rank, of_local_size = of_host
-    local_size = whole_number(of_local_size, environ[of_local_size], 1, size)
-    local_rank = whole_number(of_local_rank, environ[of_local_rank], 0, local_size - 1)
-    return Position(rank, size, local_rank, local_size, launcher, how_by_host)
-
-
-def whole_number(name: str, value: str, low: int, high: int) -> int:
-    """Reads a variable's value. Raises UsageError that names it and the range."""
-    # len() first: int() of a very long digit string is slow and, from Python 3.11, an error.
-    if value.isascii() and value.isdigit() and len(value) <= 10 and low <= int(value) <= high:
-        return int(value)
-    raise UsageError(f"{name}={value!r} is not a whole number from {low} to {high}")

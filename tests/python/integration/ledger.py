@@ -122,8 +122,8 @@ class State:
         """Keeps both numbers."""
         self.saved = self.done, self.total
         self.committed.append(time.monotonic())
-        detect.have_committed()
-        if maximum(detect.is_awaited()):
+        detect.session.report_commit()
+        if maximum(detect.session.has_waiting_workers()):
             raise HostsUpdatedInterrupt
 
     def restore(self) -> None:

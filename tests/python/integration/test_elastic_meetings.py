@@ -29,7 +29,7 @@ def horarun(*words: str) -> tuple[int, str, str]:
 MEET_AGAIN = f"""{BARE}
 import os, signal, time
 from hora.membership import detect
-if detect.place_under_horarun().generation == 0:  # in the place of the one that is lost
+if detect.session.horarun_assignment().generation == 0:  # in the place of the one that is lost
     signal.pause()
 hvd.init()
 is_lost = hvd.rank() == 1

@@ -1,4 +1,4 @@
-"""How a rank finds out who it is, whatever started it and whatever it was told."""
+"""Launcher detection without a launcher and under torchrun, with valid and invalid variables."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 
 import hora
 import pytest
-from hora.errors import HoraError, UsageError
-from hora.membership import detect as bootstrap
-from hora.membership.detect import detect
+from hora.errors import ErrorReason, HoraError, UsageError
+from hora.membership import detect as detection
+from hora.membership.detect import Session, detect
 from hora.membership.launchers import torchrun
-from hora.membership.rendezvous.bootstrap_store import ToldError
+from hora.membership.rendezvous.bootstrap_store import PeerReportedError
 
 TIMEOUT_S = 5.0
 TORCHRUN = {
@@ -26,21 +26,20 @@ TORCHRUN = {
 
 
 @pytest.fixture(autouse=True)
-def forget(monkeypatch):
-    """Each test is a process that has not asked before."""
-    monkeypatch.setattr(bootstrap, "_remembered", {})
+def new_session(monkeypatch):
+    monkeypatch.setattr(detection, "session", Session())
 
 
-def test_alone_without_a_launcher():
-    found = detect({}, timeout=0)
-    assert (found.rank, found.size, found.launcher) == (0, 1, "none")
-    assert (found.rendezvous, found.listen_fd, len(found.key)) == ("", None, 32)
-    assert detect({}, timeout=0) is found
+def test_no_launcher_gives_a_single_rank():
+    bootstrap = detect({}, timeout=0)
+    assert (bootstrap.rank, bootstrap.size, bootstrap.launcher) == (0, 1, "none")
+    assert (bootstrap.rendezvous, bootstrap.listen_fd, len(bootstrap.key)) == ("", None, 32)
+    assert detect({}, timeout=0) is bootstrap
 
 
 def test_torchrun_with_one_rank_needs_no_torch():
-    found = detect(TORCHRUN, timeout=0)
-    assert (found.rank, found.size, found.launcher) == (0, 1, "torchrun")
+    bootstrap = detect(TORCHRUN, timeout=0)
+    assert (bootstrap.rank, bootstrap.size, bootstrap.launcher) == (0, 1, "torchrun")
 
 
 @pytest.mark.parametrize(
@@ -61,24 +60,24 @@ def test_garbage_in_torchruns_variables(name, allowed, value):
     assert f"{name}={value!r} is not a whole number {allowed}" in str(caught.value)
 
 
-def test_rank_beyond_the_world():
+def test_rank_outside_the_world_size_is_rejected():
     environ = {**TORCHRUN, "RANK": "2", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
     with pytest.raises(UsageError, match="RANK='2' is not a whole number from 0 to 1"):
         detect(environ, timeout=0)
 
 
 @pytest.mark.parametrize("name", TORCHRUN)
-def test_one_of_torchruns_variables_missing(name):
+def test_missing_torchrun_variable_is_named(name):
     environ = {key: value for key, value in TORCHRUN.items() if key != name}
     with pytest.raises(UsageError, match=f"{name} not set although"):
         detect(environ, timeout=0)
 
 
-def test_master_addr_alone_is_no_launcher():
+def test_master_addr_alone_is_not_a_launcher():
     assert detect({"MASTER_ADDR": "a", "MASTER_PORT": "1"}, timeout=0).launcher == "none"
 
 
-def test_empty_master_addr():
+def test_empty_master_addr_is_rejected():
     with pytest.raises(UsageError, match="MASTER_ADDR=''"):
         detect({**TORCHRUN, "MASTER_ADDR": ""}, timeout=0)
 
@@ -128,7 +127,7 @@ def run_ranks(tmp_path: Path, *launcher: str, **variables: str) -> subprocess.Co
 
 @needs_torch
 @pytest.mark.parametrize("agent_store", ["True", "False"])
-def test_ranks_of_torchrun_meet(tmp_path, agent_store):
+def test_torchrun_ranks_rendezvous(tmp_path, agent_store):
     # Without the agent's store, rank 0 hosts one.
     switch = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(agent_store == "False"))}
     launcher = ("torch.distributed.run", "--standalone", "--nproc-per-node=3", "--group")
@@ -140,7 +139,7 @@ def test_ranks_of_torchrun_meet(tmp_path, agent_store):
 
 @needs_torch
 @pytest.mark.parametrize("option", ["--alone", "--group"])
-def test_ranks_of_horarun_meet(tmp_path, option):
+def test_horarun_ranks_rendezvous(tmp_path, option):
     done = run_ranks(tmp_path, "hora.launch", "-np", "3", option)
     assert done.returncode == 0, done.stderr
     for rank in range(3):
@@ -148,48 +147,48 @@ def test_ranks_of_horarun_meet(tmp_path, option):
 
 
 @needs_torch
-def test_a_peer_that_never_comes_is_named_in_time():
+def test_missing_rank_0_times_out_with_its_address():
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     environ = {**TORCHRUN, "RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}
     environ.update(LOCAL_WORLD_SIZE="2", MASTER_PORT=str(port))
     with pytest.raises(
-        HoraError, match=f"rank 1 of 2 could not meet .*127.0.0.1:{port} within 1 s"
+        HoraError, match=f"rank 1 of 2 could not rendezvous .*127.0.0.1:{port} within 1 s"
     ):
         detect(environ, timeout=1)
 
 
 @needs_torch
-def test_a_store_that_torchrun_has_not_is_given_up_soon(monkeypatch):
-    """It is there before the ranks are; a rank 0 that hosts it itself may be late."""
-    monkeypatch.setattr(torchrun, "_AGENT_LIMIT_S", 0.1)
+def test_refused_connection_to_the_agent_store_fails_early(monkeypatch):
+    """The agent's store exists before the ranks do. A store in rank 0 may be late."""
+    monkeypatch.setattr(torchrun, "_AGENT_TIMEOUT_S", 0.1)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         environ = {**TORCHRUN, "RANK": "1", "WORLD_SIZE": "2", "LOCAL_RANK": "1"}
         environ.update(LOCAL_WORLD_SIZE="2", MASTER_PORT=str(probe.getsockname()[1]))
         environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
-        begun = time.monotonic()
+        start = time.monotonic()
         with pytest.raises(HoraError, match=r"Connection refused.*is torchrun running there"):
             detect(environ, timeout=60)
-    assert time.monotonic() - begun < 50
+    assert time.monotonic() - start < 50
 
 
 def timed_out(*_: object, **__: object) -> None:
     raise TimeoutError("timed out")
 
 
-def test_a_store_that_is_slow_is_not_given_up(monkeypatch):
-    """But for the job's own limit, or where a rank beside this one knows better."""
-    monkeypatch.setattr(torchrun, "_AGENT_LIMIT_S", 0.0)
+def test_slow_store_is_retried_until_the_timeout_or_a_local_error(monkeypatch):
+    monkeypatch.setattr(torchrun, "_AGENT_TIMEOUT_S", 0.0)
     monkeypatch.setattr(socket, "create_connection", timed_out)
-    said = iter(("", "", "no disk"))
-    with pytest.raises(ToldError, match="no disk"):
-        torchrun._await_listener("h", 1, 60, True, lambda: next(said))
+    errors = iter(("", "", "no disk"))
+    with pytest.raises(PeerReportedError, match="no disk") as caught:
+        torchrun._wait_for_listener("h", 1, 60, True, lambda: next(errors))
+    assert caught.value.reason is ErrorReason.PEER_INIT_FAILED
     with pytest.raises(RuntimeError, match="timed out"):
-        torchrun._await_listener("h", 1, 0.2, True, str)
+        torchrun._wait_for_listener("h", 1, 0.2, True, str)
 
 
 @pytest.mark.parametrize("environ", [{"WORLD_SIZE": "1"}, {"RANK": "0", "WORLD_SIZE": "1"}])
-def test_what_is_left_over_of_another_job_is_a_single_process(environ):
+def test_leftover_variables_give_a_single_rank(environ):
     assert detect(environ, timeout=0).launcher == "none"

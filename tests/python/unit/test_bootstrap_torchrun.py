@@ -1,18 +1,24 @@
-"""How torchrun's ranks find each other in a store that may hold the words of earlier ranks."""
+"""The bootstrap store in torch's store, which may hold data of ranks that were restarted."""
 
 from __future__ import annotations
 
 import threading
 
 import pytest
-from hora.membership.launchers.torchrun import TorchNotices
-from hora.membership.rendezvous.bootstrap_store import HostEntry, ToldError
+from hora.membership.rendezvous.bootstrap_store import (
+    ENDPOINT,
+    HostEntry,
+    PeerReportedError,
+    gather_hosts,
+    publish_host,
+)
+from hora.membership.rendezvous.torch_store import TorchStore
 
 ENVIRON = {"TORCHELASTIC_RUN_ID": "job", "WORLD_SIZE": "4", "GROUP_WORLD_SIZE": "2"}
 
 
 class Store:
-    """As torch's, in this process."""
+    """An in-process substitute for torch's store."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -42,66 +48,66 @@ class Store:
         self.values.pop(key, None)
 
 
-def notices(store: Store, rank: int = 0, timeout: float = 10) -> TorchNotices:
-    return TorchNotices(store, {**ENVIRON, "RANK": str(rank)}, timeout)
+def client(store: Store, rank: int = 0, timeout: float = 10) -> TorchStore:
+    return TorchStore(store, {**ENVIRON, "RANK": str(rank)}, timeout)
 
 
-def test_words_of_a_dead_rank_0_are_not_believed():
+def test_value_of_a_dead_rank_0_is_ignored():
     store = Store()
-    notices(store).publish("old")  # and is killed before all have met
-    with pytest.raises(RuntimeError, match="rank 0 has not said"):
-        notices(store, rank=1, timeout=0.01).read()
-    found = []
-    reader = threading.Thread(target=lambda: found.append(notices(store, rank=1).read()))
+    client(store).set(ENDPOINT, "old")  # This rank is killed before the rendezvous completes.
+    with pytest.raises(RuntimeError, match="rank 0 has not published"):
+        client(store, rank=1, timeout=0.01).wait(ENDPOINT)
+    values = []
+    reader = threading.Thread(target=lambda: values.append(client(store, rank=1).wait(ENDPOINT)))
     reader.start()
-    rank_0 = notices(store)
-    rank_0.publish("new")
+    rank_0 = client(store)
+    rank_0.set(ENDPOINT, "new")
     while reader.is_alive():
-        rank_0.problem()  # answers those who have come later
+        rank_0.error()  # Serves the readers that arrive later.
     reader.join()
-    assert found == ["new"]
+    assert values == ["new"]
 
 
-def test_nothing_of_the_meeting_is_left():
+def test_clear_on_rank_0_removes_all_rendezvous_data():
     store = Store()
     hosts = [HostEntry(0, 2, "h1"), HostEntry(2, 2, "h2")]
-    first, other = notices(store), notices(store, rank=2)
-    first.add_host(hosts[0])
-    other.add_host(hosts[1])
-    assert first.hosts(4) == hosts
-    first.publish("key")
+    first, other = client(store), client(store, rank=2)
+    publish_host(first, hosts[0])
+    publish_host(other, hosts[1])
+    assert gather_hosts(first, 4) == hosts
+    first.set(ENDPOINT, "key")
     other.clear()
     assert any(b"key" in value for value in store.values.values())
     first.clear()
-    assert first.problem() == ""
-    assert not [key for key in store.values if "host" in key or "meet" in key]
+    assert first.error() == ""
+    assert not [key for key in store.values if "host" in key or ENDPOINT in key]
 
 
-def test_hosts_of_the_last_round_mean_nothing():
+def test_hosts_of_an_earlier_round_are_ignored():
     store = Store()
-    notices(store).add_host(HostEntry(0, 2, "h1"))  # and is killed
-    again = notices(store)
-    again.add_host(HostEntry(0, 2, "h3"))
-    notices(store, rank=2).add_host(HostEntry(2, 2, "h2"))
-    assert [host.name for host in again.hosts(4)] == ["h3", "h2"]
+    publish_host(client(store), HostEntry(0, 2, "h1"))  # This rank is killed.
+    restarted = client(store)
+    publish_host(restarted, HostEntry(0, 2, "h3"))
+    publish_host(client(store, rank=2), HostEntry(2, 2, "h2"))
+    assert [host.name for host in gather_hosts(restarted, 4)] == ["h3", "h2"]
 
 
-def test_who_has_missed_a_round_follows_the_others():
+def test_rank_that_missed_a_round_moves_to_the_current_one():
     store = Store()
-    notices(store).leave_problem("no disk")
-    late = notices(store, rank=2)  # in the next round, but the first to come there
-    late.add_host(HostEntry(2, 2, "h2"))
-    again = notices(store)
-    again.add_host(HostEntry(0, 2, "h1"))
-    assert late.problem() == ""
-    assert [host.name for host in again.hosts(4)] == ["h1", "h2"]
+    client(store).publish_error("no disk")
+    late = client(store, rank=2)  # Belongs to the next round, but arrives before it starts.
+    publish_host(late, HostEntry(2, 2, "h2"))
+    restarted = client(store)
+    publish_host(restarted, HostEntry(0, 2, "h1"))
+    assert late.error() == ""
+    assert [host.name for host in gather_hosts(restarted, 4)] == ["h1", "h2"]
 
 
-def test_a_problem_ends_the_wait_and_the_next_start_does_not_hear_of_it():
+def test_error_ends_the_wait_but_does_not_affect_the_next_round():
     store = Store()
-    notices(store, rank=1).leave_problem("no disk")
-    with pytest.raises(ToldError, match="no disk"):
-        notices(store).read()
+    client(store, rank=1).publish_error("no disk")
+    with pytest.raises(PeerReportedError, match="no disk"):
+        client(store).wait(ENDPOINT)
     for rank in (0, 1):
-        with pytest.raises(RuntimeError):
-            notices(store, rank, timeout=0.01).read()
+        with pytest.raises(RuntimeError, match="rank 0 has not published"):
+            client(store, rank, timeout=0.01).wait(ENDPOINT)

@@ -1,38 +1,30 @@
-"""Which ranks share a host, where no launcher says so."""
+"""Finding the ranks of one host when the launcher does not provide the local rank."""
 
 from __future__ import annotations
 
 import pytest
-from hora.membership.rendezvous import rendezvous as meeting
-from hora.membership.rendezvous.bootstrap_store import RANK, HostEntry
-from hora.membership.topology import Position
-
-
-class Notices:
-    """Of four ranks; the others have been here."""
-
-    def __init__(self, machines):
-        self.entries = [HostEntry(rank, 1, machine) for rank, machine in machines.items()]
-
-    def add_host(self, entry, kind):
-        assert kind == RANK
-        self.entries.append(entry)
-
-    def hosts(self, size, kind):
-        assert (size, kind) == (4, RANK)
-        return self.entries
+from hora.membership.rendezvous import rendezvous
+from hora.membership.rendezvous.bootstrap_store import RANKS, HostEntry, publish_host
+from hora.membership.rendezvous.file_store import FileStore
+from hora.membership.topology import RankTopology
 
 
 @pytest.mark.parametrize(
-    ("rank", "others", "place"),
+    ("rank", "others", "expected"),
     [(2, {0: "far", 1: "far", 3: "here"}, (0, 2)), (3, {0: "far", 1: "far", 2: "far"}, (0, 1))],
 )
-def test_ranks_find_out_who_is_on_their_host(monkeypatch, rank, others, place):
-    monkeypatch.setattr(meeting, "this_network", lambda: "here")
-    found = meeting.find_host(Position(rank, 4, 0, 0, "mpich", ""), Notices(others))
-    assert (found.local_rank, found.local_size) == place
+def test_local_rank_and_size_are_found_through_the_store(
+    monkeypatch, tmp_path, rank, others, expected
+):
+    monkeypatch.setattr(rendezvous, "host_identity", lambda: "here")
+    store = FileStore("job", {"HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs")}, 5)
+    for other, host in others.items():
+        publish_host(store, HostEntry(other, 1, host), RANKS)
+    topology = rendezvous.find_local_ranks(RankTopology.partial(rank, 4), store)
+    assert (topology.local_rank, topology.local_size) == expected
+    store.clear()
 
 
-def test_what_is_known_is_not_asked():
-    position = Position(1, 4, 1, 2, "torchrun", "")
-    assert meeting.find_host(position, None) is position
+def test_known_local_rank_does_not_use_the_store():
+    topology = RankTopology.partial(1, 4, 1, 2)
+    assert rendezvous.find_local_ranks(topology, None) is topology

@@ -1,4 +1,4 @@
-"""Whether another process may wait for the place of this one."""
+"""The modules that a spare may import before it replaces a rank."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHOW = "from hora.membership.spare_preload import preloadable_modules; print(pre
 
 
 @pytest.mark.parametrize(
-    ("before", "said"),
+    ("before", "expected"),
     [
         ("", ""),
         ("import os; os.environ['OTHER'] = '1'; ", ""),
@@ -19,6 +19,8 @@ SHOW = "from hora.membership.spare_preload import preloadable_modules; print(pre
         ("import sys; sys.modules['torch'] = sys; ", "torch"),
     ],
 )
-def test_what_it_may_import(before, said):
-    words = [sys.executable, "-c", before + SHOW]
-    assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == f"{said}\n"
+def test_preloadable_modules_depend_on_imports_and_variables(before, expected):
+    argv = [sys.executable, "-c", before + SHOW]
+    assert (
+        subprocess.run(argv, capture_output=True, text=True, check=True).stdout == f"{expected}\n"
+    )

@@ -68,7 +68,12 @@ def test_a_variable_without_sense_is_named_whatever_reads_it(hvd, monkeypatch):
 def end_with(core, departure, monkeypatch):
     """Ends the main thread with an error: what the others and horarun are told."""
     told = []
-    monkeypatch.setattr(departure.bootstrap, "is_consequence", told.append)
+
+    def send_to_launcher(message):
+        if isinstance(message, departure.SecondaryFailure):
+            told.extend(message.ranks or [-1])
+
+    monkeypatch.setattr(departure.session, "send_to_launcher", send_to_launcher)
     monkeypatch.setattr(departure.bootstrap, "has_failed", lambda code: told.append(f"code {code}"))
 
     def end(error):
@@ -123,7 +128,7 @@ def test_a_forked_child_leaves_nothing(core, departure):
 
 def test_a_worker_that_cannot_see_its_rank_says_so(hvd, monkeypatch):
     import hora.worker_topology
-    from hora.membership.rendezvous.local_error_store import Ancestor
+    from hora.membership.processes import Ancestor
 
     def refuse(folder):
         raise PermissionError(13, "Permission denied", folder)
@@ -132,7 +137,7 @@ def test_a_worker_that_cannot_see_its_rank_says_so(hvd, monkeypatch):
     with monkeypatch.context() as changed:
         changed.setattr(hora.worker_topology, "ancestors", lambda: [rank])
         changed.setattr(os, "listdir", refuse)
-        with pytest.raises(HoraError, match="cannot see which rank process 7 is"):
+        with pytest.raises(HoraError, match="cannot determine the rank of its parent process 7"):
             hora.worker_topology._memory_of_parent()
 
 

@@ -1,1 +1,1 @@
-"""One module per launcher that can start a rank: horarun, torchrun, MPI, Slurm."""
+"""One ``Launcher`` class for each program that can start a rank."""

@@ -1,45 +1,60 @@
-"""In a function that Ray or Spark calls: whoever calls it has said where all ranks meet."""
+"""Ranks that run as Ray or Spark tasks. The driver passes the endpoint in HORA_MEETING."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 
 from hora.errors import UsageError
-from hora.membership.launcher_protocol import RendezvousEndpoint
+from hora.membership.launchers.launcher import Launcher, parse_int, require_all
+from hora.membership.launchers.torchrun import is_under_torchrun
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import configured_interfaces
-from hora.membership.topology import (
-    Bootstrap,
-    HostLayout,
-    alone,
-    protect_key,
-    require_all,
-    whole_number,
-)
+from hora.membership.topology import Bootstrap, HostLayout, protect_key, single_rank_bootstrap
 
 VARIABLE = "HORA_MEETING"
-_LAUNCHER = "caller"
 
 
-def encode_endpoint(store: str, placement: HostLayout) -> str:
-    """The variable's value: the store's address, and how many ranks each host has."""
-    return " ".join([store, *map(str, placement.sizes)])
+def encode_endpoint(store: str, layout: HostLayout) -> str:
+    """Returns the value of HORA_MEETING: the store's address, then the size of each host."""
+    return " ".join([store, *map(str, layout.sizes)])
 
 
-def from_caller(environ: Mapping[str, str]) -> Bootstrap:
-    """Never waits. Raises UsageError for variables that somebody else has changed."""
-    require_all(environ, (VARIABLE, "RANK", SECRET_FILE), "hora.ray and hora.spark each")
-    store, *sizes = environ[VARIABLE].split() or [""]
-    if not sizes or not all(size.isdecimal() and int(size) for size in sizes):
-        raise UsageError(f"{VARIABLE}={environ[VARIABLE]!r} is no address with numbers of ranks")
-    placement = HostLayout(tuple(map(int, sizes)))
-    place = placement.place(whole_number("RANK", environ["RANK"], 0, placement.size - 1))
-    if placement.size == 1:
-        return alone(_LAUNCHER)
-    secret = read_secret(Path(environ[SECRET_FILE]))
-    interfaces = configured_interfaces(environ)
-    found = RendezvousEndpoint(secret.job_id, "", store=store, interfaces=interfaces).bootstrap_for(place)
-    return replace(found, key=protect_key(bytes.fromhex(secret.key)), launcher=_LAUNCHER)
+class ClusterTaskLauncher(Launcher):
+    """``hora.ray`` or ``hora.spark``. Connecting never blocks."""
+
+    name = "caller"
+    variables = (VARIABLE,)
+
+    @classmethod
+    def matches(cls, environ: Mapping[str, str]) -> bool:
+        """Returns whether this is the task itself, and not a rank of a torchrun that it started."""
+        return VARIABLE in environ and not is_under_torchrun(environ)
+
+    def report_init_failure(self, cause: object) -> None:
+        """Connects first, because the peers can be reached only at the endpoint."""
+        with contextlib.suppress(OSError, RuntimeError):
+            self.connect(timeout=0)
+        super().report_init_failure(cause)
+
+    def _connect(self, timeout: float) -> Bootstrap:
+        environ = self.environ
+        require_all(environ, (VARIABLE, "RANK", SECRET_FILE), "hora.ray or hora.spark")
+        store, *sizes = environ[VARIABLE].split() or [""]
+        if not sizes or not all(size.isdecimal() and int(size) for size in sizes):
+            raise UsageError(
+                f"{VARIABLE}={environ[VARIABLE]!r} is invalid: expected an address followed by the "
+                "number of ranks on each host"
+            )
+        layout = HostLayout(tuple(map(int, sizes)))
+        topology = layout.place(parse_int("RANK", environ["RANK"], 0, layout.size - 1))
+        if layout.size == 1:
+            return single_rank_bootstrap(self.name)
+        secret = read_secret(Path(environ[SECRET_FILE]))
+        return Bootstrap(
+            *topology.as_tuple(), rendezvous="", key=protect_key(bytes.fromhex(secret.key)),
+            listen_fd=None, launcher=self.name, job_id=secret.job_id, store=store,
+            interfaces=configured_interfaces(environ),
+        )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Under horarun: it tells each rank who it is, and anew whenever the ranks form another group."""
+"""Ranks started by horarun, which sends a bootstrap for each generation over a socket."""
 
 from __future__ import annotations
 
@@ -11,172 +11,171 @@ import select
 import socket
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from hora.errors import HoraError, PeerFailedError, UsageError, WaitTimeoutError
 from hora.membership import launcher_protocol as protocol
-from hora.membership.rendezvous.local_error_store import ancestors
-from hora.membership.topology import Bootstrap, whole_number
+from hora.membership.launchers.cluster_task import ClusterTaskLauncher
+from hora.membership.launchers.launcher import Launcher, parse_int
+from hora.membership.launchers.torchrun import TOPOLOGY_VARIABLES, is_under_torchrun
+from hora.membership.processes import ancestors
+from hora.membership.topology import Bootstrap
 
 VARIABLE = "HORA_BOOTSTRAP_FD"
 LAUNCHER = "HORA_LAUNCHER"
-_ANSWER_LIMIT_S = 5.0
-_PIDFD_GETFD = 438  # the system call, which Python has no function for
-_rank_pid: int | None = None  # of the process that has read its socket; a fork inherits both
-
-
-def check_given(environ: Mapping[str, str], place: Sequence[str]) -> None:
-    """Raises UsageError in a rank of horarun that has lost its socket: it would wait in vain.
-
-    Not below a launcher that such a rank has started. ``place``: what horarun sets beside it.
-    """
-    if environ.get(LAUNCHER) == "horarun" and VARIABLE not in environ:
-        raise UsageError(
-            f"{VARIABLE} is not set, although horarun has started this process ({LAUNCHER} is "
-            f"set): pass the variable and its descriptor on; {_how_alone(environ, place)}"
-        )
-
-
-def _how_alone(environ: Mapping[str, str], place: Sequence[str]) -> str:
-    names = ", ".join(name for name in (VARIABLE, LAUNCHER, *place) if name in environ)
-    return f"for a single process unset {names}"
+ELASTIC_TIMEOUT = "HORA_ELASTIC_TIMEOUT_SECONDS"
+_REPLY_TIMEOUT_S = 5.0
+_SYS_PIDFD_GETFD = 438  # Python has no wrapper for this system call.
+_rank_pid: int | None = None  # The process that has read the socket. A forked child inherits both.
 
 
 class NoNextGroupError(PeerFailedError):
-    """A rank has failed, and the job ends: it has to be elastic to go on."""
+    """A rank has failed and the job ends, because it is not elastic or cannot recover."""
 
 
 class ReleasedError(HoraError):
-    """The job goes on without this process, which may end in order."""
+    """The job continues without this process, which may exit normally."""
 
 
-class Launcher:
-    """The rank's end of the socket between it and horarun. Owns the descriptor; one thread.
+class HorarunLauncher(Launcher):
+    """horarun. Owns the rank's end of the socket.
 
-    The first document lies in the socket before the rank starts. Another one comes when the group
-    is over: when one of its ranks has left it, and all that still run have asked for the next.
-    ``place`` is what the last one says; its listener is closed when there is a newer one. A process
-    that takes the place of one that has failed is told generation 0: it has to ask for the next.
+    The first assignment is in the socket before the rank starts. The next one arrives after a rank
+    has left the group and all running ranks have asked to join again. A process that replaces a
+    failed rank is assigned generation 0 and must ask for the next generation.
+
+    Every method that uses the socket raises HoraError if horarun has exited.
     """
 
-    def __init__(self, environ: Mapping[str, str], place: Sequence[str]) -> None:
-        """Raises UsageError for anything but such a socket, unread. ``place``: as above."""
+    name = "horarun"
+    variables = (VARIABLE, LAUNCHER)
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        super().__init__(environ)
+        self._membership_changed = False
+        self._exited_peer: protocol.PeerExited | None = None
+        self._commits = 0  # In the current generation.
+
+    @classmethod
+    def matches(cls, environ: Mapping[str, str]) -> bool:
+        """Returns whether this is a rank of horarun, and not of a launcher that a rank started."""
+        is_nested = is_under_torchrun(environ) or ClusterTaskLauncher.matches(environ)
+        return VARIABLE in environ or (environ.get(LAUNCHER) == "horarun" and not is_nested)
+
+    def current_assignment(self) -> Bootstrap:
+        """Returns the current bootstrap without asking for a new generation. Never blocks."""
+        return super().connect(timeout=0)
+
+    def connect(self, timeout: float) -> Bootstrap:
+        """Returns the current bootstrap or, if this rank has left its group, waits for the next.
+
+        Raises WaitTimeoutError if ranks neither rejoin nor exit, NoNextGroupError if the job ends,
+        and ReleasedError if it continues without this process.
+        """
+        bootstrap = self.current_assignment()
+        if self.has_left:
+            timeout = max(timeout, float(os.environ.get(ELASTIC_TIMEOUT, "0")))
+            bootstrap = self._join_next_generation(bootstrap, timeout)
+            self.has_joined = self.has_left = False
+        return bootstrap
+
+    def on_rendezvous_complete(self) -> None:
+        """Tells horarun that no peer waits for this rank any longer."""
+        if not self.has_joined:
+            with contextlib.suppress(HoraError):  # horarun has exited; so will this process.
+                self.send(protocol.RendezvousComplete())
+        super().on_rendezvous_complete()
+
+    def has_membership_changed(self) -> bool:
+        """Returns whether processes wait to join or leave the group."""
+        self._poll_notifications()
+        return self._membership_changed
+
+    def exited_peer(self) -> protocol.PeerExited | None:
+        """Returns a rank of the current generation that has exited, or None."""
+        self._poll_notifications()
+        return self._exited_peer
+
+    def count_commit(self) -> None:
+        """Counts a commit, and reports progress at the second one of a generation."""
+        self._commits += 1
+        if self._commits == 2:
+            self.send(protocol.MadeProgress())
+
+    def send(self, message: protocol.Message) -> None:
+        """Sends a message to horarun."""
+        try:
+            protocol.send_message(self._socket, message)
+        except OSError as error:
+            raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
+
+    def _connect(self, timeout: float) -> Bootstrap:
         global _rank_pid  # noqa: PLW0603
-        value = environ[VARIABLE]
-        fd = whole_number(VARIABLE, value, 3, (1 << 31) - 1)
+        names = [name for name in (*self.variables, *TOPOLOGY_VARIABLES) if name in self.environ]
+        hint = f"for a single process unset {', '.join(names)}"
+        if (value := self.environ.get(VARIABLE)) is None:
+            raise UsageError(
+                f"{VARIABLE} is not set, although horarun has started this process ({LAUNCHER} is "
+                f"set): pass the variable and its descriptor on; {hint}"
+            )
+        fd = parse_int(VARIABLE, value, 3, (1 << 31) - 1)
         if not _is_socket(fd) and _rank_pid is None:
-            fd = _borrowed(fd, value)
+            fd = _duplicate_from_ancestor(fd, value)
         if not _is_socket(fd) or _rank_pid not in (None, os.getpid()):
             raise UsageError(
                 f"{VARIABLE}={value} is not an open socket in process {os.getpid()}: a forked or "
-                "spawned worker is no rank, nor is what a wrapper starts without passing "
-                f"descriptors on; {_how_alone(environ, place)}"
+                "spawned worker is not a rank, and a wrapper must pass descriptors on to the "
+                f"script; {hint}"
             )
         self._socket = socket.socket(fileno=fd)
         self._socket.setblocking(False)
         self._socket.set_inheritable(False)
         if (first := self._receive()) is None:
-            self._socket.detach()  # it is another process's
+            self._socket.detach()  # It belongs to another process.
             raise UsageError(
-                f"{VARIABLE}={value} is already read: of each rank, only one process can "
-                f"initialise hora; {_how_alone(environ, place)}"
+                f"{VARIABLE}={value} was already read: only one process per rank can initialize "
+                f"hora; {hint}"
             )
-        atexit.register(self._socket.detach)  # open until the process is gone, as it has to be
+        atexit.register(self._socket.detach)  # It must stay open until the process is gone.
         _rank_pid = os.getpid()
-        self._is_awaited = False
-        self._lost: protocol.PeerExited | None = None
-        self._commits = 0  # in the current generation
         if not isinstance(first, protocol.Assignment):
             raise _protocol_mismatch()
-        self.place = first.bootstrap
+        self.has_left = first.bootstrap.generation == 0
+        return first.bootstrap
 
-    def next(self, left: Bootstrap | None, timeout: float) -> Bootstrap:
-        """Returns the place in the next group, or the one of today while that may still form.
-
-        ``left``: this rank's place in the last group that did form. Waits for the other ranks;
-        raises WaitTimeoutError that names those who neither ask nor end, PeerFailedError after a
-        rank that failed, HoraError without a launcher.
-        """
-        while message := self._receive():  # replies to an interrupted call
+    def _join_next_generation(self, current: Bootstrap, timeout: float) -> Bootstrap:
+        """Returns the next bootstrap, or ``current`` if that generation can still form."""
+        while message := self._receive():  # Replies to a call that was interrupted.
             if isinstance(message, protocol.Assignment):
-                self._assign(message)
-        self._is_awaited, self._commits = False, 0
-        self.send(protocol.JoinRequest(self.place.generation, joined=self.place is left))
+                current = self._assign(message)
+        self._membership_changed, self._commits = False, 0
+        self.send(protocol.JoinRequest(current.generation, joined=self.has_joined))
         match reply := self._wait_for_reply(timeout):
             case protocol.Assignment():
-                self._is_awaited = False  # the waiting processes are in the new generation
-                self._assign(reply)
+                self._membership_changed = False  # The waiting processes are in this generation.
+                return self._assign(reply)
             case protocol.RanksMissing(description):
                 raise WaitTimeoutError(
                     f"the ranks did not form a new group within {timeout:g} s: {description} "
-                    "neither called init() again nor ended"
+                    "neither called init() again nor exited"
                 )
             case protocol.TooFewRanks(available, min_size):
                 raise WaitTimeoutError(
                     f"after {timeout:g} s there are only {available} of at least {min_size} ranks"
                 )
             case protocol.Released():
-                raise ReleasedError("this rank's host is no longer among those of the job")
+                raise ReleasedError("this rank's host was removed from the job")
             case protocol.JobFailed(description):
-                raise NoNextGroupError(f"the ranks form no new group: {description}")
-        return self.place
+                raise NoNextGroupError(f"the ranks cannot form a new group: {description}")
+        return current
 
-    @property
-    def is_awaited(self) -> bool:
-        """Whether processes wait to join or leave the group. Raises HoraError."""
-        self._poll_notifications()
-        return self._is_awaited
-
-    @property
-    def lost(self) -> str:
-        """The description of ``exited_peer``, or "". Raises HoraError."""
-        return peer.description if (peer := self.exited_peer) else ""
-
-    @property
-    def exited_peer(self) -> protocol.PeerExited | None:
-        """A rank of the current generation that has exited, or None. Raises HoraError."""
-        self._poll_notifications()
-        return self._lost
-
-    def count_commit(self) -> None:
-        """Counts a commit, and reports progress at the second one. Raises HoraError."""
-        self._commits += 1
-        if self._commits == 2:
-            self.send(protocol.MadeProgress())
-
-    def say_met(self) -> None:
-        """Reports that the rendezvous is complete. Raises HoraError."""
-        self.send(protocol.RendezvousComplete())
-
-    def say_imported(self, modules: str) -> None:
-        """Reports the modules that a spare may import in advance. Raises HoraError."""
-        self.send(protocol.PreloadModules(modules, os.getpid()))
-
-    def say_failure(self, exit_code: int) -> None:
-        """Reports that this rank exits with ``exit_code``. Raises HoraError."""
-        self.send(protocol.Failure(exit_code))
-
-    def say_consequence(self, of: int | None) -> None:
-        """Reports that this rank fails because rank ``of`` has. Raises HoraError."""
-        self.send(protocol.SecondaryFailure(() if of is None or of < 0 else (of,)))
-
-    def say_unreachable(self, rank: int) -> None:
-        """Reports that this rank cannot connect to ``rank``. Raises HoraError."""
-        self.send(protocol.PeerUnreachable(rank))
-
-    def send(self, message: protocol.Message) -> None:
-        """Sends a message to horarun. Raises HoraError."""
-        try:
-            protocol.send_message(self._socket, message)
-        except OSError as error:
-            raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
-
-    def _assign(self, assignment: protocol.Assignment) -> None:
-        old, self.place = self.place, assignment.bootstrap
-        self._lost = None
-        if old.listen_fd is not None:
+    def _assign(self, assignment: protocol.Assignment) -> Bootstrap:
+        old, self.bootstrap = self.bootstrap, assignment.bootstrap
+        self._exited_peer, self.has_joined = None, False
+        if old and old.listen_fd is not None:
             os.close(old.listen_fd)
+        return assignment.bootstrap
 
     def _wait_for_reply(self, timeout: float) -> protocol.Message:
         deadline = time.monotonic() + timeout
@@ -186,17 +185,17 @@ class Launcher:
                 if not self._handle_notification(message):
                     return message
                 continue
-            left_s = deadline - time.monotonic()
-            if left_s > 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s > 0:
                 poller = select.poll()
                 poller.register(self._socket, select.POLLIN)
-                poller.poll(left_s * 1000)
+                poller.poll(remaining_s * 1000)
             elif cancelled:
-                raise HoraError(f"horarun does not answer within {_ANSWER_LIMIT_S:g} s")
+                raise HoraError(f"timed out after {_REPLY_TIMEOUT_S:g} s: horarun does not answer")
             else:
                 cancelled = True
                 self.send(protocol.CancelJoin())
-                deadline = time.monotonic() + _ANSWER_LIMIT_S
+                deadline = time.monotonic() + _REPLY_TIMEOUT_S
 
     def _poll_notifications(self) -> None:
         while message := self._receive():
@@ -205,15 +204,15 @@ class Launcher:
     def _handle_notification(self, message: protocol.Message) -> bool:
         """Records a notification. Returns False if ``message`` is a reply instead."""
         if isinstance(message, protocol.PeerExited):
-            self._lost = message
+            self._exited_peer = message
         elif isinstance(message, protocol.MembershipChanged):
-            self._is_awaited = True
+            self._membership_changed = True
         else:
             return False
         return True
 
     def _receive(self) -> protocol.Message | None:
-        """Returns the next message, or None if none has arrived. Raises HoraError."""
+        """Returns the next message, or None if none has arrived."""
         capacity = socket.CMSG_SPACE(array.array("i", [0]).itemsize)
         try:
             packet, ancillary, _, _ = self._socket.recvmsg(
@@ -221,12 +220,12 @@ class Launcher:
             )
         except BlockingIOError:
             return None
-        except ConnectionResetError:  # horarun exited with unread messages
+        except ConnectionResetError:  # horarun exited with unread messages.
             packet, ancillary = b"", []
         except OSError as error:
             raise HoraError(f"horarun cannot be reached: {error.strerror}") from None
         if not packet:
-            raise HoraError("horarun has ended: there is nobody who could tell the ranks' places")
+            raise HoraError("connection closed: horarun has exited, so no group can be formed")
         descriptors = array.array("i")
         for _, _, data in ancillary:
             descriptors.frombytes(data)
@@ -252,21 +251,21 @@ def _is_socket(fd: int) -> bool:
         return False
 
 
-def _borrowed(fd: int, value: str) -> int:
-    """The same socket of an ancestor: a driver, say, that starts the script and closes files.
+def _duplicate_from_ancestor(fd: int, value: str) -> int:
+    """Returns a copy of an ancestor's socket, for wrappers that close inherited descriptors.
 
-    -1 where there is none, or the kernel does not let one process have another's.
+    Returns -1 if no ancestor has it or the kernel denies access.
     """
-    for one in ancestors():
+    for pid, _, _ in ancestors():
         with contextlib.suppress(OSError):
-            given = f"{VARIABLE}={value}".encode()
-            if given not in Path(f"/proc/{one.pid}/environ").read_bytes().split(b"\0"):
+            environ = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+            if f"{VARIABLE}={value}".encode() not in environ:
                 break
-            if not stat.S_ISSOCK(os.stat(f"/proc/{one.pid}/fd/{fd}").st_mode):
+            if not stat.S_ISSOCK(os.stat(f"/proc/{pid}/fd/{fd}").st_mode):
                 continue
-            process = os.pidfd_open(one.pid)
+            process = os.pidfd_open(pid)
             try:
-                return int(ctypes.CDLL(None).syscall(_PIDFD_GETFD, process, fd, 0))
+                return int(ctypes.CDLL(None).syscall(_SYS_PIDFD_GETFD, process, fd, 0))
             finally:
                 os.close(process)
     return -1

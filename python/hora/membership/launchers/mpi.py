@@ -1,6 +1,6 @@
-"""Under mpirun of Open MPI, MPICH or Intel MPI: their variables; the ranks agree in files.
+"""Ranks started by the mpirun of Open MPI, MPICH or Intel MPI.
 
-MPI itself is not used, so that nothing of it needs to be installed where hora runs.
+Only the launcher's variables are used, so no MPI library needs to be installed.
 """
 
 from __future__ import annotations
@@ -10,125 +10,124 @@ import os
 from collections.abc import Mapping
 
 from hora.errors import UsageError
-from hora.membership.rendezvous.local_error_store import ancestors
-from hora.membership.topology import Position, read_position, require_alike, require_all
+from hora.membership.launchers.file_launcher import FileLauncher
+from hora.membership.launchers.launcher import read_topology, require_all, require_equal
+from hora.membership.processes import ancestors
+from hora.membership.topology import RankTopology
 
-OPEN_MPI = tuple(f"OMPI_COMM_WORLD_{what}" for what in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"))
-MPICH = ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS")
-_OPEN_MPI_JOB = (
-    "PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid", "OMPI_MCA_orte_precondition_transports",
-)  # fmt: skip
-_NAMESPACE, _JOB_ID = _OPEN_MPI_JOB[:2]
-# What mpirun of version 4 says a second time, then that of version 5.
-_AGAIN = (
+_OPEN_MPI = tuple(f"OMPI_COMM_WORLD_{key}" for key in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"))
+_NAMESPACE, _JOB_ID = "PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid"
+_OPEN_MPI_JOB = (_NAMESPACE, _JOB_ID, "OMPI_MCA_orte_precondition_transports")
+# Variables that Open MPI 4, and Open MPI 5, set to the same value.
+_DUPLICATES = (
     {"OMPI_COMM_WORLD_SIZE": "OMPI_MCA_orte_ess_num_procs", _NAMESPACE: _JOB_ID},
     {"OMPI_COMM_WORLD_SIZE": "OMPI_WORLD_SIZE",
      "OMPI_COMM_WORLD_LOCAL_SIZE": "OMPI_WORLD_LOCAL_SIZE"},
 )  # fmt: skip
-# Where mpirun's daemon is: "NAMESPACE.0;tcp4://…", of the same family as the ranks' namespace.
-_DAEMON = "PMIX_SERVER_URI2"
-_OTHER_JOBS = ("I_MPI_HYDRA_UUID", "FLUX_JOB_ID")  # Intel MPI, Flux
-SOURCES = (
-    *OPEN_MPI, *MPICH, *_OPEN_MPI_JOB, *_OTHER_JOBS, _DAEMON,
-    *(one for two in _AGAIN for one in two.values()),
-)  # fmt: skip
-_OPEN_MPIRUN = "Open MPI's mpirun"
-_LAUNCHER_ENDS = ("--control-port", "--upstream-host", "--upstream-port")
+_DAEMON_URI = "PMIX_SERVER_URI2"  # "NAMESPACE.0;tcp4://…", in the same job family as the ranks.
+
+_MPICH = ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS")
+_MPICH_JOB = ("I_MPI_HYDRA_UUID", "FLUX_JOB_ID")  # Intel MPI and Flux.
+_HYDRA_ADDRESS_FLAGS = ("--control-port", "--upstream-host", "--upstream-port")
 
 
-def is_open_mpi(environ: Mapping[str, str]) -> bool:
-    """Whether Open MPI's mpirun started this process."""
-    return any(name in environ for name in OPEN_MPI)
+class OpenMpiLauncher(FileLauncher):
+    """Open MPI's mpirun."""
+
+    name = "openmpi"
+    variables = (
+        *_OPEN_MPI, *_OPEN_MPI_JOB, _DAEMON_URI,
+        *(name for pairs in _DUPLICATES for name in pairs.values()),
+    )  # fmt: skip
+    numbering_hint = "use mpirun --map-by slot"
+
+    @classmethod
+    def matches(cls, environ: Mapping[str, str]) -> bool:
+        """Returns whether any OMPI_COMM_WORLD_* variable of the topology is set."""
+        return any(name in environ for name in _OPEN_MPI)
+
+    def topology(self) -> RankTopology:
+        """Reads the topology and checks it against the duplicate variables."""
+        environ, mpirun = self.environ, "Open MPI's mpirun"
+        require_all(environ, _OPEN_MPI, mpirun)
+        topology = read_topology(environ, _OPEN_MPI)
+        for pairs in _DUPLICATES:
+            require_equal(environ, pairs, mpirun)
+        if daemon := self._daemon_namespace():
+            require_all(environ, (_DAEMON_URI, _NAMESPACE), mpirun)
+            if _job_family(environ[_NAMESPACE]) != _job_family(daemon):
+                raise UsageError(
+                    f"{_NAMESPACE}={environ[_NAMESPACE]!r} does not belong to the mpirun whose "
+                    f"daemon is {daemon!r} ({_DAEMON_URI})"
+                )
+        return topology
+
+    @staticmethod
+    def job_name(environ: Mapping[str, str]) -> str:
+        """Returns a hash of the job's PMIx identifiers."""
+        values = [environ.get(name, "") for name in _OPEN_MPI_JOB]
+        if not any(values):
+            raise _unknown_job_error(f"none of {', '.join(_OPEN_MPI_JOB)} is set")
+        return "openmpi-" + _digest(values)
+
+    def _fallback_environ(self) -> Mapping[str, str]:
+        environ, daemon = dict(self.environ), self._daemon_namespace()
+        if _JOB_ID in environ:
+            environ[_NAMESPACE] = environ[_JOB_ID]
+        elif "@" in daemon:
+            environ[_NAMESPACE] = f"{_job_family(daemon)}@1"  # Wrong only after MPI_Comm_spawn.
+        return environ
+
+    def _daemon_namespace(self) -> str:
+        return self.environ.get(_DAEMON_URI, "").partition(";")[0].rpartition(".")[0]
 
 
-def is_mpich(environ: Mapping[str, str]) -> bool:
-    """Whether mpirun of MPICH's family did. Under Slurm, srun sets PMI_RANK as well."""
-    local = "MPI_LOCALRANKID" in environ or "MPI_LOCALNRANKS" in environ
-    return local or ("SLURM_PROCID" not in environ and ("PMI_RANK" in environ))
+class MpichLauncher(FileLauncher):
+    """The mpirun of MPICH or Intel MPI, or another PMI-1 launcher such as Flux."""
+
+    name = "mpich"
+    variables = (*_MPICH, *_MPICH_JOB)
+    numbering_hint = "use mpirun -hosts h1:2,h2:2, without a -ppn or machine file that interleaves"
+
+    @classmethod
+    def matches(cls, environ: Mapping[str, str]) -> bool:
+        """Returns whether the PMI variables are set. Under Slurm, srun sets PMI_RANK too."""
+        has_local = any(name in environ for name in _MPICH[2:])
+        return has_local or ("SLURM_PROCID" not in environ and "PMI_RANK" in environ)
+
+    def topology(self) -> RankTopology:
+        """Reads the topology. Plain PMI-1 launchers do not provide the local rank and size."""
+        names = _MPICH if any(name in self.environ for name in _MPICH[2:]) else _MPICH[:2]
+        require_all(self.environ, names, "MPICH's mpirun")
+        return read_topology(self.environ, names)
+
+    @staticmethod
+    def job_name(environ: Mapping[str, str]) -> str:
+        """Returns a hash of the job id or, because MPICH has none, of mpirun's address."""
+        for name in _MPICH_JOB:
+            if environ.get(name):
+                return "mpich-" + _digest([environ[name]])
+        for _, _, argv in ancestors():  # Every rank descends from a proxy that knows the address.
+            if os.path.basename(argv[0]).startswith("hydra_"):
+                flags = [flag for flag in _HYDRA_ADDRESS_FLAGS if flag in argv[:-1]]
+                if flags:
+                    return "mpich-" + _digest([argv[argv.index(flag) + 1] for flag in flags])
+        raise _unknown_job_error("no ancestor of this process is an mpirun proxy (hydra_…)")
 
 
-def open_mpi_position(environ: Mapping[str, str]) -> Position:
-    """Raises UsageError for a missing or bad variable, or two that contradict each other."""
-    require_all(environ, OPEN_MPI, _OPEN_MPIRUN)
-    position = read_position(environ, OPEN_MPI, "openmpi", "mpirun --map-by slot does so")
-    for pairs in _AGAIN:
-        require_alike(environ, pairs, _OPEN_MPIRUN)
-    if daemon := _daemons_namespace(environ):
-        require_all(environ, (_DAEMON, _NAMESPACE), _OPEN_MPIRUN)
-        if _family(environ[_NAMESPACE]) != _family(daemon):
-            raise UsageError(
-                f"{_NAMESPACE}={environ[_NAMESPACE]!r} is no job of the mpirun whose daemon is "
-                f"{daemon!r} ({_DAEMON})"
-            )
-    return position
-
-
-def mpich_position(environ: Mapping[str, str]) -> Position:
-    """Raises UsageError for a missing or bad variable."""
-    says_hosts = any(name in environ for name in MPICH[2:])  # not so Flux, and others with PMI-1
-    given = MPICH if says_hosts else MPICH[:2]
-    require_all(environ, given, "MPICH's mpirun")
-    how = "mpirun does so unless -ppn or a machine file says otherwise (-hosts h1:2,h2:2)"
-    return read_position(environ, given, "mpich", how)
-
-
-def open_mpi_job(environ: Mapping[str, str]) -> str:
-    """A name that only this job has. Raises UsageError when the variables do not tell."""
-    words = [environ.get(name, "") for name in _OPEN_MPI_JOB]
-    if not any(words):
-        raise _no_job(f"none of {', '.join(_OPEN_MPI_JOB)} is set")
-    return "openmpi-" + _digest(words)
-
-
-def by_second_names(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables with the job as mpirun says it a second time; to find the others, no more."""
-    found = dict(environ)
-    daemon = _daemons_namespace(environ)
-    if _JOB_ID in environ:
-        found[_NAMESPACE] = environ[_JOB_ID]
-    elif "@" in daemon:
-        found[_NAMESPACE] = f"{_family(daemon)}@1"  # all but what MPI_Comm_spawn starts
-    return found
-
-
-def _daemons_namespace(environ: Mapping[str, str]) -> str:
-    """Of the daemon; nothing where mpirun tells none."""
-    return environ.get(_DAEMON, "").partition(";")[0].rpartition(".")[0]
-
-
-def _family(namespace: str) -> str:
-    """What all jobs of one mpirun have in common: "prterun-host-1@2", or a number by its bits."""
+def _job_family(namespace: str) -> str:
+    """Returns the part of "prterun-host-1@2", or of a numeric id, that one mpirun's jobs share."""
     if namespace.isdecimal() and len(namespace) < 12:
         return str(int(namespace) >> 16)
     return namespace.partition("@")[0]
 
 
-def mpich_job(environ: Mapping[str, str]) -> str:
-    """The same for MPICH, none of whose variables differs from job to job, and others with one.
-
-    All of a job's ranks are descendants of proxies, which know the port of their mpirun.
-    """
-    for name in _OTHER_JOBS:
-        if environ.get(name):
-            return "mpich-" + _digest([environ[name]])
-    for one in ancestors():
-        if os.path.basename(one.words[0]).startswith("hydra_"):
-            ends = [
-                one.words[one.words.index(end) + 1]
-                for end in _LAUNCHER_ENDS
-                if end in one.words[:-1]
-            ]
-            if ends:
-                return "mpich-" + _digest(ends)
-    raise _no_job("no process above this one is a proxy of mpirun (hydra_…)")
+def _digest(values: list[str]) -> str:
+    return hashlib.sha256("\0".join(values).encode()).hexdigest()[:32]
 
 
-def _digest(words: list[str]) -> str:
-    return hashlib.sha256("\0".join(words).encode()).hexdigest()[:32]
-
-
-def _no_job(why: str) -> UsageError:
+def _unknown_job_error(cause: str) -> UsageError:
     return UsageError(
-        f"which job of mpirun this is cannot be told: {why}. Set HORA_JOB_ID to a word that is new "
-        "for each job: mpirun -x HORA_JOB_ID=$RANDOM$RANDOM … (MPICH: -genv HORA_JOB_ID …)"
+        f"cannot identify the mpirun job: {cause}. Set HORA_JOB_ID to a unique value for each job: "
+        "mpirun -x HORA_JOB_ID=$RANDOM$RANDOM … (MPICH: -genv HORA_JOB_ID …)"
     )

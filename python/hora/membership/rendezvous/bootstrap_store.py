@@ -1,55 +1,146 @@
-"""Notices: what ranks leave for each other while they agree where to meet."""
+"""The key-value store through which ranks agree on an endpoint, and the host exchange above it."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Protocol
+import socket
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from typing import Any, TypeVar
 
-from hora.errors import UsageError
+from hora.errors import ErrorReason, UsageError
+
+_T = TypeVar("_T")
+
+# The store's keys. RANKS is used only if the launcher does not say which ranks share a host.
+ENDPOINT, HOSTS, RANKS = "meet", "host", "rank"
 
 
-class ToldError(UsageError):
-    """What another rank has said to all: nobody needs to hear it from this one."""
+class PeerReportedError(UsageError):
+    """An init failure that was already published to all ranks and need not be reported again."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, reason=ErrorReason.PEER_INIT_FAILED)
+
+
+def init_failure_message(cause: object, rank: int | None = None) -> str:
+    """Returns the message that tells other ranks why this process does not join."""
+    subject = "a process" if rank is None else f"rank {rank}"
+    return f"{subject} on {socket.gethostname()} cannot join: {cause}"
+
+
+class BootstrapStore(ABC):
+    """A store that the ranks of one job share until their rendezvous completes.
+
+    A key holds either one value (``set``, ``get``, ``wait``) or a list of records (``add_record``,
+    ``records``). Only the ``wait`` methods block. They all time out ``timeout`` seconds after
+    construction, and raise PeerReportedError as soon as any rank publishes an error. ``error`` and
+    ``clear`` may be called from any thread, the other methods from one thread.
+    """
+
+    _FIRST_POLL_S: float
+    _MAX_POLL_S: float
+
+    def __init__(self, timeout: float, local_error: Callable[[], str]) -> None:
+        """``local_error`` returns an error that only this host knows of, or ""."""
+        self._timeout = timeout
+        self._deadline = time.monotonic() + timeout
+        self._local_error = local_error
+
+    @abstractmethod
+    def set(self, key: str, value: str) -> None:
+        """Sets the value of ``key``. Only one rank may set each key."""
+
+    @abstractmethod
+    def get(self, key: str) -> str | None:
+        """Returns the value of ``key``, or None if it is unset or left over from an earlier run."""
+
+    @abstractmethod
+    def add_record(self, key: str, rank: int, record: dict[str, Any]) -> None:
+        """Adds the record of ``rank`` to the list under ``key``."""
+
+    @abstractmethod
+    def records(self, key: str) -> list[dict[str, Any]]:
+        """Returns the records added so far. Of two records of one rank, the later is current."""
+
+    @abstractmethod
+    def publish_error(self, message: str) -> None:
+        """Publishes to all ranks why one rank will not join."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Removes the values and records, but not the errors."""
+
+    @abstractmethod
+    def _published_error(self) -> str:
+        """Returns an error that any rank has published, or ""."""
+
+    @abstractmethod
+    def _timeout_error(self, pending: str) -> Exception:
+        """Returns the exception for a wait that timed out while ``pending`` was still true."""
+
+    def _on_waiting(self, pending: Callable[[], str], remaining_s: float) -> None:  # noqa: B027
+        """Called after each unsuccessful poll."""
+
+    def local_address(self) -> str:
+        """Returns the address at which rank 0 can reach this host, or "" to use the host name."""
+        return ""
+
+    def error(self) -> str:
+        """Returns a published error, or "". Forwards a local error to the other hosts."""
+        if message := self._published_error():
+            return message
+        if message := self._local_error():
+            self.publish_error(message)
+        return message
+
+    def wait(self, key: str) -> str:
+        """Waits until rank 0 has set ``key`` and returns the value."""
+        return self.wait_until(lambda: self.get(key), lambda: "rank 0 has not published an address")
+
+    def wait_until(self, poll: Callable[[], _T | None], pending: Callable[[], str]) -> _T:
+        """Returns the first result of ``poll`` that is not None. ``pending`` describes the wait."""
+        interval_s = self._FIRST_POLL_S
+        while (result := poll()) is None:
+            if message := self.error():
+                raise PeerReportedError(message)
+            remaining_s = self._deadline - time.monotonic()
+            if remaining_s <= 0:
+                raise self._timeout_error(pending())
+            self._on_waiting(pending, remaining_s)
+            time.sleep(min(interval_s, remaining_s))
+            interval_s = min(2 * interval_s, self._MAX_POLL_S)
+        return result
 
 
 @dataclass(frozen=True)
 class HostEntry:
-    """What the first rank of each host says of it."""
+    """A host, as its first rank describes it. Under the key RANKS, every rank adds one."""
 
     rank: int
     size: int
     name: str
-    address: str = ""  # at which rank 0 reaches it, where its name may mean nothing there
+    address: str = ""  # For rank 0, which may be unable to resolve the name.
 
 
-# What is told of a host, or, where no launcher says which ranks share one, of each rank.
-HOST, RANK = "host", "rank"
+def publish_host(store: BootstrapStore, entry: HostEntry, key: str = HOSTS) -> None:
+    """Adds ``entry`` to the store, with this host's address."""
+    store.add_record(key, entry.rank, asdict(replace(entry, address=store.local_address())))
 
 
-class Notices(Protocol):
-    """Where the ranks of one job leave them: in torchrun's store, or in files.
+def gather_hosts(store: BootstrapStore, size: int, key: str = HOSTS) -> list[HostEntry]:
+    """Waits until the published entries cover ``size`` ranks and returns them in rank order."""
+    hosts: list[HostEntry] = []
 
-    Each wait ends with HoraError at its deadline, and with ToldError when somebody leaves a
-    problem.
-    """
+    def poll() -> list[HostEntry] | None:
+        by_rank = {record["rank"]: HostEntry(**record) for record in store.records(key)}
+        hosts[:] = [by_rank[rank] for rank in sorted(by_rank)]
+        return hosts if sum(host.size for host in hosts) >= size else None
 
-    def add_host(self, entry: HostEntry, kind: str = HOST) -> None:
-        """Called by the first rank of each host, when there are several; or by each rank."""
+    def pending() -> str:
+        arrived = f"only {sum(host.size for host in hosts)} of {size} ranks have arrived"
+        names = ", ".join(f"{host.size} on {host.name}" for host in hosts)
+        return f"{arrived} ({names})" if names and key == HOSTS else arrived
 
-    def hosts(self, size: int, kind: str = HOST) -> list[HostEntry]:
-        """Waits until the hosts have ``size`` ranks together."""
-
-    def publish(self, words: str) -> None:
-        """Called by rank 0."""
-
-    def read(self) -> str:
-        """Called by the other ranks: waits for what rank 0 publishes."""
-
-    def leave_problem(self, text: str) -> None:
-        """Says to all why one rank will never come."""
-
-    def problem(self) -> str:
-        """What somebody has left in this way, "" when nobody has. Never waits; any thread."""
-
-    def clear(self) -> None:
-        """All have met: what was left here may go."""
+    return store.wait_until(poll, pending)

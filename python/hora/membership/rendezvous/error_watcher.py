@@ -1,4 +1,4 @@
-"""A look at the notices while the ranks meet: what somebody leaves there reaches all."""
+"""A thread that forwards errors from the bootstrap store to the ranks waiting in the engine."""
 
 from __future__ import annotations
 
@@ -10,78 +10,76 @@ import threading
 import time
 from collections.abc import Callable
 
-from hora.membership.topology import Bootstrap, tell_peers
+from hora.membership.topology import Bootstrap
 
-_LOOK_EVERY_S = 0.2
-_END_LIMIT_S = 2.0
-_LATE_S = 5.0
+_POLL_S = 0.2
+_JOIN_TIMEOUT_S = 2.0
+_BROADCAST_S = 5.0
 _LINGER_S = 1.0
 
 
-class ProblemWatch:
-    """Owns a thread, until ``close`` or the process's exit.
+class ErrorWatcher:
+    """Polls for a published error until ``close`` or exit, and broadcasts the first one.
 
-    It asks ``problem`` ("" for none, any thread) until there is one, and tells the ranks that wait
-    at ``place`` to meet, for some seconds: who comes late must hear it, too, or be turned away, to
-    find it where this thread has. For the same reason the way to ``place`` is first taken down by
-    ``withdraw``, and a process that hosts it stays for a second: somebody may be on that way.
-    Notices that fail are looked at no more.
+    ``read_error`` returns "" if there is no error; polling stops if it raises. After an error, the
+    watcher calls ``unpublish`` so that no more ranks find the endpoint, then repeats the broadcast
+    for a few seconds. A late rank either receives it or is disconnected, and then reads the error
+    from the store. For the same reason, rank 0 delays its exit by up to a second.
     """
 
     def __init__(
-        self, place: Bootstrap, problem: Callable[[], str], withdraw: Callable[[], None]
+        self, bootstrap: Bootstrap, read_error: Callable[[], str], unpublish: Callable[[], None]
     ) -> None:
-        self._place = place
-        self._problem = problem
-        self._withdraw = withdraw
-        self._told_at = 0.0
-        self._owner = os.getpid()
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="hora-notices", daemon=True)
+        self._bootstrap = bootstrap
+        self._read_error = read_error
+        self._unpublish = unpublish
+        self._error_time = 0.0
+        self._owner_pid = os.getpid()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="hora-error-watcher", daemon=True)
         self._thread.start()
         atexit.register(self._close_at_exit)
 
     def close(self) -> None:
-        """Nothing in a forked child, which has no such thread."""
+        """Stops the thread. Safe in a forked child, which has no such thread."""
         atexit.unregister(self._close_at_exit)
-        self._ended.set()
-        if os.getpid() == self._owner:
-            self._thread.join(_END_LIMIT_S)
+        self._closed.set()
+        if os.getpid() == self._owner_pid:
+            self._thread.join(_JOIN_TIMEOUT_S)
 
     def _close_at_exit(self) -> None:
-        if self._told_at and self._place.rank == 0 and os.getpid() == self._owner:
-            time.sleep(max(0.0, self._told_at + _LINGER_S - time.monotonic()))
+        if self._error_time and self._bootstrap.rank == 0 and os.getpid() == self._owner_pid:
+            time.sleep(max(0.0, self._error_time + _LINGER_S - time.monotonic()))
         self.close()
 
     def _run(self) -> None:
-        while not self._ended.is_set():
+        while not self._closed.is_set():
             try:
-                problem = self._problem()
+                message = self._read_error()
             except (OSError, RuntimeError):
                 return
-            if problem:
-                self._tell_all(problem)
+            if message:
+                self._broadcast(message)
                 return
-            self._ended.wait(_LOOK_EVERY_S)
+            self._closed.wait(_POLL_S)
 
-    def _tell_all(self, problem: str) -> None:
-        """Those who wait to meet, and those who come to do so after they have given up."""
-        self._told_at = time.monotonic()
-        deadline = self._told_at + _LATE_S
-        self._withdraw()
+    def _broadcast(self, message: str) -> None:
+        self._error_time = time.monotonic()
+        deadline = self._error_time + _BROADCAST_S
+        self._unpublish()
         while True:
-            tell_peers(self._place, -1, problem)
-            if self._ended.wait(_LOOK_EVERY_S) or time.monotonic() >= deadline:
+            self._bootstrap.broadcast_init_error(-1, message)
+            if self._closed.wait(_POLL_S) or time.monotonic() >= deadline:
                 return
-            self._hang_up()
+            self._drop_pending_connections()
 
-    def _hang_up(self) -> None:
-        """On this host, nobody but rank 0 listens, and it listens no more."""
-        if self._place.listen_fd is None:
+    def _drop_pending_connections(self) -> None:
+        """Disconnects the ranks queued on rank 0's listener, which no longer accepts them."""
+        if self._bootstrap.listen_fd is None:
             return
         with (
-            contextlib.suppress(OSError),  # nobody is there, or it is closed
-            socket.socket(fileno=os.dup(self._place.listen_fd)) as listener,
+            contextlib.suppress(OSError),  # The queue is empty, or the listener is closed.
+            socket.socket(fileno=os.dup(self._bootstrap.listen_fd)) as listener,
         ):
             listener.setblocking(False)
             while True:

@@ -1,9 +1,9 @@
-"""Notices for the ranks that the same process of a launcher started on this host.
+"""Shares init errors among the ranks that one launcher process has started on this host.
 
-A rank whose variables lead it to another job, store or folder has no way to those who wait for it,
-but it has their parent: slurmstepd, a daemon of mpirun, torchrun. Notices named after that process
-lie in a folder of this host. Where it may have started other jobs as well, there are none: a rank
-that waits for long is better than a healthy job that hears of somebody else's trouble.
+A rank with wrong variables looks for the wrong job, store or directory and cannot reach the ranks
+that wait for it. It still shares their parent: slurmstepd, an mpirun daemon or torchrun. This store
+is named after that parent and kept in a local directory. It is disabled if the parent may have
+started several jobs, because a long wait is better than failing a healthy job.
 """
 
 from __future__ import annotations
@@ -11,123 +11,94 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from hora.errors import UsageError
-from hora.membership.rendezvous.file_store import FOLDER, NoticeFiles, this_machine, when_started
+from hora.membership.processes import ancestors, machine_id, start_ticks
+from hora.membership.rendezvous.file_store import RENDEZVOUS_DIR, FileStore
 
-_MOST_ANCESTORS = 16
-_ROOT = "/tmp"  # of this host alone, unlike home directories
-# Each process of such a name has the ranks of one job, or of one step, below it.
-_DAEMONS = (
+_ROOT = "/tmp"  # Local to the host, unlike home directories.
+# A process with one of these names runs the ranks of exactly one job or job step.
+_SINGLE_JOB_DAEMONS = (
     "slurmstepd", "orted", "mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.openmpi", "orterun",
     "prterun",
 )  # fmt: skip
-_PROXIES = "hydra_"
-_OF_SEVERAL_JOBS = ("prte", "prted")  # may stay from job to job
+_PERSISTENT_DAEMONS = ("prte", "prted")  # These may serve several jobs.
 _TORCHRUN = ("torchrun", "torch.distributed.run", "torch.distributed.launch")
 
 
-class LocalNotices:
-    """What those ranks leave for each other, whatever they were told.
+class LocalErrorStore:
+    """An error store for the children of one launcher process. Thread-safe.
 
-    ``parent`` is the process id of the launcher's process. 0: there are no such ranks. Where the
-    folder cannot be used, nobody is told, and nothing is raised. Any thread.
+    If its directory is unusable, the store does nothing and raises nothing.
     """
 
-    def __init__(self, parent: int, start: str = "0") -> None:
-        """``start`` tells apart the times that one launcher started its ranks."""
-        self._notices: NoticeFiles | None = None
-        if parent <= 1:
+    def __init__(self, parent_pid: int, attempt: str = "0") -> None:
+        """A ``parent_pid`` of 0 disables the store. ``attempt`` distinguishes restarts."""
+        self._files: FileStore | None = None
+        if parent_pid <= 1:
             return
         with contextlib.suppress(UsageError, OSError):
-            words = f"{this_machine()}/{parent}/{when_started(parent)}/{start}"
-            name = f"local-{hashlib.sha256(words.encode()).hexdigest()[:32]}"
-            self._notices = NoticeFiles(name, {FOLDER: f"{_ROOT}/hora-{os.geteuid()}"}, 0)
+            parent = f"{machine_id()}/{parent_pid}/{start_ticks(parent_pid)}/{attempt}"
+            name = f"local-{hashlib.sha256(parent.encode()).hexdigest()[:32]}"
+            self._files = FileStore(name, {RENDEZVOUS_DIR: f"{_ROOT}/hora-{os.geteuid()}"}, 0)
 
     @classmethod
-    def of_daemon(cls) -> LocalNotices:
-        """Those below the nearest process of srun or mpirun."""
-        for one in ancestors():
-            if one.name in _OF_SEVERAL_JOBS:
+    def for_daemon(cls) -> LocalErrorStore:
+        """Returns the store of the nearest srun or mpirun daemon among the ancestors."""
+        for process in ancestors():
+            if process.name in _PERSISTENT_DAEMONS:
                 break
-            if one.name in _DAEMONS or one.name.startswith(_PROXIES):
-                return cls(one.pid)
+            if process.name in _SINGLE_JOB_DAEMONS or process.name.startswith("hydra_"):
+                return cls(process.pid)
         return cls(0)
 
     @classmethod
-    def of_torchrun(cls, start: str) -> LocalNotices:
-        """Its children; not those of others that call torch's ``elastic_launch``, again and again.
+    def for_torchrun(cls, attempt: str) -> LocalErrorStore:
+        """Returns the store of the parent, if that is torchrun itself.
 
-        ``start`` as for the constructor.
+        Any other program that calls torch's ``elastic_launch`` may start several jobs.
         """
         parent = next(ancestors(), None)
-        return cls(parent.pid if parent and _is_torchrun(parent.words) else 0, start)
+        return cls(parent.pid if parent and _is_torchrun(parent.argv) else 0, attempt)
 
-    def check(self, ours: str) -> None:
-        """Raises UsageError when another of them, who still waits, said something else here."""
-        theirs = ours
+    def check_same_job(self, job: str) -> None:
+        """Raises UsageError if a sibling rank that is still waiting passed a different ``job``."""
+        first = job
         with contextlib.suppress(UsageError, OSError):
-            theirs = self._notices.first_words(ours) if self._notices else ours
-        if theirs != ours:
+            first = self._files.set_default("first", job) if self._files else job
+        if first != job:
             raise UsageError(
-                f"this rank was told {ours}; but another rank of this host, which the same process "
-                f"started, was told {theirs}: all must be told the same"
+                f"rendezvous mismatch: this rank uses {job}, but another rank that the same "
+                f"launcher started on this host uses {first}. All ranks must use the same values"
             )
 
-    def leave_problem(self, text: str) -> None:
-        """As of ``Notices``."""
+    def publish_error(self, message: str) -> None:
+        """Publishes why this rank will not join."""
         with contextlib.suppress(UsageError, OSError):
-            if self._notices:
-                self._notices.leave_problem(text)
+            if self._files:
+                self._files.publish_error(message)
 
-    def problem(self) -> str:
-        """As of ``Notices``."""
+    def error(self) -> str:
+        """Returns a published error, or ""."""
         with contextlib.suppress(UsageError, OSError):
-            if self._notices:
-                return self._notices.problem()
+            if self._files:
+                return self._files.error()
         return ""
 
     def clear(self) -> None:
-        """As of ``Notices``."""
-        if self._notices:
-            self._notices.clear()
+        """Removes what ``check_same_job`` has written."""
+        if self._files:
+            self._files.clear()
 
 
-def _is_torchrun(words: Sequence[str]) -> bool:
-    """Whether this command line is torchrun's, run by its name or as Python's script or module."""
-    for number, word in enumerate(words):
-        if os.path.basename(word) == _TORCHRUN[0]:
+def _is_torchrun(argv: Sequence[str]) -> bool:
+    """Returns whether ``argv`` runs torchrun: directly, as a Python script, or with ``-m``."""
+    for index, argument in enumerate(argv):
+        if os.path.basename(argument) == _TORCHRUN[0]:
             return True
-        if word == "-m":
-            return any(module in _TORCHRUN for module in words[number + 1 : number + 2])
-        if number and not word.startswith("-"):
-            return False  # another script
+        if argument == "-m":
+            return any(module in _TORCHRUN for module in argv[index + 1 : index + 2])
+        if index and not argument.startswith("-"):
+            return False  # Another script.
     return False
-
-
-class Ancestor(NamedTuple):
-    """``name`` is the kernel's, of 15 characters; ``words`` the command line."""
-
-    pid: int
-    name: str
-    words: tuple[str, ...]
-
-
-def ancestors() -> Iterator[Ancestor]:
-    """From the parent upwards, without the first process of all; ends where /proc tells no more."""
-    pid = os.getppid()
-    for _ in range(_MOST_ANCESTORS):
-        if pid <= 1:
-            return
-        process = Path("/proc") / str(pid)
-        try:
-            line = (process / "cmdline").read_bytes().decode(errors="replace")
-            name = (process / "comm").read_text().rstrip("\n")
-            status = (process / "stat").read_text()
-        except OSError:
-            return
-        yield Ancestor(pid, name, tuple(line.split("\0")))
-        pid = int(status.rpartition(")")[2].split()[1])

@@ -1,7 +1,7 @@
-"""How ranks agree where to meet when no launcher told them: rank 0 decides, the others read it.
+"""Rendezvous for launchers that provide no endpoint: rank 0 opens one and publishes it.
 
-On one host rank 0 listens on a Unix socket; over several hosts its process has the store. Notices
-(in torchrun's store, or in files) carry the words between the ranks.
+On one host, the endpoint is a Unix socket of rank 0. On several hosts, it is a store server in
+rank 0's process. A ``BootstrapStore`` carries the address and the job key to the other ranks.
 """
 
 from __future__ import annotations
@@ -16,264 +16,241 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from hora.errors import HoraError, UsageError
-from hora.membership.rendezvous.bootstrap_store import RANK, HostEntry, Notices, ToldError
-from hora.membership.rendezvous.error_watcher import ProblemWatch
-from hora.membership.rendezvous.file_store import this_machine
-from hora.membership.rendezvous.local_error_store import LocalNotices
+from hora.membership.processes import machine_id
+from hora.membership.rendezvous.bootstrap_store import (
+    ENDPOINT,
+    RANKS,
+    BootstrapStore,
+    HostEntry,
+    PeerReportedError,
+    gather_hosts,
+    init_failure_message,
+    publish_host,
+)
+from hora.membership.rendezvous.error_watcher import ErrorWatcher
+from hora.membership.rendezvous.local_error_store import LocalErrorStore
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
     LOOPBACK,
     StoreHost,
     choose_address,
-    endpoint,
     configured_interfaces,
+    endpoint,
     needs_store,
     resolve,
 )
-from hora.membership.topology import Bootstrap, HostLayout, Position, protect_key, open_listener
+from hora.membership.topology import Bootstrap, HostLayout, RankTopology, open_listener, protect_key
 
 _LINGER_S = 1.0
-_JOB_CHECK = b"hora job check"
 
 
-class Kept:
-    """What a rank keeps: the notices until all have met, and the store, if it has it, for ever."""
+@dataclass
+class Rendezvous:
+    """One rank's side of the rendezvous.
 
-    def __init__(
-        self, notices: Notices, local: LocalNotices, store: StoreHost | None, watch: ProblemWatch
-    ) -> None:
-        self._notices = notices
-        self._local_notices = local
-        self._store = store
-        self._watch = watch
+    Owns the bootstrap store until ``on_complete`` and, on rank 0, the store server until ``close``.
 
-    def leave_problem(self, text: str) -> None:
-        """For ranks that come late, and find nobody where the others met."""
-        self._notices.leave_problem(text)
+    Attributes:
+        launcher: The value for ``Bootstrap.launcher``.
+        numbering_hint: The remedy to suggest if the ranks are not numbered host by host.
+    """
 
-    def problem(self) -> str:
-        """What some rank has left in this way; raises what ``Notices`` raise."""
-        return self._notices.problem()
+    store: BootstrapStore
+    environ: Mapping[str, str] = field(repr=False)
+    launcher: str
+    numbering_hint: str
+    local_errors: LocalErrorStore = field(default_factory=lambda: LocalErrorStore(0))
+    _server: StoreHost | None = field(default=None, init=False)
+    _listen_fd: int | None = field(default=None, init=False)
+    _watcher: ErrorWatcher | None = field(default=None, init=False)
 
-    def have_met(self) -> None:
-        """Takes down what was only there for the meeting."""
-        self._watch.close()
-        self._notices.clear()
-        self._local_notices.clear()
+    def run(self, topology: RankTopology, key: bytes | None = None) -> Bootstrap:
+        """Completes the partial ``topology`` and returns it with the endpoint and the job key.
+
+        ``key`` is a job key that all ranks already have; HORA_SECRET_FILE overrides it. Without
+        either, rank 0 generates a key and publishes it in the store.
+
+        Raises UsageError on every rank if the ranks are not numbered host by host or one of them
+        cannot join, and the store's timeout error if a rank does not arrive.
+        """
+        topology = find_local_ranks(topology, self.store)
+        with self.publishing_errors(topology.rank):
+            if path := self.environ.get(SECRET_FILE):
+                key = bytes.fromhex(read_secret(Path(path)).key)
+        if not topology.is_single_host and topology.local_rank == 0:
+            entry = HostEntry(topology.rank, topology.local_size, socket.gethostname())
+            publish_host(self.store, entry)
+        if topology.rank == 0:
+            job = self._open_endpoint(topology, key)
+            self.store.set(ENDPOINT, json.dumps(job))
+        else:
+            job = _parse_job(self.store.wait(ENDPOINT))
+            if message := self.store.error():  # Rank 0 may have closed the endpoint again.
+                raise PeerReportedError(message)
+        with self.publishing_errors(topology.rank):
+            bootstrap = self._make_bootstrap(topology, job, key)
+        # The ranks now wait in the engine and no longer read the store. Rank 0 watches it for all
+        # of them; the others watch only the errors of their own host.
+        read_error = self.store.error if topology.rank == 0 else self.local_errors.error
+        self._watcher = ErrorWatcher(bootstrap, read_error, self.store.clear)
+        return bootstrap
+
+    def on_complete(self) -> None:
+        """Stops watching for errors and clears the stores. Call it after all ranks have joined."""
+        if self._watcher:
+            self._watcher.close()
+        self.store.clear()
+        self.local_errors.clear()
 
     def close(self) -> None:
-        """The group is over."""
-        if self._store:
-            self._store.close()
+        """Stops the store server. Call it after the group has shut down."""
+        if self._server:
+            self._server.close()
 
+    @contextlib.contextmanager
+    def publishing_errors(self, rank: int) -> Iterator[None]:
+        """Publishes a UsageError of the enclosed block to all ranks, and re-raises it."""
+        try:
+            yield
+        except UsageError as error:
+            with contextlib.suppress(OSError, RuntimeError):  # Then the other ranks time out.
+                self.store.publish_error(init_failure_message(error, rank))
+            raise
 
-def this_network() -> str:
-    """What ranks must share to meet on a socket of their host and to read each other's memory."""
-    return f"{this_machine()}/{os.stat('/proc/self/ns/net').st_ino}"
-
-
-def find_host(position: Position, notices: Notices) -> Position:
-    """The same with this rank's place on its host, where the launcher has not told it."""
-    if position.local_size:
-        return position
-    here = this_network()
-    notices.add_host(HostEntry(position.rank, 1, here), RANK)
-    found = notices.hosts(position.size, RANK)
-    together = sorted(other.rank for other in found if other.name == here)
-    return replace(position, local_rank=together.index(position.rank), local_size=len(together))
-
-
-def meet(
-    position: Position,
-    notices: Notices,
-    local: LocalNotices,
-    environ: Mapping[str, str],
-    key: bytes | None = None,
-) -> tuple[Bootstrap, Kept]:
-    """Returns this rank's bootstrap and what has to live as long as the job.
-
-    ``key``: of ranks that have one already; a file's goes before it. Then the notices hold none.
-
-    Raises UsageError on every rank when the ranks are not numbered host by host, or one of them
-    finds that it cannot join; HoraError when the others do not come before their deadline.
-    """
-    with _telling(notices, position):
-        if position.problem:
-            raise UsageError(position.problem)
-        key = _given_key(environ) or key
-    return _meet(position, notices, local, environ, key)
-
-
-def _meet(
-    position: Position,
-    notices: Notices,
-    local: LocalNotices,
-    environ: Mapping[str, str],
-    key: bytes | None,
-) -> tuple[Bootstrap, Kept]:
-    if not position.is_on_one_host and position.local_rank == 0:
-        notices.add_host(HostEntry(position.rank, position.local_size, socket.gethostname()))
-    store: StoreHost | None = None
-    listen_fd = None
-    if position.rank == 0:
-        words, listen_fd, store = _decide(position, notices, environ, key)
-        if problem := words.get("problem"):
-            notices.leave_problem(problem)
-            time.sleep(_LINGER_S)  # they may end with this process, and the others look rarely
-            raise ToldError(problem)
-        notices.publish(json.dumps(words))
-    else:
-        words = _parse(notices.read())
-        if left := notices.problem():  # then rank 0 may be where it says no more
-            raise ToldError(left)
-    with _telling(notices, position):
-        found = _bootstrap(position, words, key, listen_fd, environ)
-    # The others may have gone on to where it says by now, and look at the notices no more. One rank
-    # does so for all; but only those of a host know what is left to them alone.
-    look = notices.problem if position.rank == 0 else local.problem
-    return found, Kept(notices, local, store, ProblemWatch(found, look, notices.clear))
-
-
-@contextlib.contextmanager
-def _telling(notices: Notices, position: Position) -> Iterator[None]:
-    """Whatever this rank finds wrong with itself, all others hear of."""
-    try:
-        yield
-    except UsageError as error:
-        where = f"rank {position.rank} on {socket.gethostname()}"
-        with contextlib.suppress(OSError, RuntimeError):  # then they wait in vain
-            notices.leave_problem(f"{where} cannot join: {error}")
-        raise
-
-
-def _given_key(environ: Mapping[str, str]) -> bytes | None:
-    path = environ.get(SECRET_FILE)
-    return bytes.fromhex(read_secret(Path(path)).key) if path else None
-
-
-def _check_of(key: bytes) -> str:
-    """Tells keys apart, and nothing of them."""
-    return hmac.new(key, _JOB_CHECK, hashlib.sha256).hexdigest()[:16]
-
-
-def _decide(
-    position: Position, notices: Notices, environ: Mapping[str, str], key: bytes | None
-) -> tuple[dict[str, Any], int | None, StoreHost | None]:
-    """What rank 0 tells the others, its listening socket, and the store."""
-    drawn = secrets.token_bytes(32)
-    job_id = secrets.token_hex(8)
-    words: dict[str, Any] = {"job_id": job_id, "name": "", "store": ""}
-    words["check"] = _check_of(key or drawn)
-    if key is None:
-        words["key"] = drawn.hex()
-    hosts = [HostEntry(0, position.size, LOOPBACK)]
-    if position.is_on_one_host and not needs_store(environ):
-        words["sizes"] = [position.size]
-        words["name"], listener = open_listener(position.size)
-        return words, listener.detach(), None
-    if not position.is_on_one_host:
-        hosts = sorted(notices.hosts(position.size), key=lambda host: host.rank)
-    words["sizes"] = [host.size for host in hosts]
-    if problem := _numbering_problem(position, hosts):
-        return {"problem": problem}, None, None
-    try:
-        store = open_store(hosts[-1].address or hosts[-1].name, job_id, key or drawn, environ)
-    except HoraError as error:
-        return {"problem": f"rank 0 cannot open the job's store: {error}"}, None, None
-    words["store"] = store.address
-    if key is None and position.launcher == "torchrun" and not position.is_on_one_host:
-        print(
-            "hora: the job's key travels through torchrun's store, which everybody who reaches "
-            f"MASTER_PORT can read; {SECRET_FILE} on all hosts names a file with one of your own",
-            file=sys.stderr, flush=True,
-        )  # fmt: skip
-    where = f"{position.size} ranks on {len(hosts)} hosts" if len(hosts) > 1 else "one host"
-    if position.launcher != "c10d":  # a script may make many groups
-        print(f"hora: {where}; the store listens on {store.address}", file=sys.stderr, flush=True)
-    return words, None, store
-
-
-def _numbering_problem(position: Position, hosts: list[HostEntry]) -> str:
-    """Why these hosts cannot form a job; "" when they can."""
-    first = 0
-    for host in hosts:
-        if host.rank != first:
-            found = ", ".join(f"{one.name} from rank {one.rank}: {one.size}" for one in hosts)
-            return (
-                f"ranks must be numbered host by host, all of one host before the next ({found}): "
-                f"{position.how_by_host}"
+    def _open_endpoint(self, topology: RankTopology, key: bytes | None) -> dict[str, Any]:
+        """Opens the listener or the store server on rank 0. Returns the job description."""
+        job: dict[str, Any] = {"job_id": secrets.token_hex(8), "name": "", "store": ""}
+        if key is None:
+            key = secrets.token_bytes(32)
+            job["key"] = key.hex()
+        job["check"] = _fingerprint(key)
+        hosts = [HostEntry(0, topology.size, LOOPBACK)]
+        if not topology.is_single_host:
+            hosts = gather_hosts(self.store, topology.size)
+        job["sizes"] = [host.size for host in hosts]
+        if topology.is_single_host and not needs_store(self.environ):
+            job["name"], listener = open_listener(topology.size)
+            self._listen_fd = listener.detach()
+            return job
+        if any(host.rank != sum(job["sizes"][:index]) for index, host in enumerate(hosts)):
+            layout = ", ".join(
+                f"{host.name} has {host.size} from rank {host.rank}" for host in hosts
             )
-        first += host.size
-    return ""
+            raise self._abort(
+                f"ranks must be numbered host by host ({layout}): {self.numbering_hint}"
+            )
+        try:
+            peer = hosts[-1].address or hosts[-1].name
+            self._server = open_store(peer, job["job_id"], key, self.environ)
+        except HoraError as error:
+            raise self._abort(f"rank 0 cannot open the job's store: {error}") from None
+        job["store"] = self._server.address
+        if "key" in job and self.launcher == "torchrun" and not topology.is_single_host:
+            print(
+                "hora: the job key is sent through torchrun's store, where anyone who can reach "
+                f"MASTER_PORT can read it; set {SECRET_FILE} on all hosts to use your own key",
+                file=sys.stderr, flush=True,
+            )  # fmt: skip
+        if self.launcher != "c10d":  # A script may create many groups.
+            where = f"{topology.size} ranks on {len(hosts)} hosts" if len(hosts) > 1 else "one host"
+            print(
+                f"hora: {where}; the store listens on {job['store']}", file=sys.stderr, flush=True
+            )
+        return job
+
+    def _abort(self, message: str) -> PeerReportedError:
+        """Publishes an error of the whole job and returns the exception to raise."""
+        self.store.publish_error(message)
+        time.sleep(_LINGER_S)  # The store may exit with this process, before the others poll it.
+        return PeerReportedError(message)
+
+    def _make_bootstrap(
+        self, topology: RankTopology, job: Mapping[str, Any], key: bytes | None
+    ) -> Bootstrap:
+        """Validates rank 0's job description against this rank's key and topology."""
+        key = self._verified_key(job, key)
+        layout = HostLayout(tuple(job["sizes"]))
+        if layout.size != topology.size:
+            raise UsageError(
+                f"world size mismatch: rank {topology.rank} was started as one of {topology.size} "
+                f"ranks, rank 0 as one of {layout.size}. All ranks must use the same size"
+            )
+        expected = layout.place(topology.rank)
+        if (expected.local_rank, expected.local_size) != (topology.local_rank, topology.local_size):
+            raise UsageError(
+                f"ranks must be numbered host by host: rank {topology.rank} is local rank "
+                f"{topology.local_rank} of {topology.local_size}, but should be "
+                f"{expected.local_rank} of {expected.local_size}: {self.numbering_hint}"
+            )
+        return Bootstrap(
+            *expected.as_tuple(), rendezvous=job["name"], key=protect_key(key),
+            listen_fd=self._listen_fd, launcher=self.launcher, job_id=job["job_id"],
+            store=job["store"], interfaces=configured_interfaces(self.environ) if job["store"] else (),
+        )  # fmt: skip
+
+    def _verified_key(self, job: Mapping[str, Any], key: bytes | None) -> bytes:
+        if key is None:
+            try:
+                key = bytes.fromhex(job["key"])
+            except (KeyError, ValueError, TypeError):
+                key = b""
+        if len(key) != 32:
+            raise UsageError(
+                f"rank 0 has a job key from {SECRET_FILE} or horarun, but this rank has none: set "
+                f"{SECRET_FILE} on all ranks"
+            )
+        if not hmac.compare_digest(_fingerprint(key), job["check"]):
+            path = self.environ.get(SECRET_FILE)
+            source = "horarun" if path is None else f"{SECRET_FILE}={path}"
+            raise UsageError(
+                f"job key mismatch: the key from {source} differs from rank 0's. Set {SECRET_FILE} "
+                "to the same file, or a copy of it, on all hosts"
+            )
+        return key
 
 
-def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> Any:
-    """The store, on the address from which this host speaks to ``peer``, or the one asked for."""
+def host_identity() -> str:
+    """Returns an id that is equal for ranks that can share Unix sockets and memory."""
+    return f"{machine_id()}/{os.stat('/proc/self/ns/net').st_ino}"
+
+
+def find_local_ranks(topology: RankTopology, store: BootstrapStore) -> RankTopology:
+    """Fills in ``local_rank`` and ``local_size`` if the launcher has not provided them."""
+    if topology.local_size:
+        return topology
+    identity = host_identity()
+    publish_host(store, HostEntry(topology.rank, 1, identity), RANKS)
+    entries = gather_hosts(store, topology.size, RANKS)
+    local = [entry.rank for entry in entries if entry.name == identity]
+    return replace(topology, local_rank=local.index(topology.rank), local_size=len(local))
+
+
+def open_store(peer: str, job_id: str, key: bytes, environ: Mapping[str, str]) -> StoreHost:
+    """Starts the store server on the configured interface, or else on the route to ``peer``."""
     interfaces = configured_interfaces(environ)
-    towards = "127.0.0.1" if interfaces else resolve(peer)
-    address = choose_address(interfaces, towards)
+    address = choose_address(interfaces, LOOPBACK if interfaces else resolve(peer))
     return StoreHost(endpoint(address, 0), job_id, key.hex())
 
 
-def _parse(text: str) -> dict[str, Any]:
+def _fingerprint(key: bytes) -> str:
+    """Returns a value that distinguishes keys without revealing them."""
+    return hmac.new(key, b"hora job check", hashlib.sha256).hexdigest()[:16]
+
+
+def _parse_job(text: str) -> dict[str, Any]:
     try:
-        words = json.loads(text)
-        is_sound = all(
-            isinstance(words[name], str) for name in ("job_id", "name", "store", "check")
-        ) and all(type(size) is int and size > 0 for size in words["sizes"])
+        job = json.loads(text)
+        is_valid = all(
+            isinstance(job[name], str) for name in ("job_id", "name", "store", "check")
+        ) and all(type(size) is int and size > 0 for size in job["sizes"])
     except (ValueError, KeyError, TypeError, RecursionError):
-        is_sound = False
-    if not is_sound:
-        raise UsageError("what rank 0 says is not understood: has it the same version of hora?")
-    return dict(words)
-
-
-def _bootstrap(
-    position: Position,
-    words: Mapping[str, Any],
-    key: bytes | None,
-    listen_fd: int | None,
-    environ: Mapping[str, str],
-) -> Bootstrap:
-    if key is None:
-        try:
-            key = bytes.fromhex(words["key"])
-        except (KeyError, ValueError, TypeError):
-            key = b""
-    if len(key) != 32:
-        raise UsageError(
-            f"rank 0 tells no key, as it has one from {SECRET_FILE} or horarun, but this rank has "
-            f"none: set {SECRET_FILE} on all ranks"
-        )
-    if not hmac.compare_digest(_check_of(key), words["check"]):
-        who = f"{SECRET_FILE}={environ[SECRET_FILE]}" if SECRET_FILE in environ else "horarun's job"
-        raise UsageError(
-            f"{who} holds another key here than rank 0 has: set {SECRET_FILE} to the same file, or "
-            "a copy of it, on all hosts"
-        )
-    placement = HostLayout(tuple(words["sizes"]))
-    if placement.size != position.size:
-        raise UsageError(
-            f"rank {position.rank} was started as one of {position.size} ranks, rank 0 as one of "
-            f"{placement.size}: all must be told the same number"
-        )
-    place = placement.place(position.rank)
-    if (place.local_rank, place.local_size) != (position.local_rank, position.local_size):
-        raise UsageError(
-            f"rank {position.rank} is number {position.local_rank} of {position.local_size} on its "
-            f"host, but would be {place.local_rank} of {place.local_size} if ranks were numbered "
-            f"host by host, as they must: {position.how_by_host}"
-        )
-    numbers = asdict(place)
-    del numbers["host"]
-    return Bootstrap(
-        **numbers, rendezvous=words["name"], key=protect_key(key), listen_fd=listen_fd,
-        launcher=position.launcher, job_id=words["job_id"], store=words["store"],
-        interfaces=configured_interfaces(environ) if words["store"] else (),
-    )  # fmt: skip
+        is_valid = False
+    if not is_valid:
+        raise UsageError("invalid rendezvous data from rank 0: use one hora version on all ranks")
+    return dict(job)

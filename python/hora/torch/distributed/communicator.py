@@ -16,10 +16,9 @@ from typing import Any, ClassVar
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
 from hora.exit_hooks import describe, uncaught, when_main_thread_ends
-from hora.membership.launchers.torchrun import TorchNotices
-from hora.membership.rendezvous.local_error_store import LocalNotices
-from hora.membership.rendezvous.rendezvous import find_host, meet
-from hora.membership.topology import Bootstrap, Position, alone, protect_key
+from hora.membership.rendezvous.rendezvous import Rendezvous
+from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
 
 __all__ = ["Communicator", "GroupSpec", "derive_key"]
 
@@ -66,14 +65,14 @@ class Communicator:
         """Blocks until all ranks have joined. Raises a ``HoraError`` that names missing ranks."""
         self._pid = os.getpid()
         self._spec = spec
-        place, resources = _rendezvous(spec)
+        bootstrap, rendezvous = _rendezvous(spec)
         self.number = _core.join_group(
-            _core.Topology(*place.numbers), *place.meeting, spec.timeout_s
+            _core.Topology(*bootstrap.as_tuple()), *bootstrap.rendezvous_args(), spec.timeout_s
         )
-        self.is_on_one_host = place.local_size == place.size
-        if resources is not None:
-            resources.have_met()
-        self._resources = resources
+        self.is_on_one_host = bootstrap.is_single_host
+        if rendezvous is not None:
+            rendezvous.on_complete()
+        self._rendezvous = rendezvous
         self._active.add(self)
 
     def apply_timeout(self) -> None:
@@ -85,8 +84,8 @@ class Communicator:
         if self in self._active and os.getpid() == self._pid:
             self._active.discard(self)
             _core.leave_group(self.number)
-            if self._resources is not None:
-                self._resources.close()
+            if self._rendezvous is not None:
+                self._rendezvous.close()
 
     def abort(self, reason: str) -> None:
         """Fails the group on all ranks with an error that quotes ``reason``."""
@@ -98,16 +97,15 @@ class Communicator:
         self.leave()
 
 
-def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Any]:
+def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
     if spec.size == 1:
-        return alone("c10d"), None
-    position = Position(spec.rank, spec.size, 0, 0, "c10d", _RANK_ORDER_HINT)
+        return single_rank_bootstrap("c10d"), None
     environ = _environ(spec)
     try:
-        bootstrap_store = TorchNotices(spec.store, environ, spec.timeout_s)
-        position = find_host(position, bootstrap_store)
+        store = TorchStore(spec.store, environ, spec.timeout_s)
+        rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
         key = None if spec.key is None else bytes(spec.key)
-        return meet(position, bootstrap_store, LocalNotices(0), environ, key)
+        return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
     except HoraError:
         raise
     except RuntimeError as error:

@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import DebugLevel, get_debug_level
 
-from hora.membership.detect import place_under_horarun
+from hora.membership.detect import session
 from hora.torch.distributed.backend import backend_class
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec, derive_key
@@ -53,7 +53,7 @@ def _needs_torch_group(group: Any) -> bool:
 
 def _group_key(options: Any) -> memoryview | None:
     """Derives the group's key from the job key; None unless one horarun started all ranks."""
-    launcher_info = place_under_horarun()
+    launcher_info = session.horarun_assignment()
     size = dist.get_world_size() if dist.is_initialized() else options.group_size
     if launcher_info is None or launcher_info.size != size:  # the world may include other processes
         return None

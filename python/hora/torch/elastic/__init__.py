@@ -29,9 +29,14 @@ from hora.elastic import run
 from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
-from hora.torch.elastic.replication import adopt_replicas, replicate_state, match_state_to_rank
+from hora.torch.elastic.replication import adopt_replicas, match_state_to_rank, replicate_state
 from hora.torch.elastic.shards import Shards
-from hora.torch.elastic.shared_snapshot import SharedSnapshot, StateKey, restore_tensors, extract_tensors
+from hora.torch.elastic.shared_snapshot import (
+    SharedSnapshot,
+    StateKey,
+    extract_tensors,
+    restore_tensors,
+)
 from hora.torch.elastic.snapshot import Snapshot
 from hora.torch.objects import allgather_object, broadcast_object
 from hora.torch.operations.allreduces import Max, allreduce_
@@ -89,7 +94,7 @@ class State:
         """
         self._commits += 1
         self.save()
-        detect.have_committed()
+        detect.session.report_commit()
         self.check_host_updates()
 
     def check_host_updates(self) -> None:
@@ -97,7 +102,7 @@ class State:
         if not detect.is_elastic():
             return
         digest = self._digest()
-        flags = torch.tensor([detect.is_awaited(), digest, -digest], device="cpu")
+        flags = torch.tensor([detect.session.has_waiting_workers(), digest, -digest], device="cpu")
         is_awaited, highest, lowest = allreduce_(
             flags, op=Max, name="hora.elastic.awaited"
         ).tolist()
@@ -197,7 +202,9 @@ class TorchState(ObjectState):
             setattr(self, name, value)
         self._opaque: set[str] = set()  # the names of values that a snapshot cannot encode
         self._opaque_copies: dict[int, dict[str, Any]] = {}  # their copies, by snapshot number
-        memory = [] if TorchState._checkpoint_memory_in_use else detect.lasting_memory()
+        memory = (
+            [] if TorchState._checkpoint_memory_in_use else detect.session.checkpoint_memory_fds()
+        )
         self._snapshot = Snapshot(*memory[:1])
         self._shared_snapshot = SharedSnapshot(memory[1:]) if memory[1:] else None
         self._is_collective = False  # all ranks save the same commit and then synchronize
@@ -331,7 +338,9 @@ class TorchState(ObjectState):
             if key is None:
                 return data
             assert self._shared_snapshot
-            complete: dict[str, Any] | None = restore_tensors(data, StateKey(*key), self._shared_snapshot)
+            complete: dict[str, Any] | None = restore_tensors(
+                data, StateKey(*key), self._shared_snapshot
+            )
             if complete is not None:
                 return complete
             self._snapshot.undo()
