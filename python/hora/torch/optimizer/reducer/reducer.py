@@ -96,6 +96,7 @@ class GradientReducer:
         self._active = active
         self._allocate = allocate
         self._listener = None if listener is None else _weak_callback(listener)
+        self._all_direct = listener is None  # the collector may submit every gradient itself
         self.weight: float | None = None
         self._without_view: list[ParameterState] = []  # whose gradient views are not allocated yet
         self._states: list[ParameterState] = []
@@ -172,7 +173,9 @@ class GradientReducer:
             self._encoding.for_parameter(name, parameter),
         )
         is_direct = state.encoding.is_plain and self._listener is None and self.weight is None
-        self._collector.add(parameter, is_direct and not race_check.ENABLED)
+        is_direct &= not race_check.ENABLED
+        self._collector.add(parameter, is_direct)
+        self._all_direct &= is_direct
         if self._is_named:
             self._collector.set_key(state.index, self._key(state))
         self._states.append(state)
@@ -217,6 +220,7 @@ class GradientReducer:
                 by_codec.setdefault(state.encoding.codec, []).append(state)
             added += map(GradientGroup, by_codec.values())
         for group in added:
+            self._all_direct = False
             for state in group.states:
                 self._collector.set_direct(state.index, False)
         self._groups += added
@@ -308,7 +312,7 @@ class GradientReducer:
         self.assign_names()
         if self._without_view:
             self.allocate_views()
-        if not (self._listener or self._groups or self._overrun) and collector.reduce_all():
+        if self._all_direct and not self._overrun and collector.reduce_all():
             return
         try:
             self._submit_all()
@@ -409,6 +413,7 @@ class GradientReducer:
 
     def _disable_direct_path(self) -> None:
         """Routes all gradients through Python from now on."""
+        self._all_direct = False
         for state in self._states:
             self._collector.set_direct(state.index, False)
         self._update_overlap()
