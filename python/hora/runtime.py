@@ -143,7 +143,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         if not _is_peer_loss(error, bootstrap.generation):
             raise
         if isinstance(error, WaitTimeoutError) and error.unreachable_rank is not None:
-            # It evicts one of us.
+            # horarun evicts one.
             session.send_to_launcher(PeerUnreachable(error.unreachable_rank))
         raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
     publish_topology(topology)
@@ -154,7 +154,7 @@ def _join(comm: Iterable[int] | Any) -> None:
 
 
 def _is_peer_loss(error: HoraError, generation: int) -> bool:
-    """Returns whether ``error`` means that a peer has exited or is missing from a new generation."""
+    """Returns whether ``error`` means that a peer exited or is missing from a new generation."""
     if error.reason is ErrorReason.PEER_INIT_FAILED and is_elastic():
         return True
     if isinstance(error, UsageError):

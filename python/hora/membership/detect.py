@@ -135,7 +135,7 @@ class Session:
     def checkpoint_memory_fds(self) -> list[int]:
         """Returns new descriptors of the memory that horarun keeps after this process exits.
 
-        The first is private to this rank; the others are shared by the host. Empty if there is none.
+        The first is private to this rank; the others are shared by the host. May be empty.
         """
         with self._lock:
             is_forked = self._launchers and all(key[0] != os.getpid() for key in self._launchers)
@@ -150,7 +150,7 @@ class Session:
             return False
 
     def raise_if_peer_lost(self) -> None:
-        """Raises PeerFailedError if a rank of the forming generation of an elastic job has exited."""
+        """Raises PeerFailedError if a peer in an elastic job has exited during the rendezvous."""
         for launcher in self._horarun() if is_elastic() else ():
             if peer := launcher.exited_peer():
                 reason = ErrorReason.PEER_EXITED

@@ -444,7 +444,7 @@ def test_key_mismatch_is_reported_to_peers(tmp_path):
         first = detect({**common, "HORA_SECRET_FILE": str(keys[0])}, timeout=5)
         other = {**common, **OTHER[False], "HORA_SECRET_FILE": str(keys[1])}
         with pytest.raises(
-            UsageError, match="the key from HORA_SECRET_FILE=.* differs from rank 0's"
+            UsageError, match=r"the key from HORA_SECRET_FILE=.* differs from rank 0's"
         ):
             detect(other, timeout=5)
         deadline = time.monotonic() + 20

@@ -72,9 +72,10 @@ def end_with(core, departure, monkeypatch):
     def send_to_launcher(message):
         if isinstance(message, departure.SecondaryFailure):
             told.extend(message.ranks or [-1])
+        else:
+            told.append(f"code {message.exit_code}")
 
     monkeypatch.setattr(departure.session, "send_to_launcher", send_to_launcher)
-    monkeypatch.setattr(departure.bootstrap, "has_failed", lambda code: told.append(f"code {code}"))
 
     def end(error):
         monkeypatch.setattr(departure, "uncaught", lambda: error)

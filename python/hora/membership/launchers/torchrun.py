@@ -85,8 +85,8 @@ class TorchrunLauncher(Launcher):
             nodes = parse_int(NUM_NODES, environ.get(NUM_NODES, "1"), 1, MAX_SIZE)
             if nodes > topology.size:
                 raise UsageError(
-                    f"WORLD_SIZE={topology.size} with {NUM_NODES}={nodes}: torchrun starts at least "
-                    "one rank on each node"
+                    f"WORLD_SIZE={topology.size} with {NUM_NODES}={nodes}: torchrun starts at "
+                    "least one rank on each node"
                 )
             if topology.size == 1:
                 return single_rank_bootstrap(self.name)

@@ -92,7 +92,7 @@ class FileStore(BootstrapStore):
         return list(records.values())
 
     def publish_error(self, message: str) -> None:
-        """Writes a file that is valid for a minute. Jobs that start later on this host ignore it."""
+        """Writes a file that is valid for a minute. Later jobs on this host ignore it."""
         path = self._path(f"problem-{secrets.token_hex(8)}")
         _write(path, {"words": message, "at": time.clock_gettime(time.CLOCK_BOOTTIME)})
 

@@ -191,7 +191,8 @@ class Rendezvous:
         return Bootstrap(
             *expected.as_tuple(), rendezvous=job["name"], key=protect_key(key),
             listen_fd=self._listen_fd, launcher=self.launcher, job_id=job["job_id"],
-            store=job["store"], interfaces=configured_interfaces(self.environ) if job["store"] else (),
+            store=job["store"],
+            interfaces=configured_interfaces(self.environ) if job["store"] else (),
         )  # fmt: skip
 
     def _verified_key(self, job: Mapping[str, Any], key: bytes | None) -> bytes:
