@@ -48,11 +48,15 @@ def test_gradients(core, hvd, case):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_gradients_of_gradients(hvd, case):
+def test_second_derivatives(hvd, case):
+    # Each operation scales by its gradient g, so sum(op(x)^2) has both derivatives 2 g^2 at x = 1.
+    call, gradient = CASES[case]
+    expected = torch.full((3, 2), 2.0 * gradient**2)
     x = leaf(3, 2)
-    (first,) = torch.autograd.grad(CASES[case][0](hvd, x).square().sum(), x, create_graph=True)
+    (first,) = torch.autograd.grad(call(hvd, x).square().sum(), x, create_graph=True)
     (second,) = torch.autograd.grad(first.sum(), x)
-    assert second.shape == x.shape
+    assert torch.equal(first, expected)
+    assert torch.equal(second, expected)
 
 
 @pytest.mark.parametrize("case", CASES)
