@@ -9,12 +9,12 @@ import pytest
 
 
 def pytest_collection_finish():
-    gc.freeze()  # what was imported stays: no collection needs to look at it again
+    gc.freeze()  # later collections can skip the imported modules
 
 
 @pytest.fixture
 def core():
-    """A fake engine in place of ``hora._core``; every other rank submits what this one does."""
+    """A fake ``hora._core`` in which every other rank submits the same values as this one."""
     from fake_core import FakeCore
 
     return FakeCore()
@@ -22,12 +22,12 @@ def core():
 
 @pytest.fixture
 def hvd(core):
-    """``hora.torch``, freshly imported over the fake engine and initialised."""
+    """``hora.torch``, freshly imported on top of the fake engine and initialized."""
     from fake_core import hora_over
 
     with hora_over(core) as module:
         module.init()
-        # It would be a call of its own; tests on several ranks look at what it does.
+        # Parameter verification would add an engine call. The parallel tests cover it.
         optimizers = import_module("hora.torch.optimizer.distributed_optimizer")
         optimizers.verify_same_parameters = lambda *_: None
         yield module

@@ -1,8 +1,7 @@
-"""GPU tensors where there is no GPU: the engine's plugin over simulated devices, and what Python
-takes for tensors on them.
+"""Simulated GPUs for tests: the engine's CUDA plugin on fake devices, and matching tensor classes.
 
-The memory of a simulated device is that of a CPU tensor; what its streams do to it happens on
-threads, in order. ``hold`` keeps a stream from going on, so that a test sees who waits for what.
+Device memory is CPU tensor memory, and each stream is a thread that runs its work in order.
+``hold`` pauses a stream, so that a test can observe what waits for it.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ _DTYPES = {  # DLPack's code and bits
 }  # fmt: skip
 
 
-# Memory of tensors that are gone. As with PyTorch's allocator, nobody gets it before the stream is
-# past what it had when they went.
+# Memory of released tensors. As with PyTorch's allocator, it is not reused until the stream has
+# finished the work that was pending at the release.
 _dropped: list[torch.Tensor] = []
 
 
@@ -36,7 +35,7 @@ def _free_in_order(owner: object, values: torch.Tensor) -> None:
 
 
 def plugin_folder() -> Path | None:
-    """Where the simulated hora_cuda.so was built; None: nowhere."""
+    """Returns the directory of the simulated hora_cuda.so, or None if it was not built."""
     named = os.environ.get("HORA_SIMULATED_CUDA")
     built = [_ROOT / "build" / preset / "tests/cpp/simulated" for preset in ("release", "dev")]
     for folder in [Path(named)] if named else built:
@@ -46,17 +45,17 @@ def plugin_folder() -> Path | None:
 
 
 def fake_nccl() -> Path | None:
-    """A library with NCCL's functions for these devices, built beside the plugin."""
+    """Returns the path of the fake NCCL library, or None if it was not built."""
     folder = plugin_folder()
     library = None if folder is None else folder.parent / "libfake_nccl.so"
     return library if library is not None and library.exists() else None
 
 
 class Gpu:
-    """The devices of the plugin, and which stream of each this process works on."""
+    """The plugin's simulated devices and this process's current stream on each."""
 
     def __init__(self, folder: Path) -> None:
-        # For a fake NCCL, too, which finds the streams' functions in the process.
+        # RTLD_GLOBAL lets the fake NCCL find the stream functions.
         library = ctypes.CDLL(str(folder / "hora_cuda.so"), mode=os.RTLD_GLOBAL)
         library.simulated_stream.restype = ctypes.c_void_p
         library.simulated_stream.argtypes = [ctypes.c_int]
@@ -69,66 +68,66 @@ class Gpu:
         library.simulated_limit_memory.argtypes = [ctypes.c_size_t]
         self._library = library
         self._current: dict[int, int] = {}
-        self.asked = 0  # how often for the current stream
+        self.asked = 0  # number of queries for the current stream
         self.allocated: list[tuple[int, int, int]] = []  # device, bytes, stream
         self.recorded: list[object] = []
-        self.is_staged = True  # the engine works through the host's memory
+        self.is_staged = True  # whether the engine stages through host memory
 
     def new_stream(self, device: int = 0) -> int:
-        """Another stream of the device; lives as long as the process."""
+        """Creates a stream that lives as long as the process."""
         return int(self._library.simulated_stream(device))
 
     def use(self, stream: int, device: int = 0) -> int:
-        """Makes the stream the current one; returns the one before."""
+        """Makes ``stream`` current and returns the previous stream."""
         before = self.current(device)
         self._current[device] = stream
         return before
 
     def current(self, device: int = 0) -> int:
-        """What torch.cuda.current_stream would tell."""
+        """Returns the current stream, like torch.cuda.current_stream."""
         self.asked += 1
         if device not in self._current:
             self._current[device] = self.new_stream(device)
         return self._current[device]
 
     def hold(self, stream: int) -> None:
-        """The stream does nothing from now on."""
+        """Pauses the stream."""
         self._library.simulated_hold(stream)
 
     def release(self, stream: int) -> None:
-        """It goes on."""
+        """Resumes the stream."""
         self._library.simulated_release(stream)
 
     @contextlib.contextmanager
     def capture(self, device: int = 0) -> Iterator[None]:
-        """The current stream is captured; what it gets has to be a valid graph."""
+        """Captures the current stream and asserts that the result is a valid graph."""
         stream = self.current(device)
         self._library.simulated_begin_capture(stream)
         try:
             yield
         finally:
             valid = self._library.simulated_end_capture(stream)
-        assert valid, "something forbidden was done while the stream was captured"
+        assert valid, "an illegal call invalidated the stream capture"
 
     def synchronize(self, device: int = 0) -> None:
-        """Waits until the device is past all that the current stream has got."""
+        """Waits until the current stream has finished all of its work."""
         dropped = len(_dropped)
         assert self._library.simulated_synchronize(self.current(device), device)
         del _dropped[:dropped]
 
     def allocations(self) -> int:
-        """Pieces of device memory that the engine has."""
+        """Returns the number of live device allocations of the engine."""
         return int(self._library.simulated_allocations())
 
     def limit_memory(self, nbytes: int) -> None:
-        """No piece of device memory of more bytes can be had."""
+        """Makes device allocations of more than ``nbytes`` fail."""
         self._library.simulated_limit_memory(nbytes)
 
     def lose_after(self, calls: int) -> None:
-        """Every call from that one on fails as on a lost device; 0: none."""
+        """Makes the n-th next call and all later ones fail as on a lost device. 0 disables this."""
         self._library.simulated_lose_after(calls)
 
-    # --- what hora.torch does on a real GPU ---
+    # --- Stand-ins for the CUDA callbacks of hora.torch ---
 
     def allocate(self, device: int, nbytes: int, stream: int) -> GpuTensor:
         self.allocated.append((device, nbytes, stream))
@@ -139,7 +138,7 @@ class Gpu:
 
 
 class GpuTensor:
-    """What the engine reads by attributes, as of torch.Tensor before PyTorch 2.11."""
+    """A tensor that the engine reads by attributes, like torch.Tensor before PyTorch 2.11."""
 
     layout = torch.strided
     requires_grad = False
@@ -194,7 +193,7 @@ class _ExchangeApi(ctypes.Structure):
 
 
 def exchange_api(read: Callable[..., int], stream: Callable[..., int]) -> tuple[object, object]:
-    """A capsule of DLPack's functions, as classes of tensors have; and what must live as long."""
+    """Returns a DLPack exchange API capsule, and an object that must outlive it."""
     api = _ExchangeApi(1, 3, None, None, None, None, _Read(read), _Stream(stream))
     make = ctypes.pythonapi.PyCapsule_New
     make.restype = ctypes.py_object
@@ -203,7 +202,7 @@ def exchange_api(read: Callable[..., int], stream: Callable[..., int]) -> tuple[
 
 
 def _capsule(gpu: Gpu) -> tuple[object, object]:
-    """DLPack's functions for tensors with ``values`` and ``device``; and what must live as long."""
+    """Returns ``exchange_api`` for tensors with ``values`` and ``device`` attributes."""
     dims: dict[tuple[int, ...], ctypes.Array[ctypes.c_int64]] = {}
 
     def array(numbers: tuple[int, ...]) -> object:
@@ -229,7 +228,7 @@ def _capsule(gpu: Gpu) -> tuple[object, object]:
 
 
 def plain_class(gpu: Gpu) -> type[GpuTensor]:
-    """A class of tensors that the engine reads as those of PyTorch, by DLPack's C exchange API."""
+    """Returns a tensor class that the engine reads through DLPack's C exchange API."""
     capsule, api = _capsule(gpu)
 
     class PlainGpuTensor(GpuTensor):
@@ -245,8 +244,10 @@ def plain_class(gpu: Gpu) -> type[GpuTensor]:
 
 
 def torch_class(gpu: Gpu) -> type[torch.Tensor]:
-    """A subclass of torch.Tensor that is on "cuda": its operations wait for the stream and compute
-    on the CPU. Without gradients, for which PyTorch wants a driver."""
+    """Returns a torch.Tensor subclass on "cuda" that waits for the stream and computes on the CPU.
+
+    It does not support gradients, for which PyTorch requires a driver.
+    """
     capsule, api = _capsule(gpu)
 
     class TorchGpuTensor(torch.Tensor):

@@ -1,4 +1,4 @@
-"""What a typed training script may rely on: checked by ``mypy --strict``, never run."""
+"""The types that a training script may rely on. Checked by ``mypy --strict``, never run."""
 
 from __future__ import annotations
 

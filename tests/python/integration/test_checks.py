@@ -1,4 +1,4 @@
-"""HORA_CHECK_TENSORS: a script that touches a tensor under way is told so, and goes on."""
+"""HORA_CHECK_TENSORS: modifying a tensor in flight raises an error, and the job continues."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import pytest
 
 pytestmark = pytest.mark.unhurried
 
-# What rank 1 does while the sum of x is under way, and what it is told.
+# What rank 1 does while the allreduce of x is in flight, and the expected error.
 MISTAKES = {
-    "x.resize_(1 << 22)": "allreduce 'x' on rank 1: its tensor was resized or got other memory",
-    "x.set_(torch.ones(1 << 20))": "was resized or got other memory",
-    "x.untyped_storage().resize_(0)": "was resized or got other memory",
-    "x.numpy()[5] = 7": "allreduce 'x' on rank 1: its tensor was changed meanwhile",
+    "x.resize_(1 << 22)": "allreduce 'x' on rank 1: its tensor was resized or reallocated",
+    "x.set_(torch.ones(1 << 20))": "was resized or reallocated",
+    "x.untyped_storage().resize_(0)": "was resized or reallocated",
+    "x.numpy()[5] = 7": "allreduce 'x' on rank 1: its tensor was modified during the operation",
     "hvd.allgather_async(x[9:], name='y')": "shares memory with allreduce 'x'",
 }
 PROGRAM = """
 import json, sys, warnings
 import hora.torch as hvd, torch
 hvd.init()
-told = {}
+errors = {}
 for mistake in sys.argv[1:]:
     x = torch.ones(1 << 20)
     handle = hvd.allreduce_async_(x, name="x", op=hvd.Sum)
@@ -30,7 +30,7 @@ for mistake in sys.argv[1:]:
         try:
             exec(line)
         except hvd.UsageError as error:
-            told[mistake] = str(error)
+            errors[mistake] = str(error)
 hvd.broadcast_parameters({"a": (x := torch.full((9,), hvd.rank())), "tied": x.detach()}, 1)
 handle = hvd.allreduce_async_(x, op=hvd.Sum)
 while not hvd.poll(handle):
@@ -47,24 +47,24 @@ with warnings.catch_warnings(record=True) as caught:
     optimizer.step()
 assert model.weight.grad.tolist() == [[3.0, torch.inf]]
 if hvd.rank() == 1:
-    print(json.dumps(told | {"warnings": [str(one.message) for one in caught]}))
+    print(json.dumps(errors | {"warnings": [str(w.message) for w in caught]}))
 else:
-    assert not told and not caught
+    assert not errors and not caught
 """
 
 
 @pytest.fixture(scope="module")
-def told():
+def errors():
     horarun = sys.executable, "-m", "hora.launch", "-np", "2", "--no-prefix"
-    words = *horarun, "-x", "HORA_CHECK_TENSORS=1", sys.executable, "-c", PROGRAM, *MISTAKES
-    return json.loads(subprocess.check_output(words, timeout=300))
+    argv = *horarun, "-x", "HORA_CHECK_TENSORS=1", sys.executable, "-c", PROGRAM, *MISTAKES
+    return json.loads(subprocess.check_output(argv, timeout=300))
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_named(told, mistake):
-    assert MISTAKES[mistake] in told[mistake]
+def test_modifying_a_tensor_in_flight_is_reported(errors, mistake):
+    assert MISTAKES[mistake] in errors[mistake]
 
 
-def test_an_infinity_is_named_with_rank_tensor_and_index(told):
-    (warning,) = told["warnings"]
-    assert warning.endswith("weight': rank 1 brings inf at index [0, 1]")
+def test_infinity_warning_names_rank_tensor_and_index(errors):
+    (warning,) = errors["warnings"]
+    assert warning.endswith("weight': rank 1 contributes inf at index [0, 1]")

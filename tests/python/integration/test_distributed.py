@@ -21,7 +21,7 @@ LAUNCHERS = {
     "horarun": (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable),
     "three ranks": (sys.executable, "-m", "hora.launch", "-np", "3", sys.executable),
 }
-_BEGIN = """
+_PREAMBLE = """
 import os, sys
 import torch
 import torch.distributed as dist
@@ -31,12 +31,12 @@ rank = dist.get_rank()
 _SUM = """
 values = torch.full((3,), rank + 1.0)
 dist.all_reduce(values)
-os.write(1, f"{rank} of {dist.get_world_size()}: {values[0]:g}\\n".encode())  # at once
+os.write(1, f"{rank} of {dist.get_world_size()}: {values[0]:g}\\n".encode())  # one write
 """
 
 
 def run(launcher, tmp_path, text, **environ):
-    (tmp_path / "script.py").write_text(_BEGIN + text)
+    (tmp_path / "script.py").write_text(_PREAMBLE + text)
     return subprocess.run(
         [*LAUNCHERS[launcher], str(tmp_path / "script.py")],
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environ,
@@ -45,8 +45,8 @@ def run(launcher, tmp_path, text, **environ):
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
-def test_the_name_is_enough(tmp_path, launcher):
-    """Also where the group is left by the end of the script."""
+def test_backend_works_without_importing_hora(tmp_path, launcher):
+    """The script also exits without calling destroy_process_group."""
     done = run(launcher, tmp_path, _SUM)
     assert done.returncode == 0, done.stderr
     assert sorted(re.findall(r"\d of 2: 3", done.stdout)) == ["0 of 2: 3", "1 of 2: 3"]
@@ -54,7 +54,7 @@ def test_the_name_is_enough(tmp_path, launcher):
 
 
 @pytest.mark.parametrize("launcher", ["torchrun", "horarun"])
-def test_the_store_holds_a_key_only_where_ranks_have_none(tmp_path, launcher):
+def test_store_holds_a_key_only_without_a_job_key(tmp_path, launcher):
     text = """
 dist.destroy_process_group()
 where = {"init_method": f"file://{sys.argv[0]}.store", "rank": rank, "world_size": 2}
@@ -68,7 +68,7 @@ if rank == 0:
     assert ('"key": "' in done.stdout) == (launcher == "torchrun")
 
 
-def test_a_rank_that_fails_is_named(tmp_path):
+def test_peers_receive_the_exception_of_a_failed_rank(tmp_path):
     text = """
 dist.barrier()
 if rank == 1:
@@ -76,14 +76,16 @@ if rank == 1:
 try:
     dist.all_reduce(torch.ones(1))
 except RuntimeError as error:
-    print("told:", error, flush=True)
+    print("error:", error, flush=True)
 """
     done = run("horarun", tmp_path, text)
     assert done.returncode == 1
-    assert re.search(r"told: .*rank 1 .*ValueError: no data on this rank", done.stdout), done.stdout
+    assert re.search(r"error: .*rank 1 .*ValueError: no data on this rank", done.stdout), (
+        done.stdout
+    )
 
 
-def test_a_rank_that_dies_is_named_by_its_number_in_the_job(tmp_path):
+def test_dead_rank_is_reported_by_global_rank(tmp_path):
     text = """
 import signal
 last = dist.new_group([1, 2])
@@ -92,27 +94,27 @@ if rank == 2:
 try:
     dist.all_reduce(torch.ones(1), group=last if rank == 1 else None)
 except RuntimeError as error:
-    print("told:", error, flush=True)
+    print("error:", error, flush=True)
 """
     done = run("three ranks", tmp_path, text)
     assert done.returncode == 128 + 9
-    assert len(re.findall(r"told: rank 2 \(pid \d+\) died", done.stdout)) == 2, done.stdout
+    assert len(re.findall(r"error: rank 2 \(pid \d+\) died", done.stdout)) == 2, done.stdout
 
 
-def test_ranks_of_two_hosts(tmp_path):
+def test_allreduce_across_two_hosts(tmp_path):
     if why_impossible():
         pytest.skip(why_impossible())
     script = tmp_path / "script.py"
-    script.write_text(_BEGIN + _SUM)
+    script.write_text(_PREAMBLE + _SUM)
     with Hosts(2, tmp_path, names_resolve=False) as two:
-        words = (
+        argv = (
             *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--master-port", "29500",
             "--master-addr", two.address("h1"), "--node-rank",
         )  # fmt: skip
         env = {"OMP_NUM_THREADS": "1"}
-        second = two.start("h2", [*words, "1", str(script)], env)
+        second = two.start("h2", [*argv, "1", str(script)], env)
         try:
-            code, out, err = two.run("h1", [*words, "0", str(script)], DEADLINE_S, env)
+            code, out, err = two.run("h1", [*argv, "0", str(script)], DEADLINE_S, env)
             second_out, second_err = second.communicate(timeout=DEADLINE_S)
         finally:
             second.kill()

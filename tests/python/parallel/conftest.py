@@ -1,4 +1,4 @@
-"""Every rank runs the same tests in the same order:
+"""Fixtures of the parallel tests. Every rank runs the same tests in the same order:
 
 horarun -np 2 python -m pytest tests/python/parallel
 """
@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 def pytest_addoption(parser):
     choices = ("cpu", "cuda")
-    parser.addoption("--device", default="cpu", choices=choices, help="where tensors are")
-    parser.addoption("--slow", action="store_true", help="also tests that take many seconds")
+    parser.addoption("--device", default="cpu", choices=choices, help="device of the test tensors")
+    parser.addoption("--slow", action="store_true", help="also run the slow tests")
 
 
 def device_of(config):
@@ -26,8 +26,8 @@ def device_of(config):
 
 @pytest.fixture(scope="session")
 def group(pytestconfig):
-    """``hora.torch``, initialised once for all tests."""
-    # A test that fails on one rank leaves the others waiting for it: not for the default 300 s.
+    """``hora.torch``, initialized once for all tests."""
+    # A test that fails on one rank leaves the others waiting. Shorten the default of 300 s.
     os.environ.setdefault("HORA_STALL_ABORT_SECONDS", "30")
     torch.set_num_threads(1)
     import hora.torch as hvd
@@ -46,17 +46,17 @@ def hvd(group):
 
 @pytest.fixture(scope="module")
 def world(group, tmp_path_factory):
-    """The same ranks as the default group of ``torch.distributed``."""
+    """Initializes the default group of ``torch.distributed`` with the same ranks."""
     folder = group.broadcast_object(str(tmp_path_factory.mktemp("store")), 0)
-    where = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
-    dist.init_process_group("hora", init_method=f"file://{folder}/file", **where)
+    options = {"rank": group.rank(), "world_size": group.size(), "timeout": timedelta(seconds=60)}
+    dist.init_process_group("hora", init_method=f"file://{folder}/file", **options)
     yield
     dist.destroy_process_group()
 
 
 @pytest.fixture(scope="module")
 def servers(group, tmp_path_factory):
-    """Three parameter servers, which rank 0 has as threads."""
+    """Three parameter servers that run as threads of rank 0."""
     from hora import _core
     from hora.membership.secret_file import read_secret
 
@@ -80,7 +80,7 @@ def servers(group, tmp_path_factory):
 
 @pytest.fixture(scope="module", params=["staged", "nccl"])
 def devices(group, request):
-    """The group anew, with simulated devices: one that all ranks share, or one for each."""
+    """Restarts the group with simulated GPUs: one shared by all ranks, or one per rank."""
     from hora import _core
     from hora.torch.operations import profiling
 
@@ -97,7 +97,7 @@ def devices(group, request):
             pytest.skip("no fake NCCL: build the C++ tests (make build)")
         settings |= {
             "HORA_NCCL_LIBRARY": str(nccl),
-            "HORA_NCCL_ALONE": "1",  # a single rank calls it as well
+            "HORA_NCCL_ALONE": "1",  # use NCCL even with one rank
             "SIMULATED_BOARD": f" of {group.rank()}",
         }
     os.environ.update(settings)
@@ -107,12 +107,12 @@ def devices(group, request):
     group.init()
     _core.set_device_calls(calls.current, calls.allocate, calls.record)
     _core.set_tensor_types(simulated_gpu.plain_class(calls), torch.Tensor, torch.nn.Parameter)
-    of_torch = group.Handle, torch.empty_like
+    torch_types = group.Handle, torch.empty_like
     profiler = profiling.profiling, profiling.profiled
-    _core.set_torch_calls(*of_torch, lambda tensors: None, *profiler)  # they have no versions
+    _core.set_torch_calls(*torch_types, lambda tensors: None, *profiler)  # no version counters
     yield calls
     _core.set_tensor_types(torch.Tensor, torch.nn.Parameter)
-    _core.set_torch_calls(*of_torch, torch.autograd.graph.increment_version, *profiler)
+    _core.set_torch_calls(*torch_types, torch.autograd.graph.increment_version, *profiler)
     group.shutdown()
     for name in settings:
         del os.environ[name]
@@ -127,8 +127,8 @@ def gpu(devices):
 
 
 @pytest.fixture(autouse=True)
-def in_step(group):
-    """Brings the ranks together after each test, so that one cannot disturb the next."""
+def barrier_after_test(group):
+    """Synchronizes the ranks after each test, so that it cannot disturb the next one."""
     yield
     group.barrier()
 
@@ -143,19 +143,19 @@ def pytest_collection_modifyitems(config, items):
         if only and device_of(config) != "cpu":
             item.add_marker(pytest.mark.skip(reason=f"on the CPU only: {only.args[0]}"))
         if item.get_closest_marker("ranks"):
-            item.fixturenames.insert(0, "enough_ranks")  # before others make sets of ranks
+            item.fixturenames.insert(0, "enough_ranks")  # before fixtures that add process sets
 
 
 def pytest_configure(config):
     if device_of(config) == "cuda":
         if not torch.cuda.is_available():
             raise pytest.UsageError("--device=cuda: PyTorch finds no GPU")
-        torch.set_default_device("cuda")  # of what tests make without saying where: nearly all
+        torch.set_default_device("cuda")  # nearly all test tensors use the default device
     config.addinivalue_line("markers", "cpu_only(reason): not with --device=cuda")
     config.addinivalue_line("markers", "slow: only with --slow")
     config.addinivalue_line("markers", "ranks(n): needs at least n ranks")
-    config.addinivalue_line("markers", "any_backend: the same whatever moves the bytes")
-    config.addinivalue_line("markers", "any_size: two ranks show all that more or fewer would")
+    config.addinivalue_line("markers", "any_backend: does not depend on the collective backend")
+    config.addinivalue_line("markers", "any_size: running with two ranks is sufficient")
 
 
 @pytest.fixture

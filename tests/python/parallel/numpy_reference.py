@@ -1,8 +1,8 @@
-"""What every operation must give, in NumPy, one rank's operand after the other.
+"""NumPy reference implementations of the collectives.
 
-The rules are those of ``csrc/hora/kernels/reduce/reduce.h``: operands are combined in rank order, 16-bit
-and 8-bit floats in float32 and rounded once, integers exactly before a mean or a scale and wrapping
-around otherwise.
+The rules are those of ``csrc/hora/kernels/reduce/reduce.h``. Operands are combined in rank order.
+16-bit and 8-bit floats accumulate in float32 and are rounded once. Integers are exact before an
+average or a scale, and otherwise wrap around.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _TO_INTEGER = np.frompyfunc(int, 1, 1)
 
 
 def bits(tensor: torch.Tensor) -> np.ndarray:
-    """The tensor's memory in row-major order, for comparisons that forgive nothing."""
+    """Returns the tensor's bytes in row-major order, for bitwise comparisons."""
     flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
     flat.copy_(tensor.detach().reshape(-1))
     return flat.view(torch.uint8).numpy()
@@ -29,7 +29,7 @@ def bits(tensor: torch.Tensor) -> np.ndarray:
 def reduce(
     tensors: list[torch.Tensor], op: str, prescale: float = 1.0, postscale: float = 1.0
 ) -> torch.Tensor:
-    """``tensors`` by rank, all of one shape and dtype, combined."""
+    """Reduces ``tensors``, one per rank, all of the same shape and dtype."""
     dtype = tensors[0].dtype
     if dtype is torch.bool:
         either = op in ("Sum", "Max")
@@ -76,7 +76,7 @@ def _reduced_integers(
 ) -> torch.Tensor:
     dtype = tensors[0].numpy().dtype
     limits = np.iinfo(dtype)
-    # In which sums are exact; of 64 bits, only Python's own numbers are.
+    # A type in which sums are exact. For 64 bits, only Python integers are.
     wide = np.dtype(object) if limits.bits == 64 else np.dtype(np.int64)
 
     def scaled(x: np.ndarray, factor: float) -> np.ndarray:
@@ -104,17 +104,17 @@ def _reduced_integers(
     return torch.from_numpy(result.astype(dtype).reshape(tensors[0].shape))
 
 
-def rows_of_rank(rows: int, place: int, size: int) -> slice:
-    """What the rank in that place receives of a reducescatter: the first ones get one row more."""
-    least, more = divmod(rows, size)
-    first = place * least + min(place, more)
-    return slice(first, first + least + (place < more))
+def rows_of_rank(rows: int, rank: int, size: int) -> slice:
+    """Returns the rows that a rank receives from a reducescatter; the first ranks get one more."""
+    base, remainder = divmod(rows, size)
+    first = rank * base + min(rank, remainder)
+    return slice(first, first + base + (rank < remainder))
 
 
-def alltoall(tensors: list[torch.Tensor], splits: list[list[int]], place: int) -> torch.Tensor:
-    """``splits[s][d]`` rows go from place s to place d."""
+def alltoall(tensors: list[torch.Tensor], splits: list[list[int]], rank: int) -> torch.Tensor:
+    """Returns the output of ``rank``. Rank s sends ``splits[s][d]`` rows to rank d."""
     parts = []
     for tensor, rows in zip(tensors, splits, strict=True):
-        first = sum(rows[:place])
-        parts.append(tensor[first : first + rows[place]])
+        first = sum(rows[:rank])
+        parts.append(tensor[first : first + rows[rank]])
     return torch.cat(parts)

@@ -1,6 +1,6 @@
-"""Random operations: what hypothesis draws, and how a rank plays its part in them.
+"""Hypothesis strategies for random operations, and one rank's execution of such an operation.
 
-A case is plain data, so that rank 0 can draw (and shrink) it and send it to all others.
+A case is plain data, so that rank 0 can generate and shrink it and send it to the other ranks.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ COMPLEX = ["complex64", "complex128"]
 OPS = ["Average", "Sum", "Min", "Max", "Product"]
 REDUCTIONS = ["allreduce", "allreduce_", "reducescatter", "grouped_allreduce",
               "grouped_allreduce_", "grouped_reducescatter"]  # fmt: skip
-MOVES = ["allgather", "grouped_allgather", "broadcast", "broadcast_", "alltoall"]
+DATA_MOVEMENT = ["allgather", "grouped_allgather", "broadcast", "broadcast_", "alltoall"]
 
 
 @st.composite
 def operations(draw: st.DrawFn, size: int, sets: list[list[int]]) -> Case:
-    """One operation on one process set."""
+    """Generates one operation on one process set."""
     ranks = draw(st.sampled_from(sets))
     members = len(ranks)
-    kind = draw(st.sampled_from(REDUCTIONS + MOVES))
+    kind = draw(st.sampled_from(REDUCTIONS + DATA_MOVEMENT))
     scatters = kind.endswith("reducescatter")
     reduces = kind in REDUCTIONS
     dtypes = [*INTEGERS, *FLOATS, *EIGHT_BITS, *COMPLEX, "bool"]
@@ -41,7 +41,7 @@ def operations(draw: st.DrawFn, size: int, sets: list[list[int]]) -> Case:
         dims = draw(st.lists(st.integers(0, 4), min_size=0, max_size=2))
         rows = draw(st.one_of(st.integers(0, 6), st.sampled_from([64, 257, 3000])))
         if not needs_rows and draw(st.booleans()):
-            rows = None  # as few as no dimension at all
+            rows = None  # allows 0-dim tensors
         layout = draw(st.sampled_from(["dense", "dense", "transposed", "strided"]))
         dtype = draw(st.sampled_from(dtypes))
         tensors.append({"rows": rows, "dims": dims, "dtype": dtype, "layout": layout})
@@ -60,7 +60,7 @@ def operations(draw: st.DrawFn, size: int, sets: list[list[int]]) -> Case:
     if kind in ("allgather", "grouped_allgather"):
         case["own_rows"] = draw(
             st.lists(st.integers(0, 5), min_size=members, max_size=members)
-        )  # on top of the common ones
+        )  # in addition to the common rows
     if kind.startswith("broadcast"):
         case["root"] = draw(st.sampled_from(ranks))
     if kind == "alltoall":
@@ -75,15 +75,15 @@ def operations(draw: st.DrawFn, size: int, sets: list[list[int]]) -> Case:
 
 @st.composite
 def cases(draw: st.DrawFn, size: int, sets: list[list[int]]) -> list[Case]:
-    """Operations that are open at the same time, and the order in which each rank submits them."""
+    """Generates concurrent operations and the order in which each rank submits them."""
     drawn = draw(st.lists(operations(size, sets), min_size=1, max_size=5))
     order = st.permutations(range(len(drawn)))
-    return [{"operation": each, "place": [draw(order) for _ in range(size)] if not i else None}
+    return [{"operation": each, "orders": [draw(order) for _ in range(size)] if not i else None}
             for i, each in enumerate(drawn)]  # fmt: skip
 
 
-def _filled(spec: Case, rows: int | None, seed: list[int]) -> torch.Tensor:
-    """Values of every kind that the dtype has, the same wherever they are made."""
+def _random_tensor(spec: Case, rows: int | None, seed: list[int]) -> torch.Tensor:
+    """Returns values from the dtype's whole range, the same on every rank for a given seed."""
     random = np.random.default_rng(seed)
     shape = tuple(spec["dims"]) if rows is None else (rows, *spec["dims"])
     dtype = getattr(torch, spec["dtype"])
@@ -103,41 +103,41 @@ def _filled(spec: Case, rows: int | None, seed: list[int]) -> torch.Tensor:
     return torch.from_numpy(np.asarray(values)).to(torch.float32).to(dtype)
 
 
-def _laid_out(tensor: torch.Tensor, layout: str) -> torch.Tensor:
-    """The same values in memory that is not row-major."""
+def _with_layout(tensor: torch.Tensor, layout: str) -> torch.Tensor:
+    """Returns the same values in the given memory layout."""
     if layout == "transposed" and tensor.dim() > 1:
         return tensor.transpose(0, -1).contiguous().transpose(0, -1)
     if layout == "strided" and tensor.dim() > 0:
-        room = torch.zeros((tensor.shape[0] * 2, *tensor.shape[1:]), dtype=tensor.dtype)
-        room[::2] = tensor
-        return room[::2]
+        padded = torch.zeros((tensor.shape[0] * 2, *tensor.shape[1:]), dtype=tensor.dtype)
+        padded[::2] = tensor
+        return padded[::2]
     return tensor
 
 
-class Part:
-    """One rank's part in one operation: start it, finish it, compare."""
+class RankOperation:
+    """One rank's side of an operation: starts it, waits for it, and checks the result."""
 
     def __init__(self, hvd: Any, sets: dict[tuple[int, ...], Any], case: Case, name: str) -> None:
         self.hvd, self.case, self.name = hvd, case, name
         self.ranks = case["ranks"]
-        self.place = self.ranks.index(hvd.rank())
+        self.index = self.ranks.index(hvd.rank())
         self.set = sets[tuple(self.ranks)]
-        # by tensor, then by place
+        # indexed by tensor, then by rank in the set
         self.operands = [
-            [_filled(spec, self._rows(spec, p), [case["seed"], t, rank])
+            [_random_tensor(spec, self._rows(spec, p), [case["seed"], t, rank])
              for p, rank in enumerate(self.ranks)]
             for t, spec in enumerate(case["tensors"])
         ]  # fmt: skip
-        self.mine = [
-            _laid_out(by_place[self.place].clone().to(device_type()), spec["layout"])
-            for by_place, spec in zip(self.operands, case["tensors"], strict=True)
+        self.inputs = [
+            _with_layout(by_rank[self.index].clone().to(device_type()), spec["layout"])
+            for by_rank, spec in zip(self.operands, case["tensors"], strict=True)
         ]
 
-    def _rows(self, spec: Case, place: int) -> int | None:
+    def _rows(self, spec: Case, index: int) -> int | None:
         if self.case["kind"] == "alltoall":
-            return sum(self.case["splits"][place])
+            return sum(self.case["splits"][index])
         own = self.case["own_rows"]
-        return spec["rows"] + own[place] if own else spec["rows"]
+        return spec["rows"] + own[index] if own else spec["rows"]
 
     def start(self) -> None:
         hvd, case, kind = self.hvd, self.case, self.case["kind"]
@@ -148,48 +148,50 @@ class Part:
         if kind.startswith("broadcast"):
             options["root_rank"] = case["root"]
         if kind == "alltoall" and not case["equal"]:
-            options["splits"] = torch.tensor(case["splits"][self.place], dtype=torch.int32)
+            options["splits"] = torch.tensor(case["splits"][self.index], dtype=torch.int32)
         in_place = kind.endswith("_")
         function = getattr(hvd, kind.rstrip("_") + "_async" + ("_" if in_place else ""))
-        self.handle = function(self.mine if kind.startswith("grouped") else self.mine[0], **options)
+        self.handle = function(
+            self.inputs if kind.startswith("grouped") else self.inputs[0], **options
+        )
 
     def finish(self) -> None:
         result = self.hvd.synchronize(self.handle)
         kind = self.case["kind"]
         if kind == "alltoall":
             result, received = result
-            assert received.tolist() == [row[self.place] for row in self.case["splits"]]
+            assert received.tolist() == [row[self.index] for row in self.case["splits"]]
         results = result if kind.startswith("grouped") else [result]
         assert len(results) == len(self.operands)
-        for number, (actual, by_place) in enumerate(zip(results, self.operands, strict=True)):
-            self._compare(actual, self._expected(by_place), number)
+        for number, (actual, by_rank) in enumerate(zip(results, self.operands, strict=True)):
+            self._compare(actual, self._expected(by_rank), number)
             if kind.endswith("_"):
-                assert actual is self.mine[number]
+                assert actual is self.inputs[number]
             else:
-                self._compare(self.mine[number], by_place[self.place], number)  # untouched
+                self._compare(self.inputs[number], by_rank[self.index], number)  # untouched
 
-    def _expected(self, by_place: list[torch.Tensor]) -> torch.Tensor:
+    def _expected(self, by_rank: list[torch.Tensor]) -> torch.Tensor:
         case, kind = self.case, self.case["kind"]
         if kind in REDUCTIONS:
-            whole = reference.reduce(by_place, case["op"], case["prescale"], case["postscale"])
+            whole = reference.reduce(by_rank, case["op"], case["prescale"], case["postscale"])
             if kind.endswith("reducescatter"):
-                rows = reference.rows_of_rank(whole.shape[0], self.place, len(self.ranks))
+                rows = reference.rows_of_rank(whole.shape[0], self.index, len(self.ranks))
                 return whole[rows]
             return whole
         if kind.endswith("allgather"):
-            return torch.cat(by_place)
+            return torch.cat(by_rank)
         if kind == "alltoall":
-            return reference.alltoall(by_place, case["splits"], self.place)
-        return by_place[self.ranks.index(case["root"])]
+            return reference.alltoall(by_rank, case["splits"], self.index)
+        return by_rank[self.ranks.index(case["root"])]
 
     def _compare(self, actual: torch.Tensor, expected: torch.Tensor, number: int) -> None:
-        what = f"{self.name} ({self.case['kind']}), tensor {number}"
-        assert actual.dtype == expected.dtype, what
-        assert actual.shape == expected.shape, what
+        label = f"{self.name} ({self.case['kind']}), tensor {number}"
+        assert actual.dtype == expected.dtype, label
+        assert actual.shape == expected.shape, label
         if np.array_equal(reference.bits(actual), reference.bits(expected)):
             return
-        # A NaN may have any payload in the reference; in the result it is a NaN all the same.
+        # NaN payloads may differ from the reference.
         wide = [t.cpu().to(torch.complex128 if t.is_complex() else torch.float64)
                 for t in (actual, expected)]  # fmt: skip
-        assert torch.isnan(wide[1]).any(), f"{what}: {actual} is not {expected}"
-        torch.testing.assert_close(*wide, rtol=0, atol=0, equal_nan=True, msg=what)
+        assert torch.isnan(wide[1]).any(), f"{label}: {actual} is not {expected}"
+        torch.testing.assert_close(*wide, rtol=0, atol=0, equal_nan=True, msg=label)

@@ -1,4 +1,4 @@
-"""What each rank brings to a test; every rank can compute what any other one brings."""
+"""Deterministic test inputs, so that every rank can compute the input of any other rank."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ MOVABLE = [
 
 
 def device_type() -> str:
-    """Where the tests' tensors are: "cpu", or what --device says."""
+    """Returns the device type of the test tensors, which --device selects."""
     return torch.get_default_device().type
 
 
 def seeded(seed: int) -> torch.Generator:
-    """Of the same numbers on every rank."""
+    """Returns a generator that produces the same numbers on every rank."""
     return torch.Generator(torch.get_default_device()).manual_seed(seed)
 
 
 def values_of(rank: int, shape, dtype=torch.float32, low=0, high=5) -> torch.Tensor:
-    """Small whole numbers, exact in every dtype, so that sums have one right answer."""
+    """Returns small integers, which are exact in every dtype, so that sums are exact too."""
     numbers = torch.randint(low, high, tuple(shape), generator=seeded(1000 + rank))
     return numbers.to(torch.float32).to(dtype) if dtype.itemsize == 1 else numbers.to(dtype)
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """For comparing dtypes that have no arithmetic, and for comparing bits."""
+    """Returns the raw bytes, for bitwise comparisons and for dtypes without arithmetic."""
     return tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
@@ -46,7 +46,7 @@ def same_bits(left: torch.Tensor, right: torch.Tensor) -> bool:
 
 
 def reduced(tensors: list[torch.Tensor], op: str) -> torch.Tensor:
-    """The right answer, by way of float64 (int64 for what does not fit)."""
+    """Returns the expected reduction, computed in float64."""
     dtype = tensors[0].dtype
     stacked = torch.stack([t.to(torch.float64) for t in tensors])
     if dtype is torch.bool:

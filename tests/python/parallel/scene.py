@@ -1,4 +1,4 @@
-"""What a fragment of the manual takes for granted: a model, an optimizer, data, and their kin."""
+"""The variables that code examples in the docs assume: a model, an optimizer, data and so on."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAMPLES, INPUTS, CLASSES = 64, 4, 3
 
 
 class Net(nn.Sequential):
-    """Small, with what the fragments name."""
+    """A small model with the layer names that the examples use."""
 
     def __init__(self) -> None:
         layers = {
@@ -29,26 +29,26 @@ class Net(nn.Sequential):
 
 
 class Scene:
-    """``names`` are those that a fragment may use; it finds them as no other has left them."""
+    """The environment of one example. ``names`` is its fresh global namespace."""
 
     def __init__(self, hvd: Any, text: str, folder: Path) -> None:
         import hora
 
         rank = hvd.rank()
-        if "hvd.add_process_set([2, 3])" in text:  # neighbours read the same samples
+        if "hvd.add_process_set([2, 3])" in text:  # neighbors read the same samples
             rank //= 2
-        is_cut = "parallelize_module" in text or "PipelineStage" in text
-        if is_cut:  # all ranks read the same samples
+        is_model_parallel = "parallelize_module" in text or "PipelineStage" in text
+        if is_model_parallel:  # all ranks read the same samples
             rank = 0
-        # The same model on all ranks, unless the fragment says that it sees to this.
+        # All ranks get the same model, unless the example broadcasts it itself.
         torch.manual_seed(rank if "broadcast_parameters(model" in text else 0)
         model: nn.Module = Net()
         if "table" in text:
             model = nn.Embedding(SAMPLES, CLASSES, sparse=True)
-        if is_cut:
+        if is_model_parallel:
             model = nn.Sequential(nn.Linear(INPUTS, 8), nn.ReLU(), nn.Linear(8, CLASSES))
-        draw = torch.Generator().manual_seed(rank)
-        batches = [self._inputs(model, 4 + rank, draw) for _ in range(3 + rank)]
+        generator = torch.Generator().manual_seed(rank)
+        batches = [self._inputs(model, 4 + rank, generator) for _ in range(3 + rank)]
         labels = torch.arange(SAMPLES) % CLASSES
         dataset = TensorDataset(torch.randn(SAMPLES, INPUTS), labels)
         self.names: dict[str, Any] = {
@@ -62,30 +62,31 @@ class Scene:
             "sampler": hvd.elastic.ElasticSampler(dataset),
             "batches": iter(batches) if "next(batches" in text else batches,
             "most_steps": 2 + hvd.size(), "batch": batches[0], "inputs": batches[0],
-            "targets": torch.randint(CLASSES, (len(batches[0]),), generator=draw),
+            "targets": torch.randint(CLASSES, (len(batches[0]),), generator=generator),
             "loss_of": self.loss_of, "train_step": self.train_step, "make_model": self.make_model,
             "sum_of_losses": lambda batch: self.loss_of(batch) * len(batch),
             "accuracy": 0.5, "epoch": 3, "path": str(folder / "checkpoint.pt"),
             "values": torch.full((1_000_000,), rank + 1.0), "tensor": torch.full((3,), rank + 1.0),
             "read_batches": lambda rank, size: range(rank, 10, size),
         }  # fmt: skip
-        if "DistributedOptimizer" not in text and "optimizer" in text:  # it has been wrapped before
+        # assumes a wrapped optimizer
+        if "DistributedOptimizer" not in text and "optimizer" in text:
             self.names["optimizer"] = hvd.DistributedOptimizer(self.names["optimizer"])
         self._batches = batches
         self.names["loss"] = self.loss_of(batches[0])
 
-    def _inputs(self, model: nn.Module, count: int, draw: torch.Generator) -> torch.Tensor:
+    def _inputs(self, model: nn.Module, count: int, generator: torch.Generator) -> torch.Tensor:
         if isinstance(model, nn.Embedding):
-            return torch.randint(SAMPLES, (count,), generator=draw)
-        return torch.randn(count, INPUTS, generator=draw)
+            return torch.randint(SAMPLES, (count,), generator=generator)
+        return torch.randn(count, INPUTS, generator=generator)
 
     def move_to_gpu(self) -> None:
-        """All that fragments about GPUs, their streams and graphs use."""
+        """Moves the model to the GPU and adds the names that the stream and graph examples use."""
         model = self.names["model"].cuda()
         self._batches = [batch.cuda() for batch in self._batches]
         images, labels = self._batches[0], self.names["targets"].cuda()
         side, used = torch.cuda.Stream(), []
-        with torch.cuda.stream(side):  # PyTorch wants a pass before one is captured
+        with torch.cuda.stream(side):  # PyTorch requires a warm-up pass before a capture
             self.loss_of(model(images), labels).backward()
         torch.cuda.synchronize()
         model.zero_grad(set_to_none=True)
@@ -96,7 +97,7 @@ class Scene:
         }  # fmt: skip
 
     def loss_of(self, first: Any, targets: torch.Tensor | None = None) -> torch.Tensor:
-        """Of a batch, of a model's scores, or of these and what they should be."""
+        """Returns the loss of a batch, of model outputs, or of outputs and targets."""
         if targets is not None:
             return nn.functional.cross_entropy(first, targets)
         batch = first[0] if isinstance(first, list) else first
@@ -104,11 +105,11 @@ class Scene:
         return scores.square().mean()
 
     def make_model(self) -> tuple[nn.Module, torch.optim.Optimizer]:
-        """Those that a program begins with."""
+        """Returns the initial model and optimizer."""
         return self.names["model"], self.names["optimizer"]
 
     def train_step(self, batch: Any = None) -> None:
-        """A step of whatever model and optimizer there are, on this rank's data."""
+        """Runs one step of the current model and optimizer on this rank's data."""
         optimizer = self.names["optimizer"]
         optimizer.zero_grad()
         for _ in range(getattr(optimizer, "backward_passes_per_step", 1)):
@@ -116,6 +117,6 @@ class Scene:
         optimizer.step()
 
     def parameters(self) -> torch.Tensor:
-        """All that the optimizer steps, in a row."""
+        """Returns the optimizer's parameters as one flat tensor."""
         groups = self.names["optimizer"].param_groups
         return torch.cat([each.detach().flatten() for one in groups for each in one["params"]])

@@ -1,4 +1,4 @@
-"""The optimizer that combines the ranks' steps by Adasum."""
+"""DistributedOptimizer with op=Adasum."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_two_ranks_follow_the_formula(hvd):
         dot = (a * b).sum()
         expected = (1 - dot / (2 * (a * a).sum())) * a + (1 - dot / (2 * (b * b).sum())) * b
         torch.testing.assert_close(weight.detach(), expected)
-    hvd.remove_process_set(pair)  # leaves the global one alone
+    hvd.remove_process_set(pair)  # does nothing for the global set
 
 
 @pytest.mark.parametrize("compression", ["none", "bf16"])

@@ -1,4 +1,4 @@
-"""Operations on arrays of NumPy and JAX, beside PyTorch's tensors."""
+"""Collectives on NumPy arrays, JAX arrays and PyTorch tensors."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import pytest
 import torch
 from hora.errors import UsageError
 
-NUMBERS = ["int8", "uint8", "int32", "int64", "float16", "float32", "float64", "complex64"]
+DTYPES = ["int8", "uint8", "int32", "int64", "float16", "float32", "float64", "complex64"]
 
 
-def kinds():
+def for_each_library():
     jax = pytest.param(
         "jax", marks=pytest.mark.skipif("not has_jax", reason="JAX is not installed")
     )
@@ -32,42 +32,42 @@ def make(kind, values):
     return jnp.asarray(values) if kind == "jax" else values
 
 
-def same(found, like, expected):
-    assert type(found) is type(like)
-    numpy.testing.assert_array_equal(numpy.asarray(found), expected)
-    assert numpy.asarray(found).dtype == expected.dtype
+def assert_same(actual, like, expected):
+    assert type(actual) is type(like)
+    numpy.testing.assert_array_equal(numpy.asarray(actual), expected)
+    assert numpy.asarray(actual).dtype == expected.dtype
 
 
-@kinds()
-def test_every_operation_gives_back_what_it_was_given(hvd, kind):
+@for_each_library()
+def test_results_have_the_array_type_of_the_input(hvd, kind):
     n, me = hora.size(), hora.rank()
-    brought = [numpy.arange(2 * n * 3, dtype="float32").reshape(2 * n, 3) + r for r in range(n)]
-    mine = make(kind, brought[me])
-    same(hora.allreduce(mine, name="sum", op=hora.Sum), mine, sum(brought))
-    same(hora.allreduce(mine, op=hora.Max), mine, brought[-1])
-    same(hora.broadcast(mine, n - 1), mine, brought[-1])
-    same(hora.allgather(mine), mine, numpy.concatenate(brought))
-    same(hora.alltoall(mine), mine, numpy.concatenate([b[2 * me :][:2] for b in brought]))
-    same(hora.reducescatter(mine, op=hora.Sum), mine, sum(brought)[2 * me :][:2])
-    rows, counts = hora.alltoall(mine, [1] * n)
-    same(rows, mine, numpy.stack([b[me] for b in brought]))
+    inputs = [numpy.arange(2 * n * 3, dtype="float32").reshape(2 * n, 3) + r for r in range(n)]
+    local = make(kind, inputs[me])
+    assert_same(hora.allreduce(local, name="sum", op=hora.Sum), local, sum(inputs))
+    assert_same(hora.allreduce(local, op=hora.Max), local, inputs[-1])
+    assert_same(hora.broadcast(local, n - 1), local, inputs[-1])
+    assert_same(hora.allgather(local), local, numpy.concatenate(inputs))
+    assert_same(hora.alltoall(local), local, numpy.concatenate([b[2 * me :][:2] for b in inputs]))
+    assert_same(hora.reducescatter(local, op=hora.Sum), local, sum(inputs)[2 * me :][:2])
+    rows, counts = hora.alltoall(local, [1] * n)
+    assert_same(rows, local, numpy.stack([b[me] for b in inputs]))
     assert numpy.asarray(counts).tolist() == [1] * n
-    group = [mine, mine[:1]]
+    group = [local, local[:1]]
     first, second = hora.grouped_allreduce(group, name="group", op=hora.Sum)
-    same(first, mine, sum(brought))
-    same(second, mine, sum(brought)[:1])
+    assert_same(first, local, sum(inputs))
+    assert_same(second, local, sum(inputs)[:1])
     hora.barrier()
 
 
 def test_ranks_may_use_different_libraries(hvd):
     ones = torch.ones(5) if hora.rank() == 0 else numpy.ones(5, "float32")
-    found = hora.allreduce(ones, name="x", op=hora.Sum)
-    assert type(found) is type(ones)
-    assert found.tolist() == [hora.size()] * 5
+    actual = hora.allreduce(ones, name="x", op=hora.Sum)
+    assert type(actual) is type(ones)
+    assert actual.tolist() == [hora.size()] * 5
 
 
-@pytest.mark.parametrize("dtype", NUMBERS)
-def test_layouts_and_numbers(hvd, dtype):
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_layouts_and_dtypes(hvd, dtype):
     n = hora.size()
     for array in (
         numpy.ones((3, 4), dtype).T,
@@ -78,12 +78,12 @@ def test_layouts_and_numbers(hvd, dtype):
         numpy.broadcast_to(numpy.ones(1, dtype), (4,)),
     ):
         before = array.copy()
-        same(hora.allreduce(array, op=hora.Sum), array, numpy.full(array.shape, n, dtype))
+        assert_same(hora.allreduce(array, op=hora.Sum), array, numpy.full(array.shape, n, dtype))
         numpy.testing.assert_array_equal(array, before)
     assert hora.allgather(numpy.ones((), dtype)).shape == (n,)
 
 
-def test_numbers_of_python_and_uneven_rows(hvd):
+def test_python_numbers_and_uneven_rows(hvd):
     n, me = hora.size(), hora.rank()
     assert hora.allreduce(me + 1.0, op=hora.Sum) == n * (n + 1) / 2
     assert hora.allgather([me] * (me + 1)).tolist() == [r for r in range(n) for _ in range(r + 1)]
@@ -92,7 +92,7 @@ def test_numbers_of_python_and_uneven_rows(hvd):
 
 
 class OnlyDLPack:
-    """Numbers of a library that speaks nothing else."""
+    """An array type that supports only DLPack."""
 
     def __init__(self, array):
         self.array = array
@@ -104,7 +104,7 @@ class OnlyDLPack:
         return self.array.__dlpack_device__()
 
 
-def test_a_library_needs_nothing_but_dlpack(hvd):
+def test_dlpack_only_array_is_accepted(hvd):
     total = hora.allreduce(OnlyDLPack(numpy.ones(3)), op=hora.Sum)
     assert total.tolist() == [hora.size()] * 3
 
@@ -112,14 +112,14 @@ def test_a_library_needs_nothing_but_dlpack(hvd):
 @pytest.mark.parametrize(
     ("array", "reason"),
     [
-        (numpy.array(["a"]), "arrays of <U1"),
-        (numpy.array([True]), "op=Average takes no arrays of bool"),
-        (numpy.ma.masked_array([1.0], [True]), "a mask does not travel"),
-        ([[1], [1, 2]], "no numbers can be read from this list"),
+        (numpy.array(["a"]), "dtype <U1 is not supported"),
+        (numpy.array([True]), "op=Average: dtype bool is not supported"),
+        (numpy.ma.masked_array([1.0], [True]), "masked arrays are not supported"),
+        ([[1], [1, 2]], "cannot convert list to a NumPy array"),
     ],
-    ids=["text", "truth", "mask", "ragged"],
+    ids=["text", "bool", "mask", "ragged"],
 )
-def test_what_cannot_travel_is_refused(hvd, array, reason):
+def test_unsupported_arrays_are_rejected(hvd, array, reason):
     with pytest.raises(UsageError, match=reason):
         hora.allreduce(array)
     with pytest.raises(UsageError, match="has no rows"):
@@ -127,5 +127,5 @@ def test_what_cannot_travel_is_refused(hvd, array, reason):
     assert hora.allreduce(numpy.ones(1), op=hora.Sum) == [hora.size()]
 
 
-def test_tensors_have_the_defaults_of_arrays(hvd):
+def test_root_rank_defaults_to_zero_for_tensors(hvd):
     assert hora.broadcast(torch.tensor([hvd.rank()]), process_set=hora.global_process_set) == 0

@@ -1,4 +1,4 @@
-"""Gradients through operations, and batch normalisation, against one process that has all data."""
+"""Gradients of collectives and SyncBatchNorm, compared with one process that has all data."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def weights_of(rank, shape):
 
 
 def gradient_of(hvd, call, x):
-    """What backward() gives x when rank r weighs the result by ``weights_of(r)``."""
+    """Returns the gradient of x when rank r weights the result by ``weights_of(r)``."""
     result = call(x)
     (result * weights_of(hvd.rank(), result.shape)).sum().backward()
     return x.grad
@@ -81,11 +81,11 @@ def test_reducescatter(hvd, x):
     assert torch.equal(total, shares * hvd.size())
 
 
-def test_gradients_meet_by_name(hvd):
+def test_gradients_match_by_name(hvd):
     xs = [torch.ones(2, requires_grad=True) for _ in range(6)]
     results = [hvd.allreduce(x, op=hvd.Sum, name=f"w{k}") for k, x in enumerate(xs)]
     order = range(6) if hvd.rank() % 2 else range(5, -1, -1)
-    # Backward passes one by one, in another order on each rank, from as many threads.
+    # One thread per backward pass, started in a different order on each rank.
     threads = [threading.Thread(target=results[k].mul(k + 1).sum().backward) for k in order]
     for thread in threads:
         thread.start()
@@ -109,22 +109,22 @@ def test_second_derivatives(hvd):
 def test_sync_batch_norm(hvd, affine, uneven):
     torch.manual_seed(7)
     sizes = [r + 2 if uneven else 4 for r in range(hvd.size())]
-    everything = (torch.randn(sum(sizes), 3, 5) * 2 + 50).requires_grad_()
-    weights = torch.randn_like(everything)
-    mine = slice(sum(sizes[: hvd.rank()]), sum(sizes[: hvd.rank() + 1]))
-    x = everything.detach()[mine].requires_grad_()
+    global_batch = (torch.randn(sum(sizes), 3, 5) * 2 + 50).requires_grad_()
+    weights = torch.randn_like(global_batch)
+    local_rows = slice(sum(sizes[: hvd.rank()]), sum(sizes[: hvd.rank() + 1]))
+    x = global_batch.detach()[local_rows].requires_grad_()
     reference = torch.nn.BatchNorm1d(3, affine=affine)
     model = hvd.convert_sync_batchnorm(
         torch.nn.ModuleList([torch.nn.BatchNorm1d(3, affine=affine) for _ in range(2)])
     )
-    for layer in model:  # two of them, at work at once
-        expected = reference(everything)
+    for layer in model:  # two instances in one group
+        expected = reference(global_batch)
         result = layer(x)
-        torch.testing.assert_close(result, expected[mine], rtol=1e-5, atol=1e-5)
-        everything.grad = x.grad = None
+        torch.testing.assert_close(result, expected[local_rows], rtol=1e-5, atol=1e-5)
+        global_batch.grad = x.grad = None
         (expected * weights).sum().backward()
-        (result * weights[mine]).sum().backward()
-        torch.testing.assert_close(x.grad, everything.grad[mine], rtol=1e-5, atol=1e-5)
+        (result * weights[local_rows]).sum().backward()
+        torch.testing.assert_close(x.grad, global_batch.grad[local_rows], rtol=1e-5, atol=1e-5)
         for own, whole in zip(layer.parameters(), reference.parameters(), strict=True):
             total = hvd.allreduce(own.grad, op=hvd.Sum)
             torch.testing.assert_close(total, whole.grad, rtol=1e-4, atol=1e-4)
@@ -135,7 +135,7 @@ def test_sync_batch_norm(hvd, affine, uneven):
 
 
 def _hooked(layer):
-    """As accelerate's add_hook_to_module does it."""
+    """Wraps forward as accelerate's add_hook_to_module does."""
     layer._old_forward = layer.forward
 
     def forward(module, *args):
@@ -152,22 +152,24 @@ def _replaced(layer):
 
 
 @pytest.mark.parametrize("change", [_hooked, _replaced, lambda one: one.compile(backend="eager")])
-def test_sync_batch_norm_of_a_layer_with_a_forward_of_its_own(hvd, change):
+def test_sync_batch_norm_with_a_custom_forward(hvd, change):
     layer = torch.nn.BatchNorm1d(3)
     change(layer)
     layer = hvd.convert_sync_batchnorm(layer)
-    everything = torch.arange(12.0 * hvd.size()).reshape(-1, 3).sin()
+    global_batch = torch.arange(12.0 * hvd.size()).reshape(-1, 3).sin()
     reference = torch.nn.BatchNorm1d(3)
-    expected = reference(everything)
-    mine = slice(4 * hvd.rank(), 4 * hvd.rank() + 4)
-    torch.testing.assert_close(layer(everything[mine]), expected[mine], rtol=1e-5, atol=1e-5)
+    expected = reference(global_batch)
+    local_rows = slice(4 * hvd.rank(), 4 * hvd.rank() + 4)
+    torch.testing.assert_close(
+        layer(global_batch[local_rows]), expected[local_rows], rtol=1e-5, atol=1e-5
+    )
     torch.testing.assert_close(layer.running_mean, reference.running_mean)
     layer.eval()
     reference.eval()
-    torch.testing.assert_close(layer(everything), reference(everything), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(layer(global_batch), reference(global_batch), rtol=1e-5, atol=1e-5)
 
 
-def test_sync_batch_norm_of_a_rank_without_samples(hvd):
+def test_sync_batch_norm_with_an_empty_batch_on_one_rank(hvd):
     if hvd.size() < 2:
         pytest.skip("needs 2 ranks")
     x = torch.randn(0 if hvd.rank() == 0 else 6, 2, requires_grad=True)

@@ -1,6 +1,6 @@
-"""What a script may do wrong while ranks live on: each is answered, and the next operation works.
+"""Usage errors that the job survives: each one raises, and the next operation works.
 
-The numbers are those of tests/python/integration/test_bad_input.py, which lists all bad inputs.
+The case numbers refer to the list of all bad inputs in tests/python/integration/test_bad_input.py.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.any_backend
 CASES = {}
 
 
-def case(what: str, ranks: int = 1) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
-    """Adds a function to what the test below does."""
+def case(label: str, ranks: int = 1) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
+    """Registers a function as a case of the last test in this file."""
 
     def add(function: Callable[[Any], None]) -> Callable[[Any], None]:
-        CASES[what] = pytest.param(function, id=what, marks=pytest.mark.ranks(ranks))
+        CASES[label] = pytest.param(function, id=label, marks=pytest.mark.ranks(ranks))
         return function
 
     return add
@@ -36,7 +36,7 @@ def is_last(hvd: Any) -> bool:
     return hvd.rank() == hvd.size() - 1
 
 
-# What the last rank does differently, and how the error must put each side.
+# What the last rank does differently, and the values that the error must quote.
 MISMATCHES = {
     "B01 shape": (
         lambda hvd, name: hvd.allreduce(torch.ones(3 if is_last(hvd) else 2), name=name),
@@ -85,36 +85,36 @@ MISMATCHES = {
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("what", MISMATCHES)
-def test_a_mismatch_is_an_error_on_every_rank(hvd, what):
-    call, values = MISMATCHES[what]
-    name = f"mismatch.{what}"
-    for _ in range(3):  # the third time, what ranks agreed on is remembered
+def test_a_mismatch_is_an_error_on_every_rank(hvd, label):
+    call, values = MISMATCHES[label]
+    name = f"mismatch.{label}"
+    for _ in range(3):  # the third round hits the response cache
         with pytest.raises(MismatchError) as caught:
             call(hvd, name)
         text = str(caught.value)
         assert name in text
-        for word in [*values, str(hvd.size() - 1), "rank"]:
-            assert word in text, text
-        # The engine goes on, also under this name.
+        for expected in [*values, str(hvd.size() - 1), "rank"]:
+            assert expected in text, text
+        # The engine still works, also under this name.
         assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
         assert hvd.allreduce(torch.ones(1), op=hvd.Sum, name=name).item() == hvd.size()
 
 
-@case("B05 a root that is no rank")
+@case("B05 invalid root rank")
 def _(hvd):
     for root in (-1, 99):
         with pytest.raises(UsageError, match=str(root)):
             hvd.broadcast(torch.ones(1), root)
 
 
-@case("B07 parts of an alltoall that cannot be")
+@case("B07 invalid alltoall splits")
 def _(hvd):
     for each in ([3], [1, 1], [-1], [1.5]):
         with pytest.raises(UsageError, match="splits"):
             hvd.alltoall(torch.ones(2 * hvd.size()), splits=each * hvd.size())
 
 
-@case("B16 a function on the result that raises")
+@case("B16 exception in a then() callback")
 def _(hvd):
     def fail(_):
         raise KeyError("mine")
@@ -124,7 +124,7 @@ def _(hvd):
         handle.wait()
 
 
-@case("B17 Ctrl-C while it waits", ranks=2)
+@case("B17 Ctrl-C during wait", ranks=2)
 def _(hvd):
     if hvd.rank() == 0:
         handle = hvd.allreduce_async(torch.ones(1), name="interrupted", op=hvd.Sum)
@@ -137,7 +137,7 @@ def _(hvd):
     assert handle.wait().item() == hvd.size()
 
 
-@case("B24 a rank whose Python stands still", ranks=2)
+@case("B24 a rank that holds the GIL", ranks=2)
 def _(hvd):
     if is_last(hvd):
         ctypes.PyDLL(None).usleep(300_000)  # keeps the GIL
@@ -156,7 +156,7 @@ def _(hvd):
             hvd.allreduce(torch.ones(hvd.rank()), name="some are empty")
 
 
-@case("B35 more than there is memory for")
+@case("B35 out of memory")
 def _(hvd):
     with pytest.raises(RuntimeError, match="memory"):
         hvd.allreduce(torch.ones(1).expand(1 << 46))
@@ -164,12 +164,12 @@ def _(hvd):
         hvd.allgather(torch.ones(1, dtype=torch.uint8).expand(1 << 46))
 
 
-@case("B36 tensors of kinds that cannot travel")
+@case("B36 unsupported tensor types")
 def _(hvd):
-    quantised = torch.quantize_per_tensor(torch.ones(2), 0.1, 0, torch.qint8)
+    quantized = torch.quantize_per_tensor(torch.ones(2), 0.1, 0, torch.qint8)
     nested = torch.nested.nested_tensor([torch.ones(1), torch.ones(2)])
     meta = torch.ones(2, device="meta")
-    for tensor in (torch.eye(2).to_sparse_csr(), quantised, nested, meta, [1.0], "text"):
+    for tensor in (torch.eye(2).to_sparse_csr(), quantized, nested, meta, [1.0], "text"):
         with pytest.raises(UsageError):
             hvd.allreduce(tensor)
         with pytest.raises(UsageError):
@@ -185,13 +185,13 @@ def _(hvd):
     assert all(handle.wait().eq(hvd.size()).all() for handle in handles)
 
 
-@case("B45 init with other arguments than before")
+@case("B45 second init with different arguments")
 def _(hvd):
     hvd.init(comm=[0])
     hvd.init(comm=range(99))
 
 
-@case("B46 shutdown by a thread, a signal and a finaliser")
+@case("B46 shutdown by a thread, a signal and a finalizer")
 def _(hvd):
     class Final:
         def __del__(self):
@@ -207,13 +207,13 @@ def _(hvd):
         thread.start()
         thread.join()
 
-    def by_finaliser():
+    def by_finalizer():
         one = Final()
         one.self = one
         del one
         gc.collect()
 
-    for end in (by_thread, by_signal, by_finaliser):
+    for end in (by_thread, by_signal, by_finalizer):
         end()
         assert not hvd.is_initialized()
         with pytest.raises(NotInitializedError):
@@ -235,7 +235,7 @@ def _(hvd):
         assert list(pool.map(work, range(64))) == [[n * hvd.size() * 1.0] * 5 for n in range(64)]
 
 
-@case("B74 a state of other shapes", ranks=2)
+@case("B74 elastic state with mismatched shapes", ranks=2)
 def _(hvd):
     state = hvd.elastic.TorchState(torch.nn.Linear(2 + is_last(hvd), 1), epoch=0)
     with pytest.raises(MismatchError, match="weight"):
@@ -268,7 +268,7 @@ def _(hvd):
         (2 * weight).sum().backward()
 
 
-@case("B79 other defaults in between")
+@case("B79 changed PyTorch defaults")
 def _(hvd):
     try:
         torch.set_default_dtype(torch.float64)
@@ -283,7 +283,7 @@ def _(hvd):
 
 
 @pytest.mark.parametrize("do", CASES.values())
-def test_the_next_operation_works(hvd, do):
-    do(hvd)
+def test_next_operation_works_after_bad_input(hvd, bad_input):
+    bad_input(hvd)
     found = hvd.allreduce(torch.arange(1000) * (hvd.rank() + 1), op=hvd.Sum)
     assert torch.equal(found, torch.arange(1000) * sum(range(hvd.size() + 1)))

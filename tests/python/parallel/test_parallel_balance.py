@@ -1,4 +1,4 @@
-"""Fast ranks take more of each global batch; what is learnt is what one process learns."""
+"""balance=True: fast ranks take more of each batch, and training matches a single process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BATCH, STEPS = 4, 30
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The time that passes here, as far as the loader knows."""
+    """A fake clock for the loader's speed measurement."""
     from hora.data import balanced_batches
 
     class Clock:
@@ -25,44 +25,44 @@ def clock(monkeypatch):
     return Clock
 
 
-def learnt(loader, optimizer, model, clock, pace):
-    """The samples of each step."""
+def train_epoch(loader, optimizer, model, clock, seconds_per_sample):
+    """Trains for one epoch and returns the sample indices of each step."""
     steps = []
     for numbers, inputs in loader:
         optimizer.zero_grad()
-        if pace:
+        if seconds_per_sample:
             optimizer.set_weight(len(inputs))
         model(inputs).square().mean().backward()
         optimizer.step()
-        clock.now += pace * len(inputs)
+        clock.now += seconds_per_sample * len(inputs)
         steps.append(numbers.tolist())
     return steps
 
 
 @pytest.mark.any_backend
 @pytest.mark.parametrize("options", [{}, {"read_ahead": 3}, {"num_workers": 1}])
-def test_every_sample_counts_once_and_as_in_one_process(hvd, clock, options):
+def test_training_matches_a_single_process(hvd, clock, options):
     count = (BATCH * STEPS + 1) * hvd.size()
-    draw = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1)
     data = torch.utils.data.TensorDataset(
-        torch.arange(count), torch.randn(count, 3, generator=draw, device="cpu")
+        torch.arange(count), torch.randn(count, 3, generator=generator, device="cpu")
     )
 
-    def trained(loader, pace):
+    def trained(loader, seconds_per_sample):
         torch.manual_seed(2)
         model = nn.Linear(3, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        if pace:
+        if seconds_per_sample:
             optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
-        return learnt(loader, optimizer, model, clock, pace), model.state_dict()
+        return train_epoch(loader, optimizer, model, clock, seconds_per_sample), model.state_dict()
 
     loader = hvd.DistributedDataLoader(data, BATCH, seed=3, balance=True, **options)
     assert len(loader) == STEPS + 1
     slow = hvd.size() > 1 and hvd.rank() == 0
-    steps, found = trained(loader, pace=3.0 if slow else 1.0)
+    steps, found = trained(loader, seconds_per_sample=3.0 if slow else 1.0)
     order = hvd.DistributedSampler(data, 1, 0, seed=3)
-    alone = torch.utils.data.DataLoader(data, BATCH * hvd.size(), sampler=order)
-    wanted, expected = trained(alone, pace=0)
+    single_process = torch.utils.data.DataLoader(data, BATCH * hvd.size(), sampler=order)
+    wanted, expected = trained(single_process, seconds_per_sample=0)
 
     by_rank = hvd.allgather_object(steps)
     together = [sorted(chain(*step)) for step in zip(*by_rank, strict=True)]
@@ -73,7 +73,7 @@ def test_every_sample_counts_once_and_as_in_one_process(hvd, clock, options):
         assert sizes[0] < BATCH < max(sizes)
 
 
-def test_it_goes_on_in_the_middle_with_equal_ranks(hvd, clock):
+def test_unbalanced_loader_resumes_a_balanced_epoch(hvd, clock):
     data = torch.arange(BATCH * hvd.size() * STEPS)
     loader = hvd.DistributedDataLoader(data, BATCH, balance=True)
     seen = Counter()
@@ -86,14 +86,14 @@ def test_it_goes_on_in_the_middle_with_equal_ranks(hvd, clock):
     other.load_state_dict(loader.state_dict())
     seen.update(torch.cat(list(other)).tolist())
     total = sum(hvd.allgather_object(seen), Counter())
-    # Three to each rank in a step: the last one may be filled up.
+    # Each rank takes three samples per step, so the last step may be padded.
     assert total.keys() == set(data.tolist())
     assert total.total() - len(total) < 3 * hvd.size()
 
 
 @pytest.mark.any_backend
 @pytest.mark.any_size
-def test_ranks_agree_after_one_has_looked_and_after_one_was_replaced(hvd, clock):
+def test_ranks_stay_consistent_after_a_peek_and_a_replacement(hvd, clock):
     data = torch.arange(BATCH * hvd.size() * STEPS)
     loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
     for _ in range(2):
@@ -110,7 +110,7 @@ def test_ranks_agree_after_one_has_looked_and_after_one_was_replaced(hvd, clock)
             loader = hvd.DistributedDataLoader(data, BATCH, shuffle=False, balance=True)
 
 
-def test_a_last_batch_smaller_than_the_group_is_filled_up(hvd, clock):
+def test_last_batch_smaller_than_the_group_is_padded(hvd, clock):
     samples = torch.arange(2 * hvd.size() + 1)
     loader = hvd.DistributedDataLoader(samples, 2, balance=True)
     assert [len(batch) for batch in loader] == [2, 1]
@@ -118,7 +118,7 @@ def test_a_last_batch_smaller_than_the_group_is_filled_up(hvd, clock):
     assert [len(batch) for batch in full] == [2]
 
 
-def test_gradients_need_the_sizes(hvd, clock):
+def test_step_requires_set_weight(hvd, clock):
     loader = hvd.DistributedDataLoader(torch.ones(hvd.size(), 1), balance=True)
     model = nn.Linear(1, 1)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))

@@ -1,4 +1,4 @@
-"""Codecs: what ranks of one host do when asked to, as hosts do between each other."""
+"""Codecs, tested on one host with inside_hosts=True."""
 
 from copy import deepcopy
 
@@ -29,34 +29,34 @@ def mean(size, **options):
 
 
 def same_on_all_ranks(hvd, tensor):
-    everybodys = hvd.allgather(tensor.reshape(1, -1))
-    return all(torch.equal(everybodys[0], each) for each in everybodys)
+    gathered = hvd.allgather(tensor.reshape(1, -1))
+    return all(torch.equal(gathered[0], each) for each in gathered)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-def test_an_allreduce_is_as_exact_as_its_codec(hvd, dtype):
-    wanted = mean(hvd.size())
+def test_allreduce_error_is_within_the_codec_tolerance(hvd, dtype):
+    expected = mean(hvd.size())
     for codec, tolerance in codecs(hvd):
         value = operand(hvd.rank(), dtype=dtype)
         reduced = hvd.allreduce(value, name=f"{codec} {dtype}", compression=codec)
         assert reduced.dtype is dtype
         assert same_on_all_ranks(hvd, reduced), codec
-        error = (reduced.float() - wanted).norm() / wanted.norm()
+        error = (reduced.float() - expected).norm() / expected.norm()
         assert error < tolerance + 0.01, codec
         if hvd.size() > 1 and dtype is torch.float32:
             assert error > 0, codec
 
 
-def test_what_is_lost_is_added_to_the_next_of_its_name(hvd):
+def test_error_feedback_carries_the_residual_forward(hvd):
     codec = hvd.Int4(inside_hosts=True)
     value = operand(hvd.rank(), seed=3)
-    wanted = mean(hvd.size(), seed=3)
+    expected = mean(hvd.size(), seed=3)
     results = [hvd.allreduce(value, name="again", compression=codec) for _ in range(20)]
     average = torch.stack(results).mean(0)
-    assert (average - wanted).norm() < 0.1 * (results[0] - wanted).norm() + 1e-5
+    assert (average - expected).norm() < 0.1 * (results[0] - expected).norm() + 1e-5
 
 
-def test_a_group_of_tensors(hvd):
+def test_grouped_allreduce_with_a_codec(hvd):
     sizes = [3000, 1, 70]
     tensors = [operand(hvd.rank(), elements, seed) for seed, elements in enumerate(sizes)]
     reduced = hvd.grouped_allreduce(tensors, name="g", compression=hvd.Int8(inside_hosts=True))
@@ -66,7 +66,7 @@ def test_a_group_of_tensors(hvd):
         )
 
 
-def test_ranks_that_disagree_about_the_codec_hear_which(hvd):
+def test_codec_mismatch_names_both_codecs(hvd):
     if hvd.size() == 1:
         pytest.skip("one rank agrees with itself")
     codec = hvd.Int8() if hvd.rank() == 0 else hvd.TopK(share=0.25)
@@ -75,14 +75,14 @@ def test_ranks_that_disagree_about_the_codec_hear_which(hvd):
     assert hvd.allreduce(torch.ones(1)).item() == 1
 
 
-def test_more_numbers_than_one_exchange_takes(hvd):
+def test_tensor_larger_than_one_exchange(hvd):
     value = operand(hvd.rank(), elements=(4 << 20) + 17)
     reduced = hvd.allreduce(value, name="large", compression=hvd.Int4(inside_hosts=True))
     assert same_on_all_ranks(hvd, reduced)
     assert hvd.size() == 1 or 0 < (reduced - value).abs().max() < 6
 
 
-def test_what_cannot_be_compressed_is_refused(hvd):
+def test_unsupported_compression_is_rejected(hvd):
     with pytest.raises(hvd.UsageError, match="float64; float16, bfloat16 and float32 can"):
         hvd.allreduce(torch.ones(2, dtype=torch.float64), name="wide", compression=hvd.Int8())
     with pytest.raises(hvd.UsageError, match="only an allreduce by sum or average"):
@@ -104,10 +104,10 @@ def model_and_data(rank):
 def train(hvd, steps, optimizer_of):
     model, _, _ = model_and_data(hvd.rank())
     optimizer = optimizer_of(model)
-    return model, optimizer, go_on(hvd, steps, model, optimizer)
+    return model, optimizer, run_steps(hvd, steps, model, optimizer)
 
 
-def go_on(hvd, steps, model, optimizer):
+def run_steps(hvd, steps, model, optimizer):
     _, inputs, targets = model_and_data(hvd.rank())
     losses = []
     for _ in range(steps):
@@ -120,7 +120,7 @@ def go_on(hvd, steps, model, optimizer):
 
 
 @pytest.mark.parametrize("groups", [None, 1])
-def test_training_with_codecs_comes_as_far(hvd, groups):
+def test_training_with_codecs_converges(hvd, groups):
     def optimizer_of(codec):
         return lambda model: hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.2, momentum=0.9),
@@ -137,7 +137,7 @@ def test_training_with_codecs_comes_as_far(hvd, groups):
             assert same_on_all_ranks(hvd, parameter.detach()), codec
 
 
-def test_small_gradients_and_the_first_ones_travel_as_they_are(hvd):
+def test_small_and_warmup_gradients_are_uncompressed(hvd):
     def optimizer_of(**codec):
         return lambda model: hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1),
@@ -157,7 +157,7 @@ def test_small_gradients_and_the_first_ones_travel_as_they_are(hvd):
     [{}, {"groups": 1}, {"backward_passes_per_step": 2}, {"algorithm": "LocalSGD"}],
     ids=["", "groups", "accumulation", "local SGD"],
 )
-def test_the_first_pattern_that_a_name_has_decides(hvd, options):
+def test_first_matching_pattern_selects_the_codec(hvd, options):
     if "algorithm" in options:
         options = {"algorithm": hvd.LocalSGD(every=2)}
 
@@ -172,8 +172,8 @@ def test_the_first_pattern_that_a_name_has_decides(hvd, options):
 
     model, optimizer, _ = train(hvd, 4, optimizer_of)
     optimizer.flush()
-    pending = optimizer.state_dict().get("hvd_errors", {"errors": {}})["errors"]
-    assert set(pending) == ({"0.weight"} if hvd.size() > 1 else set())
+    residuals = optimizer.state_dict().get("hvd_errors", {"errors": {}})["errors"]
+    assert set(residuals) == ({"0.weight"} if hvd.size() > 1 else set())
     for parameter in model.parameters():
         assert same_on_all_ranks(hvd, parameter.detach())
 
@@ -181,21 +181,21 @@ def test_the_first_pattern_that_a_name_has_decides(hvd, options):
 @pytest.mark.parametrize(
     ("patterns", "message"),
     [
-        ({"(": None}, r"'\(', which is no regular expression: missing \)"),
-        ({3: None}, "3, which is no regular expression"),
-        ({"weight": "int8"}, r"'int8' for 'weight': give a codec, such as hvd.Int8\(\), or None"),
-        ({"head": None}, "'head', which decides for no parameter: .*names are weight, bias"),
-        ({"": None, "bias": None}, "'bias', which decides for no parameter: the first"),
+        ({"(": None}, r"invalid regular expression '\(': missing \)"),
+        ({3: None}, "invalid regular expression 3"),
+        ({"weight": "int8"}, r"'int8' for 'weight'. Pass a codec, such as hvd.Int8\(\), or None"),
+        ({"head": None}, "'head' applies to no parameter. .*Names: weight, bias"),
+        ({"": None, "bias": None}, "'bias' applies to no parameter. Each parameter uses the first"),
     ],
 )
-def test_patterns_that_cannot_be_meant(hvd, patterns, message):
+def test_invalid_patterns_are_rejected(hvd, patterns, message):
     model = torch.nn.Linear(2, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(hvd.UsageError, match=message):
         hvd.DistributedOptimizer(sgd, model.named_parameters(), compression=patterns)
 
 
-def test_a_checkpoint_has_what_is_yet_to_be_sent(hvd):
+def test_checkpoint_contains_the_residuals(hvd):
     def optimizer_of(model):
         return hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1),
@@ -203,21 +203,21 @@ def test_a_checkpoint_has_what_is_yet_to_be_sent(hvd):
             compression=hvd.TopK(share=0.1, inside_hosts=True),
         )
 
-    def pending(optimizer):
+    def residuals(optimizer):
         saved = optimizer.state_dict().get("hvd_errors", {"errors": {}})["errors"]
         return {name: hvd.allreduce(error, op=hvd.Sum) for name, (error,) in saved.items()}
 
     model, optimizer, _ = train(hvd, 5, optimizer_of)
-    before = pending(optimizer)
+    before = residuals(optimizer)
     assert set(before) == ({"0.weight"} if hvd.size() > 1 else set())
     optimizer.flush()
     state = hvd.broadcast_object(optimizer.state_dict(), root_rank=0)
-    for name, error in pending(optimizer).items():
+    for name, error in residuals(optimizer).items():
         torch.testing.assert_close(error, before[name])
 
     model, resumed, _ = train(hvd, 0, optimizer_of)
     resumed.load_state_dict(state)
-    # No new gradients: what was pending arrives, or is pending still.
+    # With zero gradients, each residual is either delivered or still pending.
     arrived = {name: torch.zeros_like(error) for name, error in before.items()}
     for _ in range(3):
         for parameter in model.parameters():
@@ -227,14 +227,14 @@ def test_a_checkpoint_has_what_is_yet_to_be_sent(hvd):
             arrived[name] += model.get_parameter(name).grad.flatten()
         with resumed.skip_synchronize():
             resumed.step()
-    for name, error in pending(resumed).items():
+    for name, error in residuals(resumed).items():
         assert arrived[name].abs().sum() > 0
         torch.testing.assert_close(arrived[name] + error, before[name], atol=1e-3, rtol=1e-2)
 
 
 @pytest.mark.parametrize("weight", [None, 3])
-def test_gradients_of_parameters_that_a_model_stacks(hvd, weight):
-    """They lie in one memory, and PyTorch counts their changes together."""
+def test_gradients_of_stacked_parameters(hvd, weight):
+    """These gradients share one storage and therefore one version counter."""
     parameters = [torch.nn.Parameter(torch.zeros(40, 50)) for _ in range(3)]
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(parameters, lr=1.0),
@@ -250,7 +250,7 @@ def test_gradients_of_parameters_that_a_model_stacks(hvd, weight):
         torch.testing.assert_close(parameter.detach(), torch.full((40, 50), -2.0))
 
 
-def test_errors_are_those_of_steps_and_not_of_backward_passes(hvd):
+def test_residuals_update_per_step_not_per_backward_pass(hvd):
     def trained(passes):
         model, inputs, targets = model_and_data(hvd.rank())
         optimizer = hvd.DistributedOptimizer(
@@ -269,13 +269,13 @@ def test_errors_are_those_of_steps_and_not_of_backward_passes(hvd):
     torch.testing.assert_close(trained(2), trained(1), rtol=0, atol=0)
 
 
-def test_a_resumed_training_has_the_bits_of_one_that_went_on(hvd):
+def test_resumed_training_is_bitwise_identical(hvd):
     def optimizer_of(model):
         return hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
             model.named_parameters(),
             compression=hvd.Int4(inside_hosts=True),
-            groups=1,  # so that the same numbers travel together
+            groups=1,  # so that the same tensors are fused in both runs
         )
 
     model, optimizer, _ = train(hvd, 5, optimizer_of)
@@ -285,14 +285,14 @@ def test_a_resumed_training_has_the_bits_of_one_that_went_on(hvd):
     again, resumed, _ = train(hvd, 0, optimizer_of)
     for one, state in zip((again, resumed), states, strict=True):
         one.load_state_dict(state)
-    assert go_on(hvd, 5, again, resumed) == go_on(hvd, 5, model, optimizer)
-    for ours, wanted in zip(again.parameters(), model.parameters(), strict=True):
-        assert torch.equal(ours, wanted)
+    assert run_steps(hvd, 5, again, resumed) == run_steps(hvd, 5, model, optimizer)
+    for ours, expected in zip(again.parameters(), model.parameters(), strict=True):
+        assert torch.equal(ours, expected)
 
 
 @pytest.mark.ranks(2)
-def test_what_is_pending_goes_on_with_other_numbers_of_ranks(hvd):
-    """First with half of them, then with all."""
+def test_residuals_survive_a_change_in_group_size(hvd):
+    """Resumes with half of the ranks, then with all of them."""
 
     def optimizer_of(**options):
         return lambda model: hvd.DistributedOptimizer(
@@ -302,20 +302,20 @@ def test_what_is_pending_goes_on_with_other_numbers_of_ranks(hvd):
             **options,
         )
 
-    def pending(optimizer):
+    def residuals(optimizer):
         return optimizer.state_dict()["hvd_errors"]["errors"]["0.weight"][0]
 
     _, optimizer, _ = train(hvd, 5, optimizer_of())
     optimizer.flush()
-    before, state = pending(optimizer), optimizer.state_dict()
+    before, state = residuals(optimizer), optimizer.state_dict()
     part = hvd.add_process_set(range(hvd.size() // 2))
     if part.included():
         _, fewer, _ = train(hvd, 0, optimizer_of(process_set=part))
         fewer.load_state_dict(state)
         fewer.flush()
         state = fewer.state_dict()
-        torch.testing.assert_close(part.size() * pending(fewer), hvd.size() * before)
+        torch.testing.assert_close(part.size() * residuals(fewer), hvd.size() * before)
     _, again, _ = train(hvd, 0, optimizer_of())
     again.load_state_dict(hvd.broadcast_object(state, root_rank=0))
-    torch.testing.assert_close(pending(again), before)
+    torch.testing.assert_close(residuals(again), before)
     hvd.remove_process_set(part)

@@ -1,4 +1,4 @@
-"""Collectives inside of torch.compile: the same results and gradients as outside."""
+"""Collectives under torch.compile give the same results and gradients as in eager mode."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 import torch
-from hora.torch.operations import custom_ops as operators
+from hora.torch.operations.custom_ops import unavailable_reason
 from rank_values import seeded
 from torch import nn
 
@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.any_size,
     pytest.mark.any_backend,
     pytest.mark.skipif(
-        operators.missing is not None, reason=f"PyTorch operators: {operators.missing}"
+        unavailable_reason is not None, reason=f"no operators: {unavailable_reason}"
     ),
 ]
 
@@ -33,8 +33,8 @@ def fresh_graphs():
     torch.compiler.reset()
 
 
-def outcome(function, *inputs):
-    """The results, and the gradients of all inputs that can have one."""
+def results_and_gradients(function, *inputs):
+    """Returns the results and the gradients of all floating-point inputs."""
     inputs = [one.detach().clone().requires_grad_(one.is_floating_point()) for one in inputs]
     results = function(*inputs)
     results = list(results) if isinstance(results, (tuple, list)) else [results]
@@ -42,22 +42,22 @@ def outcome(function, *inputs):
     return [one.detach() for one in results], [one.grad for one in inputs]
 
 
-def assert_compiles_alike(function, *inputs, backend="aot_eager", **options):
+def assert_compiled_matches_eager(function, *inputs, backend="aot_eager", **options):
     compiled = torch.compile(function, fullgraph=True, backend=backend, **options)
-    expected, expected_gradients = outcome(function, *inputs)
-    actual, actual_gradients = outcome(compiled, *inputs)
+    expected, expected_gradients = results_and_gradients(function, *inputs)
+    actual, actual_gradients = results_and_gradients(compiled, *inputs)
     torch.testing.assert_close(actual, expected)
     torch.testing.assert_close(actual_gradients, expected_gradients)
 
 
 def values(hvd, *shape):
-    """Other values on every rank."""
+    """Returns random values that differ between ranks."""
     generator = seeded(17 + hvd.rank())
     return torch.randn(shape, generator=generator)
 
 
 class Model(nn.Module):
-    """Uses the three operations on the way, with the name and without."""
+    """A model with one named and two unnamed collectives in its forward pass."""
 
     def __init__(self, hvd):
         super().__init__()
@@ -68,13 +68,13 @@ class Model(nn.Module):
     def forward(self, batch):
         hidden = torch.relu(self.first(batch))
         hidden = hidden - self.hvd.allreduce(hidden.mean(0), name="model.mean")
-        everybody = self.hvd.allgather(hidden)
-        mine = self.hvd.reducescatter(everybody, op=self.hvd.Sum)
-        return self.last(mine)
+        gathered = self.hvd.allgather(hidden)
+        block = self.hvd.reducescatter(gathered, op=self.hvd.Sum)
+        return self.last(block)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_model_with_collectives_compiles_to_the_same(hvd, backend):
+def test_compiled_model_matches_eager(hvd, backend):
     torch.manual_seed(3)
     model = Model(hvd)
     batch = values(hvd, 5, 6)
@@ -87,7 +87,7 @@ def test_a_model_with_collectives_compiles_to_the_same(hvd, backend):
     torch.testing.assert_close(gradients[1], gradients[0])
 
 
-def test_the_optimizer_works_around_a_compiled_module(hvd):
+def test_optimizer_works_with_a_compiled_module(hvd):
     losses = []
     for compiled in (False, True):
         torch.manual_seed(5)
@@ -113,7 +113,7 @@ def test_allreduce(hvd, op):
             tensor, op=getattr(hvd, op), prescale_factor=0.5, postscale_factor=3.0, name="x"
         )
 
-    assert_compiles_alike(function, values(hvd, 4, 3))
+    assert_compiled_matches_eager(function, values(hvd, 4, 3))
 
 
 def test_allreduce_of_any_strides_and_shapes(hvd):
@@ -124,14 +124,14 @@ def test_allreduce_of_any_strides_and_shapes(hvd):
             hvd.allreduce(scalar),
         )
 
-    assert_compiles_alike(function, values(hvd, 4, 3), values(hvd, 3), values(hvd))
+    assert_compiled_matches_eager(function, values(hvd, 4, 3), values(hvd, 3), values(hvd))
 
 
 def test_compression(hvd):
     def function(tensor):
         return hvd.allreduce(tensor, compression=hvd.Compression.bf16)
 
-    assert_compiles_alike(function, values(hvd, 8))
+    assert_compiled_matches_eager(function, values(hvd, 8))
 
 
 def test_integers_and_maxima(hvd):
@@ -149,21 +149,21 @@ def test_other_reductions_have_no_gradient(hvd):
         reduced.sum().backward()
 
 
-def test_reducescatter_of_rows_that_do_not_divide(hvd):
+def test_reducescatter_with_uneven_rows(hvd):
     def function(tensor):
         return hvd.reducescatter(tensor, op=hvd.Average, postscale_factor=2.0)
 
-    assert_compiles_alike(function, values(hvd, 2 * hvd.size() + 1, 3))
+    assert_compiled_matches_eager(function, values(hvd, 2 * hvd.size() + 1, 3))
 
 
-def test_shapes_may_be_symbols(hvd):
+def test_dynamic_shapes(hvd):
     def function(tensor):
         return hvd.allreduce(tensor), hvd.allgather(tensor), hvd.reducescatter(tensor)
 
     compiled = torch.compile(function, fullgraph=True, backend="aot_eager", dynamic=True)
     for rows in (4, 6, 7):
-        expected, expected_gradients = outcome(function, values(hvd, rows, 3))
-        actual, actual_gradients = outcome(compiled, values(hvd, rows, 3))
+        expected, expected_gradients = results_and_gradients(function, values(hvd, rows, 3))
+        actual, actual_gradients = results_and_gradients(compiled, values(hvd, rows, 3))
         torch.testing.assert_close(actual, expected)
         torch.testing.assert_close(actual_gradients, expected_gradients)
 
@@ -172,29 +172,31 @@ def test_broadcast(hvd):
     def function(tensor):
         return hvd.broadcast(tensor, root_rank=hvd.size() - 1, name="b")
 
-    assert_compiles_alike(function, values(hvd, 3))
+    assert_compiled_matches_eager(function, values(hvd, 3))
 
 
 def test_grouped_allreduce(hvd):
     def function(first, second):
         return hvd.grouped_allreduce([first, second], op=hvd.Sum)
 
-    assert_compiles_alike(function, values(hvd, 3), values(hvd, 2, 2).double())
+    assert_compiled_matches_eager(function, values(hvd, 3), values(hvd, 2, 2).double())
 
 
 def test_even_alltoall(hvd):
-    assert_compiles_alike(hvd.alltoall, values(hvd, 2 * hvd.size(), 3))
+    assert_compiled_matches_eager(hvd.alltoall, values(hvd, 2 * hvd.size(), 3))
 
 
 @torch._dynamo.config.patch(capture_dynamic_output_shape_ops=True)
 def test_alltoall_with_splits(hvd):
-    splits = torch.tensor([(hvd.rank() + place) % 3 for place in range(hvd.size())])
+    splits = torch.tensor([(hvd.rank() + peer) % 3 for peer in range(hvd.size())])
 
     def function(tensor):
         received, counts = hvd.alltoall(tensor, splits)
         return received * 2, counts
 
-    assert_compiles_alike(function, values(hvd, int(splits.sum()) + 2, 3))  # two stay behind
+    assert_compiled_matches_eager(
+        function, values(hvd, int(splits.sum()) + 2, 3)
+    )  # 2 rows are not sent
 
 
 @pytest.mark.ranks(2)
@@ -206,26 +208,26 @@ def test_process_sets(hvd):
         return mean, hvd.reducescatter(mean * hvd.rank(), process_set=others)
 
     if others.included():
-        assert_compiles_alike(function, values(hvd, 3, 2))
+        assert_compiled_matches_eager(function, values(hvd, 3, 2))
     hvd.remove_process_set(others)
 
 
 @pytest.mark.ranks(2)
-def test_an_allgather_of_other_numbers_of_rows_is_refused(hvd):
+def test_allgather_rejects_unequal_row_counts(hvd):
     compiled = torch.compile(hvd.allgather, fullgraph=True, backend="aot_eager")
     with pytest.raises(RuntimeError, match=r"ranks brought .* rows.*Pad them, or gather outside"):
         compiled(torch.ones(2 if hvd.rank() == 0 else 5, 3))
-    assert hvd.allgather(torch.ones(1)).shape == (hvd.size(),)  # the group goes on
+    assert hvd.allgather(torch.ones(1)).shape == (hvd.size(),)  # the group still works
 
 
 @pytest.mark.ranks(2)
-def test_a_mismatch_tells_the_same_as_outside(hvd):
+def test_mismatch_error_matches_eager(hvd):
     compiled = torch.compile(hvd.allreduce, fullgraph=True, backend="aot_eager")
     with pytest.raises(RuntimeError, match=r"'odd'.*\[2\].*\[3\]"):
         compiled(torch.ones(2 if hvd.rank() == 0 else 3), name="odd")
 
 
-def test_unnamed_operations_keep_meeting_after_join(hvd):
+def test_unnamed_operations_still_match_after_join(hvd):
     graph = torch.compile(lambda t: hvd.allreduce(t, op=hvd.Sum), backend="aot_eager")
     for _ in range(hvd.rank() + 1):  # fewer on the first ranks, which join
         graph(torch.ones(1))
@@ -244,17 +246,17 @@ OPERATORS = {
 
 
 @pytest.mark.parametrize("name", OPERATORS)
-def test_operators_keep_the_rules_of_pytorch(hvd, name):
+def test_operators_pass_opcheck(hvd, name):
     size = hvd.size()
     tensor = values(hvd, 2 * size, 3).requires_grad_()
     operator = getattr(torch.ops.hora, name).default
     torch.library.opcheck(operator, OPERATORS[name](tensor, size))
 
 
-def test_a_result_that_only_one_rank_uses(hvd):
+def test_operation_runs_on_ranks_that_ignore_its_result(hvd):
     def step(x):
         total = hvd.allreduce(x.sum(), name="compiled.loss", op=hvd.Sum)
         return (x * 2, total) if hvd.rank() == 0 else (x * 2, None)
 
-    _, total = torch.compile(step, backend="aot_eager")(torch.ones(3))  # and no rank waits
+    _, total = torch.compile(step, backend="aot_eager")(torch.ones(3))  # must not hang
     assert total is None or total.item() == 3 * hvd.size()

@@ -1,4 +1,4 @@
-"""GPU tensors between Python and the engine, on simulated devices: order, memory, results."""
+"""CUDA tensors in the bindings, on simulated devices: stream order, lifetimes and results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.any_backend
 
 @pytest.fixture(params=["attributes", "dlpack"])
 def tensor(gpu, request):
-    """Makes tensors of either kind."""
+    """A tensor class that the engine reads either by attributes or by DLPack."""
     plain = simulated_gpu.plain_class(gpu)
     return GpuTensor if request.param == "attributes" else plain
 
@@ -35,11 +35,11 @@ def ranks_sum(hvd):
 
 
 def submit_until(gone, hvd):
-    """Operations, each of which looks whether the device is past what was dropped."""
+    """Runs operations, each of which frees completed tensors, until ``gone()`` on all ranks."""
     return any(hvd.allreduce(torch.tensor(gone()), op=hvd.Min) for _ in range(1000))
 
 
-def test_what_is_missing_is_said(hvd, tmp_path, monkeypatch):
+def test_missing_cuda_plugin_is_reported(hvd, tmp_path, monkeypatch):
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
     hvd.shutdown()
     hvd.init()
@@ -67,7 +67,7 @@ def test_a_rank_has_one_gpu(hvd, gpu):
         start(_core.ALLREDUCE, "elsewhere", GpuTensor(torch.ones(2), device=1))
 
 
-def test_the_operation_comes_after_what_the_stream_had(hvd, gpu, tensor):
+def test_operation_runs_after_earlier_stream_work(hvd, gpu, tensor):
     stream = gpu.current()
     gpu.hold(stream)
     operand = tensor(torch.zeros(100))
@@ -87,7 +87,7 @@ def test_waiting_orders_the_current_stream_and_not_the_host(hvd, gpu, tensor):
     handle = start(_core.ALLREDUCE, "elsewhere", operand)
     before = gpu.use(gpu.new_stream())
     gpu.hold(gpu.current())
-    handle.wait()  # returns, though the stream does not get there
+    handle.wait()  # returns although the stream is held
     assert operand in gpu.recorded
     gpu.release(gpu.current())
     gpu.synchronize()
@@ -110,8 +110,8 @@ def test_one_event_for_a_group(hvd, gpu):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("codec", ["Int4", "TopK"])
-def test_codecs_work_as_on_the_cpu(hvd, gpu, codec):
-    """A block lies in one tensor, and what one step loses comes with the next."""
+def test_codecs_match_the_cpu(hvd, gpu, codec):
+    """Codec blocks do not span tensors, and residuals carry over to the next step."""
     terms = getattr(hvd, codec)(inside_hosts=True).terms
     random = torch.Generator().manual_seed(hvd.rank())
     for _ in range(3):
@@ -124,7 +124,7 @@ def test_codecs_work_as_on_the_cpu(hvd, gpu, codec):
 
 
 @pytest.mark.ranks(2)
-def test_a_codec_loses_nothing_of_a_tensor_that_is_staged_in_pieces(hvd, gpu):
+def test_residuals_cover_a_tensor_staged_in_chunks(hvd, gpu):
     terms = hvd.TopK(share=0.5, inside_hosts=True).terms
     values = 1 + torch.arange(3 << 19).float() % 7
     steps = GpuTensor(values.clone()), GpuTensor(torch.zeros_like(values))
@@ -135,10 +135,11 @@ def test_a_codec_loses_nothing_of_a_tensor_that_is_staged_in_pieces(hvd, gpu):
     assert torch.equal(steps[0].values + steps[1].values, hvd.size() * values)
 
 
-def test_operands_are_let_go_when_the_stream_is_behind_them(hvd, gpu, tensor):
+def test_operands_are_released_after_wait(hvd, gpu, tensor):
     operand = tensor(torch.ones(10))
     dropped = weakref.ref(operand)
-    handle = start(_core.ALLREDUCE, "kept", operand, tensor(torch.ones(10)))  # its result stays
+    # the output stays alive
+    handle = start(_core.ALLREDUCE, "kept", operand, tensor(torch.ones(10)))
     del operand
     gc.collect()
     assert dropped() is not None
@@ -147,7 +148,7 @@ def test_operands_are_let_go_when_the_stream_is_behind_them(hvd, gpu, tensor):
     assert dropped() is None
 
 
-def test_operands_stay_while_another_stream_waits(hvd, gpu, tensor):
+def test_operands_are_released_after_a_wait_on_another_stream(hvd, gpu, tensor):
     operand = tensor(torch.ones(10))
     dropped = weakref.ref(operand)
     handle = start(_core.ALLREDUCE, "kept", operand)
@@ -175,7 +176,7 @@ def test_operands_outlive_a_handle_that_is_dropped(hvd, gpu, tensor):
     assert torch.equal(values, torch.full((10,), float(hvd.size())))
 
 
-def test_gathered_rows_are_the_allocators_memory(hvd, gpu, tensor):
+def test_gathered_rows_use_the_allocator_callback(hvd, gpu, tensor):
     rank, size = hvd.rank(), hvd.size()
     operand = tensor(torch.full((rank + 1, 3), float(rank)))
     handle = _core.submit("rows", operand, None, _core.Options(_core.ALLGATHER))
@@ -214,8 +215,8 @@ def test_broadcast_and_reducescatter(hvd, gpu, tensor):
     _core.run("root", operand, operand, last)
     gpu.synchronize()
     assert torch.equal(operand.values, torch.full((6,), hvd.size() - 1, dtype=torch.int32))
-    rows, more = divmod(6, hvd.size())
-    share = tensor(torch.zeros(rows + (hvd.rank() < more)))
+    rows, remainder = divmod(6, hvd.size())
+    share = tensor(torch.zeros(rows + (hvd.rank() < remainder)))
     _core.run("share", tensor(torch.ones(6)), share, _core.Options(_core.REDUCESCATTER))
     gpu.synchronize()
     assert torch.equal(share.values, torch.full_like(share.values, float(hvd.size())))
@@ -231,9 +232,9 @@ def test_devices_do_not_mix_within_an_operation(hvd, gpu):
 @pytest.mark.parametrize("early", [True, False])
 def test_gradients(hvd, gpu, early):
     plain = simulated_gpu.plain_class(gpu)
-    untold = []
+    callbacks = []
     collector = _core.GradientCollector(
-        _core.SUM, 1.0, 1.0, 0, 1, untold.append, untold.append, untold.append
+        _core.SUM, 1.0, 1.0, 0, 1, callbacks.append, callbacks.append, callbacks.append
     )
     collector.early = early
     parameters = [SimpleNamespace(grad=None) for _ in range(20)]
@@ -249,7 +250,7 @@ def test_gradients(hvd, gpu, early):
     gpu.release(stream)
     assert collector.submit() == len(parameters)
     collector.wait()
-    assert untold == []
+    assert callbacks == []
     assert collector.troubles() == []
     collector.forget()
     gpu.synchronize()
@@ -259,7 +260,7 @@ def test_gradients(hvd, gpu, early):
 
 @pytest.fixture
 def on_gpu(gpu):
-    """Makes tensors of PyTorch that are on a GPU for all but PyTorch's own copies."""
+    """A torch.Tensor subclass that reports a CUDA device but computes on the CPU."""
     made = simulated_gpu.torch_class(gpu)
     _core.set_tensor_types(made, *tensors.PLAIN_TYPES)
     yield made
@@ -267,7 +268,7 @@ def on_gpu(gpu):
 
 
 @pytest.mark.parametrize("grouped", [False, True])
-def test_the_api_on_tensors_of_a_gpu(hvd, gpu, on_gpu, grouped):
+def test_allreduce_api_on_cuda_tensors(hvd, gpu, on_gpu, grouped):
     size = hvd.size()
 
     def ones():
@@ -280,15 +281,15 @@ def test_the_api_on_tensors_of_a_gpu(hvd, gpu, on_gpu, grouped):
             assert each.is_cuda
             assert torch.equal(each.values, torch.full(each.shape, float(size)))
 
-    word = "grouped_allreduce" if grouped else "allreduce"
+    op_name = "grouped_allreduce" if grouped else "allreduce"
     for suffix, name in (("", "a"), ("_", None), ("_async", None), ("_async_", "b")):
-        result = getattr(hvd, word + suffix)(ones(), name=name, op=hvd.Sum)
+        result = getattr(hvd, op_name + suffix)(ones(), name=name, op=hvd.Sum)
         result = result.wait() if "async" in suffix else result
         gpu.synchronize()
         check(result)
 
 
-def test_other_operations_of_the_api(hvd, gpu, on_gpu):
+def test_other_operations_on_cuda_tensors(hvd, gpu, on_gpu):
     rank, size = hvd.rank(), hvd.size()
     tensor = on_gpu(torch.full((3,), float(rank)))
     assert hvd.broadcast_(tensor, size - 1) is tensor
@@ -304,7 +305,7 @@ def test_other_operations_of_the_api(hvd, gpu, on_gpu):
     assert hvd.poll(handle)
 
 
-def test_a_device_that_is_lost(hvd, gpu, tensor):
+def test_lost_device_fails_the_operation(hvd, gpu, tensor):
     operand = tensor(torch.ones(3))
     gone = weakref.ref(operand)
     gpu.lose_after(1)
@@ -316,7 +317,7 @@ def test_a_device_that_is_lost(hvd, gpu, tensor):
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 
 
-def test_shutdown_with_a_result_under_way(hvd, gpu):
+def test_shutdown_with_an_operation_in_flight(hvd, gpu):
     stream = gpu.current()
     gpu.hold(stream)
     operand = GpuTensor(torch.ones(4, 4))
@@ -329,8 +330,8 @@ def test_shutdown_with_a_result_under_way(hvd, gpu):
 
 
 @pytest.mark.ranks(2)
-def test_what_pytorch_keeps_is_asked_for_where_memory_is_short(hvd, gpu):
-    """A rank that has joined works on memory of the engine's own."""
+def test_engine_empties_the_pytorch_cache_when_out_of_memory(hvd, gpu):
+    """A joined rank has no tensor, so the engine must allocate device memory itself."""
     asked = []
 
     def empty_cache(device):

@@ -1,4 +1,4 @@
-"""``torch.distributed`` on hora: every collective, groups, messages, and what stands on them."""
+"""The torch.distributed backend: collectives, subgroups, point-to-point, DDP and FSDP."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def test_every_reduction(rank, size, op, dtype):
 
 
 @pytest.mark.parametrize(("op", "expected"), [("BAND", 0), ("BOR", 3), ("BXOR", 3)])
-def test_reductions_of_bits(rank, size, op, expected):
+def test_bitwise_reductions(rank, size, op, expected):
     values = torch.tensor([1 << rank % 2, 4])
     dist.all_reduce(values, op=getattr(ReduceOp, op))
     if size == 2:
         assert values.tolist() == [expected, 0 if op == "BXOR" else 4]
 
 
-def test_a_sum_with_a_factor(rank, size):
+def test_premul_sum(rank, size):
     values = torch.full((size, 2), 4.0)
     dist.all_reduce(values, op=dist._make_nccl_premul_sum(0.25))
     assert values.tolist() == [[size, size]] * size
@@ -66,7 +66,7 @@ def test_sparse_sums(rank, size):
     assert sparse.to_dense()[:, 0].tolist() == [1.0] * size + [size]
 
 
-def test_a_reduction_for_one_rank(rank, size):
+def test_reduce_changes_only_the_root(rank, size):
     values = torch.ones(3)
     dist.reduce(values, dst=size - 1)
     assert values.tolist() == [size if rank == size - 1 else 1.0] * 3
@@ -79,7 +79,7 @@ def test_gathering_tensors_of_different_sizes(rank, size):
         assert torch.equal(output, torch.full((other + 1, 2), float(other)))
 
 
-def test_one_tensor_in_parts(rank, size):
+def test_all_gather_and_reduce_scatter_tensor(rank, size):
     whole = torch.empty(2 * size)
     dist.all_gather_into_tensor(whole, torch.full((2,), float(rank)))
     assert whole.tolist() == [float(other) for other in range(size) for _ in range(2)]
@@ -90,8 +90,8 @@ def test_one_tensor_in_parts(rank, size):
 
 @pytest.mark.parametrize("count", [2, 300_000])
 @pytest.mark.parametrize("shift", [0, 1])
-def test_operands_may_lie_in_their_outputs(rank, size, count, shift):
-    """FSDP's lie where they belong."""
+def test_inputs_may_alias_outputs(rank, size, count, shift):
+    """shift=0 is how FSDP calls these operations."""
     numbers = torch.arange(size * count).view(size, count)
     whole = torch.zeros_like(numbers)
     part = whole[(rank + shift) % size].copy_(numbers[rank])
@@ -103,7 +103,7 @@ def test_operands_may_lie_in_their_outputs(rank, size, count, shift):
     assert torch.equal(whole, numbers[rank].expand(size, -1))
 
 
-def test_results_come_straight_into_their_outputs(rank, size, monkeypatch):
+def test_results_are_written_without_a_copy(rank, size, monkeypatch):
     monkeypatch.delattr("hora.torch.distributed.collectives.fill")
     whole, other = torch.full((size,), rank), torch.full((size,), -1)
     dist.all_gather_into_tensor(whole, whole[rank : rank + 1])
@@ -113,30 +113,30 @@ def test_results_come_straight_into_their_outputs(rank, size, monkeypatch):
     assert other[0] == rank * size
 
 
-def test_an_output_of_another_size_than_what_comes_stays_as_it_is(size):
+def test_output_of_the_wrong_size_is_left_unchanged(size):
     output = torch.zeros(size)
-    with pytest.raises(UsageError, match=f"{2 * size} elements have come for outputs that hold"):
+    with pytest.raises(UsageError, match=f"received {2 * size} elements, but the outputs hold"):
         dist.all_to_all_single(output, torch.ones(2 * size))
     assert not output.any()
 
 
-def test_reduced_parts_of_different_sizes(rank, size):
+def test_reduce_scatter_with_unequal_sizes(rank, size):
     output = torch.empty(rank + 1)
     dist.reduce_scatter(output, [torch.ones(other + 1) for other in range(size)])
     assert output.tolist() == [size] * (rank + 1)
 
 
-def test_rows_for_everybody(rank, size):
-    mine = torch.arange(size) + 10 * rank
+def test_all_to_all(rank, size):
+    local = torch.arange(size) + 10 * rank
     received = torch.empty(size, dtype=torch.int64)
-    dist.all_to_all_single(received, mine)
+    dist.all_to_all_single(received, local)
     assert received.tolist() == [10 * other + rank for other in range(size)]
     outputs = [torch.empty(other + 1) for other in range(size)]
     dist.all_to_all(outputs, [torch.full((rank + 1,), float(to)) for to in range(size)])
     assert [output.tolist() for output in outputs] == [[float(rank)] * (n + 1) for n in range(size)]
 
 
-def test_one_rank_gathers_and_deals(rank, size):
+def test_gather_and_scatter(rank, size):
     root = size - 1
     gathered = [torch.empty(2) for _ in range(size)] if rank == root else None
     dist.gather(torch.full((2,), float(rank)), gathered, dst=root)
@@ -145,7 +145,7 @@ def test_one_rank_gathers_and_deals(rank, size):
     assert part.tolist() == [float(rank)] * 2
 
 
-def test_one_rank_gathers_into_one_tensor(rank, size):
+def test_gather_single(rank, size):
     whole = torch.empty(size, 2) if rank == 0 else torch.empty(0)
     dist.group.WORLD.gather_single(whole, torch.full((2,), float(rank))).wait()
     assert whole.tolist() == ([[other] * 2 for other in range(size)] if rank == 0 else [])
@@ -155,28 +155,28 @@ def test_objects(rank, size):
     found = [None] * size
     dist.all_gather_object(found, {"rank": rank})
     assert found == [{"rank": other} for other in range(size)]
-    words = [f"from {rank}"]
-    dist.broadcast_object_list(words, src=size - 1)
-    assert words == [f"from {size - 1}"]
+    objects = [f"from {rank}"]
+    dist.broadcast_object_list(objects, src=size - 1)
+    assert objects == [f"from {size - 1}"]
 
 
-def test_messages_meet_by_tag_and_order(rank, size):
+def test_messages_match_by_tag_and_order(rank, size):
     if size == 1:
-        pytest.skip("one rank has nobody to speak to")
+        pytest.skip("needs 2 ranks")
     right, left = (rank + 1) % size, (rank - 1) % size
     sent = [torch.full((3,), 100.0 * rank + number) for number in range(4)]
     works = [dist.isend(one, right, tag=number % 2) for number, one in enumerate(sent)]
     received = [torch.empty(3) for _ in range(4)]
-    for number in (1, 3, 0, 2):  # another order than that of the messages, but for each tag
+    for number in (1, 3, 0, 2):  # differs from the send order, except within each tag
         dist.recv(received[number], left, tag=number % 2)
     assert [one[0].item() for one in received] == [100 * left + number for number in range(4)]
     for work in works:
         work.wait()
 
 
-def test_messages_in_a_batch(rank, size):
+def test_batch_isend_irecv(rank, size):
     if size == 1:
-        pytest.skip("one rank has nobody to speak to")
+        pytest.skip("needs 2 ranks")
     received = torch.empty(2)
     operations = [
         dist.P2POp(dist.isend, torch.full((2,), float(rank)), (rank + 1) % size),
@@ -187,9 +187,9 @@ def test_messages_in_a_batch(rank, size):
     assert received.tolist() == [float((rank - 1) % size)] * 2
 
 
-def test_messages_of_any_shape_and_from_anybody(rank, size):
+def test_strided_large_and_any_source_messages(rank, size):
     if size == 1:
-        pytest.skip("a rank has no messages for itself")
+        pytest.skip("needs 2 ranks")
     if rank == 0:
         columns = torch.zeros(3, 4)
         sources = [dist.recv(columns[:, other - 1], tag=7) for other in range(1, size)]
@@ -205,7 +205,7 @@ def test_messages_of_any_shape_and_from_anybody(rank, size):
     assert other.unique().tolist() == [(rank - 1) % size]
 
 
-def test_a_message_of_another_size_is_refused(rank, size):
+def test_message_of_the_wrong_size_is_rejected(rank, size):
     if rank == 0 and size > 1:
         dist.send(torch.zeros(3), 1)
         dist.send(torch.ones(3), 1)
@@ -217,7 +217,7 @@ def test_a_message_of_another_size_is_refused(rank, size):
         assert values.tolist() == [1, 1, 1]
 
 
-def test_who_is_missing_at_a_barrier(rank, size):
+def test_monitored_barrier_names_the_missing_rank(rank, size):
     dist.monitored_barrier()
     if rank == 0 and size > 1:
         with pytest.raises(StallError, match="Rank 1 failed to pass monitoredBarrier"):
@@ -225,7 +225,7 @@ def test_who_is_missing_at_a_barrier(rank, size):
     dist.barrier()
 
 
-def test_groups_of_some_ranks(rank, size):
+def test_subgroup(rank, size):
     lower = dist.new_group([0, *range(2, size)])
     values = torch.ones(1)
     if rank != 1:
@@ -234,9 +234,9 @@ def test_groups_of_some_ranks(rank, size):
         dist.destroy_process_group(lower)
 
 
-def test_errors_name_ranks_by_their_numbers_in_the_job(rank, size):
+def test_subgroup_errors_name_global_ranks(rank, size):
     if size < 4:
-        pytest.skip("the group is of ranks 2 and 3")
+        pytest.skip("needs 4 ranks")
     last = dist.new_group([2, 3])
     if rank > 1:
         with pytest.raises(MismatchError, match=r"rank 2: .*rank 3: "):
@@ -259,13 +259,13 @@ def test_collectives_are_counted(size):
     work.wait()
 
 
-@pytest.mark.parametrize("who_waits", ["the graph", "the script"])
-def test_graphs_take_what_is_under_way(size, who_waits):
+@pytest.mark.parametrize("waiter", ["graph", "script"])
+def test_in_flight_collective_as_graph_input(size, waiter):
     with _functional_collectives.allow_inflight_collective_as_graph_input_ctx():
         values = torch.ones(2)
         work = dist.all_reduce(values, async_op=True)
         assert c10d._get_work_registry_size() == 1
-        if who_waits == "the graph":
+        if waiter == "graph":
             torch.ops._c10d_functional.wait_tensor(values)
         else:
             work.wait()
@@ -273,40 +273,39 @@ def test_graphs_take_what_is_under_way(size, who_waits):
     assert c10d._get_work_registry_size() == 0
 
 
-def test_the_group_does_the_work_itself(rank, size):
-    """PyTorch asks for somebody who does, and then what it can do besides."""
+def test_group_is_its_own_backend(rank, size):
     group = dist.group.WORLD
     assert group._get_backend(torch.device("cpu")) is group
     assert {device.type for device in group._device_types} == {"cpu", "cuda"}
     assert group.options.backend == "hora" and group.options._timeout == timedelta(seconds=60)
     assert not (group.supports_coalescing or group.supports_reconfigure)
-    with pytest.raises(UsageError, match="hora's process groups take in no other ranks"):
+    with pytest.raises(UsageError, match="hora's process groups cannot be merged"):
         group.merge_remote_group(group.get_group_store(), size + 1, timedelta(seconds=1))
 
 
-def test_parts_of_a_group(rank, size):
+def test_split_group(rank, size):
     parts = [list(range(size - size // 2)), list(range(size - size // 2, size))][: min(size, 2)]
-    mine = next(ranks for ranks in parts if rank in ranks)
+    local = next(ranks for ranks in parts if rank in ranks)
     group = dist.split_group(split_ranks=parts, group_desc="a part")
-    assert dist.get_process_group_ranks(group) == mine and group.group_desc == "a part"
-    below = group.split_group([group.rank()])
-    assert (below.size(), below.group_name) == (1, f"{group.group_name}:split:1")
+    assert dist.get_process_group_ranks(group) == local and group.group_desc == "a part"
+    child = group.split_group([group.rank()])
+    assert (child.size(), child.group_name) == (1, f"{group.group_name}:split:1")
     values = torch.ones(1)
     dist.all_reduce(values, group=group)
-    assert values.item() == len(mine)
-    below.shutdown()
+    assert values.item() == len(local)
+    child.shutdown()
     dist.destroy_process_group(group)
     only_first = dist.split_group(split_ranks=[[0]])
     assert (only_first is None) == (rank > 0)
 
 
-def test_a_timeout_that_changes(rank, size):
+def test_changed_timeout_takes_effect(rank, size):
     group = dist.new_group()
     distributed_c10d._set_pg_timeout(timedelta(seconds=0.5), group)
     assert group.options._timeout == timedelta(seconds=0.5)
     if rank == 0 and size > 1:
         with pytest.raises(
-            StallError, match=r"no message with tag 3 has come from rank 1 for 0.5 s"
+            StallError, match=r"no message with tag 3 has arrived from rank 1 for 0.5 s"
         ):
             dist.recv(torch.ones(1), 1, group=group, tag=3)
         late = r"never submitted .*, for which rank 0 has waited 0\.\d+ s\. .*a longer timeout"
@@ -317,7 +316,7 @@ def test_a_timeout_that_changes(rank, size):
 
 
 class BackendBase:
-    """What the docs of PyTorch 2.15 say of ``dist.BackendBase``."""
+    """A stand-in for ``dist.BackendBase``, as documented for PyTorch 2.15."""
 
     def __init__(self, rank, size):
         self.rank, self.size = lambda: rank, lambda: size
@@ -326,39 +325,39 @@ class BackendBase:
         return self.getBackendName()
 
 
-def test_a_back_end_below_a_group_of_pytorch(rank, size, monkeypatch):
-    """By the table of methods in those docs: each gets its options, and returns a work."""
+def test_backend_inside_a_pytorch_group(rank, size, monkeypatch):
+    """Calls each documented backend method with its options and expects a Work."""
     monkeypatch.setattr(dist, "BackendBase", BackendBase, raising=False)
     store = dist.PrefixStore("below", dist.group.WORLD.get_group_store())
     options = SimpleNamespace(
         group_rank=rank, group_size=size, global_ranks_in_group=[], group_id="below", store=store,
         timeout=timedelta(seconds=30), process_group=dist.ProcessGroup(store, rank, size),
     )  # fmt: skip
-    below = join(options)
-    assert isinstance(below, BackendBase) and below.name() == "hora"
+    backend = join(options)
+    assert isinstance(backend, BackendBase) and backend.name() == "hora"
     ones, ranks = torch.ones(size), torch.arange(size, dtype=torch.float32)
 
     def done(method, *arguments):
-        work = getattr(below, method)(*arguments)
+        work = getattr(backend, method)(*arguments)
         assert isinstance(work, dist.Work) and work.wait(timedelta(seconds=30))
 
     values, whole, part = ones.clone(), torch.empty(size), torch.empty(1)
-    mine = torch.tensor([float(rank)])
+    local = torch.tensor([float(rank)])
     for method in ("allreduce", "allreduce_coalesced", "allreduce_sparse"):
         done(method, [values], c10d.AllreduceOptions())
     assert torch.equal(values, ones * size**3)
     done("broadcast", [values], c10d.BroadcastOptions())
     done("reduce", [values], c10d.ReduceOptions())
-    done("allgather", [list(whole.split(1))], [mine], c10d.AllgatherOptions())
+    done("allgather", [list(whole.split(1))], [local], c10d.AllgatherOptions())
     assert torch.equal(whole, ranks)
-    done("all_gather_single", whole.zero_(), mine, c10d.AllgatherOptions())
-    done("all_gather_single_coalesced", [whole], [mine], c10d.AllgatherOptions())
+    done("all_gather_single", whole.zero_(), local, c10d.AllgatherOptions())
+    done("all_gather_single_coalesced", [whole], [local], c10d.AllgatherOptions())
     done(
-        "allgather_coalesced", [[each] for each in whole.split(1)], [mine], c10d.AllgatherOptions()
+        "allgather_coalesced", [[each] for each in whole.split(1)], [local], c10d.AllgatherOptions()
     )
     assert torch.equal(whole, ranks)
-    done("gather", [list(whole.split(1))] if rank == 0 else [], [mine], c10d.GatherOptions())
-    done("gather_single", whole, mine, c10d.GatherOptions())
+    done("gather", [list(whole.split(1))] if rank == 0 else [], [local], c10d.GatherOptions())
+    done("gather_single", whole, local, c10d.GatherOptions())
     done("scatter", [part], [list(ranks.split(1))] if rank == 0 else [], c10d.ScatterOptions())
     assert part.item() == rank
     done("reduce_scatter", [part], [list(ones.split(1))], c10d.ReduceScatterOptions())
@@ -369,17 +368,17 @@ def test_a_back_end_below_a_group_of_pytorch(rank, size, monkeypatch):
     done("alltoall", list(whole.split(1)), list(ranks.split(1)), c10d.AllToAllOptions())
     assert torch.equal(whole, ones * rank)
     done("barrier", c10d.BarrierOptions())
-    below.monitored_barrier(options, False)
+    backend.monitored_barrier(options, False)
     if rank < 2 <= size:
-        done(*(("send", [mine], 1, 0) if rank == 0 else ("recv", [part], 0, 0)))
-        done(*(("send", [mine], 0, 0) if rank == 1 else ("recv_anysource", [part], 0)))
-    child = below.split(dist.PrefixStore("child", store), [0], below.options)
+        done(*(("send", [local], 1, 0) if rank == 0 else ("recv", [part], 0, 0)))
+        done(*(("send", [local], 0, 0) if rank == 1 else ("recv_anysource", [part], 0)))
+    child = backend.split(dist.PrefixStore("child", store), [0], backend.options)
     assert (child is None) == (rank > 0)
-    below.shutdown()
+    backend.shutdown()
 
 
-def test_what_cannot_work_is_said(size):
-    with pytest.raises(ValueError, match=r"a tensor of 5 .* is not \d+ times one of 2 "):
+def test_size_mismatch_is_reported(size):
+    with pytest.raises(ValueError, match=r"mismatch: 5 x .* is not \d+ times 2 x "):
         dist.all_gather_into_tensor(torch.empty(5), torch.ones(2))
 
 
@@ -396,11 +395,11 @@ def _losses(model, inputs, steps=4):
 
 
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
-def test_training_is_that_of_one_process(rank, size, wrapper):
+def test_training_matches_a_single_process(rank, size, wrapper):
     torch.manual_seed(3)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 4))
     inputs = torch.randn(2 * size, 4)
-    alone = _losses(copy.deepcopy(model), inputs)
+    expected = _losses(copy.deepcopy(model), inputs)
     if wrapper == "DDP":
         model = torch.nn.parallel.DistributedDataParallel(model)
     else:
@@ -409,7 +408,7 @@ def test_training_is_that_of_one_process(rank, size, wrapper):
         fsdp.fully_shard(model, mesh=mesh)
     together = _losses(model, inputs[2 * rank : 2 * rank + 2])
     dist.all_reduce(together, op=ReduceOp.AVG)
-    torch.testing.assert_close(together, alone, rtol=1e-6, atol=1e-6)
+    torch.testing.assert_close(together, expected, rtol=1e-6, atol=1e-6)
 
 
 def test_codecs_under_ddp(rank, size):
@@ -435,6 +434,6 @@ def test_codecs_under_ddp(rank, size):
     exact, rounded = trained(None), trained({"^0": Int8(inside_hosts=True)})
     torch.testing.assert_close(rounded, exact, atol=0.01, rtol=0)
     assert size == 1 or not torch.equal(rounded, exact)
-    everybodys = [torch.empty_like(rounded) for _ in range(size)]
-    dist.all_gather(everybodys, rounded)
-    assert all(torch.equal(each, rounded) for each in everybodys)
+    gathered = [torch.empty_like(rounded) for _ in range(size)]
+    dist.all_gather(gathered, rounded)
+    assert all(torch.equal(each, rounded) for each in gathered)

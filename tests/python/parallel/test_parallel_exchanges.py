@@ -1,4 +1,4 @@
-"""alltoall, reducescatter, groups, sparse tensors and join, against what each rank brought."""
+"""alltoall, reducescatter, grouped and sparse operations, join, and object collectives."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ def test_alltoall(hvd, dtype):
             lambda source, target: 0,
         ):
             splits = [[rows_for(source, target) for target in range(n)] for source in range(n)]
-            brought = [values_of(s, (sum(splits[s]), *row), dtype) for s in range(n)]
-            parts = [t.split(splits[s])[me] for s, t in enumerate(brought)]
+            inputs = [values_of(s, (sum(splits[s]), *row), dtype) for s in range(n)]
+            parts = [t.split(splits[s])[me] for s, t in enumerate(inputs)]
             expected = torch.cat([as_bytes(part) for part in parts])
-            received, counts = hvd.alltoall(brought[me], splits=splits[me])
+            received, counts = hvd.alltoall(inputs[me], splits=splits[me])
             assert torch.equal(as_bytes(received), expected)
             assert (received.dtype, received.shape[1:]) == (dtype, row)
             assert counts.tolist() == [splits[s][me] for s in range(n)]
             assert len(received) == sum(counts)
 
 
-def test_alltoall_without_splits_and_of_columns(hvd):
+def test_alltoall_without_splits_on_a_transposed_tensor(hvd):
     n, me = hvd.size(), hvd.rank()
-    mine = (torch.arange(3 * 2 * n) + 1000 * me).reshape(3, 2 * n).t()
-    received = hvd.alltoall(mine)
-    expected = [mine[2 * me :][:2] + 1000 * (source - me) for source in range(n)]
+    local = (torch.arange(3 * 2 * n) + 1000 * me).reshape(3, 2 * n).t()
+    received = hvd.alltoall(local)
+    expected = [local[2 * me :][:2] + 1000 * (source - me) for source in range(n)]
     assert torch.equal(received, torch.cat(expected))
     with pytest.raises(ValueError, match="split evenly") if n > 1 else pytest.raises(UsageError):
         hvd.alltoall(torch.ones(n + 1) if n > 1 else torch.tensor(1.0))
@@ -49,9 +49,9 @@ def test_reducescatter(hvd, dtype, op):
     n, me = hvd.size(), hvd.rank()
     for shape in [(n,), (2 * n + 1, 3), (1, 2), (0, 4), (7001, 2)]:
         tensors = [values_of(r, shape, dtype, high=3) for r in range(n)]
-        share, more = divmod(shape[0], n)
-        start = me * share + min(me, more)
-        expected = reduced(tensors, op)[start : start + share + (me < more)]
+        share, remainder = divmod(shape[0], n)
+        start = me * share + min(me, remainder)
+        expected = reduced(tensors, op)[start : start + share + (me < remainder)]
         result = hvd.reducescatter(tensors[me], op=getattr(hvd, op))
         rtol = 1e-2 if dtype.itemsize == 2 else 1e-6
         torch.testing.assert_close(result.cpu(), expected.cpu(), rtol=rtol, atol=0)
@@ -59,12 +59,12 @@ def test_reducescatter(hvd, dtype, op):
         assert same_bits(result, again)
 
 
-def test_reducescatter_is_a_share_of_allreduce(hvd):
+def test_reducescatter_equals_a_block_of_allreduce(hvd):
     torch.manual_seed(hvd.rank())
-    mine = torch.randn(4 * hvd.size(), 5)
+    local = torch.randn(4 * hvd.size(), 5)
     options = {"op": hvd.Sum, "prescale_factor": 0.3, "postscale_factor": 1.7}
-    whole = hvd.allreduce(mine, **options)
-    share = hvd.reducescatter(mine, **options)
+    whole = hvd.allreduce(local, **options)
+    share = hvd.reducescatter(local, **options)
     torch.testing.assert_close(share, whole[4 * hvd.rank() :][:4])
 
 
@@ -79,29 +79,29 @@ def group_of(hvd, rank):
 
 def test_groups(hvd):
     groups = [group_of(hvd, rank) for rank in range(hvd.size())]
-    mine = groups[hvd.rank()]
+    local = groups[hvd.rank()]
     totals = [reduced([g[k] for g in groups], "Sum") for k in range(4)]
-    for _ in range(3):  # the third time, what ranks agreed on is remembered
+    for _ in range(3):  # the third round hits the response cache
         for result, total in zip(
-            hvd.grouped_allreduce(mine, op=hvd.Sum, name="g"), totals, strict=True
+            hvd.grouped_allreduce(local, op=hvd.Sum, name="g"), totals, strict=True
         ):
             torch.testing.assert_close(result, total)
-        for k, result in enumerate(hvd.grouped_allgather(mine, name="h")):
+        for k, result in enumerate(hvd.grouped_allgather(local, name="h")):
             assert torch.equal(result, torch.cat([g[k] for g in groups]))
         for result, total in zip(
-            hvd.grouped_reducescatter(mine, op=hvd.Sum, name="s"), totals, strict=True
+            hvd.grouped_reducescatter(local, op=hvd.Sum, name="s"), totals, strict=True
         ):
-            share, more = divmod(len(total), hvd.size())
-            start = hvd.rank() * share + min(hvd.rank(), more)
+            share, remainder = divmod(len(total), hvd.size())
+            start = hvd.rank() * share + min(hvd.rank(), remainder)
             torch.testing.assert_close(result, total[start : start + len(result)])
-    results = hvd.grouped_allreduce_(mine, op=hvd.Sum)
-    assert all(a is b for a, b in zip(results, mine, strict=True))
-    for result, total in zip(mine, totals, strict=True):
+    results = hvd.grouped_allreduce_(local, op=hvd.Sum)
+    assert all(a is b for a, b in zip(results, local, strict=True))
+    for result, total in zip(local, totals, strict=True):
         torch.testing.assert_close(result, total)
 
 
 @pytest.mark.ranks(2)
-def test_a_group_fails_whole(hvd):
+def test_group_fails_as_a_whole(hvd):
     for _ in range(2):
         tensors = [torch.ones(2), torch.ones(3 + (hvd.rank() == 1))]
         with pytest.raises(MismatchError, match="g"):
@@ -113,49 +113,49 @@ def test_a_group_fails_whole(hvd):
 
 
 def test_sparse(hvd):
-    def brought(rank):
+    def inputs(rank):
         indices = torch.tensor([[rank, 0, 0], [1, 2, 2]])
         values = torch.tensor([1.0, 2.0, 3.0]) * (rank + 1)
         return torch.sparse_coo_tensor(indices, values, (hvd.size(), 4), check_invariants=True)
 
-    total = sum(brought(rank).to_dense() for rank in range(hvd.size()))
-    mine = brought(hvd.rank())
+    total = sum(inputs(rank).to_dense() for rank in range(hvd.size()))
+    local = inputs(hvd.rank())
     for name in (None, "s", "s"):
-        assert torch.equal(hvd.allreduce(mine, name=name, op=hvd.Sum).to_dense(), total)
-    mean = hvd.sparse_allreduce_async(mine, name="s", op=hvd.Average)()
+        assert torch.equal(hvd.allreduce(local, name=name, op=hvd.Sum).to_dense(), total)
+    mean = hvd.sparse_allreduce_async(local, name="s", op=hvd.Average)()
     torch.testing.assert_close(mean.to_dense(), total / hvd.size())
     if hvd.size() > 1:
         with pytest.raises(MismatchError, match=r"shapes differ.*rank 0.*rank 1"):
             hvd.allreduce(torch.zeros(2 + hvd.rank(), 2).to_sparse())
         with pytest.raises(MismatchError, match="mixed"):
-            hvd.allreduce(torch.eye(2).to_sparse() if last(hvd) else torch.eye(2), name="mixed")
+            hvd.allreduce(torch.eye(2).to_sparse() if is_last(hvd) else torch.eye(2), name="mixed")
 
 
-def last(hvd):
+def is_last(hvd):
     return hvd.rank() == hvd.size() - 1
 
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("caching", [False, True])
-def test_join_leaves_averages_undiluted(hvd, caching):
+def test_average_excludes_joined_ranks(hvd, caching):
     for turn in range(3):
         for _ in range(3 * caching):
             hvd.allreduce(torch.ones(2), name="a")
         steps = hvd.rank() + turn
         for step in range(steps):
             left = [r for r in range(hvd.size()) if r + turn > step]
-            mine = torch.full((2,), float(hvd.rank()))
-            assert hvd.allreduce(mine, name="a")[0].item() == sum(left) / len(left)
-            assert hvd.allreduce(mine, op=hvd.Sum)[0].item() == sum(left)
-            assert hvd.allreduce(mine, op=hvd.Min)[0].item() == min(left)
-        ended = hvd.join()
-        assert hvd.allgather_object(ended) == [ended] * hvd.size()
+            local = torch.full((2,), float(hvd.rank()))
+            assert hvd.allreduce(local, name="a")[0].item() == sum(left) / len(left)
+            assert hvd.allreduce(local, op=hvd.Sum)[0].item() == sum(left)
+            assert hvd.allreduce(local, op=hvd.Min)[0].item() == min(left)
+        last_joined = hvd.join()
+        assert hvd.allgather_object(last_joined) == [last_joined] * hvd.size()
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 
 
 @pytest.mark.ranks(2)
-def test_what_joined_ranks_cannot_take_part_in(hvd):
-    if not last(hvd):
+def test_other_operations_fail_while_a_rank_has_joined(hvd):
+    if not is_last(hvd):
         joined = hvd.join()
     else:
         for call in (hvd.allgather, hvd.reducescatter, hvd.alltoall):
@@ -172,15 +172,15 @@ def test_what_joined_ranks_cannot_take_part_in(hvd):
 def test_join_in_a_set(hvd):
     pair = hvd.add_process_set([0, hvd.size() - 1])
     if pair.included():
-        mine = torch.tensor([5.0 if last(hvd) else 0.0])
-        assert hvd.allreduce(mine, process_set=pair).item() == 2.5
-        if last(hvd):
+        local = torch.tensor([5.0 if is_last(hvd) else 0.0])
+        assert hvd.allreduce(local, process_set=pair).item() == 2.5
+        if is_last(hvd):
             assert hvd.allreduce(torch.tensor([5.0]), process_set=pair).item() == 5.0
         assert hvd.join(process_set=pair) == hvd.size() - 1
     hvd.remove_process_set(pair)
 
 
-def test_a_job_can_do_without_pickle(hvd, monkeypatch):
+def test_no_pickle_variable_disables_pickle(hvd, monkeypatch):
     monkeypatch.setenv("HORA_NO_PICKLE", "1")
     assert hvd.broadcast_object(range(3), allow_pickle=True) == range(3)
     monkeypatch.delattr("pickle.loads")
@@ -203,12 +203,12 @@ def test_objects(hvd):
         ):
             assert (found["rank"], found["data"]) == (sent["rank"], sent["data"])
             assert torch.equal(found["t"], sent["t"])
-    culprit = hvd.size() - 1
-    with pytest.raises(UsageError, match=rf"rank {culprit} \(TypeError"):
-        hvd.allgather_object((n for n in [1]) if hvd.rank() == culprit else 1)
+    failing_rank = hvd.size() - 1
+    with pytest.raises(UsageError, match=rf"rank {failing_rank} \(TypeError"):
+        hvd.allgather_object((n for n in [1]) if hvd.rank() == failing_rank else 1)
 
 
-def test_state_and_counters(hvd, tmp_path):
+def test_metrics_timeline_and_debug_state(hvd, tmp_path):
     before = hvd.metrics()["completed"]
     hvd.start_timeline(tmp_path / "trace.json", mark_cycles=True)
     hvd.allreduce(torch.ones(1), name="traced")

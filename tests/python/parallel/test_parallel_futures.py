@@ -1,4 +1,4 @@
-"""Operations of ``torch.distributed`` for which no caller waits: futures, and DDP's hooks."""
+"""Asynchronous torch.distributed operations: futures and DDP communication hooks."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ pytestmark = [
     pytest.mark.any_backend,
     pytest.mark.any_size,
     pytest.mark.ranks(2),
-    pytest.mark.cpu_only("streams order what happens on a GPU"),
+    pytest.mark.cpu_only("GPU operations are ordered by streams"),
     pytest.mark.usefixtures("world"),
 ]
 QUARTER = TopK(share=0.25, inside_hosts=True)
 
 
 def first_on_rank_0(hvd, start):
-    """There, the operation cannot be done when ``start`` returns."""
+    """Starts on rank 0 first, so that the operation is still pending there when start returns."""
     early = start() if hvd.rank() == 0 else None
     hvd.barrier()
     return early or start()
@@ -35,25 +35,25 @@ def start_gathering():
     return outputs, dist.all_gather(outputs, torch.ones(1), async_op=True)
 
 
-def test_what_is_completed_is_in_place():
+def test_outputs_are_ready_once_is_completed():
     outputs, work = start_gathering()
     while not work.is_completed():
         pass
     assert all(outputs)
 
 
-def test_a_barrier_ends_what_came_before(hvd):
-    large, crooked = torch.ones(1 << 23), torch.ones(2, 2).t()
-    for tensor in (large, crooked):
+def test_barrier_completes_earlier_operations(hvd):
+    large, strided = torch.ones(1 << 23), torch.ones(2, 2).t()
+    for tensor in (large, strided):
         dist.all_reduce(tensor, async_op=True)
     outputs = start_gathering()[0]
     dist.barrier()
-    assert large[-1] == crooked[0, 1] == hvd.size() and all(outputs)
-    assert not dist.group.WORLD._finisher.open
+    assert large[-1] == strided[0, 1] == hvd.size() and all(outputs)
+    assert not dist.group.WORLD._completions.pending
 
 
 def test_a_callback_may_wait_for_another_future(hvd):
-    """As PyTorch's hook for PowerSGD does."""
+    """PyTorch's PowerSGD hook does this."""
 
     def add_up(tensor):
         return dist.all_reduce(tensor, async_op=True).get_future()
@@ -72,11 +72,11 @@ def test_a_future_in_inference_mode(hvd):
         assert all(first_on_rank_0(hvd, start).wait())
 
 
-def test_no_future_waits_behind_that_of_a_message(hvd):
-    come = dist.irecv(torch.zeros(1), (hvd.rank() - 1) % hvd.size()).get_future()
+def test_pending_recv_does_not_block_other_futures(hvd):
+    received = dist.irecv(torch.zeros(1), (hvd.rank() - 1) % hvd.size()).get_future()
     start_gathering()[1].get_future().wait()
     dist.send(torch.ones(1), (hvd.rank() + 1) % hvd.size())
-    assert all(come.wait())
+    assert all(received.wait())
 
 
 def test_the_future_of_a_reduce_scatter_has_this_ranks_part(hvd):
@@ -90,17 +90,17 @@ def test_the_future_of_a_reduce_scatter_has_this_ranks_part(hvd):
 
 
 @pytest.mark.parametrize("static_graph", [False, True])
-@pytest.mark.parametrize("at_once", [False, True])
-def test_ddp_raises_what_has_ended_the_group_in_its_backward_pass(static_graph, at_once):
+@pytest.mark.parametrize("inline", [False, True])
+def test_ddp_backward_raises_when_a_rank_has_left(static_graph, inline):
     group = dist.new_group()
-    group._finisher.works_at_once = at_once
+    group._completions.prefers_inline = inline
     model = DistributedDataParallel(
         nn.Linear(300, 300), process_group=group, static_graph=static_graph
     )
     loss = model(torch.ones(300)).sum()
     dist.barrier()
     if dist.get_rank() == 1:
-        group._members.leave()
+        group._communicator.leave()
     else:
         with pytest.raises(RuntimeError, match="rank 1 "):
             loss.backward()
@@ -109,7 +109,7 @@ def test_ddp_raises_what_has_ended_the_group_in_its_backward_pass(static_graph, 
 
 
 class Pair(nn.Module):
-    """Two matrices, whose gradients are given."""
+    """Two matrices whose gradients equal the inputs of forward."""
 
     def __init__(self):
         super().__init__()
@@ -119,7 +119,7 @@ class Pair(nn.Module):
         return (self.first * first + self.second * second).sum()
 
 
-def test_what_a_codec_holds_back_stays_with_its_parameter_and_follows_the_scale():
+def test_residuals_stay_with_their_parameter_and_follow_the_scale():
     models = nn.ModuleList(DistributedDataParallel(Pair()) for _ in range(2))
     optimizer = torch.optim.SGD(models.parameters(), lr=1.0)
     scaler = torch.amp.GradScaler("cpu", growth_interval=2)
@@ -133,13 +133,13 @@ def test_what_a_codec_holds_back_stays_with_its_parameter_and_follows_the_scale(
     assert [one.unique().tolist() for one in models.parameters()] == [[-1], [-2], [-3], [-4]]
 
 
-def test_gradients_that_no_codec_takes_are_averaged(hvd):
+def test_sparse_and_complex_gradients_are_averaged_uncompressed(hvd):
     size = hvd.size()
-    rows, waves = nn.Embedding(size, 1, sparse=True), nn.Linear(4, 1, dtype=torch.cfloat)
+    rows, complex_layer = nn.Embedding(size, 1, sparse=True), nn.Linear(4, 1, dtype=torch.cfloat)
     inputs = torch.tensor([hvd.rank()]), torch.full((4,), 2 * hvd.rank(), dtype=torch.cfloat)
-    for layer, given in zip((rows, waves), inputs, strict=True):
+    for layer, given in zip((rows, complex_layer), inputs, strict=True):
         model = DistributedDataParallel(layer)
         compress_gradients(model, QUARTER)
         model(given).real.sum().backward()
     assert (rows.weight.grad.to_dense() == 1 / size).all()
-    assert (waves.weight.grad == size - 1).all()
+    assert (complex_layer.weight.grad == size - 1).all()

@@ -1,4 +1,4 @@
-"""What a small language model has learnt from Python's manual when ranks seldom exchange."""
+"""Convergence of local SGD on a small language model trained on Python's reference manual."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STEPS, BATCH, LENGTH, WIDTH = 300, 16, 64, 64
 
 @functools.cache
 def text():
-    """The characters as numbers, for training and validation; and how many different ones."""
+    """Returns the training tokens, the validation tokens and the vocabulary size."""
     from pydoc_data.topics import topics
 
     everything = "\n".join(topics[name] for name in sorted(topics))
@@ -25,14 +25,14 @@ def text():
     return numbers[:-40_000], numbers[-40_000:], len(known)
 
 
-class Language(nn.Module):
+class LanguageModel(nn.Module):
     """Two layers of a transformer that predicts the next character."""
 
     def __init__(self, characters):
         super().__init__()
         torch.manual_seed(1)
         self.characters = nn.Embedding(characters, WIDTH)
-        self.places = nn.Parameter(torch.randn(LENGTH, WIDTH) / 10)
+        self.positions = nn.Parameter(torch.randn(LENGTH, WIDTH) / 10)
         layer = nn.TransformerEncoderLayer(
             WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True
         )
@@ -41,7 +41,7 @@ class Language(nn.Module):
 
     def forward(self, rows):
         future = torch.ones(LENGTH, LENGTH, dtype=torch.bool).triu(1)
-        return self.scores(self.layers(self.characters(rows) + self.places, mask=future))
+        return self.scores(self.layers(self.characters(rows) + self.positions, mask=future))
 
     def loss(self, rows):
         return cross_entropy(self(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
@@ -49,7 +49,7 @@ class Language(nn.Module):
 
 def validation_loss(hvd, algorithm=None, **options):
     training, validation, characters = text()
-    model = Language(characters)
+    model = LanguageModel(characters)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.AdamW(model.parameters(), lr=1e-3), algorithm=algorithm, **options
     )
@@ -72,14 +72,14 @@ def diloco(parameters):
 
 
 @pytest.mark.timeout(600)
-def test_seldom_is_enough(hvd):
-    in_step = validation_loss(hvd)
-    assert validation_loss(hvd, hvd.LocalSGD(10, diloco)) <= in_step + 0.02
-    assert validation_loss(hvd, hvd.LocalSGD(30, diloco)) <= in_step + 0.05
-    alone = validation_loss(hvd, hvd.LocalSGD(30))
-    assert alone <= in_step + 0.06
+def test_local_sgd_converges_like_synchronous_training(hvd):
+    synchronous = validation_loss(hvd)
+    assert validation_loss(hvd, hvd.LocalSGD(10, diloco)) <= synchronous + 0.02
+    assert validation_loss(hvd, hvd.LocalSGD(30, diloco)) <= synchronous + 0.05
+    plain_local_sgd = validation_loss(hvd, hvd.LocalSGD(30))
+    assert plain_local_sgd <= synchronous + 0.06
     four_bits = hvd.Int4(inside_hosts=True)
-    assert validation_loss(hvd, hvd.LocalSGD(30), compression=four_bits) <= alone + 0.02
-    # Ten exchanges of 2 % cannot bring every parameter even once.
-    largest = hvd.TopK(share=0.02, inside_hosts=True)
-    assert validation_loss(hvd, hvd.LocalSGD(30), compression=largest) <= alone + 0.15
+    assert validation_loss(hvd, hvd.LocalSGD(30), compression=four_bits) <= plain_local_sgd + 0.02
+    # Ten exchanges of 2 % each cannot send every parameter even once.
+    top_k = hvd.TopK(share=0.02, inside_hosts=True)
+    assert validation_loss(hvd, hvd.LocalSGD(30), compression=top_k) <= plain_local_sgd + 0.15

@@ -1,4 +1,4 @@
-"""Tensors that are not row-major: read, reduced and written as any other."""
+"""Collectives on tensors that are not row-major."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import torch
 from hora.errors import UsageError
 from rank_values import values_of
 
-# Each makes a view of fresh memory that holds the values 0, 1, … in its own order.
+# Each function returns a view of fresh, uninitialized memory.
 LAYOUTS = {
     "transposed": lambda: torch.empty(6, 5).t(),
     "sliced": lambda: torch.empty(9, 12)[1::2, ::3],
@@ -25,19 +25,19 @@ def test_any_strides(hvd, layout):
         for rank in range(hvd.size())
     ]
     total = sum(tensors)
-    mine = tensors[hvd.rank()]
-    strides = mine.stride()
-    assert torch.equal(hvd.allreduce(mine, op=hvd.Sum), total)
-    assert torch.equal(hvd.broadcast(mine, 0), tensors[0])
-    assert torch.equal(hvd.allgather(mine), torch.cat(tensors))
-    copy = LAYOUTS[layout]().copy_(mine)
+    local = tensors[hvd.rank()]
+    strides = local.stride()
+    assert torch.equal(hvd.allreduce(local, op=hvd.Sum), total)
+    assert torch.equal(hvd.broadcast(local, 0), tensors[0])
+    assert torch.equal(hvd.allgather(local), torch.cat(tensors))
+    copy = LAYOUTS[layout]().copy_(local)
     assert torch.equal(hvd.broadcast_(copy, 0), tensors[0])
-    hvd.allreduce_async_(mine, op=hvd.Sum).wait()
-    assert torch.equal(mine, total)
-    assert mine.stride() == strides
+    hvd.allreduce_async_(local, op=hvd.Sum).wait()
+    assert torch.equal(local, total)
+    assert local.stride() == strides
 
 
-def test_memory_around_a_view_is_left_alone(hvd):
+def test_memory_around_a_view_is_unchanged(hvd):
     base = torch.zeros(6, 6)
     hvd.allreduce_(base[1:5:2, 1:5:2].fill_(1.0), op=hvd.Sum)
     assert base.sum().item() == 4 * hvd.size()

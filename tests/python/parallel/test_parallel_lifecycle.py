@@ -11,7 +11,7 @@ from torch.distributed import TCPStore
 
 
 @pytest.mark.any_size
-@pytest.mark.cpu_only("every turn makes a communicator anew")
+@pytest.mark.cpu_only("each iteration would create a new communicator")
 def test_init_and_shutdown_100_times(hvd):
     for turn in range(100):
         hvd.shutdown()
@@ -30,7 +30,7 @@ def test_shutdown_twice(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_open_operations_end_with_shutdown(hvd):
+def test_shutdown_fails_pending_operations(hvd):
     # Rank 0 waits for what the others will never submit.
     handle = hvd.allreduce_async(torch.ones(1), name="never") if hvd.rank() == 0 else None
     hvd.barrier()
@@ -43,7 +43,7 @@ def test_open_operations_end_with_shutdown(hvd):
 
 @pytest.fixture(scope="module")
 def store(group):
-    """Another way to meet, for while the group is not there; all ranks are on one host."""
+    """A store that synchronizes the ranks while hora is shut down. All ranks are on one host."""
 
     def join(port, is_master):
         limit = timedelta(seconds=30)
@@ -58,18 +58,18 @@ def store(group):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("failing", ["first", "last"])
-def test_a_failed_init_is_tried_again(hvd, store, monkeypatch, failing):
+def test_failed_init_can_be_retried(hvd, store, monkeypatch, failing):
     size = hvd.size()
-    culprit = 0 if failing == "first" else size - 1
-    is_failing = hvd.rank() == culprit
+    failing_rank = 0 if failing == "first" else size - 1
+    is_failing = hvd.rank() == failing_rank
     hvd.shutdown()
     with monkeypatch.context() as environment:
         if is_failing:
             environment.setenv("HORA_TREE_FAN_OUT", "nonsense")
         else:
             environment.setenv("HORA_START_TIMEOUT_SECONDS", "1")
-        # Of the others, those may give up first that were to meet them.
-        cause = "HORA_TREE_FAN_OUT" if is_failing else rf"rank (0|{culprit})\b|missing"
+        # On the other ranks, the error may instead come from rank 0 timing out first.
+        cause = "HORA_TREE_FAN_OUT" if is_failing else rf"rank (0|{failing_rank})\b|missing"
         with pytest.raises(HoraError, match=cause):
             hvd.init()
         assert not hvd.is_initialized()

@@ -1,4 +1,4 @@
-"""Losses and metrics of all ranks."""
+"""Losses and metrics averaged over all ranks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_losses(hvd):
     assert seen == [mean, mean, mean + 1.5, mean + 1.5]
 
 
-def test_means_over_uneven_shares(hvd):
+def test_means_with_uneven_sample_counts(hvd):
     averages = hvd.MetricAverager("loss", "rank", "nothing")
     for turn in range(hvd.rank()):  # rank 0 has no data at all
         averages.update(loss=float(turn), count=2)

@@ -1,4 +1,4 @@
-"""How operations of different ranks find each other, and what happens when they do not match."""
+"""Matching of operations across ranks, by name and by order."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def test_kinds_and_dtypes_mixed(hvd):
             assert result.tolist() == [2 * hvd.size()] * k
 
 
-def test_unnamed_operations_meet_in_order(hvd):
+def test_unnamed_operations_match_in_order(hvd):
     handles = [hvd.allreduce_async(torch.tensor([float(k)])) for k in range(600)]
     random.Random(hvd.rank()).shuffle(handles_order := list(range(600)))
     for k in handles_order:
         assert hvd.synchronize(handles[k]).item() == k
 
 
-def test_a_call_refused_on_one_rank_leaves_the_others_in_step(hvd):
+def test_call_rejected_on_one_rank_keeps_the_ranks_in_step(hvd):
     for bad in (3.0, torch.ones(1).expand(2), torch.eye(2).to_sparse_csr()):
         if hvd.rank() == 0:
             with pytest.raises(UsageError):
@@ -64,7 +64,7 @@ def test_a_call_refused_on_one_rank_leaves_the_others_in_step(hvd):
             with pytest.raises(UsageError, match="root_rank=None"):
                 hvd.broadcast_(torch.ones(1), None)
             with pytest.raises(UsageError):
-                hvd.broadcast(torch.ones(1), 99)  # the engine refuses this one
+                hvd.broadcast(torch.ones(1), 99)  # rejected by the engine
         assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
         assert hvd.broadcast_(torch.tensor([hvd.rank()]), 0).item() == 0
 
@@ -91,7 +91,7 @@ def test_a_handle_waits_with_a_timeout(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_a_name_in_use_is_refused_at_once(hvd):
+def test_name_in_use_is_rejected_immediately(hvd):
     if hvd.rank() == 0:
         handle = hvd.allreduce_async(torch.ones(1), name="twice")
         with pytest.raises(ValueError, match="twice"):

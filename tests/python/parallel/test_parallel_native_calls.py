@@ -1,4 +1,4 @@
-"""The engine's functions as Python calls them: options, names, handles, tensors as they are."""
+"""The functions of ``hora._core``: options, names, handles and directly readable tensors."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
 
 
 class Subclass(torch.Tensor):
-    """A tensor that may mean anything."""
+    """A tensor subclass, whose memory the engine must not read directly."""
 
 
-AS_THEY_ARE = {
+READABLE = {
     "float32": lambda: torch.ones(3),
     "bfloat16": lambda: torch.ones(2, 3, dtype=torch.bfloat16),
     "uint64": lambda: torch.ones(3, dtype=torch.uint64),
@@ -30,7 +30,7 @@ AS_THEY_ARE = {
     "empty": lambda: torch.ones(0, 4).t(),
     "seven dimensions": lambda: torch.ones(1, 2, 1, 2, 1, 2, 1),
 }
-TO_BE_PREPARED = {
+NEED_PREPARATION = {
     "strided": lambda: torch.ones(2, 3).t(),
     "expanded": lambda: torch.ones(1).expand(3),
     "negated": lambda: torch.ones(1, dtype=torch.complex64).conj().imag,
@@ -45,9 +45,9 @@ TO_BE_PREPARED = {
 SUM = _core.Options(_core.ALLREDUCE, reduce_op=_core.SUM)
 
 
-@pytest.mark.parametrize("what", AS_THEY_ARE)
-def test_tensors_that_are_read_as_they_are(hvd, what):
-    tensor = AS_THEY_ARE[what]()
+@pytest.mark.parametrize("what", READABLE)
+def test_engine_reads_plain_tensors_directly(hvd, what):
+    tensor = READABLE[what]()
     assert _core.can_read(tensor)
     expected = torch.full_like(tensor, hvd.size()).detach()
     handle = _core.submit("direct", tensor, None, SUM)
@@ -59,9 +59,9 @@ def test_tensors_that_are_read_as_they_are(hvd, what):
     assert tensor._version == 1
 
 
-@pytest.mark.parametrize("what", TO_BE_PREPARED)
-def test_tensors_that_are_left_to_python(hvd, what):
-    operand = TO_BE_PREPARED[what]()
+@pytest.mark.parametrize("what", NEED_PREPARATION)
+def test_engine_leaves_other_tensors_to_python(hvd, what):
+    operand = NEED_PREPARATION[what]()
     if operand is not None:  # a broadcast has ranks without an input
         for start in (_core.submit, _core.run):
             assert start("other", operand, operand, SUM) is None
@@ -71,7 +71,7 @@ def test_tensors_that_are_left_to_python(hvd, what):
     assert hvd.allreduce(torch.ones(1), name="other", op=hvd.Sum).item() == hvd.size()
 
 
-def test_a_subclass_stays_one(hvd):
+def test_result_keeps_the_subclass(hvd):
     tensor = torch.full((2, 2), 2.0).as_subclass(Subclass)
     for result in (
         hvd.allreduce(tensor, op=hvd.Sum),
@@ -82,8 +82,8 @@ def test_a_subclass_stays_one(hvd):
         assert result.tolist() == [[2.0 * hvd.size()] * 2] * 2
 
 
-def test_a_tensor_that_refuses_to_be_read(hvd):
-    """By DLPack's functions, which may leave no error behind, or by its attributes."""
+def test_unreadable_tensor_is_rejected(hvd):
+    """Covers failures of both DLPack, which must leave no error set, and attribute access."""
 
     class ByDLPack:
         __dlpack_c_exchange_api__, keeps = simulated_gpu.exchange_api(
@@ -98,8 +98,8 @@ def test_a_tensor_that_refuses_to_be_read(hvd):
 
     for tensor in (ByDLPack(), ByAttributes()):
         assert not _core.can_read(tensor)
-        assert _core.submit("refused", tensor, None, SUM) is None
-        with pytest.raises(UsageError, match=r"a torch\.Tensor is needed"):
+        assert _core.submit("rejected", tensor, None, SUM) is None
+        with pytest.raises(UsageError, match=r"expected a torch\.Tensor"):
             hvd.allreduce_(tensor)
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 
@@ -117,7 +117,7 @@ def test_options(hvd):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "options", "problem"),
+    ("arguments", "options", "message"),
     [
         ((), {}, "takes the kind of operation"),
         ((1 << 40,), {}, "takes the kind of operation"),
@@ -132,15 +132,15 @@ def test_options(hvd):
         ((0,), {"priority": 0.5}, "^allreduce: priority=0.5 is not an integer of 32 bits"),
         ((0,), {"priority": 1 << 31}, "is not an integer of 32 bits"),
         ((4,), {"splits": "ab"}, "^alltoall: splits='ab' is not a list of integers"),
-        ((0,), {"process_set": "all"}, "process_set='all' is no ProcessSet"),
+        ((0,), {"process_set": "all"}, "process_set='all' is not a ProcessSet"),
     ],
 )
-def test_options_that_cannot_be(hvd, arguments, options, problem):
-    with pytest.raises((UsageError, TypeError), match=problem):
+def test_invalid_options_are_rejected(hvd, arguments, options, message):
+    with pytest.raises((UsageError, TypeError), match=message):
         _core.Options(*arguments, **options)
 
 
-def test_calls_that_cannot_be():
+def test_invalid_call_signatures_are_rejected():
     tensor = torch.ones(1)
     for function in (_core.submit, _core.run):
         with pytest.raises(TypeError, match="an input, an output and options"):
@@ -153,7 +153,7 @@ SUFFIXES = "", "_", "_async", "_async_"
 
 
 @pytest.mark.parametrize(
-    ("argument", "value", "words"),
+    ("argument", "value", "message"),
     [
         ("name", 5, r"name=5 is not a string"),
         ("name", b"bytes", r"name=b'bytes' is not a string"),
@@ -164,15 +164,15 @@ SUFFIXES = "", "_", "_async", "_async_"
         ("op", [1], r"op=\[1\] is none of Average"),
     ],
 )
-def test_bad_arguments_are_named(hvd, argument, value, words):
+def test_bad_arguments_are_named(hvd, argument, value, message):
     for suffix in SUFFIXES:
-        with pytest.raises(UsageError, match=words):
+        with pytest.raises(UsageError, match=message):
             getattr(hvd, f"allreduce{suffix}")(torch.ones(1), **{argument: value})
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
 
 
 @pytest.mark.parametrize("root", [1.5, "0", 1 << 40, None])
-def test_roots_that_are_no_number_of_a_rank(hvd, root):
+def test_invalid_root_types_are_rejected(hvd, root):
     for suffix in SUFFIXES:
         with pytest.raises(UsageError, match=f"broadcast: root_rank={root!r} is not"):
             getattr(hvd, f"broadcast{suffix}")(torch.ones(1), root)
@@ -187,7 +187,7 @@ def test_unnamed_operations_reuse_256_names(hvd):
     assert numbers == [(numbers[0] + n) % 256 for n in range(300)]
 
 
-def test_an_unnamed_operation_waits_for_the_one_that_had_its_name(hvd):
+def test_unnamed_operation_waits_for_the_previous_user_of_its_name(hvd):
     """The last rank submits nothing before the others have submitted 256."""
     is_last = hvd.rank() == hvd.size() - 1
     if is_last:
@@ -201,11 +201,11 @@ def test_an_unnamed_operation_waits_for_the_one_that_had_its_name(hvd):
     assert handles[0].completed()
 
 
-def test_a_refused_operation_takes_no_name(hvd):
+def test_rejected_operation_consumes_no_name(hvd):
     before = number_of(hvd.allreduce_async_(torch.ones(1)))
-    for refused in (3.0, torch.ones(1).expand(2), torch.tensor([True])):
+    for rejected in (3.0, torch.ones(1).expand(2), torch.tensor([True])):
         with pytest.raises(UsageError):
-            hvd.allreduce_(refused)
+            hvd.allreduce_(rejected)
     with pytest.raises(UsageError):
         _core.submit(None, torch.ones(2), torch.ones(3), SUM)
     assert number_of(hvd.allreduce_async_(torch.ones(1))) == (before + 1) % 256
@@ -246,7 +246,7 @@ def test_a_dropped_handle_keeps_its_tensors_until_it_is_done(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_a_compiled_broadcast_names_the_root_that_is_not_in_the_set(hvd):
+def test_compiled_broadcast_rejects_a_root_outside_the_set(hvd):
     from hora.torch.operations import compiled
 
     one = hvd.add_process_set([1])

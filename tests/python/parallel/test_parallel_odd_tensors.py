@@ -1,4 +1,4 @@
-"""Tensors that stand for others or share memory, and sets of ranks whose object is gone."""
+"""Wrapper subclasses, expanded tensors, and process sets whose Python object was collected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
 
 
 class Eighths(torch.Tensor):
-    """Whole numbers that stand for eighths, as low-precision libraries make their tensors."""
+    """A wrapper subclass around fixed-point integers, like those of quantization libraries."""
 
     @staticmethod
     def __new__(cls, numbers):
@@ -32,13 +32,13 @@ class Eighths(torch.Tensor):
 
 
 @pytest.mark.parametrize("call", ["allreduce", "allreduce_", "allgather", "broadcast_"])
-def test_tensors_without_memory_are_refused(hvd, call):
+def test_wrapper_subclasses_are_rejected(hvd, call):
     rest = (0,) if call == "broadcast_" else ()
     with pytest.raises(UsageError, match="class Eighths have no memory of their own"):
         getattr(hvd, call)(Eighths(torch.ones(3, dtype=torch.int8)), *rest)
 
 
-def test_an_optimizer_state_without_memory_is_an_error_on_every_rank(hvd):
+def test_wrapper_subclass_in_optimizer_state_fails_on_every_rank(hvd):
     weight = torch.nn.Parameter(torch.ones(3))
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9)
     if hvd.rank() == 0:
@@ -55,7 +55,7 @@ def test_expanded_buffers_are_broadcast(hvd):
     assert model.positions.stride() == (0, 1)
 
 
-def test_a_set_outlives_the_object_that_the_script_had(hvd):
+def test_set_stays_registered_after_its_object_is_collected(hvd):
     hvd.add_process_set([0])
     gc.collect()
     same = hvd.ProcessSet([0])

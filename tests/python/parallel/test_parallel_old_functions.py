@@ -1,4 +1,4 @@
-"""What release 0.1 exported between ``hora.torch`` and the engine does what it did."""
+"""The low-level operation API of release 0.1 still works."""
 
 import importlib
 
@@ -25,7 +25,7 @@ SUM = kinds.Terms()
 
 
 @pytest.mark.parametrize("module", EXPORTED)
-def test_every_name_is_there(module):
+def test_every_exported_name_resolves(module):
     old = importlib.import_module(f"hora.torch.{module}")
     for name in EXPORTED[module].split():
         assert not isinstance(getattr(old, name), type(torch)), name
@@ -56,7 +56,7 @@ def test_operations(hvd):
     assert received.rows == [1] * size
 
 
-def test_operations_on_the_short_ways(hvd):
+def test_fast_path_functions(hvd):
     total = [float(hvd.size())] * 4
     tensor = ones()
     assert submission.run_plain(kinds.ALLREDUCE, None, tensor, tensor, hvd.Sum, -1, 1.0, 1.0, 0, 0)
@@ -97,7 +97,7 @@ def test_names_from_a_ring(hvd):
         submitted = hvd.allreduce_async_(ones(), name=ring.names[slot], op=hvd.Sum)
         doubled = handle.PreparedHandle(submitted, None, lambda: 2 * hvd.size(), ring, slot)
     assert doubled.wait() == 2 * hvd.size()
-    error = UsageError("refused")
+    error = UsageError("rejected")
     slot = kinds.ALLREDUCE.ring.claim()
     name = kinds.ALLREDUCE.ring.names[slot]
     assert kinds.refusal(error, kinds.ALLREDUCE, None, name, SUM) is error

@@ -1,6 +1,6 @@
-"""Operands of compiled operators, which are no objects of Python: who keeps them, and how long.
+"""Lifetime of the operands of compiled operators, which are not Python objects.
 
-Through the table of C functions that the operators' library calls, on simulated devices.
+The tests call the C function table that the operator library uses, on simulated devices.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Api(ctypes.Structure):
 
 
 class Operator:
-    """An allreduce of a few numbers on the GPU, as the operators' library runs it."""
+    """A small GPU allreduce, run the way the operator library runs it."""
 
     def __init__(self, name: str) -> None:
         self.api = Api.from_address(_core.torch_ops_api())
@@ -97,7 +97,7 @@ class Operator:
 
 @pytest.fixture
 def held(gpu):
-    """The current stream, which operations have to wait for."""
+    """Holds the current stream, so that operations have to wait for it."""
     if not gpu.is_staged:
         pytest.skip("operations are done once they are on the device")
     stream = gpu.current()
@@ -112,7 +112,7 @@ def await_submitted(name: str) -> None:
         assert time.monotonic() < deadline, f"only {_core.pending()}"
 
 
-def test_operands_go_at_once_where_the_stream_waits(hvd, gpu):
+def test_operands_are_released_after_a_successful_run(hvd, gpu):
     operator = Operator("operands.done")
     operator.run()
     assert not operator.result.error
@@ -122,7 +122,7 @@ def test_operands_go_at_once_where_the_stream_waits(hvd, gpu):
     operator.api.release(operator.result)
 
 
-def test_what_is_refused_uses_nothing(hvd, gpu):
+def test_rejected_operation_does_not_use_its_operands(hvd, gpu):
     operator = Operator("operands.captured")
     with gpu.capture():
         operator.run()
@@ -138,10 +138,10 @@ def run_interrupted(operator: Operator, name: str) -> None:
         await_submitted(name)
         signal.pthread_kill(main.ident, signal.SIGUSR1)
 
-    def told(*_):
+    def raise_error(*_):
         raise RuntimeError("a test interrupts it")
 
-    before = signal.signal(signal.SIGUSR1, told)
+    before = signal.signal(signal.SIGUSR1, raise_error)
     thread = threading.Thread(target=interrupt)
     thread.start()
     operator.run()
@@ -156,7 +156,7 @@ def test_operands_stay_when_the_wait_is_interrupted(hvd, gpu):
     if interrupted:
         run_interrupted(operator, "operands.interrupted")
         assert b"a test interrupts it" in operator.result.error
-        assert operator.result.in_use, "it goes on"
+        assert operator.result.in_use, "the operation is still pending"
         operator.keep()
         assert operator.dropped == []
     hvd.barrier()
@@ -164,27 +164,27 @@ def test_operands_stay_when_the_wait_is_interrupted(hvd, gpu):
         operator.run()
         assert not operator.result.error
         operator.api.release(operator.result)
-    # Each operation looks whether the device is past what was left behind.
+    # Each operation frees the operands that the device has finished with.
     dropped = (torch.tensor(not interrupted or operator.dropped == [77]) for _ in range(1000))
     assert any(hvd.allreduce(each, op=hvd.Min) for each in dropped)
     gpu.synchronize()
     assert list(operator.values) == [float(hvd.size())] * 8
 
 
-def test_operands_stay_when_the_group_is_lost_until_the_engine_has_ended(hvd, gpu, held):
+def test_operands_stay_until_shutdown_after_a_lost_device(hvd, gpu, held):
     operator = Operator("operands.lost")
     thread = threading.Thread(target=operator.run)
     thread.start()
     if hvd.rank() == 0:
         await_submitted("operands.lost")
-        gpu.lose_after(1)  # no event can be had, either
+        gpu.lose_after(1)  # creating an event fails too
     thread.join()
     gpu.lose_after(0)
     gpu.release(held)
     in_use = operator.result.in_use
     try:
         assert operator.result.error
-        assert in_use or hvd.rank() != 0, "the device may be at it for all one knows"
+        assert in_use or hvd.rank() != 0, "the device may still be using the operands"
         if in_use:
             operator.keep()
             assert operator.dropped == []

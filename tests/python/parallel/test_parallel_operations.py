@@ -1,4 +1,4 @@
-"""Every operation, dtype and shape."""
+"""The basic collectives with every dtype and shape."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ def test_allreduce(hvd, dtype, op):
         pytest.skip("booleans have no average")
     for shape in SHAPES:
         tensors = by_rank(hvd, shape, dtype, high=3)
-        mine = tensors[hvd.rank()]
+        local = tensors[hvd.rank()]
         expected = reduced(tensors, op)
         options = {"op": getattr(hvd, op)}
-        result = hvd.allreduce(mine, **options)
+        result = hvd.allreduce(local, **options)
         # The mean of 16-bit floats is rounded once; everything else is exact.
         torch.testing.assert_close(
             result.cpu(), expected.cpu(), rtol=1e-2 if dtype.itemsize == 2 else 1e-6, atol=0
         )
         assert result.dtype == dtype
         assert result.shape == shape
-        assert same_bits(mine, tensors[hvd.rank()])
-        assert same_bits(hvd.synchronize(hvd.allreduce_async(mine, **options)), result)
-        in_place = mine.clone()
+        assert same_bits(local, tensors[hvd.rank()])
+        assert same_bits(hvd.synchronize(hvd.allreduce_async(local, **options)), result)
+        in_place = local.clone()
         assert hvd.allreduce_(in_place, **options) is in_place
         assert same_bits(in_place, result)
-        in_place = mine.clone()
+        in_place = local.clone()
         assert hvd.allreduce_async_(in_place, **options).wait() is in_place
         assert same_bits(in_place, result)
 
@@ -45,15 +45,15 @@ def test_broadcast(hvd, dtype):
     for shape in SHAPES:
         tensors = by_rank(hvd, shape, dtype)
         for root in range(hvd.size()):
-            mine = tensors[hvd.rank()].clone()
-            assert same_bits(hvd.broadcast(mine, root), tensors[root])
-            assert same_bits(mine, tensors[hvd.rank()])
-            assert same_bits(hvd.broadcast_async(mine, root).wait(), tensors[root])
-            assert hvd.broadcast_(mine, root) is mine
-            assert same_bits(mine, tensors[root])
-            mine = tensors[hvd.rank()].clone()
-            assert hvd.synchronize(hvd.broadcast_async_(mine, root)) is mine
-            assert same_bits(mine, tensors[root])
+            local = tensors[hvd.rank()].clone()
+            assert same_bits(hvd.broadcast(local, root), tensors[root])
+            assert same_bits(local, tensors[hvd.rank()])
+            assert same_bits(hvd.broadcast_async(local, root).wait(), tensors[root])
+            assert hvd.broadcast_(local, root) is local
+            assert same_bits(local, tensors[root])
+            local = tensors[hvd.rank()].clone()
+            assert hvd.synchronize(hvd.broadcast_async_(local, root)) is local
+            assert same_bits(local, tensors[root])
 
 
 @pytest.mark.parametrize("dtype", MOVABLE, ids=str)
@@ -66,13 +66,13 @@ def test_allgather(hvd, dtype):
             lambda rank: 9000 * rank + 1,
         ):
             tensors = [values_of(r, (rows(r), *row), dtype) for r in range(hvd.size())]
-            mine = tensors[hvd.rank()]
+            local = tensors[hvd.rank()]
             expected = torch.cat(
                 [t.view(torch.uint8) if dtype.itemsize == 1 else t for t in tensors]
             )
             expected = expected.view(dtype)
-            assert same_bits(hvd.allgather(mine), expected)
-            assert same_bits(hvd.allgather_async(mine).wait(), expected)
+            assert same_bits(hvd.allgather(local), expected)
+            assert same_bits(hvd.allgather_async(local).wait(), expected)
 
 
 def test_allgather_of_scalars(hvd):
@@ -103,28 +103,28 @@ def test_factors_of_integers_truncate(hvd):
 
 
 def test_16_bit_sums_accumulate_in_32_bits(hvd):
-    # 2048 + 1 is 2048 in float16: rank after rank would lose every one.
-    mine = torch.tensor([2048.0 if hvd.rank() == 0 else 1.0], dtype=torch.float16)
-    result = hvd.allreduce(mine, op=hvd.Sum)
+    # 2048 + 1 rounds to 2048 in float16, so a float16 accumulator would lose every 1.
+    local = torch.tensor([2048.0 if hvd.rank() == 0 else 1.0], dtype=torch.float16)
+    result = hvd.allreduce(local, op=hvd.Sum)
     assert result.item() == torch.tensor(2047.0 + hvd.size()).half().item()
 
 
 def test_infinities_and_nan(hvd):
-    mine = torch.tensor([float("inf"), float("nan"), -float("inf"), 1.0])
+    local = torch.tensor([float("inf"), float("nan"), -float("inf"), 1.0])
     for op in (hvd.Sum, hvd.Average, hvd.Max, hvd.Min):
-        result = hvd.allreduce(mine, op=op)
+        result = hvd.allreduce(local, op=op)
         assert result[0] == float("inf")
         assert result[1].isnan()
         assert result[2] == -float("inf")
 
 
-def test_random_floats_have_the_same_bits_everywhere_and_always(hvd):
+def test_results_are_bitwise_equal_across_ranks_and_runs(hvd):
     torch.manual_seed(hvd.rank())
-    mine = torch.randn(100_003)
-    first = hvd.allreduce(mine)
-    assert same_bits(hvd.allreduce(mine), first)
-    everyones = hvd.allgather(first.reshape(1, -1))
-    assert all(same_bits(row, first) for row in everyones)
+    local = torch.randn(100_003)
+    first = hvd.allreduce(local)
+    assert same_bits(hvd.allreduce(local), first)
+    gathered = hvd.allgather(first.reshape(1, -1))
+    assert all(same_bits(row, first) for row in gathered)
 
 
 def test_barrier(hvd):

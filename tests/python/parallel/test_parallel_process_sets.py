@@ -1,4 +1,4 @@
-"""Process sets: agreement, overlapping sets, errors that leave the group usable."""
+"""Process sets: registration, overlapping sets, and errors that leave the group usable."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hora.errors import MismatchError, UsageError
 
 @pytest.fixture
 def halves(hvd):
-    """The set of even ranks and that of odd ones, and the one with this rank."""
+    """The even set, the odd set, and the one of the two that contains this rank."""
     evens = hvd.add_process_set(range(0, hvd.size(), 2))
     odds = hvd.add_process_set(range(1, hvd.size(), 2))
     yield evens, odds, odds if hvd.rank() % 2 else evens
@@ -22,33 +22,33 @@ def halves(hvd):
 
 @pytest.mark.ranks(2)
 def test_every_operation_stays_in_its_set(hvd, halves):
-    mine = halves[2]
-    ranks, place = mine.ranks, mine.rank()
-    assert (mine.size(), ranks[place]) == (len(ranks), hvd.rank())
+    own_set = halves[2]
+    ranks, index = own_set.ranks, own_set.rank()
+    assert (own_set.size(), ranks[index]) == (len(ranks), hvd.rank())
     own = torch.tensor([float(hvd.rank())])
-    assert hvd.allreduce(own, op=hvd.Sum, process_set=mine).item() == sum(ranks)
-    assert hvd.allreduce(own, process_set=mine).item() == sum(ranks) / len(ranks)
-    assert hvd.allgather(own, process_set=mine).tolist() == ranks
-    assert hvd.broadcast(own, ranks[-1], process_set=mine).item() == ranks[-1]
+    assert hvd.allreduce(own, op=hvd.Sum, process_set=own_set).item() == sum(ranks)
+    assert hvd.allreduce(own, process_set=own_set).item() == sum(ranks) / len(ranks)
+    assert hvd.allgather(own, process_set=own_set).tolist() == ranks
+    assert hvd.broadcast(own, ranks[-1], process_set=own_set).item() == ranks[-1]
     rows = torch.arange(len(ranks)) + 100 * hvd.rank()
-    assert hvd.alltoall(rows, process_set=mine).tolist() == [100 * r + place for r in ranks]
-    assert hvd.reducescatter(rows.float(), op=hvd.Min, process_set=mine).tolist() == [
-        100 * ranks[0] + place
+    assert hvd.alltoall(rows, process_set=own_set).tolist() == [100 * r + index for r in ranks]
+    assert hvd.reducescatter(rows.float(), op=hvd.Min, process_set=own_set).tolist() == [
+        100 * ranks[0] + index
     ]
-    a, b = hvd.grouped_allreduce([own, rows], op=hvd.Max, process_set=mine)
+    a, b = hvd.grouped_allreduce([own, rows], op=hvd.Max, process_set=own_set)
     assert (a.item(), b[0].item()) == (ranks[-1], 100 * ranks[-1])
-    assert hvd.allgather_object(hvd.rank(), process_set=mine) == ranks
-    assert hvd.broadcast_object(hvd.rank(), ranks[0], process_set=mine) == ranks[0]
-    hvd.barrier(mine)
+    assert hvd.allgather_object(hvd.rank(), process_set=own_set) == ranks
+    assert hvd.broadcast_object(hvd.rank(), ranks[0], process_set=own_set) == ranks[0]
+    hvd.barrier(own_set)
 
 
 @pytest.mark.ranks(2)
-def test_sets_count_unnamed_operations_for_themselves(hvd, halves):
-    mine = halves[2]
-    for _ in range(hvd.rank() % 2 * 7):  # the odd set has seen seven more
-        hvd.allreduce(torch.ones(1), process_set=mine)
+def test_sets_number_unnamed_operations_independently(hvd, halves):
+    own_set = halves[2]
+    for _ in range(hvd.rank() % 2 * 7):  # only in the odd set
+        hvd.allreduce(torch.ones(1), process_set=own_set)
     assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
-    assert hvd.allreduce(torch.ones(1), op=hvd.Sum, process_set=mine).item() == mine.size()
+    assert hvd.allreduce(torch.ones(1), op=hvd.Sum, process_set=own_set).item() == own_set.size()
 
 
 @pytest.mark.ranks(3)
@@ -68,7 +68,7 @@ def test_overlapping_sets_in_any_order(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_ranks_that_disagree_are_told_and_go_on(hvd):
+def test_mismatched_registration_raises_and_the_job_continues(hvd):
     for _ in range(3):
         with pytest.raises(MismatchError) as caught:
             hvd.add_process_set([0] if hvd.rank() == 0 else [0, 1])
@@ -77,8 +77,12 @@ def test_ranks_that_disagree_are_told_and_go_on(hvd):
     other = hvd.add_process_set([0])
     with pytest.raises(MismatchError, match=r"remove \[0\].*remove \[1\]|remove \[1\].*remove"):
         hvd.remove_process_set(one if hvd.rank() == 0 else other)
-    for bad, words in (([0], "those of process set"), ([99], "no rank 99"), ([], "at least one")):
-        with pytest.raises(UsageError, match=words):
+    for bad, message in (
+        ([0], "already form process set"),
+        ([99], "no rank 99"),
+        ([], "at least one"),
+    ):
+        with pytest.raises(UsageError, match=message):
             hvd.add_process_set(bad)
     assert hvd.remove_process_set(one)
     assert hvd.remove_process_set(other)
@@ -86,7 +90,7 @@ def test_ranks_that_disagree_are_told_and_go_on(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_who_is_not_in_the_set_is_told(hvd):
+def test_non_member_is_rejected(hvd):
     one = hvd.add_process_set([1])
     if hvd.rank() != 1:
         for call in (hvd.allreduce, hvd.allreduce_, hvd.allgather, hvd.alltoall, hvd.reducescatter):
@@ -103,16 +107,16 @@ def test_who_is_not_in_the_set_is_told(hvd):
 
 @pytest.mark.ranks(3)
 def test_a_mismatch_in_a_set_names_global_ranks(hvd):
-    mine = hvd.add_process_set([hvd.size() - 2, hvd.size() - 1])
-    if mine.included():
+    own_set = hvd.add_process_set([hvd.size() - 2, hvd.size() - 1])
+    if own_set.included():
         with pytest.raises(MismatchError) as caught:
-            hvd.allreduce(torch.ones(2 + hvd.rank()), name="differs", process_set=mine)
+            hvd.allreduce(torch.ones(2 + hvd.rank()), name="differs", process_set=own_set)
         assert str(hvd.size() - 1) in str(caught.value)
         assert "differs" in str(caught.value)
-    hvd.remove_process_set(mine)
+    hvd.remove_process_set(own_set)
 
 
-def test_sets_come_and_go_with_the_group(hvd):
+def test_sets_are_unregistered_by_shutdown(hvd):
     size = hvd.size()
     hvd.shutdown()
     everyone, first = hvd.ProcessSet(range(size)), hvd.ProcessSet([0])

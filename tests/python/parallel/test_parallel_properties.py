@@ -1,8 +1,8 @@
-"""Random operations against NumPy, bit for bit: kinds, dtypes, shapes, layouts, scales, groups,
-process sets, and the order in which each rank submits them.
+"""Property tests that compare random operations bitwise with NumPy.
 
-Rank 0 draws the cases, and shrinks one that fails on any rank; the others play what it sends.
-HORA_PROPERTY_CASES sets how many (default 250 a run: `make test` runs 2 and 4 ranks).
+They vary the kind, dtype, shape, layout, scale, grouping, process set and submission order. Rank 0
+generates the cases, sends them to the other ranks, and shrinks one that fails on any rank.
+HORA_PROPERTY_CASES sets their number (default 250 per run; `make test` runs 2 and 4 ranks).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import traceback
 import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
-from random_cases import Part, cases
+from random_cases import RankOperation, cases
 
 CASES = int(os.environ.get("HORA_PROPERTY_CASES", "250"))
 
@@ -32,29 +32,29 @@ def sets(group):
             group.remove_process_set(process_set)
 
 
-def play(hvd, sets, case) -> str:
-    """Runs this rank's part; what went wrong, or nothing."""
-    problems = []
+def run_case(hvd, sets, case) -> str:
+    """Runs this rank's side of a case. Returns its errors, or "" on success."""
+    errors = []
 
     def attempt(action, part) -> bool:
         try:
             action()
         except Exception:
-            problems.append(f"{part.name}: {traceback.format_exc()}")
+            errors.append(f"{part.name}: {traceback.format_exc()}")
             return False
         return True
 
     parts = {
-        number: Part(hvd, sets, each["operation"], f"property.{number}")
+        number: RankOperation(hvd, sets, each["operation"], f"property.{number}")
         for number, each in enumerate(case)
         if hvd.rank() in each["operation"]["ranks"]
     }
-    order = [parts[number] for number in case[0]["place"][hvd.rank()] if number in parts]
-    # What one rank refuses, all refuse; the rest must go on.
+    order = [parts[number] for number in case[0]["orders"][hvd.rank()] if number in parts]
+    # An operation that one rank rejects is rejected by all; the others must still run.
     started = [part for part in order if attempt(part.start, part)]
     for part in reversed(started):
         attempt(part.finish, part)
-    return "\n".join(problems)
+    return "\n".join(errors)
 
 
 @pytest.mark.ranks(2)
@@ -62,10 +62,10 @@ def test_random_operations(hvd, sets):
     torch.set_num_threads(1)
     if hvd.rank() > 0:
         while (case := hvd.broadcast_object(None, name="property.case")) is not None:
-            hvd.allgather_object(play(hvd, sets, case), name="property.verdict")
+            hvd.allgather_object(run_case(hvd, sets, case), name="property.verdict")
         return
 
-    played = 0
+    executed = 0
 
     @settings(
         max_examples=CASES,
@@ -76,10 +76,10 @@ def test_random_operations(hvd, sets):
     )
     @given(cases(hvd.size(), [list(ranks) for ranks in sets]))
     def every_rank_agrees_with_numpy(case):
-        nonlocal played
-        played += 1
+        nonlocal executed
+        executed += 1
         hvd.broadcast_object(case, name="property.case")
-        verdicts = hvd.allgather_object(play(hvd, sets, case), name="property.verdict")
+        verdicts = hvd.allgather_object(run_case(hvd, sets, case), name="property.verdict")
         failed = [f"rank {rank}: {text}" for rank, text in enumerate(verdicts) if text]
         assert not failed, "\n".join(failed)
 
@@ -87,4 +87,4 @@ def test_random_operations(hvd, sets):
         every_rank_agrees_with_numpy()
     finally:
         hvd.broadcast_object(None, name="property.case")
-    print(f"{played} cases on {hvd.size()} ranks")
+    print(f"{executed} cases on {hvd.size()} ranks")

@@ -1,4 +1,4 @@
-"""Broadcasts of models, optimizers and objects; averages of metrics; shares of a data set."""
+"""Broadcast of models, optimizers and objects; metric averages; dataset sharding."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def test_broadcast_parameters(hvd, form):
     expected[1].num_batches_tracked.fill_(root)
     model[1].num_batches_tracked.fill_(hvd.rank())
     hvd.broadcast_parameters(FORMS[form](model), root_rank=root)
-    for (name, ours), theirs in zip(
+    for (name, actual), reference in zip(
         model.state_dict().items(), expected.state_dict().values(), strict=True
     ):
-        assert same_bits(ours, theirs), name
+        assert same_bits(actual, reference), name
     if form == "module":
         assert model.scratch.tolist() == [root, root]
     assert all(p.requires_grad for p in model.parameters())
@@ -57,7 +57,7 @@ OPTIMIZERS = {
 
 
 def flat_state(value):
-    """Everything in a state_dict, types and bits included, in comparable form."""
+    """Converts a state_dict to a form that compares types and bits."""
     if isinstance(value, torch.Tensor):
         return (
             str(value.dtype),
@@ -73,8 +73,8 @@ def flat_state(value):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("wrapped", [False, True])
-@pytest.mark.parametrize("who_has_state", ["root", "all"])
-def test_broadcast_optimizer_state(hvd, name, wrapped, who_has_state):
+@pytest.mark.parametrize("ranks_with_state", ["root", "all"])
+def test_broadcast_optimizer_state(hvd, name, wrapped, ranks_with_state):
     root = hvd.size() - 1
     torch.manual_seed(0)
     weights = [nn.Parameter(torch.randn(3)), nn.Parameter(torch.randn(2, 2))]
@@ -86,7 +86,7 @@ def test_broadcast_optimizer_state(hvd, name, wrapped, who_has_state):
         loss.backward()
         return loss
 
-    if who_has_state == "all" or hvd.rank() == root:
+    if ranks_with_state == "all" or hvd.rank() == root:
         for _ in range(2):
             optimizer.step(closure)
     before = [w.detach().clone() for w in weights]
@@ -94,12 +94,12 @@ def test_broadcast_optimizer_state(hvd, name, wrapped, who_has_state):
     hvd.broadcast_optimizer_state(broadcast, root_rank=root)
     for weight, old in zip(weights, before, strict=True):
         assert torch.equal(weight, old)
-    ours = flat_state(optimizer.state_dict())
-    assert ours == hvd.broadcast_object(ours, root)
+    actual = flat_state(optimizer.state_dict())
+    assert actual == hvd.broadcast_object(actual, root)
     assert len(optimizer.state) > 0
 
 
-def test_state_keeps_a_dtype_that_is_not_the_parameters(hvd):
+def test_state_keeps_a_dtype_that_differs_from_the_parameter(hvd):
     weight = nn.Parameter(torch.zeros(2, dtype=torch.bfloat16))
     optimizer = torch.optim.SGD([weight], lr=0.1)
     if hvd.rank() == 0:
@@ -132,8 +132,8 @@ def test_broadcast_object(hvd):
 
 
 def test_broadcast_object_without_pickle(hvd):
-    mine = {"rank": hvd.rank(), "pair": (1, None), "t": torch.full((2, 3), hvd.rank()).t()}
-    received = hvd.broadcast_object(mine, hvd.size() - 1, allow_pickle=False)
+    local = {"rank": hvd.rank(), "pair": (1, None), "t": torch.full((2, 3), hvd.rank()).t()}
+    received = hvd.broadcast_object(local, hvd.size() - 1, allow_pickle=False)
     assert received["rank"] == hvd.size() - 1
     assert received["pair"] == (1, None)
     assert torch.equal(received["t"], torch.full((3, 2), hvd.size() - 1))
@@ -142,12 +142,12 @@ def test_broadcast_object_without_pickle(hvd):
 
 
 def test_an_object_that_cannot_be_pickled_is_an_error_on_every_rank(hvd):
-    class Stubborn:
+    class Unpicklable:
         def __reduce__(self):
             raise ValueError("not me")
 
     with pytest.raises(ValueError, match="not me"):
-        hvd.broadcast_object(Stubborn())
+        hvd.broadcast_object(Unpicklable())
 
 
 def test_metric_average(hvd):
@@ -156,9 +156,9 @@ def test_metric_average(hvd):
     assert hvd.metric_average(torch.tensor([float(hvd.rank())]), name="loss") == expected
 
 
-@pytest.mark.cpu_only("samples are dealt on the CPU")
+@pytest.mark.cpu_only("the sampler works on the CPU")
 @pytest.mark.parametrize("count", [1, 10, 33])
-def test_the_sampler_deals_every_sample(hvd, count):
+def test_sampler_covers_every_sample(hvd, count):
     def all_indices(**options):
         sampler = hvd.DistributedSampler(range(count), **options)
         return hvd.allgather(torch.tensor(list(sampler), dtype=torch.int64)).tolist()
@@ -172,7 +172,7 @@ def test_the_sampler_deals_every_sample(hvd, count):
 
 
 @pytest.mark.cpu_only("samples are loaded on the CPU")
-def test_the_loader(hvd):
+def test_loader_shards_and_reshuffles(hvd):
     loader = hvd.DistributedDataLoader(torch.arange(50), batch_size=3, seed=2, drop_last=True)
     epochs = []
     for _ in range(2):

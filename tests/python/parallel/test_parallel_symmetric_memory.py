@@ -1,4 +1,4 @@
-"""Symmetric memory: allocated together, reduced where it lies, and ordinary memory otherwise."""
+"""Symmetric memory: collective allocation, zero-copy allreduce, and use as ordinary memory."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ DTYPES = [
 
 
 pytestmark = [
-    pytest.mark.cpu_only("ranks see each other's memory on the CPU only"),
+    pytest.mark.cpu_only("symmetric memory exists on the CPU only"),
     pytest.mark.skipif(
         os.environ.get("HORA_BACKEND", "").startswith("flat-"),
-        reason="a flat backend has no memory that all ranks see",
+        reason="flat backends have no symmetric memory",
     ),
 ]
 
@@ -43,7 +43,7 @@ def values(shape, dtype, seed: int) -> torch.Tensor:
     return torch.randint(0, 2 if dtype is torch.bool else 5, shape, generator=generator).to(dtype)
 
 
-def test_the_tensor_is_like_any_other(hvd):
+def test_tensor_behaves_like_an_ordinary_one(hvd):
     tensor = hvd.symmetric_empty(3, 5)
     assert tensor.shape == (3, 5) and tensor.dtype == torch.float32
     assert tensor.is_contiguous() and tensor.device.type == "cpu" and not tensor._is_view()
@@ -59,15 +59,15 @@ def test_the_tensor_is_like_any_other(hvd):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_the_bits_are_those_of_ordinary_memory(hvd, dtype):
+def test_results_are_bitwise_equal_to_ordinary_memory(hvd, dtype):
     shape = (173, 211)
     shared = hvd.symmetric_empty(shape, dtype=dtype)
     ops = [hvd.Sum, hvd.Min, hvd.Max, hvd.Product]
     ops += [hvd.Average] if dtype is not torch.bool else []
     for op in [hvd.Sum] if dtype.is_complex else ops:
-        mine = values(shape, dtype, seed=hvd.rank())
-        ordinary = hvd.allreduce(mine, op=op)
-        shared.copy_(mine)
+        local = values(shape, dtype, seed=hvd.rank())
+        ordinary = hvd.allreduce(local, op=op)
+        shared.copy_(local)
         before = in_place_bytes(hvd)
         assert hvd.allreduce_(shared, op=op) is shared
         assert torch.equal(shared, ordinary)
@@ -77,16 +77,16 @@ def test_the_bits_are_those_of_ordinary_memory(hvd, dtype):
 @pytest.mark.ranks(2)
 def test_scales_and_averages(hvd):
     shared = hvd.symmetric_empty(50_000)
-    mine = values(50_000, torch.float32, seed=hvd.rank())
+    local = values(50_000, torch.float32, seed=hvd.rank())
     for op, before, after in ((hvd.Average, 1.0, 1.0), (hvd.Sum, 0.3, 1.7), (hvd.Average, 2, 0.1)):
         factors = {"op": op, "prescale_factor": before, "postscale_factor": after}
-        shared.copy_(mine)
+        shared.copy_(local)
         hvd.allreduce_(shared, **factors)
-        assert torch.equal(shared, hvd.allreduce(mine, **factors))
+        assert torch.equal(shared, hvd.allreduce(local, **factors))
 
 
 @pytest.mark.ranks(2)
-def test_views_are_reduced_where_they_lie_and_nothing_else_is(hvd):
+def test_views_are_reduced_in_place_without_touching_the_rest(hvd):
     shared = hvd.symmetric_empty(100_000)
     shared.fill_(hvd.rank())
     total = sum(range(hvd.size()))
@@ -102,22 +102,22 @@ def test_views_are_reduced_where_they_lie_and_nothing_else_is(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_ranks_may_differ_in_where_their_tensors_lie(hvd):
+def test_ranks_may_pass_different_regions(hvd):
     shared = hvd.symmetric_empty(2, 20_000)
     for turn in range(20):
-        places = [random.Random(100 * turn + r).randrange(3) for r in range(hvd.size())]
+        regions = [random.Random(100 * turn + r).randrange(3) for r in range(hvd.size())]
         choice = [shared[0], shared[1], torch.empty(20_000)]
-        mine = choice[places[hvd.rank()]]
-        mine.fill_(hvd.rank() + 1)
+        local = choice[regions[hvd.rank()]]
+        local.fill_(hvd.rank() + 1)
         before = in_place_bytes(hvd)
-        hvd.allreduce_(mine, op=hvd.Sum)
-        assert mine.eq(sum(range(1, hvd.size() + 1))).all()
-        in_place = len(set(places)) == 1 and places[0] != 2
-        assert in_place_bytes(hvd) - before == (mine.nbytes if in_place else 0)
+        hvd.allreduce_(local, op=hvd.Sum)
+        assert local.eq(sum(range(1, hvd.size() + 1))).all()
+        in_place = len(set(regions)) == 1 and regions[0] != 2
+        assert in_place_bytes(hvd) - before == (local.nbytes if in_place else 0)
 
 
 @pytest.mark.ranks(2)
-def test_a_burst_of_named_tensors_in_and_out_of_it(hvd):
+def test_burst_of_symmetric_and_ordinary_tensors(hvd):
     shared = hvd.symmetric_empty(64, 3_000)
     for turn in range(5):
         tensors = [shared[i] if i % (turn + 2) else torch.empty(3_000) for i in range(64)]
@@ -133,7 +133,7 @@ def test_a_burst_of_named_tensors_in_and_out_of_it(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_out_of_place_and_other_operations_take_it_as_ordinary_memory(hvd):
+def test_other_operations_treat_it_as_ordinary_memory(hvd):
     shared = hvd.symmetric_empty(1_000, 7)
     shared.fill_(hvd.rank())
     before = in_place_bytes(hvd)
@@ -148,7 +148,7 @@ def test_out_of_place_and_other_operations_take_it_as_ordinary_memory(hvd):
 
 
 @pytest.mark.ranks(3)
-def test_a_set_of_some_ranks_has_its_own(hvd):
+def test_symmetric_memory_in_a_process_set(hvd):
     pair = hvd.add_process_set([0, 1])
     if pair.included():
         shared = hvd.symmetric_empty(9_000, process_set=pair)
@@ -164,7 +164,7 @@ def test_a_set_of_some_ranks_has_its_own(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_ranks_that_want_different_things_are_told_and_go_on(hvd):
+def test_failed_allocation_raises_and_the_job_continues(hvd):
     for sizes, dtypes in (((5, 6), (None, None)), ((4, 4), (torch.int32, torch.float32))):
         which = min(hvd.rank(), 1)
         with pytest.raises(MismatchError, match=r"rank 0: .*\[[45]\] .*; rank 1: "):
@@ -179,7 +179,7 @@ def test_ranks_that_want_different_things_are_told_and_go_on(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_memory_is_given_back(hvd):
+def test_memory_is_freed(hvd):
     def shared_kib() -> int:
         with open("/proc/self/smaps_rollup", encoding="utf-8") as lines:
             return sum(int(line.split()[1]) for line in lines if line.startswith("Pss_Shmem"))
@@ -198,7 +198,7 @@ def test_memory_is_given_back(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_a_forked_child_shares_it_and_frees_nothing(hvd):
+def test_forked_child_shares_the_memory_and_does_not_free_it(hvd):
     shared = hvd.symmetric_empty(10_000)
     child = os.fork()
     if child == 0:

@@ -1,4 +1,4 @@
-"""What a small BERT learns with a codec: from which package of Python's library three lines are."""
+"""Accuracy with a codec: a small BERT predicts the stdlib package of three source lines."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ PACKAGES = (
     "asyncio", "ctypes", "email", "http", "idlelib", "importlib",
     "logging", "multiprocessing", "tkinter", "unittest", "urllib", "xml",
 )  # fmt: skip
-KNOWN, LENGTH, WIDTH, EPOCHS, BATCH = 10_000, 48, 64, 3, 64
+VOCABULARY, LENGTH, WIDTH, EPOCHS, BATCH = 10_000, 48, 64, 3, 64
 
 
 def texts_of(package):
-    """Each as its words. A name counts as a whole, and by its parts."""
+    """Yields each snippet as a word list. An identifier counts both whole and in parts."""
     folder = Path(sysconfig.get_path("stdlib"), package)
     files = [
         path
@@ -41,15 +41,15 @@ def texts_of(package):
 
 @functools.cache
 def corpus():
-    """Words as numbers, and packages: to learn from, and to test."""
-    draw, texts = random.Random(0), []
+    """Returns (token IDs, labels) for the training set and for the test set."""
+    rng, texts = random.Random(0), []
     for label, package in enumerate(PACKAGES):
         found = list(texts_of(package))
-        texts += [(words, label) for words in draw.sample(found, min(1500, len(found)))]
-    draw.shuffle(texts)
+        texts += [(words, label) for words in rng.sample(found, min(1500, len(found)))]
+    rng.shuffle(texts)
     tested = len(texts) // 10
     counts = Counter(word for words, _ in texts[tested:] for word in words)
-    numbers = {word: 2 + place for place, (word, _) in enumerate(counts.most_common(KNOWN))}
+    numbers = {word: 2 + index for index, (word, _) in enumerate(counts.most_common(VOCABULARY))}
     rows = [torch.tensor([numbers.get(word, 1) for word in words]) for words, _ in texts]
     rows = nn.utils.rnn.pad_sequence(rows, batch_first=True)
     labels = torch.tensor([label for _, label in texts])
@@ -57,28 +57,28 @@ def corpus():
 
 
 class Classifier(nn.Module):
-    """Two layers of a transformer, and the mean over the words."""
+    """A two-layer transformer with mean pooling."""
 
     def __init__(self):
         super().__init__()
         torch.manual_seed(1)
-        self.words = nn.Embedding(KNOWN + 2, WIDTH)
+        self.words = nn.Embedding(VOCABULARY + 2, WIDTH)
         nn.init.normal_(self.words.weight, std=0.02)
-        self.places = nn.Parameter(torch.zeros(LENGTH, WIDTH))
+        self.positions = nn.Parameter(torch.zeros(LENGTH, WIDTH))
         layer = nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, dropout=0.0, batch_first=True)
         self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
         self.scores = nn.Linear(WIDTH, len(PACKAGES))
 
     def forward(self, rows):
         rows = rows[:, rows.any(0)]
-        there = rows > 0
-        found = self.words(rows) + self.places[: rows.shape[1]]
-        found = self.layers(found, src_key_padding_mask=~there) * there[..., None]
-        return self.scores(found.sum(1) / there.sum(1, keepdim=True))
+        mask = rows > 0
+        found = self.words(rows) + self.positions[: rows.shape[1]]
+        found = self.layers(found, src_key_padding_mask=~mask) * mask[..., None]
+        return self.scores(found.sum(1) / mask.sum(1, keepdim=True))
 
 
 def accuracy(hvd, **options):
-    """In percent."""
+    """Trains the classifier and returns its test accuracy in percent."""
     training, (new_rows, new_labels) = corpus()
     model = Classifier()
     groups = [{"params": [model.words.weight]}]
@@ -98,7 +98,7 @@ def accuracy(hvd, **options):
 
 
 @pytest.mark.timeout(600)
-def test_eight_bits_are_enough(hvd):
+def test_int8_keeps_the_accuracy(hvd):
     exact, coded = accuracy(hvd), accuracy(hvd, compression=hvd.Int8(inside_hosts=True))
     hvd.print_rank0(f"texts: {exact:.1f} %, with Int8 {coded:.1f} %")
     assert exact >= 82

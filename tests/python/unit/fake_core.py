@@ -1,9 +1,8 @@
-"""An engine without ranks, for tests of the Python side that must control when operations end.
+"""A single-process fake of ``hora._core``, for tests that control when operations complete.
 
-It follows ``_core.pyi``. All ranks but this one are imagined to submit the same values, so a sum
-over ``size`` ranks multiplies; ``gather`` may give other ranks other rows. Operations complete at
-once, or, after ``hold()``, when somebody waits for them or ``release()`` is called. ``calls`` lists
-what was submitted.
+It follows ``_core.pyi``. All other ranks are assumed to submit the same values, so a sum multiplies
+by ``size``; ``gather`` can give them different rows. Operations complete immediately or, after
+``hold()``, when they are waited for or ``release()`` is called. ``calls`` lists the submissions.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ import torch
 from fake_gradients import GradientCollector
 from hora.errors import NotInitializedError, ShutDownError, UsageError, WaitTimeoutError
 
-WORDS = "allreduce", "allgather", "broadcast", "barrier", "alltoall", "reducescatter", "join"
+OP_NAMES = "allreduce", "allgather", "broadcast", "barrier", "alltoall", "reducescatter", "join"
 ALLREDUCE, ALLGATHER, BROADCAST, BARRIER, ALLTOALL, REDUCESCATTER, JOIN = range(7)
 AVERAGE, SUM, ADASUM, MIN, MAX, PRODUCT = range(6)
 
@@ -62,7 +61,7 @@ class Operation:
     name: str
     complete: object
     core: object
-    is_one_range: bool  # of the profiler, with the waiting in it
+    is_one_range: bool  # whether one profiler range covers both submission and wait
     finished: bool = False
     error: Exception | None = None
     outcome: object = None
@@ -78,14 +77,14 @@ class Operation:
         if not self.finished:
             if timeout is not None:
                 raise WaitTimeoutError(f"'{self.name}' was held by the test")
-            self.core.waited.append(self.name)  # a wait without end makes the operation end
+            self.core.waited.append(self.name)  # an unbounded wait completes the operation
             self.core.complete(self)
         if self.error is not None:
             raise self.error
 
 
 class Handle:
-    """Of an operation, or of what another handle is of."""
+    """A handle of an ``Operation``, or of the operation behind another handle."""
 
     def __new__(cls, other, result=None):
         self = super().__new__(cls)
@@ -103,8 +102,8 @@ class Handle:
     poll = completed = done
 
     def wait(self, timeout=None):
-        of_waiting = self._operation.core.torch_calls[-1]("wait", self.name)
-        with contextlib.nullcontext() if self._operation.is_one_range else of_waiting:
+        wait_range = self._operation.core.torch_calls[-1]("wait", self.name)
+        with contextlib.nullcontext() if self._operation.is_one_range else wait_range:
             self._operation.wait(timeout)
         return self._value
 
@@ -119,7 +118,7 @@ class Handle:
 
 
 class Options:
-    """Takes what is right; what the engine says of wrong arguments, tests with it show."""
+    """Accepts valid arguments. Argument validation is tested against the real engine."""
 
     def __init__(
         self,
@@ -156,7 +155,7 @@ class Call:
 
 @dataclass
 class FakeCore:
-    """What ``hora._core`` is replaced by, as an object; ``module()`` makes the module."""
+    """The state of the fake engine. ``module()`` wraps it as a module."""
 
     size: int = 1
     calls: list[Call] = field(default_factory=list)
@@ -165,7 +164,7 @@ class FakeCore:
     starts: int = 0
     fail_init: Exception | None = None
     fail_submit: Exception | None = None
-    gather: Callable | None = None  # from this rank's rows and the size to all ranks' rows
+    gather: Callable | None = None  # maps (this rank's rows, size) to the rows of all ranks
 
     def __post_init__(self):
         self._topology = None
@@ -177,7 +176,7 @@ class FakeCore:
         self._open = {}
         self._unnamed = collections.Counter()
 
-    # --- what tests steer ---
+    # --- Test controls ---
 
     @property
     def names(self):
@@ -198,7 +197,7 @@ class FakeCore:
             operation.finish()
         self._open.clear()
 
-    # --- what hora._core has ---
+    # --- The hora._core interface ---
 
     def init(
         self, topology, rendezvous, key, listen_fd, store="", job_id="", interfaces=(), check=None
@@ -225,7 +224,7 @@ class FakeCore:
 
     def topology(self):
         if self._topology is None:
-            raise NotInitializedError("hora has not been initialised; call hvd.init() first")
+            raise NotInitializedError("hora has not been initialized; call hvd.init() first")
         return self._topology
 
     def add_process_set(self, ranks):
@@ -282,9 +281,9 @@ class FakeCore:
         return handle._value
 
     def start(self, name, input, output, options, grouped=False, will_wait=False):
-        """``submit``, of which autograd does not know."""
+        """Like ``submit``, but does not increment the tensors' version counters."""
         self.topology()
-        if not all(self._takes(one, options) for one in (input if grouped else listed([input]))):
+        if not all(self._accepts(one, options) for one in (input if grouped else listed([input]))):
             return None
         if self.fail_submit is not None:
             raise self.fail_submit
@@ -292,7 +291,7 @@ class FakeCore:
         unnamed = name is None
         if unnamed:
             number = "" if options.kind == JOIN else f".{self._unnamed[key]}"
-            name = f"{WORDS[options.kind]}.noname{number}"
+            name = f"{OP_NAMES[options.kind]}.noname{number}"
         if (options.process_set, name) in self._open:
             raise UsageError(f"'{name}' is in use")
         self._unnamed[key] += unnamed
@@ -300,7 +299,7 @@ class FakeCore:
         if output is None and options.kind in (ALLREDUCE, BROADCAST, REDUCESCATTER):
             made = [self._new_output(one, options) for one in listed(input)]
             result = made if isinstance(input, list) else made[0]
-        # A group of one is its tensor.
+        # A group of one tensor is the same as that tensor.
         call = Call(name, input[0] if grouped and len(input) == 1 else input, options)
         self.calls.append(call)
         size = len(self.sets[options.process_set])
@@ -308,7 +307,7 @@ class FakeCore:
             name, lambda: self._compute(call, listed(result), size), self, will_wait
         )
         handle_class, *_, profiled = self.torch_calls
-        with profiled(WORDS[options.kind] + ("" if will_wait else "_async"), name):
+        with profiled(OP_NAMES[options.kind] + ("" if will_wait else "_async"), name):
             if self._held:
                 self._open[options.process_set, name] = operation
             else:
@@ -318,10 +317,10 @@ class FakeCore:
     def _new_output(self, tensor, options):
         if options.kind != REDUCESCATTER:
             return torch.empty_like(tensor)
-        rows, more = divmod(len(tensor), len(self.sets[options.process_set]))
-        return tensor.new_empty((rows + (more > 0), *tensor.shape[1:]))
+        rows, remainder = divmod(len(tensor), len(self.sets[options.process_set]))
+        return tensor.new_empty((rows + (remainder > 0), *tensor.shape[1:]))
 
-    def _takes(self, tensor, options):
+    def _accepts(self, tensor, options):
         from hora.torch.operations.validation import check_operand
 
         if tensor is None:
@@ -404,7 +403,7 @@ class FakeCore:
         return module
 
 
-_OURS = (
+_REIMPORTED = (
     "hora._core",
     "hora.exit_hooks",
     "hora.runtime",
@@ -420,25 +419,25 @@ _OURS = (
 
 @contextlib.contextmanager
 def hora_over(core):
-    """Imports ``hora.torch`` anew over the fake; afterwards everything is as it was."""
+    """Reimports ``hora.torch`` on top of the fake engine, and restores the modules afterward."""
     import hora
 
-    def mine(name):
-        return any(name == ours or name.startswith(f"{ours}.") for ours in _OURS)
+    def is_reimported(name):
+        return any(name == prefix or name.startswith(f"{prefix}.") for prefix in _REIMPORTED)
 
-    saved = {name: module for name, module in sys.modules.items() if mine(name)}
-    attributes = {name: hora.__dict__.get(name) for name in (ours[5:] for ours in _OURS)}
+    saved = {name: module for name, module in sys.modules.items() if is_reimported(name)}
+    attributes = {name: hora.__dict__.get(name) for name in (prefix[5:] for prefix in _REIMPORTED)}
     leave, call = sys.exit, Quitter.__call__
     for name in saved:
         del sys.modules[name]
-    for name in attributes:  # or "from hora import runtime" finds the one that is set aside
+    for name in attributes:  # otherwise "from hora import runtime" finds the saved module
         hora.__dict__.pop(name, None)
     try:
         sys.modules["hora._core"] = hora._core = core.module()
         yield importlib.import_module("hora.torch")
     finally:
         sys.exit, Quitter.__call__ = leave, call
-        for name in [name for name in sys.modules if mine(name)]:
+        for name in [name for name in sys.modules if is_reimported(name)]:
             del sys.modules[name]
         sys.modules.update(saved)
         for name, module in attributes.items():

@@ -1,4 +1,4 @@
-"""Loaders that read ahead in a thread: nothing is lost, nothing hangs."""
+"""AsyncDataLoaderMixin: prefetching loses no batches and never hangs."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from hora.errors import UsageError
 
 
 @pytest.fixture
-def Ahead(hvd):
-    """A loader of numbers that reads ahead; of the modules that this test has imported."""
+def AsyncLoader(hvd):
+    """A prefetching loader class over a range, built on the freshly imported modules."""
     from hora.data import AsyncDataLoaderMixin, BaseDataLoader
 
-    class Numbers(BaseDataLoader):
+    class RangeLoader(BaseDataLoader):
         def __init__(self, count=5):
             self.count = count
             self.read = []
@@ -28,11 +28,11 @@ def Ahead(hvd):
                 self.read.append(number)
                 yield number
 
-    class Ahead(AsyncDataLoaderMixin, Numbers):
+    class AsyncLoader(AsyncDataLoaderMixin, RangeLoader):
         def _process_batch(self, batch):
             return batch, threading.current_thread() is threading.main_thread()
 
-    return Ahead
+    return AsyncLoader
 
 
 def loader_threads():
@@ -40,7 +40,7 @@ def loader_threads():
 
 
 @pytest.fixture(autouse=True)
-def no_thread_stays():
+def assert_no_leaked_thread():
     yield
     gc.collect()
     for thread in loader_threads():
@@ -49,8 +49,8 @@ def no_thread_stays():
 
 
 @pytest.mark.parametrize("size", [0, 1, 64])
-def test_every_pass_has_every_batch(Ahead, size):
-    loader = Ahead(size, count=7)
+def test_every_pass_has_every_batch(AsyncLoader, size):
+    loader = AsyncLoader(size, count=7)
     assert len(loader) == 7
     for _ in range(3):
         assert list(loader) == [(number, True) for number in range(7)]
@@ -73,10 +73,10 @@ def test_a_loader_without_a_thread(hvd):
         len(Letters())
 
 
-def test_it_reads_ahead_as_far_as_there_is_room(Ahead):
+def test_prefetching_is_bounded_by_the_queue_size(AsyncLoader):
     third = threading.Event()
 
-    class Watched(Ahead):
+    class Watched(AsyncLoader):
         def _iterate(self):
             for number in super()._iterate():
                 if number == 2:
@@ -84,72 +84,72 @@ def test_it_reads_ahead_as_far_as_there_is_room(Ahead):
                 yield number
 
     loader = Watched(2, count=100)
-    passing = iter(loader)
-    assert next(passing)[0] == 0
-    assert third.wait(10)  # the consumer has taken one only
+    batches = iter(loader)
+    assert next(batches)[0] == 0
+    assert third.wait(10)  # the consumer has taken only one batch
     loader.close_async_loader()
     assert len(loader.read) <= 5
-    assert list(passing) == []  # a closed pass is over
+    assert list(batches) == []  # closing ends the pass
 
 
 @pytest.mark.parametrize("size", [0, 1, 8])
-def test_an_error_reaches_the_consumer_in_its_place(Ahead, size):
-    class Broken(Ahead):
+def test_error_is_raised_after_the_preceding_batches(AsyncLoader, size):
+    class Broken(AsyncLoader):
         def _iterate(self):
             yield from super()._iterate()
             raise OSError("disk gone")
 
-    passing = iter(Broken(size, count=3))
-    assert [next(passing)[0] for _ in range(3)] == [0, 1, 2]
+    batches = iter(Broken(size, count=3))
+    assert [next(batches)[0] for _ in range(3)] == [0, 1, 2]
     with pytest.raises(OSError, match="disk gone"):
-        next(passing)
+        next(batches)
 
 
-def test_leaving_early_ends_the_thread(Ahead):
-    loader = Ahead(1, count=1000)
+def test_leaving_early_ends_the_thread(AsyncLoader):
+    loader = AsyncLoader(1, count=1000)
     for batch, _ in loader:
         if batch == 3:
             break
     assert [batch for batch, _ in loader] == list(range(1000))
-    passing = iter(loader)
-    next(passing)
-    del passing, loader
+    batches = iter(loader)
+    next(batches)
+    del batches, loader
 
 
-def test_a_new_pass_ends_the_one_before(Ahead):
-    loader = Ahead(2, count=50)
+def test_new_pass_stops_the_previous_one(AsyncLoader):
+    loader = AsyncLoader(2, count=50)
     first = iter(loader)
     next(first)
     assert len(list(loader)) == 50
     assert list(first) == []
 
 
-def test_closing_does_not_wait_for_a_stuck_reader(Ahead, caplog):
+def test_closing_does_not_wait_for_a_stuck_reader(AsyncLoader, caplog):
     release, stuck = threading.Event(), threading.Event()
 
-    class Stuck(Ahead):
+    class Stuck(AsyncLoader):
         def _iterate(self):
             yield 0
             stuck.set()
             release.wait(30)
 
     loader = Stuck(4)
-    passing = iter(loader)
-    next(passing)
+    batches = iter(loader)
+    next(batches)
     assert stuck.wait(10)
     with caplog.at_level(logging.WARNING, "hora.data"):
         loader.close_async_loader(timeout=0.01)
-    assert "still waiting for a batch" in caplog.text
+    assert "timed out after 0.01 s waiting for the prefetch thread" in caplog.text
     release.set()
 
 
-def test_debugging(Ahead, caplog):
+def test_debug_option_logs_queued_batches(AsyncLoader, caplog):
     with caplog.at_level(logging.INFO, "hora.data"):
-        list(Ahead(async_loader_queue_size=2, debug_data_loader=True, count=2))
+        list(AsyncLoader(async_loader_queue_size=2, debug_data_loader=True, count=2))
     assert "batch 1 is queued" in caplog.text
 
 
 @pytest.mark.parametrize("size", [-1, 1.5, None])
-def test_sizes(Ahead, size):
+def test_invalid_queue_size_is_rejected(AsyncLoader, size):
     with pytest.raises(UsageError, match="async_loader_queue_size"):
-        Ahead(size)
+        AsyncLoader(size)

@@ -1,4 +1,4 @@
-"""Process sets over a fake engine: how they are described, registered, used and forgotten."""
+"""Process sets on the fake engine: construction, registration, use and removal."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_set_without_this_rank(four):
         four.reducescatter(torch.ones(2), process_set=others)
 
 
-def test_a_communicator_stands_for_its_ranks(four):
+def test_mpi4py_communicator_gives_its_ranks(four):
     class Communicator:
         def Get_group(self):
             raise NotImplementedError
@@ -63,35 +63,35 @@ def test_a_communicator_stands_for_its_ranks(four):
 
 
 @pytest.mark.parametrize("ranks", [3, "ab", [0, 0], [1.5], None])
-def test_what_is_no_list_of_ranks(four, ranks):
+def test_invalid_rank_lists_are_rejected(four, ranks):
     with pytest.raises(ValueError, match="process set"):
         four.ProcessSet(ranks)
 
 
 @pytest.mark.parametrize(
-    ("ranks", "words"),
+    ("ranks", "message"),
     [
         ([], "at least one rank"),
         ([3, 4], "there is no rank 4, ranks are 0 to 3"),
         ([-1], "there is no rank -1"),
         (range(4), "use hvd.global_process_set"),
-        ([1, 0], r"ranks \[0, 1\] are those of process set 1"),
+        ([1, 0], r"ranks \[0, 1\] already form process set 1"),
     ],
 )
-def test_sets_that_cannot_be_added(four, core, ranks, words):
+def test_invalid_sets_are_not_registered(four, core, ranks, message):
     four.add_process_set([0, 1])
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=message):
         four.add_process_set(ranks)
     assert list(core.sets) == [0, 1]
 
 
 def test_a_registered_set_is_not_added_twice(four):
     one = four.add_process_set([0, 1])
-    with pytest.raises(UsageError, match="registered already"):
+    with pytest.raises(UsageError, match="already registered"):
         four.add_process_set(one)
 
 
-def test_ranks_that_disagree(four, core):
+def test_mismatched_registration_raises(four, core):
     def gather(rows, size):
         other = torch.tensor(list(json.dumps([["add", [0, 3]]]).encode()), dtype=torch.uint8)
         return [rows, rows, rows, other]
@@ -106,7 +106,7 @@ def test_ranks_that_disagree(four, core):
     assert four.add_process_set([0, 1]).process_set_id == 1
 
 
-def test_operations_go_to_their_set_and_count_in_it(four, core):
+def test_operations_are_routed_and_numbered_per_set(four, core):
     pair = four.add_process_set([0, 1])
     core.calls.clear()
     ones = torch.ones(3)
@@ -129,12 +129,12 @@ def test_operations_go_to_their_set_and_count_in_it(four, core):
 
 
 @pytest.mark.parametrize("call", ["allreduce", "allreduce_", "allgather", "alltoall", "barrier"])
-def test_sets_that_are_not_registered(four, call):
+def test_unregistered_sets_are_rejected(four, call):
     arguments = () if call == "barrier" else (torch.ones(4),)
     operation = getattr(four, call)
     with pytest.raises(UsageError, match=r"ranks \[0, 1\]>: call hvd.add_process_set"):
         operation(*arguments, process_set=four.ProcessSet([0, 1]))
-    with pytest.raises(UsageError, match=r"\[0, 1\] is no ProcessSet"):
+    with pytest.raises(UsageError, match=r"\[0, 1\] is not a ProcessSet"):
         operation(*arguments, process_set=[0, 1])
     four.shutdown()
     with pytest.raises(NotInitializedError):
@@ -199,13 +199,13 @@ def test_equality_copies_and_pickles(four):
 
 
 def test_registration_batches_follow_adds_and_removes(four):
-    from hora.process_sets import add_process_sets, added_together
+    from hora.process_sets import add_process_sets, registration_batches
 
     first, second = add_process_sets([four.ProcessSet([0, 1]), four.ProcessSet([2, 3])])
     third = four.add_process_set([0, 3])
-    assert added_together() == [[first, second], [third]]
+    assert registration_batches() == [[first, second], [third]]
     four.remove_process_set(four.ProcessSet([0, 1]))
     four.add_process_set(first)
-    assert added_together() == [[second], [third], [first]]
+    assert registration_batches() == [[second], [third], [first]]
     four.shutdown()
-    assert added_together() == []
+    assert registration_batches() == []

@@ -1,4 +1,4 @@
-"""A loader whose batches are read while the loop computes."""
+"""DistributedDataLoader with read_ahead."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import torch
 from hora.errors import UsageError
 
 
-class Numbers(torch.utils.data.Dataset):
-    """Notes who reads what, and fails at ``broken``."""
+class RangeDataset(torch.utils.data.Dataset):
+    """A dataset that records the reading threads and raises at index ``broken``."""
 
     def __init__(self, count=20, broken=-1):
         self.count, self.broken = count, broken
@@ -35,7 +35,7 @@ def readers_left():
 
 def test_every_pass_has_the_same_batches(hvd):
     ahead, plain = (
-        hvd.DistributedDataLoader(Numbers(), 3, seed=2, read_ahead=room) for room in (3, 0)
+        hvd.DistributedDataLoader(RangeDataset(), 3, seed=2, read_ahead=depth) for depth in (3, 0)
     )
     for _ in range(3):
         assert [batch.tolist() for batch in ahead] == [batch.tolist() for batch in plain]
@@ -44,43 +44,43 @@ def test_every_pass_has_the_same_batches(hvd):
     assert readers_left() == []
 
 
-def test_it_reads_while_the_loop_computes_and_goes_on_where_the_loop_was(hvd):
-    loader = hvd.DistributedDataLoader(Numbers(), 2, shuffle=False, read_ahead=2)
+def test_prefetching_does_not_advance_the_saved_position(hvd):
+    loader = hvd.DistributedDataLoader(RangeDataset(), 2, shuffle=False, read_ahead=2)
     for batch in loader:
         if batch.tolist() == [2, 3]:
             assert loader.dataset.fifth.wait(10)
             break
     assert readers_left() == []
-    resumed = hvd.DistributedDataLoader(Numbers(), 4, shuffle=False, read_ahead=2)
+    resumed = hvd.DistributedDataLoader(RangeDataset(), 4, shuffle=False, read_ahead=2)
     resumed.load_state_dict(loader.state_dict())
     assert torch.cat(list(resumed)).tolist() == list(range(4, 20))
     assert torch.cat(list(loader)).tolist() == list(range(20))
 
 
-def test_an_error_of_the_data_set_comes_in_its_place(hvd):
-    loader = hvd.DistributedDataLoader(Numbers(broken=7), 2, shuffle=False, read_ahead=9)
-    passing = iter(loader)
-    assert [next(passing).tolist() for _ in range(3)] == [[0, 1], [2, 3], [4, 5]]
+def test_dataset_error_is_raised_after_the_preceding_batches(hvd):
+    loader = hvd.DistributedDataLoader(RangeDataset(broken=7), 2, shuffle=False, read_ahead=9)
+    batches = iter(loader)
+    assert [next(batches).tolist() for _ in range(3)] == [[0, 1], [2, 3], [4, 5]]
     with pytest.raises(OSError, match="disk gone"):
-        next(passing)
+        next(batches)
     assert readers_left() == []
 
 
-def test_batches_are_where_the_caller_wants_new_tensors(hvd, monkeypatch):
-    # Pretended, since a loader draws its seed on that device.
+def test_batches_use_the_default_device_of_the_caller(hvd, monkeypatch):
+    # Patched instead of set, because a loader generates its seed on the default device.
     monkeypatch.setattr(torch, "get_default_device", lambda: torch.device("meta"))
     loader = hvd.DistributedDataLoader(range(4), 2, read_ahead=1)
     assert {batch.device.type for batch in loader} == {"meta"}
 
 
-def test_workers_read_ahead_by_themselves(hvd):
-    loader = hvd.DistributedDataLoader(Numbers(), 5, num_workers=1, read_ahead=3)
+def test_read_ahead_sets_the_prefetch_factor_of_workers(hvd):
+    loader = hvd.DistributedDataLoader(RangeDataset(), 5, num_workers=1, read_ahead=3)
     assert loader.prefetch_factor == 3
     assert sorted(torch.cat(list(loader)).tolist()) == list(range(20))
     assert loader.dataset.readers == set()
 
 
-@pytest.mark.parametrize("room", [-1, 1.5, None])
-def test_what_is_no_number_of_batches(hvd, room):
+@pytest.mark.parametrize("depth", [-1, 1.5, None])
+def test_invalid_read_ahead_is_rejected(hvd, depth):
     with pytest.raises(UsageError, match="read_ahead"):
-        hvd.DistributedDataLoader(Numbers(), read_ahead=room)
+        hvd.DistributedDataLoader(RangeDataset(), read_ahead=depth)

@@ -1,4 +1,4 @@
-"""An epoch that stops in the middle, and goes on with other ranks."""
+"""Resuming an epoch in the middle, possibly with a different number of ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 
 def steps_of(samplers, batch_size, steps):
-    """What all ranks read in so many steps, each counted by every rank's sampler."""
+    """Reads and records ``steps`` batches on all ranks. Returns the samples and the state."""
     read = []
     batches = [iter(DataLoader(range(10**6), batch_size, sampler=sampler)) for sampler in samplers]
     for _ in range(steps):
@@ -23,7 +23,7 @@ def steps_of(samplers, batch_size, steps):
     return read, states[0]
 
 
-def test_every_sample_comes_once_however_many_ranks_go_on(hvd):
+def test_every_sample_is_read_once_across_size_changes(hvd):
     for shuffle, *sizes in ((True, 4, 2, 4), (True, 1, 4, 3), (False, 5, 3, 1)):
         read, state = [], {"epoch": 3, "seed": 7}
         for size, steps in zip(sizes, (2, 3, 20), strict=True):
@@ -42,37 +42,37 @@ def test_every_sample_comes_once_however_many_ranks_go_on(hvd):
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_a_ledger_of_three_epochs_in_which_a_rank_is_lost(hvd, exact):
+def test_sample_counts_match_the_weights_after_a_rank_is_lost(hvd, exact):
     weights = torch.arange(60) % 5
     options = {"weights": weights, "num_samples": int(weights.sum()), "exact": exact, "even": False}
-    ledger, state = Counter(), {"epoch": 0, "seed": 5}
+    totals, state = Counter(), {"epoch": 0, "seed": 5}
     for epoch, size, steps in (0, 4, 99), (1, 4, 4), (1, 3, 99), (2, 3, 99):
         samplers = [hvd.DistributedSampler(range(60), size, r, **options) for r in range(size)]
         for sampler in samplers:
             sampler.load_state_dict(state)
             sampler.set_epoch(epoch)
         read, state = steps_of(samplers, 5, steps)
-        ledger.update(map(int, read))
-    assert ledger.total() == 3 * weights.sum()
-    assert ledger.keys() <= set(weights.nonzero().flatten().tolist())
-    off = [(ledger[one] - 3 * weight) ** 2 / (3 * weight) for one, weight in enumerate(weights)]
-    chi_squared = sum(one for one in off if one.isfinite())  # of 48 samples
+        totals.update(map(int, read))
+    assert totals.total() == 3 * weights.sum()
+    assert totals.keys() <= set(weights.nonzero().flatten().tolist())
+    off = [(totals[one] - 3 * weight) ** 2 / (3 * weight) for one, weight in enumerate(weights)]
+    chi_squared = sum(one for one in off if one.isfinite())  # over 48 samples
     assert chi_squared == 0 if exact else 20 < chi_squared < 90
 
 
-def test_weights_that_are_no_whole_numbers_are_rounded_both_ways(hvd):
+def test_fractional_weights_are_rounded_both_ways(hvd):
     weights = torch.tensor([0.5, 1.25, 0, 2.25])
     sampler = hvd.DistributedSampler(range(4), 1, 0, weights=weights, exact=True)
-    ledger: Counter[int] = Counter()
+    totals: Counter[int] = Counter()
     for epoch in range(400):
         sampler.set_epoch(epoch)
         counts = torch.tensor(list(sampler)).bincount(minlength=4)
         assert ((counts - weights).abs() < 1).all()
-        ledger.update(list(sampler))
-    assert all(abs(ledger[one] - 400 * weight) < 30 for one, weight in enumerate(weights))
+        totals.update(list(sampler))
+    assert all(abs(totals[one] - 400 * weight) < 30 for one, weight in enumerate(weights))
 
 
-def test_what_is_left_is_padded_or_cut(hvd):
+def test_remainder_is_padded_or_dropped(hvd):
     def left(**options):
         samplers = [hvd.DistributedSampler(range(20), 4, rank, **options) for rank in range(4)]
         for sampler in samplers:
@@ -94,7 +94,7 @@ def test_another_epoch_begins_with_its_first_sample(hvd):
     assert list(sampler) == list(range(9))
 
 
-def test_a_sampler_that_an_older_version_pickled(hvd):
+def test_sampler_pickled_by_an_older_version_works(hvd):
     sampler = hvd.DistributedSampler(range(5), 1, 0, shuffle=False)
     old = hvd.DistributedSampler.__new__(hvd.DistributedSampler)
     names = "num_replicas", "rank", "dataset", "shuffle", "seed", "drop_last", "even", "epoch"
@@ -104,19 +104,19 @@ def test_a_sampler_that_an_older_version_pickled(hvd):
     assert old.state_dict()["processed_num"] == 2
 
 
-def test_the_loader_goes_on_after_the_last_batch_that_it_gave(hvd):
+def test_loader_resumes_after_the_last_yielded_batch(hvd):
     def loader(batch_size, **options):
         return hvd.DistributedDataLoader(torch.arange(20), batch_size, seed=1, **options)
 
     whole = loader(4)
     first, second = (torch.cat(list(whole)).tolist() for _ in range(2))
-    stopped = loader(4, num_workers=1)  # which reads ahead
+    stopped = loader(4, num_workers=1)  # the worker prefetches
     read = torch.cat(list(islice(stopped, 3))).tolist()
     assert stopped.state_dict() == {"epoch": 0, "seed": 1, "processed_num": 12}
 
     resumed = loader(3)
     resumed.load_state_dict(stopped.state_dict())
-    next(iter(resumed))  # a look
+    next(iter(resumed))  # a peek
     assert resumed.state_dict() == stopped.state_dict()
     assert len(resumed) == 3
     assert read + torch.cat(list(resumed)).tolist() == first
@@ -124,7 +124,7 @@ def test_the_loader_goes_on_after_the_last_batch_that_it_gave(hvd):
     assert torch.cat(list(resumed)).tolist() == second
 
 
-def test_the_loader_shares_what_is_left_with_todays_ranks(core, hvd):
+def test_loader_redistributes_the_remainder_over_the_current_ranks(core, hvd):
     loader = hvd.DistributedDataLoader(torch.arange(24), 2, shuffle=False)
     state = {"epoch": 0, "seed": 0, "processed_num": 12}
     core.topology().rank, core.topology().size = 1, 3
@@ -132,7 +132,7 @@ def test_the_loader_shares_what_is_left_with_todays_ranks(core, hvd):
     assert [batch.tolist() for batch in loader] == [[13, 16], [19, 22]]
 
 
-def test_the_elastic_sampler_deals_what_is_left_to_todays_ranks(core, hvd):
+def test_elastic_sampler_redistributes_the_remainder(core, hvd):
     from hora.data import ElasticSampler
 
     def group(rank, size):
@@ -159,16 +159,19 @@ def test_the_elastic_sampler_deals_what_is_left_to_todays_ranks(core, hvd):
     assert list(sampler) == order[14::3]
 
 
-def test_what_was_given_no_rank_follows_the_group(core, hvd):
+def test_sampler_without_an_explicit_rank_follows_the_group(core, hvd):
     data = torch.arange(6)
-    sampler, fixed = (hvd.DistributedSampler(data, *place, shuffle=False) for place in ((), (2, 0)))
+    sampler, fixed = (
+        hvd.DistributedSampler(data, *size_and_rank, shuffle=False)
+        for size_and_rank in ((), (2, 0))
+    )
     loader = hvd.DistributedDataLoader(data, 2, shuffle=False)
     core.topology().rank, core.topology().size = 1, 3
     assert list(sampler) == torch.cat(list(loader)).tolist() == [1, 4]
     assert list(fixed) == [0, 2, 4]
 
 
-def test_a_first_batch_that_was_committed_is_no_look(hvd):
+def test_committed_first_batch_is_not_treated_as_a_peek(hvd):
     loader = hvd.DistributedDataLoader(torch.arange(20), 4)
     for _ in loader:
         committed = loader.state_dict()
@@ -178,7 +181,7 @@ def test_a_first_batch_that_was_committed_is_no_look(hvd):
     assert loader.state_dict() == {"epoch": 7, "seed": 0, "processed_num": 0}
 
 
-def test_a_look_in_the_middle_of_a_resumed_epoch_changes_nothing(hvd):
+def test_peek_during_a_resumed_epoch_changes_nothing(hvd):
     loader = hvd.DistributedDataLoader(torch.arange(20), 4)
     loader.load_state_dict({"epoch": 0, "processed_num": 4})
     for done, _ in zip((8, 12, 16, 20), loader, strict=True):

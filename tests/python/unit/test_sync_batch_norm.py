@@ -1,4 +1,4 @@
-"""SyncBatchNorm over a fake engine: both ranks have the same batch, as if it were there twice."""
+"""SyncBatchNorm on the fake engine, where both ranks have the same batch."""
 
 from __future__ import annotations
 
@@ -30,41 +30,41 @@ VARIANTS = {
 
 @pytest.mark.parametrize("shape", [(4, 3), (4, 3, 5), (2, 3, 4, 4), (1, 3, 2)])
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_it_equals_batch_norm_over_all_batches(hvd, variant, shape):
+def test_matches_batch_norm_over_the_global_batch(hvd, variant, shape):
     torch.manual_seed(0)
     options = VARIANTS[variant]
-    ours, theirs = hvd.SyncBatchNorm(3, **options), torch.nn.BatchNorm1d(3, **options)
-    theirs._check_input_dim = lambda _: None
+    synced, reference = hvd.SyncBatchNorm(3, **options), torch.nn.BatchNorm1d(3, **options)
+    reference._check_input_dim = lambda _: None
     if options.get("affine", True):
         with torch.no_grad():
-            for parameter in (*ours.parameters(), *theirs.parameters()):
+            for parameter in (*synced.parameters(), *reference.parameters()):
                 parameter.copy_(torch.arange(1.0, 4.0))
     for _ in range(3):
         values = torch.randn(shape, dtype=options.get("dtype")) * 3 + 1000
         x, both = values.requires_grad_(), torch.cat([values, values]).detach().requires_grad_()
-        result, expected = ours(x), theirs(both)
+        result, expected = synced(x), reference(both)
         torch.testing.assert_close(result, expected[: len(values)], rtol=1e-4, atol=1e-3)
         weights = torch.randn(shape, dtype=result.dtype)
         (result * weights).sum().backward()
         (expected * torch.cat([weights, weights])).sum().backward()
         torch.testing.assert_close(x.grad, both.grad[: len(values)], rtol=1e-3, atol=1e-4)
-    for mine, other in zip(ours.parameters(), theirs.parameters(), strict=True):
-        torch.testing.assert_close(2 * mine.grad, other.grad, rtol=1e-3, atol=1e-3)
-    for mine, other in zip(ours.buffers(), theirs.buffers(), strict=True):
-        torch.testing.assert_close(mine, other, rtol=1e-4, atol=1e-4)
-    ours.eval()
-    theirs.eval()
-    torch.testing.assert_close(ours(x), theirs(x), rtol=1e-4, atol=1e-3)
+    for actual, other in zip(synced.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(2 * actual.grad, other.grad, rtol=1e-3, atol=1e-3)
+    for actual, other in zip(synced.buffers(), reference.buffers(), strict=True):
+        torch.testing.assert_close(actual, other, rtol=1e-4, atol=1e-4)
+    synced.eval()
+    reference.eval()
+    torch.testing.assert_close(synced(x), reference(x), rtol=1e-4, atol=1e-3)
 
 
-def test_a_large_mean_loses_no_digits(hvd):
+def test_large_mean_keeps_its_precision(hvd):
     layer = hvd.SyncBatchNorm(1, affine=False)
     x = torch.tensor([[1e4 - 1.0], [1e4 + 1.0]])
     torch.testing.assert_close(layer(x).flatten(), torch.tensor([-1.0, 1.0]), rtol=1e-3, atol=0)
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
-def test_short_floats(hvd, dtype):
+def test_16_bit_inputs(hvd, dtype):
     layer = hvd.SyncBatchNorm(3)
     x = torch.randn(8, 3).to(dtype).requires_grad_()
     result = layer(x)
@@ -82,7 +82,7 @@ def test_each_instance_has_names_of_its_own(core, hvd):
     assert copy.deepcopy(first)._name == "SyncBatchNorm.0"
 
 
-def test_only_training_talks(core, hvd):
+def test_only_training_mode_communicates(core, hvd):
     layer = hvd.SyncBatchNorm(2, track_running_stats=False).eval()
     layer(torch.randn(4, 2))
     assert core.calls == []
@@ -94,11 +94,11 @@ def test_only_training_talks(core, hvd):
 def test_frozen_inputs_and_parameters(core, hvd):
     layer = hvd.SyncBatchNorm(2)
     layer(torch.randn(4, 2)).sum().backward()
-    assert core.names == ["SyncBatchNorm.0"]  # nobody needs the sums of all ranks
+    assert core.names == ["SyncBatchNorm.0"]  # no input gradient, so no allreduce
     assert layer.bias.grad.tolist() == [4, 4]
 
 
-def test_what_it_refuses(core, hvd):
+def test_invalid_use_is_rejected(core, hvd):
     layer = hvd.SyncBatchNorm(3)
     with pytest.raises(UsageError, match=r"SyncBatchNorm\(3\) needs input of shape \[N, 3, …\]"):
         layer(torch.randn(4, 2))
@@ -115,11 +115,11 @@ def test_what_it_refuses(core, hvd):
 
 
 def test_a_group_of_one_is_plain_batch_norm(core, hvd):
-    alone = hvd.add_process_set([0])
+    single_rank = hvd.add_process_set([0])
     core.calls.clear()
     x = torch.randn(4, 3)
     expected = torch.nn.BatchNorm1d(3)(x)
-    torch.testing.assert_close(hvd.SyncBatchNorm(3, process_set=alone)(x), expected)
+    torch.testing.assert_close(hvd.SyncBatchNorm(3, process_set=single_rank)(x), expected)
     assert core.calls == []
 
 
@@ -152,7 +152,7 @@ def test_convert(hvd):
 
 
 class NormAndAct(torch.nn.BatchNorm2d):
-    """Normalises with PyTorch's function, as timm's BatchNormAct2d does."""
+    """Normalizes with the functional API, as timm's BatchNormAct2d does."""
 
     def __init__(self, count):
         super().__init__(count)
@@ -168,7 +168,7 @@ class NormAndAct(torch.nn.BatchNorm2d):
 
 
 class NormThenAct(NormAndAct):
-    """Normalises with its base class."""
+    """Normalizes with its base class."""
 
     def forward(self, x):
         return self.act(torch.nn.BatchNorm2d.forward(self, x))
@@ -180,7 +180,7 @@ class NormThenSuper(torch.nn.BatchNorm2d):
 
 
 @pytest.mark.parametrize("kind", [NormAndAct, NormThenAct, NormThenSuper])
-def test_convert_keeps_what_a_subclass_does(core, hvd, kind):
+def test_convert_keeps_the_forward_of_a_subclass(core, hvd, kind):
     torch.manual_seed(0)
     x = torch.randn(4, 3, 2, 2)
     plain = kind(3)
@@ -221,5 +221,5 @@ def test_in_a_compiled_module(hvd):
     for one in (module, compiled):
         one(input).square().sum().backward()
     torch.testing.assert_close(compiled(input), module(input))
-    for ours, theirs in zip(compiled.parameters(), module.parameters(), strict=True):
-        torch.testing.assert_close(ours.grad, theirs.grad)
+    for synced, reference in zip(compiled.parameters(), module.parameters(), strict=True):
+        torch.testing.assert_close(synced.grad, reference.grad)

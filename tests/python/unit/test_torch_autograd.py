@@ -1,4 +1,4 @@
-"""Gradients of the blocking operations, over a fake engine of identical ranks."""
+"""Gradients of the blocking operations, on a fake engine with identical ranks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def leaf(*shape):
     return torch.ones(*shape, requires_grad=True)
 
 
-# What an operation's gradient is when every entry of the result has the gradient 1 on all 3 ranks.
+# Each operation and its input gradient when the output gradient is 1 on all 3 ranks.
 CASES = {
     "sum": (lambda hvd, x: hvd.allreduce(x, op=hvd.Sum), 3.0),
     "average": (lambda hvd, x: hvd.allreduce(x), 1.0),
@@ -40,7 +40,7 @@ CASES = {
 def test_gradients(core, hvd, case):
     call, expected = CASES[case]
     x = leaf(3, 2)
-    # sum() hands an expanded gradient, without memory of its own, to backward.
+    # sum() passes an expanded (stride 0) gradient to backward.
     call(hvd, x).sum().backward()
     assert torch.equal(x.grad, torch.full((3, 2), float(expected)))
     forward, backward = core.names
@@ -90,7 +90,7 @@ def test_groups(core, hvd):
     assert b.grad.item() == 2
 
 
-def test_alltoall_with_rows_that_stay(hvd):
+def test_alltoall_gives_unsent_rows_a_zero_gradient(hvd):
     x = leaf(4, 2)
     received, counts = hvd.alltoall(x, splits=[1, 1, 1])
     assert not counts.requires_grad
@@ -99,13 +99,13 @@ def test_alltoall_with_rows_that_stay(hvd):
 
 
 @pytest.mark.parametrize("op", ["Min", "Max", "Product", "Adasum"])
-def test_reductions_without_a_gradient_say_so(hvd, op):
+def test_nonlinear_reductions_raise_in_backward(hvd, op):
     result = hvd.allreduce(leaf(2), op=getattr(hvd, op))
     with pytest.raises(UsageError, match=f"allreduce with op={op} has no gradient.*detach"):
         result.sum().backward()
 
 
-def test_a_failure_in_forward_and_backward(core, hvd):
+def test_engine_errors_propagate_from_forward_and_backward(core, hvd):
     core.fail_submit = UsageError("no")
     with pytest.raises(UsageError, match="no"):
         hvd.allreduce(leaf(2))

@@ -1,4 +1,4 @@
-"""Which samples each rank gets."""
+"""Sharding of a dataset by DistributedSampler and DistributedDataLoader."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from hora.errors import UsageError
 
 
-def dealt(hvd, count, size, epoch=0, **options):
+def shards(hvd, count, size, epoch=0, **options):
     ranks = []
     for rank in range(size):
         sampler = hvd.DistributedSampler(range(count), size, rank, **options)
@@ -22,23 +22,23 @@ def dealt(hvd, count, size, epoch=0, **options):
 @pytest.mark.parametrize("count", [0, 1, 3, 8, 11, 12])
 @pytest.mark.parametrize("size", [1, 2, 4, 5])
 @pytest.mark.parametrize("shuffle", [True, False])
-def test_every_sample_is_dealt(hvd, count, size, shuffle):
-    padded = dealt(hvd, count, size, shuffle=shuffle)
+def test_shards_cover_every_sample(hvd, count, size, shuffle):
+    padded = shards(hvd, count, size, shuffle=shuffle)
     assert len({len(samples) for samples in padded}) == 1
     assert set().union(*padded) == set(range(count))
     assert sum(map(len, padded)) < count + size
 
-    dropped = list(chain(*dealt(hvd, count, size, shuffle=shuffle, drop_last=True)))
+    dropped = list(chain(*shards(hvd, count, size, shuffle=shuffle, drop_last=True)))
     assert len(dropped) == len(set(dropped)) == count - count % size
 
-    uneven = dealt(hvd, count, size, shuffle=shuffle, even=False)
+    uneven = shards(hvd, count, size, shuffle=shuffle, even=False)
     assert sorted(chain(*uneven)) == list(range(count))
     assert max(map(len, uneven)) - min(map(len, uneven)) <= 1
 
 
 def test_global_batches_do_not_depend_on_the_number_of_ranks(hvd):
     def global_batches(size):
-        ranks = dealt(hvd, 48, size, seed=5)
+        ranks = shards(hvd, 48, size, seed=5)
         share = 12 // size
         return [
             set().union(*(samples[k * share : (k + 1) * share] for samples in ranks))
@@ -49,7 +49,7 @@ def test_global_batches_do_not_depend_on_the_number_of_ranks(hvd):
 
 
 def test_epochs_and_seeds_change_the_order(hvd):
-    orders = [dealt(hvd, 50, 1, epoch=e, seed=s)[0] for e, s in ((0, 0), (1, 0), (0, 9), (0, 0))]
+    orders = [shards(hvd, 50, 1, epoch=e, seed=s)[0] for e, s in ((0, 0), (1, 0), (0, 9), (0, 0))]
     assert orders[0] == orders[3]
     assert orders[0] != orders[1] != orders[2]
     sampler = hvd.DistributedSampler(range(50), 1, 0)
@@ -57,7 +57,7 @@ def test_epochs_and_seeds_change_the_order(hvd):
     assert list(sampler) == orders[1]
 
 
-def test_what_the_sampler_refuses(hvd):
+def test_sampler_rejects_invalid_arguments(hvd):
     with pytest.raises(UsageError, match="rank=2 is not below num_replicas=2"):
         hvd.DistributedSampler(range(4), 2, 2)
     with pytest.raises(UsageError, match="no length"):
@@ -82,22 +82,22 @@ def test_the_loader_counts_epochs(core, hvd):
     assert [len(batch) for batch in full] == [2, 2]
 
 
-def test_a_look_at_the_first_batch_is_no_epoch(hvd):
-    looked, other = (hvd.DistributedDataLoader(torch.arange(20), batch_size=4) for _ in range(2))
+def test_peek_at_the_first_batch_does_not_advance_the_epoch(hvd):
+    peeked, other = (hvd.DistributedDataLoader(torch.arange(20), batch_size=4) for _ in range(2))
     for _ in range(3):
-        next(iter(looked))
-        orders = [[batch.tolist() for batch in loader] for loader in (looked, other)]
+        next(iter(peeked))
+        orders = [[batch.tolist() for batch in loader] for loader in (peeked, other)]
         assert orders[0] == orders[1]
 
 
-def test_a_pass_that_is_left_early_and_one_of_a_single_batch_are_epochs(hvd):
+def test_abandoned_and_single_batch_passes_advance_the_epoch(hvd):
     for batch_size in (4, 20):
         loader = hvd.DistributedDataLoader(torch.arange(20), batch_size=batch_size)
         first, second = (torch.cat(list(islice(loader, 2))).tolist() for _ in range(2))
         assert first != second
 
 
-def test_what_the_loader_refuses(hvd):
+def test_loader_rejects_invalid_arguments(hvd):
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter(range(3))

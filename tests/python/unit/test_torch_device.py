@@ -1,4 +1,4 @@
-"""Which GPU a rank works on, and what becomes of tensors there: logic that needs no GPU."""
+"""GPU selection and device handling, tested without a GPU."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from hora.errors import UsageError
 
 @pytest.fixture
 def gpus(hvd, monkeypatch):
-    """As many GPUs as the test says, as far as hora asks PyTorch."""
+    """Returns a function that makes PyTorch report the given number of GPUs."""
     chosen = []
 
-    def of(count, build="13.0"):
+    def fake_gpus(count, build="13.0"):
         monkeypatch.setattr(torch.version, "cuda", build)
         monkeypatch.setattr(torch.cuda, "is_available", lambda: count > 0)
         monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
@@ -22,11 +22,11 @@ def gpus(hvd, monkeypatch):
         monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
         return chosen
 
-    return of
+    return fake_gpus
 
 
 @pytest.mark.parametrize("wanted", [2, "cuda:2", torch.device("cuda", 2)])
-def test_set_device_chooses_for_both(hvd, core, gpus, wanted):
+def test_set_device_sets_the_device_of_hora_and_pytorch(hvd, core, gpus, wanted):
     chosen = gpus(4)
     assert hvd.set_device(wanted) == torch.device("cuda", 2)
     assert hvd.set_device(wanted) == torch.device("cuda", 2)
@@ -36,25 +36,25 @@ def test_set_device_chooses_for_both(hvd, core, gpus, wanted):
     assert hvd.set_device() == torch.device("cuda", 2)
 
 
-def test_the_device_is_the_local_ranks(hvd, core, gpus):
+def test_default_device_follows_the_local_rank(hvd, core, gpus):
     gpus(4)
     assert hvd.device() == torch.device("cuda", 0)
     assert hvd.set_device() == torch.device("cuda", 0)
     assert core.device == 0
 
 
-def test_cuda_without_a_number_is_the_current_one(hvd, core, gpus):
+def test_cuda_without_an_index_is_the_current_device(hvd, core, gpus):
     gpus(2)
     assert hvd.set_device("cuda") == torch.device("cuda", 1)
 
 
-def test_the_cpu_needs_no_choice(hvd, core, gpus):
+def test_selecting_the_cpu_does_nothing(hvd, core, gpus):
     gpus(0)
     assert hvd.set_device() == hvd.set_device("cpu") == hvd.device() == torch.device("cpu")
     assert core.device is None
 
 
-def test_another_one_is_refused(hvd, gpus):
+def test_second_gpu_is_rejected(hvd, gpus):
     chosen = gpus(2)
     hvd.set_device(0)
     with pytest.raises(UsageError, match="works on cuda:0"):
@@ -63,21 +63,21 @@ def test_another_one_is_refused(hvd, gpus):
 
 
 @pytest.mark.parametrize("wanted", [1.5, "gpu", True, -1, ["cuda:0"]])
-def test_what_is_no_device(hvd, gpus, wanted):
+def test_invalid_devices_are_rejected(hvd, gpus, wanted):
     gpus(2)
     with pytest.raises(UsageError, match="set_device"):
         hvd.set_device(wanted)
 
 
-def test_other_kinds_of_devices(hvd, gpus):
+def test_other_device_types_are_rejected(hvd, gpus):
     gpus(2)
-    with pytest.raises(UsageError, match="CPU and on CUDA devices only"):
+    with pytest.raises(UsageError, match="only the CPU and CUDA devices are supported"):
         hvd.set_device("meta")
 
 
-def test_what_is_missing_is_said(hvd, gpus):
+def test_missing_gpu_errors_name_the_cause(hvd, gpus):
     gpus(0, build=None)
-    with pytest.raises(UsageError, match=r"built without CUDA.*install a build with CUDA"):
+    with pytest.raises(UsageError, match=r"built without CUDA.*Install a build with CUDA"):
         hvd.set_device(0)
     gpus(0)
     with pytest.raises(UsageError, match=r"finds no GPU.*nvidia-smi"):
@@ -87,20 +87,20 @@ def test_what_is_missing_is_said(hvd, gpus):
         hvd.set_device(2)
 
 
-def test_tensors_of_other_devices_are_refused(hvd):
-    with pytest.raises(UsageError, match=r"on meta are not supported.*CPU and of CUDA"):
+def test_tensors_on_other_devices_are_rejected(hvd):
+    with pytest.raises(UsageError, match=r"on meta are not supported.*CPU and CUDA tensors"):
         hvd.allreduce(torch.ones(2, device="meta"))
 
 
-def test_what_the_engine_asks_is_registered(hvd, core):
+def test_cuda_callbacks_are_registered(hvd, core):
     current_stream, allocate, record, empty_cache = core.device_calls
     assert callable(current_stream)
     assert callable(allocate)
     assert callable(empty_cache)
-    record(torch.ones(1))  # of the CPU: nothing to be done
+    record(torch.ones(1))  # does nothing for a CPU tensor
 
 
-def test_memory_is_given_back_on_the_device_that_is_short(hvd, core, monkeypatch):
+def test_empty_cache_runs_on_the_given_device(hvd, core, monkeypatch):
     *_, empty_cache = core.device_calls
     done = []
 
@@ -116,7 +116,7 @@ def test_memory_is_given_back_on_the_device_that_is_short(hvd, core, monkeypatch
     assert done == [1, "emptied", "back"]
 
 
-def test_internal_tensors_stay_on_the_cpu_whatever_the_default_is(hvd, core):
+def test_internal_tensors_ignore_the_default_device(hvd, core):
     with torch.device("meta"):
         assert hvd.broadcast_object([1, "two"], 0) == [1, "two"]
         assert hvd.allgather_object({"a": 1}) == [{"a": 1}]
@@ -126,7 +126,7 @@ def test_internal_tensors_stay_on_the_cpu_whatever_the_default_is(hvd, core):
         assert averages.compute() == {"loss": 3.0}
 
 
-def test_plain_data_knows_where_tensors_were(hvd):
+def test_serialization_records_whether_a_tensor_was_on_a_gpu(hvd):
     from hora.torch.serialization import decode, encode, fill
 
     text, tensors = encode({"a": torch.arange(3)}, "data")

@@ -1,4 +1,4 @@
-"""Operations that gather, scatter or group, over a fake engine."""
+"""Gather, scatter, grouped and sparse operations on the fake engine."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ def test_alltoall(core, hvd):
     assert counts.dtype == torch.int32
     assert counts.tolist() == [1, 1, 1]
     assert core.calls[-1].splits == [1, 0, 4]
-    assert len(core.calls[-1].input) == 5  # the sixth row goes nowhere
+    assert len(core.calls[-1].input) == 5  # the sixth row is not sent
     assert hvd.alltoall(rows, torch.tensor([2, 2, 2]))[0].shape == (6, 2)
     result, counts = hvd.synchronize(hvd.alltoall_async(rows))
     assert (result.shape, counts.tolist()) == ((6, 2), [2, 2, 2])
 
 
 @pytest.mark.parametrize(
-    ("splits", "words"),
+    ("splits", "message"),
     [
         (None, "5 rows cannot be split evenly among 3 ranks"),
-        ([1, 2], "3 whole numbers"),
-        ([1, -1, 1], "3 whole numbers"),
-        ([1, 2, 3], r"\[1, 2, 3\] add up to more than the 5 rows there are"),
+        ([1, 2], "3 integers >= 0"),
+        ([1, -1, 1], "3 integers >= 0"),
+        ([1, 2, 3], r"\[1, 2, 3\] add up to more than the 5 rows"),
         (torch.ones(3), "must be integers"),
         ([1.0, 1.0, 1.0], "must be integers"),
         (3, "must be integers"),
     ],
 )
-def test_splits_that_cannot_work(hvd, splits, words):
-    with pytest.raises(ValueError, match=f"alltoall 'x': .*{words}"):
+def test_invalid_splits_are_rejected(hvd, splits, message):
+    with pytest.raises(ValueError, match=f"alltoall 'x': .*{message}"):
         hvd.alltoall(torch.ones(5), splits, name="x")
 
 
@@ -53,7 +53,7 @@ def test_alltoall_needs_rows(hvd):
 
 def test_reducescatter(core, hvd):
     rows = torch.arange(10.0).reshape(5, 2)
-    assert torch.equal(hvd.reducescatter(rows), rows[:2])  # of five rows, 2, 2 and 1
+    assert torch.equal(hvd.reducescatter(rows), rows[:2])  # five rows split as 2, 2 and 1
     assert torch.equal(hvd.reducescatter(rows.t().contiguous().t(), op=hvd.Sum), rows[:2] * 3)
     handle = hvd.reducescatter_async(rows, op=hvd.Max, prescale_factor=2.0)
     assert torch.equal(handle.wait(), rows[:2] * 2)
@@ -62,7 +62,7 @@ def test_reducescatter(core, hvd):
     assert hvd.reducescatter(torch.ones(0, 4)).shape == (0, 4)
 
 
-def test_reducescatter_refuses(hvd):
+def test_reducescatter_rejects_invalid_operands(hvd):
     with pytest.raises(UsageError, match="reducescatter 'x': a 0-dim tensor"):
         hvd.reducescatter(torch.tensor(1.0), name="x")
     with pytest.raises(UsageError, match="Adasum works with allreduce only"):
@@ -117,7 +117,7 @@ GROUPED = [
 
 
 @pytest.mark.parametrize("call", GROUPED)
-def test_groups_that_are_none(hvd, call):
+def test_invalid_groups_are_rejected(hvd, call):
     with pytest.raises(ValueError, match="the list of tensors is empty"):
         getattr(hvd, call)([])
     with pytest.raises(UsageError, match="takes a list of tensors; for one tensor, use"):
@@ -127,7 +127,7 @@ def test_groups_that_are_none(hvd, call):
 
 
 @pytest.mark.parametrize("call", ["grouped_allreduce", "grouped_allreduce_"])
-def test_the_tensor_at_fault_is_named(core, hvd, call):
+def test_error_names_the_invalid_tensor_of_a_group(core, hvd, call):
     with pytest.raises(UsageError, match=r"grouped_allreduce 'g', tensor 1 of.*meta"):
         getattr(hvd, call)([torch.ones(1), torch.ones(1, device="meta")], name="g")
     assert core.calls == []
@@ -144,7 +144,7 @@ def test_compression(core, hvd):
     assert hvd.Compression.none.compress(tensor) == (tensor, None)
 
 
-def test_a_compressor_of_the_users_own(core, hvd):
+def test_custom_compressor(core, hvd):
     class Halved(hvd.Compressor):
         @staticmethod
         def compress(tensor):
@@ -172,7 +172,7 @@ def test_sparse_tensors(core, hvd):
     assert result is hvd.synchronize(handle)
     assert result.is_coalesced()
     assert torch.equal(result.to_dense(), total)
-    assert core.names == ["s"]  # one operation: all of it travels, or nothing
+    assert core.names == ["s"]  # indices, values and shape are one operation
     assert torch.equal(hvd.allreduce(tensor).to_dense(), total / 3)
     assert torch.equal(hvd.allreduce_async(tensor, op=hvd.Sum).wait().to_dense(), total)
     scaled = hvd.allreduce(tensor, op=hvd.Sum, prescale_factor=0.5, postscale_factor=4.0)
@@ -187,7 +187,7 @@ def test_sparse_tensors(core, hvd):
     assert torch.equal(whole.to_dense(), sparse(torch.int64).to_dense())
 
 
-def test_what_sparse_tensors_cannot_do(core, hvd):
+def test_invalid_sparse_operations_are_rejected(core, hvd):
     with pytest.raises(UsageError, match=r"sparse allreduce 's': op=Max needs a dense tensor"):
         hvd.allreduce(sparse(), op=hvd.Max, name="s")
     with pytest.raises(UsageError, match="takes a sparse COO tensor"):

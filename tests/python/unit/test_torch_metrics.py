@@ -1,4 +1,4 @@
-"""Losses and metrics over all ranks; rates, devices and checkpoints; all over a fake engine."""
+"""Metrics, learning rate scaling and rank-0 functions on the fake engine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hora.errors import UsageError
 
 @pytest.fixture
 def pair(core, hvd):
-    """Two ranks that bring the same."""
+    """Two ranks that submit the same values."""
     hvd.shutdown()
     core.size = 2
     hvd.init()
@@ -23,7 +23,7 @@ def pair(core, hvd):
 # --- DistributedLossReducer ---
 
 
-def test_a_loss_is_a_float_and_gradients_stay(core, pair):
+def test_loss_reducer_returns_a_float_and_leaves_gradients_unchanged(core, pair):
     reducer = pair.DistributedLossReducer(op=pair.Sum)
     weight = torch.nn.Parameter(torch.ones(1))
     loss = (weight * 3).sum()
@@ -47,7 +47,7 @@ def test_every_third_loss(core, pair):
 
 def test_losses_without_waiting(core, pair):
     reducer = pair.DistributedLossReducer(async_=True)
-    assert reducer(1.0) == 1.0  # the first waits: there is nothing before it
+    assert reducer(1.0) == 1.0  # the first call waits, having no previous result
     core.hold()
     core.waited.clear()
     assert reducer(2.0) == 1.0
@@ -57,7 +57,7 @@ def test_losses_without_waiting(core, pair):
     assert reducer.finish() == 3.0
 
 
-def test_what_the_loss_reducer_refuses(pair):
+def test_loss_reducer_rejects_invalid_arguments(pair):
     with pytest.raises(UsageError, match="every=0"):
         pair.DistributedLossReducer(every=0)
     with pytest.raises(UsageError, match="none of Average"):
@@ -94,14 +94,14 @@ def test_one_metric(core, pair):
 
 
 @pytest.mark.parametrize("names", [(), (1,), ("a", "a"), ("count",)])
-def test_names_of_metrics(pair, names):
+def test_invalid_metric_names_are_rejected(pair, names):
     with pytest.raises(UsageError, match="name"):
         pair.MetricAverager(*names)
 
 
-def test_what_metrics_refuse(pair):
+def test_invalid_updates_are_rejected(pair):
     averages = pair.MetricAverager("loss")
-    with pytest.raises(UsageError, match="'los' is none of loss"):
+    with pytest.raises(UsageError, match="unknown metric 'los'; expected loss"):
         averages.update(los=1.0)
     with pytest.raises(UsageError, match="count=-1"):
         averages.update(loss=1.0, count=-1)
@@ -120,7 +120,7 @@ def test_scaled_rates(pair):
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_warmup_rises_in_a_line(pair, wrapped):
+def test_warmup_is_linear(pair, wrapped):
     weight = torch.nn.Parameter(torch.ones(1))
     optimizer = torch.optim.SGD([weight], lr=pair.scale_lr(0.1))
     if wrapped:
@@ -142,7 +142,7 @@ def test_no_warmup(hvd):
         hvd.warmup(optimizer, epochs=-1)
 
 
-# --- once for all ranks ---
+# --- rank 0 only ---
 
 
 def test_printing_and_devices(core, hvd, capsys):
@@ -157,7 +157,7 @@ def test_printing_and_devices(core, hvd, capsys):
     assert capsys.readouterr().out == ""
 
 
-def test_checkpoints_are_whole_or_absent(core, hvd, tmp_path):
+def test_save_on_primary_is_atomic(core, hvd, tmp_path):
     path = tmp_path / "model.pt"
     assert hvd.save_on_primary({"epoch": 1}, path)
     assert torch.load(path) == {"epoch": 1}

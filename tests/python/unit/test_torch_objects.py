@@ -1,4 +1,4 @@
-"""Objects over the ranks, over a fake engine of identical ranks."""
+"""Object collectives on a fake engine with identical ranks."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def test_plain_objects_are_not_pickled(core, hvd, monkeypatch):
     assert other[3][:3] == obj[3][:3]
     assert (other[3][3].item(), other[3][4].shape) == (7, (0, 2))
     assert other["b"].dtype == torch.bfloat16
-    with pytest.raises(UsageError, match=r"rank 0 \(UsageError.*neither plain nor a tensor"):
+    with pytest.raises(UsageError, match=r"rank 0 \(UsageError.*neither plain data nor a tensor"):
         hvd.allgather_object({1, 2}, allow_pickle=False)
 
 
-def test_an_object_that_cannot_be_packed(hvd):
+def test_unpicklable_object_names_the_failing_ranks(hvd):
     with pytest.raises(UsageError, match=r"rank 0 \(TypeError.*rank 1.*rank 2"):
         hvd.allgather_object(threading.Lock())
 
@@ -59,7 +59,7 @@ def test_broadcast_object_in_a_set(core, hvd):
     assert {call.process_set for call in core.calls} == {pair.process_set_id}
 
 
-def test_a_mean_is_for_reading(hvd):
+def test_averaged_loss_is_detached(hvd):
     loss = torch.ones(1, requires_grad=True) * 2
     from hora.torch.objects import mean_over_ranks
 

@@ -1,4 +1,4 @@
-"""The operations over a fake engine: names, layouts, handles, messages."""
+"""Collectives on the fake engine: names, layouts, handles and error messages."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_overlapping_memory_is_read_but_not_written(three, hvd, view):
         hvd.broadcast_async_(view(), 0)
 
 
-def test_views_that_negate_are_seen_through(three, hvd):
+def test_negative_and_conjugate_views_are_resolved(three, hvd):
     imaginary = torch.tensor([1 + 2j]).conj().imag
     assert hvd.allreduce(imaginary, op=hvd.Sum).item() == -6
     conjugate = torch.tensor([1 + 2j]).conj()
@@ -84,7 +84,7 @@ def test_leaves_that_require_grad(three, hvd):
     assert not hvd.allreduce_async(leaf).wait().requires_grad
 
 
-def test_autograd_refuses_a_saved_tensor_that_was_overwritten(three, hvd):
+def test_autograd_detects_an_overwritten_saved_tensor(three, hvd):
     weight = torch.ones(2, requires_grad=True)
     saved = torch.ones(2)
     loss = (weight * saved).sum()
@@ -94,18 +94,18 @@ def test_autograd_refuses_a_saved_tensor_that_was_overwritten(three, hvd):
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "message"),
     [
         (lambda: torch.eye(2).to_sparse_csr(), "sparse_csr.*to_dense"),
         (lambda: torch.zeros(2, device="meta"), "meta.*CPU"),
-        (lambda: torch.quantize_per_tensor(torch.zeros(2), 0.1, 0, torch.qint8), "quantised"),
+        (lambda: torch.quantize_per_tensor(torch.zeros(2), 0.1, 0, torch.qint8), "quantized"),
         (lambda: torch.zeros(2, dtype=torch.complex32), "complex32.*float32"),
-        (lambda: [1.0], "torch.Tensor is needed, not list"),
+        (lambda: [1.0], "expected a torch.Tensor, got list"),
     ],
 )
-def test_unsupported_tensors_say_what_is_supported(hvd, make, words):
+def test_unsupported_tensors_are_rejected_with_a_remedy(hvd, make, message):
     for call in (hvd.allreduce, hvd.allreduce_, hvd.allreduce_async, hvd.allreduce_async_):
-        with pytest.raises(UsageError, match=words):
+        with pytest.raises(UsageError, match=message):
             call(make(), name="w")
 
 
@@ -155,7 +155,7 @@ def test_allgather(three, hvd):
 
 
 @pytest.mark.parametrize("layout", ["contiguous", "transposed"])
-def test_a_refused_operation_takes_no_name(core, hvd, layout):
+def test_rejected_operation_consumes_no_name(core, hvd, layout):
     overlapping = torch.ones(1).expand(4)
     for call in (hvd.allreduce, hvd.allreduce_, hvd.allreduce_async, hvd.allreduce_async_):
         core.calls.clear()
@@ -165,15 +165,15 @@ def test_a_refused_operation_takes_no_name(core, hvd, layout):
             call(3.0)
         with pytest.raises(UsageError):
             hvd.allreduce_(overlapping)
-        core.fail_submit = UsageError("the engine does not want it")
-        with pytest.raises(UsageError, match="does not want"):
+        core.fail_submit = UsageError("rejected by the engine")
+        with pytest.raises(UsageError, match="rejected by the engine"):
             call(LAYOUTS[layout]())
         core.fail_submit = None
         call(LAYOUTS[layout]())
         assert core.names == ["allreduce.noname.0"]
     with pytest.raises(UsageError):
         hvd.allgather(3.0)
-    core.fail_submit = UsageError("the engine does not want it")
+    core.fail_submit = UsageError("rejected by the engine")
     with pytest.raises(UsageError):
         hvd.allgather(torch.ones(1))
     core.fail_submit = None
@@ -181,7 +181,7 @@ def test_a_refused_operation_takes_no_name(core, hvd, layout):
     assert core.names[-1] == "allgather.noname.0"
 
 
-def test_names_start_anew_with_every_group(core, hvd):
+def test_names_restart_with_every_group(core, hvd):
     hvd.allreduce_(torch.ones(1))
     hvd.shutdown()
     hvd.init()
@@ -195,7 +195,7 @@ def test_handles(three, hvd):
     handle = hvd.allreduce_async(tensor, op=hvd.Sum, name="x")
     assert not hvd.poll(handle)
     assert not handle.done()
-    assert repr(handle) == "<Handle 'x' under way>"
+    assert repr(handle) == "<Handle 'x' pending>"
     with pytest.raises(WaitTimeoutError):
         handle.wait(timeout=0.01)
     three.release()
@@ -215,7 +215,7 @@ def test_an_error_is_raised_again(core, hvd):
 
 
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "soon"])
-def test_senseless_timeouts(hvd, timeout):
+def test_invalid_timeouts_are_rejected(hvd, timeout):
     handle = hvd.allreduce_async(torch.ones(1))
     with pytest.raises(UsageError, match=f"timeout={timeout!r} is not a number of seconds"):
         handle.wait(timeout)
@@ -223,17 +223,17 @@ def test_senseless_timeouts(hvd, timeout):
 
 
 @pytest.mark.parametrize("call", ["poll", "synchronize"])
-def test_other_things_than_handles(hvd, call):
-    with pytest.raises(ValueError, match=r"Handle is needed.*not int"):
+def test_non_handles_are_rejected(hvd, call):
+    with pytest.raises(ValueError, match=r"expected a Handle.*got int"):
         getattr(hvd, call)(7)
 
 
-def test_a_waited_handle_leaves_no_tensor_behind(hvd):
+def test_completed_handle_releases_its_tensor(hvd):
     tensor = torch.ones(4)
     alive = weakref.ref(tensor)
     hvd.allreduce_async_(tensor).wait()
     hvd.allreduce_(tensor)
-    # The fake lists its calls; only hora's own references are of interest.
+    # Drop the fake's record of the calls; only hora's own references matter.
     import hora._core as core_module
 
     core_module.submit.__self__.calls.clear()
@@ -242,7 +242,7 @@ def test_a_waited_handle_leaves_no_tensor_behind(hvd):
     assert alive() is None
 
 
-def test_not_initialised(hvd):
+def test_calls_before_init_raise(hvd):
     hvd.shutdown()
     hvd.shutdown()
     for call in (hvd.rank, hvd.size, hvd.local_rank, hvd.cross_size, hvd.barrier):

@@ -1,4 +1,4 @@
-"""The operators' library, and ranges in the profiler. Results are tested on several ranks."""
+"""The custom operator library, profiler ranges and lazy imports. Results are in parallel/."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hora.torch.operations.profiling import profiled
 
 LIBRARY = Path(importlib.util.find_spec("hora._core").origin).with_name("_torch_ops.so")
 
-# PyTorch's promise of stability covers its C functions, in these two headers.
+# PyTorch's stable ABI covers only the C functions with these prefixes.
 STABLE = re.compile(r"(aoti_torch|torch)_\w+")
 SYSTEM = re.compile(r"@(GLIBC|GLIBCXX|CXXABI|GCC)_")
 WEAK = {"w", "v"}
@@ -39,15 +39,15 @@ def test_the_library_uses_only_the_stable_functions_of_pytorch():
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
-def test_an_operator_without_an_engine_says_so():
+def test_operator_raises_before_init():
     from hora.torch.operations import custom_ops as operators
 
-    assert operators.missing is None
-    with pytest.raises(RuntimeError, match="has not been initialised"):
+    assert operators.unavailable_reason is None
+    with pytest.raises(RuntimeError, match="has not been initialized"):
         torch.ops.hora.allreduce(torch.ones(2), "x", 1, 1.0, 1.0, 0)
 
 
-# What PyTorch 2.8 does not have.
+# Simulates PyTorch 2.8, which lacks the stable ABI.
 OLD_PYTORCH = """
 import types, torch
 
@@ -57,24 +57,24 @@ def load_library(path):
 torch.__version__, torch.Tag = "2.8.0", types.SimpleNamespace()
 torch.ops.load_library = load_library
 from hora.torch.operations import custom_ops as operators
-print(operators.missing)
+print(operators.unavailable_reason)
 """
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
-def test_an_old_pytorch_is_told_which_one_has_operators():
-    said = subprocess.run(
+def test_old_pytorch_error_names_the_required_version():
+    output = subprocess.run(
         [sys.executable, "-c", OLD_PYTORCH], check=True, capture_output=True, text=True
     ).stdout
-    assert "needs PyTorch 2.10 or newer" in said
+    assert "needs PyTorch 2.10 or newer" in output
 
 
 @pytest.mark.skipif(not LIBRARY.exists(), reason="built without the PyTorch operators")
-def test_no_operator_goes_into_a_cuda_graph():
+def test_operators_are_tagged_cudagraph_unsafe():
     from hora.torch.operations import custom_ops as operators
     from torch._inductor import utils
 
-    assert operators.missing is None
+    assert operators.unavailable_reason is None
     graph = torch.fx.Graph()
     for schema in operators._SCHEMAS:
         operator = getattr(torch.ops.hora, schema.partition("(")[0]).default
@@ -93,7 +93,7 @@ def test_ranges_have_the_kind_and_the_name():
     assert {"hora::allreduce grad.w", "hora::barrier"} <= names
 
 
-def test_operations_are_ranges():
+def test_operations_record_profiler_ranges():
     with hora_over(FakeCore()) as hvd:
         hvd.init()
         activities = [torch.profiler.ProfilerActivity.CPU]

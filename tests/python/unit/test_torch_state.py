@@ -1,4 +1,4 @@
-"""Broadcasts of models, optimizers and objects, over a fake engine with one rank."""
+"""Broadcast of models, optimizers and objects on a fake engine with one rank."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import torch
 from hora.errors import UsageError
 
 
-def test_what_broadcast_parameters_takes(core, hvd):
+def test_broadcast_parameters_accepts_every_form(core, hvd):
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
     named = [f"broadcast.parameters.{name}" for name in model.state_dict()]
     for params in (model, model.state_dict(), list(model.state_dict().items())):
@@ -23,15 +23,15 @@ def test_what_broadcast_parameters_takes(core, hvd):
 
 
 @pytest.mark.parametrize(
-    ("params", "words"),
+    ("params", "message"),
     [
         ({"_extra_state": {"a": 1}}, "'_extra_state' is of type dict.*broadcast_object"),
         (torch.ones(2), "broadcast_"),
-        (3, "not int"),
+        (3, "got int"),
     ],
 )
-def test_what_broadcast_parameters_refuses(core, hvd, params, words):
-    with pytest.raises(UsageError, match=words):
+def test_broadcast_parameters_rejects_invalid_arguments(core, hvd, params, message):
+    with pytest.raises(UsageError, match=message):
         hvd.broadcast_parameters(params)
     assert core.calls == []
 
@@ -47,12 +47,12 @@ def test_broadcast_optimizer_state_takes_no_step(core, hvd):
     optimizer.step()
     core.calls.clear()
     hvd.broadcast_optimizer_state(hvd.DistributedOptimizer(optimizer), 0)
-    assert len(core.calls) == 2 + 3  # the structure in two, then step, exp_avg, exp_avg_sq
+    assert len(core.calls) == 2 + 3  # length and JSON, then step, exp_avg and exp_avg_sq
 
 
 @pytest.mark.parametrize("has_stepped", [False, True])
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_broadcast_optimizer_state_moves_nothing(hvd, wrapped, has_stepped):
+def test_broadcast_optimizer_state_leaves_parameters_unchanged(hvd, wrapped, has_stepped):
     """Horovod takes a real step with zero gradients: weights decay and Adam counts it."""
     weight = torch.nn.Parameter(torch.ones(3))
     optimizer = adam = torch.optim.Adam([weight], lr=0.1, weight_decay=0.5)
@@ -66,7 +66,7 @@ def test_broadcast_optimizer_state_moves_nothing(hvd, wrapped, has_stepped):
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     assert torch.equal(weight, before)
     assert [float(state["step"]) for state in adam.state.values()] == [1.0] * has_stepped
-    if wrapped:  # Horovod's scripts find a gradient there
+    if wrapped:  # Horovod scripts expect a gradient here
         assert torch.equal(weight.grad, torch.zeros(3))
     else:
         assert weight.grad is None
@@ -86,27 +86,27 @@ def test_state_in_a_process_set(core, hvd):
     hvd.shutdown()
     core.size = 2
     hvd.init()
-    ours = hvd.add_process_set([0])
+    own_set = hvd.add_process_set([0])
     core.calls.clear()
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    hvd.broadcast_parameters(model, root_rank=0, process_set=ours)
-    hvd.broadcast_optimizer_state(optimizer, 0, None, ours)
-    hvd.broadcast_optimizer_state(optimizer, 0, process_set=ours, allow_pickle=True)
-    assert {call.process_set for call in core.calls} == {ours.process_set_id}
+    hvd.broadcast_parameters(model, root_rank=0, process_set=own_set)
+    hvd.broadcast_optimizer_state(optimizer, 0, None, own_set)
+    hvd.broadcast_optimizer_state(optimizer, 0, process_set=own_set, allow_pickle=True)
+    assert {call.process_set for call in core.calls} == {own_set.process_set_id}
     assert len(core.calls) == 2 + 2 + 2
 
 
-def test_state_that_is_not_plain(core, hvd):
+def test_non_plain_state_requires_pickle(core, hvd):
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     optimizer.param_groups[0]["policy"] = object()
     with pytest.raises(UsageError, match=r"\['policy'\] is of type object"):
         hvd.broadcast_optimizer_state(optimizer, 0)
-    assert len(core.calls) == 2  # the other ranks were told
+    assert len(core.calls) == 2  # the error was broadcast
     hvd.broadcast_optimizer_state(optimizer, 0, allow_pickle=True)
 
 
-def test_plain_data_survives(hvd):
+def test_plain_data_round_trips(hvd):
     from hora.torch.serialization import decode, encode, fill
 
     data = {
@@ -135,19 +135,19 @@ def test_broadcast_object(core, hvd):
         hvd.broadcast_object({1, 2}, allow_pickle=False)
 
 
-def test_an_object_that_cannot_be_packed(core, hvd):
-    class Stubborn:
+def test_unpicklable_object_raises_on_the_root(core, hvd):
+    class Unpicklable:
         def __reduce__(self):
             raise KeyError("not me")
 
-    with pytest.raises(UsageError, match="nothing to broadcast: KeyError: 'not me'") as caught:
-        hvd.broadcast_object(Stubborn())
+    with pytest.raises(UsageError, match="broadcast data: KeyError: 'not me'") as caught:
+        hvd.broadcast_object(Unpicklable())
     assert isinstance(caught.value.__cause__, KeyError)
-    assert len(core.calls) == 2  # the other ranks were told
+    assert len(core.calls) == 2  # the error was broadcast
 
 
 @pytest.mark.filterwarnings("error")
-def test_metric_average_of_what_requires_grad(hvd):
+def test_metric_average_accepts_a_tensor_that_requires_grad(hvd):
     assert hvd.metric_average(torch.ones(1, requires_grad=True).sum()) == 1.0
 
 
