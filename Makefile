@@ -40,15 +40,15 @@ ROWS ?=
 # ThreadSanitizer needs a fixed address layout on recent kernels.
 FIXED_LAYOUT := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-.PHONY: help run setup build install test test-slow chaos soak test-ecosystem check lint format build-gpu test-gpu \
+.PHONY: help run setup build install test test-install test-slow chaos soak test-ecosystem check lint format build-gpu test-gpu \
   bench-gpu asan asan-ci build-asan-ci tsan fuzz tidy test-arm wheels wheels-arm bench bench-codecs \
   bench-profiles bench-algorithms bench-ways docs pins clean
 
 help: ## List these words
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
-run: $(RUN_INSTALL) ## Train the digits example on 2 ranks, from a fresh clone in one command
-	$(BIN)/horarun -np 2 $(BIN)/python examples/02_mnist_mlp.py
+run: $(RUN_INSTALL) ## Set up, build and run the demo: hora on 2 ranks against one process and Gloo
+	$(BIN)/horarun -np 2 --no-prefix $(BIN)/python examples/00_demo.py
 
 $(VENV)/.hora-run-setup: $(TOOLS)
 	@tools/setup.sh run "$(PYTHON)" "$(VENV)" "$(TORCH)"
@@ -77,6 +77,9 @@ test: check lint $(INSTALL) ## Run every check and test
 	ctest --preset release
 	HORA_CUDA=$(HORA_CUDA) tools/run_python_tests.sh
 	@sed 's/^/make test: not tested: /' build/release/left_out.txt
+
+test-install: $(SETUP) ## Test `pip install` of the sdist without root, GitHub or the system's -dev packages
+	tools/test_install.sh $(BIN)/python sdist --config-settings=cmake.define.HORA_PLUGINS=OFF
 
 test-slow: $(INSTALL) ## Test how well models learn by each algorithm (10 minutes)
 	OMP_NUM_THREADS=1 $(BIN)/horarun -np 4 $(BIN)/python -m pytest -q -p no:cacheprovider \

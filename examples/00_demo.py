@@ -1,0 +1,144 @@
+"""Trains one model in three ways and compares speed and results. `make run` runs this script.
+
+    horarun -np 2 python examples/00_demo.py
+
+The model predicts the next character of Python's built-in manual, so nothing is downloaded. It is
+trained in one process, on all ranks with hora, and on all ranks with PyTorch's DDP on Gloo. Every
+process uses one thread. The three runs see the same batches and are interleaved, so that a change
+in the machine's load affects all of them.
+"""
+
+import argparse
+import copy
+import statistics
+import sys
+import time
+from dataclasses import dataclass, field
+from pydoc_data.topics import topics
+
+import hora.torch as hvd
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
+
+CONTEXT, EMBEDDING, WIDTH = 8, 32, 1024
+GLOBAL_BATCH, STEPS_PER_ROUND = 1024, 4
+TOLERANCE = 1e-4  # The runs add the same gradients in different orders.
+
+
+@dataclass
+class Run:
+    """One way to train the model, and the time of each of its steps."""
+
+    name: str
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    ranks: int
+    step_seconds: list[float] = field(default_factory=list)
+
+    def train(self, batches: torch.Tensor) -> None:
+        """Takes one step per global batch, on this rank's shard of it."""
+        for batch in batches:
+            start = time.perf_counter()
+            self.optimizer.zero_grad()
+            compute_loss(self.model, batch[hvd.rank() :: self.ranks]).backward()
+            self.optimizer.step()
+            self.step_seconds.append(time.perf_counter() - start)
+
+
+def compute_loss(model: nn.Module, samples: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(model(samples[:, :-1]), samples[:, -1])
+
+
+def load_samples() -> tuple[torch.Tensor, int]:
+    """Returns every window of CONTEXT + 1 characters, shuffled, and the size of the alphabet."""
+    text = " ".join(" ".join(topics.values()).split()).encode()
+    alphabet, tokens = torch.tensor(list(text)).unique(return_inverse=True)
+    windows = tokens.unfold(0, CONTEXT + 1, 1)
+    return windows[torch.randperm(len(windows))], len(alphabet)
+
+
+def make_runs(alphabet_size: int) -> tuple[Run, Run, Run]:
+    """Returns the single-process, hora and Gloo runs, all with the same initial weights."""
+    model = nn.Sequential(
+        nn.Embedding(alphabet_size, EMBEDDING),
+        nn.Flatten(),
+        nn.Linear(CONTEXT * EMBEDDING, WIDTH),
+        nn.GELU(),
+        nn.Linear(WIDTH, WIDTH),
+        nn.GELU(),
+        nn.Linear(WIDTH, alphabet_size),
+    )
+    hvd.broadcast_parameters(model, root_rank=0)
+    single, on_hora, on_gloo = (copy.deepcopy(model) for _ in range(3))
+
+    def sgd(module: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(module.parameters(), lr=0.2, momentum=0.9, fused=True)
+
+    distributed = hvd.DistributedOptimizer(sgd(on_hora), on_hora.named_parameters())
+    return (
+        Run("one process", single, sgd(single), ranks=1),
+        Run("hora", on_hora, distributed, hvd.size()),
+        Run("DDP on Gloo", DistributedDataParallel(on_gloo), sgd(on_gloo), hvd.size()),
+    )
+
+
+@torch.no_grad()
+def report(runs: tuple[Run, ...], test_samples: torch.Tensor) -> bool:
+    """Prints each run's median step time and test loss. Returns whether the weights agree."""
+    baseline = statistics.median(runs[0].step_seconds)
+    print(f"\n{'':12} {'ranks':>5} {'ms/step':>8} {'speedup':>8} {'test loss':>10}")
+    for run in runs:
+        seconds, loss = statistics.median(run.step_seconds), compute_loss(run.model, test_samples)
+        speedup = baseline / seconds
+        print(f"{run.name:12} {run.ranks:5} {1000 * seconds:8.1f} {speedup:7.2f}x {loss:10.4f}")
+    weights = torch.stack([parameters_to_vector(run.model.parameters()) for run in runs])
+    difference = float((weights - weights[0]).abs().max())
+    verdict = "agree" if difference <= TOLERANCE else "DIFFER"
+    print(f"\nThe results {verdict}: the largest difference in any weight is {difference:.1e}.")
+    return difference <= TOLERANCE
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        default=16,
+        choices=range(1, 65),
+        metavar="1..64",
+        help=f"each run takes {STEPS_PER_ROUND} steps per round (default: %(default)s)",
+    )
+    rounds = parser.parse_args().rounds
+    hvd.init()
+    if hvd.size() == 1:
+        sys.exit(f"The demo needs several ranks. Start it with: horarun -np 2 python {sys.argv[0]}")
+    dist.init_process_group("gloo")
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+
+    samples, alphabet_size = load_samples()
+    batch_size = GLOBAL_BATCH // hvd.size() * hvd.size()  # All shards have the same size.
+    train_samples, test_samples = samples[:-2048], samples[-2048:]
+    runs = make_runs(alphabet_size)
+    if hvd.rank() == 0:
+        count = sum(parameter.numel() for parameter in runs[0].model.parameters())
+        print(f"Training {count:,} parameters on Python's manual, {batch_size} samples per step.")
+    for index, chunk in enumerate(train_samples.split(STEPS_PER_ROUND * batch_size)[:rounds], 1):
+        for run in runs:
+            hvd.barrier()
+            if hvd.rank() < run.ranks:
+                run.train(chunk.view(STEPS_PER_ROUND, batch_size, -1))
+        if hvd.rank() == 0 and index % 4 == 0:
+            with torch.no_grad():
+                loss = compute_loss(runs[1].model, test_samples)
+            print(f"step {index * STEPS_PER_ROUND:3}: test loss {loss:.3f}", flush=True)
+    dist.destroy_process_group()
+    if hvd.rank() == 0 and not report(runs, test_samples):
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()
