@@ -210,8 +210,7 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
   close_on_fork_.Remove(connection.fd);
   completed.push_back({.channel = connection.handshake->Take(),
                        .peer = connection.handshake->peer(),
-                       .generation = connection.generation,
-                       .address = std::move(connection.address)});
+                       .generation = connection.generation});
   pending_.erase(found);
 }
 

@@ -24,7 +24,6 @@ struct AcceptedConnection {
   Channel channel;
   PeerInfo peer;
   std::uint64_t generation;  // the generation that this end sent in the handshake
-  std::string address;
 };
 
 // Owns the listener and the pending (not yet authenticated) connections, each of which times out

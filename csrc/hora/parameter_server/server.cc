@@ -1,302 +1,316 @@
 #include "hora/parameter_server/server.h"
 
-#include <poll.h>
-
 #include <algorithm>
+#include <deque>
+#include <map>
+#include <optional>
+#include <utility>
 #include <variant>
+#include <vector>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"
-#include "hora/net/socket/io.h"
-#include "hora/parameter_server/server_loop.h"
+#include "hora/net/frame_server.h"
+#include "hora/parameter_server/snapshot.h"
+#include "hora/parameter_server/worker_group.h"
 
 namespace hora {
 namespace {
 
-constexpr Duration kWaitForFirst = std::chrono::seconds(30);  // until a worker comes at all
-constexpr Duration kWaitForReturn = std::chrono::seconds(3);  // after its connection has ended
-constexpr Duration kKeepForNobody = std::chrono::seconds(60);
+// How long the other workers wait for one that has never connected, and for one that disconnected.
+constexpr Duration kJoinTimeout = std::chrono::seconds(30);
+constexpr Duration kRejoinTimeout = std::chrono::seconds(3);
+constexpr Duration kEmptyGroupLifetime = std::chrono::seconds(60);
 
 }  // namespace
 
-ParameterServer::Loop::Loop(std::unique_ptr<Acceptor> acceptor, const Options& options)
-    : acceptor_(std::move(acceptor)),
-      snapshot_(options.snapshot),
-      save_every_(options.save_every),
-      next_save_(snapshot_.empty() ? TimePoint::max() : Now() + save_every_) {}
+// The parameter server protocol. Once started, the private methods run on the server's thread.
+class ParameterServer::Impl final : public FrameServer::Handler {
+ public:
+  Impl(std::unique_ptr<Acceptor> acceptor, const Options& options)
+      : snapshot_(options.snapshot),
+        save_every_(options.save_every),
+        next_save_(snapshot_.empty() ? TimePoint::max() : Now() + save_every_),
+        server_(std::move(acceptor),
+                {.name = "the parameter server",
+                 .thread_name = "hora-parameters",
+                 .kind = ChannelId::Kind::kParameters,
+                 .max_message_bytes = kMaxServerMessageBytes},
+                *this) {
+    Restore();
+  }
+  ~Impl() override { server_.Stop(); }
 
-ParameterServer::Loop::~Loop() { thread_.Stop(); }
+  FrameServer& server() { return server_; }
 
-Status ParameterServer::Loop::Start() {
-  Restore();
-  return thread_.Start("hora-parameters", [this] {
-    Run();
-    if (snapshot_.empty()) return;
-    writer_.reset();
-    next_save_ = {};
-    do {
-      SaveNext(Now());
-    } while (writer_);
-  });
-}
+ private:
+  using ClientId = FrameServer::ClientId;
+  using Key = WorkerGroup::Key;
 
-void ParameterServer::Loop::Run() {
-  std::vector<MemberId> ready;
-  while (!thread_.stopping()) {
-    WaitForEvents(ready);
-    for (const MemberId id : ready) Serve(id);
-    for (AcceptedConnection& accepted : acceptor_->Poll()) {
-      if (accepted.peer.channel_id.kind != ChannelId::Kind::kParameters) continue;  // a wrong port
-      const MemberId id = next_id_++;
-      members_.emplace(
-          id, Member{.stream = FrameStream(std::move(accepted.channel), kMaxServerMessageBytes),
-                     .address = std::move(accepted.address),
-                     .rank = accepted.peer.rank});
-      Serve(id);  // what came with the end of its handshake
+  // Encoded only when it is sent, so a slow reader gets the latest values and costs little memory.
+  struct QueuedReply {
+    enum class Kind : std::uint8_t { kValues, kFullState, kMissing };
+    Kind kind;
+    WorkerGroup::Reply reply;
+  };
+  // A client that has joined a group.
+  struct Worker {
+    ClientId id;
+    JoinMessage join;
+    std::deque<QueuedReply> outbox{};
+    std::size_t unanswered_pushes = 0;
+    WorkerGroup::Reply last_push{};
+    TimePoint last_activity{};  // the time of the last push or reply
+
+    TimePoint deadline() const {
+      if (unanswered_pushes == 0) return TimePoint::max();
+      return last_activity + std::chrono::milliseconds(join.timeout_ms);
     }
-    const TimePoint now = Now();
-    LoseAbsent(now);
-    LosePatience(now);
-    SaveNext(now);
-  }
+  };
+  struct Group {
+    WorkerGroup shards;
+    std::map<std::uint32_t, ClientId> connected{};  // by worker index
+    std::map<std::uint32_t, TimePoint> absent{};    // when the others stop waiting for each worker
+    TimePoint expires{};                            // applies while no worker is connected
+  };
+
+  Status OnMessage(ClientId id, std::span<const std::byte> message) override;
+  Frame NextFrame(ClientId id) override;
+  void OnClose(ClientId id, const Status& cause) override;
+  TimePoint NextDeadline() const override;
+  void OnPoll(TimePoint now) override;
+  void OnStop() override;
+
+  Status Join(ClientId id, const JoinMessage& join);
+  Status Handle(Worker& worker, Group& group, const PushMessage& push);
+  Status Handle(Worker& worker, Group& group, const ShardMessage& shard);
+  Status Handle(Worker& worker, Group& group, const ReadMessage& read);
+  Status Handle(Worker& worker, Group& group, const PauseMessage& pause);
+  void Enqueue(Worker& worker, const QueuedReply& reply);
+  void Deliver(const Group& group, const std::vector<WorkerGroup::Reply>& replies);
+  void DropAbsentWorkers(TimePoint now);
+  void ExpireTimeouts(TimePoint now);
+  Status StallError(const Worker& worker) const;
+  Group& GroupOf(const JoinMessage& config);
+
+  void Restore();
+  void SaveNext(
+      TimePoint now);  // writes one shard, so that clients never wait for a whole snapshot
+
+  const std::string snapshot_;
+  const Duration save_every_;
+  std::map<ClientId, Worker> workers_;
+  std::map<std::uint64_t, Group> groups_;
+  std::optional<SnapshotWriter> writer_;                // set while a snapshot is being written
+  std::vector<std::pair<std::uint64_t, Key>> unsaved_;  // group and shard
+  TimePoint next_save_;
+  FrameServer server_;
+};
+
+Status ParameterServer::Impl::OnMessage(ClientId id, std::span<const std::byte> message) {
+  const Result<ServerMessage> decoded = DecodeServerMessage(message);
+  if (!decoded) return decoded.error();
+  if (const auto* join = std::get_if<JoinMessage>(&*decoded)) return Join(id, *join);
+  const auto found = workers_.find(id);
+  if (found == workers_.end()) return Status(StatusCode::kInternal, "the worker has not joined");
+  Worker& worker = found->second;
+  Group& group = groups_.at(worker.join.group);
+  return std::visit(
+      [&](const auto& body) -> Status {
+        if constexpr (requires { Handle(worker, group, body); }) {
+          return Handle(worker, group, body);
+        } else {
+          return Status(StatusCode::kInternal, "the worker sent an unexpected kind of message");
+        }
+      },
+      *decoded);
 }
 
-TimePoint ParameterServer::Loop::Deadline() const {
-  TimePoint deadline = std::min(acceptor_->deadline(), writer_ ? TimePoint::min() : next_save_);
+Frame ParameterServer::Impl::NextFrame(ClientId id) {
+  const auto found = workers_.find(id);
+  if (found == workers_.end() || found->second.outbox.empty()) return nullptr;
+  Worker& worker = found->second;
+  const QueuedReply next = worker.outbox.front();
+  worker.outbox.pop_front();
+  WorkerGroup& shards = groups_.at(worker.join.group).shards;
+  if (next.kind == QueuedReply::Kind::kValues) return shards.EncodeReply(next.reply);
+  if (next.kind == QueuedReply::Kind::kFullState) return shards.EncodeState(next.reply.key);
+  return EncodeServerMessage(MissingMessage{next.reply.key});
+}
+
+void ParameterServer::Impl::OnClose(ClientId id, const Status& cause) {
+  if (cause.code() != StatusCode::kPeerFailed && !server_.client(id).stream.is_sending()) {
+    const ErrorMessage error{static_cast<std::uint32_t>(cause.code()), cause.message()};
+    server_.Send(id, EncodeServerMessage(error));
+  }
+  const auto found = workers_.find(id);
+  if (found == workers_.end()) return;
+  const JoinMessage& join = found->second.join;
+  Group& group = groups_.at(join.group);
+  group.connected.erase(join.worker);
+  group.shards.CancelWaits(join.worker);
+  group.absent[join.worker] = Now() + kRejoinTimeout;
+  group.expires = Now() + kEmptyGroupLifetime;
+  workers_.erase(found);
+}
+
+TimePoint ParameterServer::Impl::NextDeadline() const {
+  TimePoint deadline = writer_ ? TimePoint::min() : next_save_;
   for (const auto& [id, group] : groups_) {
-    for (const auto& [worker, until] : group.absent) deadline = std::min(deadline, until);
-    if (group.here.empty()) deadline = std::min(deadline, group.ends);
+    for (const auto& [index, until] : group.absent) deadline = std::min(deadline, until);
+    if (group.connected.empty()) deadline = std::min(deadline, group.expires);
   }
-  for (const auto& [id, member] : members_) {
-    if (member.unanswered == 0) continue;
-    const Duration timeout = std::chrono::milliseconds(member.joined.timeout_ms);
-    deadline = std::min(deadline, member.quiet_since + timeout);
-  }
+  for (const auto& [id, worker] : workers_) deadline = std::min(deadline, worker.deadline());
   return deadline;
 }
 
-void ParameterServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
-  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {acceptor_->fd(), POLLIN, 0}};
-  const std::size_t first_member = watched.size();
-  for (const auto& [id, member] : members_) {
-    const int events = POLLIN | (member.stream.is_sending() ? POLLOUT : 0);
-    watched.push_back({member.stream.fd(), static_cast<short>(events), 0});
-  }
-  poll(watched.data(), watched.size(), PollTimeoutMs(Deadline()));
-  if (watched[0].revents != 0) thread_.ClearWake();
-  ready.clear();
-  std::size_t place = first_member;
-  for (const auto& entry : members_) {
-    if (watched[place++].revents != 0) ready.push_back(entry.first);
-  }
+void ParameterServer::Impl::OnPoll(TimePoint now) {
+  DropAbsentWorkers(now);
+  ExpireTimeouts(now);
+  SaveNext(now);
 }
 
-void ParameterServer::Loop::Serve(MemberId id) {
-  const auto found = members_.find(id);
-  if (found == members_.end()) return;
-  Status status = SendNext(found->second);
-  if (status.ok()) status = Listen(id, found->second);
-  if (!status.ok()) Drop(id, status);
+// Abandons a snapshot in progress and writes a complete one.
+void ParameterServer::Impl::OnStop() {
+  if (snapshot_.empty()) return;
+  writer_.reset();
+  next_save_ = {};
+  do {
+    SaveNext(Now());
+  } while (writer_);
 }
 
-Status ParameterServer::Loop::Listen(MemberId id, Member& member) {
-  for (;;) {
-    const auto frame = member.stream.Receive();
-    if (!frame) return frame.error();
-    if (!frame->has_value()) return Status::Ok();
-    const Result<ServerMessage> said = DecodeServerMessage(**frame);
-    if (!said) return said.error();
-    const Status status = std::visit(
-        [&]<class Message>(const Message& message) -> Status {
-          if constexpr (requires { Handle(id, member, message); }) {
-            if (std::is_same_v<Message, JoinMessage> || member.joined.workers != 0) {
-              return Handle(id, member, message);
-            }
-          }
-          return Status(StatusCode::kInternal, "it says what no worker says there");
-        },
-        *said);
-    if (!status.ok()) return status;
-  }
-}
-
-Status ParameterServer::Loop::SendNext(Member& member) {
-  for (;;) {
-    const Result<bool> flushed = member.stream.Flush();
-    if (!flushed) return flushed.error();
-    if (!*flushed || member.outbox.empty()) return Status::Ok();
-    const Outgoing next = member.outbox.front();
-    member.outbox.pop_front();
-    WorkerGroup& shards = groups_.at(member.joined.group).shards;
-    Frame frame;
-    switch (next.what) {
-      case Outgoing::What::kValues:
-        frame = shards.EncodeReply(next.answer);
-        break;
-      case Outgoing::What::kWhole:
-        frame = shards.EncodeState(next.answer.key);
-        break;
-      case Outgoing::What::kMissing:
-        frame = EncodeServerMessage(MissingMessage{next.answer.key});
-        break;
-    }
-    if (Status status = member.stream.Send(std::move(frame)); !status.ok()) return status;
-  }
-}
-
-Status ParameterServer::Loop::Handle(MemberId id, Member& member, const JoinMessage& join) {
-  if (member.joined.workers != 0) return Status(StatusCode::kInternal, "it joins twice");
+Status ParameterServer::Impl::Join(ClientId id, const JoinMessage& join) {
+  if (workers_.contains(id)) return Status(StatusCode::kInternal, "the worker joined twice");
   Group& group = GroupOf(join);
-  if (const auto misfit = group.shards.DescribeMismatch(join)) {
-    return Error(StatusCode::kMismatch, "ranks disagree about ParameterServer: {}", *misfit);
+  if (const auto mismatch = group.shards.DescribeMismatch(join)) {
+    return Error(StatusCode::kMismatch, "ranks disagree about ParameterServer: {}", *mismatch);
   }
-  member.joined = join;
-  // Its old connection may not have ended here yet.
-  const auto [place, is_new] = group.here.emplace(join.worker, id);
+  workers_.emplace(id, Worker{.id = id, .join = join});
+  // The server may not have noticed yet that the worker's previous connection is closed.
+  const auto [entry, is_new] = group.connected.emplace(join.worker, id);
   if (!is_new) {
-    members_.erase(place->second);
-    place->second = id;
+    workers_.erase(entry->second);
+    server_.Discard(std::exchange(entry->second, id));
   }
   group.shards.CancelWaits(join.worker);
   group.absent.erase(join.worker);
   return Status::Ok();
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const PushMessage& push) {
-  Group& group = groups_.at(member.joined.group);
+Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PushMessage& push) {
   if (!group.shards.Has(push.key)) {
-    member.outbox.push_back({Outgoing::What::kMissing, {push.key, {}}});
-    return SendNext(member);
+    Enqueue(worker, {QueuedReply::Kind::kMissing, {push.key, {}}});
+    return Status::Ok();
   }
-  member.unanswered += 1;
-  member.latest = {push.key, {member.joined.worker, push.step}};
-  member.quiet_since = Now();
-  const auto answers = group.shards.AddPush(member.joined.worker, push);
-  if (!answers) return answers.error();
-  Deliver(group, *answers);
+  worker.unanswered_pushes += 1;
+  worker.last_push = {push.key, {worker.join.worker, push.step}};
+  worker.last_activity = Now();
+  const auto replies = group.shards.AddPush(worker.join.worker, push);
+  if (!replies) return replies.error();
+  Deliver(group, *replies);
   return Status::Ok();
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ShardMessage& shard) {
-  groups_.at(member.joined.group).shards.Seed(shard);
+Status ParameterServer::Impl::Handle(Worker& /*worker*/, Group& group, const ShardMessage& shard) {
+  group.shards.Seed(shard);
   return Status::Ok();
 }
 
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member, const ReadMessage& read) {
-  const bool is_there = groups_.at(member.joined.group).shards.Has(read.key);
-  const auto what = is_there ? Outgoing::What::kWhole : Outgoing::What::kMissing;
-  member.outbox.push_back({what, {read.key, {}}});
-  return SendNext(member);
-}
-
-Status ParameterServer::Loop::Handle(MemberId /*id*/, Member& member,
-                                     const PauseMessage& /*rest*/) {
-  Group& group = groups_.at(member.joined.group);
-  Deliver(group, group.shards.Release(member.joined.worker));
+Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const ReadMessage& read) {
+  using Kind = QueuedReply::Kind;
+  Enqueue(worker, {group.shards.Has(read.key) ? Kind::kFullState : Kind::kMissing, {read.key, {}}});
   return Status::Ok();
 }
 
-void ParameterServer::Loop::Deliver(const Group& group,
-                                    const std::vector<WorkerGroup::Reply>& answers) {
-  for (const WorkerGroup::Reply& answer : answers) {
-    const auto place = group.here.find(answer.to.worker);
-    if (place == group.here.end()) continue;  // it will ask again
-    Member& member = members_.at(place->second);
-    member.unanswered -= 1;
-    member.quiet_since = Now();
-    member.outbox.push_back({Outgoing::What::kValues, answer});
-    // Who cannot be told has gone, which the next look at its socket shows.
-    [[maybe_unused]] const Status sent = SendNext(member);
+Status ParameterServer::Impl::Handle(Worker& worker, Group& group, const PauseMessage& /*pause*/) {
+  Deliver(group, group.shards.Release(worker.join.worker));
+  return Status::Ok();
+}
+
+void ParameterServer::Impl::Enqueue(Worker& worker, const QueuedReply& reply) {
+  worker.outbox.push_back(reply);
+  server_.SendQueued(worker.id);
+}
+
+void ParameterServer::Impl::Deliver(const Group& group,
+                                    const std::vector<WorkerGroup::Reply>& replies) {
+  for (const WorkerGroup::Reply& reply : replies) {
+    const auto entry = group.connected.find(reply.to.worker);
+    if (entry == group.connected.end()) continue;  // the worker resends after it reconnects
+    Worker& worker = workers_.at(entry->second);
+    worker.unanswered_pushes -= 1;
+    worker.last_activity = Now();
+    Enqueue(worker, {QueuedReply::Kind::kValues, reply});
   }
 }
 
-// A worker that has ended, or is to hear why it is refused.
-void ParameterServer::Loop::Drop(MemberId id, const Status& why) {
-  Member& member = members_.at(id);
-  if (why.code() != StatusCode::kPeerFailed) {
-    Log(LogLevel::kWarning, -1,
-        fmt::format("the parameter server hangs up on rank {} ({}): {}", member.rank,
-                    member.address, why.message()));
-    if (!member.stream.is_sending()) {
-      [[maybe_unused]] const Status sent = member.stream.Send(
-          EncodeServerMessage(ErrorMessage{static_cast<std::uint32_t>(why.code()), why.message()}));
-    }
-  }
-  if (member.joined.workers != 0) {
-    Group& group = groups_.at(member.joined.group);
-    group.here.erase(member.joined.worker);
-    group.shards.CancelWaits(member.joined.worker);
-    group.absent[member.joined.worker] = Now() + kWaitForReturn;
-    group.ends = Now() + kKeepForNobody;
-  }
-  members_.erase(id);
-}
-
-void ParameterServer::Loop::LoseAbsent(TimePoint now) {
-  for (auto group = groups_.begin(); group != groups_.end();) {
-    auto& absent = group->second.absent;
-    for (auto one = absent.begin(); one != absent.end();) {
-      if (one->second > now) {
-        ++one;
-        continue;
-      }
-      const std::uint32_t worker = one->first;
-      one = absent.erase(one);
-      const auto answers = group->second.shards.Release(worker);
-      if (answers.empty()) continue;  // nobody has waited for it
+// Stops waiting for workers that have been absent for too long, and deletes expired groups.
+void ParameterServer::Impl::DropAbsentWorkers(TimePoint now) {
+  for (auto& [id, group] : groups_) {
+    for (auto next = group.absent.begin(); next != group.absent.end();) {
+      const auto [index, until] = *next++;
+      if (until > now) continue;
+      group.absent.erase(index);
+      const auto replies = group.shards.Release(index);
+      if (replies.empty()) continue;  // no worker was waiting for it
       Log(LogLevel::kWarning, -1,
-          fmt::format("parameter server: worker {} has gone, the others go on without it", worker));
-      Deliver(group->second, answers);
+          fmt::format(
+              "parameter server: worker {} is not connected; the others continue without it",
+              index));
+      Deliver(group, replies);
     }
-    const bool is_over = group->second.here.empty() && group->second.ends <= now;
-    group = is_over ? groups_.erase(group) : std::next(group);
   }
+  std::erase_if(groups_, [now](const auto& entry) {
+    return entry.second.connected.empty() && entry.second.expires <= now;
+  });
 }
 
-void ParameterServer::Loop::LosePatience(TimePoint now) {
-  std::vector<MemberId> tired;
-  for (const auto& [id, member] : members_) {
-    const Duration timeout = std::chrono::milliseconds(member.joined.timeout_ms);
-    if (member.unanswered != 0 && member.quiet_since + timeout <= now) tired.push_back(id);
+void ParameterServer::Impl::ExpireTimeouts(TimePoint now) {
+  std::vector<ClientId> expired;
+  for (const auto& [id, worker] : workers_) {
+    if (worker.deadline() <= now) expired.push_back(id);
   }
-  for (const MemberId id : tired) Drop(id, WhyLate(members_.at(id)));
+  for (const ClientId id : expired) server_.Close(id, StallError(workers_.at(id)));
 }
 
-Status ParameterServer::Loop::WhyLate(const Member& member) const {
-  const Group& group = groups_.at(member.joined.group);
-  std::vector<std::string> names;
-  for (const std::uint32_t worker : group.shards.Behind(member.latest.key, member.latest.to.step)) {
-    const auto place = group.here.find(worker);
-    names.push_back(place == group.here.end()
-                        ? fmt::format("worker {}, which is not here", worker)
-                        : fmt::format("rank {} ({})", members_.at(place->second).rank,
-                                      members_.at(place->second).address));
+Status ParameterServer::Impl::StallError(const Worker& worker) const {
+  const Group& group = groups_.at(worker.join.group);
+  const std::uint64_t step = worker.last_push.to.step;
+  std::vector<std::string> late;
+  for (const std::uint32_t index : group.shards.Behind(worker.last_push.key, step)) {
+    if (const auto entry = group.connected.find(index); entry != group.connected.end()) {
+      const FrameServer::Client& client = server_.client(entry->second);
+      late.push_back(fmt::format("rank {} ({})", client.info.rank, client.stream.peer_name()));
+    } else {
+      late.push_back(fmt::format("worker {} (not connected)", index));
+    }
   }
-  return Error(StatusCode::kStalled, "step {} waits since {:g} s for {}", member.latest.to.step,
-               member.joined.timeout_ms / 1000.0, StrJoin(names));
+  return Error(StatusCode::kStalled, "step {} timed out after {:g} s waiting for {}", step,
+               worker.join.timeout_ms / 1000.0, StrJoin(late));
 }
 
-ParameterServer::Loop::Group& ParameterServer::Loop::GroupOf(const JoinMessage& config) {
-  const auto [place, is_new] = groups_.emplace(config.group, Group{.shards = WorkerGroup(config)});
-  Group& group = place->second;
+ParameterServer::Impl::Group& ParameterServer::Impl::GroupOf(const JoinMessage& config) {
+  const auto [entry, is_new] = groups_.emplace(config.group, Group{.shards = WorkerGroup(config)});
+  Group& group = entry->second;
   if (is_new) {
     for (std::uint32_t worker = 0; worker < config.workers; ++worker) {
-      group.absent[worker] = Now() + kWaitForFirst;
+      group.absent[worker] = Now() + kJoinTimeout;
     }
-    group.ends = Now() + kKeepForNobody;
+    group.expires = Now() + kEmptyGroupLifetime;
   }
   return group;
 }
 
-void ParameterServer::Loop::Restore() {
+void ParameterServer::Impl::Restore() {
   if (snapshot_.empty()) return;
   const Status status = ReadSnapshot(
       snapshot_, [this](const SavedMessage& saved) { GroupOf(saved.group).shards.Restore(saved); });
   if (status.ok()) return;
-  Log(LogLevel::kWarning, -1, status.message() + "; workers bring what is missing");
+  Log(LogLevel::kWarning, -1, status.message() + "; the workers will seed the missing shards");
 }
 
-void ParameterServer::Loop::SaveNext(TimePoint now) {
+void ParameterServer::Impl::SaveNext(TimePoint now) {
   if (!writer_) {
     if (next_save_ > now) return;
     writer_.emplace(snapshot_);
@@ -311,7 +325,7 @@ void ParameterServer::Loop::SaveNext(TimePoint now) {
   } else {
     const auto [id, key] = unsaved_.back();
     unsaved_.pop_back();
-    const auto group = groups_.find(id);  // may have ended meanwhile
+    const auto group = groups_.find(id);  // may have expired since the snapshot began
     if (group != groups_.end()) status = writer_->Add(group->second.shards.Save(key));
     if (status.ok()) return;
   }
@@ -325,14 +339,14 @@ Result<std::unique_ptr<ParameterServer>> ParameterServer::Start(const Options& o
                                                    .control = options.security_mode,
                                                    .data = options.security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
-  auto loop = std::make_unique<Loop>(std::move(*acceptor), options);
-  if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
-  return std::unique_ptr<ParameterServer>(new ParameterServer(std::move(loop)));
+  auto impl = std::make_unique<Impl>(std::move(*acceptor), options);
+  if (Status status = impl->server().Start(); !status.ok()) return Fail(std::move(status));
+  return std::unique_ptr<ParameterServer>(new ParameterServer(std::move(impl)));
 }
 
-ParameterServer::ParameterServer(std::unique_ptr<Loop> loop) : loop_(std::move(loop)) {}
+ParameterServer::ParameterServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
 ParameterServer::~ParameterServer() = default;
 
-const SocketAddress& ParameterServer::address() const { return loop_->address(); }
+const SocketAddress& ParameterServer::address() const { return impl_->server().address(); }
 
 }  // namespace hora

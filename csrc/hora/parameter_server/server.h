@@ -37,9 +37,9 @@ class ParameterServer {
   const SocketAddress& address() const;
 
  private:
-  class Loop;
-  explicit ParameterServer(std::unique_ptr<Loop> loop);
-  std::unique_ptr<Loop> loop_;
+  class Impl;
+  explicit ParameterServer(std::unique_ptr<Impl> impl);
+  std::unique_ptr<Impl> impl_;
 };
 
 }  // namespace hora

@@ -1,293 +1,252 @@
 #include "hora/membership/store/server.h"
 
-#include <poll.h>
-
 #include <algorithm>
+#include <map>
 #include <optional>
+#include <string>
+#include <unordered_map>
 #include <utility>
 #include <variant>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"
-#include "hora/base/logging.h"
 #include "hora/base/random.h"
 #include "hora/membership/store/job_attempt.h"
-#include "hora/membership/store/server_loop.h"
+#include "hora/membership/store/message.h"
+#include "hora/membership/store/rendezvous_state.h"
+#include "hora/net/frame_server.h"
 #include "hora/net/socket/io.h"
 #include "hora/net/store.h"
 
 namespace hora {
 namespace {
 
-constexpr std::size_t kMostKeys = 65'536;
-constexpr std::size_t kMostValueBytes = 256u << 20;  // of all keys
-constexpr std::size_t kMostMembersKnownToForks = 4096;
-// Answers leave a little before the patience ends, so that they are there in time.
-constexpr Duration kLongestTravel = std::chrono::milliseconds(250);
+constexpr std::size_t kMaxKeys = 65'536;
+constexpr std::size_t kMaxTotalValueBytes = 256u << 20;
+// A timeout error is sent up to this much early, so that it arrives before the client's deadline.
+constexpr Duration kMaxReplyLead = std::chrono::milliseconds(250);
 
 static_assert(kMaxStoreKeyBytes + kMaxStoreValueBytes + 1024 <= kMaxStoreRequestBytes);
 
-TimePoint AnswerBy(std::uint32_t timeout_ms) {
+TimePoint ReplyDeadline(std::uint32_t timeout_ms) {
   const Duration timeout = std::chrono::milliseconds(timeout_ms);
-  return Now() + timeout - std::min<Duration>(timeout / 8, kLongestTravel);
+  return Now() + timeout - std::min<Duration>(timeout / 8, kMaxReplyLead);
 }
 
-// Two stores of one job, one after the other, shall not give the same generation by accident.
+// Random, so that a restarted store does not repeat the generations of its predecessor.
 std::uint64_t FirstGeneration() { return (SecureRandom() >> 32 << 16) + 1; }
 
 }  // namespace
 
-StoreServer::Loop::Loop(std::unique_ptr<Acceptor> acceptor)
-    : acceptor_(std::move(acceptor)),
-      close_on_fork_(kMostMembersKnownToForks),
-      rendezvous_(FirstGeneration()) {}
+// The store protocol. The private methods run on the server's thread.
+class StoreServer::Impl final : public FrameServer::Handler {
+ public:
+  explicit Impl(std::unique_ptr<Acceptor> acceptor)
+      : server_(std::move(acceptor),
+                {.name = "the store",
+                 .thread_name = "hora-store",
+                 .kind = ChannelId::Kind::kStore,
+                 .max_message_bytes = kMaxStoreRequestBytes},
+                *this) {}
+  ~Impl() override { server_.Stop(); }
 
-StoreServer::Loop::~Loop() { thread_.Stop(); }
+  FrameServer& server() { return server_; }
 
-Status StoreServer::Loop::Start() {
-  return thread_.Start("hora-store", [this] {
-    Run();
-    RefuseAll(Error(StatusCode::kPeerFailed, "the store at {} has ended: its process left",
-                    address().ToString()));
-  });
-}
+ private:
+  using ClientId = FrameServer::ClientId;
+  struct PendingRequest {
+    TimePoint deadline;
+    std::optional<std::string> key{};  // of a Get; nullopt for a rendezvous
+    TimePoint received = Now();
+  };
 
-void StoreServer::Loop::CloseInForkedChild() noexcept {
-  acceptor_->CloseInForkedChild();
-  close_on_fork_.CloseAll();
-  thread_.CloseInForkedChild();
-}
+  Status OnMessage(ClientId id, std::span<const std::byte> message) override;
+  void OnClose(ClientId id, const Status& cause) override;
+  TimePoint NextDeadline() const override;
+  void OnPoll(TimePoint now) override;
+  void OnStop() override;
 
-void StoreServer::Loop::Run() {
-  std::vector<MemberId> ready;
-  while (!thread_.stopping()) {
-    const TimePoint now = WaitForEvents(ready);
-    for (const MemberId id : ready) Serve(id);
-    for (AcceptedConnection& accepted : acceptor_->Poll()) Welcome(std::move(accepted));
-    TellOfMisfit();
-    ExpirePatience(now);
+  Status Handle(ClientId id, RendezvousRequest request);
+  Status Handle(ClientId id, SetRequest request);
+  Status Handle(ClientId id, GetRequest request);
+  Status EnterAttempt(std::uint64_t attempt);
+  void ReportIncompatiblePeer();
+  void ExpireTimeouts(TimePoint now);
+  void FailPending(const Status& error);
+  void Reply(ClientId id, const StoreMessage& reply) { Deliver({{id}, reply}); }
+  void Deliver(const RendezvousState::Outcome& outcome);
+
+  std::map<ClientId, PendingRequest> pending_;
+  std::uint64_t attempt_ = 0;  // the latest JobAttempt seen; the next three members belong to it
+  RendezvousState rendezvous_{FirstGeneration()};
+  std::unordered_map<std::string, std::string> values_;
+  std::size_t value_bytes_ = 0;
+  FrameServer server_;
+};
+
+Status StoreServer::Impl::OnMessage(ClientId id, std::span<const std::byte> message) {
+  Result<StoreMessage> decoded = DecodeStoreMessage(message);
+  if (!decoded) return decoded.error();
+  const FrameServer::Client& client = server_.client(id);
+  if (pending_.contains(id) || client.stream.is_sending()) {
+    return Error(StatusCode::kInternal,
+                 "the client sent a request before receiving its last reply");
   }
-}
-
-// The others would wait in vain for a rank that this store turns away.
-void StoreServer::Loop::TellOfMisfit() {
-  const std::optional<Status> misfit = acceptor_->TakeIncompatiblePeerError();
-  if (!misfit) return;
-  Deliver(rendezvous_.FailBeforeStart(
-      Error(*misfit, "the store at {} turned away a process of this job: {}", address().ToString(),
-            misfit->message()),
-      Now()));
-}
-
-// Sleeps until somebody has something to say, comes, or a patience ends.
-TimePoint StoreServer::Loop::WaitForEvents(std::vector<MemberId>& ready) {
-  std::vector<pollfd> watched{{thread_.wake_fd(), POLLIN, 0}, {acceptor_->fd(), POLLIN, 0}};
-  const std::size_t first_member = watched.size();
-  TimePoint deadline = acceptor_->deadline();
-  for (const auto& [id, member] : members_) {
-    const int events = POLLIN | (member.stream.is_sending() ? POLLOUT : 0);
-    watched.push_back({member.stream.fd(), static_cast<short>(events), 0});
-    if (member.waits != Waits::kNot) deadline = std::min(deadline, member.answer_by);
+  Status status = EnterAttempt(client.info.generation);
+  if (status.ok()) {
+    status = std::visit(
+        [&]<class Message>(Message& request) -> Status {
+          if constexpr (requires { Handle(id, std::move(request)); }) {
+            return Handle(id, std::move(request));
+          } else {
+            return Error(StatusCode::kInternal, "the client sent a reply instead of a request");
+          }
+        },
+        *decoded);
   }
-  poll(watched.data(), watched.size(), PollTimeoutMs(deadline));
-  if (watched[0].revents != 0) thread_.ClearWake();
-  ready.clear();
-  std::size_t place = first_member;
-  for (const auto& entry : members_) {
-    if (watched[place++].revents != 0) ready.push_back(entry.first);
-  }
-  return Now();
+  if (!status.ok()) Reply(id, ErrorReply{status});
+  return Status::Ok();
 }
 
-void StoreServer::Loop::Welcome(AcceptedConnection accepted) {
-  if (accepted.peer.channel_id.kind != ChannelId::Kind::kStore)
-    return;  // it has dialled a wrong port
-  const MemberId id = next_id_++;
-  close_on_fork_.Add(accepted.channel.fd());
-  members_.emplace(id,
-                   Member{.stream = StoreStream(std::move(accepted.channel), kMaxStoreRequestBytes),
-                          .address = std::move(accepted.address),
-                          .rank = accepted.peer.rank,
-                          .round = accepted.peer.generation,
-                          .asked = {},
-                          .answer_by = {},
-                          .key = {}});
-  Serve(id);  // what came with the end of its handshake
+void StoreServer::Impl::OnClose(ClientId id, const Status& /*cause*/) {
+  rendezvous_.Leave(id);
+  pending_.erase(id);
 }
 
-void StoreServer::Loop::Serve(MemberId id) {
-  const auto found = members_.find(id);
-  if (found == members_.end()) return;
-  const Result<bool> flushed = found->second.stream.Flush();
-  Status status = flushed ? Listen(id, found->second) : flushed.error();
-  if (status.ok()) return;
-  // An end is how all of them leave; anything else is a broken member.
-  if (status.code() != StatusCode::kPeerFailed) {
-    Log(LogLevel::kWarning, -1,
-        fmt::format("the store hangs up on {}: {}", found->second.address, status.message()));
-  }
-  Drop(id);
+TimePoint StoreServer::Impl::NextDeadline() const {
+  TimePoint deadline = TimePoint::max();
+  for (const auto& [id, request] : pending_) deadline = std::min(deadline, request.deadline);
+  return deadline;
 }
 
-Status StoreServer::Loop::Listen(MemberId id, Member& member) {
-  for (;;) {
-    Result<std::optional<StoreMessage>> said = member.stream.Receive();
-    if (!said) return said.error();
-    if (!said->has_value()) return Status::Ok();
-    if (member.waits != Waits::kNot || member.stream.is_sending()) {
-      return Error(StatusCode::kInternal, "it asks before it has its last answer");
-    }
-    member.asked = Now();
-    Status status = Enter(member.round);
-    if (status.ok()) {
-      status = std::visit(
-          [&]<class Message>(Message& request) -> Status {
-            if constexpr (requires { Handle(id, member, std::move(request)); }) {
-              return Handle(id, member, std::move(request));
-            } else {
-              return Error(StatusCode::kInternal, "it sends answers, not requests");
-            }
-          },
-          **said);
-    }
-    if (!status.ok()) Answer(id, ErrorReply{status});
-    if (!members_.contains(id)) return Status::Ok();
-  }
+void StoreServer::Impl::OnPoll(TimePoint now) {
+  ReportIncompatiblePeer();
+  ExpireTimeouts(now);
 }
 
-Status StoreServer::Loop::Handle(MemberId id, Member& member, RendezvousRequest request) {
+void StoreServer::Impl::OnStop() {
+  FailPending(Error(StatusCode::kPeerFailed, "the store at {} was shut down by its process",
+                    server_.address().ToString()));
+}
+
+Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
   if (request.payload.size() > kMaxStoreValueBytes) {
-    return Error(StatusCode::kInvalidArgument, "rank {} tells {} bytes, at most {}", request.rank,
+    return Error(StatusCode::kInvalidArgument,
+                 "rendezvous payload of rank {} too large: {} bytes (at most {})", request.rank,
                  request.payload.size(), kMaxStoreValueBytes);
   }
-  // Its end may not have been looked at yet.
-  if (const auto claimed = rendezvous_.WaitingAs(request.rank); claimed) {
-    const auto other = members_.find(*claimed);
-    if (other != members_.end() && HasClosed(other->second.stream.fd())) {
-      rendezvous_.Leave(*claimed);
-    }
-  }
-  member.waits = Waits::kForMeeting;
-  member.answer_by = AnswerBy(request.timeout_ms);
-  acceptor_->SetJobSize(request.size);
-  const auto outcome = rendezvous_.Arrive(id, std::move(request), member.address, Now());
+  // An earlier connection of this rank may be closed without having been served yet.
+  const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
+  if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
+  pending_[id] = {.deadline = ReplyDeadline(request.timeout_ms)};
+  server_.acceptor().SetJobSize(request.size);
+  const std::string& address = server_.client(id).stream.peer_name();
+  const auto outcome = rendezvous_.Arrive(id, std::move(request), address, Now());
   if (outcome) Deliver(*outcome);
   return Status::Ok();
 }
 
-Status StoreServer::Loop::Handle(MemberId id, Member& member, SetRequest request) {
+Status StoreServer::Impl::Handle(ClientId id, SetRequest request) {
   if (request.key.size() > kMaxStoreKeyBytes || request.value.size() > kMaxStoreValueBytes) {
-    return Error(StatusCode::kInvalidArgument,
-                 "a key of {} bytes, at most {}, with a value of {} bytes, at most {}",
-                 request.key.size(), kMaxStoreKeyBytes, request.value.size(), kMaxStoreValueBytes);
+    return Error(
+        StatusCode::kInvalidArgument,
+        "store entry too large: the key has {} bytes (at most {}), the value {} bytes (at most {})",
+        request.key.size(), kMaxStoreKeyBytes, request.value.size(), kMaxStoreValueBytes);
   }
   if (request.key == kErrorKey || request.key == kPeerExitKey) {
     const ErrorReason reason =
         request.key == kPeerExitKey ? ErrorReason::kPeerExited : ErrorReason::kPeerInitFailed;
-    Deliver(rendezvous_.ReportError(
-        member.rank, Status(StatusCode::kInvalidArgument, std::move(request.value), reason),
-        Now()));
-    Answer(id, SetReply{});
+    const Status error(StatusCode::kInvalidArgument, std::move(request.value), reason);
+    Deliver(rendezvous_.ReportError(server_.client(id).info.rank, error, Now()));
+    Reply(id, SetReply{});
     return Status::Ok();
   }
   const auto found = values_.find(request.key);
   const std::size_t replaced = found == values_.end() ? 0 : found->second.size();
   const std::size_t bytes = value_bytes_ - replaced + request.value.size();
-  if ((found == values_.end() && values_.size() >= kMostKeys) || bytes > kMostValueBytes) {
+  if ((found == values_.end() && values_.size() >= kMaxKeys) || bytes > kMaxTotalValueBytes) {
     return Error(StatusCode::kResource,
                  "the store is full: {} keys of at most {}, {} bytes of at most {}", values_.size(),
-                 kMostKeys, value_bytes_, kMostValueBytes);
+                 kMaxKeys, value_bytes_, kMaxTotalValueBytes);
   }
   value_bytes_ = bytes;
-  RendezvousState::Outcome told{{}, GetReply{request.value}};
-  for (const auto& [other_id, other] : members_) {
-    if (other.waits == Waits::kForKey && other.key == request.key) told.members.push_back(other_id);
+  RendezvousState::Outcome outcome{{}, GetReply{request.value}};
+  for (const auto& [waiter, pending] : pending_) {
+    if (pending.key == request.key) outcome.members.push_back(waiter);
   }
   values_.insert_or_assign(std::move(request.key), std::move(request.value));
-  Deliver(told);
-  Answer(id, SetReply{});
+  Deliver(outcome);
+  Reply(id, SetReply{});
   return Status::Ok();
 }
 
-Status StoreServer::Loop::Handle(MemberId id, Member& member, GetRequest request) {
-  const auto found = values_.find(request.key);
-  if (found != values_.end()) {
-    Answer(id, GetReply{found->second});
-    return Status::Ok();
+Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
+  if (const auto found = values_.find(request.key); found != values_.end()) {
+    Reply(id, GetReply{found->second});
+  } else {
+    pending_[id] = {.deadline = ReplyDeadline(request.timeout_ms), .key = std::move(request.key)};
   }
-  member.waits = Waits::kForKey;
-  member.answer_by = AnswerBy(request.timeout_ms);
-  member.key = std::move(request.key);
   return Status::Ok();
 }
 
-void StoreServer::Loop::Answer(MemberId id, const StoreMessage& reply) { Deliver({{id}, reply}); }
-
-void StoreServer::Loop::Deliver(const RendezvousState::Outcome& outcome) {
-  if (outcome.members.empty()) return;
-  Result<Frame> frame = MakeStoreFrame(outcome.reply);
-  if (!frame) frame = MakeStoreFrame(ErrorReply{frame.error()});
-  for (const MemberId id : outcome.members) Send(id, *frame);
-}
-
-void StoreServer::Loop::Send(MemberId id, const Frame& frame) {
-  const auto found = members_.find(id);
-  if (found == members_.end()) return;
-  found->second.waits = Waits::kNot;
-  // Who cannot be told has gone, which the next look at its socket shows.
-  [[maybe_unused]] const Status sent = found->second.stream.Send(frame);
-}
-
-void StoreServer::Loop::ExpirePatience(TimePoint now) {
-  std::vector<MemberId> tired;
-  for (const auto& [id, member] : members_) {
-    if (member.waits != Waits::kNot && member.answer_by <= now) tired.push_back(id);
-  }
-  for (const MemberId id : tired) {
-    const auto found = members_.find(id);
-    if (found == members_.end()) continue;
-    Status status;
-    if (found->second.waits == Waits::kForMeeting) {
-      status = rendezvous_.Expire(id, now);
-      status = status.WithMessage(status.message() + acceptor_->RejectionSummary());
-    } else {
-      const double waited = std::chrono::duration<double>(now - found->second.asked).count();
-      status = Error(StatusCode::kTimeout, "nobody set the key '{}' within {:.3g} s",
-                     found->second.key, waited);
-    }
-    Answer(id, ErrorReply{status});
-  }
-}
-
-void StoreServer::Loop::Drop(MemberId id) {
-  const auto found = members_.find(id);
-  rendezvous_.Leave(id);
-  close_on_fork_.Remove(found->second.stream.fd());
-  members_.erase(found);
-}
-
-// Nothing of a round is left once somebody of a later one is here.
-Status StoreServer::Loop::Enter(std::uint64_t round) {
-  if (round == round_) return Status::Ok();
-  const Status over = Error(StatusCode::kShutDown,
-                            "round {} of this job is over, because round {} has begun: a process "
-                            "that was started for the old one cannot join",
-                            std::min(round, round_), std::max(round, round_));
-  if (round < round_) return over;
-  RefuseAll(over);
-  round_ = round;
+// The first request of a later attempt discards all state of the current one.
+Status StoreServer::Impl::EnterAttempt(std::uint64_t attempt) {
+  if (attempt == attempt_) return Status::Ok();
+  const Status stale =
+      Error(StatusCode::kShutDown,
+            "attempt {} of this job is over, because attempt {} has begun: a process "
+            "that was started for the old attempt cannot join",
+            std::min(attempt, attempt_), std::max(attempt, attempt_));
+  if (attempt < attempt_) return stale;
+  FailPending(stale);
+  attempt_ = attempt;
   rendezvous_ = RendezvousState(rendezvous_.generation());
   values_.clear();
   value_bytes_ = 0;
   return Status::Ok();
 }
 
-void StoreServer::Loop::RefuseAll(const Status& why) {
-  RendezvousState::Outcome outcome{{}, ErrorReply{why}};
-  for (const auto& [id, member] : members_) {
-    if (member.waits != Waits::kNot) outcome.members.push_back(id);
+// A rejected rank can never arrive, so the other ranks should not wait for their timeout.
+void StoreServer::Impl::ReportIncompatiblePeer() {
+  const std::optional<Status> cause = server_.acceptor().TakeIncompatiblePeerError();
+  if (!cause) return;
+  const Status error = Error(*cause, "the store at {} rejected a process of this job: {}",
+                             server_.address().ToString(), cause->message());
+  Deliver(rendezvous_.FailBeforeStart(error, Now()));
+}
+
+void StoreServer::Impl::ExpireTimeouts(TimePoint now) {
+  for (auto next = pending_.begin(); next != pending_.end();) {
+    const auto& [id, request] = *next++;  // Reply erases this entry
+    if (request.deadline > now) continue;
+    Status error;
+    if (request.key) {
+      const double waited = std::chrono::duration<double>(now - request.received).count();
+      error = Error(StatusCode::kTimeout, "timed out: the key '{}' was not set within {:.3g} s",
+                    *request.key, waited);
+    } else {
+      error = rendezvous_.Expire(id, now);
+      error = error.WithMessage(error.message() + server_.acceptor().RejectionSummary());
+    }
+    Reply(id, ErrorReply{error});
   }
+}
+
+void StoreServer::Impl::FailPending(const Status& error) {
+  RendezvousState::Outcome outcome{{}, ErrorReply{error}};
+  for (const auto& [id, request] : pending_) outcome.members.push_back(id);
   Deliver(outcome);
+}
+
+void StoreServer::Impl::Deliver(const RendezvousState::Outcome& outcome) {
+  if (outcome.members.empty()) return;
+  Result<Frame> frame = MakeStoreFrame(outcome.reply);
+  if (!frame) frame = MakeStoreFrame(ErrorReply{frame.error()});
+  for (const ClientId id : outcome.members) {
+    pending_.erase(id);
+    server_.Send(id, *frame);
+  }
 }
 
 Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& address,
@@ -299,15 +258,15 @@ Result<std::unique_ptr<StoreServer>> StoreServer::Start(const SocketAddress& add
        .control = security_mode,
        .data = security_mode});
   if (!acceptor) return Fail(std::move(acceptor.error()));
-  auto loop = std::make_unique<Loop>(std::move(*acceptor));
-  if (Status status = loop->Start(); !status.ok()) return Fail(std::move(status));
-  return std::unique_ptr<StoreServer>(new StoreServer(std::move(loop)));
+  auto impl = std::make_unique<Impl>(std::move(*acceptor));
+  if (Status status = impl->server().Start(); !status.ok()) return Fail(std::move(status));
+  return std::unique_ptr<StoreServer>(new StoreServer(std::move(impl)));
 }
 
-StoreServer::StoreServer(std::unique_ptr<Loop> loop) : loop_(std::move(loop)) {}
+StoreServer::StoreServer(std::unique_ptr<Impl> impl) : impl_(std::move(impl)) {}
 StoreServer::~StoreServer() = default;
 
-const SocketAddress& StoreServer::address() const { return loop_->address(); }
-void StoreServer::CloseInForkedChild() noexcept { loop_->CloseInForkedChild(); }
+const SocketAddress& StoreServer::address() const { return impl_->server().address(); }
+void StoreServer::CloseInForkedChild() noexcept { impl_->server().CloseInForkedChild(); }
 
 }  // namespace hora

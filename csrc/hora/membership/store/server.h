@@ -28,9 +28,9 @@ class StoreServer {
   void CloseInForkedChild() noexcept;
 
  private:
-  class Loop;
-  explicit StoreServer(std::unique_ptr<Loop> loop);
-  std::unique_ptr<Loop> loop_;
+  class Impl;
+  explicit StoreServer(std::unique_ptr<Impl> impl);
+  std::unique_ptr<Impl> impl_;
 };
 
 }  // namespace hora

@@ -12,7 +12,7 @@ namespace {
 
 constexpr std::array<char, 8> kMagic{'h', 'o', 'r', 'a', 'n', 'e', 't', '\0'};
 constexpr std::size_t kVersionAt = 8;
-constexpr std::size_t kProtectionAt = 12;
+constexpr std::size_t kSecurityModeAt = 12;
 constexpr std::size_t kRoleAt = 13;
 constexpr std::size_t kIdLengthAt = 14;
 constexpr std::size_t kIdAt = 16;
@@ -83,7 +83,7 @@ Result<HelloBytes> EncodeHello(const NetworkHello& hello, const JobKey& key) {
   HelloBytes bytes{};
   std::memcpy(bytes.data(), kMagic.data(), kMagic.size());
   StoreLittle(std::span(bytes).subspan(kVersionAt), hello.version);
-  bytes[kProtectionAt] = static_cast<std::byte>(hello.security_mode);
+  bytes[kSecurityModeAt] = static_cast<std::byte>(hello.security_mode);
   bytes[kRoleAt] = static_cast<std::byte>(hello.role);
   bytes[kIdLengthAt] = static_cast<std::byte>(hello.job_id.size());
   std::memcpy(bytes.data() + kIdAt, hello.job_id.data(), hello.job_id.size());
@@ -107,7 +107,7 @@ Result<NetworkHello> CheckHello(const HelloBytes& received, const NetworkHello& 
   const auto tag = TagOf(received, key);
   if (!tag) return Fail(tag.error());
   NetworkHello hello{.version = LoadLittle<std::uint32_t>(std::span(received).subspan(kVersionAt)),
-                     .security_mode = static_cast<SecurityMode>(received[kProtectionAt]),
+                     .security_mode = static_cast<SecurityMode>(received[kSecurityModeAt]),
                      .role = static_cast<Handshake::Role>(received[kRoleAt]),
                      .job_id = JobIdOf(received),
                      .nonce = {}};
