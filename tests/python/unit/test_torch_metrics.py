@@ -138,7 +138,7 @@ def test_no_warmup(hvd):
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     hvd.warmup(optimizer, epochs=0, factor=8)
     assert optimizer.param_groups[0]["lr"] == 0.1
-    with pytest.raises(UsageError, match="no length"):
+    with pytest.raises(UsageError, match="negative length"):
         hvd.warmup(optimizer, epochs=-1)
 
 
