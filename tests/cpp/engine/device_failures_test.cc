@@ -15,9 +15,9 @@ namespace {
 using std::chrono::seconds;
 using testing::DeviceJob;
 using testing::FakeNccl;
-using testing::UserStream;
 using testing::RankContext;
 using testing::RunUntilFailure;
+using testing::UserStream;
 
 class DeviceFailures : public ::testing::Test {
  protected:
@@ -129,7 +129,7 @@ TEST_F(DeviceFailures, LeaveTimesOutOnAStuckThreadAndCanBeRetried) {
     const auto handle = gpu.Allgather("stuck", rows);
     entered.wait();
     ExpectError(self.set().Leave(std::chrono::milliseconds(10)), StatusCode::kStalled,
-                {"rank 0 cannot leave", "not freed"});
+                {"rank 0 cannot shut down", "not freed"});
     EXPECT_FALSE(handle->done()) << "its memory is in use";
     EXPECT_EQ(self.Allreduce("late", rows)->status().code(), StatusCode::kShutDown);
     released.count_down();

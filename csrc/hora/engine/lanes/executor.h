@@ -79,7 +79,7 @@ class Executor {
   Status ExecuteBatch(const Batch& batch);
   Status RunFused(const Batch& batch);
   Status Alltoall(const Batch& batch, const Response& response);
-  Status OpenDevice(const Batch& batch, bool& refused);
+  Status OpenDevice(const Batch& batch, bool& rejected);
   Status Dispatch(CollectiveCall& call);
   Status Run(CollectiveCall& call, const Batch& batch, const Response& first);
   Status FindBuffers(const Batch& batch);
