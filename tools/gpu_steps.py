@@ -23,7 +23,7 @@ KNOWN = Path(__file__).resolve().parent.parent / "tests/gpu/sanitizer_known.txt"
 PARALLEL = ("tests/python/parallel", "--device=cuda", "--deselect",
             "tests/python/parallel/test_parallel_device.py", "-k", "not inductor")  # fmt: skip
 BRIEF = (*(f"tests/python/parallel/test_parallel_{name}.py"
-           for name in ("operations", "exchanges", "optimizer")), "--device=cuda")  # fmt: skip
+           for name in ("operations", "gather_scatter", "optimizer")), "--device=cuda")  # fmt: skip
 # Enough for each kind of memory, and for what is left when the group is left and joined again.
 SANITIZED = ("tests/gpu/test_errors.py", "-k",
              "stay_on_the_device or beside_gpu_tensors or joined_again")  # fmt: skip

@@ -270,12 +270,12 @@ def test_a_job_ends_well_or_says_why(tmp_path, what):
 
 ELSEWHERE = {
     "B06 a set of ranks that they disagree about, or that lacks this one": """
-        test_parallel_process_sets.py::test_ranks_that_disagree_are_told_and_go_on
-        test_parallel_process_sets.py::test_who_is_not_in_the_set_is_told""",
+        test_parallel_process_sets.py::test_mismatched_registration_raises_and_the_job_continues
+        test_parallel_process_sets.py::test_non_member_is_rejected""",
     "B08 a tensor on a GPU here and on the CPU there": """
         RequestValidator.EveryAspectIsNamed""",
     "B09 a name that is in use": """
-        test_parallel_names.py::test_a_name_in_use_is_refused_at_once""",
+        test_parallel_names.py::test_name_in_use_is_rejected_immediately""",
     "B10 the same names after a recovery": """
         test_elastic.py::test_every_sample_counts_once_whoever_fails""",
     "B11 ranks that submit in another order": """
@@ -320,7 +320,7 @@ ELSEWHERE = {
         test_parallel_layouts.py::test_more_than_2_to_the_31_bytes""",
     "B37 infinities and what is no number": """
         test_parallel_operations.py::test_infinities_and_nan
-        test_checks.py::test_an_infinity_is_named_with_rank_tensor_and_index""",
+        test_race_check.py::test_infinity_warning_names_rank_tensor_and_index""",
     "B38 sums of 16 bits that overflow": """
         test_parallel_operations.py::test_16_bit_sums_accumulate_in_32_bits
         Half.OverflowsToInfinity""",
@@ -330,12 +330,12 @@ ELSEWHERE = {
     "B40 a tensor that is dropped under way": """
         test_parallel_native_calls.py::test_a_dropped_handle_keeps_its_tensors_until_it_is_done""",
     "B41 a tensor that is resized under way: only with HORA_CHECK_TENSORS": """
-        test_checks.py::test_a_mistake_is_named""",
+        test_race_check.py::test_modifying_a_tensor_in_flight_is_reported""",
     "B42 a gradient that is changed under way": """
         test_torch_optimizer.py::test_gradients_changed_while_they_travel""",
     "B44 a call before init and after shutdown": """
         test_parallel_lifecycle.py::test_shutdown_twice
-        test_parallel_lifecycle.py::test_a_failed_init_is_tried_again""",
+        test_parallel_lifecycle.py::test_failed_init_can_be_retried""",
     "B47 a fork": """
         test_failures.py::test_forked_child_is_told_that_it_cannot_use_hora""",
     "B48 programs that a rank starts": """

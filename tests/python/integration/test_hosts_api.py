@@ -15,7 +15,7 @@ if reason := why_impossible():
 DEADLINE_S = 300  # it computes, on every core
 pytestmark = pytest.mark.unhurried
 PARALLEL = Path(__file__).parents[1] / "parallel"
-BETWEEN = ("operations", "exchanges")
+BETWEEN = ("operations", "gather_scatter")
 IN_LAYERS = ("process_sets", "optimizer", "adasum")
 
 

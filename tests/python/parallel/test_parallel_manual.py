@@ -10,7 +10,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
-from scene import Scene
+from example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
 
 CPU = pytest.mark.cpu_only("the manual's data lie there")
@@ -44,7 +44,7 @@ def play(hvd, servers, tmp_path, monkeypatch):
         hvd.shutdown()
         hvd.init()
         with torch.device("cpu"):
-            scene = Scene(hvd, block.text, tmp_path)
+            scene = ExampleEnv(hvd, block.text, tmp_path)
         if block.needs == "gpu":
             scene.move_to_gpu()
         text = re.sub(r"^( *)\.\.\.", r"\1train_step()", block.text, flags=re.MULTILINE)

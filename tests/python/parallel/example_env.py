@@ -28,7 +28,7 @@ class Net(nn.Sequential):
         super().__init__(OrderedDict(layers))
 
 
-class Scene:
+class ExampleEnv:
     """The environment of one example. ``names`` is its fresh global namespace."""
 
     def __init__(self, hvd: Any, text: str, folder: Path) -> None:
