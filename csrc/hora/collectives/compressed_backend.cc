@@ -49,9 +49,9 @@ class CompressedBackend::Exchange {
   Status Run() {
     const std::uint64_t elements = call_.bytes_per_rank[0] / element_bytes_;
     const std::uint64_t steps = CeilDivide(elements, kStepElements);
-    const EvenSplit share(elements, steps);
+    const EvenSplit split(elements, steps);
     for (std::uint64_t step = 0; step < steps; ++step) {
-      Partition(share.OffsetAt(step), share.BytesAt(step));
+      Partition(split.OffsetAt(step), split.BytesAt(step));
       if (Status status = ExchangeOperands(); !status.ok()) return status;
       SumOwnSlice();
       if (Status status = GatherSums(); !status.ok()) return status;
@@ -87,13 +87,13 @@ class CompressedBackend::Exchange {
 
   // Splits elements [begin, begin + count) of the batch evenly into one slice per rank.
   void Partition(std::uint64_t begin, std::uint64_t count) {
-    const EvenSplit share(count, slices_.size());
+    const EvenSplit split(count, slices_.size());
     Extent at;
     for (std::size_t rank = 0; rank < slices_.size(); ++rank) {
       Slice& slice = slices_[rank];
       slice.chunks.clear();
       slice.begin = at;
-      for (std::uint64_t remaining = share.BytesAt(rank); remaining > 0;) {
+      for (std::uint64_t remaining = split.BytesAt(rank); remaining > 0;) {
         Chunk chunk = ChunkAt(begin + at.elements, std::min(remaining, kChunkElements));
         chunk.begin = at;
         slice.chunks.push_back(chunk);

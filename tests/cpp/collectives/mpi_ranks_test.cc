@@ -134,7 +134,7 @@ TEST_F(MpiRanks, DISABLED_RejectMpiWithoutThreadMultiple) {
                                               {.rank = Rank(),
                                                .size = Size(),
                                                .names = {},
-                                               .group = "refused",
+                                               .group = "rejected",
                                                .timeout = std::chrono::seconds(30),
                                                .chunk_bytes = kMpiChunkBytes});
   ASSERT_FALSE(rejected);

@@ -154,7 +154,7 @@ TEST_F(NcclGroupTest, AbortUnblocksHungStream) {
   const Status status = ranks_[0]->Check();
   ExpectError(status, StatusCode::kStalled, {"rank 7 ", "aborted: it takes too long"});
   ranks_[0]->Abort(Error(StatusCode::kShutDown, "again"));
-  EXPECT_EQ(EnqueueSum(0), status) << "the first cause stays";
+  EXPECT_EQ(EnqueueSum(0), status) << "the first cause is kept";
   EXPECT_TRUE(HaveAborted(1));
 }
 

@@ -148,7 +148,8 @@ TEST_P(PluginBackendLogic, CreateFailsIfRankIsMissing) {
   EXPECT_NE(created.error().message().find("rank 7 cannot join group 'lonely' of 2"),
             std::string::npos)
       << created.error().message();
-  EXPECT_NE(created.error().message().find("nobody set 'fake/lonely/0'"), std::string::npos);
+  EXPECT_NE(created.error().message().find("timed out waiting for key 'fake/lonely/0'"),
+            std::string::npos);
 }
 
 }  // namespace

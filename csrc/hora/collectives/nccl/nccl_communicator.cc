@@ -49,7 +49,7 @@ std::string LastError(const nccl::Api& api, nccl::Comm comm) {
   return last == nullptr || *last == '\0' ? "" : fmt::format(" ({})", last);
 }
 
-// The first byte of rank 0's message tells an ID from an error, so that peers fail without waiting.
+// The first byte of rank 0's message. Sending an error lets the peers fail without waiting.
 constexpr char kIdTag = 'i', kErrorTag = 'e';
 
 Result<nccl::UniqueId> DecodeId(const std::string& message) {

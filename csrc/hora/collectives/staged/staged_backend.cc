@@ -31,13 +31,13 @@ bool IsAdasum(const OpParams& params) {
 std::vector<std::span<std::byte>> MergedSegments(ByteStream& stream, std::size_t offset,
                                                  std::size_t count) {
   std::vector<std::span<std::byte>> parts;
-  stream.ForEachSegment(offset, count, [&](std::span<std::byte> chunk) {
+  stream.ForEachSegment(offset, count, [&](std::span<std::byte> segment) {
     const bool is_adjacent =
-        !parts.empty() && parts.back().data() + parts.back().size() == chunk.data();
+        !parts.empty() && parts.back().data() + parts.back().size() == segment.data();
     if (is_adjacent) {
-      parts.back() = {parts.back().data(), parts.back().size() + chunk.size()};
+      parts.back() = {parts.back().data(), parts.back().size() + segment.size()};
     } else {
-      parts.push_back(chunk);
+      parts.push_back(segment);
     }
   });
   return parts;
@@ -74,9 +74,9 @@ bool IsSameMemory(ByteStream& a, ByteStream& b) {
 // Splits `copy` at the tensor boundaries of `tensors`, so that no codec block spans two tensors.
 ByteStream SplitLike(ByteStream& tensors, std::size_t offset, std::span<std::byte> copy) {
   std::vector<std::span<std::byte>> parts;
-  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> chunk) {
-    parts.push_back(copy.first(chunk.size()));
-    copy = copy.subspan(chunk.size());
+  tensors.ForEachSegment(offset, copy.size(), [&](std::span<std::byte> segment) {
+    parts.push_back(copy.first(segment.size()));
+    copy = copy.subspan(segment.size());
   });
   return ByteStream(std::move(parts));
 }
