@@ -8,7 +8,6 @@
 
 #include "collectives/operands.h"
 #include "collectives/shm_group.h"
-#include "hora/collectives/shm/in_place.h"
 
 namespace hora {
 namespace {

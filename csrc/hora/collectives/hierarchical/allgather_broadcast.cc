@@ -1,5 +1,4 @@
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
-#include "hora/collectives/hierarchical/host_blocks.h"
 #include "hora/collectives/hierarchical/partition.h"
 
 namespace hora {

@@ -2,7 +2,6 @@
 #include <numeric>
 
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
-#include "hora/collectives/hierarchical/host_blocks.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/single_rank.h"
 

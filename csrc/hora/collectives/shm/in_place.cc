@@ -1,10 +1,10 @@
-#include "hora/collectives/shm/in_place.h"
-
+// Zero-copy allreduce: each rank reduces its slice directly in the symmetric memory of all ranks.
 #include <algorithm>
 #include <cstdint>
 #include <cstring>
 #include <utility>
 
+#include "hora/collectives/shm/algorithms.h"
 #include "hora/collectives/single_rank.h"
 #include "hora/kernels/reduce/reduce.h"
 

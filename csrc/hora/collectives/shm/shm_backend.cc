@@ -1,7 +1,6 @@
 #include "hora/collectives/shm/shm_backend.h"
 
 #include "hora/collectives/check_call.h"
-#include "hora/collectives/shm/in_place.h"
 
 namespace hora {
 namespace {

@@ -9,6 +9,7 @@
 #include <span>
 #include <vector>
 
+#include "hora/collectives/chunks.h"
 #include "hora/collectives/collective_backend.h"
 #include "hora/collectives/tcp/exchange.h"
 #include "hora/kernels/reduce/reduce.h"
@@ -27,10 +28,7 @@ inline constexpr std::uint64_t kTcpRingMinSliceBytes = 64u << 10;
 // Scratch memory for the peers' operands in one step. Reused across calls.
 class TcpStaging {
  public:
-  std::span<std::byte> Of(std::size_t bytes) {
-    if (memory_.size() < bytes) memory_.resize(bytes);
-    return std::span(memory_).first(bytes);
-  }
+  std::span<std::byte> Of(std::size_t bytes) { return EnsureCapacity(memory_, bytes); }
 
   std::vector<const std::byte*> sources;  // operand pointers for Reduce
 
