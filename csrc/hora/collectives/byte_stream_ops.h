@@ -35,8 +35,7 @@ inline std::byte* AdjacentDataOrNull(std::vector<ByteStream>& streams) {
   return begin;
 }
 
-// Calls visit(from, to, bytes) for each part of [offset, offset + count) contiguous in both
-// streams.
+// Calls visit(from, to, bytes) for each part of the range that is contiguous in both streams.
 template <class Visit>
 void ForEachSegmentPair(ByteStream& from, ByteStream& to, std::size_t offset, std::size_t count,
                         Visit&& visit) {

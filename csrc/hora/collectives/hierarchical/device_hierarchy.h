@@ -14,8 +14,7 @@ namespace hora {
 // crosses between hosts once, and each column stages only its own part. Exact reductions, absent
 // ranks, reducescatter, alltoall and Adasum use `whole`. The choice depends only on agreed values.
 //
-// Owns `inside` and `across` and borrows `whole`, and inherits their threading, blocking and
-// failure behavior.
+// Owns `inside` and `across`, and borrows `whole`. Threading, blocking and failure follow theirs.
 class DeviceHierarchy final : public CollectiveBackend {
  public:
   // All three backends take device memory. `inside` (NCCL) spans this host by local rank and only

@@ -27,8 +27,7 @@ inline ByteRange Overlap(ByteRange a, ByteRange b) {
   return {begin, std::max(begin, std::min(a.end, b.end))};
 }
 
-// Splits `range` evenly at cache lines and returns the part of `column`; empty if column >=
-// columns.
+// Splits `range` evenly at cache lines. Returns the part of `column`, empty if column >= columns.
 inline ByteRange ColumnRange(ByteRange range, int column, int columns) {
   const std::uint64_t lines = CeilDivide(range.bytes(), 64);
   const auto boundary = [&](int l) {

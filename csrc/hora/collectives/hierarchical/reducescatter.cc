@@ -8,8 +8,7 @@
 namespace hora {
 
 // The blocks for each host are split among the columns. Column l reduces its part of them locally,
-// reducescatters it across hosts, and distributes the result to the local ranks that own the
-// blocks.
+// reducescatters it across hosts, and sends the result to the local ranks that own the blocks.
 Status HierarchicalBackend::Reducescatter(CollectiveCall& call) {
   if (NeedsExactReduction(call)) return ExactReducescatter(call);
   const std::uint64_t total =

@@ -55,8 +55,7 @@ class NcclCommunicator {
   Status Enqueue(std::string_view op_name, const Start& start);
 
   // Returns an asynchronous error from options.abort_reason or from NCCL, which is skipped while
-  // another thread calls it. An error aborts the communicator to unblock its streams. Neither
-  // blocks.
+  // another thread calls it. An error aborts the communicator to unblock streams. Non-blocking.
   Status Check();
   void Abort(const Status& cause);
 

@@ -12,8 +12,7 @@ namespace {
 
 // Bytes transferred with one peer before the next peer is served.
 constexpr std::uint64_t kP2pBytesPerTurn = 1u << 20;
-// The buffer of an unexpected message grows by this much, so a corrupt length cannot exhaust
-// memory.
+// Growth step of an unexpected message's buffer, so that a corrupt length cannot exhaust memory.
 constexpr std::size_t kBufferGrowthBytes = 64u << 10;
 
 }  // namespace

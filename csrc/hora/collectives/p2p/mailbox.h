@@ -79,8 +79,7 @@ class Mailbox {
     std::uint64_t sequence;  // arrival order across all peers
     std::vector<std::byte> bytes;
   };
-  // The message being read. Its payload goes to `receive` or, if buffered, to the last entry of
-  // Peer::unexpected.
+  // The message being read. Its payload goes to `receive` or, if buffered, to unexpected.back().
   struct Incoming {
     Header header{};
     std::size_t header_bytes = 0;
@@ -108,8 +107,7 @@ class Mailbox {
   const Peer& At(int peer) const { return peers_[static_cast<std::size_t>(peer)]; }
   bool HasPostedReceive(int peer) const;
 
-  // The following methods require mutex_. ReadIncoming and ReadPayload return whether to keep
-  // reading.
+  // These methods require mutex_. ReadIncoming and ReadPayload return whether to keep reading.
   Status ProgressPeer(int peer);
   Status WriteOutgoing(int peer);
   Result<bool> ReadIncoming(int peer);

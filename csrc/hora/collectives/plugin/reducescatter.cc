@@ -6,8 +6,7 @@
 
 namespace hora {
 
-// In each step, an alltoall sends every rank a chunk of its operands, which hora's kernels reduce
-// in rank order.
+// Each step exchanges operands by an alltoall and reduces them in rank order with hora's kernels.
 Status PluginReducescatter(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call) {
   const auto size = static_cast<std::size_t>(group.size());
   const auto self = static_cast<std::size_t>(group.rank());

@@ -33,8 +33,7 @@ inline void StreamLine(std::byte* to, const std::byte* from) {
   _mm_stream_si128(target + 3, d);
 }
 
-// Both return the bytes copied. The remainder is less than a group of pages or a line,
-// respectively.
+// These return the bytes copied: whole groups of pages and whole cache lines, respectively.
 std::size_t StreamInterleaved(std::byte* to, const std::byte* from, std::size_t count) {
   std::size_t at = 0;
   for (; at + kPagesAtOnce * kPage <= count; at += kPagesAtOnce * kPage) {

@@ -1,8 +1,7 @@
 // Non-temporal and prefetching copies out of the shared windows.
 //
 // Cache lines written by another core arrive one at a time over the interconnect (3–4 ns each)
-// while the memory bus is idle. A copy of such lines can therefore prefetch the next input for
-// free.
+// while the memory bus is idle. A copy of such lines can prefetch the next input at no cost.
 #pragma once
 
 #include <algorithm>

@@ -30,8 +30,7 @@ class Transfers {
  public:
   Transfers(std::shared_ptr<DeviceRuntime> runtime, int device, std::shared_ptr<PinnedPool> pinned,
             const StagingOptions& options);
-  // Waits for all copies. On timeout, leaks the streams and memory, which the device may still
-  // write.
+  // Waits for all copies. On timeout, leaks the streams and memory, which may still be in use.
   ~Transfers();
 
   // Starts an operation. Later copies run after the work already on call.stream.

@@ -11,8 +11,7 @@ namespace {
 constexpr int kPeersAtOnce = 8;
 
 // Calls round(to, from) for the peers at distance 1, 2, …, with at most kPeersAtOnce rounds in
-// flight. This cannot deadlock: all peers have already queued the round that the slowest rank
-// awaits.
+// flight. This cannot deadlock, because all peers have already queued the slowest rank's round.
 template <class Round>
 Status ExchangePairs(TcpExchange& exchange, Round round) {
   for (int distance = 1; distance < exchange.size(); ++distance) {

@@ -34,8 +34,7 @@ class SliceReducer {
     for (auto& ends : ends_) ends.resize(static_cast<std::size_t>(exchange.size()));
   }
 
-  // Queues one step: send(peer) queues this rank's operand, and `bytes` are received from each
-  // peer.
+  // Queues one step: this rank's operands through send(peer), and a receive of `bytes` per peer.
   template <class Send>
   void PostStep(std::uint64_t step, std::size_t bytes, Send send) {
     for (int distance = 1; distance < exchange_.size(); ++distance) {
@@ -92,8 +91,7 @@ class SliceReducer {
 };
 
 // A rank sends to each peer the operands of step 0 and then, for each k, the operands of step k + 1
-// followed by the result of step k. An in-place result arrives only after its operand was
-// delivered.
+// followed by the result of step k. An in-place result never overwrites an unsent operand.
 class SlicedAllreduce {
  public:
   SlicedAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call)
