@@ -1,10 +1,10 @@
-# One libFuzzer target per decoder of bytes from outside: <decoder>_fuzz.cc → <decoder>_fuzz.
-# A new one is a new file here; tools/run_fuzzers.sh finds it.
+# One libFuzzer target per decoder of untrusted input: <decoder>_fuzz.cc builds <decoder>_fuzz.
+# To add a target, add a file here; tools/run_fuzzers.sh finds it.
 if(NOT CMAKE_CXX_COMPILER_ID MATCHES "Clang")
   message(FATAL_ERROR "HORA_BUILD_FUZZERS needs clang; use tools/run_fuzzers.sh")
 endif()
 
-# What the fuzzer is to find its way through counts where it goes.
+# Instrument the libraries under test for coverage-guided fuzzing.
 set(decoders wire net control membership parameter_server)
 foreach(decoder IN LISTS decoders)
   target_compile_options(hora_${decoder} PRIVATE -fsanitize=fuzzer-no-link)

@@ -1,4 +1,4 @@
-// Records of every protection: right ones, then the fuzzer's bytes on the wire.
+// Fuzzes the record layer of every security mode: valid records, then raw input on the socket.
 #include <algorithm>
 #include <vector>
 
@@ -7,13 +7,13 @@
 
 namespace {
 
-// What was written properly is delivered unchanged; nothing that was not is, except under
-// kChecksum, which is no protection from somebody who computes one.
-void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::size_t piece) {
+// Requires that the valid data arrives unchanged and that nothing else is delivered, except with
+// kChecksum, whose records can be forged.
+void ReadToTheEnd(hora::Channel& channel, std::span<const std::byte> sent, std::size_t read_bytes) {
   std::vector<std::byte> got(1u << 16);
   std::size_t delivered = 0;
   for (;;) {
-    const auto into = std::span(got).subspan(0, std::min(piece, got.size()));
+    const auto into = std::span(got).subspan(0, std::min(read_bytes, got.size()));
     const auto count = channel.Read(into);
     if (!count || *count == 0) break;
     for (std::size_t i = 0; i < *count && delivered + i < sent.size(); ++i) {
@@ -32,13 +32,13 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   fuzz::Input input(data, size);
   const SecurityMode security_mode = fuzz::ChooseSecurityMode(input.TakeByte());
-  const std::size_t piece = 1 + std::size_t{input.TakeByte()} * 37;
-  const std::size_t properly = std::min<std::size_t>(input.TakeByte(), input.rest().size());
+  const std::size_t read_bytes = 1 + std::size_t{input.TakeByte()} * 37;
+  const std::size_t valid_bytes = std::min<std::size_t>(input.TakeByte(), input.rest().size());
 
   auto [sender, receiver] = fuzz::ChannelPair(security_mode);
-  const auto sent = input.rest().first(properly);
-  fuzz::Require(sender.Write(sent) == properly && sender.Flush());
-  fuzz::Feed(sender.fd(), input.rest().subspan(properly));
-  ReadToTheEnd(receiver, sent, piece);
+  const auto sent = input.rest().first(valid_bytes);
+  fuzz::Require(sender.Write(sent) == valid_bytes && sender.Flush());
+  fuzz::Feed(sender.fd(), input.rest().subspan(valid_bytes));
+  ReadToTheEnd(receiver, sent, read_bytes);
   return 0;
 }

@@ -1,4 +1,4 @@
-// Settings, as whoever starts a job wrote them: a line for each variable, in the order of asking.
+// Fuzzes Config::From. Each input line is the value of the next variable that it looks up.
 #include <algorithm>
 #include <string_view>
 

@@ -1,4 +1,4 @@
-// What the first rank of another host says on a link of the control tree, cut into frames.
+// Fuzzes the framing of TcpLink with bytes from an authenticated peer.
 #include "fuzz_input.h"
 #include "hora/control/tcp_link.h"
 
@@ -28,7 +28,7 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
     bytes += sizeof(std::uint32_t) + frame.size();
     fuzz::Require(bytes <= size);
   }
-  // That the other end has left is no error; a length that is not allowed is.
+  // A closed connection is not an error, but an oversized length is.
   fuzz::Require(link.status().ok() || link.status().code() == StatusCode::kInternal);
   fuzz::Require(!link.NeedsAttention());
   return 0;

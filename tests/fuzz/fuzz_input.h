@@ -1,4 +1,4 @@
-// The bytes that a fuzzer chose, and connections to feed them to.
+// Reads fuzzer input and creates the connections to feed it into.
 #pragma once
 
 #include <sys/socket.h>
@@ -22,7 +22,7 @@ class Input {
  public:
   Input(const std::uint8_t* data, std::size_t size) : rest_(std::as_bytes(std::span(data, size))) {}
 
-  // 0 when there is none left.
+  // Returns 0 if the input is exhausted.
   std::uint8_t TakeByte() {
     if (rest_.empty()) return 0;
     const auto byte = std::to_integer<std::uint8_t>(rest_.front());
@@ -35,7 +35,7 @@ class Input {
   std::span<const std::byte> rest_;
 };
 
-// A property that no input may break.
+// Aborts if a property that must hold for every input is violated.
 inline void Require(bool holds) {
   if (!holds) std::abort();
 }
@@ -63,7 +63,7 @@ inline Handshake::Options OptionsOf(Handshake::Role role, SecurityMode security_
           .self = {.rank = role == Handshake::Role::kDialer ? 1 : 0}};
 }
 
-// The ends of an authenticated connection: who dialled, and who listened.
+// Returns the dialer's and the listener's end of an authenticated connection.
 inline std::pair<Channel, Channel> ChannelPair(SecurityMode security_mode) {
   auto [a, b] = SocketPair();
   Handshake dialer(std::move(a), OptionsOf(Handshake::Role::kDialer, security_mode));
@@ -75,7 +75,7 @@ inline std::pair<Channel, Channel> ChannelPair(SecurityMode security_mode) {
   return {dialer.Take(), listener.Take()};
 }
 
-// A member of the job that says what the fuzzer chose, and leaves.
+// Sends `bytes` as an authenticated peer and closes the channel.
 inline void SendAndClose(Channel sender, std::span<const std::byte> bytes) {
   if (!bytes.empty()) Require(sender.Write(bytes) == bytes.size() && sender.Flush());
 }

@@ -1,5 +1,5 @@
-// Either end of a handshake, with or without a right hello before what the fuzzer says: it never
-// ends well for somebody who has no key.
+// Fuzzes either end of the handshake, optionally after a valid hello. A peer without the key must
+// never succeed.
 #include "fuzz_input.h"
 #include "hora/net/secure/hello.h"
 
@@ -12,23 +12,23 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const Role role = (choice & 0x10) != 0 ? Role::kDialer : Role::kListener;
   const Handshake::Options options = fuzz::OptionsOf(role, security_mode);
 
-  auto [stranger, own] = fuzz::SocketPair();
+  auto [remote, own] = fuzz::SocketPair();
   Handshake handshake(std::move(own), options);
   handshake.Advance();
   if ((choice & 0x20) != 0) {
-    const auto hello =
-        EncodeHello({.security_mode = security_mode,
-                     .role = role == Role::kDialer ? Role::kListener : Role::kDialer,
-                     .job_id = "fuzz",
-                     .nonce = {std::byte{1}}},
-                    options.credentials.key);
-    fuzz::Feed(stranger.get(), *hello);
+    const auto hello = EncodeHello({.security_mode = security_mode,
+                                    .role = role == Role::kDialer ? Role::kListener : Role::kDialer,
+                                    .job_id = "fuzz",
+                                    .nonce = {std::byte{1}}},
+                                   options.credentials.key);
+    fuzz::Feed(remote.get(), *hello);
     handshake.Advance();
   }
-  fuzz::Feed(stranger.get(), input.rest());
+  fuzz::Feed(remote.get(), input.rest());
   for (int i = 0; i < 4; ++i) handshake.Advance();
-  stranger = UniqueFd();
-  fuzz::Require(handshake.Advance() == Handshake::Progress::kFailed && !handshake.is_authenticated());
+  remote = UniqueFd();
+  fuzz::Require(handshake.Advance() == Handshake::Progress::kFailed &&
+                !handshake.is_authenticated());
   fuzz::Require(!handshake.failure().message().empty());
   return 0;
 }

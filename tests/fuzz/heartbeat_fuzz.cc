@@ -1,4 +1,4 @@
-// What hosts tell each other of their lives.
+// Fuzzes the validation of heartbeat messages.
 #include <algorithm>
 #include <cstring>
 
@@ -7,12 +7,12 @@
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
-  HeartbeatMessage word;
-  std::memcpy(&word, data, std::min(size, sizeof(word)));
-  if (!word.Check().ok() || word.kind != HeartbeatMessage::Kind::kAbort) return 0;
-  const Status cause = word.cause();
+  HeartbeatMessage message;
+  std::memcpy(&message, data, std::min(size, sizeof(message)));
+  if (!message.Check().ok() || message.kind != HeartbeatMessage::Kind::kAbort) return 0;
+  const Status cause = message.cause();
   fuzz::Require(!cause.ok() && ToString(cause.code()) != "UNKNOWN");
-  const HeartbeatMessage again = HeartbeatMessage::Abort(word.origin, cause);
-  fuzz::Require(again.Check().ok() && again.cause() == cause && again.origin == word.origin);
+  const HeartbeatMessage again = HeartbeatMessage::Abort(message.origin, cause);
+  fuzz::Require(again.Check().ok() && again.cause() == cause && again.origin == message.origin);
   return 0;
 }

@@ -1,4 +1,4 @@
-// The first and only bytes that are read of a stranger, and introductions.
+// Fuzzes the hello, which is the only message parsed before authentication, and PeerInfo.
 #include <algorithm>
 
 #include "fuzz_input.h"
@@ -8,22 +8,22 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const fuzz::Input input(data, size);
   const JobKey key;
-  const NetworkHello ours{.job_id = "fuzz"};
+  const NetworkHello local{.job_id = "fuzz"};
   HelloBytes hello{};
   std::copy_n(input.rest().begin(), std::min(size, hello.size()), hello.begin());
   (void)MayBeHello(input.rest());
-  const Result<NetworkHello> read = CheckHello(hello, ours, key);
+  const Result<NetworkHello> read = CheckHello(hello, local, key);
   fuzz::Require(read || !read.error().message().empty());
 
-  // Of a member, who knows how to seal whatever it says.
-  fuzz::Input words(data, size);
-  NetworkHello theirs{.version = words.TakeByte(),
-                      .security_mode = static_cast<SecurityMode>(words.TakeByte()),
-                      .role = static_cast<Handshake::Role>(words.TakeByte())};
-  for (const std::byte letter : words.rest()) theirs.job_id += static_cast<char>(letter);
-  if (const auto sealed = EncodeHello(theirs, key)) {
-    const Result<NetworkHello> believed = CheckHello(*sealed, ours, key);
-    fuzz::Require(believed ? believed->job_id == "fuzz" : !believed.error().message().empty());
+  // A hello with arbitrary fields and a valid tag, as a holder of the key could send.
+  fuzz::Input fields(data, size);
+  NetworkHello received{.version = fields.TakeByte(),
+                        .security_mode = static_cast<SecurityMode>(fields.TakeByte()),
+                        .role = static_cast<Handshake::Role>(fields.TakeByte())};
+  for (const std::byte letter : fields.rest()) received.job_id += static_cast<char>(letter);
+  if (const auto tagged = EncodeHello(received, key)) {
+    const Result<NetworkHello> checked = CheckHello(*tagged, local, key);
+    fuzz::Require(checked ? checked->job_id == "fuzz" : !checked.error().message().empty());
   }
 
   PeerInfoBytes peer_info{};

@@ -1,4 +1,4 @@
-// What ranks tell each other of themselves where they meet.
+// Fuzzes the decoding of RankInfo.
 #include "fuzz_input.h"
 #include "hora/membership/rank_info.h"
 

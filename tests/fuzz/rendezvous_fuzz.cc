@@ -1,13 +1,13 @@
-// What is said on the Unix sockets of a host group.
+// Fuzzes the messages of the local rendezvous.
 #include "fuzz_input.h"
 #include "hora/membership/local/rendezvous_message.h"
 
 int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using namespace hora;
   const fuzz::Input input(data, size);
-  auto [stranger, own] = fuzz::SocketPair();
-  fuzz::Feed(stranger.get(), input.rest());
-  stranger = UniqueFd();
+  auto [remote, own] = fuzz::SocketPair();
+  fuzz::Feed(remote.get(), input.rest());
+  remote = UniqueFd();
   Hello hello;
   MessageReader reader;
   if (reader.Read(own.get(), std::as_writable_bytes(std::span(&hello, 1))) != Progress::kComplete) {

@@ -1,4 +1,4 @@
-// What workers and parameter servers tell each other, and what snapshots hold.
+// Fuzzes the decoding of parameter server messages, which snapshots also use.
 #include <algorithm>
 #include <vector>
 

@@ -1,4 +1,4 @@
-// Addresses that ranks tell each other.
+// Fuzzes SocketAddress::Parse.
 #include "fuzz_input.h"
 #include "hora/net/socket/address.h"
 

@@ -1,4 +1,4 @@
-// What ranks and the store tell each other.
+// Fuzzes the decoding of store messages.
 #include "fuzz_input.h"
 #include "hora/membership/store/message.h"
 

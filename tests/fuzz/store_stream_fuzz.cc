@@ -1,4 +1,4 @@
-// What a member of the job says to the store, cut into messages.
+// Fuzzes the framing and decoding of StoreStream with bytes from an authenticated peer.
 #include "fuzz_input.h"
 #include "hora/membership/store/message.h"
 
@@ -9,9 +9,9 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   fuzz::SendAndClose(std::move(member), input.rest());
   StoreStream stream(std::move(store), kMaxStoreRequestBytes);
   for (std::size_t messages = 0;; ++messages) {
-    fuzz::Require(messages <= size / 4);  // each has a length
+    fuzz::Require(messages <= size / 4);  // each has a 4-byte prefix
     const auto message = stream.Receive();
-    // The last thing is that the member has gone.
+    // The stream always ends with an error, at the latest when the peer closes it.
     if (!message) {
       fuzz::Require(!message.error().message().empty());
       return 0;

@@ -57,7 +57,7 @@ class Shard {
   // Returns the clocks to save. They exclude pushes not yet applied, which the workers will resend.
   Clocks clocks() const;
   std::uint64_t Slowest(const WorkerSet& workers) const;
-  // Returns the workers that a worker who pushed `step` waits for.
+  // Returns the workers that delay the reply to a push of `step`.
   std::vector<std::uint32_t> Behind(const WorkerSet& workers, std::uint64_t step) const;
 
   // Applies or accumulates `push`, and marks its worker as waiting.

@@ -47,7 +47,7 @@ class WorkerGroup {
   Frame Save(Key key) const;
   void Restore(const SavedMessage& saved);
 
-  // Returns the workers that a worker who pushed `step` of a known shard waits for.
+  // Returns the workers that delay the reply to a push of `step` for a known shard.
   std::vector<std::uint32_t> Behind(Key key, std::uint64_t step) const {
     return shards_.at(key).Behind(workers_, step);
   }

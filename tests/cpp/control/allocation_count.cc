@@ -18,7 +18,7 @@ void* operator new(std::size_t bytes) {
   if (void* const memory = std::malloc(bytes)) return memory;
   throw std::bad_alloc();
 }
-// Both or neither: what one gives, the other's delete takes back.
+// The nothrow form must use malloc too, because it shares operator delete.
 void* operator new(std::size_t bytes, const std::nothrow_t&) noexcept {
   hora::allocations.fetch_add(1, std::memory_order_relaxed);
   return std::malloc(bytes);

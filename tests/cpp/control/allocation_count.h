@@ -1,10 +1,11 @@
+// Counts heap allocations, for tests of code that must not allocate.
 #pragma once
 
 #include <cstdint>
 
 namespace hora {
 
-// Calls of operator new in this process so far, so that "does not allocate" can be tested.
+// Returns the number of calls to operator new in this process.
 std::uint64_t AllocationCount();
 
 }  // namespace hora

@@ -18,7 +18,7 @@ Bytes Sample(std::size_t size, unsigned seed) {
   return bytes;
 }
 
-// A stream that gives so many bytes at once, and then nothing for once.
+// A stream that alternates between returning up to `at_once` bytes and returning none.
 class Source {
  public:
   explicit Source(std::size_t at_once) : at_once_(at_once) {}
@@ -41,7 +41,7 @@ class Source {
   }
 
   bool done() const { return at_ == bytes_.size(); }
-  std::size_t largest() const { return largest_; }  // that it was asked for
+  std::size_t largest() const { return largest_; }  // the largest read requested
 
  private:
   const std::size_t at_once_;
@@ -51,7 +51,7 @@ class Source {
   mutable bool pauses_ = true;
 };
 
-TEST(FrameReader, PutsTogetherWhatComesInPieces) {
+TEST(FrameReader, ReassemblesFragmentedFrames) {
   const std::size_t sizes[] = {0, 1, 5, 3000, 0, 200'001, 7};
   for (const std::size_t at_once : {1u, 3u, 4096u, 1u << 20}) {
     Source source(at_once);
@@ -70,7 +70,7 @@ TEST(FrameReader, PutsTogetherWhatComesInPieces) {
   }
 }
 
-TEST(FrameReader, BelievesALengthOnlyAsFarAsItsBytesHaveCome) {
+TEST(FrameReader, AllocatesOnlyForReceivedBytes) {
   Source source(1 << 20);
   const auto length = static_cast<std::uint32_t>(kMaxFrameBytes);
   source.AppendRaw(std::as_bytes(std::span(&length, 1)));
@@ -84,7 +84,7 @@ TEST(FrameReader, BelievesALengthOnlyAsFarAsItsBytesHaveCome) {
   EXPECT_LE(source.largest(), 64u << 10);
 }
 
-TEST(FrameReader, AnImpossibleLengthNamesWhoSentIt) {
+TEST(FrameReader, OversizedLengthNamesTheSender) {
   Source source(4);
   const std::uint32_t length = kMaxFrameBytes + 1;
   source.AppendRaw(std::as_bytes(std::span(&length, 1)));
@@ -99,7 +99,7 @@ TEST(FrameReader, AnImpossibleLengthNamesWhoSentIt) {
   }
 }
 
-TEST(UnsentBytes, GivesBackInOrderWhatItWasGiven) {
+TEST(UnsentBytes, PreservesOrder) {
   const Bytes all = Sample(100'000, 3);
   const std::span<const std::byte> stream(all);
   UnsentBytes unsent;
@@ -145,7 +145,7 @@ TEST(Framing, SteadyStateDoesNotAllocate) {
   EXPECT_EQ(AllocationCount(), before);
 }
 
-TEST(Framing, WhatTheNeighbourWouldRefuseIsNotSent) {
+TEST(Framing, OversizedFrameFailsTheCheck) {
   const Bytes frame(kMaxFrameBytes + 1);
   EXPECT_EQ(CheckFrame(frame, 3),
             Status(StatusCode::kResource,

@@ -59,7 +59,7 @@ TEST(ShmLink, KeepsOrderAndContentsBothWays) {
   }
 }
 
-TEST(ShmLink, AsksForAttentionWhenThereIsSomethingToDo) {
+TEST(ShmLink, NeedsAttentionOnlyWhenProgressIsPossible) {
   Edge edge;
   std::vector<std::byte> frame;
   ASSERT_TRUE(edge.parent->Send(Frame(10, 1), false).ok());
@@ -71,11 +71,11 @@ TEST(ShmLink, AsksForAttentionWhenThereIsSomethingToDo) {
   ASSERT_TRUE(edge.parent->Send(Frame(2 * kControlRingBytes, 1), false).ok());
   EXPECT_FALSE(edge.parent->NeedsAttention()) << "it can do nothing: the ring is full";
   EXPECT_FALSE(edge.child->Receive(frame));
-  EXPECT_TRUE(edge.parent->NeedsAttention()) << "there is room again";
+  EXPECT_TRUE(edge.parent->NeedsAttention()) << "the ring has space again";
 }
 
-// Sends frames of every size and echoes what comes, sleeping whenever there is nothing to do: a
-// ring that was not rung ends in the deadline.
+// Sends frames of every size and checks the received ones. Sleeps whenever no progress is possible,
+// so a missed doorbell causes a timeout.
 Status Exchange(const Board& board, ShmLink& link, int self, int frames) {
   std::vector<std::byte> frame;
   int received = 0;
@@ -99,7 +99,7 @@ Status Exchange(const Board& board, ShmLink& link, int self, int frames) {
   return link.status();
 }
 
-TEST(ShmLink, TwoThreadsDrownEachOther) {
+TEST(ShmLink, TwoThreadsFloodEachOther) {
   Edge edge;
   Status other;
   std::thread thread([&] { other = Exchange(*edge.board, *edge.child, 1, 40); });
@@ -108,15 +108,15 @@ TEST(ShmLink, TwoThreadsDrownEachOther) {
   EXPECT_EQ(other, Status::Ok());
 }
 
-TEST(ShmLink, TwoProcessesDrownEachOther) {
+TEST(ShmLink, TwoProcessesFloodEachOther) {
   Edge edge;
   ForkedChild process([&] { return Exchange(*edge.board, *edge.child, 1, 40).ok() ? 0 : 1; });
   EXPECT_EQ(Exchange(*edge.board, *edge.parent, 0, 40), Status::Ok());
   EXPECT_EQ(process.Join(), 0);
 }
 
-// An idle neighbour hears of an urgent frame also when only a later flush completes it.
-TEST(ShmLink, UrgentFramesWakeTheIdle) {
+// An urgent frame wakes an idle neighbor even if only a later Flush completes it.
+TEST(ShmLink, UrgentFrameWakesAnIdleNeighbor) {
   Edge edge;
   ASSERT_TRUE(edge.parent->Send(Frame(kControlRingBytes + 10, 1), true).ok());
   std::vector<std::byte> frame;
@@ -150,7 +150,7 @@ TEST(ShmLink, SteadyStateDoesNotAllocate) {
   EXPECT_EQ(AllocationCount(), before);
 }
 
-TEST(ShmLink, RefusesToSendWhatTheOtherSideWouldRefuse) {
+TEST(ShmLink, OversizedFrameIsNotSent) {
   Edge edge;
   const std::vector<std::byte> frame(kMaxFrameBytes + 1);
   const Status status = edge.parent->Send(frame, false);
@@ -160,7 +160,7 @@ TEST(ShmLink, RefusesToSendWhatTheOtherSideWouldRefuse) {
   EXPECT_FALSE(edge.child->NeedsAttention()) << "nothing of it was sent";
 }
 
-TEST(ShmLink, AnImpossibleLengthEndsTheLinkWithoutAllocating) {
+TEST(ShmLink, OversizedLengthFailsTheLinkWithoutAllocating) {
   Edge edge;
   const std::uint32_t length = kMaxFrameBytes + 1;
   edge.board->UpRing(1).Write(std::as_bytes(std::span(&length, 1)));
@@ -175,7 +175,7 @@ TEST(ShmLink, AnImpossibleLengthEndsTheLinkWithoutAllocating) {
   EXPECT_EQ(edge.parent->Send(frame, false), edge.parent->status());
 }
 
-TEST(ShmLink, BelievesALengthOnlyAsFarAsItsBytesHaveCome) {
+TEST(ShmLink, IncompleteMaximumSizeFrameIsNotAnError) {
   Edge edge;
   const std::uint32_t length = kMaxFrameBytes;
   edge.board->UpRing(1).Write(std::as_bytes(std::span(&length, 1)));

@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-TEST(TcpLink, FramesArriveInOrderAndWakeWhoSleeps) {
+TEST(TcpLink, FramesArriveInOrderAndWakeTheReceiver) {
   OnTwoHosts([](const RankOfTwo& self) {
     Channel channel = self.Connect(ChannelId::Kind::kControl);
     Doorbell& bell = self.board->flags(0).doorbell;

@@ -15,14 +15,13 @@ using std::chrono::seconds;
 // The first ranks of two hosts, with a heartbeat between them.
 class HeartbeatsOfTwo {
  public:
-  HeartbeatsOfTwo(const RankOfTwo& self, Duration silence, std::barrier<>& connected)
+  HeartbeatsOfTwo(const RankOfTwo& self, Duration timeout, std::barrier<>& connected)
       : board(self.board), network(self.network) {
     auto channel = self.Connect(ChannelId::Kind::kHeartbeat);
-    connected.arrive_and_wait();  // who ends before is nobody's neighbour
+    connected.arrive_and_wait();  // neither rank may exit before both are connected
     std::vector<Heartbeats::Neighbor> neighbors;
-    neighbors.push_back({1 - self.rank, "the other", std::move(channel)});
-    beats =
-        std::make_unique<Heartbeats>(self.rank, silence, std::move(neighbors), board, *network);
+    neighbors.push_back({1 - self.rank, "remote", std::move(channel)});
+    beats = std::make_unique<Heartbeats>(self.rank, timeout, std::move(neighbors), board, *network);
   }
 
   Status AwaitAbort() const {
@@ -34,7 +33,7 @@ class HeartbeatsOfTwo {
   std::unique_ptr<Heartbeats> beats;
 };
 
-TEST(Heartbeats, AnAbortTravelsWithItsCauseAndOrigin) {
+TEST(Heartbeats, AbortPropagatesWithItsCauseAndOrigin) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
     HeartbeatsOfTwo two(self, seconds(60), connected);
@@ -47,20 +46,20 @@ TEST(Heartbeats, AnAbortTravelsWithItsCauseAndOrigin) {
   });
 }
 
-TEST(Heartbeats, AnEndWithoutAGoodbyeIsADeath) {
+TEST(Heartbeats, DisconnectWithoutShutdownIsAFailure) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
     HeartbeatsOfTwo two(self, seconds(60), connected);
     if (self.rank == 1) return;
     const Status status = two.AwaitAbort();
     EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
-    EXPECT_NE(status.message().find("rank 1, which speaks for host the other, is gone"),
+    EXPECT_NE(status.message().find("rank 1, the first rank of host remote, disconnected"),
               std::string::npos)
         << status.message();
   });
 }
 
-TEST(Heartbeats, AGoodbyeIsNone) {
+TEST(Heartbeats, DisconnectAfterShutdownIsNotAFailure) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
     HeartbeatsOfTwo two(self, milliseconds(400), connected);
@@ -71,14 +70,14 @@ TEST(Heartbeats, AGoodbyeIsNone) {
   });
 }
 
-TEST(Heartbeats, SilenceIsADeath) {
+TEST(Heartbeats, SilentNeighborTimesOut) {
   std::barrier<> connected(2);
   OnTwoHosts([&](const RankOfTwo& self) {
-    if (self.rank == 1) {  // connected, but never says anything
+    if (self.rank == 1) {  // connects but never sends
       Channel channel = self.Connect(ChannelId::Kind::kHeartbeat);
       connected.arrive_and_wait();
-      std::byte word[sizeof(HeartbeatMessage)];
-      while (channel.Read(word)) YieldCore();
+      std::byte buffer[sizeof(HeartbeatMessage)];
+      while (channel.Read(buffer)) YieldCore();
       return;
     }
     const HeartbeatsOfTwo two(self, milliseconds(400), connected);

@@ -23,14 +23,14 @@
 #include "hora/membership/local/rendezvous_message.h"
 #include "hora/membership/local/thread_group.h"
 #include "hora/net/socket/io.h"
-#include "membership/meeting_point.h"
+#include "membership/local_endpoint.h"
 #include "support/forked_child.h"
 
 namespace {
 std::atomic<unsigned long> named_tracer{0};
 }  // namespace
 
-// In place of the C library's: only a kernel with Yama would show what it has been told.
+// Replaces the C library's prctl, because only a kernel with Yama would reveal the argument.
 extern "C" int prctl(int option, ...) noexcept {
   std::array<unsigned long, 4> values{};
   va_list given;
@@ -56,7 +56,7 @@ Hello HelloOf(const HostGroupOptions& options) {
   return hello;
 }
 
-// The next thing that rank 0 says; a hang-up gives a refusal without text.
+// Returns rank 0's next message, or a default one (kError, code 0) if the connection closes.
 LocalRendezvousMessage NextMessage(int fd) {
   LocalRendezvousMessage message;
   MessageReader reader;
@@ -105,7 +105,7 @@ TEST(HostGroup, FormsForEverySize) {
   }
 }
 
-TEST(HostGroup, LetsTheOthersReadItsMemory) {
+TEST(HostGroup, AllowsSiblingsToReadItsMemory) {
   ExpectGroup(FormTogether(LocalEndpoint(2)));
   EXPECT_EQ(named_tracer, static_cast<unsigned long>(getppid()))
       << "the launcher, and its children";
@@ -118,81 +118,80 @@ TEST(HostGroup, OneRankNeedsNoSocket) {
   EXPECT_TRUE(group->peers.empty());
 }
 
-TEST(HostGroup, WhoWaitsCanBeCalledAway) {
-  const LocalEndpoint point(2);
-  const CancellationScope interruptible(
-      [] { return Status(StatusCode::kShutDown, "called away"); });
+TEST(HostGroup, WaitCanBeCancelled) {
+  const LocalEndpoint endpoint(2);
+  const CancellationScope cancellation([] { return Status(StatusCode::kShutDown, "cancelled"); });
   for (const int rank : {0, 1}) {
-    ExpectError(FormHostGroup(point.OptionsOf(rank)), StatusCode::kShutDown, "called away");
+    ExpectError(FormHostGroup(endpoint.OptionsOf(rank)), StatusCode::kShutDown, "cancelled");
   }
 }
 
-TEST(HostGroup, RefusesOptionsWithoutSense) {
-  const LocalEndpoint point(2);
-  auto options = point.OptionsOf(0);
+TEST(HostGroup, RejectsInvalidOptions) {
+  const LocalEndpoint endpoint(2);
+  auto options = endpoint.OptionsOf(0);
   options.rank = 2;
   ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument, "rank 2 of 2");
-  options = point.OptionsOf(0);
+  options = endpoint.OptionsOf(0);
   options.listen_fd = -1;
   ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument, "not the listening socket");
-  options = point.OptionsOf(1);
+  options = endpoint.OptionsOf(1);
   options.rendezvous = std::string(200, 'x');
   ExpectError(FormHostGroup(options), StatusCode::kInvalidArgument,
               "200 bytes; allowed are 1 to 107");
 }
 
-TEST(HostGroup, WaitsForRanksThatComeLate) {
-  LocalEndpoint point(3);
-  point.Close();  // nobody is bound to the name when rank 1 begins
-  auto early = std::async([options = point.OptionsOf(1)] { return FormHostGroup(options); });
+TEST(HostGroup, WaitsForLateRanks) {
+  LocalEndpoint endpoint(3);
+  endpoint.Close();  // the name is unbound when rank 1 starts
+  auto early = std::async([options = endpoint.OptionsOf(1)] { return FormHostGroup(options); });
   EXPECT_EQ(early.wait_for(milliseconds(30)), std::future_status::timeout);
-  point.Listen();
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
+  endpoint.Listen();
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
   EXPECT_EQ(root.wait_for(milliseconds(30)), std::future_status::timeout);
-  std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(2)});
+  std::vector<Result<HostGroup>> results = FormTogether({endpoint.OptionsOf(2)});
   results.insert(results.begin(), early.get());
   results.insert(results.begin(), root.get());
   ExpectGroup(results);
 }
 
-TEST(HostGroup, GivesUpSoonWhereRankZeroHasEnded) {
-  LocalEndpoint point(2, seconds(60));
-  point.Close();
+TEST(HostGroup, FailsEarlyIfRankZeroHasExited) {
+  LocalEndpoint endpoint(2, seconds(60));
+  endpoint.Close();
   const TimePoint begun = SteadyClock::Instance().Now();
-  ExpectError(FormHostGroup(point.OptionsOf(1)), StatusCode::kPeerFailed, "rank 0 has ended");
+  ExpectError(FormHostGroup(endpoint.OptionsOf(1)), StatusCode::kPeerFailed, "rank 0 has exited");
   EXPECT_LT(SteadyClock::Instance().Now() - begun, seconds(30));
 }
 
-TEST(HostGroup, NamesTheMissing) {
-  const LocalEndpoint point(5, seconds(1));
-  const UniqueFd unready = point.Connect();
-  ASSERT_TRUE(SendMessage(unready.get(), HelloOf(point.OptionsOf(1))).ok());
-  auto patient = point.OptionsOf(3);
-  patient.timeout = seconds(20);
-  const auto results = FormTogether({point.OptionsOf(0), patient});
+TEST(HostGroup, TimeoutNamesMissingRanks) {
+  const LocalEndpoint endpoint(5, seconds(1));
+  const UniqueFd unready = endpoint.Connect();
+  ASSERT_TRUE(SendMessage(unready.get(), HelloOf(endpoint.OptionsOf(1))).ok());
+  auto long_timeout = endpoint.OptionsOf(3);
+  long_timeout.timeout = seconds(20);
+  const auto results = FormTogether({endpoint.OptionsOf(0), long_timeout});
   for (const auto& result : results) {
     ExpectError(result, StatusCode::kTimeout,
                 "within 1 s: have 0-1, 3; missing 2, 4; joined but not ready 1");
   }
 }
 
-TEST(HostGroup, SaysThatRankZeroDoesNotAnswer) {
-  LocalEndpoint point(2, milliseconds(50));
-  const auto bound_only = FormHostGroup(point.OptionsOf(1));
+TEST(HostGroup, TimesOutIfRankZeroDoesNotAnswer) {
+  LocalEndpoint endpoint(2, milliseconds(50));
+  const auto bound_only = FormHostGroup(endpoint.OptionsOf(1));
   ExpectError(bound_only, StatusCode::kTimeout, "rank 0 did not answer at 'hora-test-");
-  point.Close();
-  const auto unbound = FormHostGroup(point.OptionsOf(1));
+  endpoint.Close();
+  const auto unbound = FormHostGroup(endpoint.OptionsOf(1));
   ExpectError(unbound, StatusCode::kTimeout,
               "within 0.05 s. If it is only late, raise HORA_START_TIMEOUT_SECONDS");
 }
 
-TEST(HostGroup, AnotherSizeFailsEverybodyAtOnce) {
-  const LocalEndpoint point(3);
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
-  const UniqueFd member = point.Connect();
-  ASSERT_TRUE(SendMessage(member.get(), HelloOf(point.OptionsOf(1))).ok());
+TEST(HostGroup, SizeMismatchFailsAllRanksImmediately) {
+  const LocalEndpoint endpoint(3);
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  const UniqueFd member = endpoint.Connect();
+  ASSERT_TRUE(SendMessage(member.get(), HelloOf(endpoint.OptionsOf(1))).ok());
   ASSERT_EQ(NextMessage(member.get()).kind, LocalMessageKind::kWelcome);
-  auto other = point.OptionsOf(2);
+  auto other = endpoint.OptionsOf(2);
   other.size = 4;
   const auto text =
       fmt::format("rank 2 (pid {0}) was started for 4 ranks, rank 0 (pid {0}) for 3", getpid());
@@ -201,7 +200,7 @@ TEST(HostGroup, AnotherSizeFailsEverybodyAtOnce) {
   EXPECT_EQ(NextMessage(member.get()).cause(), Status(StatusCode::kInvalidArgument, text));
 }
 
-TEST(HostGroup, ClaimsThatContradictAreNamed) {
+TEST(HostGroup, InvalidHelloIsReportedToBothEnds) {
   const struct {
     std::int32_t rank;
     std::uint32_t version;
@@ -209,188 +208,188 @@ TEST(HostGroup, ClaimsThatContradictAreNamed) {
   } cases[] = {{-5, kRendezvousVersion, "claims rank -5; allowed are 1 to 2"},
                {3, kRendezvousVersion, "claims rank 3; allowed are 1 to 2"},
                {0, kRendezvousVersion, "rank 0 is claimed by two processes: pid "},
-               {1, 99, "speaks version 99 of the rendezvous, rank 0"}};
+               {1, 99, "uses version 99 of the rendezvous, rank 0"}};
   for (const auto& claim : cases) {
-    const LocalEndpoint point(3);
-    const UniqueFd fd = point.Connect();
-    Hello hello = HelloOf(point.OptionsOf(1));
+    const LocalEndpoint endpoint(3);
+    const UniqueFd fd = endpoint.Connect();
+    Hello hello = HelloOf(endpoint.OptionsOf(1));
     hello.rank = claim.rank;
     hello.version = claim.version;
     ASSERT_TRUE(SendMessage(fd.get(), hello).ok());
-    ExpectError(FormHostGroup(point.OptionsOf(0)), StatusCode::kInvalidArgument, claim.text);
+    ExpectError(FormHostGroup(endpoint.OptionsOf(0)), StatusCode::kInvalidArgument, claim.text);
     const LocalRendezvousMessage message = NextMessage(fd.get());
     EXPECT_NE(message.cause().message().find(claim.text), std::string::npos) << claim.text;
   }
 }
 
-TEST(HostGroup, TwoLivingClaimantsOfOneRankAreRefused) {
-  const LocalEndpoint point(3);
-  const auto results = FormTogether({point.OptionsOf(0), point.OptionsOf(1), point.OptionsOf(1)});
+TEST(HostGroup, DuplicateRankFailsAllRanks) {
+  const LocalEndpoint endpoint(3);
+  const auto results =
+      FormTogether({endpoint.OptionsOf(0), endpoint.OptionsOf(1), endpoint.OptionsOf(1)});
   for (const auto& result : results) {
     ExpectError(result, StatusCode::kInvalidArgument,
                 fmt::format("rank 1 is claimed by two processes: pid {0} and pid {0}", getpid()));
   }
 }
 
-TEST(HostGroup, AClaimantThatHungUpIsReplaced) {
-  const LocalEndpoint point(2);
+TEST(HostGroup, DisconnectedRankIsReplaced) {
+  const LocalEndpoint endpoint(2);
   {
-    const UniqueFd dead_before_it_was_met = point.Connect();
-    ASSERT_TRUE(SendMessage(dead_before_it_was_met.get(), HelloOf(point.OptionsOf(1))).ok());
+    const UniqueFd closed_before_accept = endpoint.Connect();
+    ASSERT_TRUE(SendMessage(closed_before_accept.get(), HelloOf(endpoint.OptionsOf(1))).ok());
   }
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
   {
-    const UniqueFd dies_when_ready = point.Connect();
-    ASSERT_TRUE(SendMessage(dies_when_ready.get(), HelloOf(point.OptionsOf(1))).ok());
+    const UniqueFd dies_when_ready = endpoint.Connect();
+    ASSERT_TRUE(SendMessage(dies_when_ready.get(), HelloOf(endpoint.OptionsOf(1))).ok());
     ASSERT_EQ(NextMessage(dies_when_ready.get()).kind, LocalMessageKind::kWelcome);
   }
-  std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(1)});
+  std::vector<Result<HostGroup>> results = FormTogether({endpoint.OptionsOf(1)});
   results.insert(results.begin(), root.get());
   ExpectGroup(results);
 }
 
-TEST(HostGroup, StrangersNeitherJoinNorDelay) {
-  const LocalEndpoint point(2);
-  const UniqueFd silent = point.Connect();
-  const UniqueFd web = point.Connect();
+TEST(HostGroup, UnauthenticatedConnectionsNeitherJoinNorDelay) {
+  const LocalEndpoint endpoint(2);
+  const UniqueFd silent = endpoint.Connect();
+  const UniqueFd web = endpoint.Connect();
   const std::string request =
       "GET / HTTP/1.1\r\nHost: localhost\r\nAccept: */*\r\nConnection: close\r\n\r\n";
   ASSERT_GT(send(web.get(), request.data(), request.size(), 0), 0);
-  const UniqueFd wrong_key = point.Connect();
-  Hello hello = HelloOf(point.OptionsOf(1));
+  const UniqueFd wrong_key = endpoint.Connect();
+  Hello hello = HelloOf(endpoint.OptionsOf(1));
   hello.key[31] ^= std::byte{1};
   ASSERT_TRUE(SendMessage(wrong_key.get(), hello).ok());
   const auto start = SteadyClock::Instance().Now();
-  ExpectGroup(FormTogether(point));
+  ExpectGroup(FormTogether(endpoint));
   EXPECT_LT(SteadyClock::Instance().Now() - start, seconds(2))
-      << "nobody waited for the silent one";
-  for (const UniqueFd* stranger : {&silent, &web, &wrong_key}) {
-    EXPECT_EQ(NextMessage(stranger->get()).error.code, 0u) << "they were told nothing";
+      << "the silent connection delayed the group";
+  for (const UniqueFd* connection : {&silent, &web, &wrong_key}) {
+    EXPECT_EQ(NextMessage(connection->get()).error.code, 0u) << "rank 0 replied";
   }
 }
 
-TEST(HostGroup, AnotherJobsKeyIsAnErrorForWhoeverShowsIt) {
-  const LocalEndpoint point(2);
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
-  auto other_job = point.OptionsOf(1);
+TEST(HostGroup, WrongKeyFailsOnlyItsSender) {
+  const LocalEndpoint endpoint(2);
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  auto other_job = endpoint.OptionsOf(1);
   other_job.key = JobKey(KeyBytes{std::byte{1}});
   ExpectError(FormHostGroup(other_job), StatusCode::kPeerFailed, "keys of different jobs");
-  std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(1)});
+  std::vector<Result<HostGroup>> results = FormTogether({endpoint.OptionsOf(1)});
   results.insert(results.begin(), root.get());
   ExpectGroup(results);
 }
 
-TEST(HostGroup, AMessengerEndsTheWait) {
-  const LocalEndpoint point(2);
-  auto waiting = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
-  const HostGroupOptions known = point.OptionsOf(1);
-  const Status problem(StatusCode::kInvalidArgument, "SLURM_PROCID='x' is no number");
+TEST(HostGroup, PublishedErrorEndsTheWait) {
+  const LocalEndpoint endpoint(2);
+  auto waiting = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  const HostGroupOptions known = endpoint.OptionsOf(1);
+  const Status error(StatusCode::kInvalidArgument, "SLURM_PROCID='x' is not a number");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
-  const Status told = PublishErrorToHostGroup(known.rendezvous, known.key, problem, deadline);
-  EXPECT_TRUE(told.ok()) << told.ToString();
-  ExpectError(waiting.get(), StatusCode::kInvalidArgument, "SLURM_PROCID='x' is no number");
+  const Status published = PublishErrorToHostGroup(known.rendezvous, known.key, error, deadline);
+  EXPECT_TRUE(published.ok()) << published.ToString();
+  ExpectError(waiting.get(), StatusCode::kInvalidArgument, "SLURM_PROCID='x' is not a number");
 }
 
-TEST(HostGroup, AMessengerWithoutTheKeyIsNotHeard) {
-  const LocalEndpoint point(2);
-  const HostGroupOptions known = point.OptionsOf(0);
-  const Status problem(StatusCode::kInvalidArgument, "nothing");
+TEST(HostGroup, PublishedErrorWithoutTheKeyIsIgnored) {
+  const LocalEndpoint endpoint(2);
+  const HostGroupOptions known = endpoint.OptionsOf(0);
+  const Status error(StatusCode::kInvalidArgument, "nothing");
   const TimePoint deadline = SteadyClock::Instance().Now() + seconds(20);
-  EXPECT_TRUE(PublishErrorToHostGroup(known.rendezvous, JobKey(), problem, deadline).ok());
-  ExpectGroup(FormTogether(point));
+  EXPECT_TRUE(PublishErrorToHostGroup(known.rendezvous, JobKey(), error, deadline).ok());
+  ExpectGroup(FormTogether(endpoint));
 }
 
-// Abstract sockets have no file permissions: whoever knows the name can connect, or bind it first.
-TEST(HostGroup, OtherUsersAreTurnedAway) {
-  if (geteuid() != 0) GTEST_SKIP() << "only root can play another user";
+// Abstract sockets have no file permissions: any process can connect to the name or bind it first.
+TEST(HostGroup, OtherUsersAreRejected) {
+  if (geteuid() != 0) GTEST_SKIP() << "only root can switch to another user";
   constexpr uid_t kNobody = 65534;
-  LocalEndpoint point(2);
+  LocalEndpoint endpoint(2);
   const Signal in_queue;
   ForkedChild intruder([&] {
     if (setuid(kNobody) != 0) return 1;
-    const UniqueFd fd = point.Connect();
-    const bool sent = SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok();
+    const UniqueFd fd = endpoint.Connect();
+    const bool sent = SendMessage(fd.get(), HelloOf(endpoint.OptionsOf(1))).ok();
     in_queue.Give();
     return sent && NextMessage(fd.get()).error.code == 0 ? 0 : 2;
   });
   in_queue.Take();
-  ExpectGroup(FormTogether(point));
+  ExpectGroup(FormTogether(endpoint));
   EXPECT_EQ(intruder.Join(), 0) << "although it knew the key";
 
-  point.Close();
+  endpoint.Close();
   const Signal listens;
   const Signal done;
   ForkedChild squatter([&] {
     if (setuid(kNobody) != 0) return 1;
-    point.Listen();
+    endpoint.Listen();
     listens.Give();
     done.Take();
     return 0;
   });
   listens.Take();
-  ExpectError(FormHostGroup(point.OptionsOf(1)), StatusCode::kPeerFailed, "another user");
+  ExpectError(FormHostGroup(endpoint.OptionsOf(1)), StatusCode::kPeerFailed, "another user");
   done.Give();
   EXPECT_EQ(squatter.Join(), 0);
 }
 
-// One byte at a time would keep a connection alive for ever; more of them than there is room for
-// would keep the ranks out.
-TEST(HostGroup, SlowStrangersLoseTheirPlace) {
-  const LocalEndpoint point(2);
+// Without a hello timeout, enough connections that trickle bytes would lock the ranks out.
+TEST(HostGroup, SlowUnauthenticatedConnectionsAreDropped) {
+  const LocalEndpoint endpoint(2);
   std::vector<UniqueFd> slow;
   for (int i = 0; i < 18; ++i) {
-    slow.push_back(point.Connect());
+    slow.push_back(endpoint.Connect());
     ASSERT_EQ(send(slow.back().get(), "o", 1, 0), 1);
   }
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
-  std::vector<Result<HostGroup>> results = FormTogether({point.OptionsOf(1)});
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  std::vector<Result<HostGroup>> results = FormTogether({endpoint.OptionsOf(1)});
   results.insert(results.begin(), root.get());
   ExpectGroup(results);
 }
 
-TEST(HostGroup, AMemberThatCannotAttachFailsEverybodyAtOnce) {
-  const LocalEndpoint point(2);
-  auto root = std::async([options = point.OptionsOf(0)] { return FormHostGroup(options); });
-  const UniqueFd fd = point.Connect();
-  ASSERT_TRUE(SendMessage(fd.get(), HelloOf(point.OptionsOf(1))).ok());
+TEST(HostGroup, AttachFailureFailsAllRanksImmediately) {
+  const LocalEndpoint endpoint(2);
+  auto root = std::async([options = endpoint.OptionsOf(0)] { return FormHostGroup(options); });
+  const UniqueFd fd = endpoint.Connect();
+  ASSERT_TRUE(SendMessage(fd.get(), HelloOf(endpoint.OptionsOf(1))).ok());
   ASSERT_EQ(NextMessage(fd.get()).kind, LocalMessageKind::kWelcome);
   ASSERT_TRUE(SendMessage(fd.get(), LocalRendezvousMessage::FromError(
-                                        Status(StatusCode::kResource, "no room")))
+                                        Status(StatusCode::kResource, "out of memory")))
                   .ok());
   ExpectError(root.get(), StatusCode::kResource,
-              fmt::format("rank 1 (pid {}) cannot join: no room", getpid()));
+              fmt::format("rank 1 (pid {}) cannot join: out of memory", getpid()));
 }
 
 TEST(HostGroup, RetriesAfterAFailure) {
-  const LocalEndpoint point(3, milliseconds(100));
-  const auto failed = FormTogether({point.OptionsOf(0), point.OptionsOf(1)});
+  const LocalEndpoint endpoint(3, milliseconds(100));
+  const auto failed = FormTogether({endpoint.OptionsOf(0), endpoint.OptionsOf(1)});
   EXPECT_FALSE(failed[0]);
   EXPECT_FALSE(failed[1]);
   std::vector<HostGroupOptions> options;
   for (int rank = 0; rank < 3; ++rank) {
-    options.push_back(point.OptionsOf(rank));
+    options.push_back(endpoint.OptionsOf(rank));
     options.back().timeout = seconds(20);
   }
   ExpectGroup(FormTogether(options));
 }
 
-TEST(HostGroup, AnotherNumberOfRanksMayMeetThereNext) {
-  const LocalEndpoint point(3);
-  ExpectGroup(FormTogether(point));
-  std::vector<HostGroupOptions> options{point.OptionsOf(0), point.OptionsOf(1)};
+TEST(HostGroup, EndpointCanBeReusedWithAnotherSize) {
+  const LocalEndpoint endpoint(3);
+  ExpectGroup(FormTogether(endpoint));
+  std::vector<HostGroupOptions> options{endpoint.OptionsOf(0), endpoint.OptionsOf(1)};
   for (HostGroupOptions& each : options) each.size = 2;
   ExpectGroup(FormTogether(options));
 }
 
-TEST(HostGroup, AHundredGenerationsLeaveNothingBehind) {
-  const LocalEndpoint point(3);
+TEST(HostGroup, RepeatedGroupsLeakNoDescriptors) {
+  const LocalEndpoint endpoint(3);
   const auto open = [] {
     return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
   };
   const auto before = open();
   std::uint64_t last = 0;
   for (int i = 0; i < 100; ++i) {
-    const auto results = FormTogether(point);
+    const auto results = FormTogether(endpoint);
     ExpectGroup(results);
     ASSERT_GT(results[0]->board->generation(), last);
     last = results[0]->board->generation();
@@ -398,19 +397,22 @@ TEST(HostGroup, AHundredGenerationsLeaveNothingBehind) {
   EXPECT_EQ(open(), before);
 }
 
-TEST(HostGroup, NoDescriptorLeftIsAnError) {
-  const LocalEndpoint point(2);
+TEST(HostGroup, OutOfDescriptorsIsAnError) {
+  const LocalEndpoint endpoint(2);
   ForkedChild crowded([&] {
-    const UniqueFd waiting = point.Connect();
-    // UBSan opens a pipe when it first meets a class with virtual functions, which later it cannot.
-    if (!FormHostGroup({.rank = 0, .size = 1, .tunables = point.OptionsOf(0).tunables})) return 4;
-    [[maybe_unused]] const TimePoint met = SteadyClock::Instance().Now();
+    const UniqueFd waiting = endpoint.Connect();
+    // UBSan opens a pipe at the first virtual call on a class, so make those calls before the
+    // limit.
+    if (!FormHostGroup({.rank = 0, .size = 1, .tunables = endpoint.OptionsOf(0).tunables}))
+      return 4;
+    [[maybe_unused]] const TimePoint warm_up = SteadyClock::Instance().Now();
     const rlimit limit{.rlim_cur = 64, .rlim_max = 64};
     if (setrlimit(RLIMIT_NOFILE, &limit) != 0) return 1;
     int lowest = dup(0);
-    close(lowest);  // the board's; the accepted connection has none
-    for (int fd = lowest + 1; fd < 64; ++fd) dup2(0, fd == point.OptionsOf(0).listen_fd ? 0 : fd);
-    const auto group = FormHostGroup(point.OptionsOf(0));
+    close(lowest);  // the board takes this one, which leaves none for accept
+    for (int fd = lowest + 1; fd < 64; ++fd)
+      dup2(0, fd == endpoint.OptionsOf(0).listen_fd ? 0 : fd);
+    const auto group = FormHostGroup(endpoint.OptionsOf(0));
     if (group || group.error().code() != StatusCode::kResource) return 2;
     return group.error().message().find("ulimit -n") != std::string::npos ? 0 : 3;
   });

@@ -32,7 +32,7 @@ void Close(const JobGroup& group) {
   for (const PeerSocket& peer : group.host.peers) close(peer.fd);
 }
 
-// Forms a group and hands it to `body`, on every rank's thread.
+// Forms a group and calls `body` with it on each rank's thread.
 void FormAll(const HostLayout& layout, const std::function<void(int, JobGroup&)>& body) {
   const StoreJob job;
   OnThreads(layout.size(), [&](int rank) {
@@ -43,15 +43,15 @@ void FormAll(const HostLayout& layout, const std::function<void(int, JobGroup&)>
   });
 }
 
-TEST(JobGroup, EveryRoundOfAJobFormsAGroupOfItsOwnSize) {
+TEST(JobGroup, EachAttemptFormsAGroupOfItsOwnSize) {
   const StoreJob job;
   std::vector<std::uint64_t> generations;
   for (const auto& layout : {HostLayout({2, 1}), HostLayout({1, 1}), HostLayout({4})}) {
-    const int round = static_cast<int>(generations.size());
+    const int attempt = static_cast<int>(generations.size());
     generations.push_back(0);
     OnThreads(layout.size(), [&](int rank) {
       JobGroupOptions options = OptionsOf(job, rank, layout);
-      options.credentials = CredentialsOf(round);
+      options.credentials = CredentialsOf(attempt);
       const auto group = FormJobGroup(options);
       ASSERT_TRUE(group) << group.error().ToString();
       EXPECT_EQ(group->layout, layout);
@@ -62,7 +62,7 @@ TEST(JobGroup, EveryRoundOfAJobFormsAGroupOfItsOwnSize) {
   EXPECT_TRUE(std::ranges::is_sorted(generations, std::less_equal<>()));
 }
 
-TEST(JobGroup, ARankWithoutItsInterfaceEndsTheWaitOfAll) {
+TEST(JobGroup, MissingInterfaceFailsAllRanks) {
   const StoreJob job;
   const HostLayout layout({1, 1});
   OnThreads(2, [&](int rank) {
@@ -75,8 +75,8 @@ TEST(JobGroup, ARankWithoutItsInterfaceEndsTheWaitOfAll) {
     EXPECT_LT(SteadyClock::Instance().Now(), soon);
     EXPECT_NE(group.error().message().find("no-such"), std::string::npos)
         << group.error().message();
-    const bool is_told = group.error().message().starts_with("rank 1 on ");
-    EXPECT_EQ(is_told, rank == 0) << group.error().message();
+    const bool names_rank_one = group.error().message().starts_with("rank 1 on ");
+    EXPECT_EQ(names_rank_one, rank == 0) << group.error().message();
   });
 }
 
@@ -99,9 +99,9 @@ TEST(JobGroup, RanksOfAHostShareABoardAndAllKnowTheLayout) {
   EXPECT_EQ(generations, std::vector<std::uint64_t>(6, generations.front()));
 }
 
-// What every rank is told when one of them differs.
-void ExpectRefusal(const std::function<void(int, JobGroupOptions&)>& change,
-                   const std::string& text, StatusCode code = StatusCode::kMismatch) {
+// Applies `change` to each rank's options and expects the same error on all ranks.
+void ExpectErrorOnAllRanks(const std::function<void(int, JobGroupOptions&)>& change,
+                           const std::string& text, StatusCode code = StatusCode::kMismatch) {
   const StoreJob job;
   const HostLayout layout({2, 2});
   OnThreads(layout.size(), [&](int rank) {
@@ -114,37 +114,36 @@ void ExpectRefusal(const std::function<void(int, JobGroupOptions&)>& change,
   });
 }
 
-TEST(JobGroup, RanksThatAreNotNumberedHostByHostAreTold) {
-  ExpectRefusal([](int rank, JobGroupOptions& options) { options.local_rank = rank / 2; },
-                "numbered host by host");
+TEST(JobGroup, RanksMustBeNumberedHostByHost) {
+  ExpectErrorOnAllRanks([](int rank, JobGroupOptions& options) { options.local_rank = rank / 2; },
+                        "numbered host by host");
 }
 
-TEST(JobGroup, BackendsThatDifferAreTold) {
-  ExpectRefusal(
+TEST(JobGroup, BackendMismatchFailsAllRanks) {
+  ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) { options.backend = rank == 3 ? "gloo" : "tcp"; },
       "rank 3");
 }
 
-TEST(JobGroup, ProtectionsThatDifferAreTold) {
-  ExpectRefusal(
+TEST(JobGroup, SecurityModeMismatchFailsAllRanks) {
+  ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) {
         if (rank == 3) options.data = SecurityMode::kTls;
       },
       "HORA_DATA_PLANE=tls, rank 0");
 }
 
-TEST(JobGroup, AProtectionThatALibraryCannotKeepIsRefusedByAll) {
-  ExpectRefusal(
+TEST(JobGroup, SecurityModeUnsupportedByTheBackendFailsAllRanks) {
+  ExpectErrorOnAllRanks(
       [](int rank, JobGroupOptions& options) {
         options.backend = "flat-mpi";
         options.data = rank == 3 ? std::optional(SecurityMode::kTls) : std::nullopt;
       },
-      "cannot be kept by mpi, which neither encrypts nor authenticates",
+      "is not supported by mpi, which neither encrypts nor authenticates",
       StatusCode::kInvalidArgument);
 }
 
-// Nobody asked for it, or nothing leaves the host.
-TEST(JobGroup, LibrariesNeedNoProtectionThatNobodyMisses) {
+TEST(JobGroup, MpiIsAcceptedWithoutASecurityModeOrOnOneHost) {
   for (const auto& layout : {HostLayout({2, 1}), HostLayout({3})}) {
     const StoreJob job;
     OnThreads(layout.size(), [&](int rank) {
@@ -158,7 +157,7 @@ TEST(JobGroup, LibrariesNeedNoProtectionThatNobodyMisses) {
   }
 }
 
-TEST(JobGroup, WhoIsMissingIsNamed) {
+TEST(JobGroup, TimeoutNamesMissingRanks) {
   const StoreJob job;
   const HostLayout layout({2, 1});
   OnThreads(2, [&](int rank) {

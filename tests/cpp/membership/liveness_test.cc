@@ -12,7 +12,7 @@
 #include "gtest/gtest.h"
 
 #include "hora/base/format.h"
-#include "membership/meeting_point.h"
+#include "membership/local_endpoint.h"
 #include "support/deadline.h"
 #include "support/forked_child.h"
 
@@ -23,19 +23,18 @@ using std::chrono::seconds;
 
 constexpr WaitPolicy kSleepAtOnce{.spins = 0, .yield_for = Duration::zero()};
 
-// Blocks until somebody aborts the board; kTimeout when nobody does.
+// Blocks until the board is aborted, or returns kTimeout.
 Status AwaitAbort(const Board& board, int self, Duration timeout = seconds(20)) {
   return board.Await(self, kSleepAtOnce, In(timeout), [] { return false; });
 }
 
-// A rank in a process of its own: forms the group, watches, says that it is there, then does
-// `then`.
+// The body of a rank's process: forms the group, starts Liveness, signals `ready` and runs `then`.
 template <class Then>
-int RunRank(const LocalEndpoint& point, int rank, const Signal& there, Then&& then) {
-  Result<HostGroup> group = FormHostGroup(point.OptionsOf(rank));
+int RunRank(const LocalEndpoint& endpoint, int rank, const Signal& ready, Then&& then) {
+  Result<HostGroup> group = FormHostGroup(endpoint.OptionsOf(rank));
   if (!group) return 100;
   Liveness liveness(rank, std::move(group->peers), group->board);
-  there.Give();
+  ready.Give();
   return then(*group->board, liveness);
 }
 
@@ -50,29 +49,29 @@ int Sleeps(const Board& board, Liveness&) { return AwaitAbort(board, 1, seconds(
 
 class LivenessTest : public ::testing::Test {
  protected:
-  LocalEndpoint point_{3};
-  Signal there_;
+  LocalEndpoint endpoint_{3};
+  Signal ready_;
 };
 
-TEST_F(LivenessTest, ADeathReachesEverybodyWithinASecond) {
-  ForkedChild victim([&] { return RunRank(point_, 1, there_, Sleeps); });
+TEST_F(LivenessTest, DeathIsDetectedByAllRanksWithinASecond) {
+  ForkedChild victim([&] { return RunRank(endpoint_, 1, ready_, Sleeps); });
   ForkedChild witness([&] {
-    return RunRank(point_, 2, there_,
+    return RunRank(endpoint_, 2, ready_,
                    [](const Board& board, Liveness&) { return SeesDeathOf(board, 2, 1); });
   });
-  Result<HostGroup> group = FormHostGroup(point_.OptionsOf(0));
+  Result<HostGroup> group = FormHostGroup(endpoint_.OptionsOf(0));
   ASSERT_TRUE(group) << group.error().ToString();
   Liveness liveness(0, group->peers, group->board);
-  there_.Take();
-  there_.Take();
+  ready_.Take();
+  ready_.Take();
   const TimePoint killed = SteadyClock::Instance().Now();
   victim.Kill();
   const Status status = AwaitAbort(*group->board, 0);
   const Duration latency = SteadyClock::Instance().Now() - killed;
   EXPECT_EQ(status.code(), StatusCode::kPeerFailed);
   EXPECT_EQ(group->board->abort_origin(), 1);
-  EXPECT_TRUE(status.message().starts_with(
-      fmt::format("rank 1 (pid {}) died: its connection ended without a goodbye", victim.pid())))
+  EXPECT_TRUE(status.message().starts_with(fmt::format(
+      "rank 1 (pid {}) died: its connection closed without a shutdown message", victim.pid())))
       << status.message();
   EXPECT_EQ(witness.Join(), 0);
   EXPECT_EQ(victim.Join(), -SIGKILL);
@@ -81,32 +80,32 @@ TEST_F(LivenessTest, ADeathReachesEverybodyWithinASecond) {
 }
 
 TEST_F(LivenessTest, TheDeathOfRankZeroIsSeenByAllOthers) {
-  ForkedChild root([&] { return RunRank(point_, 0, there_, Sleeps); });
+  ForkedChild root([&] { return RunRank(endpoint_, 0, ready_, Sleeps); });
   const auto sees_it = [](const Board& board, Liveness& liveness) {
-    liveness.SendShutdown();  // to a dead peer: must not end this process by a signal
+    liveness.SendShutdown();  // the peer is dead, which must not raise SIGPIPE
     return SeesDeathOf(board, 1, 0);
   };
-  ForkedChild first([&] { return RunRank(point_, 1, there_, sees_it); });
-  ForkedChild second([&] { return RunRank(point_, 2, there_, sees_it); });
-  for (int i = 0; i < 3; ++i) there_.Take();
+  ForkedChild first([&] { return RunRank(endpoint_, 1, ready_, sees_it); });
+  ForkedChild second([&] { return RunRank(endpoint_, 2, ready_, sees_it); });
+  for (int i = 0; i < 3; ++i) ready_.Take();
   root.Kill();
   EXPECT_EQ(first.Join(), 0);
   EXPECT_EQ(second.Join(), 0);
 }
 
-TEST_F(LivenessTest, AGoodbyeIsNoDeath) {
+TEST_F(LivenessTest, ShutdownIsNotADeath) {
   const auto leaves = [](const Board&, Liveness& liveness) {
     liveness.SendShutdown();
     return 0;
   };
-  ForkedChild first([&] { return RunRank(point_, 1, there_, leaves); });
-  ForkedChild second([&] { return RunRank(point_, 2, there_, leaves); });
-  Result<HostGroup> group = FormHostGroup(point_.OptionsOf(0));
+  ForkedChild first([&] { return RunRank(endpoint_, 1, ready_, leaves); });
+  ForkedChild second([&] { return RunRank(endpoint_, 2, ready_, leaves); });
+  Result<HostGroup> group = FormHostGroup(endpoint_.OptionsOf(0));
   ASSERT_TRUE(group) << group.error().ToString();
   EXPECT_EQ(first.Join(), 0);
   EXPECT_EQ(second.Join(), 0);
   {
-    // Goodbye and end-of-file lie ready: the watch meets them before it can stop.
+    // The shutdown message and end of file are already queued when the thread starts.
     Liveness liveness(0, group->peers, group->board);
     EXPECT_EQ(AwaitAbort(*group->board, 0, std::chrono::milliseconds(50)).code(),
               StatusCode::kTimeout);
@@ -114,24 +113,25 @@ TEST_F(LivenessTest, AGoodbyeIsNoDeath) {
   EXPECT_FALSE(group->board->aborted());
 }
 
-// Two ends of one connection, as rank 0 and rank 1 have them.
+// A board and the socket pair that connects rank 0 and rank 1.
 struct Pair {
   Pair() { EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0, ends), 0); }
   std::shared_ptr<Board> board = *Board::Create({.size = 2, .window_bytes = 4096});
   int ends[2] = {-1, -1};
 };
 
-TEST(Liveness, OtherBytesAreNamed) {
+TEST(Liveness, UnexpectedByteAbortsTheBoard) {
   Pair pair;
   Liveness liveness(0, {{.rank = 1, .pid = 4242, .fd = pair.ends[0]}}, pair.board);
   ASSERT_EQ(write(pair.ends[1], "\x7f", 1), 1);
   const Status status = AwaitAbort(*pair.board, 0);
-  EXPECT_EQ(status, Status(StatusCode::kInternal,
-                           "rank 1 (pid 4242) sent byte 0x7f where only a goodbye is allowed"));
+  EXPECT_EQ(status,
+            Status(StatusCode::kInternal,
+                   "rank 1 (pid 4242) sent byte 0x7f where only a shutdown message is allowed"));
   close(pair.ends[1]);
 }
 
-TEST(Liveness, TheFirstCauseStays) {
+TEST(Liveness, FirstAbortCauseIsKept) {
   Pair pair;
   const Status first(StatusCode::kStalled, "op 'w' never came");
   pair.board->Abort(1, first);
@@ -142,24 +142,24 @@ TEST(Liveness, TheFirstCauseStays) {
   EXPECT_EQ(pair.board->abort_status(), first);
 }
 
-TEST(Liveness, EndsWithoutItsPeersLeaveAndWithoutPeers) {
+TEST(Liveness, DestructorReturnsPromptlyWithOrWithoutPeers) {
   Pair pair;
   const TimePoint start = SteadyClock::Instance().Now();
   { Liveness liveness(0, {{.rank = 1, .pid = 4242, .fd = pair.ends[0]}}, pair.board); }
-  { Liveness nobody(0, {}, pair.board); }
+  { Liveness without_peers(0, {}, pair.board); }
   EXPECT_LT(SteadyClock::Instance().Now() - start, std::chrono::milliseconds(900))
-      << "it was woken";
-  char said = 0;
-  EXPECT_EQ(recv(pair.ends[1], &said, 1, 0), 0) << "its end is closed";
+      << "the destructor did not wake the thread";
+  char byte = 0;
+  EXPECT_EQ(recv(pair.ends[1], &byte, 1, 0), 0) << "its end is closed";
   EXPECT_FALSE(pair.board->aborted());
   close(pair.ends[1]);
 }
 
-// Like a data loader's worker: it outlives the rank that forked it, and has its descriptors.
-TEST_F(LivenessTest, ADeathIsSeenAlthoughAForkedChildLivesOn) {
+// The child resembles a data loader worker: it inherits the rank's descriptors and survives it.
+TEST_F(LivenessTest, DeathIsDetectedAlthoughAForkedChildSurvives) {
   const Signal end;
   ForkedChild victim([&] {
-    return RunRank(point_, 1, there_, [&](const Board& board, Liveness& liveness) {
+    return RunRank(endpoint_, 1, ready_, [&](const Board& board, Liveness& liveness) {
       const Signal closed;
       const pid_t worker = fork();
       if (worker == 0) {
@@ -170,18 +170,18 @@ TEST_F(LivenessTest, ADeathIsSeenAlthoughAForkedChildLivesOn) {
         _exit(0);
       }
       closed.Take();
-      there_.Give();
+      ready_.Give();
       return Sleeps(board, liveness);
     });
   });
   ForkedChild witness([&] {
-    return RunRank(point_, 2, there_,
+    return RunRank(endpoint_, 2, ready_,
                    [](const Board& board, Liveness&) { return SeesDeathOf(board, 2, 1); });
   });
-  Result<HostGroup> group = FormHostGroup(point_.OptionsOf(0));
+  Result<HostGroup> group = FormHostGroup(endpoint_.OptionsOf(0));
   ASSERT_TRUE(group) << group.error().ToString();
   Liveness liveness(0, group->peers, group->board);
-  for (int i = 0; i < 3; ++i) there_.Take();
+  for (int i = 0; i < 3; ++i) ready_.Take();
   victim.Kill();
   EXPECT_EQ(SeesDeathOf(*group->board, 0, 1), 0);
   EXPECT_EQ(witness.Join(), 0);

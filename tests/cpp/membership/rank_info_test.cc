@@ -26,13 +26,13 @@ RankInfo Sample() {
                        .join_divides_by_size = 1}};
 }
 
-TEST(RankInfo, ComesBackAsItWent) {
+TEST(RankInfo, RoundTrips) {
   const auto info = DecodeRankInfo(Encode(Sample()));
   ASSERT_TRUE(info) << info.error().ToString();
   EXPECT_EQ(*info, Sample());
 }
 
-TEST(RankInfo, EveryCutAndEveryFlippedBitIsACardOrAnError) {
+TEST(RankInfo, DecodeSurvivesTruncationAndBitFlips) {
   const std::string whole = Encode(Sample());
   for (std::size_t size = 0; size < whole.size(); ++size) {
     (void)DecodeRankInfo(std::string(whole, 0, size));
@@ -46,14 +46,14 @@ TEST(RankInfo, EveryCutAndEveryFlippedBitIsACardOrAnError) {
   EXPECT_FALSE(DecodeRankInfo(""));
 }
 
-TEST(RankInfo, IsReadWhereverItLies) {
+TEST(RankInfo, DecodesUnalignedInput) {
   const std::string shifted = "x" + Encode(Sample());
   const auto info = DecodeRankInfo(std::string_view(shifted).substr(1));
   ASSERT_TRUE(info) << info.error().ToString();
   EXPECT_EQ(*info, Sample());
 }
 
-TEST(RankInfo, APlaceOutsideItsHostIsRefused) {
+TEST(RankInfo, RejectsLocalRankOutOfRange) {
   for (const int local_rank : {-1, 4, std::numeric_limits<int>::max()}) {
     RankInfo info = Sample();
     info.local_rank = local_rank;

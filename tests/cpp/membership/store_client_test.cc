@@ -1,4 +1,4 @@
-// What a rank makes of what a store says, or does not.
+// Tests the store client against late, silent and absent servers.
 #include <gtest/gtest.h>
 #include <netinet/in.h>
 #include <poll.h>
@@ -23,7 +23,7 @@ namespace {
 using std::chrono::milliseconds;
 using std::chrono::seconds;
 
-// Serves one member, with a store that does what the test says.
+// Accepts one client and passes its stream to `serve`.
 std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStream&)>& serve) {
   return std::jthread([&listener, serve] {
     ASSERT_TRUE(AwaitSocket(listener.fd(), POLLIN, In(seconds(20))));
@@ -41,41 +41,42 @@ std::jthread ServeOne(TcpListener& listener, const std::function<void(StoreStrea
   });
 }
 
-GetRequest HearGet(StoreStream& stream) {
+GetRequest ReceiveGet(StoreStream& stream) {
   for (;;) {
-    auto heard = stream.Receive();
-    EXPECT_TRUE(heard) << heard.error().ToString();
-    if (!heard) return {};
-    if (heard->has_value()) return std::get<GetRequest>(**heard);
+    auto message = stream.Receive();
+    EXPECT_TRUE(message) << message.error().ToString();
+    if (!message) return {};
+    if (message->has_value()) return std::get<GetRequest>(**message);
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   }
 }
 
-// The store waits for as long as it is asked to, and its answer is under way for a while.
-TEST(StoreClient, ALateRefusalIsStillHeard) {
+// The store waits for the full timeout of the request, and its reply takes a while to arrive.
+TEST(StoreClient, ErrorReplyShortlyAfterTheDeadlineIsReceived) {
   auto listener = TcpListener::Open(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
-    const GetRequest asked = HearGet(stream);
-    const TimePoint late = In(milliseconds(asked.timeout_ms + 100));
-    EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "it has not waited for the answer";
-    const auto answer = MakeStoreFrame(ErrorReply{Status(StatusCode::kTimeout, "nobody set it")});
-    EXPECT_TRUE(stream.Send(*answer).ok());
+    const GetRequest request = ReceiveGet(stream);
+    const TimePoint late = In(milliseconds(request.timeout_ms + 100));
+    EXPECT_FALSE(AwaitSocket(stream.fd(), POLLIN, late)) << "the client did not wait for the reply";
+    const auto reply =
+        MakeStoreFrame(ErrorReply{Status(StatusCode::kTimeout, "the key was not set")});
+    EXPECT_TRUE(stream.Send(*reply).ok());
   });
   const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
                                     In(seconds(20)));
   ASSERT_TRUE(store) << store.error().ToString();
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
-  EXPECT_EQ(value.error().message(), "nobody set it");
+  EXPECT_EQ(value.error().message(), "the key was not set");
 }
 
-// The thread that serves ends when this rank has given up.
-TEST(StoreClient, ASilentStoreIsGivenUp) {
+// The server thread exits when the client closes the connection.
+TEST(StoreClient, SilentStoreTimesOut) {
   auto listener = TcpListener::Open(Loopback());
   ASSERT_TRUE(listener) << listener.error().ToString();
   const std::jthread server = ServeOne(*listener, [](StoreStream& stream) {
-    HearGet(stream);
+    ReceiveGet(stream);
     EXPECT_TRUE(AwaitSocket(stream.fd(), POLLIN, In(seconds(20))));
   });
   const auto store = ConnectToStore(listener->address(), 0, SampleCredentials(), SecurityMode::kMac,
@@ -84,18 +85,18 @@ TEST(StoreClient, ASilentStoreIsGivenUp) {
   const auto value = (*store)->Get("key", In(milliseconds(50)));
   ASSERT_FALSE(value);
   EXPECT_EQ(value.error().code(), StatusCode::kTimeout);
-  EXPECT_NE(value.error().message().find("no answer in time"), std::string::npos);
+  EXPECT_NE(value.error().message().find("timed out waiting for a reply"), std::string::npos);
 }
 
-// Waiting is right, as launchers are started by hand; silence is not.
-TEST(StoreClient, SaysOnceThatItWaitsForAStoreThatIsNotThere) {
+// Launchers may be started by hand, so the client keeps waiting, but not silently.
+TEST(StoreClient, WarnsOnceWhileWaitingForTheStore) {
   const UniqueFd holder(socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
   sockaddr_in name{};
   socklen_t bytes = sizeof(name);
   name.sin_family = AF_INET;
   name.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
   auto* const any_port = reinterpret_cast<sockaddr*>(&name);
-  ASSERT_EQ(bind(holder.get(), any_port, bytes), 0);  // so nobody else takes the port
+  ASSERT_EQ(bind(holder.get(), any_port, bytes), 0);  // reserves the port without listening
   ASSERT_EQ(getsockname(holder.get(), any_port, &bytes), 0);
   const auto address = SocketAddress::From(any_port, bytes);
   ASSERT_TRUE(address) << address.error().ToString();
@@ -103,15 +104,15 @@ TEST(StoreClient, SaysOnceThatItWaitsForAStoreThatIsNotThere) {
   ::testing::internal::CaptureStderr();
   const auto store =
       ConnectToStore(*address, 3, SampleCredentials(), SecurityMode::kMac, In(milliseconds(2600)));
-  const std::string said = ::testing::internal::GetCapturedStderr();
+  const std::string output = ::testing::internal::GetCapturedStderr();
   ASSERT_FALSE(store);
   EXPECT_EQ(store.error().code(), StatusCode::kPeerFailed);
   const std::string line = fmt::format(
-      "hora[rank 3] warning: rank 3 still waits for the job's store: {} refuses connections: ",
+      "hora[rank 3] warning: rank 3 is still waiting for the job's store: {}: connection refused; ",
       address->ToString());
-  EXPECT_TRUE(said.starts_with(line)) << said;
-  EXPECT_NE(said.find("; gives up in 1 s. Check that"), std::string::npos) << said;
-  EXPECT_EQ(std::count(said.begin(), said.end(), '\n'), 1) << said;
+  EXPECT_TRUE(output.starts_with(line)) << output;
+  EXPECT_NE(output.find("; times out in 1 s. Check that"), std::string::npos) << output;
+  EXPECT_EQ(std::count(output.begin(), output.end(), '\n'), 1) << output;
 }
 
 }  // namespace

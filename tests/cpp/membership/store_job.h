@@ -1,3 +1,4 @@
+// A store server for tests.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -10,21 +11,22 @@
 
 namespace hora {
 
-inline JobCredentials CredentialsOf(int round) {
+inline JobCredentials CredentialsOf(int attempt) {
   JobCredentials credentials = SampleCredentials();
-  if (round != 0) credentials.job_id += "#" + std::to_string(round);
+  if (attempt != 0) credentials.job_id += "#" + std::to_string(attempt);
   return credentials;
 }
 
-// A store on the loopback interface and the ranks that know of it.
+// Runs a store on the loopback interface and connects clients to it.
 class StoreJob {
  public:
-  explicit StoreJob(SecurityMode security_mode = SecurityMode::kMac) : protection_(security_mode) {
+  explicit StoreJob(SecurityMode security_mode = SecurityMode::kMac)
+      : security_mode_(security_mode) {
     Start(Loopback());
   }
 
   void Start(const SocketAddress& address) {
-    auto server = StoreServer::Start(address, SampleCredentials(), protection_);
+    auto server = StoreServer::Start(address, SampleCredentials(), security_mode_);
     ASSERT_TRUE(server) << server.error().ToString();
     server_ = std::move(*server);
     address_ = server_->address();
@@ -34,16 +36,16 @@ class StoreJob {
   const SocketAddress& address() const { return address_; }
   StoreServer& server() { return *server_; }
 
-  // As a rank of this round of the job.
-  std::unique_ptr<Store> Connect(int rank, int round = 0) const {
-    auto store = ConnectToStore(address_, rank, CredentialsOf(round), protection_,
+  // Connects as `rank` of the given attempt of the job.
+  std::unique_ptr<Store> Connect(int rank, int attempt = 0) const {
+    auto store = ConnectToStore(address_, rank, CredentialsOf(attempt), security_mode_,
                                 In(std::chrono::seconds(20)));
     EXPECT_TRUE(store) << store.error().ToString();
     return store ? std::move(*store) : nullptr;
   }
 
  private:
-  SecurityMode protection_;
+  SecurityMode security_mode_;
   SocketAddress address_;
   std::unique_ptr<StoreServer> server_;
 };

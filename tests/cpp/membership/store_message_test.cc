@@ -35,51 +35,51 @@ std::string DecodeError(const StoreMessage& message) {
 
 const std::map<std::string, StoreMessage>& Samples() {
   static const std::map<std::string, StoreMessage> samples = {
-      {"meet", RendezvousRequest{3, 4, 0x0102030405060708, 1500, std::string("a\0b", 3)}},
+      {"rendezvous", RendezvousRequest{3, 4, 0x0102030405060708, 1500, std::string("a\0b", 3)}},
       {"set", SetRequest{"key", "value"}},
       {"get", GetRequest{"key", 250}},
-      {"meet_answer", RendezvousReply{77, {"zero", "", std::string("\xff\0", 2)}}},
-      {"set_answer", SetReply{}},
-      {"get_answer", GetReply{"value"}},
-      {"refusal", ErrorReply{Status(StatusCode::kTimeout, "missing 2")}},
+      {"rendezvous_reply", RendezvousReply{77, {"zero", "", std::string("\xff\0", 2)}}},
+      {"set_reply", SetReply{}},
+      {"get_reply", GetReply{"value"}},
+      {"error_reply", ErrorReply{Status(StatusCode::kTimeout, "missing 2")}},
   };
   return samples;
 }
 
-// A change here means that ranks of different builds no longer understand each other: change the
-// file identifier in store.fbs as well.
+// A change to these bytes breaks compatibility between builds, so it also requires a new file
+// identifier in store.fbs.
 const std::map<std::string, std::string>& Golden() {
   static const std::map<std::string, std::string> frames = {
       {"get",
        "100000004853543108000c000700080008000000000000030c00000008000c00"
        "040008000800000008000000fa000000030000006b657900"},
-      {"get_answer",
+      {"get_reply",
        "100000004853543108000e000700080008000000000000060c00000000000600"
        "0800040006000000040000000500000076616c7565000000"},
-      {"meet",
+      {"rendezvous",
        "100000004853543108000e000700080008000000000000011400000000000e00"
        "1c000400080014000c0010000e0000000300000004000000dc0500000c000000"
        "08070605040302010300000061006200"},
-      {"meet_answer",
+      {"rendezvous_reply",
        "14000000485354310000000008000c000700080008000000000000040c000000"
        "080014000800040008000000100000004d000000000000000000000003000000"
        "1c000000100000000400000002000000ff000000000000000000000004000000"
        "7a65726f00000000"},
-      {"refusal",
+      {"error_reply",
        "0800000048535431f4ffffff000000070c00000008000c000700080008000000"
        "0000000704000000090000006d697373696e672032000000"},
       {"set",
        "100000004853543108000c000700080008000000000000020c00000008000c00"
        "040008000800000014000000040000000500000076616c756500000003000000"
        "6b657900"},
-      {"set_answer",
+      {"set_reply",
        "100000004853543108000c000700080008000000000000050800000004000400"
        "04000000"},
   };
   return frames;
 }
 
-TEST(StoreMessage, EveryMessageSurvives) {
+TEST(StoreMessage, EveryMessageRoundTrips) {
   for (const auto& [name, message] : Samples()) {
     const Result<StoreMessage> decoded = DecodeStoreMessage(Encoded(message));
     ASSERT_TRUE(decoded.has_value()) << name << ": " << decoded.error().ToString();
@@ -88,28 +88,30 @@ TEST(StoreMessage, EveryMessageSurvives) {
   EXPECT_EQ(Samples().size(), std::variant_size_v<StoreMessage>);
 }
 
-TEST(StoreMessage, BytesStayWhatTheyAre) {
+TEST(StoreMessage, EncodingMatchesGoldenBytes) {
   for (const auto& [name, message] : Samples()) {
     EXPECT_EQ(Hex(Encoded(message)), Golden().at(name)) << name;
   }
 }
 
-TEST(StoreMessage, ReadsFramesAtAnyAddress) {
-  const Bytes frame = Encoded(Samples().at("meet_answer"));
+TEST(StoreMessage, DecodesUnalignedInput) {
+  const Bytes frame = Encoded(Samples().at("rendezvous_reply"));
   for (std::size_t shift = 0; shift < 8; ++shift) {
     Bytes shifted(shift);
     shifted.insert(shifted.end(), frame.begin(), frame.end());
     const auto decoded = DecodeStoreMessage(std::span(shifted).subspan(shift));
     ASSERT_TRUE(decoded.has_value()) << shift;
-    EXPECT_EQ(*decoded, Samples().at("meet_answer"));
+    EXPECT_EQ(*decoded, Samples().at("rendezvous_reply"));
   }
 }
 
 TEST(StoreMessage, NamesTheFieldThatIsOutOfRange) {
-  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = -1, .size = 2}), "malformed store message: rank is -1");
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = -1, .size = 2}),
+            "malformed store message: rank is -1");
   EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 1 << 20, .size = 2}),
             "malformed store message: rank is 1048576");
-  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = 0}), "malformed store message: size is 0");
+  EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = 0}),
+            "malformed store message: size is 0");
   EXPECT_EQ(DecodeError(RendezvousRequest{.rank = 0, .size = (1 << 20) + 1}),
             "malformed store message: size is 1048577");
   EXPECT_EQ(DecodeError(ErrorReply{}), "malformed store message: code is 0");
@@ -117,30 +119,30 @@ TEST(StoreMessage, NamesTheFieldThatIsOutOfRange) {
             "malformed store message: code is 10");
 }
 
-TEST(StoreMessage, BoundsRequestsAndAnswers) {
+TEST(StoreMessage, LimitsRequestAndReplySizes) {
   Bytes frame;
   EXPECT_TRUE(EncodeStoreMessage(SetRequest{"k", std::string(64u << 10, 'v')}, frame).ok());
   EXPECT_EQ(EncodeStoreMessage(SetRequest{"k", std::string(80u << 10, 'v')}, frame).code(),
             StatusCode::kResource);
-  const std::string words(64u << 10, 't');
-  EXPECT_TRUE(EncodeStoreMessage(RendezvousReply{1, std::vector(512, words)}, frame).ok());
-  EXPECT_EQ(EncodeStoreMessage(RendezvousReply{1, std::vector(4096, words)}, frame).code(),
+  const std::string payload(64u << 10, 't');
+  EXPECT_TRUE(EncodeStoreMessage(RendezvousReply{1, std::vector(512, payload)}, frame).ok());
+  EXPECT_EQ(EncodeStoreMessage(RendezvousReply{1, std::vector(4096, payload)}, frame).code(),
             StatusCode::kResource);
   EXPECT_FALSE(DecodeStoreMessage(Bytes(kMaxStoreReplyBytes + 1)).has_value());
-  const auto cut =
-      DecodeStoreMessage(Encoded(ErrorReply{Status(StatusCode::kInternal, std::string(100000, 'e'))}));
+  const auto cut = DecodeStoreMessage(
+      Encoded(ErrorReply{Status(StatusCode::kInternal, std::string(100000, 'e'))}));
   ASSERT_TRUE(cut.has_value());
   EXPECT_EQ(std::get<ErrorReply>(*cut).status.message().size(), kMaxMessageBytes);
 }
 
-// Many references to one large text: a small frame that would unfold into gigabytes.
-TEST(StoreMessage, RefusesTextsThatShareBytes) {
+// Many references to one large string would expand a small frame into gigabytes.
+TEST(StoreMessage, RejectsStringsThatShareBytes) {
   flatbuffers::FlatBufferBuilder to;
   const std::vector shared(100000, to.CreateString(std::string(65536, 'x')));
-  const auto answer = membership::store::CreateRendezvousReply(to, 1, to.CreateVector(shared));
+  const auto reply = membership::store::CreateRendezvousReply(to, 1, to.CreateVector(shared));
   membership::store::FinishMessageBuffer(
-      to,
-      membership::store::CreateMessage(to, membership::store::Body::RendezvousReply, answer.Union()));
+      to, membership::store::CreateMessage(to, membership::store::Body::RendezvousReply,
+                                           reply.Union()));
   const auto decoded =
       DecodeStoreMessage(std::as_bytes(std::span(to.GetBufferPointer(), to.GetSize())));
   ASSERT_FALSE(decoded.has_value());
@@ -148,7 +150,7 @@ TEST(StoreMessage, RefusesTextsThatShareBytes) {
             "malformed store message: text shares its bytes with others");
 }
 
-// Whatever arrives: a message that can be sent on, or an error; the sanitizers watch.
+// Expects a message that round-trips or a short error. The sanitizers detect invalid reads.
 void ExpectBounded(const Bytes& frame) {
   const Result<StoreMessage> decoded = DecodeStoreMessage(frame);
   if (!decoded.has_value()) {
@@ -161,11 +163,11 @@ void ExpectBounded(const Bytes& frame) {
   EXPECT_EQ(*again, *decoded);
 }
 
-TEST(StoreMessage, TruncatedFramesAreRefused) {
+TEST(StoreMessage, DecodeSurvivesTruncation) {
   for (const auto& [name, message] : Samples()) {
     const Bytes frame = Encoded(message);
     for (std::size_t size = 0; size < frame.size(); ++size) {
-      // A copy of exactly this size, so that reading beyond it is noticed.
+      // Copy to a buffer of exactly this size, so that the sanitizers detect reads past its end.
       const Bytes part(frame.begin(), frame.begin() + static_cast<std::ptrdiff_t>(size));
       ExpectBounded(part);
       EXPECT_TRUE(size >= 8 || !DecodeStoreMessage(part).has_value());
@@ -173,7 +175,7 @@ TEST(StoreMessage, TruncatedFramesAreRefused) {
   }
 }
 
-TEST(StoreMessage, AnyChangedByteIsAMessageOrAnError) {
+TEST(StoreMessage, DecodeSurvivesEverySingleByteChange) {
   for (const auto& [name, message] : Samples()) {
     Bytes frame = Encoded(message);
     for (std::byte& byte : frame) {
@@ -187,7 +189,7 @@ TEST(StoreMessage, AnyChangedByteIsAMessageOrAnError) {
   }
 }
 
-TEST(StoreMessage, SeveralChangedBytesAreAMessageOrAnError) {
+TEST(StoreMessage, DecodeSurvivesRandomCorruption) {
   std::uint32_t state = 12345;
   const auto next = [&] { return (state = state * 1664525u + 1013904223u) >> 8; };
   for (const auto& [name, message] : Samples()) {

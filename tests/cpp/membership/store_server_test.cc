@@ -23,31 +23,31 @@ class StoreTest : public ::testing::TestWithParam<SecurityMode> {
   StoreJob job_{GetParam()};
 };
 
-INSTANTIATE_TEST_SUITE_P(Protections, StoreTest,
+INSTANTIATE_TEST_SUITE_P(SecurityModes, StoreTest,
                          ::testing::Values(SecurityMode::kMac, SecurityMode::kTls),
                          [](const auto& param) {
                            return param.param == SecurityMode::kTls ? "Tls" : "Mac";
                          });
 
-UniqueFd ConnectAsStranger(const SocketAddress& address) {
+UniqueFd ConnectUnauthenticated(const SocketAddress& address) {
   Result<UniqueFd> socket = Dial(address, In(seconds(20)));
   EXPECT_TRUE(socket) << socket.error().ToString();
   return socket ? std::move(*socket) : UniqueFd();
 }
 
-// Waits until the other end hangs up; false after 20 s.
-bool AwaitEnd(int fd) {
-  std::array<char, 256> said;
+// Waits until the peer closes the connection. Returns false after 20 s.
+bool AwaitClose(int fd) {
+  std::array<char, 256> buffer;
   for (const TimePoint deadline = In(seconds(20));;) {
     pollfd waiting{fd, POLLIN, 0};
     if (SteadyClock::Instance().Now() >= deadline) return false;
-    if (poll(&waiting, 1, 1000) > 0 && recv(fd, said.data(), said.size(), MSG_DONTWAIT) <= 0) {
+    if (poll(&waiting, 1, 1000) > 0 && recv(fd, buffer.data(), buffer.size(), MSG_DONTWAIT) <= 0) {
       return true;
     }
   }
 }
 
-TEST_P(StoreTest, FourRanksMeetAgainAndAgain) {
+TEST_P(StoreTest, FourRanksRendezvousRepeatedly) {
   constexpr int kRanks = 4;
   std::mutex mutex;
   std::set<std::uint64_t> generations;
@@ -72,7 +72,7 @@ TEST_P(StoreTest, FourRanksMeetAgainAndAgain) {
   EXPECT_EQ(generations.size(), 20u);
 }
 
-TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
+TEST_P(StoreTest, LaterAttemptStartsWithEmptyStateAndItsOwnSize) {
   std::uint64_t first = 0;
   OnThreads(4, [&](int rank) {
     const auto store = job_.Connect(rank);
@@ -82,37 +82,40 @@ TEST_P(StoreTest, ALaterRoundHasItsOwnNumberOfRanksAndNoTraceOfTheLast) {
     EXPECT_TRUE(store->Set("key", "old").ok());
   });
   const auto straggler = job_.Connect(3);
-  const auto expect_refusal = [](const Status& status) {
+  const auto expect_stale_attempt = [](const Status& status) {
     EXPECT_EQ(status.code(), StatusCode::kShutDown);
-    EXPECT_EQ(status.message(),
-              "round 0 of this job is over, because round 1 has begun: a process that was started "
-              "for the old one cannot join");
+    EXPECT_EQ(
+        status.message(),
+        "attempt 0 of this job is over, because attempt 1 has begun: a process that was started "
+        "for the old attempt cannot join");
   };
-  std::jthread waits([&] { expect_refusal(straggler->Get("never", In(seconds(60))).error()); });
+  std::jthread waits(
+      [&] { expect_stale_attempt(straggler->Get("never", In(seconds(60))).error()); });
   for (int again = 0; again < 2; ++again) {
     OnThreads(2, [&](int rank) {
       const auto store = job_.Connect(rank, 1);
       const auto result = store->Rendezvous(rank, 2, "", In(seconds(20)));
       ASSERT_TRUE(result) << result.error().ToString();
       EXPECT_GT(result->generation, first);
-      EXPECT_FALSE(store->Get("key", In(milliseconds(30)))) << "nobody has set it in this round";
+      EXPECT_FALSE(store->Get("key", In(milliseconds(30)))) << "the key is unset in this attempt";
     });
     if (waits.joinable()) waits.join();
-    expect_refusal(straggler->Rendezvous(3, 4, "", In(seconds(20))).error());
-    expect_refusal(straggler->Set("key", "old"));
+    expect_stale_attempt(straggler->Rendezvous(3, 4, "", In(seconds(20))).error());
+    expect_stale_attempt(straggler->Set("key", "old"));
   }
 }
 
-// Rank 1 can never come: rank 0 need not wait for it.
-TEST_P(StoreTest, AMemberWithAnotherProtectionEndsTheMeeting) {
-  const SecurityMode other = GetParam() == SecurityMode::kTls ? SecurityMode::kMac : SecurityMode::kTls;
+// Rank 1 can never join, so rank 0 must not wait for its timeout.
+TEST_P(StoreTest, SecurityModeMismatchFailsTheRendezvous) {
+  const SecurityMode other =
+      GetParam() == SecurityMode::kTls ? SecurityMode::kMac : SecurityMode::kTls;
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
   std::jthread differs([&] {
-    const auto refused =
+    const auto rejected =
         ConnectToStore(job_.address(), 1, SampleCredentials(), other, In(seconds(20)));
-    ASSERT_FALSE(refused);
-    EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
+    ASSERT_FALSE(rejected);
+    EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
   });
   const TimePoint soon = In(seconds(10));
   const auto result = store->Rendezvous(0, 2, "", In(seconds(60)));
@@ -120,20 +123,20 @@ TEST_P(StoreTest, AMemberWithAnotherProtectionEndsTheMeeting) {
   EXPECT_LT(SteadyClock::Instance().Now(), soon);
   EXPECT_EQ(result.error().code(), StatusCode::kInvalidArgument);
   const std::string& message = result.error().message();
-  EXPECT_NE(message.find("turned away a process of this job: 127.0.0.1:"), std::string::npos)
+  EXPECT_NE(message.find("rejected a process of this job: 127.0.0.1:"), std::string::npos)
       << message;
   EXPECT_NE(message.find("set HORA_CONTROL_PLANE to the same value"), std::string::npos) << message;
 }
 
-TEST_P(StoreTest, AProblemEndsTheMeeting) {
+TEST_P(StoreTest, PublishedErrorFailsTheRendezvous) {
   const auto store = job_.Connect(0);
   ASSERT_NE(store, nullptr);
-  std::jthread messenger([&] {
-    const Status payloads = PublishErrorToStore(
+  std::jthread reporter([&] {
+    const Status published = PublishErrorToStore(
         job_.address(), 1, SampleCredentials(), GetParam(),
         Status(StatusCode::kInvalidArgument, "rank 1 on h2 has no disk", ErrorReason::kPeerExited),
         In(seconds(20)));
-    EXPECT_TRUE(payloads.ok()) << payloads.ToString();
+    EXPECT_TRUE(published.ok()) << published.ToString();
   });
   const TimePoint soon = In(seconds(10));
   const auto result = store->Rendezvous(0, 2, "", In(seconds(60)));
@@ -144,7 +147,7 @@ TEST_P(StoreTest, AProblemEndsTheMeeting) {
   EXPECT_EQ(result.error().message(), "rank 1 on h2 has no disk");
 }
 
-TEST_P(StoreTest, ManyRanksComeAtOnce) {
+TEST_P(StoreTest, ManyRanksArriveAtOnce) {
   constexpr int kRanks = 64;
   OnThreads(kRanks, [&](int rank) {
     const auto store = job_.Connect(rank);
@@ -174,19 +177,20 @@ TEST_P(StoreTest, KeysAreSetReplacedAndWaitedFor) {
   });
 }
 
-TEST_P(StoreTest, RefusesWhatIsTooLarge) {
+TEST_P(StoreTest, RejectsOversizedRequests) {
   const auto store = job_.Connect(0);
   EXPECT_EQ(store->Set(std::string(kMaxStoreKeyBytes + 1, 'k'), "").code(),
             StatusCode::kInvalidArgument);
   EXPECT_EQ(store->Set("k", std::string(kMaxStoreValueBytes + 1, 'v')).code(),
             StatusCode::kInvalidArgument);
-  EXPECT_EQ(
-      store->Rendezvous(0, 1, std::string(kMaxStoreValueBytes + 1, 't'), In(seconds(1))).error().code(),
-      StatusCode::kInvalidArgument);
+  EXPECT_EQ(store->Rendezvous(0, 1, std::string(kMaxStoreValueBytes + 1, 't'), In(seconds(1)))
+                .error()
+                .code(),
+            StatusCode::kInvalidArgument);
   EXPECT_TRUE(store->Set(std::string(kMaxStoreKeyBytes, 'k'), "").ok());
 }
 
-TEST_P(StoreTest, ACallOfOneThreadWaitsForThatOfAnother) {
+TEST_P(StoreTest, ConcurrentCallsAreSerialized) {
   const auto store = job_.Connect(0);
   OnThreads(4, [&](int thread) {
     for (int i = 0; i < 50; ++i) {
@@ -197,13 +201,13 @@ TEST_P(StoreTest, ACallOfOneThreadWaitsForThatOfAnother) {
   });
 }
 
-TEST_P(StoreTest, NamesTheRankThatIsMissing) {
-  std::latch there(3);
+TEST_P(StoreTest, TimeoutNamesTheMissingRank) {
+  std::latch connected(3);
   OnThreads(4, [&](int rank) {
     if (rank == 2) return;
     const auto store = job_.Connect(rank);
-    there.arrive_and_wait();
-    // Rank 0 has the least patience; by then the others wait, too.
+    connected.arrive_and_wait();
+    // Rank 0 times out first, while the others are still waiting.
     const auto result = store->Rendezvous(rank, 4, "", In(milliseconds(rank == 0 ? 1500 : 2000)));
     ASSERT_FALSE(result);
     EXPECT_EQ(result.error().code(), StatusCode::kTimeout);
@@ -212,16 +216,16 @@ TEST_P(StoreTest, NamesTheRankThatIsMissing) {
   });
 }
 
-TEST_P(StoreTest, TheDeadlineOfAGetNamesTheKey) {
+TEST_P(StoreTest, GetTimeoutNamesTheKey) {
   const auto store = job_.Connect(0);
   const auto value = store->Get("never", In(milliseconds(50)));
   ASSERT_FALSE(value);
   EXPECT_EQ(value.error().code(), StatusCode::kTimeout);
-  EXPECT_NE(value.error().message().find("nobody set the key 'never'"), std::string::npos);
-  EXPECT_TRUE(store->Set("after", "it").ok());  // the connection is still good
+  EXPECT_NE(value.error().message().find("the key 'never' was not set"), std::string::npos);
+  EXPECT_TRUE(store->Set("after", "it").ok());  // the connection is still usable
 }
 
-TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
+TEST_P(StoreTest, TimedOutRankMayRetry) {
   const auto first = job_.Connect(0);
   EXPECT_FALSE(first->Rendezvous(0, 2, "early", In(milliseconds(30))));
   { job_.Connect(1)->Rendezvous(1, 2, "gone", In(milliseconds(30))).value_or(RendezvousResult{}); }
@@ -233,7 +237,7 @@ TEST_P(StoreTest, ARankThatWasGivenUpMayComeAgain) {
   });
 }
 
-TEST_P(StoreTest, ARankTwiceFailsForAllWithBothAddresses) {
+TEST_P(StoreTest, DuplicateRankFailsAllWithBothAddresses) {
   OnThreads(2, [&](int) {
     const auto store = job_.Connect(1);
     const auto result = store->Rendezvous(1, 2, "", In(seconds(20)));
@@ -243,20 +247,20 @@ TEST_P(StoreTest, ARankTwiceFailsForAllWithBothAddresses) {
               std::string::npos)
         << result.error().message();
   });
-  // Also for who comes late.
+  // A late rank gets the error too.
   const auto result = job_.Connect(0)->Rendezvous(0, 2, "", In(seconds(20)));
   ASSERT_FALSE(result);
   EXPECT_EQ(result.error().code(), StatusCode::kMismatch);
 }
 
-TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
-  std::vector<UniqueFd> strangers;
+TEST_P(StoreTest, UnauthenticatedConnectionsDoNotDelayRanks) {
+  std::vector<UniqueFd> connections;
   for (int i = 0; i < 200; ++i) {
-    strangers.push_back(ConnectAsStranger(job_.address()));
-    const std::string_view words = i % 3 == 0   ? "GET / HTTP/1.1\r\nHost: store\r\n\r\n"
-                                   : i % 3 == 1 ? "\x16\x03\x01\x02\x00\x01"
-                                                : "";
-    send(strangers.back().get(), words.data(), words.size(), MSG_NOSIGNAL);
+    connections.push_back(ConnectUnauthenticated(job_.address()));
+    const std::string_view request = i % 3 == 0   ? "GET / HTTP/1.1\r\nHost: store\r\n\r\n"
+                                     : i % 3 == 1 ? "\x16\x03\x01\x02\x00\x01"
+                                                  : "";
+    send(connections.back().get(), request.data(), request.size(), MSG_NOSIGNAL);
   }
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(4, [&](int rank) {
@@ -264,24 +268,24 @@ TEST_P(StoreTest, SilentAndHostileStrangersDelayNobody) {
     const auto result = store->Rendezvous(rank, 4, "", In(seconds(20)));
     EXPECT_TRUE(result) << result.error().ToString();
   });
-  // Without waiting for the strangers' patience to end.
+  // The ranks did not have to wait for those handshakes to time out.
   EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakeTimeout);
-  for (const UniqueFd& stranger : strangers) EXPECT_TRUE(AwaitEnd(stranger.get()));
+  for (const UniqueFd& connection : connections) EXPECT_TRUE(AwaitClose(connection.get()));
 }
 
-TEST_P(StoreTest, AMemberThatBreaksTheProtocolIsDroppedAlone) {
+TEST_P(StoreTest, ProtocolViolationDropsOnlyThatClient) {
   const Handshake::Options options{.security_mode = GetParam(), .credentials = SampleCredentials()};
   Result<Channel> channel =
-      Handshake::Run(ConnectAsStranger(job_.address()), options, In(seconds(20)));
+      Handshake::Run(ConnectUnauthenticated(job_.address()), options, In(seconds(20)));
   ASSERT_TRUE(channel) << channel.error().ToString();
   const std::array<std::byte, 8> length{std::byte{0xff}, std::byte{0xff}, std::byte{0xff}};
   ASSERT_TRUE(channel->Write(length));
   EXPECT_TRUE(*channel->Flush());
-  EXPECT_TRUE(AwaitEnd(channel->fd()));
+  EXPECT_TRUE(AwaitClose(channel->fd()));
   EXPECT_TRUE(job_.Connect(0)->Rendezvous(0, 1, "", In(seconds(20))));
 }
 
-TEST_P(StoreTest, AnotherKeyIsRefusedSoon) {
+TEST_P(StoreTest, WrongKeyIsRejected) {
   const auto store =
       ConnectToStore(job_.address(), 0, SampleCredentials(8), GetParam(), In(seconds(20)));
   ASSERT_FALSE(store);
@@ -289,16 +293,17 @@ TEST_P(StoreTest, AnotherKeyIsRefusedSoon) {
   EXPECT_NE(store.error().message().find("the store at 127.0.0.1:"), std::string::npos);
 }
 
-TEST_P(StoreTest, WhoWaitsIsToldThatTheStoreHasGone) {
-  std::latch there(3);
+TEST_P(StoreTest, ShutdownFailsWaitingClients) {
+  std::latch connected(3);
   std::vector<std::jthread> ranks;
   for (int rank = 0; rank < 3; ++rank) {
     ranks.emplace_back([&, rank] {
       const auto store = job_.Connect(rank);
-      there.count_down();
+      connected.count_down();
       const auto result =
-          rank < 2 ? store->Rendezvous(rank, 4, "", In(seconds(60)))
-                   : store->Get("never", In(seconds(60))).map([](auto&&) { return RendezvousResult{}; });
+          rank < 2
+              ? store->Rendezvous(rank, 4, "", In(seconds(60)))
+              : store->Get("never", In(seconds(60))).map([](auto&&) { return RendezvousResult{}; });
       ASSERT_FALSE(result);
       EXPECT_EQ(result.error().code(), StatusCode::kPeerFailed);
       EXPECT_NE(result.error().message().find(job_.address().ToString()), std::string::npos)
@@ -308,11 +313,11 @@ TEST_P(StoreTest, WhoWaitsIsToldThatTheStoreHasGone) {
       EXPECT_EQ(again.error().code(), StatusCode::kPeerFailed);
     });
   }
-  there.wait();
+  connected.wait();
   job_.Stop();
 }
 
-TEST_P(StoreTest, AClientFindsAStoreThatWasStartedAnew) {
+TEST_P(StoreTest, ClientReconnectsToARestartedStore) {
   const auto store = job_.Connect(0);
   EXPECT_TRUE(store->Set("key", "old").ok());
   job_.Stop();
@@ -321,7 +326,7 @@ TEST_P(StoreTest, AClientFindsAStoreThatWasStartedAnew) {
   EXPECT_EQ(*store->Get("key", In(seconds(20))), "new");
 }
 
-TEST(StoreServer, NobodyListensOnEveryInterface) {
+TEST(StoreServer, RejectsWildcardAddress) {
   for (const char* wildcard : {"0.0.0.0:0", "[::]:0"}) {
     const auto server = StoreServer::Start(*SocketAddress::Parse(wildcard), SampleCredentials());
     ASSERT_FALSE(server);
@@ -329,7 +334,7 @@ TEST(StoreServer, NobodyListensOnEveryInterface) {
   }
 }
 
-TEST(StoreServer, AClientWaitsForItsStoreAndNamesIt) {
+TEST(StoreServer, ConnectErrorNamesTheAddressOnce) {
   Result<TcpListener> listener = TcpListener::Open(Loopback());
   const SocketAddress address = listener->address();
   { const TcpListener closed = std::move(*listener); }
@@ -338,6 +343,8 @@ TEST(StoreServer, AClientWaitsForItsStoreAndNamesIt) {
   ASSERT_FALSE(store);
   EXPECT_TRUE(store.error().message().starts_with("the store at " + address.ToString()))
       << store.error().message();
+  EXPECT_EQ(store.error().message().find(address.ToString()),
+            store.error().message().rfind(address.ToString()));
 }
 
 }  // namespace

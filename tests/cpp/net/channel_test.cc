@@ -14,11 +14,11 @@
 namespace hora {
 namespace {
 
-constexpr std::chrono::seconds kPatience{60};
+constexpr std::chrono::seconds kChannelTimeout{60};
 
-// Writes all of it, waiting for the socket where it is full.
+// Writes all bytes, waiting whenever the socket is full.
 Status WriteAll(Channel& channel, std::span<const std::byte> bytes) {
-  const TimePoint deadline = In(kPatience);
+  const TimePoint deadline = In(kChannelTimeout);
   for (;;) {
     const Result<std::size_t> taken = channel.Write(bytes);
     if (!taken) return taken.error();
@@ -27,19 +27,19 @@ Status WriteAll(Channel& channel, std::span<const std::byte> bytes) {
     if (!flushed) return flushed.error();
     if (bytes.empty() && *flushed) return Status::Ok();
     if (*taken == 0 && !AwaitSocket(channel.fd(), POLLOUT, deadline)) {
-      return Status(StatusCode::kTimeout, "nobody reads");
+      return Status(StatusCode::kTimeout, "write timed out");
     }
   }
 }
 
 Status ReadAll(Channel& channel, std::span<std::byte> into) {
-  const TimePoint deadline = In(kPatience);
+  const TimePoint deadline = In(kChannelTimeout);
   while (!into.empty()) {
     const Result<std::size_t> got = channel.Read(into);
     if (!got) return got.error();
     into = into.subspan(*got);
     if (*got == 0 && !channel.HasUnread() && !AwaitSocket(channel.fd(), POLLIN, deadline)) {
-      return Status(StatusCode::kTimeout, "nobody writes");
+      return Status(StatusCode::kTimeout, "read timed out");
     }
   }
   return Status::Ok();
@@ -49,7 +49,7 @@ class ChannelTest : public testing::TestWithParam<SecurityMode> {
  protected:
   std::pair<Channel, Channel> Connect() { return ConnectChannels(TcpPair(), GetParam()); }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, ChannelTest, kAllSecurityModes, SecurityModeName);
+INSTANTIATE_TEST_SUITE_P(SecurityModes, ChannelTest, kAllSecurityModes, SecurityModeName);
 
 TEST_P(ChannelTest, CarriesEverySize) {
   for (const bool tcp : {true, false}) {
@@ -91,24 +91,24 @@ TEST_P(ChannelTest, CarriesBothDirectionsAtOnce) {
   EXPECT_TRUE(at_a == other && at_b == one);
 }
 
-// Many odd sizes on both sides, one byte at a time among them.
-TEST_P(ChannelTest, IsAStreamWhateverThePieces) {
+// Both sides use many odd sizes, including single bytes.
+TEST_P(ChannelTest, PreservesTheStreamForAnyReadAndWriteSizes) {
   auto [a, b] = Connect();
   Random random(5);
   const std::vector<std::byte> sent = RandomBytes(600'000);
   std::vector<std::byte> got(sent.size());
   std::size_t written = 0;
   std::size_t read = 0;
-  const TimePoint deadline = In(kPatience);
+  const TimePoint deadline = In(kChannelTimeout);
   while (read < sent.size() && SteadyClock::Instance().Now() < deadline) {
-    const auto ask = [&random](std::size_t left) {
+    const auto next_size = [&random](std::size_t left) {
       const std::size_t limit = random() % 3 == 0 ? 3 : 40'000;
       return std::min<std::size_t>(left, 1 + random() % limit);
     };
-    const auto taken = a.Write(std::span(sent).subspan(written, ask(sent.size() - written)));
+    const auto taken = a.Write(std::span(sent).subspan(written, next_size(sent.size() - written)));
     ASSERT_TRUE(taken && a.Flush());
     written += *taken;
-    const auto some = b.Read(std::span(got).subspan(read, ask(sent.size() - read)));
+    const auto some = b.Read(std::span(got).subspan(read, next_size(sent.size() - read)));
     ASSERT_TRUE(some);
     read += *some;
   }
@@ -116,7 +116,7 @@ TEST_P(ChannelTest, IsAStreamWhateverThePieces) {
   EXPECT_EQ(got, sent);
 }
 
-TEST_P(ChannelTest, TakesWhatFitsAndGoesOnWhenThereIsRoom) {
+TEST_P(ChannelTest, WriteResumesAfterTheSocketWasFull) {
   auto [a, b] = ConnectChannels(SocketPair(), GetParam());
   const std::vector<std::byte> sent = RandomBytes(4u << 20);
   std::size_t taken = 0;
@@ -128,7 +128,7 @@ TEST_P(ChannelTest, TakesWhatFitsAndGoesOnWhenThereIsRoom) {
   EXPECT_LT(taken, sent.size());
   std::vector<std::byte> got(sent.size());
   std::size_t read = 0;
-  const TimePoint deadline = In(kPatience);
+  const TimePoint deadline = In(kChannelTimeout);
   while (read < got.size() && SteadyClock::Instance().Now() < deadline) {
     const auto some = b.Read(std::span(got).subspan(read));
     ASSERT_TRUE(some);
@@ -140,14 +140,14 @@ TEST_P(ChannelTest, TakesWhatFitsAndGoesOnWhenThereIsRoom) {
   EXPECT_EQ(got, sent);
 }
 
-TEST_P(ChannelTest, SaysWhatItHoldsUnread) {
+TEST_P(ChannelTest, HasUnreadReportsBufferedBytes) {
   auto [a, b] = Connect();
   const std::vector<std::byte> sent = RandomBytes(3000);
   ASSERT_TRUE(WriteAll(a, sent).ok());
   std::vector<std::byte> got(sent.size());
   std::size_t read = 0;
   while (read < sent.size()) {  // either the socket or the channel has more, until the end
-    ASSERT_TRUE(b.HasUnread() || AwaitSocket(b.fd(), POLLIN, In(kPatience)));
+    ASSERT_TRUE(b.HasUnread() || AwaitSocket(b.fd(), POLLIN, In(kChannelTimeout)));
     const auto some = b.Read(std::span(got).subspan(read, std::min<std::size_t>(7, 3000 - read)));
     ASSERT_TRUE(some);
     read += *some;
@@ -157,7 +157,7 @@ TEST_P(ChannelTest, SaysWhatItHoldsUnread) {
   EXPECT_FALSE(b.HasUnread());
 }
 
-TEST_P(ChannelTest, AbortWakesBothEndsAndIsFinal) {
+TEST_P(ChannelTest, AbortWakesBothEndsAndIsPermanent) {
   auto [a, b] = Connect();
   ASSERT_TRUE(WriteAll(b, RandomBytes(100)).ok());
   bool woken = false;
@@ -174,20 +174,20 @@ TEST_P(ChannelTest, AbortWakesBothEndsAndIsFinal) {
   EXPECT_EQ(a.Read(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
   EXPECT_EQ(a.Write(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
   EXPECT_EQ(a.Flush().error().code(), StatusCode::kPeerFailed);
-  EXPECT_TRUE(AwaitSocket(b.fd(), POLLIN, In(kPatience)));
+  EXPECT_TRUE(AwaitSocket(b.fd(), POLLIN, In(kChannelTimeout)));
   EXPECT_EQ(b.Read(std::span(&byte, 1)).error().code(), StatusCode::kPeerFailed);
 }
 
-TEST_P(ChannelTest, ADeathIsAPeerFailureThatNamesThePeer) {
+TEST_P(ChannelTest, DisconnectIsAPeerFailureThatNamesThePeer) {
   auto ends = Connect();
   Channel& a = ends.first;
   const std::string name = PeerName(a.fd());
-  const std::vector<std::byte> last_words = RandomBytes(40'000);
-  ASSERT_TRUE(WriteAll(ends.second, last_words).ok());
+  const std::vector<std::byte> last_message = RandomBytes(40'000);
+  ASSERT_TRUE(WriteAll(ends.second, last_message).ok());
   { const Channel dies = std::move(ends.second); }
-  std::vector<std::byte> got(last_words.size());
+  std::vector<std::byte> got(last_message.size());
   ASSERT_TRUE(ReadAll(a, got).ok());
-  EXPECT_EQ(got, last_words);
+  EXPECT_EQ(got, last_message);
   std::byte byte{};
   const auto read = a.Read(std::span(&byte, 1));
   ASSERT_FALSE(read);
@@ -197,7 +197,7 @@ TEST_P(ChannelTest, ADeathIsAPeerFailureThatNamesThePeer) {
   EXPECT_EQ(WriteAll(a, more).code(), StatusCode::kPeerFailed);
 }
 
-// A connection in the middle of which somebody reads and changes bytes.
+// A connection with a relay in the middle that can read and modify the bytes.
 struct Tapped {
   Channel sender;
   Channel receiver;
@@ -246,31 +246,31 @@ struct Tapped {
   }
 };
 
-TEST_P(ChannelTest, ReportsAChangeOfAnyBit) {
+TEST_P(ChannelTest, DetectsEveryBitFlip) {
   const std::vector<std::byte> sent = RandomBytes(50);
-  for (std::size_t place = 0;; ++place) {
+  for (std::size_t bit = 0;; ++bit) {
     Tapped tapped(GetParam());
     ASSERT_EQ(tapped.sender.Write(sent), sent.size());
     ASSERT_TRUE(tapped.sender.Flush());
     std::vector<std::byte> record = tapped.Capture();
     ASSERT_GT(record.size(), sent.size());
-    if (place == 8 * record.size()) break;
-    record[place / 8] ^= std::byte{1} << place % 8;
+    if (bit == 8 * record.size()) break;
+    record[bit / 8] ^= std::byte{1} << bit % 8;
     tapped.Deliver(record);
-    // Somebody waits for the rest of a record whose length is said to be longer: nothing comes.
+    // Close the connection, so that a reader of a record with an inflated length does not wait.
     tapped.to_receiver = UniqueFd();
     std::vector<std::byte> got(sent.size());
     const Status read = ReadAll(tapped.receiver, got);
-    EXPECT_EQ(read.code(), StatusCode::kPeerFailed) << place;
+    EXPECT_EQ(read.code(), StatusCode::kPeerFailed) << bit;
     if (GetParam() != SecurityMode::kChecksum) {
-      EXPECT_EQ(got, std::vector<std::byte>(sent.size())) << "delivered before it was proved";
+      EXPECT_EQ(got, std::vector<std::byte>(sent.size())) << "delivered before it was verified";
     }
     std::byte byte{};
-    EXPECT_FALSE(tapped.receiver.Read(std::span(&byte, 1))) << "an error is final";
+    EXPECT_FALSE(tapped.receiver.Read(std::span(&byte, 1))) << "an error is permanent";
   }
 }
 
-TEST_P(ChannelTest, ReportsRecordsThatAreRepeatedOrLeftOut) {
+TEST_P(ChannelTest, DetectsRepeatedAndDroppedRecords) {
   for (const bool repeat : {true, false}) {
     Tapped tapped(GetParam());
     const std::vector<std::byte> sent = RandomBytes(50);
@@ -285,7 +285,7 @@ TEST_P(ChannelTest, ReportsRecordsThatAreRepeatedOrLeftOut) {
   }
 }
 
-TEST_P(ChannelTest, HidesWhatItCarriesOnlyUnderTls) {
+TEST_P(ChannelTest, EncryptsOnlyWithTls) {
   Tapped tapped(GetParam());
   const std::vector<std::byte> sent = RandomBytes(64);
   ASSERT_TRUE(WriteAll(tapped.sender, sent).ok());
@@ -295,8 +295,8 @@ TEST_P(ChannelTest, HidesWhatItCarriesOnlyUnderTls) {
   EXPECT_EQ(readable, GetParam() != SecurityMode::kTls);
 }
 
-// A length of a gigabyte must not be believed, whatever comes after it.
-TEST_P(ChannelTest, RefusesImpossibleLengths) {
+// The record header announces a gigabyte.
+TEST_P(ChannelTest, RejectsOversizedRecordLength) {
   Tapped tapped(GetParam());
   std::vector<std::byte> wire(64, std::byte{0});
   wire[3] = std::byte{0x40};

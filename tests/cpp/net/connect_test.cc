@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-TEST(ConnectAuthenticated, WhoIsTooBusyToAnswerIsDialledAgain) {
+TEST(ConnectAuthenticated, RetriesAfterAHandshakeTimeout) {
   auto silent = SocketPair();
   auto answered = SocketPair();
   const TimePoint deadline = In(std::chrono::seconds(30));
@@ -18,7 +18,8 @@ TEST(ConnectAuthenticated, WhoIsTooBusyToAnswerIsDialledAgain) {
   const auto dial = [&]() -> Result<UniqueFd> {
     return std::move(silent.first.valid() ? silent.first : answered.first);
   };
-  const Result<Channel> channel = ConnectAuthenticated(dial, DialerOptions(SecurityMode::kMac), deadline);
+  const Result<Channel> channel =
+      ConnectAuthenticated(dial, DialerOptions(SecurityMode::kMac), deadline);
   EXPECT_TRUE(channel) << channel.error().ToString();
 }
 

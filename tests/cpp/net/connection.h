@@ -1,4 +1,4 @@
-// Two ends of a connection in one process.
+// Creates connected sockets and channels within one process.
 #pragma once
 
 #include <sys/socket.h>
@@ -26,7 +26,7 @@ inline std::pair<UniqueFd, UniqueFd> SocketPair() {
 inline std::pair<UniqueFd, UniqueFd> TcpPair() {
   auto listener = TcpListener::Open(Loopback());
   auto dialed = Dial(listener->address(), In(std::chrono::seconds(10)));
-  auto accepted = listener->Accept();  // on one host, a connection is made at both ends at once
+  auto accepted = listener->Accept();  // on loopback, both ends connect at once
   EXPECT_TRUE(dialed && accepted && accepted->valid());
   return {std::move(*dialed), std::move(*accepted)};
 }
@@ -41,10 +41,10 @@ inline Handshake::Options DialerOptions(SecurityMode security_mode) {
   return {.role = Handshake::Role::kDialer,
           .security_mode = security_mode,
           .credentials = TestJob(),
-          .self = {
-              .rank = 3,
-              .generation = 17,
-              .channel_id = {.kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
+          .self = {.rank = 3,
+                   .generation = 17,
+                   .channel_id = {
+                       .kind = ChannelId::Kind::kData, .lane = 2, .stripe = 5, .process_set = 9}}};
 }
 
 inline Handshake::Options ListenerOptions(SecurityMode security_mode) {
@@ -54,7 +54,7 @@ inline Handshake::Options ListenerOptions(SecurityMode security_mode) {
   return options;
 }
 
-// Advances both until neither can: on one host, what one end has sent is there for the other.
+// Advances both handshakes until they finish. On one host, sent bytes are readable immediately.
 inline void AdvanceBoth(Handshake& a, Handshake& b) {
   const auto ended = [](Handshake::Progress progress) {
     return progress == Handshake::Progress::kDone || progress == Handshake::Progress::kFailed;

@@ -22,19 +22,19 @@ std::string Hex(std::span<const std::byte> bytes) {
 
 std::span<const std::byte> BytesOf(std::string_view text) { return std::as_bytes(std::span(text)); }
 
-// RFC 4231, test case 2; HMAC fills a short key up with zeros.
-TEST(Crypto, SignsAsTheRfcSays) {
+// RFC 4231, test case 2. HMAC pads a short key with zeros.
+TEST(Crypto, HmacMatchesRfc4231) {
   SecretKey key;
   std::memcpy(key.bytes().data(), "Jefe", 4);
   Authenticator authenticator = Authenticator::Open(key).value();
   const std::vector parts{BytesOf("what do ya want "), BytesOf("for nothing?")};
   const std::string expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
   EXPECT_EQ(Hex(authenticator.Sign(parts).value()), expected);
-  EXPECT_EQ(Hex(authenticator.Sign(parts).value()), expected) << "one message after the other";
+  EXPECT_EQ(Hex(authenticator.Sign(parts).value()), expected) << "the authenticator is reusable";
 }
 
 // RFC 5869, test case 1; its first 32 bytes.
-TEST(Crypto, DerivesAsTheRfcSays) {
+TEST(Crypto, HkdfMatchesRfc5869) {
   const std::vector<std::byte> secret(22, std::byte{0x0b});
   std::vector<unsigned char> salt(13);
   std::iota(salt.begin(), salt.end(), 0);
@@ -44,7 +44,7 @@ TEST(Crypto, DerivesAsTheRfcSays) {
   EXPECT_EQ(Hex(key.bytes()), "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf");
 }
 
-TEST(Crypto, AKeyMovesAndLeavesNothingBehind) {
+TEST(Crypto, MovingAKeyZeroesTheSource) {
   SecretKey key;
   key.bytes()[0] = std::byte{1};
   const SecretKey moved = std::move(key);

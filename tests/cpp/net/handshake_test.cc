@@ -37,47 +37,47 @@ void SendAll(int fd, const Bytes& bytes) {
   if (!bytes.empty()) (void)SendSome(fd, std::span<const std::byte>(bytes));
 }
 
-// Two handshakes, and somebody between them who may change or keep what they say.
+// Two handshakes with a relay between them that records, and may modify, their messages.
 struct Relayed {
   std::optional<Handshake> dialer;
   std::optional<Handshake> listener;
-  Bytes from_dialler;  // all that was said
+  Bytes from_dialer;  // everything that the dialer sent
   Bytes from_listener;
 
   using Change = std::function<void(Bytes&, std::size_t before)>;
 
   Relayed(const Handshake::Options& dials, const Handshake::Options& listens,
-          const Change& change_dialler = nullptr, const Change& change_listener = nullptr) {
+          const Change& change_dialer = nullptr, const Change& change_listener = nullptr) {
     auto [a, near_a] = SocketPair();
     auto [near_b, b] = SocketPair();
     dialer.emplace(std::move(a), dials);
     listener.emplace(std::move(b), listens);
     for (int i = 0; i < 12; ++i) {
       dialer->Advance();
-      Relay(near_a.get(), near_b.get(), from_dialler, change_dialler);
+      Relay(near_a.get(), near_b.get(), from_dialer, change_dialer);
       listener->Advance();
       Relay(near_b.get(), near_a.get(), from_listener, change_listener);
     }
-    // What does not come any more: the end of the connection.
+    // Close the connection, so that an end that still waits fails.
     near_a = UniqueFd();
     near_b = UniqueFd();
     dialer->Advance();
     listener->Advance();
   }
 
-  static void Relay(int from, int to, Bytes& said, const Change& change) {
+  static void Relay(int from, int to, Bytes& text, const Change& change) {
     Bytes bytes = ReceiveAll(from);
-    const std::size_t before = said.size();
-    said.insert(said.end(), bytes.begin(), bytes.end());
+    const std::size_t before = text.size();
+    text.insert(text.end(), bytes.begin(), bytes.end());
     if (change) change(bytes, before);
     SendAll(to, bytes);
   }
 
-  void ExpectRefused(StatusCode code, std::string_view said) {
+  void ExpectRejected(StatusCode code, std::string_view text) {
     for (Handshake* const each : {&*dialer, &*listener}) {
       ASSERT_EQ(each->Advance(), Progress::kFailed);
       EXPECT_EQ(each->failure().code(), code) << each->failure().message();
-      EXPECT_NE(each->failure().message().find(said), std::string::npos)
+      EXPECT_NE(each->failure().message().find(text), std::string::npos)
           << each->failure().message();
     }
   }
@@ -88,23 +88,23 @@ class HandshakeTest : public testing::TestWithParam<SecurityMode> {
   Handshake::Options Dials() const { return DialerOptions(GetParam()); }
   Handshake::Options Listens() const { return ListenerOptions(GetParam()); }
 
-  // What a listener answers to these bytes, after which the other end closes.
-  void ExpectListenerRefuses(const Bytes& bytes) {
-    auto [stranger, own] = SocketPair();
+  // Sends `bytes` to a listener, closes the connection and expects the handshake to fail.
+  void ExpectListenerRejects(const Bytes& bytes) {
+    auto [remote, own] = SocketPair();
     Handshake listener(std::move(own), Listens());
     EXPECT_EQ(listener.Advance(), Progress::kWantsRead);
-    SendAll(stranger.get(), bytes);
+    SendAll(remote.get(), bytes);
     listener.Advance();
-    { const UniqueFd closed = std::move(stranger); }
+    { const UniqueFd closed = std::move(remote); }
     for (int i = 0; i < 3; ++i) listener.Advance();
     EXPECT_EQ(listener.Advance(), Progress::kFailed);
     EXPECT_EQ(listener.failure().code(), StatusCode::kPeerFailed);
     EXPECT_FALSE(listener.is_authenticated());
   }
 };
-INSTANTIATE_TEST_SUITE_P(Protections, HandshakeTest, kAllSecurityModes, SecurityModeName);
+INSTANTIATE_TEST_SUITE_P(SecurityModes, HandshakeTest, kAllSecurityModes, SecurityModeName);
 
-TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
+TEST_P(HandshakeTest, ExchangesPeerInfo) {
   auto sockets = TcpPair();
   Handshake dialer(std::move(sockets.first), Dials());
   Handshake listener(std::move(sockets.second), Listens());
@@ -122,7 +122,7 @@ TEST_P(HandshakeTest, TellsEachEndWhoTheOtherIs) {
   EXPECT_EQ(a.security_mode(), GetParam());
 }
 
-TEST_P(HandshakeTest, RunsToTheEndForADiallerThatMayBlock) {
+TEST_P(HandshakeTest, RunBlocksUntilDone) {
   auto sockets = TcpPair();
   PeerInfo seen;
   Result<Channel> dialed = Fail(Status());
@@ -137,73 +137,76 @@ TEST_P(HandshakeTest, RunsToTheEndForADiallerThatMayBlock) {
   EXPECT_EQ(seen.rank, 1);
 }
 
-TEST_P(HandshakeTest, RefusesAnotherKey) {
+TEST_P(HandshakeTest, RejectsWrongKey) {
   Handshake::Options other = Dials();
   KeyBytes key;
   std::copy_n(other.credentials.key.bytes().begin(), key.size(), key.begin());
   key[31] ^= std::byte{1};
   other.credentials.key = JobKey(key);
-  Relayed(other, Listens()).ExpectRefused(StatusCode::kPeerFailed, "does not have its key");
+  Relayed(other, Listens()).ExpectRejected(StatusCode::kPeerFailed, "does not have its key");
 }
 
-TEST_P(HandshakeTest, RefusesAnotherJob) {
+TEST_P(HandshakeTest, RejectsWrongJob) {
   Handshake::Options other = Dials();
   other.credentials.job_id = "job-8";
-  Relayed(other, Listens()).ExpectRefused(StatusCode::kPeerFailed, "job-8");
+  Relayed(other, Listens()).ExpectRejected(StatusCode::kPeerFailed, "job-8");
 }
 
-TEST_P(HandshakeTest, NamesBothProtectionsAndTheSetting) {
-  for (const SecurityMode other : {SecurityMode::kTls, SecurityMode::kMac, SecurityMode::kChecksum}) {
+TEST_P(HandshakeTest, SecurityModeMismatchNamesBothModesAndTheVariable) {
+  for (const SecurityMode other :
+       {SecurityMode::kTls, SecurityMode::kMac, SecurityMode::kChecksum}) {
     if (other == GetParam()) continue;
     Relayed relayed(DialerOptions(other), Listens());
-    const bool is_of_data = other == SecurityMode::kChecksum || GetParam() == SecurityMode::kChecksum;
-    relayed.ExpectRefused(StatusCode::kInvalidArgument,
-                          is_of_data ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE");
-    relayed.ExpectRefused(StatusCode::kInvalidArgument, ToString(other));
-    relayed.ExpectRefused(StatusCode::kInvalidArgument, ToString(GetParam()));
+    const bool is_data_plane =
+        other == SecurityMode::kChecksum || GetParam() == SecurityMode::kChecksum;
+    relayed.ExpectRejected(StatusCode::kInvalidArgument,
+                           is_data_plane ? "HORA_DATA_PLANE" : "HORA_CONTROL_PLANE");
+    relayed.ExpectRejected(StatusCode::kInvalidArgument, ToString(other));
+    relayed.ExpectRejected(StatusCode::kInvalidArgument, ToString(GetParam()));
   }
 }
 
-TEST_P(HandshakeTest, NamesBothVersions) {
-  auto [stranger, own] = SocketPair();
+TEST_P(HandshakeTest, VersionMismatchNamesBothVersions) {
+  auto [remote, own] = SocketPair();
   Handshake listener(std::move(own), Listens());
   NetworkHello hello{.version = 47, .security_mode = GetParam(), .job_id = "job-7"};
   const HelloBytes bytes = *EncodeHello(hello, TestJob().key);
-  SendAll(stranger.get(), {bytes.begin(), bytes.end()});
+  SendAll(remote.get(), {bytes.begin(), bytes.end()});
   ASSERT_EQ(listener.Advance(), Progress::kFailed);
   EXPECT_EQ(listener.failure().code(), StatusCode::kInvalidArgument);
   EXPECT_NE(listener.failure().message().find("version 47"), std::string::npos);
   EXPECT_NE(listener.failure().message().find("version 4;"), std::string::npos);
-  EXPECT_EQ(ReceiveAll(stranger.get()).size(), kHelloBytes);  // by which the other end knows, too
+  // so that the peer sees the mismatch too
+  EXPECT_EQ(ReceiveAll(remote.get()).size(), kHelloBytes);
 }
 
-TEST_P(HandshakeTest, RefusesItsOwnWordsSentBack) {
-  // A dialler hears itself.
+TEST_P(HandshakeTest, RejectsReflectedMessages) {
+  // The dialer receives its own hello.
   auto [far, own] = SocketPair();
   Handshake dialer(std::move(own), Dials());
   dialer.Advance();
   SendAll(far.get(), ReceiveAll(far.get()));
   ASSERT_EQ(dialer.Advance(), Progress::kFailed);
-  EXPECT_NE(dialer.failure().message().find("repeats"), std::string::npos);
-  // A dialler's proof comes back as that of the listener.
-  Bytes said;
+  EXPECT_NE(dialer.failure().message().find("reflected"), std::string::npos);
+  // The dialer receives its own proof in place of the listener's.
+  Bytes text;
   Relayed relayed(
       Dials(), Listens(),
-      [&said](Bytes& bytes, std::size_t before) {
-        if (before >= kHelloBytes && said.empty()) said = bytes;
+      [&text](Bytes& bytes, std::size_t before) {
+        if (before >= kHelloBytes && text.empty()) text = bytes;
       },
-      [&said](Bytes& bytes, std::size_t before) {
-        if (before >= kHelloBytes) bytes = said;
+      [&text](Bytes& bytes, std::size_t before) {
+        if (before >= kHelloBytes) bytes = text;
       });
   EXPECT_EQ(relayed.dialer->Advance(), Progress::kFailed);
   EXPECT_EQ(relayed.dialer->failure().code(), StatusCode::kPeerFailed);
 }
 
-TEST_P(HandshakeTest, RefusesAReplay) {
+TEST_P(HandshakeTest, RejectsReplay) {
   Relayed recorded(Dials(), Listens());
   ASSERT_EQ(recorded.listener->Advance(), Progress::kDone);
-  ExpectListenerRefuses(recorded.from_dialler);
-  // The same for a dialler, word for word.
+  ExpectListenerRejects(recorded.from_dialer);
+  // Replay the listener's messages to a dialer.
   auto [far, own] = SocketPair();
   Handshake dialer(std::move(own), Dials());
   dialer.Advance();
@@ -215,114 +218,118 @@ TEST_P(HandshakeTest, RefusesAReplay) {
   EXPECT_FALSE(dialer.is_authenticated());
 }
 
-TEST_P(HandshakeTest, RefusesATranscriptWithOneBitChanged) {
+TEST_P(HandshakeTest, RejectsEveryBitFlip) {
   const Relayed whole(Dials(), Listens());
   ASSERT_EQ(whole.dialer->peer().rank, 1);
   int ignored = 0;
-  for (const bool of_dialler : {true, false}) {
-    const std::size_t length = of_dialler ? whole.from_dialler.size() : whole.from_listener.size();
-    for (std::size_t place = 0; place < length; ++place) {
-      const Relayed::Change change = [place](Bytes& bytes, std::size_t before) {
-        if (place >= before && place - before < bytes.size()) {
-          bytes[place - before] ^= std::byte{static_cast<unsigned char>(1u << place % 8)};
+  for (const bool corrupts_dialer : {true, false}) {
+    const std::size_t length =
+        corrupts_dialer ? whole.from_dialer.size() : whole.from_listener.size();
+    for (std::size_t offset = 0; offset < length; ++offset) {
+      const Relayed::Change change = [offset](Bytes& bytes, std::size_t before) {
+        if (offset >= before && offset - before < bytes.size()) {
+          bytes[offset - before] ^= std::byte{static_cast<unsigned char>(1u << offset % 8)};
         }
       };
-      Relayed relayed(Dials(), Listens(), of_dialler ? change : nullptr,
-                      of_dialler ? nullptr : change);
-      // Who hears the wrong bit refuses; a listener whose last word is changed has already ended.
-      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialer;
-      if (hears.Advance() == Progress::kFailed) continue;
-      ASSERT_EQ(GetParam(), SecurityMode::kTls) << of_dialler << ' ' << place;
+      Relayed relayed(Dials(), Listens(), corrupts_dialer ? change : nullptr,
+                      corrupts_dialer ? nullptr : change);
+      // Only the receiver must fail: the sender of the last message has already finished.
+      Handshake& receiver = corrupts_dialer ? *relayed.listener : *relayed.dialer;
+      if (receiver.Advance() == Progress::kFailed) continue;
+      ASSERT_EQ(GetParam(), SecurityMode::kTls) << corrupts_dialer << ' ' << offset;
       ++ignored;
-      EXPECT_EQ(hears.peer().rank, of_dialler ? 3 : 1);
-      EXPECT_EQ(hears.peer().generation, 17u);
+      EXPECT_EQ(receiver.peer().rank, corrupts_dialer ? 3 : 1);
+      EXPECT_EQ(receiver.peer().generation, 17u);
     }
   }
-  // The two bytes of a version before each of the first messages, which TLS 1.3 gives no meaning.
+  // TLS 1.3 ignores the two legacy version bytes in the first record of each end.
   EXPECT_LE(ignored, 4);
 }
 
-TEST_P(HandshakeTest, RefusesATranscriptCutAnywhere) {
+TEST_P(HandshakeTest, RejectsEveryTruncation) {
   const Relayed whole(Dials(), Listens());
-  for (const bool of_dialler : {true, false}) {
-    const std::size_t length = of_dialler ? whole.from_dialler.size() : whole.from_listener.size();
+  for (const bool corrupts_dialer : {true, false}) {
+    const std::size_t length =
+        corrupts_dialer ? whole.from_dialer.size() : whole.from_listener.size();
     for (std::size_t end = 0; end < length; ++end) {
       const Relayed::Change change = [end](Bytes& bytes, std::size_t before) {
         bytes.resize(before >= end ? 0 : std::min(bytes.size(), end - before));
       };
-      Relayed relayed(Dials(), Listens(), of_dialler ? change : nullptr,
-                      of_dialler ? nullptr : change);
-      Handshake& hears = of_dialler ? *relayed.listener : *relayed.dialer;
-      ASSERT_EQ(hears.Advance(), Progress::kFailed) << of_dialler << ' ' << end;
-      ASSERT_EQ(hears.failure().code(), StatusCode::kPeerFailed) << of_dialler << ' ' << end;
+      Relayed relayed(Dials(), Listens(), corrupts_dialer ? change : nullptr,
+                      corrupts_dialer ? nullptr : change);
+      Handshake& receiver = corrupts_dialer ? *relayed.listener : *relayed.dialer;
+      ASSERT_EQ(receiver.Advance(), Progress::kFailed) << corrupts_dialer << ' ' << end;
+      ASSERT_EQ(receiver.failure().code(), StatusCode::kPeerFailed)
+          << corrupts_dialer << ' ' << end;
     }
   }
 }
 
-TEST_P(HandshakeTest, RefusesOtherProtocolsAtTheirFirstBytes) {
+TEST_P(HandshakeTest, RejectsOtherProtocolsAtTheirFirstBytes) {
   const Bytes client_hello =
       ToBytes(std::string("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 11));
   for (const Bytes& bytes : {ToBytes("GET / HTTP/1.1\r\nHost: a\r\n\r\n"), client_hello,
                              ToBytes("SSH-2.0-OpenSSH_9.2\r\n"), ToBytes("h0")}) {
-    auto [stranger, own] = SocketPair();
+    auto [remote, own] = SocketPair();
     Handshake listener(std::move(own), Listens());
-    SendAll(stranger.get(), bytes);
-    ASSERT_EQ(listener.Advance(), Progress::kFailed);  // although the other end waits for an answer
-    EXPECT_NE(listener.failure().message().find("another protocol"), std::string::npos);
-    EXPECT_TRUE(ReceiveAll(stranger.get()).empty()) << "a stranger was answered";
+    SendAll(remote.get(), bytes);
+    // although the peer keeps the connection open
+    ASSERT_EQ(listener.Advance(), Progress::kFailed);
+    EXPECT_NE(listener.failure().message().find("does not use hora's protocol"), std::string::npos);
+    EXPECT_TRUE(ReceiveAll(remote.get()).empty()) << "the listener replied";
   }
 }
 
-TEST_P(HandshakeTest, RefusesRandomBytesWithOrWithoutAHelloBeforeThem) {
+TEST_P(HandshakeTest, RejectsRandomBytesWithOrWithoutAValidHello) {
   const HelloBytes hello = *EncodeHello(
       {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   for (unsigned seed = 0; seed < 200; ++seed) {
     Bytes bytes = RandomBytes(1 + seed * 7, seed);
-    ExpectListenerRefuses(bytes);
+    ExpectListenerRejects(bytes);
     bytes.insert(bytes.begin(), hello.begin(), hello.end());
-    ExpectListenerRefuses(bytes);
+    ExpectListenerRejects(bytes);
   }
 }
 
-TEST_P(HandshakeTest, AllocatesNothingForAGigabyteThatIsAnnounced) {
+TEST_P(HandshakeTest, DoesNotAllocateForAnAnnouncedGigabyte) {
   const HelloBytes hello = *EncodeHello(
       {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   Bytes bytes(hello.begin(), hello.end());
   const Bytes length = ToBytes(std::string("\x16\x03\x03\x3f\xff\x01\xff\xff\xff\0\0\0\x40", 13));
   bytes.insert(bytes.end(), length.begin(), length.end());
   bytes.resize(bytes.size() + 60, std::byte{0x40});
-  ExpectListenerRefuses(bytes);  // once, so that whatever is made once is there
+  ExpectListenerRejects(bytes);  // warm up one-time allocations
   rusage before{};
   getrusage(RUSAGE_SELF, &before);
-  ExpectListenerRefuses(bytes);
+  ExpectListenerRejects(bytes);
   rusage after{};
   getrusage(RUSAGE_SELF, &after);
   EXPECT_LT(after.ru_maxrss - before.ru_maxrss, 4096) << "KiB";
 }
 
-TEST_P(HandshakeTest, EndsByTheDeadlineHoweverSlowlySomebodySpeaks) {
+TEST_P(HandshakeTest, TimesOutWithASlowPeer) {
   const HelloBytes hello = *EncodeHello(
       {.security_mode = GetParam(), .job_id = "job-7", .nonce = *RandomNonce()}, TestJob().key);
   for (const std::size_t bytes_sent : {0u, 1u, 64u}) {
-    auto [stranger, own] = SocketPair();
-    SendAll(stranger.get(), {hello.begin(), hello.begin() + static_cast<int>(bytes_sent)});
+    auto [remote, own] = SocketPair();
+    SendAll(remote.get(), {hello.begin(), hello.begin() + static_cast<int>(bytes_sent)});
     const TimePoint deadline = In(std::chrono::milliseconds(30));
     const auto channel = Handshake::Run(std::move(own), Listens(), deadline);
     ASSERT_FALSE(channel);
     EXPECT_EQ(channel.error().code(), StatusCode::kTimeout);
     EXPECT_GE(SteadyClock::Instance().Now(), deadline);
   }
-  // A byte now and then, each of which wakes it, does not put the end off.
-  auto [stranger, own] = SocketPair();
+  // A peer that trickles single bytes does not extend the deadline.
+  auto [remote, own] = SocketPair();
   Result<Channel> channel = Fail(Status());
   std::jthread listener([&, &fd = own] {
     channel = Handshake::Run(std::move(fd), Listens(), In(std::chrono::milliseconds(200)));
   });
   for (const std::byte byte : hello) {
-    std::byte answer{};
-    if (!SendSome(stranger.get(), std::span<const std::byte>(&byte, 1))) break;
-    if (AwaitSocket(stranger.get(), POLLIN, In(std::chrono::milliseconds(5)))) {
-      if (!ReceiveSome(stranger.get(), std::span(&answer, 1))) break;
+    std::byte reply{};
+    if (!SendSome(remote.get(), std::span<const std::byte>(&byte, 1))) break;
+    if (AwaitSocket(remote.get(), POLLIN, In(std::chrono::milliseconds(5)))) {
+      if (!ReceiveSome(remote.get(), std::span(&reply, 1))) break;
     }
   }
   listener.join();
@@ -330,7 +337,7 @@ TEST_P(HandshakeTest, EndsByTheDeadlineHoweverSlowlySomebodySpeaks) {
   EXPECT_EQ(channel.error().code(), StatusCode::kTimeout) << channel.error().message();
 }
 
-TEST(Handshake, RefusesAJobIdThatDoesNotFit) {
+TEST(Handshake, RejectsJobIdOfInvalidLength) {
   for (const std::string& id : {std::string(), std::string(65, 'x')}) {
     Handshake::Options options = DialerOptions(SecurityMode::kTls);
     options.credentials.job_id = id;

@@ -20,7 +20,7 @@ KeyBytes SampleKey() {
   return key;
 }
 
-// The kernel's two-letter words for the mapping that holds this address; "" when there is none.
+// Returns the VmFlags of the mapping that contains `address`, or "" if it is not mapped.
 std::string FlagsOfMapping(const void* address) {
   const auto wanted = reinterpret_cast<std::uintptr_t>(address);
   std::ifstream maps("/proc/self/smaps");
@@ -50,19 +50,19 @@ TEST(JobKey, IsNotInCoreDumps) {
       << FlagsOfMapping(key.bytes().data());
   const KeyBytes elsewhere = SampleKey();
   EXPECT_EQ(FlagsOfMapping(elsewhere.data()).find(" dd "), std::string::npos)
-      << "a page like others, which this test must be able to tell";
+      << "an ordinary page must not have the flag";
 }
 
-TEST(JobKey, CopiesShareItUntilTheLastIsGone) {
+TEST(JobKey, CopiesShareOnePageUntilTheLastIsDestroyed) {
   JobKey first(SampleKey());
-  const auto* const place = first.bytes().data();
+  const auto* const address = first.bytes().data();
   {
     const JobKey second = first;
     first = JobKey();
-    EXPECT_EQ(second.bytes().data(), place);
+    EXPECT_EQ(second.bytes().data(), address);
     EXPECT_TRUE(std::ranges::equal(second.bytes(), SampleKey()));
   }
-  EXPECT_FALSE(IsMapped(place));
+  EXPECT_FALSE(IsMapped(address));
   EXPECT_TRUE(std::ranges::equal(first.bytes(), KeyBytes{}));
 }
 

@@ -20,7 +20,7 @@ TEST(NetworkInterface, ListsTheLoopback) {
   EXPECT_TRUE(loopback->is_up);
 }
 
-TEST(NetworkInterface, ChoosesByNameOrNetworkTheFirstThatExists) {
+TEST(NetworkInterface, ChoosesTheFirstMatchingNameOrNetwork) {
   for (const std::vector<std::string>& wanted : std::vector<std::vector<std::string>>{
            {"lo"}, {"127.0.0.0/8"}, {"127.0.0.1"}, {"no-such", "203.0.113.0/24", "lo"}}) {
     const auto address = ChooseAddress(wanted, kLoopback);
@@ -29,7 +29,7 @@ TEST(NetworkInterface, ChoosesByNameOrNetworkTheFirstThatExists) {
   }
 }
 
-TEST(NetworkInterface, NamesWhatWasWantedAndWhatThereIs) {
+TEST(NetworkInterface, ErrorNamesRequestedAndAvailableInterfaces) {
   for (const char* const wanted : {"no-such", "203.0.113.0/24", "127.0.0.0/33", "127.0.0.0/x",
                                    "127.0.0.0/-1", "fd00::/129", "/", ""}) {
     const auto address = ChooseAddress({wanted}, kLoopback);
@@ -40,26 +40,26 @@ TEST(NetworkInterface, NamesWhatWasWantedAndWhatThereIs) {
   }
 }
 
-TEST(NetworkInterface, WithoutWishesItIsTheWayTowardsSomebody) {
-  const auto towards = ChooseAddress({}, *SocketAddress::Parse("127.0.0.9:4000"));
-  ASSERT_TRUE(towards);
-  EXPECT_TRUE(towards->IsLoopback());
-  EXPECT_EQ(towards->port(), 0);
+TEST(NetworkInterface, DefaultsToTheRouteToTheDestination) {
+  const auto source = ChooseAddress({}, *SocketAddress::Parse("127.0.0.9:4000"));
+  ASSERT_TRUE(source);
+  EXPECT_TRUE(source->IsLoopback());
+  EXPECT_EQ(source->port(), 0);
   EXPECT_FALSE(ChooseAddress({}, SocketAddress()));
 }
 
-TEST(NetworkInterface, ALinkLocalAddressIsOnTheListenersInterfaceWhateverItIsCalledElsewhere) {
-  const SocketAddress here = SocketAddress::Parse("[fe80::1%lo]:4").value();
-  EXPECT_EQ(WithoutZone(here), "[fe80::1]:4");
-  const SocketAddress theirs = SocketAddress::Parse("[fe80::2]:5").value();
-  EXPECT_EQ(WithLocalZone(here, theirs).ToString(), "[fe80::2%lo]:5");
+TEST(NetworkInterface, LinkLocalAddressGetsTheLocalZone) {
+  const SocketAddress local = SocketAddress::Parse("[fe80::1%lo]:4").value();
+  EXPECT_EQ(WithoutZone(local), "[fe80::1]:4");
+  const SocketAddress remote = SocketAddress::Parse("[fe80::2]:5").value();
+  EXPECT_EQ(WithLocalZone(local, remote).ToString(), "[fe80::2%lo]:5");
   const SocketAddress global = SocketAddress::Parse("[fd00::2]:5").value();
-  EXPECT_EQ(WithLocalZone(here, global), global);
-  EXPECT_EQ(WithLocalZone(global, theirs), theirs);
+  EXPECT_EQ(WithLocalZone(local, global), global);
+  EXPECT_EQ(WithLocalZone(global, remote), remote);
   EXPECT_EQ(WithoutZone(SocketAddress::Parse("10.0.0.1:4").value()), "10.0.0.1:4");
 }
 
-TEST(NetworkInterface, AnyNetworkIsAnAddressAndNoWildcard) {
+TEST(NetworkInterface, CatchAllNetworkYieldsNoWildcard) {
   const auto address = ChooseAddress({"0.0.0.0/0"}, kLoopback);
   ASSERT_TRUE(address);
   EXPECT_FALSE(address->IsWildcard());

@@ -7,12 +7,12 @@
 namespace hora {
 namespace {
 
-TEST(NetworkThreadDeathTest, NoProcessGoesOnWithoutIt) {
+TEST(NetworkThreadDeathTest, ExceptionAbortsTheProcess) {
   const auto fail = [] {
     NetworkThread thread;
     if (thread.Start("hora-test", [] { throw std::bad_alloc(); }).ok()) thread.Stop();
   };
-  EXPECT_DEATH(fail(), "hora-test has failed, which ends this process: std::bad_alloc");
+  EXPECT_DEATH(fail(), "hora-test failed; aborting the process: std::bad_alloc");
 }
 
 }  // namespace

@@ -26,14 +26,14 @@ using std::chrono::seconds;
 constexpr ChannelId kControl{.kind = ChannelId::Kind::kControl};
 constexpr ChannelId kHeartbeat{.kind = ChannelId::Kind::kHeartbeat};
 
-struct Protections {
+struct SecurityModes {
   SecurityMode control;
   SecurityMode data;
   const char* name;
 };
 
-// A network for each rank, all in this process.
-class PeerNetworkTest : public ::testing::TestWithParam<Protections> {
+// One network per rank, all in this process.
+class PeerNetworkTest : public ::testing::TestWithParam<SecurityModes> {
  protected:
   void Open(int size) {
     for (int rank = 0; rank < size; ++rank) networks_.push_back(OpenOne(rank));
@@ -59,66 +59,67 @@ class PeerNetworkTest : public ::testing::TestWithParam<Protections> {
 
 INSTANTIATE_TEST_SUITE_P(
     Settings, PeerNetworkTest,
-    ::testing::Values(Protections{SecurityMode::kMac, SecurityMode::kChecksum, "MacAndChecksum"},
-                      Protections{SecurityMode::kTls, SecurityMode::kChecksum, "TlsAndChecksum"},
-                      Protections{SecurityMode::kTls, SecurityMode::kTls, "Tls"}),
+    ::testing::Values(SecurityModes{SecurityMode::kMac, SecurityMode::kChecksum, "MacAndChecksum"},
+                      SecurityModes{SecurityMode::kTls, SecurityMode::kChecksum, "TlsAndChecksum"},
+                      SecurityModes{SecurityMode::kTls, SecurityMode::kTls, "Tls"}),
     [](const auto& param) { return std::string(param.param.name); });
 
-void Say(Channel& channel, char word) {
-  const auto byte = std::as_bytes(std::span(&word, 1));
+void SendByte(Channel& channel, char value) {
+  const auto byte = std::as_bytes(std::span(&value, 1));
   const auto taken = channel.Write(byte);
   ASSERT_TRUE(taken) << taken.error().ToString();
   ASSERT_EQ(*taken, 1u);
   ASSERT_TRUE(*channel.Flush());
 }
 
-// The next byte; 0 when there is none within 20 s or the other end has gone.
-char Hear(Channel& channel) {
+// Returns the next byte, or 0 after 20 s or if the connection is closed.
+char ReceiveByte(Channel& channel) {
   for (const TimePoint deadline = In(seconds(20));;) {
-    char word = 0;
-    const auto got = channel.Read(std::as_writable_bytes(std::span(&word, 1)));
+    char value = 0;
+    const auto got = channel.Read(std::as_writable_bytes(std::span(&value, 1)));
     if (!got) return 0;
-    if (*got == 1) return word;
+    if (*got == 1) return value;
     if (!AwaitSocket(channel.fd(), POLLIN, deadline)) return 0;
   }
 }
 
-void ExpectThatTheySpeak(Result<Channel>& channel, int self, int peer) {
+void ExpectByteExchange(Result<Channel>& channel, int self, int peer) {
   ASSERT_TRUE(channel) << channel.error().ToString();
-  Say(*channel, static_cast<char>('a' + self));
-  EXPECT_EQ(Hear(*channel), 'a' + peer);
+  SendByte(*channel, static_cast<char>('a' + self));
+  EXPECT_EQ(ReceiveByte(*channel), 'a' + peer);
 }
 
-TEST_P(PeerNetworkTest, FourRanksConnectForEveryPurpose) {
+TEST_P(PeerNetworkTest, FourRanksConnectEveryChannelId) {
   constexpr int kRanks = 4;
   Open(kRanks);
-  std::vector<ChannelId> purposes{kControl, kHeartbeat, {ChannelId::Kind::kControl, 0, 0, 3}};
+  std::vector<ChannelId> channel_ids{kControl, kHeartbeat, {ChannelId::Kind::kControl, 0, 0, 3}};
   for (std::uint8_t lane = 0; lane < 2; ++lane) {
     for (std::uint16_t stripe = 0; stripe < 2; ++stripe) {
-      purposes.push_back({ChannelId::Kind::kData, lane, stripe, 0});
+      channel_ids.push_back({ChannelId::Kind::kData, lane, stripe, 0});
     }
   }
   OnThreads(kRanks, [&](int rank) {
     PeerNetwork& network = (*this)[rank];
     network.Begin(5, addresses_);
-    // Each in an order of its own: what comes before it is asked for is kept.
+    // Each rank uses a different order, so some channels arrive before they are requested.
     std::vector<Channel> channels;
-    for (std::size_t i = 0; i < purposes.size(); ++i) {
-      const ChannelId& channel_id = purposes[(i + static_cast<std::size_t>(rank) * 2) % purposes.size()];
+    for (std::size_t i = 0; i < channel_ids.size(); ++i) {
+      const ChannelId& channel_id =
+          channel_ids[(i + static_cast<std::size_t>(rank) * 2) % channel_ids.size()];
       for (int step = 1; step < kRanks; ++step) {
         const int peer = (rank + step) % kRanks;
         auto channel = network.Connect(peer, channel_id, In(seconds(20)));
         ASSERT_TRUE(channel) << channel.error().ToString();
         EXPECT_EQ(channel->security_mode(),
                   channel_id.kind == ChannelId::Kind::kData ? GetParam().data : GetParam().control);
-        Say(*channel, static_cast<char>('a' + rank));
+        SendByte(*channel, static_cast<char>('a' + rank));
         channels.push_back(std::move(*channel));
       }
     }
     std::size_t next = 0;
-    for (std::size_t i = 0; i < purposes.size(); ++i) {
+    for (std::size_t i = 0; i < channel_ids.size(); ++i) {
       for (int step = 1; step < kRanks; ++step) {
-        EXPECT_EQ(Hear(channels[next++]), 'a' + (rank + step) % kRanks);
+        EXPECT_EQ(ReceiveByte(channels[next++]), 'a' + (rank + step) % kRanks);
       }
     }
   });
@@ -132,17 +133,17 @@ TEST_P(PeerNetworkTest, ManyThreadsConnectAtOnce) {
     const ChannelId channel_id{ChannelId::Kind::kData, static_cast<std::uint8_t>(thread / 2), 0, 0};
     for (int round = 0; round < 5; ++round) {
       auto channel = (*this)[rank].Connect(1 - rank, channel_id, In(seconds(20)));
-      ExpectThatTheySpeak(channel, rank, 1 - rank);
+      ExpectByteExchange(channel, rank, 1 - rank);
       if (rank == 1) {
-        Say(*channel, 'x');
+        SendByte(*channel, 'x');
       } else {
-        EXPECT_EQ(Hear(*channel), 'x');  // both hang up together
+        EXPECT_EQ(ReceiveByte(*channel), 'x');  // both close together
       }
     }
   });
 }
 
-TEST_P(PeerNetworkTest, ADiallerWaitsForAPeerThatHasNotBegun) {
+TEST_P(PeerNetworkTest, DialerWaitsForAPeerThatHasNotBegun) {
   Open(2);
   networks_[1]->Begin(5, addresses_);
   std::latch dialing(1);
@@ -150,41 +151,41 @@ TEST_P(PeerNetworkTest, ADiallerWaitsForAPeerThatHasNotBegun) {
     dialing.wait();
     networks_[0]->Begin(5, addresses_);
     auto channel = networks_[0]->Connect(1, kControl, In(seconds(20)));
-    ExpectThatTheySpeak(channel, 0, 1);
+    ExpectByteExchange(channel, 0, 1);
   });
-  const auto refused = networks_[1]->Connect(0, kControl, In(milliseconds(50)));
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code(), StatusCode::kTimeout);
+  const auto early = networks_[1]->Connect(0, kControl, In(milliseconds(50)));
+  ASSERT_FALSE(early);
+  EXPECT_EQ(early.error().code(), StatusCode::kTimeout);
   dialing.count_down();
   auto channel = networks_[1]->Connect(0, kControl, In(seconds(20)));
-  ExpectThatTheySpeak(channel, 1, 0);
+  ExpectByteExchange(channel, 1, 0);
 }
 
-TEST_P(PeerNetworkTest, AStaleGenerationIsRefusedByBoth) {
+TEST_P(PeerNetworkTest, StaleGenerationIsRejectedByBothEnds) {
   Open(2);
   networks_[0]->Begin(6, addresses_);
   networks_[1]->Begin(5, addresses_);
   const auto stale = networks_[1]->Connect(0, kControl, In(seconds(20)));
   ASSERT_FALSE(stale);
   EXPECT_EQ(stale.error().code(), StatusCode::kPeerFailed);
-  EXPECT_NE(stale.error().message().find("it is in generation 6, this process still in 5"),
+  EXPECT_NE(stale.error().message().find("the peer is in generation 6, this process still in 5"),
             std::string::npos)
       << stale.error().message();
   EXPECT_FALSE(networks_[0]->Connect(1, kControl, In(milliseconds(10))));
 }
 
-TEST_P(PeerNetworkTest, AnAbandonedAttemptIsReplacedByTheNext) {
+TEST_P(PeerNetworkTest, AbandonedConnectionIsReplacedByTheNext) {
   Open(2);
   BeginAll();
-  { EXPECT_TRUE(networks_[1]->Connect(0, kControl, In(seconds(20)))); }  // and hangs up
+  { EXPECT_TRUE(networks_[1]->Connect(0, kControl, In(seconds(20)))); }  // and closes it
   auto second = networks_[1]->Connect(0, kControl, In(seconds(20)));
   auto channel = networks_[0]->Connect(1, kControl, In(seconds(20)));
   ASSERT_TRUE(second && channel);
-  Say(*second, '2');
-  EXPECT_EQ(Hear(*channel), '2');
+  SendByte(*second, '2');
+  EXPECT_EQ(ReceiveByte(*channel), '2');
 }
 
-TEST_P(PeerNetworkTest, AnArrivalThatHasLeftDoesNotCount) {
+TEST_P(PeerNetworkTest, ClosedConnectionIsNotReturned) {
   Open(2);
   BeginAll();
   { EXPECT_TRUE(networks_[1]->Connect(0, kControl, In(seconds(20)))); }
@@ -196,7 +197,7 @@ TEST_P(PeerNetworkTest, AnArrivalThatHasLeftDoesNotCount) {
       << channel.error().message();
 }
 
-TEST_P(PeerNetworkTest, APeerThatHasGoneIsNamedAtOnce) {
+TEST_P(PeerNetworkTest, DeadPeerFailsImmediatelyWithItsAddress) {
   Open(2);
   BeginAll();
   networks_[0].reset();
@@ -204,31 +205,33 @@ TEST_P(PeerNetworkTest, APeerThatHasGoneIsNamedAtOnce) {
   ASSERT_FALSE(channel);
   EXPECT_EQ(channel.error().code(), StatusCode::kPeerFailed);
   EXPECT_TRUE(channel.error().message().starts_with(
-      fmt::format("rank 1 has no heartbeat channel to rank 0: {} refuses connections",
+      fmt::format("rank 1 has no heartbeat channel to rank 0 at {}: connection refused",
                   addresses_[0].ToString())))
       << channel.error().message();
 }
 
-TEST_P(PeerNetworkTest, AnotherRankAtTheAddressIsNotThePeer) {
+TEST_P(PeerNetworkTest, WrongRankAtTheAddressIsAnError) {
   Open(3);
   std::swap(addresses_[0], addresses_[1]);
   BeginAll();
   const auto channel = networks_[2]->Connect(0, kControl, In(seconds(20)));
   ASSERT_FALSE(channel);
-  EXPECT_NE(channel.error().message().find("rank 1 listens there instead"), std::string::npos)
-      << channel.error().message();
+  EXPECT_EQ(
+      channel.error().message(),
+      fmt::format("rank 2 has no control channel to rank 0 at {}: rank 1 listens there instead",
+                  addresses_[0].ToString()));
 }
 
-TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
+TEST_P(PeerNetworkTest, UnauthenticatedConnectionsDoNotDelayRanks) {
   Open(2);
   BeginAll();
-  std::vector<UniqueFd> strangers;
+  std::vector<UniqueFd> unauthenticated;
   for (int i = 0; i < 100; ++i) {
     Result<UniqueFd> socket = Dial(addresses_[0], In(seconds(20)));
     ASSERT_TRUE(socket);
-    const std::string_view words = i % 2 == 0 ? "GET / HTTP/1.1\r\n\r\n" : std::string_view();
-    send(socket->get(), words.data(), words.size(), MSG_NOSIGNAL);
-    strangers.push_back(std::move(*socket));
+    const std::string_view request = i % 2 == 0 ? "GET / HTTP/1.1\r\n\r\n" : std::string_view();
+    send(socket->get(), request.data(), request.size(), MSG_NOSIGNAL);
+    unauthenticated.push_back(std::move(*socket));
   }
   const Handshake::Options other{.security_mode = GetParam().control,
                                  .credentials = SampleCredentials(9),
@@ -237,13 +240,13 @@ TEST_P(PeerNetworkTest, StrangersAndOtherJobsDelayNobody) {
   const TimePoint began = SteadyClock::Instance().Now();
   OnThreads(2, [&](int rank) {
     auto channel = (*this)[rank].Connect(1 - rank, kControl, In(seconds(20)));
-    ExpectThatTheySpeak(channel, rank, 1 - rank);
+    ExpectByteExchange(channel, rank, 1 - rank);
   });
   EXPECT_LT(SteadyClock::Instance().Now() - began, kHandshakeTimeout);
 }
 
-TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {
-  if (GetParam().control == GetParam().data) GTEST_SKIP() << "there is only one";
+TEST_P(PeerNetworkTest, PeerCannotDowngradeTheSecurityMode) {
+  if (GetParam().control == GetParam().data) GTEST_SKIP() << "both planes use the same mode";
   Open(2);
   BeginAll();
   const Handshake::Options weaker{.security_mode = GetParam().data,
@@ -252,8 +255,8 @@ TEST_P(PeerNetworkTest, AMemberCannotChooseAWeakerProtection) {
   Result<Channel> channel =
       Handshake::Run(*Dial(addresses_[0], In(seconds(20))), weaker, In(seconds(20)));
   ASSERT_TRUE(channel) << channel.error().ToString();
-  EXPECT_EQ(Hear(*channel), 'P');
-  EXPECT_EQ(Hear(*channel), 0);
+  EXPECT_EQ(ReceiveByte(*channel), 'P');
+  EXPECT_EQ(ReceiveByte(*channel), 0);
 }
 
 class PeerNetworkThread : public ::testing::Test {
@@ -273,7 +276,7 @@ class PeerNetworkThread : public ::testing::Test {
     char byte = 0;
     EXPECT_EQ(read(pipe_[0], &byte, 1), 1);
   }
-  // Waits until the count has reached this; false after 20 s.
+  // Waits until the counter reaches `count`. Returns false after 20 s.
   bool AwaitCount(int count) {
     std::unique_lock lock(mutex_);
     return counted_.wait_until(lock, In(seconds(20)), [&] { return count_ >= count; });
@@ -297,12 +300,12 @@ class PeerNetworkThread : public ::testing::Test {
   int count_ = 0;
 };
 
-TEST_F(PeerNetworkThread, AWatchIsSilentUntilItIsRearmed) {
+TEST_F(PeerNetworkThread, WatchIsDisabledUntilRearmed) {
   network_->Watch(pipe_[0], [this] { Count(); });
   Put();
   ASSERT_TRUE(AwaitCount(1));
-  Put();  // still readable, and more so
-  // A second descriptor shows that the thread has looked at everything since.
+  Put();  // the descriptor stays readable
+  // The callback of a second descriptor proves that the thread has polled again.
   std::array<int, 2> other{};
   ASSERT_EQ(pipe(other.data()), 0);
   network_->Watch(other[0], [this] { Count(); });
@@ -313,7 +316,7 @@ TEST_F(PeerNetworkThread, AWatchIsSilentUntilItIsRearmed) {
   network_->Rearm(pipe_[0]);
   EXPECT_TRUE(AwaitCount(3));
   network_->Unwatch(pipe_[0]);
-  network_->Rearm(pipe_[0]);  // of no effect
+  network_->Rearm(pipe_[0]);  // has no effect
   for (const int end : other) close(end);
 }
 
@@ -338,7 +341,7 @@ TEST_F(PeerNetworkThread, UnwatchWaitsForTheCall) {
   }
 }
 
-TEST_F(PeerNetworkThread, TicksUntilItEnds) {
+TEST_F(PeerNetworkThread, TicksUntilDestroyed) {
   network_->Tick(milliseconds(1), [this] { Count(); });
   EXPECT_TRUE(AwaitCount(5));
   network_.reset();
@@ -347,9 +350,9 @@ TEST_F(PeerNetworkThread, TicksUntilItEnds) {
   EXPECT_EQ(count(), last);
 }
 
-TEST_F(PeerNetworkThread, AForkedChildKeepsNoSocketOpen) {
-  Result<UniqueFd> stranger = Dial(network_->address(), In(seconds(20)));
-  ASSERT_TRUE(stranger);
+TEST_F(PeerNetworkThread, ForkedChildClosesTheListener) {
+  Result<UniqueFd> unauthenticated = Dial(network_->address(), In(seconds(20)));
+  ASSERT_TRUE(unauthenticated);
   const SocketAddress address = network_->address();
   const pid_t child = fork();
   if (child == 0) {
@@ -360,7 +363,7 @@ TEST_F(PeerNetworkThread, AForkedChildKeepsNoSocketOpen) {
   }
   Get();
   network_.reset();
-  // Only the child could still listen there.
+  // The connection would succeed if the child still held the listener.
   EXPECT_FALSE(Dial(address, In(milliseconds(500))));
   kill(child, SIGKILL);
   EXPECT_EQ(waitpid(child, nullptr, 0), child);

@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-TEST(SocketAddress, ReadsAndWritesTheSameText) {
+TEST(SocketAddress, ParseAndToStringRoundTrip) {
   for (const char* const text : {"10.0.0.1:4000", "127.0.0.1:0", "255.255.255.255:65535",
                                  "[::1]:4000", "[fd00::1:2]:1", "[::]:0", "[fe80::1%lo]:4000"}) {
     const auto address = SocketAddress::Parse(text);
@@ -17,7 +17,7 @@ TEST(SocketAddress, ReadsAndWritesTheSameText) {
   }
 }
 
-TEST(SocketAddress, RefusesWhatIsNoNumericAddress) {
+TEST(SocketAddress, RejectsInvalidText) {
   for (const std::string text : {"",
                                  ":",
                                  "10.0.0.1",
@@ -48,7 +48,7 @@ TEST(SocketAddress, RefusesWhatIsNoNumericAddress) {
   EXPECT_FALSE(SocketAddress::Parse(std::string_view("10.0.0.1\0:4000", 14)));
 }
 
-TEST(SocketAddress, KnowsItsKind) {
+TEST(SocketAddress, DetectsLoopbackAndWildcard) {
   EXPECT_TRUE(SocketAddress::Parse("127.1.2.3:1")->IsLoopback());
   EXPECT_TRUE(SocketAddress::Parse("[::1]:1")->IsLoopback());
   EXPECT_FALSE(SocketAddress::Parse("10.0.0.1:1")->IsLoopback());
@@ -60,7 +60,7 @@ TEST(SocketAddress, KnowsItsKind) {
   EXPECT_EQ(SocketAddress().ToString(), "(no address)");
 }
 
-TEST(SocketAddress, ChangesItsPortOnly) {
+TEST(SocketAddress, WithPortChangesOnlyThePort) {
   const SocketAddress address = *SocketAddress::Parse("[fd00::1]:1");
   EXPECT_EQ(address.WithPort(4000).ToString(), "[fd00::1]:4000");
   EXPECT_EQ(address.port(), 1);
@@ -68,16 +68,16 @@ TEST(SocketAddress, ChangesItsPortOnly) {
   EXPECT_NE(address, address.WithPort(2));
 }
 
-TEST(SocketAddress, ComesFromTheKernelsStructure) {
+TEST(SocketAddress, ConvertsFromSockaddr) {
   const SocketAddress ipv4 = *SocketAddress::Parse("10.0.0.1:4000");
   EXPECT_EQ(*SocketAddress::From(ipv4.data(), ipv4.bytes()), ipv4);
   EXPECT_FALSE(SocketAddress::From(ipv4.data(), ipv4.bytes() - 1));
   sockaddr_un other{};
   other.sun_family = AF_UNIX;
-  const auto refused =
+  const auto rejected =
       SocketAddress::From(reinterpret_cast<const sockaddr*>(&other), sizeof(other));
-  ASSERT_FALSE(refused);
-  EXPECT_EQ(refused.error().code(), StatusCode::kInvalidArgument);
+  ASSERT_FALSE(rejected);
+  EXPECT_EQ(rejected.error().code(), StatusCode::kInvalidArgument);
 }
 
 }  // namespace

@@ -21,7 +21,7 @@
 namespace hora {
 namespace {
 
-// An address of this process alone: ports of it that were given back stay free.
+// A loopback address unique to this process, so that no other process reuses a released port.
 const SocketAddress kAnyLoopback = *SocketAddress::Parse(fmt::format(
     "127.{}.{}.{}:0", 1 + (getpid() >> 16) % 254, (getpid() >> 8) % 256, getpid() % 256));
 
@@ -40,9 +40,9 @@ TEST(TcpSocket, ConnectsBothEndsWithTheRightOptions) {
     if (!listener && std::string_view(where).front() == '[') continue;  // a host without IPv6
     ASSERT_TRUE(listener) << listener.error().message();
     EXPECT_NE(listener->address().port(), 0);
-    auto nobody = listener->Accept();
-    ASSERT_TRUE(nobody);
-    EXPECT_FALSE(nobody->valid());
+    auto none = listener->Accept();
+    ASSERT_TRUE(none);
+    EXPECT_FALSE(none->valid());
 
     const auto dialed = Dial(listener->address(), In(std::chrono::seconds(5)));
     ASSERT_TRUE(dialed) << dialed.error().message();
@@ -66,7 +66,7 @@ TEST(TcpSocket, NeverListensOnAWildcard) {
   EXPECT_FALSE(TcpListener::Open(SocketAddress()));
 }
 
-TEST(TcpSocket, NamesTheHolderOfATakenPort) {
+TEST(TcpSocket, ErrorNamesTheOwnerOfAPortInUse) {
   const auto first = TcpListener::Open(kAnyLoopback);
   ASSERT_TRUE(first);
   const auto second = TcpListener::Open(first->address());
@@ -77,7 +77,7 @@ TEST(TcpSocket, NamesTheHolderOfATakenPort) {
       << second.error().message();
 }
 
-TEST(TcpSocket, APortThatIsGivenBackCanBeHadAgainAtOnce) {
+TEST(TcpSocket, ReleasedPortCanBeBoundImmediately) {
   SocketAddress address;
   {
     auto listener = TcpListener::Open(kAnyLoopback);
@@ -91,22 +91,22 @@ TEST(TcpSocket, APortThatIsGivenBackCanBeHadAgainAtOnce) {
   EXPECT_TRUE(TcpListener::Open(address));
 }
 
-TEST(TcpSocket, ImpatientDiallersHearThatNobodyListens) {
+TEST(TcpSocket, DialWithoutRetryReportsConnectionRefused) {
   const SocketAddress gone = TcpListener::Open(kAnyLoopback)->address();
-  const auto refused = Dial(gone, In(std::chrono::seconds(5)), /*patient=*/false);
+  const auto refused = Dial(gone, In(std::chrono::seconds(5)), /*retry_refused=*/false);
   ASSERT_FALSE(refused);
   EXPECT_EQ(refused.error().code(), StatusCode::kPeerFailed);
   EXPECT_NE(refused.error().message().find(gone.ToString()), std::string::npos);
-  EXPECT_NE(refused.error().message().find("refuses"), std::string::npos);
+  EXPECT_NE(refused.error().message().find("connection refused"), std::string::npos);
 }
 
-TEST(TcpSocket, PatientDiallersWaitForTheListenerUntilTheDeadline) {
+TEST(TcpSocket, DialRetriesUntilTheListenerStarts) {
   const SocketAddress address = TcpListener::Open(kAnyLoopback)->address();
   const TimePoint deadline = In(std::chrono::milliseconds(50));
   const auto refused = Dial(address, deadline);
   ASSERT_FALSE(refused);
   EXPECT_GE(SteadyClock::Instance().Now(), deadline);
-  EXPECT_NE(refused.error().message().find("refuses"), std::string::npos);
+  EXPECT_NE(refused.error().message().find("connection refused"), std::string::npos);
 
   Result<UniqueFd> dialed;
   std::jthread dialer([&] { dialed = Dial(address, In(std::chrono::seconds(20))); });
@@ -116,7 +116,7 @@ TEST(TcpSocket, PatientDiallersWaitForTheListenerUntilTheDeadline) {
   EXPECT_TRUE(dialed) << dialed.error().message();
 }
 
-// In a network of its own, whose only interface is down at first.
+// Runs in a new network namespace, whose only interface is initially down.
 int DialBeforeTheInterfaceIsUp() {
   constexpr int kSkipped = 2;
   if (unshare(CLONE_NEWUSER | CLONE_NEWNET) != 0 && unshare(CLONE_NEWNET) != 0) return kSkipped;
@@ -136,19 +136,19 @@ int DialBeforeTheInterfaceIsUp() {
   return listener && dialed ? 0 : 1;
 }
 
-TEST(TcpSocket, DiallersWaitForTheInterface) {
+TEST(TcpSocket, DialWaitsForTheInterface) {
   ForkedChild child(DialBeforeTheInterfaceIsUp);
   const int result = child.Join();
-  if (result == 2) GTEST_SKIP() << "this process may not make a network namespace";
+  if (result == 2) GTEST_SKIP() << "this process cannot create a network namespace";
   EXPECT_EQ(result, 0);
 }
 
-TEST(TcpSocket, DialsNothingThatIsNowhere) {
+TEST(TcpSocket, DialRejectsUnsetAddressAndPortZero) {
   EXPECT_FALSE(Dial(SocketAddress(), In(std::chrono::seconds(5))));
   EXPECT_FALSE(Dial(kAnyLoopback, In(std::chrono::seconds(5))));
 }
 
-TEST(SocketIo, ToldOfAnEndAndNeverSignalled) {
+TEST(SocketIo, SingleByteCallsFailAfterCloseWithoutSigpipe) {
   int ends[2];
   ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, ends), 0);
   const UniqueFd self(ends[0]);

@@ -17,18 +17,18 @@ std::vector<std::string> Names(int count) {
 
 std::uint64_t KeyOf(std::uint64_t number) { return CombineHashes(HashOf("layer.weight"), number); }
 
-TEST(KeySharding, ServersHaveEqualShares) {
+TEST(KeySharding, DistributesKeysEvenly) {
   for (const int count : {1, 2, 3, 7}) {
-    const KeySharding ring(Names(count));
+    const KeySharding sharding(Names(count));
     std::vector<int> keys(static_cast<std::size_t>(count));
-    for (std::uint64_t i = 0; i < kKeys; ++i) ++keys[ring.ServerOf(KeyOf(i))];
+    for (std::uint64_t i = 0; i < kKeys; ++i) ++keys[sharding.ServerOf(KeyOf(i))];
     const double share = static_cast<double>(kKeys) / count;
     EXPECT_GT(*std::min_element(keys.begin(), keys.end()), 0.9 * share);
     EXPECT_LT(*std::max_element(keys.begin(), keys.end()), 1.1 * share);
   }
 }
 
-TEST(KeySharding, AServerLessMovesItsOwnKeysOnly) {
+TEST(KeySharding, RemovingAServerMovesOnlyItsKeys) {
   const std::vector<std::string> all = Names(5);
   for (std::size_t gone = 0; gone < all.size(); ++gone) {
     std::vector<std::string> rest = all;

@@ -29,7 +29,7 @@ std::span<const std::byte> BodyOf(const Frame& frame) {
   return std::span(*frame).subspan(kFrameLengthBytes);
 }
 
-TEST(ServerMessage, ComesBackAsItWas) {
+TEST(ServerMessage, RoundTrips) {
   const std::vector<ServerMessage> samples = Samples();
   for (std::size_t kind = 0; kind < samples.size(); ++kind) {
     ASSERT_EQ(samples[kind].index(), kind);  // one of each
@@ -45,7 +45,7 @@ TEST(ServerMessage, ComesBackAsItWas) {
   EXPECT_TRUE(std::ranges::equal(push.data, kNumbers));
 }
 
-TEST(ServerMessage, WhatIsCutOrTooLongIsRefused) {
+TEST(ServerMessage, RejectsTruncatedAndOverlongMessages) {
   for (const ServerMessage& sample : Samples()) {
     std::vector<std::byte> bytes = *EncodeServerMessage(sample);
     bytes.push_back({});
@@ -56,8 +56,8 @@ TEST(ServerMessage, WhatIsCutOrTooLongIsRefused) {
   }
 }
 
-TEST(ServerMessage, WhatMakesNoSenseIsRefused) {
-  const std::vector<ServerMessage> senseless{
+TEST(ServerMessage, RejectsInvalidFields) {
+  const std::vector<ServerMessage> invalid{
       JoinMessage{.worker = 2, .workers = 2},
       PushMessage{.weight = -1},
       PushMessage{.weight = std::numeric_limits<double>::quiet_NaN()},
@@ -68,7 +68,7 @@ TEST(ServerMessage, WhatMakesNoSenseIsRefused) {
       ShardMessage{.moments = 1, .data = kNumbers},
       ShardMessage{.moments = 3},
       SavedMessage{.group = {.workers = 2}, .clocks = {1}}};
-  for (const ServerMessage& message : senseless) {
+  for (const ServerMessage& message : invalid) {
     EXPECT_FALSE(DecodeServerMessage(BodyOf(EncodeServerMessage(message)))) << message.index();
   }
 }

@@ -17,7 +17,7 @@ namespace {
 
 using std::chrono::milliseconds;
 
-// Some servers on the loopback interface, and the workers that know of them.
+// Runs servers on the loopback interface and connects workers to them.
 class ServerJob {
  public:
   explicit ServerJob(int servers, JoinMessage config) : config_(config), servers_(servers) {
@@ -71,7 +71,7 @@ class ServerJob {
   std::vector<std::unique_ptr<ParameterServer>> servers_;
 };
 
-// A tensor of several pieces, and one of a single number.
+// One tensor of several shards and one of a single element.
 struct Model {
   std::vector<float> large = std::vector<float>(3 * kMaxShardElements + 5);
   std::vector<float> small = std::vector<float>(1);
@@ -96,7 +96,7 @@ const std::vector<float>& Ones() {
   return ones;
 }
 
-TEST(ParameterServer, InStepAllWorkersHaveTheMean) {
+TEST(ParameterServer, SynchronousWorkersReceiveTheMean) {
   for (const int servers : {1, 3}) {
     ServerJob job(servers, {.workers = 3});
     OnThreads(3, [&](int worker) {
@@ -114,37 +114,38 @@ TEST(ParameterServer, InStepAllWorkersHaveTheMean) {
   }
 }
 
-TEST(ParameterServer, WhatACodecLosesOfAPushComesLater) {
+TEST(ParameterServer, ErrorFeedbackBoundsTheCompressionError) {
   constexpr int kSteps = 30;
   ServerJob job(2, {.workers = 1, .damps = 0});
   const auto client = job.Connect(0);
   std::vector<float> pushed(Ones().size());
   for (std::size_t i = 0; i < pushed.size(); ++i) pushed[i] = static_cast<float>(i % 7) - 3;
-  for (const Compression& how :
+  for (const Compression& compression :
        {Compression{.codec = Codec::kInt4, .feedback = true},
         Compression{.codec = Codec::kTopK, .feedback = true, .share = 0.25f}}) {
     Model model;
     for (std::uint64_t step = 0; step < kSteps; ++step) {
       auto tensors = model.Tensors(pushed);
       for (SharedTensor& tensor : tensors) {
-        tensor.name += static_cast<std::uint64_t>(how.codec);
-        tensor.compression = how;
+        tensor.name += static_cast<std::uint64_t>(compression.codec);
+        tensor.compression = compression;
         tensor.compression.inside_hosts = true;
       }
       const Status status = client->Exchange(step, 1, tensors);
       ASSERT_TRUE(status.ok()) << status.ToString();
     }
-    float most = 0;
+    float max_error = 0;
     for (std::size_t i = 0; i < pushed.size(); ++i) {
-      most = std::max(most, std::abs(model.large[i] - kSteps * pushed[i]));
+      max_error = std::max(max_error, std::abs(model.large[i] - kSteps * pushed[i]));
     }
-    EXPECT_GT(most, 0) << ToString(how);
-    EXPECT_LE(most, 3 * 7) << ToString(how);  // a number waits for some steps
+    EXPECT_GT(max_error, 0) << ToString(compression);
+    EXPECT_LE(max_error, 3 * 7) << ToString(
+        compression);  // a value may stay in the residual for several steps
   }
 }
 
-// With 8 workers each push is an eighth, which floats add up without error.
-TEST(ParameterServer, EveryPushCountsOnceWhicheverServerIsStartedAnew) {
+// With 8 workers each push is scaled by 1/8, which is exact in floating point.
+TEST(ParameterServer, EveryPushIsAppliedOnceAcrossServerRestarts) {
   constexpr int kWorkers = 8;
   constexpr int kSteps = 40;
   ServerJob job(2, {.workers = kWorkers, .staleness = 3, .damps = 0});
@@ -168,7 +169,7 @@ TEST(ParameterServer, EveryPushCountsOnceWhicheverServerIsStartedAnew) {
       steps.notify_all();
     }
     EXPECT_LE(client->staleness(), 3u);
-    done.arrive_and_wait();  // each push is an eighth as long as all are here
+    done.arrive_and_wait();  // the scale is 1/8 only while all workers are connected
   });
   restarts.join();
   Model model;
@@ -177,7 +178,7 @@ TEST(ParameterServer, EveryPushCountsOnceWhicheverServerIsStartedAnew) {
   EXPECT_TRUE(model.IsAll(kSteps)) << model.small[0];
 }
 
-TEST(ParameterServer, MomentsCanBeReadAndOffered) {
+TEST(ParameterServer, MomentsCanBeReadAndSeeded) {
   const UpdateRule rule{.kind = UpdateRule::Kind::kSgd, .lr = 1, .beta1 = 0.5};
   std::vector<float> momentum(1);
   Model model;
@@ -202,7 +203,7 @@ TEST(ParameterServer, MomentsCanBeReadAndOffered) {
   EXPECT_EQ(momentum[0], 1.5f);
 }
 
-TEST(ParameterServer, WhoRestsOrLeavesIsNotAwaited) {
+TEST(ParameterServer, PausedAndDisconnectedWorkersAreNotAwaited) {
   ServerJob job(2, {.workers = 3});
   const auto exchange = [](ParameterClient& client, std::uint64_t step) {
     Model model;
@@ -215,37 +216,37 @@ TEST(ParameterServer, WhoRestsOrLeavesIsNotAwaited) {
     exchange(*client, 0);
     if (worker == 1) client->Pause();
     if (worker == 0) {
-      exchange(*client, 1);  // the last one has left without a word
+      exchange(*client, 1);  // worker 2 has disconnected without pausing
       client->Pause();
     }
     if (worker == 1) exchange(*client, 2);
   });
 }
 
-TEST(ParameterServer, WhoKeepsTheOthersWaitingIsNamed) {
+TEST(ParameterServer, StallErrorNamesTheLateWorker) {
   ServerJob job(1, {.workers = 2, .timeout_ms = 200});
   const auto late = job.Connect(1);
-  Model theirs;
-  auto read = theirs.Tensors();
+  Model late_model;
+  auto read = late_model.Tensors();
   ASSERT_TRUE(late->Read(read).ok());
   Model model;
   auto tensors = model.Tensors(Ones());
   const Status status = job.Connect(0)->Exchange(3, 1, tensors);
   EXPECT_EQ(status.code(), StatusCode::kStalled);
-  EXPECT_NE(status.message().find("step 3 waits since 0.2 s for rank 1 (127.0.0.1:"),
+  EXPECT_NE(status.message().find("step 3 timed out after 0.2 s waiting for rank 1 (127.0.0.1:"),
             std::string::npos)
       << status.message();
 }
 
-TEST(ParameterServer, WorkersAgreeOnTheTermsAndOnLengths) {
+TEST(ParameterServer, RejectsMismatchedSettingsAndLengths) {
   ServerJob job(1, {.workers = 1});
   Model model;
   auto tensors = model.Tensors(Ones());
   const auto client = job.Connect(0);
   ASSERT_TRUE(client->Exchange(0, 1, tensors).ok());
   const Status other = job.Connect(0, 4)->Exchange(1, 1, tensors);
-  EXPECT_NE(other.message().find("ranks disagree about ParameterServer: worker 0 wants 1 workers, "
-                                 "staleness 4, damp true, others 1 workers, staleness 0"),
+  EXPECT_NE(other.message().find("ranks disagree about ParameterServer: worker 0 has 1 workers, "
+                                 "staleness 4, damp true, the others 1 workers, staleness 0"),
             std::string::npos)
       << other.message();
   std::vector<SharedTensor> shorter{{.name = HashOf("large"), .values = model.small}};
@@ -254,7 +255,7 @@ TEST(ParameterServer, WorkersAgreeOnTheTermsAndOnLengths) {
   EXPECT_EQ(client->Exchange(1, 1, shorter).code(), StatusCode::kMismatch);
 }
 
-TEST(ParameterServer, AServerThatHasGoneIsNamed) {
+TEST(ParameterServer, UnreachableServerIsNamed) {
   ServerJob job(1, {.workers = 1});
   ParameterClient client({.servers = {*SocketAddress::Parse("127.0.0.1:1")},
                           .credentials = SampleCredentials(),
@@ -264,8 +265,9 @@ TEST(ParameterServer, AServerThatHasGoneIsNamed) {
   Model model;
   auto tensors = model.Tensors(Ones());
   const Status status = client.Exchange(0, 1, tensors);
-  EXPECT_NE(status.message().find("the parameter server at 127.0.0.1:1 cannot be reached"),
-            std::string::npos)
+  EXPECT_NE(
+      status.message().find("cannot reach the parameter server at 127.0.0.1:1: connection refused"),
+      std::string::npos)
       << status.message();
 }
 

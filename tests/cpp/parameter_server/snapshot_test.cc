@@ -26,7 +26,7 @@ class SnapshotTest : public testing::Test {
     }
     ASSERT_TRUE(writer.Finish().ok());
   }
-  // The number of pieces before the end or the damage.
+  // Returns the number of shards before the end of the file or the corruption.
   std::uint64_t Read(bool is_whole = true) const {
     std::uint64_t shards = 0;
     const Status status = ReadSnapshot(path_, [&](const SavedMessage& saved) {
@@ -40,13 +40,13 @@ class SnapshotTest : public testing::Test {
   const std::string path_ = testing::TempDir() + "hora-snapshot-" + std::to_string(getpid());
 };
 
-TEST_F(SnapshotTest, HoldsAllPieces) {
+TEST_F(SnapshotTest, RoundTripsAllShards) {
   EXPECT_EQ(Read(), 0u);  // there is no file
   Write(3);
   EXPECT_EQ(Read(), 3u);
 }
 
-TEST_F(SnapshotTest, IsTheOldOneUntilTheNewOneIsWhole) {
+TEST_F(SnapshotTest, KeepsTheOldFileUntilTheNewOneIsComplete) {
   Write(3);
   {
     SnapshotWriter writer(path_);
@@ -57,7 +57,7 @@ TEST_F(SnapshotTest, IsTheOldOneUntilTheNewOneIsWhole) {
   EXPECT_FALSE(std::filesystem::exists(path_ + ".new"));
 }
 
-TEST_F(SnapshotTest, PiecesBeforeADamageAreGood) {
+TEST_F(SnapshotTest, ReadsTheShardsBeforeACorruption) {
   Write(3);
   const auto bytes = std::filesystem::file_size(path_);
   std::filesystem::resize_file(path_, bytes - 1);
@@ -66,7 +66,7 @@ TEST_F(SnapshotTest, PiecesBeforeADamageAreGood) {
   EXPECT_EQ(Read(false), 1u);
 }
 
-TEST_F(SnapshotTest, AFileThatCannotBeMadeIsNamed) {
+TEST_F(SnapshotTest, CreateErrorNamesTheFile) {
   SnapshotWriter writer("/no-such-folder/snapshot");
   const Status status = writer.Add(EncodeServerMessage(SavedMessage{}));
   EXPECT_EQ(status.code(), StatusCode::kResource);

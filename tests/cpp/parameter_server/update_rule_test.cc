@@ -9,7 +9,7 @@ namespace {
 
 using Kind = UpdateRule::Kind;
 
-// Three steps from (1, -2) with these gradients, as torch.optim takes them.
+// `expected` is the result of three torch.optim steps from (1, -2) with the gradients below.
 struct Case {
   const char* name;
   UpdateRule rule;
@@ -18,7 +18,7 @@ struct Case {
 
 class UpdateRuleTest : public testing::TestWithParam<Case> {};
 
-TEST_P(UpdateRuleTest, StepsAsPyTorchDoes) {
+TEST_P(UpdateRuleTest, MatchesTorchOptim) {
   RuleState state{.values = {1, -2}, .moments = {}, .updates = 0};
   for (const auto& gradient : {std::array{0.5f, -1.0f}, {0.25f, 2.0f}, {-1.0f, 0.0f}}) {
     Update(GetParam().rule, 1, gradient, state);
@@ -57,7 +57,7 @@ INSTANTIATE_TEST_SUITE_P(
              {0.82471386f, -1.95907955f}}),
     [](const auto& each) { return std::string(each.param.name); });
 
-TEST(UpdateRule, AShareIsASmallerRate) {
+TEST(UpdateRule, ScaleMultipliesTheLearningRate) {
   RuleState state{.values = {1}, .moments = {}, .updates = 0};
   Update({.kind = Kind::kAdd}, 0.25, std::array{4.0f}, state);
   EXPECT_EQ(state.values[0], 2);

@@ -1,4 +1,4 @@
-#include "membership/meeting_point.h"
+#include "membership/local_endpoint.h"
 
 #include <sys/socket.h>
 #include <sys/un.h>
@@ -80,9 +80,9 @@ std::vector<Result<HostGroup>> FormTogether(const std::vector<HostGroupOptions>&
   return results;
 }
 
-std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& point) {
+std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& endpoint) {
   std::vector<HostGroupOptions> options;
-  for (int rank = 0; rank < point.size(); ++rank) options.push_back(point.OptionsOf(rank));
+  for (int rank = 0; rank < endpoint.size(); ++rank) options.push_back(endpoint.OptionsOf(rank));
   return FormTogether(options);
 }
 

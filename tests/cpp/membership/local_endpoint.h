@@ -1,3 +1,4 @@
+// Sets up local rendezvous for tests.
 #pragma once
 
 #include <string>
@@ -8,7 +9,7 @@
 
 namespace hora {
 
-// A rendezvous as a launcher prepares it: a bound name, its listening socket and the key of a job.
+// What a launcher prepares for a local rendezvous: a socket name, its listener and a job key.
 class LocalEndpoint {
  public:
   explicit LocalEndpoint(int size, Duration timeout = std::chrono::seconds(20));
@@ -17,7 +18,7 @@ class LocalEndpoint {
   int size() const { return size_; }
   void Close() { listener_ = UniqueFd(); }
   void Listen();
-  // A connection that has said nothing yet.
+  // Returns a connection that has not sent a hello.
   UniqueFd Connect() const;
 
  private:
@@ -28,9 +29,9 @@ class LocalEndpoint {
   UniqueFd listener_;
 };
 
-// FormHostGroup of several ranks, each on a thread of its own; results in the order of `options`.
+// Runs FormHostGroup on one thread per element of `options`, and returns the results in order.
 std::vector<Result<HostGroup>> FormTogether(const std::vector<HostGroupOptions>& options);
-std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& point);
+std::vector<Result<HostGroup>> FormTogether(const LocalEndpoint& endpoint);
 
 void ClosePeers(const HostGroup& group);
 
