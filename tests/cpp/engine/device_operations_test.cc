@@ -16,7 +16,7 @@ using testing::FakeNccl;
 using testing::FloatsOf;
 using testing::RankContext;
 
-struct Setup {
+struct GpuJobSpec {
   const char* name;
   const char* backend;
   int ranks;
@@ -24,7 +24,7 @@ struct Setup {
   std::vector<int> hosts = {};
 };
 
-const Setup kSetups[] = {
+const GpuJobSpec kSpecs[] = {
     {"NcclSingleRank", "auto", 1, 1},
     {"NcclOfTwo", "auto", 2, 2},
     {"NcclOfFour", "nccl", 4, 4},
@@ -36,22 +36,22 @@ const Setup kSetups[] = {
     {"NcclOverTwoHosts", "nccl", 3, 3, {2, 1}},
 };
 
-class DeviceOperations : public ::testing::TestWithParam<Setup> {
+class DeviceOperations : public ::testing::TestWithParam<GpuJobSpec> {
  protected:
   // Calls body(cpu, gpu) with two contexts of the same rank, one for each kind of memory.
   void Run(const std::function<void(RankContext&, RankContext&)>& body,
            bool hierarchical_uses_nccl = false) {
-    const Setup& setup = GetParam();
-    DeviceJob job(setup.ranks, setup.devices, setup.backend);
-    job.options().hosts = setup.hosts;
+    const GpuJobSpec& spec = GetParam();
+    DeviceJob job(spec.ranks, spec.devices, spec.backend);
+    job.options().hosts = spec.hosts;
     const int before = FakeNccl().operations;
     job.Run([&](RankContext& self) {
       RankContext gpu = self.OnDevice();
       body(self, gpu);
     });
-    const std::string name = setup.name;
+    const std::string name = spec.name;
     if (name.starts_with("Hierarchical") && !hierarchical_uses_nccl) return;
-    if (!name.starts_with("Staged") && setup.ranks > 1) {
+    if (!name.starts_with("Staged") && spec.ranks > 1) {
       EXPECT_GT(FakeNccl().operations, before);
     } else {
       EXPECT_EQ(FakeNccl().operations, before);
@@ -59,7 +59,7 @@ class DeviceOperations : public ::testing::TestWithParam<Setup> {
   }
 };
 
-INSTANTIATE_TEST_SUITE_P(Backends, DeviceOperations, ::testing::ValuesIn(kSetups),
+INSTANTIATE_TEST_SUITE_P(Backends, DeviceOperations, ::testing::ValuesIn(kSpecs),
                          [](const auto& test) { return std::string(test.param.name); });
 
 // Returns small integers, whose sums are exact in any order.

@@ -36,7 +36,7 @@ TEST_F(DeviceOutOfMemory, OneRankAbortsAllRanksWithTheCause) {
       status = gpu.Wait(gpu.GroupedAllreduce(fmt::format("gradients {}", i), tensors));
     }
     EXPECT_EQ(status.code(), StatusCode::kResource) << status.ToString();
-    for (const char* part : {"rank 1: cuda:1 has no", "800 bytes",
+    for (const char* part : {"rank 1: out of memory", "800 bytes on cuda:1",
                              "ncclMemAlloc: unhandled cuda error", "HORA_FUSION_THRESHOLD_BYTES"}) {
       EXPECT_NE(status.message().find(part), std::string::npos) << status.message();
     }
