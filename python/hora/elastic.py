@@ -1,4 +1,4 @@
-"""Calls a training function again whenever the ranks have formed another group."""
+"""The retry loop of elastic training, which calls a function again in each new group."""
 
 from __future__ import annotations
 
@@ -25,81 +25,88 @@ from hora.process_sets import ProcessSet, add_process_sets, registration_batches
 
 __all__ = ["Recoverable", "run"]
 
-_Rest = ParamSpec("_Rest")
+_Params = ParamSpec("_Params")
 _Result = TypeVar("_Result")
 _State = TypeVar("_State", bound="Recoverable")
-# Not because of a rank that is gone: it would happen again.
-_LASTING = (UsageError, MismatchError, NoNextGroupError)
-# As lasting for the rank that has caused them, which ends; the others go on without it.
-_OF_ONE_RANK = (ResourceError, InternalError)
+# These errors are not caused by a lost rank, so a retry would raise them again.
+_FATAL_ERRORS = (UsageError, MismatchError, NoNextGroupError)
+# These are fatal only for the rank that caused them; the other ranks continue without it.
+_RANK_LOCAL_ERRORS = (ResourceError, InternalError)
 
 
 class Recoverable(Protocol):
-    """What ``run`` asks of a state."""
+    """The methods that ``run`` requires of a state."""
 
     def sync(self) -> None:
-        """Gives all ranks the same state: that of the newest commit."""
+        """Loads the newest commit on all ranks."""
 
     def restore(self) -> None:
-        """Goes back to the last commit."""
+        """Restores the last commit."""
 
     def on_reset(self) -> None:
-        """The ranks have formed another group."""
+        """Adapts the state after a new group has formed."""
 
 
 def run(
-    func: Callable[Concatenate[_State, _Rest], _Result],
-) -> Callable[Concatenate[_State, _Rest], _Result]:
-    """Decorates a training function whose first argument is a ``State``.
+    func: Callable[Concatenate[_State, _Params], _Result],
+) -> Callable[Concatenate[_State, _Params], _Result]:
+    """Makes a training function fault tolerant.
 
-    Before each call all ranks have the state of the last commit. The function is called again when
-    a rank has failed, and when ``state.commit()`` has found that another one waits to join; what it
-    returns at last is returned. Whatever does not come from a rank that is gone, it may raise.
+    The wrapper synchronizes the state to the last commit and calls ``func``. It forms a new group
+    and calls ``func`` again when a rank fails, or when ``state.commit()`` finds a process waiting
+    to
+    join. Errors that are not caused by a lost rank propagate.
+
+    Args:
+        func: The training function. Its first argument is a ``State``.
+
+    Returns:
+        A function with the same signature that returns the result of the last call.
     """
 
-    def call(state: _State, *args: _Rest.args, **kwargs: _Rest.kwargs) -> _Result:
-        _begin()
+    def call(state: _State, *args: _Params.args, **kwargs: _Params.kwargs) -> _Result:
+        _init()
         sets = registration_batches()
         detect.session.report_preload_modules()
         save_sequence_counters()
-        has_regrouped = False
+        is_new_group = False
         while True:
             try:
-                if has_regrouped:
+                if is_new_group:
                     state.on_reset()
                 state.sync()
                 return func(state, *args, **kwargs)
             except HostsUpdatedInterrupt:
                 pass
             except HoraError as error:
-                if _is_lasting(error):
+                if _is_fatal(error):
                     raise
                 state.restore()
-            _regroup(sets)
-            has_regrouped = True
+            _form_new_group(sets)
+            is_new_group = True
 
     functools.update_wrapper(call, func)
-    return cast("Callable[Concatenate[_State, _Rest], _Result]", call)
+    return cast("Callable[Concatenate[_State, _Params], _Result]", call)
 
 
-def _is_lasting(error: HoraError) -> bool:
-    if isinstance(error, _OF_ONE_RANK):
-        return _core.failed_rank() in (-1, runtime.rank())  # -1: nobody's end is the reason
-    return isinstance(error, _LASTING)
+def _is_fatal(error: HoraError) -> bool:
+    if isinstance(error, _RANK_LOCAL_ERRORS):
+        return _core.failed_rank() in (-1, runtime.rank())  # -1: no rank has failed
+    return isinstance(error, _FATAL_ERRORS)
 
 
-def _begin() -> None:
+def _init() -> None:
     try:
         runtime.init()
     except ReleasedError:
         sys.exit(0)
-    except (PeerFailedError, ShutDownError):  # one of the others failed on its way
+    except (PeerFailedError, ShutDownError):  # a peer failed during initialization
         if not detect.is_elastic():
             raise
-        _regroup([])
+        _form_new_group([])
 
 
-def _regroup(sets: list[list[ProcessSet]]) -> None:
+def _form_new_group(sets: list[list[ProcessSet]]) -> None:
     """Leaves the group and forms a new one with the ranks that are still running.
 
     A new process registers ``sets`` on its way to the training function, so the others must too.

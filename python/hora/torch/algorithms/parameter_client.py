@@ -24,7 +24,14 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["ParameterDelta", "ServerState", "ParameterClient", "agreed", "to_server_tensor", "server_addresses"]
+__all__ = [
+    "ParameterClient",
+    "ParameterDelta",
+    "ServerState",
+    "allreduce_max",
+    "server_addresses",
+    "to_server_tensor",
+]
 
 _SERVERS = "HORA_SERVERS"
 

@@ -242,10 +242,7 @@ class TorchState(ObjectState):
         self._is_replicated = True
 
     def commit(self) -> None:
-        """Commits like ``State.commit``.
-
-        The ranks of a host split the copying of identical data.
-        """
+        """Saves a commit. The ranks of a host each copy a part of the data that they share."""
         # The default check_host_updates is a barrier: when it returns, all ranks have saved.
         self._is_collective = type(self).check_host_updates is State.check_host_updates
         try:
@@ -274,7 +271,7 @@ class TorchState(ObjectState):
 
     def _write(self, number: int, data: dict[str, Any]) -> None:
         own = dict(data)
-        others = {name: copy.deepcopy(own.pop(name)) for name in self._opaque & own.keys()}
+        opaque = {name: copy.deepcopy(own.pop(name)) for name in self._opaque & own.keys()}
         try:
             self._snapshot.write(number, own)
         except UsageError:
@@ -283,7 +280,7 @@ class TorchState(ObjectState):
             self._opaque |= {name for name, value in own.items() if not _is_plain(value)}
             self._write(number, data)
             return
-        self._opaque_copies = {number: others, number - 1: self._opaque_copies.get(number - 1, {})}
+        self._opaque_copies = {number: opaque, number - 1: self._opaque_copies.get(number - 1, {})}
 
     def _write_shared(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
         """Writes this rank's part of the shared tensors and returns the remaining data."""

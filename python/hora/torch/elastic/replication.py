@@ -12,7 +12,7 @@ from hora.torch.objects import allgather_object
 from hora.torch.operations.gather_scatter import alltoall
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["inherited", "mirrored", "match_state_to_rank"]
+__all__ = ["adopt_replicas", "match_state_to_rank", "replicate_state"]
 
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -31,21 +31,14 @@ def adopt_replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
     ``replicas`` is the result of ``replicate_state`` at the commit being resumed, or None if this
     rank did not take part in it. Returns the adopted state, or an empty dict.
     """
-    local = replicas and [replicas["rank"], list(replicas["of"])]
-    found = allgather_object(local, "hora.mirror.kept", allow_pickle=False)
-    lost = {rank for item in found if item for rank in item[1]} - {
-        item[0] for item in found if item
-    }
-    adopters = zip(
-        (rank for rank, item in enumerate(found) if not item), sorted(lost), strict=False
-    )
-    received = _exchange(
-        {
-            adopter: replicas["of"][rank]
-            for adopter, rank in adopters
-            if replicas and rank in replicas["of"]
-        }
-    )
+    held = replicas["of"] if replicas else {}
+    local = replicas and [replicas["rank"], list(held)]
+    reports = allgather_object(local, "hora.mirror.kept", allow_pickle=False)
+    survivors = {report[0] for report in reports if report}
+    lost = {rank for report in reports if report for rank in report[1]} - survivors
+    new_ranks = [rank for rank, report in enumerate(reports) if not report]
+    adoptions = zip(new_ranks, sorted(lost), strict=False)
+    received = _exchange({adopter: held[rank] for adopter, rank in adoptions if rank in held})
     return _unpack(*received.values()) if received else {}
 
 
@@ -64,7 +57,7 @@ def match_state_to_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]
 
 def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
     """Returns the rank on the next host that stores a rank's replica; None on a single host."""
-    host_starts = [item for item, local in enumerate(local_ranks) if local == 0]
+    host_starts = [other for other, local in enumerate(local_ranks) if local == 0]
     if len(host_starts) == 1:
         return None
     begin = next((first for first in host_starts if first > rank), 0)
@@ -75,21 +68,16 @@ def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
 def _exchange(sent: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
     """Sends byte tensors by destination rank and returns those received by source rank."""
     parts = [sent.get(rank, _EMPTY) for rank in range(runtime.size())]
-    received, sizes = alltoall(
-        torch.cat(parts), [len(part) for part in parts], "hora.mirror.states"
-    )
-    return {
-        rank: part for rank, part in enumerate(torch.split(received, sizes.tolist())) if len(part)
-    }
+    data, sizes = alltoall(torch.cat(parts), [len(part) for part in parts], "hora.mirror.states")
+    return {rank: part for rank, part in enumerate(torch.split(data, sizes.tolist())) if len(part)}
 
 
 def _pack(state: Mapping[str, Any]) -> torch.Tensor:
     """Serializes a state as the length of its structure, the structure, and the tensors."""
     structure, tensors = encode(state, "the state to replicate")
-    header = torch.frombuffer(
-        bytearray(len(structure).to_bytes(8, "little") + structure), dtype=torch.uint8
-    )
-    return torch.cat([header, *(_bytes_of(item.detach().cpu().contiguous()) for item in tensors)])
+    prefix = bytearray(len(structure).to_bytes(8, "little") + structure)
+    contents = [_bytes_of(tensor.detach().cpu().contiguous()) for tensor in tensors]
+    return torch.cat([torch.frombuffer(prefix, dtype=torch.uint8), *contents])
 
 
 def _unpack(packed: torch.Tensor) -> dict[str, Any]:

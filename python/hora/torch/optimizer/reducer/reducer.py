@@ -104,8 +104,7 @@ class GradientReducer:
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
         self._groups: list[GradientGroup] = []
         self._overrun: set[str] = set()  # names of gradients that got an extra backward pass
-        # those of an earlier step; a new gradient clears them
-        self._stale_overrun: set[str] = set()
+        self._stale_overrun: set[str] = set()  # the subset left over from an earlier step
         # The callbacks are weak, so that a model does not keep its old optimizers alive.
         self._collector = _core.GradientCollector(
             op_options.reduce_op,
@@ -165,14 +164,9 @@ class GradientReducer:
 
         ``sparse_dim`` is that of its gradients if known in advance; 0 means dense or unknown.
         """
-        state = ParameterState(
-            len(self._states),
-            name,
-            parameter,
-            sparse_dim,
-            self._encoding.for_parameter(name, parameter),
-        )
-        is_direct = state.encoding.is_plain and self._listener is None and self.weight is None
+        encoding = self._encoding.for_parameter(name, parameter)
+        state = ParameterState(len(self._states), name, parameter, sparse_dim, encoding)
+        is_direct = encoding.is_plain and self._listener is None and self.weight is None
         is_direct &= not race_check.ENABLED
         self._collector.add(parameter, is_direct)
         self._all_direct &= is_direct
@@ -200,10 +194,8 @@ class GradientReducer:
             self._hooks.pop(index).remove()
             self._without_hook.append(state)
         self.feedback.clear(state.group.name if state.group else state.name)
-        state.parameter, state.encoding = (
-            parameter,
-            self._encoding.for_parameter(state.name, parameter),
-        )
+        state.encoding = self._encoding.for_parameter(state.name, parameter)
+        state.parameter = parameter
         self._collector.exchange(index, parameter)
         if self._allocate is not None and self._active and state not in self._without_view:
             self._without_view.append(state)
@@ -349,9 +341,8 @@ class GradientReducer:
         self.assign_names()
         weight = self._send_policy.factor(self._prefix, self.weight if weight is None else weight)
         if exact:
-            return start_each(
-                tensors, lambda _: GradientEncoding(self._send_policy.op_options), weight
-            )
+            plain = GradientEncoding(self._send_policy.op_options)
+            return start_each(tensors, lambda _: plain, weight)
         encodings = {self._key(state): state.encoding for state in self._states}
         return start_each(tensors, lambda name: encodings.get(name, self._encoding), weight)
 
@@ -509,8 +500,8 @@ class GradientReducer:
         )
 
     def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
-        # The hook has already raised an error for an extra backward pass.
         state = self._states[index]
+        # The hook has already raised an error for an extra backward pass.
         is_reported = isinstance(error, UsageError) and state.name in self._overrun
         if isinstance(error, MismatchError):
             members = state.group.states if state.group else [state]

@@ -23,13 +23,13 @@ from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 
 __all__ = [
     "Started",
+    "add_mismatch_hint",
     "averaged_loss",
-    "explained",
     "mean_weight",
     "multiply",
     "start_each",
-    "start_one",
     "start_group",
+    "start_one",
 ]
 
 # An operation in flight, and the function that decodes each of its tensors afterwards.
