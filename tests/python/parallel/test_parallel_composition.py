@@ -1,6 +1,6 @@
-"""Every algorithm with every compression and every way to train: it works, or one sentence says no.
+"""Every combination of algorithm, compression and scenario either trains or raises a clear error.
 
-The table is the one of docs/concepts/compression.md.
+The table matches the one in docs/concepts/compression.md.
 """
 
 from __future__ import annotations
@@ -41,53 +41,60 @@ def compressions(hvd, model):
     }
 
 
-WAYS = "micro-batches", "mixed precision", "uneven data", "sparse", "shared memory", "process set"
+SCENARIOS = (
+    "micro-batches",
+    "mixed precision",
+    "uneven data",
+    "sparse",
+    "shared memory",
+    "process set",
+)
 
-# What is refused, by the algorithm and either the compression or the way to train.
-REFUSED = {
-    ("Gossip", "fp16"): "Gossip sends parameters, and for them there are",
-    ("Gossip", "TopK"): "Gossip sends parameters, and for them there are",
-    ("Gossip", "by name"): "Gossip sends parameters, and for them there are",
-    ("Gossip", "uneven data"): "Gossip takes no set_weight",
-    ("Gossip", "shared memory"): "gradient_as_bucket_view are about gradients",
-    ("LocalSGD", "shared memory"): "gradient_as_bucket_view are about gradients",
-    ("ParameterServer", "fp16"): "ParameterServer pushes by codecs",
-    ("ParameterServer", "shared memory"): "gradient_as_bucket_view are about gradients",
-    ("PowerSGD", "shared memory"): "gradient_as_bucket_view are about gradients",
+# The expected error, by algorithm and either compression or scenario.
+REJECTED = {
+    ("Gossip", "fp16"): "Gossip sends parameters and supports only",
+    ("Gossip", "TopK"): "Gossip sends parameters and supports only",
+    ("Gossip", "by name"): "Gossip sends parameters and supports only",
+    ("Gossip", "uneven data"): "Gossip does not support set_weight",
+    ("Gossip", "shared memory"): "gradient_as_bucket_view are not supported",
+    ("LocalSGD", "shared memory"): "gradient_as_bucket_view are not supported",
+    ("ParameterServer", "fp16"): "ParameterServer compresses only with codecs",
+    ("ParameterServer", "shared memory"): "gradient_as_bucket_view are not supported",
+    ("PowerSGD", "shared memory"): "gradient_as_bucket_view are not supported",
     ("PowerSGD", "sparse"): "PowerSGD needs dense gradients",
     ("Adasum", "Int8"): "only an allreduce by sum or average",
     ("Adasum", "TopK"): "only an allreduce by sum or average",
     ("Adasum", "by name"): "only an allreduce by sum or average",
-    ("Adasum", "uneven data"): "set_weight\\(\\) is for op=Average",
-    ("Adasum", "shared memory"): "gradient_as_bucket_view are about gradients",
+    ("Adasum", "uneven data"): "set_weight\\(\\) requires op=Average",
+    ("Adasum", "shared memory"): "gradient_as_bucket_view are not supported",
     ("step_in_backward", "mixed precision"): "GradScaler needs all gradients",
-    ("step_in_backward", "shared memory"): "nor with gradient_as_bucket_view",
+    ("step_in_backward", "shared memory"): "combined with groups or gradient_as_bucket_view",
 }
 
 
-def model_for(way):
+def model_for(scenario):
     torch.manual_seed(0)
     model = nn.Sequential(
-        nn.EmbeddingBag(12, 8, sparse=way == "sparse"), nn.Linear(8, 9), nn.Linear(9, 3)
+        nn.EmbeddingBag(12, 8, sparse=scenario == "sparse"), nn.Linear(8, 9), nn.Linear(9, 3)
     )
     prune.l1_unstructured(model[1], "weight", 0.5)
     return model
 
 
-def train(hvd, way, model, optimizer):
-    passes = 2 if way == "micro-batches" else 1
-    scaler = torch.amp.GradScaler("cpu", enabled=way == "mixed precision", init_scale=64.0)
+def train(hvd, scenario, model, optimizer):
+    passes = 2 if scenario == "micro-batches" else 1
+    scaler = torch.amp.GradScaler("cpu", enabled=scenario == "mixed precision", init_scale=64.0)
     for step in range(STEPS):
         optimizer.zero_grad()
-        if way == "uneven data":
+        if scenario == "uneven data":
             optimizer.set_weight(hvd.rank() if step == 2 else 1 + hvd.rank())
-        for turn in range(passes):
-            words = torch.arange(6).view(2, 3) + (step + turn + 5 * hvd.rank()) % 6
-            loss = (model(words) - 1).square().mean()
-            if way == "mixed precision" and step == 1 and hvd.rank() == hvd.size() - 1:
+        for backward_pass in range(passes):
+            tokens = torch.arange(6).view(2, 3) + (step + backward_pass + 5 * hvd.rank()) % 6
+            loss = (model(tokens) - 1).square().mean()
+            if scenario == "mixed precision" and step == 1 and hvd.rank() == hvd.size() - 1:
                 loss = loss * float("inf")
             scaler.scale(loss).backward()
-        if way == "mixed precision":
+        if scenario == "mixed precision":
             scaler.step(optimizer)
             scaler.update()
         else:
@@ -95,47 +102,49 @@ def train(hvd, way, model, optimizer):
     optimizer.flush()
 
 
-def try_out(hvd, algorithm, compression, way, part):
-    """What keeps the three from working together; "" when nothing does."""
-    model = model_for(way)
+def run_combination(hvd, algorithm, compression, scenario, last_rank_set):
+    """Trains with the combination and returns the error message, or "" on success."""
+    model = model_for(scenario)
     options = algorithms(hvd)[algorithm] | compressions(hvd, model)[compression]
-    if way == "micro-batches":
+    if scenario == "micro-batches":
         options["backward_passes_per_step"] = 2
-    if way == "shared memory":
+    if scenario == "shared memory":
         options["gradient_as_bucket_view"] = True
-    if way == "process set":
-        options["process_set"] = part
+    if scenario == "process set":
+        options["process_set"] = last_rank_set
     try:
         sgd = torch.optim.SGD(model.parameters(), lr=0.05)
         optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
-        train(hvd, way, model, optimizer)
+        train(hvd, scenario, model, optimizer)
     except UsageError as error:
         return str(error)
     optimizer.state_dict()
     flat = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     assert flat.isfinite().all()
-    everybodys = hvd.allgather(flat.view(1, -1))
-    assert way == "process set" or all(torch.equal(flat, each) for each in everybodys)
+    gathered = hvd.allgather(flat.view(1, -1))
+    assert scenario == "process set" or all(torch.equal(flat, each) for each in gathered)
     return ""
 
 
 @pytest.fixture(scope="module")
-def part(group):
-    one = group.add_process_set([group.size() - 1])
-    yield one
-    group.remove_process_set(one)
+def last_rank_set(group):
+    process_set = group.add_process_set([group.size() - 1])
+    yield process_set
+    group.remove_process_set(process_set)
 
 
 @pytest.mark.any_size
 @pytest.mark.ranks(2)
 @pytest.mark.usefixtures("servers")
-@pytest.mark.parametrize("algorithm", ["AllReduce", *dict.fromkeys(name for name, _ in REFUSED)])
-def test_what_goes_with_an_algorithm(hvd, part, algorithm):
-    wrong = []
+@pytest.mark.parametrize("algorithm", ["AllReduce", *dict.fromkeys(name for name, _ in REJECTED)])
+def test_each_combination_trains_or_is_rejected(hvd, last_rank_set, algorithm):
+    failures = []
     for compression in compressions(hvd, None):
-        for way in WAYS:
-            told = try_out(hvd, algorithm, compression, way, part)
-            wanted = [REFUSED.get((algorithm, each)) for each in (compression, way)]
-            if not any(re.search(each or "^$", told) for each in wanted if each or not any(wanted)):
-                wrong.append(f"{compression}, {way}: {told or 'works'}")
-    assert not wrong, "\n".join(wrong)
+        for scenario in SCENARIOS:
+            message = run_combination(hvd, algorithm, compression, scenario, last_rank_set)
+            expected = [REJECTED.get((algorithm, each)) for each in (compression, scenario)]
+            if not any(
+                re.search(each or "^$", message) for each in expected if each or not any(expected)
+            ):
+                failures.append(f"{compression}, {scenario}: {message or 'works'}")
+    assert not failures, "\n".join(failures)

@@ -1,6 +1,6 @@
-"""What ranks of an elastic job go on with when they have formed another group.
+"""Tests of the state with which ranks resume after forming a new group.
 
-Nobody is killed here: the ranks leave their group, and some of them forget what they had.
+No process is killed: the ranks leave their group, and some of them discard their state.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.any_backend, pytest.mark.any_size, pytest.mark.ranks(2
 
 OPTIONS = {
     "all gradients": lambda hvd: {},
-    "TopK": lambda hvd: {"compression": largest(hvd)},
-    "TopK, warmup=8": lambda hvd: {"compression": largest(hvd, warmup=8)},
+    "TopK": lambda hvd: {"compression": top_k(hvd)},
+    "TopK, warmup=8": lambda hvd: {"compression": top_k(hvd, warmup=8)},
     "Adasum": lambda hvd: {"op": hvd.Adasum},
     "PowerSGD": lambda hvd: {"algorithm": hvd.PowerSGD(rank=1, min_rate=1)},
     "LocalSGD": lambda hvd: {"algorithm": hvd.LocalSGD(every=4, outer=nesterov, fragments=2)},
@@ -26,8 +26,8 @@ OPTIONS = {
 }
 
 
-def largest(hvd, **options):
-    """Of one parameter: several may travel together or not, and then lose other things."""
+def top_k(hvd, **options):
+    """Returns TopK for one parameter only: with several, the result would depend on fusion."""
     return {"^0.weight": hvd.TopK(share=0.1, inside_hosts=True, min_numel=1, **options), "": None}
 
 
@@ -37,19 +37,19 @@ def nesterov(parameters):
 
 @pytest.fixture(params=OPTIONS)
 def start(hvd, servers, request):
-    """Makes a training with an algorithm."""
+    """Returns a function that builds a Training with the parametrized algorithm."""
     options = OPTIONS[request.param](hvd)
-    regroup(hvd)  # optimizers are numbered anew
+    reinit(hvd)  # resets the optimizers' sequence numbers
     return lambda: Training(hvd, options)
 
 
-def regroup(hvd):
+def reinit(hvd):
     hvd.shutdown()
     hvd.init()
 
 
 class Training:
-    """Each rank has data of its own in each step."""
+    """A model, an optimizer and their state. Each rank has its own data in each step."""
 
     def __init__(self, hvd, options):
         torch.manual_seed(0)
@@ -61,7 +61,7 @@ class Training:
         self.state = hvd.elastic.TorchState(self.model, self.optimizer, step=0)
 
     def run(self, steps):
-        """As many steps as are missing."""
+        """Trains until ``state.step`` reaches ``steps``."""
         while self.state.step < steps:
             data = torch.Generator().manual_seed(100 * self.state.step + self.hvd.rank())
             self.optimizer.zero_grad()
@@ -72,7 +72,7 @@ class Training:
         return self
 
     def fail(self):
-        """Rank 0 has just committed a step; for the others, the failure came before that."""
+        """Simulates a failure after rank 0 committed the last step but before the others did."""
         if self.hvd.rank() != 0:
             self.state._snapshot.undo()
         self.state.restore()
@@ -81,16 +81,16 @@ class Training:
         return torch.cat([each.detach().flatten() for each in self.model.parameters()])
 
 
-def test_ranks_learn_as_if_none_had_been_replaced(hvd, start, request):
+def test_replacing_a_rank_does_not_change_the_result(hvd, start, request):
     expected = start()
     expected.state.sync()
     expected.run(11)
-    regroup(hvd)
+    reinit(hvd)
     training = start()
     training.state.sync()
     training.run(6).fail()
     memory = training.state._snapshot
-    regroup(hvd)
+    reinit(hvd)
     if hvd.rank() == 1:
         training = start()
         training.state._snapshot = memory
@@ -98,7 +98,7 @@ def test_ranks_learn_as_if_none_had_been_replaced(hvd, start, request):
         training.state.on_reset()
     training.state.sync()
     training.run(11)
-    if "ParameterServer" in request.node.name:  # which adds up what comes in any order
+    if "ParameterServer" in request.node.name:  # servers sum pushes in arrival order
         torch.testing.assert_close(training.values(), expected.values())
     else:
         assert same_bits(training.values(), expected.values())
@@ -106,7 +106,7 @@ def test_ranks_learn_as_if_none_had_been_replaced(hvd, start, request):
 
 @pytest.mark.parametrize("start", ["TopK", "PowerSGD", "LocalSGD", "Gossip"], indirect=True)
 @pytest.mark.parametrize("lost", [0, 1])
-def test_what_a_lost_host_knew_comes_back_from_another(hvd, start, lost, monkeypatch):
+def test_state_of_a_lost_host_is_restored_from_its_replica(hvd, start, lost, monkeypatch):
     monkeypatch.setattr("hora.runtime.local_rank", lambda: 0)  # each rank is a host
 
     def begin():
@@ -116,10 +116,10 @@ def test_what_a_lost_host_knew_comes_back_from_another(hvd, start, lost, monkeyp
         return training
 
     expected = begin().run(11)
-    regroup(hvd)
+    reinit(hvd)
     training = begin().run(6)
     training.fail()
-    regroup(hvd)
+    reinit(hvd)
     if hvd.rank() == lost:
         training = begin()
     else:
@@ -129,23 +129,25 @@ def test_what_a_lost_host_knew_comes_back_from_another(hvd, start, lost, monkeyp
 
 
 @pytest.mark.filterwarnings("error::hora.errors.DivergenceWarning")
-def test_a_commit_names_the_rank_whose_parameters_differ_by_a_bit(hvd, monkeypatch):
-    regroup(hvd)
+def test_commit_warns_about_a_rank_that_differs_by_one_bit(hvd, monkeypatch):
+    reinit(hvd)
     monkeypatch.setattr("hora.membership.detect.is_elastic", lambda: True)
     training = Training(hvd, {}).run(3)
     if hvd.rank() == 1:
         training.model[2].bias.data.view(torch.int32)[3] ^= 1
-    with pytest.warns(DivergenceWarning, match="commit 4, the parameters of rank 1 differ") as said:
+    with pytest.warns(
+        DivergenceWarning, match="commit 4, the parameters of rank 1 differ"
+    ) as caught:
         training.state.commit()
-    assert said[0].filename == __file__
-    training.run(5)  # once is enough
+    assert caught[0].filename == __file__
+    training.run(5)  # does not warn again
 
 
-def test_a_rank_without_a_past_joins(hvd, start):
+def test_new_rank_joins_without_a_state(hvd, start):
     training = start()
     training.state.sync()
     training.run(6).fail()
-    regroup(hvd)
+    reinit(hvd)
     if hvd.rank() == 0:
         training = start()
     else:
@@ -157,13 +159,13 @@ def test_a_rank_without_a_past_joins(hvd, start):
     assert same_bits(hvd.broadcast(training.values(), 0), training.values())
 
 
-def test_a_failure_in_the_first_step_leaves_nothing_under_way(hvd, monkeypatch):
-    """Else the next look at the optimizer, to restore it, would fail as well."""
+def test_failure_in_the_first_step_leaves_nothing_pending(hvd, monkeypatch):
+    """Otherwise restoring the optimizer would wait for the gradients and fail too."""
 
     def fail(*_):
         raise hvd.PeerFailedError("gone")
 
-    regroup(hvd)  # optimizers are numbered anew
+    reinit(hvd)  # resets the optimizers' sequence numbers
     monkeypatch.setattr("hora.torch.optimizer.distributed_optimizer.verify_same_parameters", fail)
     training = Training(hvd, {})
     with pytest.raises(hvd.PeerFailedError):
@@ -171,23 +173,23 @@ def test_a_failure_in_the_first_step_leaves_nothing_under_way(hvd, monkeypatch):
     assert not training.optimizer._reducer.pending
 
 
-def test_states_have_the_same_content(hvd):
+def test_states_with_different_attributes_are_rejected(hvd):
     state = hvd.elastic.TorchState(step=0, **({"extra": 1} if hvd.rank() == 1 else {}))
     with pytest.raises(hvd.UsageError, match="rank 1 differ: only one of them has extra"):
         state.sync()
 
 
-def test_steps_before_the_first_commit_are_forgotten(hvd, start):
+def test_steps_before_the_first_commit_are_rolled_back(hvd, start):
     expected = start()
     expected.state.sync()
     expected.run(4)
-    regroup(hvd)
+    reinit(hvd)
     training = start()
     training.state.sync()
     training.state.commit = lambda: None
     training.run(3)
     training.state.restore()
-    regroup(hvd)
+    reinit(hvd)
     training.state.on_reset()
     training.state.sync()
     assert training.state.step == 0

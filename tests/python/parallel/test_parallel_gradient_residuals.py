@@ -1,4 +1,4 @@
-"""What codecs and PowerSGD hold back arrives once, as large as it was, whatever comes between."""
+"""Residuals of codecs and PowerSGD are applied exactly once, at their original scale."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from rank_values import device_type
 pytestmark = [pytest.mark.any_backend, pytest.mark.any_size, pytest.mark.ranks(2)]
 
 QUARTER = TopK(share=0.25, inside_hosts=True)
-ENOUGH = 8  # steps, for all of a gradient
-WAYS = [
+DRAIN_STEPS = 8  # enough steps to send a whole gradient
+OPTIONS = [
     {"compression": QUARTER},
     {"compression": QUARTER, "overlap": True},
     {"compression": QUARTER, "groups": 1},
@@ -23,8 +23,8 @@ WAYS = [
 ]
 
 
-class Walk:
-    """A matrix that goes down from 0 by the gradients that have arrived."""
+class Accumulator:
+    """A matrix that starts at 0, so that its negated value is the sum of the applied gradients."""
 
     def __init__(self, hvd, dtype=None, **options):
         self.matrix = torch.nn.Parameter(torch.zeros(64, 64, dtype=dtype))
@@ -41,28 +41,28 @@ class Walk:
             self.scaler.update()
         return self
 
-    def has_come(self, way):
-        torch.testing.assert_close(self.matrix.data, torch.full_like(self.matrix, -way))
+    def assert_applied(self, total):
+        torch.testing.assert_close(self.matrix.data, torch.full_like(self.matrix, -total))
 
 
-@pytest.mark.parametrize("options", WAYS)
-def test_other_weights(hvd, options):
-    Walk(hvd, **options).step(1, 1000).step(0, 10, ENOUGH).has_come(1)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_residuals_survive_a_change_of_weight(hvd, options):
+    Accumulator(hvd, **options).step(1, 1000).step(0, 10, DRAIN_STEPS).assert_applied(1)
 
 
-@pytest.mark.parametrize("options", WAYS)
-@pytest.mark.parametrize("nonsense", [100, math.nan])
-def test_a_rank_without_data(hvd, options, nonsense):
-    first = (1, 5) if hvd.rank() == 0 else (nonsense, 0)
-    Walk(hvd, **options).step(*first).step(1, 5).step(0, 5, ENOUGH).has_come(2)
+@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize("ignored", [100, math.nan])
+def test_rank_with_zero_weight_adds_no_residual(hvd, options, ignored):
+    first = (1, 5) if hvd.rank() == 0 else (ignored, 0)
+    Accumulator(hvd, **options).step(*first).step(1, 5).step(0, 5, DRAIN_STEPS).assert_applied(2)
 
 
-@pytest.mark.parametrize("options", [*WAYS[:3], WAYS[-1]])
-def test_a_weight_that_makes_no_sense(hvd, options):
-    walk = Walk(hvd, **options).step(1, 5)
+@pytest.mark.parametrize("options", [*OPTIONS[:3], OPTIONS[-1]])
+def test_step_with_invalid_weight_adds_no_residual(hvd, options):
+    accumulator = Accumulator(hvd, **options).step(1, 5)
     with pytest.raises(hvd.UsageError, match="that of rank 1 is -1"):
-        walk.step(100, -hvd.rank())
-    walk.step(0, 5, ENOUGH).has_come(1)
+        accumulator.step(100, -hvd.rank())
+    accumulator.step(0, 5, DRAIN_STEPS).assert_applied(1)
 
 
 @pytest.mark.parametrize(
@@ -73,52 +73,54 @@ def test_a_weight_that_makes_no_sense(hvd, options):
         {"dtype": torch.half},
     ],
 )
-def test_more_tokens_than_16_bits_count(hvd, options):
-    Walk(hvd, **options).step(1, 100_000).has_come(1)
+def test_large_weights_do_not_overflow_16_bits(hvd, options):
+    Accumulator(hvd, **options).step(1, 100_000).assert_applied(1)
 
 
-@pytest.mark.parametrize("options", WAYS)
-def test_a_scale_that_shrinks_and_grows(hvd, options):
-    walk = Walk(hvd, **options)
-    walk.scaler = torch.amp.GradScaler(device_type(), growth_interval=2)
-    walk.step(1).step(math.inf, times=4).step(0, times=ENOUGH).has_come(1)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_residuals_follow_the_loss_scale(hvd, options):
+    accumulator = Accumulator(hvd, **options)
+    accumulator.scaler = torch.amp.GradScaler(device_type(), growth_interval=2)
+    accumulator.step(1).step(math.inf, times=4).step(0, times=DRAIN_STEPS).assert_applied(1)
 
 
-@pytest.mark.parametrize("options", [WAYS[0], WAYS[-1]])
-def test_sums(hvd, options):
-    walk = Walk(hvd, op=hvd.Sum, **options).step(1)
-    walk.optimizer.flush()
-    walk.step(0, times=ENOUGH + 1).has_come(hvd.size())
+@pytest.mark.parametrize("options", [OPTIONS[0], OPTIONS[-1]])
+def test_flush_preserves_residuals_with_sum(hvd, options):
+    accumulator = Accumulator(hvd, op=hvd.Sum, **options).step(1)
+    accumulator.optimizer.flush()
+    accumulator.step(0, times=DRAIN_STEPS + 1).assert_applied(hvd.size())
 
 
-@pytest.mark.parametrize("options", WAYS)
-def test_steps_that_are_undone(hvd, options):
-    walk = Walk(hvd, **options)
-    before = walk.optimizer.state_dict()
-    walk.step(torch.randn(64, 64)).matrix.data.zero_()
-    walk.optimizer.load_state_dict(before)
-    walk.step(0).has_come(0)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_load_state_dict_discards_later_residuals(hvd, options):
+    accumulator = Accumulator(hvd, **options)
+    before = accumulator.optimizer.state_dict()
+    accumulator.step(torch.randn(64, 64)).matrix.data.zero_()
+    accumulator.optimizer.load_state_dict(before)
+    accumulator.step(0).assert_applied(0)
 
 
-def test_a_checkpoint_whose_errors_have_the_weights_in_them(hvd):
-    walk = Walk(hvd, compression=QUARTER).step(1, 1024)
-    state = walk.optimizer.state_dict()
+def test_older_checkpoint_with_weighted_residuals_loads(hvd):
+    accumulator = Accumulator(hvd, compression=QUARTER).step(1, 1024)
+    state = accumulator.optimizer.state_dict()
     del state["hvd_errors"]["relative"]
-    for error, _ in state["hvd_errors"]["errors"].values():
-        error.mul_(1024)
-    walk.optimizer.load_state_dict(state)
-    walk.step(0, 1024, ENOUGH).has_come(1)
+    for residual, _ in state["hvd_errors"]["errors"].values():
+        residual.mul_(1024)
+    accumulator.optimizer.load_state_dict(state)
+    accumulator.step(0, 1024, DRAIN_STEPS).assert_applied(1)
 
 
-def test_flush_of_local_sgd(hvd):
-    walk = Walk(hvd, algorithm=LocalSGD(every=4), compression=QUARTER).step(1, times=3)
-    walk.optimizer.flush()
-    walk.has_come(3)
-    walk.step(0, times=ENOUGH).has_come(3)
+def test_local_sgd_flush_applies_each_update_once(hvd):
+    accumulator = Accumulator(hvd, algorithm=LocalSGD(every=4), compression=QUARTER).step(
+        1, times=3
+    )
+    accumulator.optimizer.flush()
+    accumulator.assert_applied(3)
+    accumulator.step(0, times=DRAIN_STEPS).assert_applied(3)
 
 
-def test_a_parameter_that_freezes_between_two_exchanges(hvd):
-    walk = Walk(hvd, algorithm=LocalSGD(every=2)).step(2 * hvd.rank())
-    walk.matrix.requires_grad_(False)
-    walk.optimizer.flush()
-    walk.has_come(hvd.size() - 1)
+def test_flush_averages_a_parameter_frozen_since_the_last_exchange(hvd):
+    accumulator = Accumulator(hvd, algorithm=LocalSGD(every=2)).step(2 * hvd.rank())
+    accumulator.matrix.requires_grad_(False)
+    accumulator.optimizer.flush()
+    accumulator.assert_applied(hvd.size() - 1)

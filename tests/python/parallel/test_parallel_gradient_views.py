@@ -1,4 +1,4 @@
-"""Gradients that lie in symmetric memory give the same bits as those that do not."""
+"""gradient_as_bucket_view gives bitwise the same results as ordinary gradients."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from rank_values import same_bits
 from torch import nn
 
-pytestmark = pytest.mark.cpu_only("ranks see each other's memory on the CPU only")
+pytestmark = pytest.mark.cpu_only("symmetric memory is CPU memory")
 
 STEPS = 5
 
@@ -26,13 +26,13 @@ def forward(model, inputs):
     return model[3](model[:3](inputs).double())
 
 
-def share(rank, step):
+def local_batch(rank, step):
     generator = torch.Generator().manual_seed(100 * step + rank)
     return torch.randn(8, 12, generator=generator)
 
 
 def loss_of(model, rank, step):
-    return forward(model, share(rank, step)).square().mean()
+    return forward(model, local_batch(rank, step)).square().mean()
 
 
 def sgd(model):
@@ -77,7 +77,7 @@ def accumulating(hvd, model, optimizer, step):
 
 
 def replacing(hvd, model, optimizer, step):
-    """Scripts that put a gradient of their own in place, and those that clear the model's."""
+    """Assigns its own gradient tensors, and clears gradients through the model."""
     model.zero_grad()
     model[0].bias.grad = torch.full_like(model[0].bias, 0.5)  # autograd adds to it
     loss_of(model, hvd.rank(), step).backward()
@@ -88,11 +88,11 @@ def replacing(hvd, model, optimizer, step):
 
 
 def skipping(hvd, model, optimizer, step):
-    """A layer that only some ranks use, and one that is frozen now and then."""
+    """Has a layer that only rank 0 uses, and one that is frozen in every second step."""
     model[3].requires_grad_(step % 2 == 0)
     optimizer.zero_grad()
     used = model if hvd.rank() == 0 else model[2:]
-    inputs = share(hvd.rank(), step)
+    inputs = local_batch(hvd.rank(), step)
     inputs = inputs if hvd.rank() == 0 else inputs.repeat(1, 28)[:, :333]
     hidden = used[:-1](inputs)
     (hidden.square().mean() + used[-1](hidden.double()).square().mean()).backward()
@@ -119,13 +119,13 @@ def in_place_bytes(hvd):
 
 
 def assert_same(model, other):
-    for (name, ours), theirs in zip(model.named_parameters(), other.parameters(), strict=True):
-        assert same_bits(ours.detach(), theirs.detach()), name
+    for (name, actual), expected in zip(model.named_parameters(), other.parameters(), strict=True):
+        assert same_bits(actual.detach(), expected.detach()), name
 
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
-def test_the_bits_are_those_of_ordinary_gradients(hvd, loop, overlap):
+def test_views_match_ordinary_gradients(hvd, loop, overlap):
     before = in_place_bytes(hvd)
     model = train(hvd, loop, gradient_as_bucket_view=True, overlap=overlap)
     if hvd.size() > 1:
@@ -135,7 +135,7 @@ def test_the_bits_are_those_of_ordinary_gradients(hvd, loop, overlap):
     assert in_place_bytes(hvd) == between
 
 
-def test_gradients_that_outgrow_the_caches_come_whole(hvd):
+def test_gradients_larger_than_the_cache_are_copied_completely(hvd):
     weights = [nn.Parameter(torch.zeros(count)) for count in ((4 << 20) + 3, 5, 1001)]
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(weights, lr=1.0), op=hvd.Sum, gradient_as_bucket_view=True, overlap=False
@@ -158,7 +158,7 @@ def test_gradients_that_outgrow_the_caches_come_whole(hvd):
     ],
     ids=lambda options: next(iter(options)),
 )
-def test_other_options(hvd, options):
+def test_views_match_with_other_options(hvd, options):
     known = {"op": hvd.Sum, "compression": hvd.Compression.bf16}
     options = {name: known.get(name, value) for name, value in options.items()}
     assert_same(
@@ -166,18 +166,18 @@ def test_other_options(hvd, options):
     )
 
 
-def test_gradients_stay_where_they_are(hvd):
+def test_views_keep_their_aligned_addresses(hvd):
     model = network()
     optimizer = hvd.DistributedOptimizer(sgd(model), gradient_as_bucket_view=True)
-    places = []
+    addresses = []
     for step in range(3):
         plain(hvd, model, optimizer, step)
-        places.append([p.grad.data_ptr() for p in model.parameters()])
-    assert places[0] == places[1] == places[2]
-    assert all(place % 64 == 0 for place in places[0])
+        addresses.append([p.grad.data_ptr() for p in model.parameters()])
+    assert addresses[0] == addresses[1] == addresses[2]
+    assert all(address % 64 == 0 for address in addresses[0])
 
 
-def test_sparse_gradients_go_by_themselves(hvd):
+def test_sparse_gradients_stay_sparse(hvd):
     def run(**options):
         torch.manual_seed(0)
         table, head = nn.Embedding(10, 3, sparse=True), nn.Linear(3, 2)
@@ -194,7 +194,7 @@ def test_sparse_gradients_go_by_themselves(hvd):
     assert_same(run(gradient_as_bucket_view=True), run())
 
 
-def test_lazy_and_added_parameters_and_copies(hvd):
+def test_views_match_with_lazy_added_and_copied_parameters(hvd):
     def run(**options):
         torch.manual_seed(0)
         model = nn.Sequential(nn.LazyLinear(5), nn.Linear(5, 2))
@@ -206,7 +206,7 @@ def test_lazy_and_added_parameters_and_copies(hvd):
             if step == 3:
                 model, more, optimizer = copy.deepcopy((model, more, optimizer))
             optimizer.zero_grad()
-            (model(share(hvd.rank(), step)) * more).square().mean().backward()
+            (model(local_batch(hvd.rank(), step)) * more).square().mean().backward()
             optimizer.step()
         return nn.ParameterList([*model.parameters(), more])
 
@@ -214,7 +214,7 @@ def test_lazy_and_added_parameters_and_copies(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_process_sets(hvd):
+def test_views_match_in_a_process_set(hvd):
     evens = hvd.add_process_set(range(0, hvd.size(), 2))
     options = {"process_set": evens}
     assert_same(
@@ -224,7 +224,7 @@ def test_process_sets(hvd):
 
 
 @pytest.mark.parametrize("overflows", [False, True])
-def test_grad_scaler(hvd, overflows):
+def test_views_match_with_grad_scaler(hvd, overflows):
     def run(**options):
         model = network()
         optimizer = hvd.DistributedOptimizer(sgd(model), **options)

@@ -1,7 +1,7 @@
-"""What networks have learnt when ranks exchange less than every gradient: handwritten digits.
+"""Accuracy on handwritten digits when ranks exchange less than every gradient.
 
-Ten networks are trained at once, from ten seeds, as one with a further dimension: sums over ranks
-and steps of SGD are the same for each number, so this is ten trainings for the time of two.
+Ten networks with ten seeds are trained as one batched model. Reductions and SGD are elementwise,
+so this gives ten runs in the time of two.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from torch.nn.functional import cross_entropy
 
 pytestmark = [pytest.mark.any_backend, pytest.mark.ranks(4)]
 
-SEEDS, STEPS, BATCH, TESTED = 10, 300, 32, 450
+SEEDS, STEPS, BATCH, TEST_SIZE = 10, 300, 32, 450
 SIZES = 64, 128, 64, 10
 
 
 class Networks(nn.Module):
-    """``SEEDS`` networks of three layers; ``apart``: each has matrices of its own."""
+    """``SEEDS`` three-layer networks. With ``separate``, each has its own weight tensors."""
 
-    def __init__(self, apart):
+    def __init__(self, separate):
         super().__init__()
         torch.manual_seed(1)
         layers = list(pairwise(SIZES))
@@ -38,7 +38,7 @@ class Networks(nn.Module):
             for layer, bound in zip(layers, bounds, strict=True)
         ]
         self.weights = nn.ModuleList(
-            nn.ParameterList(map(torch.clone, layer if apart else [layer])) for layer in weights
+            nn.ParameterList(map(torch.clone, layer if separate else [layer])) for layer in weights
         )
         self.biases = nn.ParameterList(
             torch.empty(SEEDS, 1, layer[1]).uniform_(-bound, bound)
@@ -54,10 +54,10 @@ class Networks(nn.Module):
 
 @functools.cache
 def digits():
-    """Pixels and labels; of scikit-learn, whose import takes longer than the training."""
+    """Returns pixels and labels. Reads scikit-learn's file directly, as the import is slow."""
     found = find_spec("sklearn")
     if found is None or found.origin is None:
-        pytest.skip("scikit-learn brings the data")
+        pytest.skip("the data set requires scikit-learn")
     path = Path(found.origin).parent / "datasets" / "data" / "digits.csv.gz"
     rows = torch.from_numpy(numpy.loadtxt(path, delimiter=",", dtype=numpy.float32))
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
@@ -72,11 +72,11 @@ def adam(parameters):
     return torch.optim.Adam(parameters, lr=3e-3)
 
 
-def accuracy(hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slowness=1):
-    """In percent, of the mean over the seeds; on images that were not trained on."""
+def accuracy(hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slowdown=1):
+    """Returns the test accuracy in percent, averaged over the seeds."""
     pixels, labels = digits()
-    model = Networks(apart=isinstance(algorithm, hvd.PowerSGD))
-    # In one group, gradients are rounded alike in every run.
+    model = Networks(separate=isinstance(algorithm, hvd.PowerSGD))
+    # A single group makes the quantization the same in every run.
     options = {"compression": codec, "groups": 1} if codec else {"algorithm": algorithm}
     optimizer = hvd.DistributedOptimizer(
         make_optimizer(model.parameters()), model.named_parameters(), **options
@@ -84,51 +84,51 @@ def accuracy(hvd, algorithm=None, codec=None, make_optimizer=with_momentum, slow
     generator = torch.Generator().manual_seed(hvd.rank())
     for _ in range(STEPS):
         began = time.perf_counter()
-        chosen = torch.randint(TESTED, len(labels), (SEEDS, BATCH), generator=generator)
+        chosen = torch.randint(TEST_SIZE, len(labels), (SEEDS, BATCH), generator=generator)
         optimizer.zero_grad()
         scores = model(pixels[chosen]).flatten(0, 1)
         (SEEDS * cross_entropy(scores, labels[chosen].flatten())).backward()
         optimizer.step()
-        time.sleep((slowness - 1) * (time.perf_counter() - began))
+        time.sleep((slowdown - 1) * (time.perf_counter() - began))
     optimizer.flush()
     with torch.no_grad():
-        found = model(pixels[:TESTED].expand(SEEDS, -1, -1)).argmax(-1)
-    percent = 100 * (found == labels[:TESTED]).float().mean().item()
+        found = model(pixels[:TEST_SIZE].expand(SEEDS, -1, -1)).argmax(-1)
+    percent = 100 * (found == labels[:TEST_SIZE]).float().mean().item()
     hvd.print_rank0(f"digits: {percent:.2f} % by {type(algorithm or codec).__name__}")
     return percent
 
 
-def test_local_sgd(hvd):
+def test_local_sgd_reaches_96_percent(hvd):
     assert accuracy(hvd, hvd.LocalSGD(every=16)) >= 96.0
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("servers")
-def test_beside_all_gradients(hvd):
-    """How much worse a way may be than sending every gradient, in points."""
-    in_step = accuracy(hvd, hvd.AllReduce())
-    assert in_step >= 96.0
-    ways = {hvd.LocalSGD(every=4): 0.8, hvd.LocalSGD(every=16): 0.8, hvd.Gossip("exp2"): 0.4}
-    ways[hvd.PowerSGD(rank=2)] = 0.4
-    for way, worse in ways.items():
-        assert accuracy(hvd, way) >= in_step - worse, way
-    free = hvd.ParameterServer(staleness=math.inf)
-    assert accuracy(hvd, free, slowness=4 if hvd.rank() == 1 else 1) >= in_step - 0.5
-    all_of_it = {"inside_hosts": True, "min_numel": 1}
+def test_accuracy_is_close_to_allreduce(hvd):
+    """Each method has a limit for its loss of accuracy, in percentage points."""
+    baseline = accuracy(hvd, hvd.AllReduce())
+    assert baseline >= 96.0
+    algorithms = {hvd.LocalSGD(every=4): 0.8, hvd.LocalSGD(every=16): 0.8, hvd.Gossip("exp2"): 0.4}
+    algorithms[hvd.PowerSGD(rank=2)] = 0.4
+    for algorithm, max_drop in algorithms.items():
+        assert accuracy(hvd, algorithm) >= baseline - max_drop, algorithm
+    asynchronous = hvd.ParameterServer(staleness=math.inf)
+    assert accuracy(hvd, asynchronous, slowdown=4 if hvd.rank() == 1 else 1) >= baseline - 0.5
+    always = {"inside_hosts": True, "min_numel": 1}
     codecs = {
-        hvd.BF16(**all_of_it): 0.3,
-        hvd.Int8(**all_of_it): 0.3,
-        hvd.Int4(**all_of_it): 0.3,
-        hvd.TopK(share=0.01, **all_of_it): 0.7,
-        hvd.OneBit(**all_of_it): 2.5,
+        hvd.BF16(**always): 0.3,
+        hvd.Int8(**always): 0.3,
+        hvd.Int4(**always): 0.3,
+        hvd.TopK(share=0.01, **always): 0.7,
+        hvd.OneBit(**always): 2.5,
     }
-    for codec, worse in codecs.items():
-        assert accuracy(hvd, codec=codec) >= in_step - worse, codec
+    for codec, max_drop in codecs.items():
+        assert accuracy(hvd, codec=codec) >= baseline - max_drop, codec
 
 
 @pytest.mark.slow
-def test_signs_with_adam(hvd):
+def test_one_bit_with_adam_is_close_to_allreduce(hvd):
     signs = hvd.OneBit(warmup=STEPS // 10, inside_hosts=True)
     exact = accuracy(hvd, hvd.AllReduce(), make_optimizer=adam)
     assert accuracy(hvd, codec=signs, make_optimizer=adam) >= exact - 0.9

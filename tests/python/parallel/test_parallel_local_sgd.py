@@ -1,4 +1,4 @@
-"""Ranks that train alone between two exchanges: what they have after one."""
+"""Multi-rank tests of LocalSGD: the parameters after an exchange."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def assert_same_everywhere(hvd, tensor):
     assert same_bits(hvd.broadcast(tensor.detach(), 0), tensor.detach())
 
 
-def test_changes_are_averaged(hvd):
+def test_updates_are_averaged(hvd):
     weight = nn.Parameter(torch.zeros(3))
     optimizer = wrapped(hvd, weight, every=2)
     mean = (hvd.size() + 1) / 2
@@ -43,32 +43,32 @@ def test_changes_are_averaged(hvd):
     assert_same_everywhere(hvd, weight)
 
 
-def test_changes_count_by_the_data_behind_them(hvd):
-    """Those of all steps since the last exchange; a rank without data does not move."""
+def test_updates_are_weighted_by_their_samples(hvd):
+    """Weights add up between exchanges, and a rank with weight 0 does not step."""
     weight = nn.Parameter(torch.zeros(2))
     optimizer = wrapped(hvd, weight, every=2)
     ranks = range(hvd.size())
-    for samples in (hvd.rank(), 2):  # rank 0 sits out the first step
+    for samples in (hvd.rank(), 2):  # rank 0 skips the first step
         optimizer.set_weight(samples)
         step(optimizer, weight, hvd.rank() + 1.0)
     total = sum(rank + 2 for rank in ranks)
     moved = [(rank + 1.0) * (1 if rank == 0 else 2) for rank in ranks]
-    wanted = -sum((rank + 2) * moved[rank] for rank in ranks) / total
-    torch.testing.assert_close(weight.detach(), torch.full((2,), wanted))
+    expected = -sum((rank + 2) * moved[rank] for rank in ranks) / total
+    torch.testing.assert_close(weight.detach(), torch.full((2,), expected))
     optimizer.set_weight(0)
     for _ in range(2):
-        step(optimizer, weight, float("nan"))  # nobody has data: nothing changes
+        step(optimizer, weight, float("nan"))  # no rank has data, so nothing changes
     optimizer.flush()
-    torch.testing.assert_close(weight.detach(), torch.full((2,), wanted))
+    torch.testing.assert_close(weight.detach(), torch.full((2,), expected))
 
 
-def test_steps_during_an_exchange_count_on_top(hvd):
+def test_steps_during_an_overlapped_exchange_are_kept(hvd):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = wrapped(hvd, weight, every=3, overlap=1)
-    mine, mean = hvd.rank() + 1.0, (hvd.size() + 1) / 2
+    local, mean = hvd.rank() + 1.0, (hvd.size() + 1) / 2
     for _ in range(4):
-        step(optimizer, weight, mine)
-    torch.testing.assert_close(weight.detach(), torch.full((2,), -3 * mean - mine))
+        step(optimizer, weight, local)
+    torch.testing.assert_close(weight.detach(), torch.full((2,), -3 * mean - local))
     optimizer.flush()
     torch.testing.assert_close(weight.detach(), torch.full((2,), -4 * mean))
     assert_same_everywhere(hvd, weight)
@@ -80,7 +80,7 @@ def test_steps_during_an_exchange_count_on_top(hvd):
     ids=["diloco", "streaming", "warmup"],
 )
 @pytest.mark.parametrize("compression", ["none", "bf16", "int8"])
-def test_ranks_end_alike(hvd, options, compression):
+def test_ranks_converge_to_identical_parameters(hvd, options, compression):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 1))
     optimizer = hvd.DistributedOptimizer(
@@ -107,18 +107,18 @@ def test_ranks_end_alike(hvd, options, compression):
         assert_same_everywhere(hvd, parameter)
 
 
-def test_a_checkpoint_of_one_rank_is_enough(hvd):
+def test_checkpoint_of_one_rank_resumes_all(hvd):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = wrapped(hvd, weight, lr=0.1, every=2, outer=nesterov)
     for _ in range(3):
         step(optimizer, weight, hvd.rank() + 1.0)
     optimizer.flush()
-    again = nn.Parameter(weight.detach().clone())
-    resumed = wrapped(hvd, again, lr=0.1, every=2, outer=nesterov)
+    resumed_weight = nn.Parameter(weight.detach().clone())
+    resumed = wrapped(hvd, resumed_weight, lr=0.1, every=2, outer=nesterov)
     if hvd.rank() == 0:
         resumed.load_state_dict(optimizer.state_dict())
     hvd.broadcast_optimizer_state(resumed, root_rank=0)
     for _ in range(3):
         step(optimizer, weight, 1.0)
-        step(resumed, again, 1.0)
-    assert same_bits(weight.detach(), again.detach())
+        step(resumed, resumed_weight, 1.0)
+    assert same_bits(weight.detach(), resumed_weight.detach())

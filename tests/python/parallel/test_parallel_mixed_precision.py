@@ -1,4 +1,4 @@
-"""GradScaler with the distributed optimizer: it must see reduced gradients, and skip alike."""
+"""GradScaler must see the reduced gradients and skip the same steps on all ranks."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ pytestmark = [pytest.mark.any_size, pytest.mark.any_backend]
 
 
 def _train(
-    *, fused: bool, poisoned_step: int | None, steps: int = 5, codec: hvd.Codec | None = None
+    *, fused: bool, overflow_step: int | None, steps: int = 5, codec: hvd.Codec | None = None
 ) -> tuple[torch.Tensor, list[float]]:
-    """With a scaler; on ``poisoned_step`` the last rank's gradients are infinite."""
+    """Trains with a scaler. In ``overflow_step``, the last rank's gradients are infinite."""
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 64)
     optimizer = hvd.DistributedOptimizer(
@@ -26,7 +26,7 @@ def _train(
     for step in range(steps):
         optimizer.zero_grad()
         inputs = torch.full((8, 64), 1.0 + hvd.rank())
-        if step == poisoned_step and hvd.rank() == hvd.size() - 1:
+        if step == overflow_step and hvd.rank() == hvd.size() - 1:
             inputs = inputs * float("inf")
         scaler.scale(model(inputs).mean()).backward()
         scaler.step(optimizer)
@@ -36,36 +36,36 @@ def _train(
 
 
 @pytest.mark.parametrize("fused", [False, True])
-def test_scaled_steps_are_those_of_one_process(fused: bool) -> None:
-    weight, _ = _train(fused=fused, poisoned_step=None)
+def test_scaled_steps_match_one_process(fused: bool) -> None:
+    weight, _ = _train(fused=fused, overflow_step=None)
     torch.manual_seed(0)
-    alone = torch.nn.Linear(64, 64)
-    optimizer = torch.optim.SGD(alone.parameters(), lr=0.1)
+    reference = torch.nn.Linear(64, 64)
+    optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
     mean_input = 1.0 + (hvd.size() - 1) / 2
     for _ in range(5):
         optimizer.zero_grad()
-        alone(torch.full((8, 64), mean_input)).mean().backward()
+        reference(torch.full((8, 64), mean_input)).mean().backward()
         optimizer.step()
-    assert torch.allclose(weight, alone.weight, atol=1e-5)
+    assert torch.allclose(weight, reference.weight, atol=1e-5)
 
 
 @pytest.mark.parametrize("fused", [False, True])
 def test_overflow_on_one_rank_skips_the_same_step_on_all(fused: bool) -> None:
-    weight, scales = _train(fused=fused, poisoned_step=2)
+    weight, scales = _train(fused=fused, overflow_step=2)
     assert torch.isfinite(weight).all()
     assert scales == [1024.0, 1024.0, 512.0, 512.0, 512.0]
-    everyone = hvd.allgather(weight.reshape(1, -1), name="weights after overflow")
-    assert (everyone == everyone[0]).all()
+    gathered = hvd.allgather(weight.reshape(1, -1), name="weights after overflow")
+    assert (gathered == gathered[0]).all()
 
 
 @pytest.mark.parametrize("name", ["BF16", "FP16", "Int8", "Int4", "OneBit", "TopK"])
-def test_ranks_are_alike_long_after_an_overflow_with_a_codec(name: str) -> None:
+def test_ranks_stay_identical_after_an_overflow_with_a_codec(name: str) -> None:
     codec = getattr(hvd, name)(inside_hosts=True)
-    weight, scales = _train(fused=False, poisoned_step=2, steps=100, codec=codec)
+    weight, scales = _train(fused=False, overflow_step=2, steps=100, codec=codec)
     assert torch.isfinite(weight).all()
     assert scales == [1024.0] * 2 + [512.0] * 98
-    everyone = hvd.allgather(weight.reshape(1, -1), name=f"weights after overflow, {name}")
-    assert (everyone == everyone[0]).all()
+    gathered = hvd.allgather(weight.reshape(1, -1), name=f"weights after overflow, {name}")
+    assert (gathered == gathered[0]).all()
 
 
 def test_unscale_before_clipping_sees_reduced_gradients() -> None:

@@ -1,4 +1,4 @@
-"""Training on several ranks gives what training in one process gives."""
+"""Training on several ranks matches training in one process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STEPS = 22
 
 
 @pytest.fixture(autouse=True)
-def whole_shares(hvd):
+def require_even_split(hvd):
     if BATCH % hvd.size():
         pytest.skip(f"{hvd.size()} ranks do not share a batch of {BATCH} evenly")
 
@@ -42,7 +42,7 @@ def data():
 
 
 def batches(rank=0, size=1):
-    """This rank's share of each global batch."""
+    """Yields this rank's part of each global batch."""
     inputs, labels = data()
     share = BATCH // size
     for start in range(rank * share, STEPS * BATCH, BATCH):
@@ -106,7 +106,7 @@ def test_an_epoch_equals_one_process(hvd, with_closure):
         assert same_bits(p.detach(), q.detach())
 
 
-def test_accumulation_over_backward_passes(hvd):
+def test_accumulation_matches_one_process(hvd):
     reference = network()
     train(reference, sgd(reference), batches(), passes=2)
     model, optimizer = distributed(hvd, backward_passes_per_step=2)
@@ -116,7 +116,7 @@ def test_accumulation_over_backward_passes(hvd):
 
 
 @pytest.mark.parametrize("options", [{"gradient_predivide_factor": 2.0}, {"op": "Sum"}])
-def test_other_ways_to_the_same_sum(hvd, options):
+def test_predivide_and_sum_match_average(hvd, options):
     options = {key: hvd.Sum if value == "Sum" else value for key, value in options.items()}
     scale = 1.0 / hvd.size() if "op" in options else 1.0
     reference = network()
@@ -130,26 +130,26 @@ def test_other_ways_to_the_same_sum(hvd, options):
     assert_close(model, reference)
 
 
-def test_clipping(hvd):
-    def clip_alone(model, optimizer):
+def test_clipping_matches_one_process(hvd):
+    def clip_local(model, optimizer):
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
         optimizer.step()
 
-    def clip_together(model, optimizer):
+    def clip_distributed(model, optimizer):
         optimizer.synchronize()
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
         with optimizer.skip_synchronize():
             optimizer.step()
 
     reference = network()
-    train(reference, sgd(reference), batches(), finish=clip_alone)
+    train(reference, sgd(reference), batches(), finish=clip_local)
     model, optimizer = distributed(hvd)
-    train(model, optimizer, batches(hvd.rank(), hvd.size()), finish=clip_together)
+    train(model, optimizer, batches(hvd.rank(), hvd.size()), finish=clip_distributed)
     assert_close(model, reference)
     assert_same_everywhere(hvd, model)
 
 
-def test_lbfgs_decides_alike_on_all_ranks(hvd):
+def test_lbfgs_stays_identical_on_all_ranks(hvd):
     def lbfgs(model):
         return torch.optim.LBFGS(model.parameters(), max_iter=5, line_search_fn="strong_wolfe")
 
@@ -169,7 +169,7 @@ def test_lbfgs_decides_alike_on_all_ranks(hvd):
     assert_same_everywhere(hvd, model)
 
 
-def test_schedulers(hvd):
+def test_scheduler_runs_without_warnings(hvd):
     model, optimizer = distributed(hvd)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
     with warnings.catch_warnings():
@@ -182,14 +182,14 @@ def test_schedulers(hvd):
 
 
 @pytest.mark.parametrize("how", ["pickle", "deepcopy", "state_dict"])
-def test_training_goes_on_with_a_copy(hvd, how):
-    halves = list(batches(hvd.rank(), hvd.size()))
+def test_training_continues_identically_from_a_copy(hvd, how):
+    samples = list(batches(hvd.rank(), hvd.size()))
     model, optimizer = distributed(hvd)
-    train(model, optimizer, halves)
+    train(model, optimizer, samples)
     expected = copy.deepcopy(model)
 
     model, optimizer = distributed(hvd)
-    train(model, optimizer, halves[:9])
+    train(model, optimizer, samples[:9])
     if how == "pickle":
         model, optimizer = pickle.loads(pickle.dumps((model, optimizer)))
     elif how == "deepcopy":
@@ -199,7 +199,7 @@ def test_training_goes_on_with_a_copy(hvd, how):
         model, optimizer = distributed(hvd)
         model.load_state_dict(state[0])
         optimizer.load_state_dict(state[1])
-    train(model, optimizer, halves[9:])
+    train(model, optimizer, samples[9:])
     for p, q in zip(model.parameters(), expected.parameters(), strict=True):
         assert same_bits(p.detach(), q.detach())
 
@@ -212,13 +212,13 @@ def test_the_state_of_a_wrapped_optimizer_is_kept(hvd):
     wrapped = sgd(model)
     wrapped.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     train(reference, optimizer, list(batches())[4:])
-    together = hvd.DistributedOptimizer(wrapped)
-    train(model, together, list(batches(hvd.rank(), hvd.size()))[4:])
+    distributed_optimizer = hvd.DistributedOptimizer(wrapped)
+    train(model, distributed_optimizer, list(batches(hvd.rank(), hvd.size()))[4:])
     assert_close(model, reference)
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_zero_grad(hvd, set_to_none):
+def test_zero_grad_honors_set_to_none(hvd, set_to_none):
     model, optimizer = distributed(hvd)
     train(model, optimizer, list(batches(hvd.rank(), hvd.size()))[:1])
     optimizer.zero_grad(set_to_none=set_to_none)
@@ -226,7 +226,7 @@ def test_zero_grad(hvd, set_to_none):
 
 
 @pytest.mark.ranks(2)
-def test_a_parameter_that_only_one_rank_uses(hvd):
+def test_parameter_used_by_one_rank_is_updated_on_all(hvd):
     table = nn.ParameterList([torch.zeros(2) for _ in range(hvd.size() + 1)])
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=float(hvd.size())))
     for _ in range(2):
@@ -237,21 +237,21 @@ def test_a_parameter_that_only_one_rank_uses(hvd):
     assert [p.tolist() for p in table] == expected
 
 
-def test_two_networks_that_train_together(hvd):
-    makers = [distributed(hvd) for _ in range(2)]
+def test_ranks_may_run_two_models_in_different_orders(hvd):
+    pairs = [distributed(hvd) for _ in range(2)]
     inputs, _ = next(batches(hvd.rank(), hvd.size()))
-    order = makers if hvd.rank() % 2 else makers[::-1]
-    for _, optimizer in makers:
+    order = pairs if hvd.rank() % 2 else pairs[::-1]
+    for _, optimizer in pairs:
         optimizer.zero_grad()
     for model, _ in order:
         model(inputs).sum().backward()
-    for _, optimizer in makers:
+    for _, optimizer in pairs:
         optimizer.step()
-    for model, _ in makers:
+    for model, _ in pairs:
         assert_same_everywhere(hvd, model)
 
 
-def test_convolutions_in_channels_last(hvd):
+def test_channels_last_gradients_are_averaged(hvd):
     torch.manual_seed(0)
     model = nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0))
@@ -265,7 +265,7 @@ def test_convolutions_in_channels_last(hvd):
     torch.testing.assert_close(before - model.weight, torch.full_like(before, mean / 4))
 
 
-def test_bfloat16_parameters(hvd):
+def test_bfloat16_gradients_are_averaged(hvd):
     weight = nn.Parameter(torch.zeros(4, dtype=torch.bfloat16))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
     (weight * (hvd.rank() + 1)).sum().backward()
@@ -273,7 +273,7 @@ def test_bfloat16_parameters(hvd):
     assert weight.tolist() == [-(hvd.size() + 1) / 2] * 4
 
 
-def test_too_many_backward_passes(hvd):
+def test_extra_backward_pass_raises_and_training_recovers(hvd):
     model, optimizer = distributed(hvd)
     inputs, _ = next(batches(hvd.rank(), hvd.size()))
     model(inputs).sum().backward()
@@ -281,6 +281,6 @@ def test_too_many_backward_passes(hvd):
         model(inputs).sum().backward()
     optimizer.synchronize()
     with pytest.raises(UsageError, match="beyond backward_passes_per_step=1"):
-        optimizer.step()  # the second pass has touched gradients that were travelling
+        optimizer.step()  # the second pass modified gradients in flight
     optimizer.zero_grad()
     train(model, optimizer, list(batches(hvd.rank(), hvd.size()))[:2])

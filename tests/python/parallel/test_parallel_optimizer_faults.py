@@ -1,4 +1,4 @@
-"""What scripts do with an optimizer besides stepping: it works, or the message is about that."""
+"""Unusual uses of DistributedOptimizer either work or raise an error that names the cause."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def network(seed=1):
 
 def loss_of(model, hvd):
     generator = seeded(hvd.rank())
-    inputs, wanted = torch.randn(8, 4, generator=generator), torch.randn(8, 2, generator=generator)
-    return nn.functional.mse_loss(model(inputs), wanted)
+    inputs, targets = torch.randn(8, 4, generator=generator), torch.randn(8, 2, generator=generator)
+    return nn.functional.mse_loss(model(inputs), targets)
 
 
 def take_steps(model, optimizer, hvd, count=3):
@@ -41,7 +41,7 @@ def wrapped(hvd, model, **options):
 
 
 @pytest.mark.ranks(2)
-def test_parameters_in_another_order_are_refused(hvd):
+def test_reordered_parameters_are_rejected(hvd):
     parameters = [nn.Parameter(torch.full((3,), float(i))) for i in range(4)]
     if hvd.rank() == 1:
         parameters[1], parameters[2] = parameters[2], parameters[1]
@@ -53,8 +53,8 @@ def test_parameters_in_another_order_are_refused(hvd):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_parameters_that_begin_alike_are_told_apart(hvd, dtype):
-    """As embeddings do, whose first row is for padding."""
+def test_parameters_with_equal_first_values_are_distinguished(hvd, dtype):
+    """Embeddings whose first row is padding start with the same values."""
     first, second = torch.zeros(8, 6, dtype=dtype), torch.zeros(8, 6, dtype=dtype)
     second[-1, -1] = 1
     weights = [nn.Parameter(first), nn.Parameter(second)][:: 1 if hvd.rank() == 0 else -1]
@@ -65,7 +65,7 @@ def test_parameters_that_begin_alike_are_told_apart(hvd, dtype):
 
 
 @pytest.mark.ranks(2)
-def test_optimizers_made_in_another_order_are_refused(hvd):
+def test_reordered_optimizers_are_rejected(hvd):
     models = [network(), nn.Linear(4, 2)]
     order = models if hvd.rank() == 0 else models[::-1]
     made = {id(model): wrapped(hvd, model) for model in order}
@@ -76,8 +76,8 @@ def test_optimizers_made_in_another_order_are_refused(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_another_order_is_seen_beside_a_parameter_of_one_rank(hvd):
-    """An expert, say, which begins as one of those that all have."""
+def test_reordering_is_detected_despite_a_rank_local_parameter(hvd):
+    """The local parameter, such as an expert, has the same values as a shared one."""
     parameters = [nn.Parameter(torch.full((3,), float(i))) for i in range(3)]
     own = hvd.add_process_set([1])
     expert = torch.optim.SGD([nn.Parameter(torch.zeros(3))], lr=0.1)
@@ -90,7 +90,7 @@ def test_another_order_is_seen_beside_a_parameter_of_one_rank(hvd):
     hvd.remove_process_set(own)
 
 
-def test_names_make_any_order_good(hvd):
+def test_named_parameters_may_be_in_any_order(hvd):
     model = network()
     named = list(model.named_parameters())
     if hvd.rank() == 1:
@@ -102,17 +102,17 @@ def test_names_make_any_order_good(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_ranks_that_do_not_train_have_a_state_to_save(hvd):
+def test_ranks_outside_the_process_set_have_a_state_dict(hvd):
     first = hvd.add_process_set([0])
     optimizer = wrapped(hvd, network(), process_set=first)
     assert optimizer.state_dict().keys() == {"state", "param_groups"}
     hvd.remove_process_set(first)
 
 
-# --- parameters that change places ---
+# --- replaced parameters ---
 
 
-def test_exchanged_added_and_removed_parameters_are_followed(hvd):
+def test_replaced_added_and_removed_parameters_are_tracked(hvd):
     old, kept = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([old, kept], lr=1.0))
     mean = (hvd.size() + 1) / 2
@@ -137,8 +137,8 @@ def test_exchanged_added_and_removed_parameters_are_followed(hvd):
 
 
 @pytest.mark.parametrize("option", ["overlap", "step_in_backward"])
-def test_a_parameter_exchanged_between_backward_and_step(hvd, option):
-    """As where points are added while a scene is learnt; the first rank has not seen the old."""
+def test_parameter_can_be_replaced_between_backward_and_step(hvd, option):
+    """Gaussian splatting adds points this way. Rank 0 has no gradient for the old parameter."""
     old, kept = nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([old, kept], lr=1.0), **{option: True})
     seen = (old, kept) if hvd.rank() else (kept,)
@@ -162,8 +162,8 @@ ALGORITHMS = {
 
 @pytest.mark.parametrize("was_frozen", [False, True])
 @pytest.mark.parametrize("name", [name for name in ALGORITHMS if name != "TopK"])
-def test_every_algorithm_follows_an_exchange(hvd, name, was_frozen):
-    """Where the script clears the gradients, and not the optimizer, it learns of it in step()."""
+def test_every_algorithm_tracks_a_replaced_parameter(hvd, name, was_frozen):
+    """Without zero_grad(), the optimizer first notices the replacement in step()."""
     old, kept, new = (nn.Parameter(torch.zeros(rows, 4)) for rows in (3, 4, 5))
     old.requires_grad_(not was_frozen)
     sgd = torch.optim.SGD([old, kept], lr=1.0)
@@ -180,7 +180,7 @@ def test_every_algorithm_follows_an_exchange(hvd, name, was_frozen):
 
 
 @pytest.mark.parametrize("name", ["PowerSGD", "TopK"])
-def test_a_new_parameter_gets_nothing_of_the_old_ones_gradient(hvd, name):
+def test_new_parameter_does_not_inherit_the_residual(hvd, name):
     old, new = (nn.Parameter(torch.zeros(8, 8)) for _ in range(2))
     sgd = torch.optim.SGD([old], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, **ALGORITHMS[name](hvd))
@@ -193,7 +193,7 @@ def test_a_new_parameter_gets_nothing_of_the_old_ones_gradient(hvd, name):
     assert not new.any()
 
 
-# --- the optimizer inside ---
+# --- the wrapped optimizer ---
 
 
 class Noisy(torch.optim.SGD):
@@ -221,33 +221,33 @@ def test_attributes_and_options_reach_the_wrapped_optimizer(hvd):
     assert weight.tolist() == [-2.25, -2.25]
 
 
-def test_it_passes_for_the_wrapped_optimizer(hvd):
+def test_wrapper_is_an_instance_of_the_wrapped_class(hvd):
     optimizer = hvd.DistributedOptimizer(Noisy(network().parameters(), lr=1.0))
     assert isinstance(optimizer, Noisy)
     assert isinstance(optimizer, hvd.DistributedOptimizer)
     assert not isinstance(optimizer, torch.optim.Adam)
-    assert "horovod" in str(optimizer.__class__)  # by which Lightning knows it
+    assert "horovod" in str(optimizer.__class__)  # Lightning checks for this
     assert optimizer.__class__.__name__ == "Noisy"
-    again = pickle.loads(pickle.dumps(optimizer))
-    assert type(again) is type(optimizer)
-    assert isinstance(again, Noisy)
+    copied = pickle.loads(pickle.dumps(optimizer))
+    assert type(copied) is type(optimizer)
+    assert isinstance(copied, Noisy)
 
 
-def test_an_optimizer_made_of_its_attributes(hvd):
-    """Lightning before 2.0 does so, from this object's class and the one below it."""
+def test_optimizer_can_be_rebuilt_from_the_wrappers_dict(hvd):
+    """Lightning before 2.0 builds its wrapper from ``__dict__`` and the base of ``__class__``."""
     model = network()
     optimizer = wrapped(hvd, model)
 
-    class Maker:
-        def __init__(self, made_of):
-            self.__dict__ = {name: made_of.__dict__[name] for name in made_of.__dict__}
-            below = made_of.__class__.__bases__[0]
-            self.__class__ = type(f"Made{below.__name__}", (type(self), below), {})
+    class Rebuilt:
+        def __init__(self, source):
+            self.__dict__ = {name: source.__dict__[name] for name in source.__dict__}
+            base = source.__class__.__bases__[0]
+            self.__class__ = type(f"Made{base.__name__}", (type(self), base), {})
 
         def step(self):
             optimizer.step()
 
-    made = Maker(optimizer)
+    made = Rebuilt(optimizer)
     assert isinstance(made, torch.optim.SGD)
     assert made.param_groups is optimizer.param_groups
     assert made.state is optimizer.state
@@ -256,7 +256,7 @@ def test_an_optimizer_made_of_its_attributes(hvd):
 
 
 class SharpnessAware(torch.optim.Optimizer):
-    """In both published forms: two steps, or one with a closure."""
+    """SAM in both published forms: two half steps, or one step with a closure."""
 
     def __init__(self, params, lr):
         super().__init__(params, {"lr": lr})
@@ -282,18 +282,18 @@ class SharpnessAware(torch.optim.Optimizer):
 
 
 @pytest.mark.parametrize("with_closure", [False, True])
-def test_sharpness_aware_minimisation(hvd, with_closure):
+def test_sharpness_aware_minimization_matches_one_process(hvd, with_closure):
     model, reference = network(), network()
     optimizer = hvd.DistributedOptimizer(SharpnessAware(model.parameters(), lr=0.1))
-    alone = SharpnessAware(reference.parameters(), lr=0.1)
+    reference_optimizer = SharpnessAware(reference.parameters(), lr=0.1)
 
-    def of_all_ranks():
-        """The gradients of the mean loss."""
+    def reference_backward():
+        """Computes the gradients of the mean loss over all ranks."""
         for rank in range(hvd.size()):
             generator = seeded(rank)
             inputs = torch.randn(8, 4, generator=generator)
-            wanted = torch.randn(8, 2, generator=generator)
-            (nn.functional.mse_loss(reference(inputs), wanted) / hvd.size()).backward()
+            targets = torch.randn(8, 2, generator=generator)
+            (nn.functional.mse_loss(reference(inputs), targets) / hvd.size()).backward()
 
     for _ in range(3):
         loss_of(model, hvd).backward()
@@ -303,18 +303,18 @@ def test_sharpness_aware_minimisation(hvd, with_closure):
             optimizer.first_step()
             loss_of(model, hvd).backward()
             optimizer.second_step()
-        of_all_ranks()
-        alone.first_step()
-        of_all_ranks()
-        alone.second_step()
-    for mine, theirs in zip(model.parameters(), reference.parameters(), strict=True):
-        torch.testing.assert_close(mine, theirs)
+        reference_backward()
+        reference_optimizer.first_step()
+        reference_backward()
+        reference_optimizer.second_step()
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
 
 
-# --- messages that are about the cause ---
+# --- errors that name the cause ---
 
 
-def test_two_optimizers_for_one_model(hvd):
+def test_error_names_a_second_optimizer(hvd):
     model = network()
     first, second = wrapped(hvd, model), wrapped(hvd, model)
     loss_of(model, hvd).backward()
@@ -325,7 +325,7 @@ def test_two_optimizers_for_one_model(hvd):
         second.synchronize()
 
 
-def test_a_layer_used_twice_in_reentrant_checkpoints(hvd):
+def test_error_names_reentrant_checkpointing(hvd):
     layer = nn.Linear(4, 4)
     optimizer = wrapped(hvd, layer)
     inputs = torch.ones(2, 4, requires_grad=True)
@@ -335,7 +335,7 @@ def test_a_layer_used_twice_in_reentrant_checkpoints(hvd):
     optimizer.synchronize()
 
 
-def test_a_hook_that_was_registered_late(hvd):
+def test_error_names_a_hook_registered_late(hvd):
     model = network()
     optimizer = wrapped(hvd, model)
 
@@ -348,7 +348,7 @@ def test_a_hook_that_was_registered_late(hvd):
         optimizer.step()
 
 
-def test_a_model_in_ddp(hvd, tmp_path):
+def test_error_names_ddp(hvd, tmp_path):
     torch.distributed.init_process_group(
         "gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1
     )
@@ -366,7 +366,7 @@ def test_a_model_in_ddp(hvd, tmp_path):
 
 
 @pytest.mark.parametrize("is_extended", [False, True])
-def test_methods_grafted_onto_an_optimizer(hvd, is_extended):
+def test_horovod_methods_can_be_copied_into_another_class(hvd, is_extended):
     from hora.horovod.optimizer import _DistributedOptimizer
 
     reduced = []
@@ -383,14 +383,14 @@ def test_methods_grafted_onto_an_optimizer(hvd, is_extended):
     groups = torch.optim.SGD(models[0].parameters(), lr=0.1).param_groups
     take_steps(models[0], kind(groups, models[0].named_parameters()), hvd)
     take_steps(models[1], wrapped(hvd, models[1]), hvd)
-    for mine, theirs in zip(models[0].parameters(), models[1].parameters(), strict=True):
-        torch.testing.assert_close(mine, theirs)
+    for actual, expected in zip(models[0].parameters(), models[1].parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
     names = [name for name, _ in models[0].named_parameters()]
     assert sorted(reduced) == sorted(names * 3 * (is_extended and hvd.size() > 1))
 
 
-def test_a_scheduler_instead_of_horovods_hooks(hvd, monkeypatch):
-    """It reduces gradients by its own hooks, as the optimizer that it holds was asked to."""
+def test_subclass_can_replace_horovods_hooks(hvd, monkeypatch):
+    """The subclass reduces gradients in its own hooks, with the held optimizer's options."""
     from hora.horovod import optimizer as horovod
 
     class Scheduler(horovod._DistributedOptimizer):
@@ -428,12 +428,12 @@ def test_a_scheduler_instead_of_horovods_hooks(hvd, monkeypatch):
     )
     take_steps(models[0], Scheduler(held), hvd)
     take_steps(models[1], wrapped(hvd, models[1]), hvd)
-    for mine, theirs in zip(models[0].parameters(), models[1].parameters(), strict=True):
-        torch.testing.assert_close(mine, theirs)
+    for actual, expected in zip(models[0].parameters(), models[1].parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
 
 
-def test_what_an_optimizer_was_asked_for(hvd):
+def test_options_are_readable_as_attributes(hvd):
     model = network()
     optimizer = wrapped(hvd, model)
-    asked = optimizer.op, optimizer.gradient_predivide_factor, optimizer.sparse_as_dense
-    assert asked == (hvd.Average, 1.0, False)
+    options = optimizer.op, optimizer.gradient_predivide_factor, optimizer.sparse_as_dense
+    assert options == (hvd.Average, 1.0, False)

@@ -1,4 +1,4 @@
-"""Ranks that learn through parameter servers."""
+"""Multi-rank tests of the ParameterServer strategy."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ def adamw(parameters):
 
 
 class Training:
-    """A small network, and steps on this rank's data."""
+    """A small network that trains on this rank's data."""
 
     def __init__(self, hvd, make, algorithm, **options):
         torch.manual_seed(0)
         sizes = 16, 64, 64, 2
-        layers = [part for pair in pairwise(sizes) for part in (nn.Linear(*pair), nn.Tanh())]
+        layers = [
+            process_set for pair in pairwise(sizes) for process_set in (nn.Linear(*pair), nn.Tanh())
+        ]
         self.model = nn.Sequential(*layers[:-1])
         named = self.model.named_parameters()
         made = make(self.model.parameters())
@@ -66,45 +68,45 @@ class Training:
         (adamw, {}),
     ],
 )
-def test_in_step_ranks_learn_as_with_all_gradients(hvd, make, options):
+def test_synchronous_servers_match_allreduce(hvd, make, options):
     expected = Training(hvd, make, hvd.AllReduce()).run(50)
-    found = Training(hvd, make, hvd.ParameterServer(**options)).run(50)
-    assert (found - expected).abs().max() <= 1e-6
-    assert same_bits(hvd.broadcast(found, 0), found)
+    actual = Training(hvd, make, hvd.ParameterServer(**options)).run(50)
+    assert (actual - expected).abs().max() <= 1e-6
+    assert same_bits(hvd.broadcast(actual, 0), actual)
 
 
-def test_gradients_of_several_passes(hvd):
+def test_accumulated_gradients_match_allreduce(hvd):
     options = {"backward_passes_per_step": 3}
     expected = Training(hvd, sgd, hvd.AllReduce(), **options).run(5, passes=3)
-    found = Training(hvd, sgd, hvd.ParameterServer(), **options).run(5, passes=3)
-    assert (found - expected).abs().max() <= 1e-6
+    actual = Training(hvd, sgd, hvd.ParameterServer(), **options).run(5, passes=3)
+    assert (actual - expected).abs().max() <= 1e-6
 
 
 @pytest.mark.parametrize("push", ["grad", "delta"])
-def test_pushes_by_a_codec(hvd, push):
-    """What a codec loses comes later, so that ranks learn as without it."""
+def test_compressed_pushes_converge(hvd, push):
+    """Error feedback sends the residual later, so training reaches the same optimum."""
     always = {"min_numel": 1, "inside_hosts": True}
-    found = {}
+    actual = {}
     for codec in (None, hvd.Int8(**always), hvd.TopK(share=0.3, **always)):
         torch.manual_seed(0)
         weight = torch.nn.Parameter(torch.zeros(40, 30))
-        wanted = torch.randn(40, 30)
+        target = torch.randn(40, 30)
         optimizer = hvd.DistributedOptimizer(
             torch.optim.SGD([weight], lr=0.1),
             algorithm=hvd.ParameterServer(push=push),
             compression=codec,
         )
         for _ in range(100):
-            weight.grad = weight.detach() - wanted * (1 + hvd.rank())
+            weight.grad = weight.detach() - target * (1 + hvd.rank())
             optimizer.step()
-        found[type(codec).__name__] = weight.detach().clone()
-    mean = wanted * (1 + hvd.size()) / 2
+        actual[type(codec).__name__] = weight.detach().clone()
+    mean = target * (1 + hvd.size()) / 2
     for name, difference in {"NoneType": 1e-3, "Int8": 1e-3, "TopK": 0.1}.items():
-        assert (found[name] - mean).abs().max() <= difference * mean.abs().max(), name
-    assert not torch.equal(found["Int8"], found["NoneType"])
+        assert (actual[name] - mean).abs().max() <= difference * mean.abs().max(), name
+    assert not torch.equal(actual["Int8"], actual["NoneType"])
 
 
-def stepping(hvd, weight, **options):
+def make_optimizer(hvd, weight, **options):
     algorithm = hvd.ParameterServer(**options)
     return hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), algorithm=algorithm)
 
@@ -117,9 +119,9 @@ def step(optimizer, weight, gradient=-1.0):
 @pytest.mark.parametrize("push", ["grad", "delta"])
 @pytest.mark.parametrize("staleness", [0, 2, math.inf])
 def test_every_step_counts_once(hvd, push, staleness):
-    """Also of ranks that take more than others: whoever has taken all holds nobody up."""
+    """Ranks may take different numbers of steps: a rank that has finished blocks no other."""
     weight = nn.Parameter(torch.zeros(100_000))
-    optimizer = stepping(hvd, weight, push=push, staleness=staleness, damp=False)
+    optimizer = make_optimizer(hvd, weight, push=push, staleness=staleness, damp=False)
     for _ in range(10):
         step(optimizer, weight)
     hvd.barrier()
@@ -129,14 +131,14 @@ def test_every_step_counts_once(hvd, push, staleness):
         step(optimizer, weight)
     optimizer.flush()
     assert same_bits(hvd.broadcast(weight.detach(), 0), weight.detach())
-    assert optimizer._strategy._served.staleness <= staleness
+    assert optimizer._strategy._client.staleness <= staleness
 
 
 @pytest.mark.ranks(2)
-def test_weights(hvd):
+def test_pushes_are_weighted(hvd):
     weight = nn.Parameter(torch.zeros(3))
-    optimizer = stepping(hvd, weight)
-    optimizer.set_weight(hvd.rank())  # the first one has no data
+    optimizer = make_optimizer(hvd, weight)
+    optimizer.set_weight(hvd.rank())  # rank 0 has no data
     step(optimizer, weight, math.nan if hvd.rank() == 0 else -hvd.rank())
     ranks = range(1, hvd.size())
     expected = sum(rank * rank for rank in ranks) / sum(ranks)
@@ -145,37 +147,37 @@ def test_weights(hvd):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("push", ["grad", "delta"])
-def test_an_overflow_of_one_rank(hvd, push):
-    """Its gradients are left out, the others' are unscaled."""
+def test_overflowed_gradients_are_left_out(hvd, push):
+    """The gradients of the other ranks are unscaled and applied."""
     weight = nn.Parameter(torch.ones(3))
-    optimizer = stepping(hvd, weight, push=push)
+    optimizer = make_optimizer(hvd, weight, push=push)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (3 + hvd.rank()))
     factor = math.inf if hvd.rank() == 0 else 0.5
     scaler.scale((weight * factor).sum()).backward()
     scaler.step(optimizer)
     scaler.update()
-    share = 1 if push == "grad" else (hvd.size() - 1) / hvd.size()  # a change of zeros
-    torch.testing.assert_close(weight.detach(), torch.full((3,), 1 - 0.5 * share))
+    fraction = 1 if push == "grad" else (hvd.size() - 1) / hvd.size()  # rank 0 pushes a zero delta
+    torch.testing.assert_close(weight.detach(), torch.full((3,), 1 - 0.5 * fraction))
 
 
 @pytest.mark.parametrize("make", [sgd, adam])
-def test_a_checkpoint_holds_what_servers_have_learnt(hvd, make):
+def test_state_dict_includes_the_servers_state(hvd, make):
     training = Training(hvd, make, hvd.ParameterServer(servers=2))
     training.run(5)
     state, model = training.optimizer.state_dict(), training.model.state_dict()
     model = {name: value.clone() for name, value in model.items()}
     expected = training.run(5)
-    again = Training(hvd, make, hvd.ParameterServer(servers=1))
-    again.model.load_state_dict(model)
-    again.optimizer.load_state_dict(state)
-    again.data = torch.Generator().manual_seed(hvd.rank())
+    resumed = Training(hvd, make, hvd.ParameterServer(servers=1))
+    resumed.model.load_state_dict(model)
+    resumed.optimizer.load_state_dict(state)
+    resumed.data = torch.Generator().manual_seed(hvd.rank())
     for _ in range(5):
-        again.loss()
-    assert (again.run(5) - expected).abs().max() <= 1e-6
+        resumed.loss()
+    assert (resumed.run(5) - expected).abs().max() <= 1e-6
 
 
 @pytest.mark.parametrize("algorithm", ["ParameterServer", "PowerSGD"])
-def test_a_closure_makes_the_gradients(hvd, algorithm):
+def test_closure_is_called_before_gradients_are_used(hvd, algorithm):
     algorithm = getattr(hvd, algorithm)()
     expected = Training(hvd, sgd, algorithm).run(3)
     training = Training(hvd, sgd, algorithm)
@@ -192,35 +194,34 @@ def test_a_closure_makes_the_gradients(hvd, algorithm):
 
 
 @pytest.mark.ranks(3)
-def test_a_part_of_the_ranks(hvd):
-    """The others step alone."""
-    part = hvd.add_process_set([0, 2])
+def test_ranks_outside_the_process_set_step_locally(hvd):
+    process_set = hvd.add_process_set([0, 2])
     weight = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD([weight], lr=1.0), algorithm=hvd.ParameterServer(), process_set=part
+        torch.optim.SGD([weight], lr=1.0), algorithm=hvd.ParameterServer(), process_set=process_set
     )
     step(optimizer, weight, -hvd.rank())
-    assert weight.tolist() == [1.0 if part.included() else hvd.rank()] * 2
-    hvd.remove_process_set(part)
+    assert weight.tolist() == [1.0 if process_set.included() else hvd.rank()] * 2
+    hvd.remove_process_set(process_set)
 
 
 @pytest.mark.any_size
 @pytest.mark.ranks(2)
-def test_ranks_that_disagree(hvd):
-    """Whoever comes first is right."""
+def test_different_staleness_is_a_mismatch(hvd):
+    """The first rank to connect sets the options."""
     weight = nn.Parameter(torch.zeros(2))
-    optimizer = stepping(hvd, weight, staleness=3 + hvd.rank())
-    problem = ""
+    optimizer = make_optimizer(hvd, weight, staleness=3 + hvd.rank())
+    message = ""
     try:
         step(optimizer, weight)
     except MismatchError as error:
-        problem = str(error)
-    problems = "".join(hvd.allgather_object(problem))
-    assert "ranks disagree about ParameterServer: worker " in problems
+        message = str(error)
+    messages = "".join(hvd.allgather_object(message))
+    assert "ranks disagree about ParameterServer: worker " in messages
 
 
 @pytest.mark.any_size
-def test_what_makes_no_sense(hvd, monkeypatch):
+def test_invalid_arguments_are_rejected(hvd, monkeypatch):
     weight = nn.Parameter(torch.zeros(2))
     for options in ({"servers": 0}, {"staleness": -1}, {"push": "all"}):
         with pytest.raises(UsageError, match=r"ParameterServer\("):
@@ -228,12 +229,12 @@ def test_what_makes_no_sense(hvd, monkeypatch):
     for options in ({"op": hvd.Sum}, {"compression": hvd.Compression.fp16}, {"groups": 1}):
         with pytest.raises(UsageError, match="ParameterServer"):
             Training(hvd, sgd, hvd.ParameterServer(), **options)
-    with pytest.raises(UsageError, match="take the steps of SGD, Adam, AdamW, not of RMSprop"):
+    with pytest.raises(UsageError, match="can run SGD, Adam, AdamW, but not RMSprop"):
         Training(hvd, torch.optim.RMSprop, hvd.ParameterServer()).run(1)
-    with pytest.raises(UsageError, match="float32 numbers"):
-        step(stepping(hvd, nn.Parameter(weight.detach().double())), weight)
-    with pytest.raises(UsageError, match="needs 4 of the job's servers, and there are 3"):
+    with pytest.raises(UsageError, match=r"store float32; torch\.float64"):
+        step(make_optimizer(hvd, nn.Parameter(weight.detach().double())), weight)
+    with pytest.raises(UsageError, match=r"needs 4 server\(s\), but the job has 3"):
         hvd.ParameterServer(servers=4)
     monkeypatch.delenv("HORA_SERVERS")
-    with pytest.raises(UsageError, match="start it with 'horarun --servers 1 …', or"):
+    with pytest.raises(UsageError, match=r"Start it with 'horarun --servers 1 \.\.\.', or"):
         hvd.ParameterServer()

@@ -1,4 +1,4 @@
-"""Gradients as products of thin matrices."""
+"""Multi-rank tests of PowerSGD."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def wrapped(hvd, model, **options):
 
 
 def same_on_all_ranks(hvd, tensor):
-    everybodys = hvd.allgather(tensor.reshape(1, -1))
-    return all(torch.equal(everybodys[0], each) for each in everybodys)
+    gathered = hvd.allgather(tensor.reshape(1, -1))
+    return all(torch.equal(gathered[0], each) for each in gathered)
 
 
 def gradient(rank, low_rank):
-    """Of the same directions on all ranks, or of any."""
+    """Returns a rank's gradient: of rank 2 in a subspace common to all ranks, or random."""
     common, own = torch.Generator().manual_seed(1), torch.Generator().manual_seed(2 + rank)
     if not low_rank:
         return torch.randn(30, 20, generator=own)
@@ -33,7 +33,7 @@ def gradient(rank, low_rank):
 
 
 def steps(hvd, model, optimizer, count, low_rank):
-    """Those of a model whose parameters go down by what has arrived of the gradient."""
+    """Takes ``count`` steps and returns the sum of the gradients applied to the weight."""
     before = model.weight.detach().clone()
     for _ in range(count):
         model.weight.grad = gradient(hvd.rank(), low_rank)
@@ -53,53 +53,53 @@ def mean(hvd, low_rank):
     return torch.stack(each).mean(0)
 
 
-def test_a_gradient_of_few_directions_arrives_whole(hvd, model):
+def test_low_rank_gradient_is_exact(hvd, model):
     optimizer = wrapped(hvd, model, rank=2)
-    arrived = steps(hvd, model, optimizer, 1, low_rank=True)
-    torch.testing.assert_close(arrived, mean(hvd, low_rank=True), atol=1e-4, rtol=1e-4)
+    applied = steps(hvd, model, optimizer, 1, low_rank=True)
+    torch.testing.assert_close(applied, mean(hvd, low_rank=True), atol=1e-4, rtol=1e-4)
     assert same_on_all_ranks(hvd, model.weight.detach())
     torch.testing.assert_close(model.bias.grad, torch.full((30,), (hvd.size() - 1) / 2))
 
 
-def test_what_is_left_out_comes_later(hvd, model):
+def test_residual_is_applied_in_later_steps(hvd, model):
     optimizer = wrapped(hvd, model, rank=1)
-    arrived = steps(hvd, model, optimizer, 40, low_rank=False)
-    wanted = 40 * mean(hvd, low_rank=False)
+    applied = steps(hvd, model, optimizer, 40, low_rank=False)
+    expected = 40 * mean(hvd, low_rank=False)
     optimizer.flush()
-    ((_, error),) = optimizer.state_dict()["hvd"]["errors"].items()
-    assert same_on_all_ranks(hvd, error)
-    torch.testing.assert_close(arrived + error, wanted, atol=0.01, rtol=1e-3)
-    assert (arrived - wanted).norm() < 0.5 * wanted.norm()
+    ((_, residual),) = optimizer.state_dict()["hvd"]["errors"].items()
+    assert same_on_all_ranks(hvd, residual)
+    torch.testing.assert_close(applied + residual, expected, atol=0.01, rtol=1e-3)
+    assert (applied - expected).norm() < 0.5 * expected.norm()
 
 
-def test_an_overflow_stops_the_step_on_all_ranks(hvd, model):
+def test_overflow_skips_the_step_on_all_ranks(hvd, model):
     optimizer = wrapped(hvd, model)
     steps(hvd, model, optimizer, 2, low_rank=False)
-    errors = {name: e.clone() for name, e in optimizer.state_dict()["hvd"]["errors"].items()}
+    residuals = {name: e.clone() for name, e in optimizer.state_dict()["hvd"]["errors"].items()}
     before = model.weight.detach().clone()
     model.weight.grad = gradient(hvd.rank(), low_rank=False)
     if hvd.rank() == 0:
         model.weight.grad[3, 4] = float("inf")
     optimizer.step()
     assert torch.equal(model.weight, before)
-    for name, error in optimizer.state_dict()["hvd"]["errors"].items():
-        assert torch.equal(error, errors[name])
+    for name, residual in optimizer.state_dict()["hvd"]["errors"].items():
+        assert torch.equal(residual, residuals[name])
 
 
-def test_a_checkpoint_goes_on_as_the_training_does(hvd, model):
+def test_training_continues_identically_from_a_checkpoint(hvd, model):
     optimizer = wrapped(hvd, model)
     steps(hvd, model, optimizer, 3, low_rank=False)
     optimizer.flush()
-    again = nn.Linear(20, 30)
-    again.load_state_dict(model.state_dict())
-    resumed = wrapped(hvd, again)
+    resumed_model = nn.Linear(20, 30)
+    resumed_model.load_state_dict(model.state_dict())
+    resumed = wrapped(hvd, resumed_model)
     resumed.load_state_dict(hvd.broadcast_object(optimizer.state_dict(), root_rank=0))
     steps(hvd, model, optimizer, 2, low_rank=False)
-    steps(hvd, again, resumed, 2, low_rank=False)
-    torch.testing.assert_close(again.weight, model.weight)
+    steps(hvd, resumed_model, resumed, 2, low_rank=False)
+    torch.testing.assert_close(resumed_model.weight, model.weight)
 
 
-def test_what_cannot_work_is_refused(hvd, model):
+def test_invalid_arguments_are_rejected(hvd, model):
     with pytest.raises(UsageError, match=r"PowerSGD\(rank=0\)"):
         hvd.PowerSGD(rank=0)
     with pytest.raises(UsageError, match="groups"):
@@ -108,7 +108,7 @@ def test_what_cannot_work_is_refused(hvd, model):
         )
 
 
-def test_the_bytes_of_a_large_network(hvd):
+def test_large_network_is_compressed_140_times(hvd):
     sizes = 512, 1024, 1024, 512
     model = nn.Sequential(*(nn.Linear(*pair) for pair in pairwise(sizes)))
     optimizer = wrapped(hvd, model, rank=2)

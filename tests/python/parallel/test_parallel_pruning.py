@@ -1,4 +1,4 @@
-"""Parameters that torch.nn.utils.prune has pruned: their holes stay, and are not sent."""
+"""Elements pruned by torch.nn.utils.prune stay zero and are not sent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def wrapped(hvd, model, **options):
 
 
 def steps(hvd, model, optimizer, count=2):
-    """Returns the bytes of a step."""
+    """Trains and returns the bytes submitted per step."""
     before = hvd.metrics()["submitted_bytes"]
     inputs = torch.randn(16, 40, generator=torch.Generator().manual_seed(hvd.rank()))
     for _ in range(count):
@@ -30,10 +30,10 @@ def steps(hvd, model, optimizer, count=2):
     return (hvd.metrics()["submitted_bytes"] - before) / count
 
 
-def through_its_life(hvd, **options):
-    """Trains a model that is pruned after its optimizer was made, then more, then for good.
+def train_and_prune(hvd, **options):
+    """Trains a model that is unpruned, pruned, pruned further, and then has its mask removed.
 
-    Returns the parameters, the bytes of a step in each part of it, and the most holes.
+    Returns the parameters, the bytes per step in each phase, and the number of pruned elements.
     """
     model = network()
     if "pruned" in options:
@@ -45,32 +45,32 @@ def through_its_life(hvd, **options):
     sent.append(steps(hvd, model, optimizer))
     prune.ln_structured(model[0], "weight", 0.5, n=2, dim=0)
     sent.append(steps(hvd, model, optimizer))
-    holes = model[0].weight_mask == 0
+    pruned = model[0].weight_mask == 0
     optimizer.flush()
-    assert (model[0].weight[holes] == 0).all()
+    assert (model[0].weight[pruned] == 0).all()
     prune.remove(model[0], "weight")
     sent.append(steps(hvd, model, optimizer))
     optimizer.flush()
     values = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
-    return values, sent, int(holes.sum())
+    return values, sent, int(pruned.sum())
 
 
 @pytest.mark.parametrize("algorithm", ["AllReduce", "LocalSGD"])
-def test_only_what_is_left_is_sent(hvd, algorithm):
-    chosen = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)
-    values, sent, holes = through_its_life(hvd, pruned=True, algorithm=chosen)
+def test_only_unpruned_elements_are_sent(hvd, algorithm):
+    strategy = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)
+    values, sent, pruned = train_and_prune(hvd, pruned=True, algorithm=strategy)
     for each in hvd.allgather(values.view(1, -1)):
         assert torch.equal(each, values)
     whole, half, less, again = sent
     assert again == whole
     assert whole - half == 4 * 40 * 60 / 2
-    assert whole - less == 4 * holes
+    assert whole - less == 4 * pruned
     if algorithm == "AllReduce":
-        torch.testing.assert_close(values, through_its_life(hvd)[0])
+        torch.testing.assert_close(values, train_and_prune(hvd)[0])
 
 
 @pytest.mark.parametrize("groups", [None, 1])
-def test_with_codecs_weights_and_checkpoints(hvd, groups):
+def test_pruning_works_with_codecs_weights_and_checkpoints(hvd, groups):
     model = network()
     prune.random_unstructured(model[0], "weight", 0.5)
     codec = hvd.Int8(inside_hosts=True, min_numel=1)
@@ -85,19 +85,27 @@ def test_with_codecs_weights_and_checkpoints(hvd, groups):
     again.set_weight(1)
     steps(hvd, model, again)
     for parameter in model.parameters():
-        everybodys = hvd.allgather(parameter.detach().view(1, -1))
-        assert all(torch.equal(everybodys[0], each) for each in everybodys)
+        gathered = hvd.allgather(parameter.detach().view(1, -1))
+        assert all(torch.equal(gathered[0], each) for each in gathered)
 
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("algorithm", ["AllReduce", "LocalSGD"])
-def test_ranks_with_other_masks_hear_how_they_differ(hvd, algorithm):
+def test_different_masks_raise_with_a_hint(hvd, algorithm):
     model = network()
-    chosen = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)
-    optimizer = wrapped(hvd, model, pruned=model, algorithm=chosen)
+    strategy = hvd.AllReduce() if algorithm == "AllReduce" else hvd.LocalSGD(every=1)
+    optimizer = wrapped(hvd, model, pruned=model, algorithm=strategy)
     torch.manual_seed(hvd.rank())
     prune.random_unstructured(model[0], "weight", 0.5)
     with pytest.raises(MismatchError, match=r"0\.weight.*rank 0: .*rank 1: .*in different ways"):
         steps(hvd, model, optimizer)
     hvd.broadcast_parameters(model, 0)
     steps(hvd, model, optimizer)
+
+
+@pytest.mark.ranks(2)
+def test_shape_mismatch_without_masks_has_no_pruning_hint(hvd):
+    optimizer = wrapped(hvd, network(), algorithm=hvd.Strategy())
+    with pytest.raises(MismatchError) as caught:
+        optimizer._strategy.reducer.combine([("uneven", torch.ones(1 + hvd.rank()))])
+    assert "prun" not in str(caught.value)

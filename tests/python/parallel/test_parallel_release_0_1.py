@@ -1,4 +1,4 @@
-"""What release 0.1 has saved trains on to the same parameters."""
+"""State saved by release 0.1 loads, and training continues to the same parameters."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import torch
 from release_0_1 import make
 
-pytestmark = [pytest.mark.any_backend, pytest.mark.cpu_only("it was saved there")]
+pytestmark = [pytest.mark.any_backend, pytest.mark.cpu_only("the data was saved on the CPU")]
 
 
 @pytest.fixture(scope="module")
@@ -26,27 +26,27 @@ def saved(group, first_rank):
     return pickle.loads(gzip.decompress(make.file_of(group).read_bytes()))
 
 
-def trains_on(hvd, kind, model, optimizer, expected):
+def assert_continues(hvd, kind, model, optimizer, expected):
     make.train(hvd, kind, model, optimizer, make.AFTER)
     state = model.state_dict()
     assert state.keys() == expected.keys()
-    # PyTorch's Adam rounds its divisions and roots otherwise on another processor.
-    last_bits = 2**-22 if make.KINDS[kind][0] is make.ADAM else 0.0
-    torch.testing.assert_close(state, dict(expected), rtol=last_bits, atol=0.0)
+    # Adam's divisions and square roots may round differently on another processor.
+    rtol = 2**-22 if make.KINDS[kind][0] is make.ADAM else 0.0
+    torch.testing.assert_close(state, dict(expected), rtol=rtol, atol=0.0)
 
 
 @pytest.mark.parametrize("kind", make.KINDS)
-def test_whole_objects(hvd, saved, kind):
+def test_pickled_optimizer_continues_training(hvd, saved, kind):
     model, optimizer = pickle.loads(saved[kind]["whole"])
     assert isinstance(optimizer, hvd.DistributedOptimizer)
-    trains_on(hvd, kind, model, optimizer, saved[kind]["after"])
+    assert_continues(hvd, kind, model, optimizer, saved[kind]["after"])
 
 
 @pytest.mark.parametrize("kind", make.KINDS)
-def test_state_dicts(hvd, saved, first_rank, kind):
+def test_state_dicts_continue_training(hvd, saved, first_rank, kind):
     model, optimizer = make.model_and_optimizer(hvd, kind, first_rank)
-    for one, state in zip(
+    for target, state in zip(
         (model, optimizer), pickle.loads(saved[kind]["state_dicts"]), strict=True
     ):
-        one.load_state_dict(state)
-    trains_on(hvd, kind, model, optimizer, saved[kind]["after"])
+        target.load_state_dict(state)
+    assert_continues(hvd, kind, model, optimizer, saved[kind]["after"])

@@ -1,4 +1,4 @@
-"""Codecs on a problem whose best answer is known: what they lose is not lost for good."""
+"""Codecs converge on a problem with a known optimum, because error feedback keeps residuals."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ALWAYS = {"inside_hosts": True, "min_numel": 1}
 
 
 def excess(hvd, rate=1.0, **options):
-    """After 300 steps, each as long as the problem allows or ``rate`` of that."""
+    """Returns the excess loss after 300 steps of size ``rate`` / smoothness."""
     ridge = Ridge(hvd.size())
     weight = nn.Parameter(torch.zeros(len(ridge.best), 1))
     sgd = torch.optim.SGD([weight], lr=rate / ridge.smoothness)
@@ -25,24 +25,24 @@ def excess(hvd, rate=1.0, **options):
     return ridge.excess(weight.detach())
 
 
-def test_gradients_as_they_are(hvd):
+def test_uncompressed_gradients_converge(hvd):
     assert excess(hvd) <= 1e-8
 
 
 @pytest.mark.parametrize(
-    ("codec", "options", "rate", "most"),
+    ("codec", "options", "rate", "limit"),
     [("Int8", {}, 1, 1e-6), ("Int4", {}, 1, 1e-4), ("TopK", {"share": 0.1}, 0.1, 2e-4)],
 )
-def test_errors_that_are_kept(hvd, codec, options, rate, most):
-    kept, lost = (
+def test_error_feedback_reduces_the_excess_loss_tenfold(hvd, codec, options, rate, limit):
+    with_feedback, without_feedback = (
         excess(hvd, rate, compression=getattr(hvd, codec)(feedback=feedback, **options, **ALWAYS))
         for feedback in (True, False)
     )
-    assert kept <= most
-    assert kept <= lost / 10
+    assert with_feedback <= limit
+    assert with_feedback <= without_feedback / 10
 
 
 @pytest.mark.parametrize("codec", ["Int8", "Int4"])
-def test_parameters_as_what_has_changed_of_them(hvd, codec):
+def test_gossip_with_delta_compression_converges(hvd, codec):
     compression = getattr(hvd, codec)(**ALWAYS)
     assert excess(hvd, algorithm=hvd.Gossip("full"), compression=compression) <= 1e-8

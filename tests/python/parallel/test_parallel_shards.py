@@ -1,4 +1,4 @@
-"""Training in shards: the same bits on any number of ranks."""
+"""Training with Shards gives bitwise identical results on any number of ranks."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ pytestmark = pytest.mark.any_backend
 
 
 def data(count):
-    numbers = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1)
     return TensorDataset(
-        torch.randn(count, 6, generator=numbers), torch.randn(count, 3, generator=numbers)
+        torch.randn(count, 6, generator=generator), torch.randn(count, 3, generator=generator)
     )
 
 
-def trained(hvd, count, epochs=3, samples=50, broken_at=None):
-    """What a network has learnt, its batch norm and its optimizer included."""
+def trained(hvd, count, epochs=3, samples=50, interrupt_at=None):
+    """Trains and returns the step count and all state, including batch norm and optimizer."""
     torch.manual_seed(0)
     layers = nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.2), nn.Linear(16, 3)
     model = nn.Sequential(*layers)
@@ -34,8 +34,8 @@ def trained(hvd, count, epochs=3, samples=50, broken_at=None):
     while state.epoch < epochs:
         for inputs, targets in loader:
             nn.functional.mse_loss(model(inputs), targets).backward()
-            if state.steps == broken_at:  # in the middle of a step
-                broken_at = None
+            if state.steps == interrupt_at:  # in the middle of a step
+                interrupt_at = None
                 state.restore()
                 break
             if shards.complete():
@@ -51,31 +51,31 @@ def trained(hvd, count, epochs=3, samples=50, broken_at=None):
 
 
 @pytest.mark.parametrize("count", [4, 5, 8])
-def test_ranks_learn_what_one_learns_alone(hvd, monkeypatch, count):
-    steps, together = trained(hvd, count)
+def test_result_is_bitwise_that_of_one_rank(hvd, monkeypatch, count):
+    steps, distributed = trained(hvd, count)
     assert steps == 3 * -(-50 // (2 * count))
-    again, broken = trained(hvd, count, broken_at=3)
-    assert (again, same_bits(broken, together)) == (steps, True)
-    monkeypatch.setattr(module, "_place", lambda: (1, 0))
-    _, alone = trained(hvd, count)
-    assert same_bits(together, alone)
+    again, interrupted = trained(hvd, count, interrupt_at=3)
+    assert (again, same_bits(interrupted, distributed)) == (steps, True)
+    monkeypatch.setattr(module, "_size_and_rank", lambda: (1, 0))
+    _, single = trained(hvd, count)
+    assert same_bits(distributed, single)
 
 
-def test_an_epoch_has_every_sample_and_few_of_them_twice(hvd):
+def test_epoch_covers_every_sample_and_pads_the_last_step(hvd):
     model = nn.Linear(1, 1)
     shards = hvd.elastic.Shards(model, range(50), 4, batch_size=3)
-    mine = torch.tensor(list(shards))
-    assert len(mine) == len(shards)
-    found = hvd.allgather(mine).flatten().tolist()
+    local = torch.tensor(list(shards))
+    assert len(local) == len(shards)
+    found = hvd.allgather(local).flatten().tolist()
     assert set(found) == set(range(50))
     assert len(found) == 60
     shards.load_state_dict(shards.state_dict() | {"step": 4})
-    assert len(list(shards)) == len(shards) == len(mine) // 5
+    assert len(list(shards)) == len(shards) == len(local) // 5
 
 
-def test_what_cannot_be_meant(hvd):
+def test_misuse_is_rejected(hvd):
     model = nn.Linear(1, 1)
-    with pytest.raises(UsageError, match="numbers from 1 on"):
+    with pytest.raises(UsageError, match="both must be >= 1"):
         hvd.elastic.Shards(model, range(9), 0, batch_size=1)
     shards = hvd.elastic.Shards(model, range(64), 4, batch_size=1)
     for _ in shards:

@@ -1,4 +1,4 @@
-"""Stepping within the backward pass gives the same parameters, with fewer gradients about."""
+"""step_in_backward gives the same parameters while keeping fewer gradients in memory."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def network(layers=8):
     return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
 
 
-def share(rank, step):
+def local_batch(rank, step):
     generator = seeded(100 * step + rank)
     return torch.randn(2, WIDTH, generator=generator)
 
 
 def loss_of(model, rank, step):
-    return model(share(rank, step)).square().mean()
+    return model(local_batch(rank, step)).square().mean()
 
 
 def train(hvd, make, passes=1, **options):
@@ -36,8 +36,8 @@ def train(hvd, make, passes=1, **options):
     schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.9)
     optimizer = hvd.DistributedOptimizer(inner, backward_passes_per_step=passes, **options)
     for step in range(STEPS):
-        for turn in range(passes):
-            loss_of(model, hvd.rank(), step * passes + turn).backward()
+        for backward_pass in range(passes):
+            loss_of(model, hvd.rank(), step * passes + backward_pass).backward()
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
@@ -45,11 +45,11 @@ def train(hvd, make, passes=1, **options):
 
 
 def assert_same(model, other):
-    for ours, theirs in zip(model.parameters(), other.parameters(), strict=True):
-        assert same_bits(ours.detach(), theirs.detach())
+    for actual, expected in zip(model.parameters(), other.parameters(), strict=True):
+        assert same_bits(actual.detach(), expected.detach())
 
 
-MAKERS = {
+OPTIMIZERS = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.9, weight_decay=1e-3),
     "adamw": lambda p: torch.optim.AdamW(p, lr=1e-3),
     "adagrad": lambda p: torch.optim.Adagrad(p, lr=1e-3),
@@ -58,18 +58,18 @@ MAKERS = {
 
 @pytest.mark.any_size
 @pytest.mark.parametrize("passes", [1, 2])
-@pytest.mark.parametrize("kind", MAKERS)
-def test_the_result_is_that_of_an_ordinary_step(hvd, kind, passes):
-    model, optimizer = train(hvd, MAKERS[kind], passes, step_in_backward=True)
-    other, ordinary = train(hvd, MAKERS[kind], passes)
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_result_matches_an_ordinary_step(hvd, kind, passes):
+    model, optimizer = train(hvd, OPTIMIZERS[kind], passes, step_in_backward=True)
+    other, ordinary = train(hvd, OPTIMIZERS[kind], passes)
     assert_same(model, other)
-    mine, theirs = optimizer.state_dict(), ordinary.state_dict()
-    assert mine["param_groups"] == theirs["param_groups"]
-    assert mine["state"].keys() == theirs["state"].keys()
+    actual, expected = optimizer.state_dict(), ordinary.state_dict()
+    assert actual["param_groups"] == expected["param_groups"]
+    assert actual["state"].keys() == expected["state"].keys()
 
 
 def test_few_gradients_exist_at_a_time(hvd):
-    """Counted when the first layer's gradient is there, in the end of the backward pass."""
+    """Counts the gradients at the end of the backward pass, when the first layer's is ready."""
 
     def gradients_at_the_end(**options):
         model = network(layers=12)
@@ -90,7 +90,7 @@ def test_few_gradients_exist_at_a_time(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_layers_that_not_all_ranks_use(hvd):
+def test_result_matches_with_layers_that_some_ranks_skip(hvd):
     def run(**options):
         model = network(layers=6)
         inner = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -106,7 +106,7 @@ def test_layers_that_not_all_ranks_use(hvd):
     assert_same(run(step_in_backward=True), run())
 
 
-def test_compression_copies_and_added_parameters(hvd):
+def test_result_matches_with_compression_copies_and_added_parameters(hvd):
     def run(**options):
         model, more = network(layers=3), nn.Parameter(torch.ones(WIDTH))
         inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
@@ -116,7 +116,7 @@ def test_compression_copies_and_added_parameters(hvd):
                 optimizer.add_param_group({"params": [more], "lr": 0.1})
             if step == 2:
                 model, more, optimizer = copy.deepcopy((model, more, optimizer))
-            (model(share(hvd.rank(), step)) * more).square().mean().backward()
+            (model(local_batch(hvd.rank(), step)) * more).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
         return nn.ParameterList([*model.parameters(), more])
@@ -124,7 +124,7 @@ def test_compression_copies_and_added_parameters(hvd):
     assert_same(run(step_in_backward=True), run())
 
 
-def test_what_needs_all_gradients_is_refused(hvd):
+def test_features_that_need_all_gradients_are_rejected(hvd):
     model = network(layers=2)
 
     def make(**options):
@@ -138,7 +138,7 @@ def test_what_needs_all_gradients_is_refused(hvd):
         scaler.step(optimizer)
     optimizer.step()
     for call in (optimizer.synchronize, optimizer.skip_synchronize, lambda: optimizer.step(int)):
-        with pytest.raises(UsageError, match="leave that option out"):
+        with pytest.raises(UsageError, match="Remove that option"):
             call()
     for options in ({"groups": 1}, {"gradient_as_bucket_view": True}, {"op": hvd.Adasum}):
         with pytest.raises(UsageError, match="step_in_backward"):

@@ -1,4 +1,4 @@
-"""Averages in which ranks count differently: as one process on all of their data would learn."""
+"""Weighted averages match one process that trains on the data of all ranks."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class Classifier(nn.Module):
         return self.layers(self.words(batch[0]))
 
 
-def batch_of(rank, turn=0, size=None):
-    generator = seeded(10 * rank + turn)
+def batch_of(rank, index=0, size=None):
+    generator = seeded(10 * rank + index)
     shape = (SIZES[rank % 4] if size is None else size,)
     words = torch.randint(WORDS, shape, generator=generator)
     return words, torch.randint(CLASSES, shape, generator=generator)
@@ -37,8 +37,8 @@ def loss_of(model, batch, **options):
     return cross_entropy(model(batch), batch[1], **options)
 
 
-def learnt_alone(batches, lr=0.5, model=None):
-    """The parameters after one step on the mean over all samples."""
+def reference_step(batches, lr=0.5, model=None):
+    """Returns the model after one step on the mean loss over all samples."""
     model = model or Classifier()
     words, targets = zip(*batches, strict=True)
     loss_of(model, (torch.cat(words), torch.cat(targets))).backward()
@@ -47,8 +47,8 @@ def learnt_alone(batches, lr=0.5, model=None):
 
 
 def assert_close(model, expected):
-    for ours, wanted in zip(model.parameters(), expected.parameters(), strict=True):
-        torch.testing.assert_close(ours, wanted, rtol=0, atol=1e-6)
+    for actual, target in zip(model.parameters(), expected.parameters(), strict=True):
+        torch.testing.assert_close(actual, target, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def assert_close(model, expected):
     ],
     ids=str,
 )
-def test_a_step_is_that_of_one_process_on_all_samples(hvd, options):
+def test_weighted_step_matches_one_process(hvd, options):
     model = Classifier(options.pop("sparse", False))
     sgd = torch.optim.SGD(model.parameters(), lr=0.5)
     optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
@@ -71,68 +71,70 @@ def test_a_step_is_that_of_one_process_on_all_samples(hvd, options):
     optimizer.set_weight(len(batch[0]))
     loss_of(model, batch).backward()
     optimizer.step()
-    assert_close(model, learnt_alone([batch_of(rank) for rank in range(hvd.size())]))
+    assert_close(model, reference_step([batch_of(rank) for rank in range(hvd.size())]))
 
 
-def test_tokens_of_several_backward_passes(hvd):
+def test_weight_covers_several_backward_passes(hvd):
     model = Classifier()
     sgd = torch.optim.SGD(model.parameters(), lr=0.5)
     optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3)
-    everything = [
-        [batch_of(rank, turn, size=1 + 3 * rank + turn) for turn in range(3)]
+    all_batches = [
+        [batch_of(rank, index, size=1 + 3 * rank + index) for index in range(3)]
         for rank in range(hvd.size())
     ]
-    mine = everything[hvd.rank()]
-    tokens = sum(len(words) for words, _ in mine)
+    local = all_batches[hvd.rank()]
+    tokens = sum(len(words) for words, _ in local)
     optimizer.set_weight(tokens)
-    for batch in mine:
+    for batch in local:
         (loss_of(model, batch, reduction="sum") / tokens).backward()
     optimizer.step()
-    assert_close(model, learnt_alone([batch for batches in everything for batch in batches]))
+    assert_close(model, reference_step([batch for batches in all_batches for batch in batches]))
 
 
-def test_an_epoch_ends_within_an_accumulation(hvd):
-    """Seven batches, three for a step: the last step has one, and each sends the gradients once."""
-    model, alone = Classifier(), Classifier()
+def test_incomplete_accumulation_is_reduced_by_step(hvd):
+    """Seven batches at three per step leave one for the last step. Each step sends once."""
+    model, reference = Classifier(), Classifier()
     sgd = torch.optim.SGD(model.parameters(), lr=0.5)
     optimizer = hvd.DistributedOptimizer(sgd, backward_passes_per_step=3)
     sent = []
-    for turns in ((0, 1, 2), (3, 4, 5), (6,)):
+    for indices in ((0, 1, 2), (3, 4, 5), (6,)):
         before = hvd.metrics()["submitted_bytes"]
-        for turn in turns:
-            (loss_of(model, batch_of(hvd.rank(), turn, size=4)) / len(turns)).backward()
+        for index in indices:
+            (loss_of(model, batch_of(hvd.rank(), index, size=4)) / len(indices)).backward()
         optimizer.step()
         optimizer.zero_grad()
         sent.append(hvd.metrics()["submitted_bytes"] - before)
-        alone.zero_grad()
+        reference.zero_grad()
         ranks = range(hvd.size())
-        learnt_alone([batch_of(rank, turn, 4) for rank in ranks for turn in turns], model=alone)
-    assert_close(model, alone)
+        reference_step(
+            [batch_of(rank, index, 4) for rank in ranks for index in indices], model=reference
+        )
+    assert_close(model, reference)
     assert sent[1] == sent[2] == 4 * sum(parameter.numel() for parameter in model.parameters())
 
 
 @pytest.mark.parametrize("sparse", [False, True])
-def test_ranks_run_out_of_data_one_after_the_other(hvd, sparse):
-    """Nobody waits, nobody dilutes the others, and all end with the same parameters."""
+def test_ranks_without_data_do_not_affect_the_others(hvd, sparse):
+    """Ranks run out of data at different steps, and all end with the same parameters."""
     steps = 11, 7, 7, 3
-    model, alone = Classifier(sparse), Classifier()
+    model, reference = Classifier(sparse), Classifier()
     make = torch.optim.SparseAdam if sparse else torch.optim.SGD
     parameters = [model.words.weight] if sparse else list(model.parameters())
     optimizer = hvd.DistributedOptimizer(make(parameters, lr=0.1))
-    last = torch.optim.SGD(alone.parameters(), lr=0.1)
+    reference_optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
     for step in range(max(steps)):
         has_data = step < steps[hvd.rank() % 4]
         optimizer.zero_grad()
         optimizer.set_weight(5 if has_data else 0)
         if has_data:
             loss_of(model, batch_of(hvd.rank(), step, size=5)).backward()
-        if step == 7 and not sparse:  # rank 0 is left, and learns as it would alone
-            alone.load_state_dict(model.state_dict())
-            loss_of(alone, batch_of(0, step, size=5)).backward()
-            last.step()
+        if step == 7 and not sparse:  # only rank 0 has data left
+            reference.load_state_dict(model.state_dict())
+            loss_of(reference, batch_of(0, step, size=5)).backward()
+            reference_optimizer.step()
         optimizer.step()
         if step == 7 and not sparse and hvd.size() <= 4:
-            assert_close(model, alone)
+            assert_close(model, reference)
     flat = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     assert same_bits(hvd.broadcast(flat, 0), flat)
 
@@ -151,14 +153,14 @@ def test_compressed_gradients_keep_exact_weights(hvd, groups):
         optimizer.set_weight(1000 * hvd.rank() + 1)
         (first.sum() + second.sum()).backward()
         optimizer.step()
-        for parameter in (first, second):  # signs with one magnitude lose nothing here
+        for parameter in (first, second):  # exact, since all magnitudes are equal
             torch.testing.assert_close(
                 parameter.detach(), torch.full_like(parameter, -step), atol=0.02 * step, rtol=0
             )
 
 
-def test_a_batch_without_a_loss_counts_for_nothing(hvd):
-    """All of its targets are to be ignored, say: the mean over none of them is no number."""
+def test_nan_gradient_with_zero_weight_is_ignored(hvd):
+    """The mean loss is NaN if, for example, all targets of a batch are ignored."""
     weight = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
     is_first = hvd.rank() == 0
@@ -172,24 +174,24 @@ def test_a_batch_without_a_loss_counts_for_nothing(hvd):
 @pytest.mark.parametrize(
     ("weights", "message"),
     [
-        ((1, -3), r"takes a number from 0 on, but that of rank 1 is -3"),
+        ((1, -3), r"takes a finite number of at least 0, but that of rank 1 is -3"),
         ((float("nan"), 2), r"but that of rank 0 is nan"),
         ((0, 0), "the weights of all ranks are 0"),
     ],
 )
 @pytest.mark.ranks(2)
-def test_weights_that_make_no_sense(hvd, weights, message):
+def test_invalid_weights_raise_on_all_ranks(hvd, weights, message):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
-    for used, problem in ((weights[hvd.rank() % 2], message), (1, None)):
+    for used, error in ((weights[hvd.rank() % 2], message), (1, None)):
         optimizer.zero_grad()
         optimizer.set_weight(used)
         weight.sum().backward()
-        if problem is None:
+        if error is None:
             optimizer.step()
             assert weight.tolist() == [-1.0, -1.0]
         else:
-            with pytest.raises(UsageError, match=problem):
+            with pytest.raises(UsageError, match=error):
                 optimizer.step()
             assert weight.tolist() == [0.0, 0.0]
 
@@ -212,19 +214,19 @@ def test_a_rank_without_a_weight_is_an_error_on_all(hvd):
 
 
 @pytest.mark.any_size
-def test_when_there_are_no_weights(hvd):
+def test_set_weight_is_rejected_with_sum_or_after_backward(hvd):
     weight = nn.Parameter(torch.zeros(2))
     summing = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), op=hvd.Sum)
-    with pytest.raises(UsageError, match="is for op=Average"):
+    with pytest.raises(UsageError, match="requires op=Average"):
         summing.set_weight(2)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
     weight.sum().backward()
-    with pytest.raises(UsageError, match="comes before the backward pass"):
+    with pytest.raises(UsageError, match="must be called before the backward pass"):
         optimizer.set_weight(2)
     optimizer.step()
 
 
-def test_losses_of_closures_are_weighted_alike(hvd):
+def test_closure_loss_is_weighted(hvd):
     weight = nn.Parameter(torch.zeros(2))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0))
     optimizer.set_weight(hvd.rank() + 1)
@@ -241,8 +243,8 @@ def test_losses_of_closures_are_weighted_alike(hvd):
     torch.testing.assert_close(weight.detach(), torch.full((2,), -mean))
 
 
-def test_classes_that_count_differently(hvd):
-    """A loss weighted by class is a mean over the sum of a batch's weights: ranks say that sum."""
+def test_class_weighted_loss_matches_one_process(hvd):
+    """A class-weighted loss divides by the batch's total weight, so ranks pass that total."""
     weight = torch.tensor([1.0, 5.0, 0.2])
     inputs = torch.randn(12, 5, generator=seeded(0))
     classes = torch.arange(12) % 3
@@ -258,7 +260,7 @@ def test_classes_that_count_differently(hvd):
         optimizer.step()
         return model.weight.detach()
 
-    first = 2 if hvd.size() > 1 else 12  # of the first rank; the last one has all that is left
+    first = 2 if hvd.size() > 1 else 12  # rank 0's rows; the last rank takes the remainder
     ends = [0, *range(first, first + hvd.size() - 1), 12]
-    mine = slice(ends[hvd.rank()], ends[hvd.rank() + 1])
-    torch.testing.assert_close(stepped(mine, True), stepped(slice(0, 12), False))
+    local = slice(ends[hvd.rank()], ends[hvd.rank() + 1])
+    torch.testing.assert_close(stepped(local, True), stepped(slice(0, 12), False))

@@ -1,10 +1,10 @@
-"""Trains a little, saves everything, trains on: with release 0.1, whose files lie beside this one.
+"""Writes the compatibility test data in this directory. It was run with release 0.1 installed:
 
-They were made by ``horarun -np N python tests/python/release_0_1/make.py`` for N = 1 and 2. Later
-releases load them and must come to the same parameters (``test_parallel_release_0_1.py``).
+``horarun -np N python tests/python/release_0_1/make.py`` for N = 1 and 2. Each case trains, saves
+and continues. Later releases must reach the same parameters (``test_parallel_release_0_1.py``).
 
-Gradients are given numbers, sums of few powers of two; so no processor rounds differently, except
-where 16-bit compression is to.
+Gradients are fixed sums of a few powers of two, so the results do not depend on the processor's
+rounding. Only 16-bit compression rounds.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from pathlib import Path
 
 import torch
 
-BEFORE, AFTER = range(3), range(3, 6)  # steps until all is saved, and from there on
+BEFORE, AFTER = range(3), range(3, 6)  # the steps before and after saving
 
 SGD = partial(torch.optim.SGD, lr=0.5, momentum=0.5)
 ADAM = partial(torch.optim.Adam, lr=0.25, betas=(0.5, 0.75))
 
-# What the wrapped optimizer is, and the arguments of DistributedOptimizer; names are hvd's.
+# By case: the wrapped optimizer and DistributedOptimizer's options. Strings name members of hvd.
 KINDS = {
     "plain": (SGD, {}),
     "unnamed": (SGD, {"named_parameters": None}),
@@ -46,7 +46,7 @@ def file_of(hvd):
 
 
 def first_rank(hvd):
-    """The process set that one kind needs; all ranks make it before they load or train."""
+    """Returns the set for the "process_set" case. All ranks call it before loading or training."""
     return hvd.add_process_set([0]) if hvd.size() > 1 else hvd.global_process_set
 
 
@@ -71,39 +71,39 @@ def model_and_optimizer(hvd, kind, process_set):
 def train(hvd, kind, model, optimizer, steps):
     passes = optimizer.backward_passes_per_step
     for step in steps:
-        for turn in range(passes):
+        for backward_pass in range(passes):
             if kind == "batch_norm":
-                loss = normalised(hvd, model, step)
+                loss = batch_norm_loss(hvd, model, step)
             else:
-                orthogonal = kind.startswith("adasum")  # changes add up then, without a division
-                loss = linear(hvd, model, step * passes + turn, orthogonal)
+                orthogonal = kind.startswith("adasum")  # Adasum then adds updates exactly
+                loss = linear_loss(hvd, model, step * passes + backward_pass, orthogonal)
             loss.backward()
         optimizer.step()
         optimizer.zero_grad()
 
 
-def linear(hvd, parameters, step, orthogonal):
-    """A loss whose gradients are numbers of 14 bits, others on each rank and in each step."""
+def linear_loss(hvd, parameters, step, orthogonal):
+    """Returns a loss whose gradients are 14-bit numbers that vary by rank and step."""
     loss = 0
     for number, parameter in enumerate(parameters):
-        places = torch.arange(parameter.numel())
-        numbers = places * 2619 + number * 5013 + step * 7331 + hvd.rank() * 9777
+        indices = torch.arange(parameter.numel())
+        numbers = indices * 2619 + number * 5013 + step * 7331 + hvd.rank() * 9777
         gradient = numbers % 2**14 / 64 - 128
         if orthogonal:
-            gradient *= places % hvd.size() == hvd.rank()
+            gradient *= indices % hvd.size() == hvd.rank()
         loss = loss + (parameter * gradient.view_as(parameter)).sum()
     return loss
 
 
-def normalised(hvd, model, step):
-    """Five rows, of mean ``step`` and variance 2, of which rank 0 has four where there are two."""
+def batch_norm_loss(hvd, model, step):
+    """Returns a loss over five rows with mean ``step`` and variance 2, split 4:1 on two ranks."""
     rows = torch.tensor([[2.0, 1.0], [1.0, 2.0], [-1.0, -2.0], [-2.0, -1.0], [0.0, 0.0]]) + step
     factors = torch.tensor([[3.0], [1.0], [-2.0], [5.0], [4.0]])
-    mine = slice(None) if hvd.size() == 1 else slice(4) if hvd.rank() == 0 else slice(4, None)
-    return (model(rows[mine]) * factors[mine]).sum()
+    local = slice(None) if hvd.size() == 1 else slice(4) if hvd.rank() == 0 else slice(4, None)
+    return (model(rows[local]) * factors[local]).sum()
 
 
-def made(hvd, kind, process_set):
+def record(hvd, kind, process_set):
     model, optimizer = model_and_optimizer(hvd, kind, process_set)
     train(hvd, kind, model, optimizer, BEFORE)
     saved = {
@@ -119,7 +119,7 @@ def main():
 
     hvd.init()
     process_set = first_rank(hvd)
-    everything = {kind: made(hvd, kind, process_set) for kind in KINDS}
+    everything = {kind: record(hvd, kind, process_set) for kind in KINDS}
     file_of(hvd).write_bytes(gzip.compress(pickle.dumps(everything), mtime=0))
     hvd.shutdown()
 

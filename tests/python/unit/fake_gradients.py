@@ -1,4 +1,4 @@
-"""The twin in Python of ``hora._core.GradientCollector``, over the fake engine."""
+"""A Python implementation of ``hora._core.GradientCollector`` for the fake engine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Slot:
     direct: bool
     passes_left: int
     key: str = ""
-    state: str = "awaited"  # then "noted", then "under way" or "expected"
+    state: str = "awaited"  # then "noted", then "in flight" or "expected"
     view: torch.Tensor | None = None
     gradient: torch.Tensor | None = None
     version: int = 0
@@ -33,7 +33,7 @@ def is_direct(gradient):
 
 
 class GradientCollector:
-    """``_core.pyi`` says what its members do."""
+    """See ``_core.pyi`` for the contract of each member."""
 
     def __init__(
         self, core, reduce_op, prescale, postscale, process_set, passes, ready, overrun, foreign
@@ -97,7 +97,7 @@ class GradientCollector:
     def keep(self, slot, gradient, state):
         slot.gradient, slot.version, slot.state = gradient, gradient._version, state
 
-    def is_ours(self, slot):
+    def is_unmodified(self, slot):
         return slot.parameter.grad is slot.gradient and slot.gradient._version == slot.version
 
     def put_into_view(self, index):
@@ -118,32 +118,34 @@ class GradientCollector:
             slot.handle = self.core.start(slot.key, slot.gradient, slot.gradient, self.options)
         except HoraError:
             return False
-        slot.state = "under way"
+        slot.state = "in flight"
         return True
 
     def submit(self):
         for slot in self.slots:
             if slot.state == "noted" and not self.submit_one(slot):
                 slot.state, slot.gradient = "awaited", None
-        return sum(slot.state in {"under way", "expected"} for slot in self.slots)
+        return sum(slot.state in {"in flight", "expected"} for slot in self.slots)
 
     def wait(self):
-        self.found = []
+        self.results = []
         for index, slot in enumerate(self.slots):
             if slot.handle is not None:
-                is_ours = self.is_ours(slot)
+                is_unmodified = self.is_unmodified(slot)
                 try:
                     slot.handle.wait()
                     error = None
                 except HoraError as raised:
                     error = raised
-                self.found.append((index, is_ours, error))
+                self.results.append((index, is_unmodified, error))
 
     def reduce_all(self):
-        return False  # the long way does the same
+        return False  # the caller's slow path has the same effect
 
     def troubles(self):
-        return [(index, error) for index, ours, error in self.found if error or not ours]
+        return [
+            (index, error) for index, unmodified, error in self.results if error or not unmodified
+        ]
 
     def mark_changed(self):
         reduced = [slot.gradient for slot in self.slots if slot.handle is not None]
@@ -158,12 +160,12 @@ class GradientCollector:
         for index in range(len(self.slots)) if indices is None else indices:
             slot = self.slots[index]
             if slot.reduction is not None:
-                reclaimed.append((index, self.is_ours(slot), slot.reduction))
+                reclaimed.append((index, self.is_unmodified(slot), slot.reduction))
                 slot.reduction = slot.gradient = None
         return reclaimed
 
     def is_under_way(self, index):
-        return self.slots[index].state in {"under way", "expected"}
+        return self.slots[index].state in {"in flight", "expected"}
 
     def passes_left(self, index):
         return self.slots[index].passes_left
@@ -179,5 +181,5 @@ class GradientCollector:
 
     def start_over(self):
         for slot in self.slots:
-            if slot.state not in {"under way", "expected"}:
+            if slot.state not in {"in flight", "expected"}:
                 slot.passes_left, slot.state, slot.gradient = self.passes, "awaited", None

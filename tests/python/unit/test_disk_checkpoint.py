@@ -1,4 +1,4 @@
-"""The state of elastic training on a disk: what is written, and what is read of it again."""
+"""Tests of the elastic state's checkpoints on disk."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ def hvd():
     hvd.shutdown()
 
 
-def write(files, number, data=DATA):
-    files.offer(number, data)
-    files.wait()
+def write(checkpoint, number, data=DATA):
+    checkpoint.maybe_write(number, data)
+    checkpoint.wait()
 
 
-def damage(path, place, content=b"!"):
+def damage(path, offset, content=b"!"):
     with path.open("r+b") as file:
-        file.seek(place, os.SEEK_END if place < 0 else os.SEEK_SET)
+        file.seek(offset, os.SEEK_END if offset < 0 else os.SEEK_SET)
         file.write(content)
 
 
-def test_a_state_is_read_as_it_was_written(tmp_path):
-    files = DiskCheckpoint(tmp_path / "new" / "folder", every=3)
-    assert files.newest(after=0) is None
+def test_checkpoint_round_trips(tmp_path):
+    checkpoint = DiskCheckpoint(tmp_path / "new" / "folder", every=3)
+    assert checkpoint.newest(after=0) is None
     for number in range(1, 11):
-        write(files, number)
+        write(checkpoint, number)
     assert sorted(os.listdir(tmp_path / "new" / "folder")) == [
         "commit-6.safetensors",
         "commit-9.safetensors",
@@ -58,10 +58,10 @@ def test_a_state_is_read_as_it_was_written(tmp_path):
     assert found["sizes"][3][1] == "é"
     assert torch.equal(found["complex"], DATA["complex"])
     assert found["half"].view(torch.int16).tolist() == DATA["half"].view(torch.int16).tolist()
-    assert files.newest(after=9) is None
+    assert checkpoint.newest(after=9) is None
 
 
-def test_other_programs_can_read_it(tmp_path):
+def test_safetensors_can_read_a_checkpoint(tmp_path):
     load = pytest.importorskip("safetensors.torch").load_file
     write(DiskCheckpoint(tmp_path, every=1), 1)
     found = load(tmp_path / "commit-1.safetensors")
@@ -71,7 +71,7 @@ def test_other_programs_can_read_it(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "corrupt",
     [
         lambda path: damage(path, -1),
         lambda path: damage(path, 0, b"\xff" * 8),
@@ -81,49 +81,49 @@ def test_other_programs_can_read_it(tmp_path):
     ],
     ids=["tensor", "length", "text", "half", "empty"],
 )
-def test_a_damaged_file_is_passed_over(tmp_path, spoil):
-    files = DiskCheckpoint(tmp_path, every=1)
-    write(files, 1)
-    write(files, 2, DATA | {"half": torch.ones(4)})
-    spoil(tmp_path / "commit-2.safetensors")
+def test_damaged_checkpoint_is_skipped(tmp_path, corrupt):
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    write(checkpoint, 1)
+    write(checkpoint, 2, DATA | {"half": torch.ones(4)})
+    corrupt(tmp_path / "commit-2.safetensors")
     with pytest.warns(UserWarning, match=r"commit-2\.safetensors is damaged"):
-        number, found = files.newest(after=0)
+        number, found = checkpoint.newest(after=0)
     assert (number, len(found["half"])) == (1, 2)
-    write(files, 2)  # training gets there again
-    assert files.newest(after=0)[0] == 2
+    write(checkpoint, 2)  # training reaches that commit again
+    assert checkpoint.newest(after=0)[0] == 2
 
 
 @pytest.mark.filterwarnings("ignore:.* is damaged")
-def test_no_damage_keeps_a_job_from_starting(tmp_path):
-    files = DiskCheckpoint(tmp_path, every=1)
-    write(files, 1)
+def test_random_corruption_never_prevents_a_start(tmp_path):
+    checkpoint = DiskCheckpoint(tmp_path, every=1)
+    write(checkpoint, 1)
     path = tmp_path / "commit-1.safetensors"
-    whole = path.read_bytes()
-    right = str(files.newest(after=0))
-    start = whole.index(b"{")
+    intact = path.read_bytes()
+    expected = str(checkpoint.newest(after=0))
+    start = intact.index(b"{")
     for seed in range(200):
-        chance = random.Random(seed)
-        spoilt = bytearray(whole[: chance.choice([len(whole), chance.randrange(len(whole))])])
-        for place in {chance.randrange(8), start, chance.randrange(start, len(whole))}:
-            if place < len(spoilt) and chance.random() < 0.5:
-                spoilt[place] = chance.choice([0, 1, 8, 255, *b'{}[]",: 019ntf'])
-        path.write_bytes(spoilt)
-        found = files.newest(after=0)  # what only others read may have changed
-        assert str(found) == right if found else spoilt != whole, f"seed {seed}"
+        rng = random.Random(seed)
+        corrupted = bytearray(intact[: rng.choice([len(intact), rng.randrange(len(intact))])])
+        for offset in {rng.randrange(8), start, rng.randrange(start, len(intact))}:
+            if offset < len(corrupted) and rng.random() < 0.5:
+                corrupted[offset] = rng.choice([0, 1, 8, 255, *b'{}[]",: 019ntf'])
+        path.write_bytes(corrupted)
+        found = checkpoint.newest(after=0)  # header fields that hora ignores may have changed
+        assert str(found) == expected if found else corrupted != intact, f"seed {seed}"
 
 
-def test_training_goes_on_if_nothing_can_be_written(tmp_path):
-    files = DiskCheckpoint(tmp_path / "folder", every=1)
+def test_write_failure_warns_and_training_continues(tmp_path):
+    checkpoint = DiskCheckpoint(tmp_path / "folder", every=1)
     (tmp_path / "folder").rmdir()
-    write(files, 1)
-    with pytest.warns(UserWarning, match="no state was written: .*No such file"):
-        files.offer(1, DATA)
+    write(checkpoint, 1)
+    with pytest.warns(UserWarning, match="cannot write a checkpoint: .*No such file"):
+        checkpoint.maybe_write(1, DATA)
     (tmp_path / "folder").mkdir()
-    write(files, 2)
-    assert files.newest(after=0)[0] == 2
+    write(checkpoint, 2)
+    assert checkpoint.newest(after=0)[0] == 2
 
 
-def test_a_job_goes_on_from_the_directory_of_another(hvd, tmp_path):
+def test_new_job_resumes_from_the_directory(hvd, tmp_path):
     def start(**more):
         model = torch.nn.Linear(2, 1)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
@@ -137,7 +137,7 @@ def test_a_job_goes_on_from_the_directory_of_another(hvd, tmp_path):
         state.optimizer.step()
         state.epoch += 1
         state.commit()
-        state._files.wait()
+        state._checkpoint.wait()
 
     first = start()
     for _ in range(5):

@@ -1,4 +1,4 @@
-"""The state of elastic training in one process: what it keeps, and when."""
+"""Single-process tests of the elastic state: commit, restore and retry."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def hvd():
     hvd.shutdown()
 
 
-def test_a_snapshot_holds_the_last_of_ever_larger_and_smaller_states():
+def test_snapshot_holds_the_last_state_as_sizes_vary():
     memory = os.memfd_create("test")
     snapshot = Snapshot(os.dup(memory))
     assert snapshot.number == 0
@@ -42,7 +42,7 @@ def test_a_snapshot_holds_the_last_of_ever_larger_and_smaller_states():
             assert torch.equal(found["rows"], data["rows"])
 
 
-def test_a_write_that_breaks_off_leaves_the_state_before():
+def test_interrupted_write_keeps_the_previous_state():
     snapshot = Snapshot()
     snapshot.write(1, {"a": torch.ones(10)})
 
@@ -59,10 +59,10 @@ def test_a_write_that_breaks_off_leaves_the_state_before():
         snapshot.write(2, {"a": {1}})
 
 
-def test_a_state_goes_back_to_its_last_commit(hvd):
+def test_restore_returns_to_the_last_commit(hvd):
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    words = {"a", "set"}  # no plain data
+    words = {"a", "set"}  # not plain data
     state = hvd.elastic.TorchState(model, optimizer, epoch=3, words=words)
 
     def step():
@@ -89,8 +89,8 @@ def test_a_state_goes_back_to_its_last_commit(hvd):
 
 
 @pytest.mark.parametrize("kind", ["ObjectState", "TorchState"])
-def test_a_rank_that_has_not_got_the_newest_state_does_not_say_so(hvd, monkeypatch, kind):
-    """Others may fail while it is on its way."""
+def test_interrupted_sync_does_not_advance_the_commit_count(hvd, monkeypatch, kind):
+    """A peer may fail while the state is being broadcast."""
     state = getattr(hvd.elastic, kind)(step=0)
     state.commit()
 
@@ -98,14 +98,14 @@ def test_a_rank_that_has_not_got_the_newest_state_does_not_say_so(hvd, monkeypat
         raise HoraError("gone")
 
     monkeypatch.setattr(state, "newest_rank", lambda: setattr(state, "_commits", 7))
-    monkeypatch.setattr(state, "_take_from", fail)
+    monkeypatch.setattr(state, "_broadcast_from", fail)
     with pytest.raises(HoraError):
         state.sync()
     state.restore()
     assert state._commits == 1
 
 
-def test_the_function_is_called_again_after_what_passes_only(hvd):
+def test_run_retries_only_after_recoverable_errors(hvd):
     calls = []
 
     @hvd.elastic.run
@@ -122,28 +122,28 @@ def test_the_function_is_called_again_after_what_passes_only(hvd):
     state.register_reset_callbacks([lambda: sizes.append(hvd.size())])
     assert train.__doc__ == "Trains."
     assert train(state, [HoraError("gone"), hvd.HostsUpdatedInterrupt()], last=5) == 5
-    assert calls == [(0, 1), (1, 1), (1, 1)]  # a commit's interrupt keeps what was done
+    assert calls == [(0, 1), (1, 1), (1, 1)]  # HostsUpdatedInterrupt does not restore
     assert sizes == [1, 1]
-    for lasting in (UsageError("wrong"), ValueError("mine"), hvd.MismatchError("differ")):
-        with pytest.raises(type(lasting)):
-            train(state, [lasting], last=0)
+    for fatal in (UsageError("wrong"), ValueError("mine"), hvd.MismatchError("differ")):
+        with pytest.raises(type(fatal)):
+            train(state, [fatal], last=0)
 
 
-def test_a_state_of_ones_own_is_reset_before_others_hear_of_it(hvd):
-    happened = []
+def test_reset_runs_before_the_reset_callbacks(hvd):
+    events = []
 
-    class Own(hvd.elastic.ObjectState):
+    class CustomState(hvd.elastic.ObjectState):
         def reset(self):
-            happened.append("reset")
+            events.append("reset")
 
-    state = Own()
-    state.register_reset_callbacks([lambda: happened.append("callback")])
+    state = CustomState()
+    state.register_reset_callbacks([lambda: events.append("callback")])
     state.on_reset()
-    assert happened == ["reset", "callback"]
+    assert events == ["reset", "callback"]
 
 
-def test_what_the_function_makes_has_the_same_names_in_each_call(hvd):
-    """Ranks that are new call it for the first time when others call it again."""
+def test_objects_made_in_run_have_the_same_names_in_each_call(hvd):
+    """The first call on a new rank must match a repeated call on the surviving ranks."""
 
     def make():
         model = torch.nn.Linear(2, 1)
@@ -166,7 +166,7 @@ def test_what_the_function_makes_has_the_same_names_in_each_call(hvd):
     assert not set(calls[0]) & set(calls[1])
 
 
-def test_hosts_of_a_script(tmp_path):
+def test_host_discovery_script_output_is_parsed(tmp_path):
     from hora.launch.options.hosts import HostScript
 
     path = tmp_path / "hosts.sh"
@@ -190,12 +190,12 @@ def test_hosts_of_a_script(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("local_ranks", "keepers"),
+    ("local_ranks", "replica_ranks"),
     [
         ([0, 1], [None, None]),
         ([0, 1, 0, 1], [2, 3, 0, 1]),
         ([0, 1, 2, 0, 1, 0], [3, 4, 3, 5, 5, 0]),
     ],
 )
-def test_the_ranks_of_the_next_host_keep_the_mirrors(local_ranks, keepers):
-    assert [replica_rank(rank, local_ranks) for rank in range(len(keepers))] == keepers
+def test_replicas_go_to_the_next_host(local_ranks, replica_ranks):
+    assert [replica_rank(rank, local_ranks) for rank in range(len(replica_ranks))] == replica_ranks

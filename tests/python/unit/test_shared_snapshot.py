@@ -1,4 +1,4 @@
-"""What ranks of a host copy together: whole when all have come, and never torn."""
+"""Tests of the snapshot that the ranks of a host write together."""
 
 from __future__ import annotations
 
@@ -9,12 +9,17 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
-from hora.torch.elastic.shared_snapshot import SharedSnapshot, StateKey, restore_tensors, extract_tensors  # noqa: E402
+from hora.torch.elastic.shared_snapshot import (  # noqa: E402
+    SharedSnapshot,
+    StateKey,
+    extract_tensors,
+    restore_tensors,
+)
 
 
 @pytest.fixture
-def join():
-    """Another rank that has the same memory."""
+def open_snapshot():
+    """Returns a function that opens the same memory as one more rank."""
     memory = [os.memfd_create("test") for _ in range(2)]
     yield lambda: SharedSnapshot([os.dup(one) for one in memory])
     for one in memory:
@@ -37,22 +42,22 @@ def addresses(data) -> set[int]:
     return {tensor.data_ptr() for tensor in found}
 
 
-def write(copies: SharedSnapshot, key: StateKey, rank: int, value: float):
-    """Returns what is left for the rank."""
+def write(snapshot: SharedSnapshot, key: StateKey, rank: int, value: float):
+    """Writes one rank's part and returns the data that is not shared."""
     data = state(value)
     own, shared = extract_tensors(data, addresses(data))
-    copies.write(key, rank, shared)
+    snapshot.write(key, rank, shared)
     return own
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 7])
-def test_a_state_is_whole_when_every_rank_has_copied_its_part(join, ranks):
+def test_state_is_complete_when_all_ranks_have_written(open_snapshot, ranks):
     key = StateKey(group=1, number=1, ranks=ranks)
-    reader = join()
-    own = write(join(), key, 0, 3.5)
+    reader = open_snapshot()
+    own = write(open_snapshot(), key, 0, 3.5)
     for rank in range(1, ranks):
         assert restore_tensors(own, key, reader) is None
-        write(join(), key, rank, 3.5)
+        write(open_snapshot(), key, rank, 3.5)
     assert "image" not in [name for name, one in own["model"].items() if torch.is_tensor(one)]
     found, expected = restore_tensors(own, key, reader), state(3.5)
     assert found["epoch"] == 3.5
@@ -63,8 +68,8 @@ def test_a_state_is_whole_when_every_rank_has_copied_its_part(join, ranks):
         assert torch.equal(one, other)
 
 
-def test_one_state_is_whole_while_they_write_the_next(join):
-    first, second = join(), join()
+def test_previous_state_stays_complete_while_the_next_is_written(open_snapshot):
+    first, second = open_snapshot(), open_snapshot()
     keys = [StateKey(1, 1, 2), StateKey(1, 2, 2), StateKey(2, 2, 2), StateKey(2, 3, 2)]
     before = None
     for value, key in enumerate(keys):
@@ -74,12 +79,12 @@ def test_one_state_is_whole_while_they_write_the_next(join):
             assert restore_tensors(before[0], before[1], second)["model"]["long"][-1] == value - 1
         write(second, key, 1, value)
         before = own, key
-    assert restore_tensors(own, keys[0], first) is None  # the last ones have replaced it
+    assert restore_tensors(own, keys[0], first) is None  # overwritten by later states
 
 
-def test_a_part_that_is_being_written_is_not_read(join):
-    copies, key = join(), StateKey(1, 1, 1)
-    own = write(copies, key, 0, 1)
+def test_partially_written_state_is_not_read(open_snapshot):
+    snapshot, key = open_snapshot(), StateKey(1, 1, 1)
+    own = write(snapshot, key, 0, 1)
 
     class Broken(torch.Tensor):
         @classmethod
@@ -92,5 +97,5 @@ def test_a_part_that_is_being_written_is_not_read(join):
     last = max(shared)
     broken = shared | {last: shared[last].as_subclass(Broken)}
     with pytest.raises(KeyboardInterrupt):
-        copies.write(StateKey(1, 3, 1), 0, broken)
-    assert restore_tensors(own, key, copies) is None
+        snapshot.write(StateKey(1, 3, 1), 0, broken)
+    assert restore_tensors(own, key, snapshot) is None

@@ -1,4 +1,4 @@
-"""The optimizer that combines the ranks' steps, over a fake engine that returns its input."""
+"""Tests of the Adasum strategy on a fake engine that returns its input."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hora.errors import PeerFailedError, UsageError
 
 @pytest.fixture
 def pair(core, hvd):
-    """Two ranks that do the same: Adasum of two equal changes is that change."""
+    """Two identical ranks. The Adasum of two equal updates is that update."""
     hvd.shutdown()
     core.size = 2
     hvd.init()
@@ -32,17 +32,17 @@ def backward(model):
     model(torch.ones(3, 4)).square().sum().backward()
 
 
-def test_it_steps_and_then_combines(core, pair):
-    model, twin = network(), network()
-    optimizer, plain = adasum(pair, model), torch.optim.Adam(twin.parameters(), lr=0.1)
+def test_step_is_local_and_updates_are_combined(core, pair):
+    model, reference = network(), network()
+    optimizer, plain = adasum(pair, model), torch.optim.Adam(reference.parameters(), lr=0.1)
     assert isinstance(optimizer, pair.DistributedOptimizer)
     for _ in range(2):
-        for m, o in ((model, optimizer), (twin, plain)):
+        for m, o in ((model, optimizer), (reference, plain)):
             o.zero_grad()
             backward(m)
             o.step()
-    for ours, theirs in zip(model.parameters(), twin.parameters(), strict=True):
-        torch.testing.assert_close(ours, theirs)
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
     assert {call.reduce_op for call in core.calls} == {pair.Adasum}
     assert core.names == ["DistributedOptimizer.0.weight", "DistributedOptimizer.0.bias"] * 2
 
@@ -68,7 +68,7 @@ def test_gradients_stay_local(core, pair):
     assert len(core.calls) == 2
 
 
-def test_compressed_changes(core, pair):
+def test_updates_are_compressed(core, pair):
     model = network()
     optimizer = adasum(pair, model, compression=pair.Compression.bf16)
     before = model.weight.detach().clone()
@@ -79,7 +79,7 @@ def test_compressed_changes(core, pair):
     torch.testing.assert_close(change.abs(), torch.full_like(change, 0.1), rtol=0.01, atol=0)
 
 
-def test_a_step_that_fails_changes_nothing(core, pair):
+def test_failed_step_restores_the_parameters(core, pair):
     model = network()
     optimizer = adasum(pair, model)
     before = copy.deepcopy(model.state_dict())
@@ -90,7 +90,7 @@ def test_a_step_that_fails_changes_nothing(core, pair):
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
-def test_closures_are_each_ranks_own(core, pair):
+def test_closures_are_local(core, pair):
     model = network()
     lbfgs = torch.optim.LBFGS(model.parameters(), max_iter=3)
     optimizer = pair.DistributedOptimizer(lbfgs, op=pair.Adasum)
@@ -109,8 +109,8 @@ def test_closures_are_each_ranks_own(core, pair):
 
 
 @pytest.mark.parametrize("overflow", [False, True])
-def test_gradient_scaler(core, pair, overflow):
-    model, twin = network(), network()
+def test_grad_scaler_overflow_skips_only_the_local_update(core, pair, overflow):
+    model, reference = network(), network()
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = pair.DistributedOptimizer(sgd, op=pair.Adasum)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
@@ -118,16 +118,16 @@ def test_gradient_scaler(core, pair, overflow):
     scaler.scale(model(inputs).sum()).backward()
     scaler.step(optimizer)
     scaler.update()
-    assert len(core.calls) == 2  # also a rank that skips takes part
+    assert len(core.calls) == 2  # a rank that skips its step still takes part
     if not overflow:
-        twin(inputs).sum().backward()
-        torch.optim.SGD(twin.parameters(), lr=0.1).step()
-    for ours, theirs in zip(model.parameters(), twin.parameters(), strict=True):
-        torch.testing.assert_close(ours, theirs)
+        reference(inputs).sum().backward()
+        torch.optim.SGD(reference.parameters(), lr=0.1).step()
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected)
     assert scaler.get_scale() == (512.0 if overflow else 1024.0)
 
 
-def test_frozen_parameters(core, pair):
+def test_frozen_parameters_are_not_sent(core, pair):
     model = network()
     model.bias.requires_grad_(False)
     optimizer = adasum(pair, model)
@@ -136,7 +136,7 @@ def test_frozen_parameters(core, pair):
     assert core.names == ["DistributedOptimizer.0.weight"]
 
 
-def test_alone_it_is_the_wrapped_optimizer(core, hvd):
+def test_single_rank_sends_nothing(core, hvd):
     model = network()
     optimizer = adasum(hvd, model)
     backward(model)
@@ -145,8 +145,8 @@ def test_alone_it_is_the_wrapped_optimizer(core, hvd):
 
 
 @pytest.mark.parametrize("options", [{"groups": 1}, {"sparse_as_dense": True}])
-def test_what_has_no_meaning(pair, options):
+def test_gradient_options_are_rejected(pair, options):
     with pytest.raises(UsageError, match="op=Adasum combines updates"):
         adasum(pair, network(), **options)
-    with pytest.raises(UsageError, match="op=Average only"):
+    with pytest.raises(UsageError, match="requires op=Average"):
         adasum(pair, network(), gradient_predivide_factor=2.0)

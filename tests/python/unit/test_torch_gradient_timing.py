@@ -1,4 +1,4 @@
-"""When gradients are submitted: during the backward pass, or all at once by who waits for them."""
+"""Tests of when gradients are submitted: during the backward pass, or together in step()."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def model():
 
 
 @pytest.fixture
-def late(hvd, model):
-    """An optimizer that reduces everything when it is asked to step."""
+def deferred(hvd, model):
+    """An optimizer without overlap, which submits all gradients in step()."""
     return wrapped(hvd, model, overlap=False)
 
 
 @pytest.mark.parametrize(("cores", "early"), [(1, False), (2, False), (3, True)])
-def test_an_overlap_needs_a_core_to_spare(core, hvd, model, monkeypatch, cores, early):
+def test_overlap_requires_an_idle_core(core, hvd, model, monkeypatch, cores, early):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
     monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
     optimizer = wrapped(hvd, model)  # one rank of two threads
@@ -46,7 +46,7 @@ def test_an_overlap_needs_a_core_to_spare(core, hvd, model, monkeypatch, cores, 
 
 
 @pytest.mark.parametrize("groups", [None, 2])
-def test_late_gradients_go_together(core, hvd, model, groups):
+def test_without_overlap_gradients_are_submitted_in_step(core, hvd, model, groups):
     optimizer = wrapped(hvd, model, overlap=False, groups=groups)
     for step in range(2):
         loss_of(model).backward()
@@ -56,38 +56,38 @@ def test_late_gradients_go_together(core, hvd, model, groups):
     assert len(core.calls) == 2 * (groups or 4)
 
 
-def test_late_gradients_are_guarded_as_early_ones(core, model, late):
+def test_misuse_is_detected_without_overlap(core, model, deferred):
     loss_of(model).backward()
     with pytest.raises(UsageError, match=r"zero_grad.*before step"):
-        late.zero_grad()
+        deferred.zero_grad()
     with pytest.raises(UsageError, match="more than backward_passes_per_step"):
         loss_of(model).backward()
-    late.synchronize()
+    deferred.synchronize()
     with pytest.raises(UsageError, match="beyond backward_passes_per_step"):
-        late.step()
-    late.zero_grad()
+        deferred.step()
+    deferred.zero_grad()
     loss_of(model).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
     with pytest.raises(UsageError, match="changed between"):
-        late.step()
-    late.zero_grad()
+        deferred.step()
+    deferred.zero_grad()
     loss_of(model).backward()
-    late.step()
+    deferred.step()
     assert len(core.calls) == 12
 
 
-def test_a_group_that_is_lost_leaves_nothing_pending(core, model, late):
+def test_peer_failure_leaves_nothing_pending(core, model, deferred):
     loss_of(model).backward()
     core.fail_submit = PeerFailedError("rank 1 is gone")
     with pytest.raises(PeerFailedError):
-        late.step()
+        deferred.step()
     core.fail_submit = None
-    late.zero_grad()
+    deferred.zero_grad()
     loss_of(model).backward()
-    late.step()
+    deferred.step()
 
 
-def test_what_only_python_can_submit_goes_in_the_same_step(core, hvd):
+def test_sparse_and_missing_gradients_are_submitted_in_the_same_step(core, hvd):
     table = torch.nn.Embedding(6, 2, sparse=True)
     head, unused = torch.nn.Linear(2, 2), torch.nn.Parameter(torch.ones(3))
     sgd = torch.optim.SGD([*table.parameters(), *head.parameters(), unused], lr=1.0)
@@ -96,29 +96,29 @@ def test_what_only_python_can_submit_goes_in_the_same_step(core, hvd):
     assert core.calls == []
     optimizer.step()
     assert sorted(len(c.input) if isinstance(c.input, list) else 0 for c in core.calls) == [
-        0, 0, 0, 3,  # the rows of the table with their places and its shape
+        0, 0, 0, 3,  # the table's indices, values and shape
     ]  # fmt: skip
     assert unused.grad is not None
 
 
-# --- gradients that have a place ---
+# --- gradient_as_bucket_view ---
 
 
 def test_gradients_move_into_their_views(core, hvd, model):
     optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
-    places = set()
+    addresses = set()
     for _ in range(3):
         loss_of(model).backward()
-        places.add(tuple(p.grad.data_ptr() for p in model.parameters()))
+        addresses.add(tuple(p.grad.data_ptr() for p in model.parameters()))
         optimizer.step()
         optimizer.zero_grad()
-    assert len(places) == 1
-    # The last parameter comes first, each on a line of the cache.
-    first, *_, last = next(iter(places))
+    assert len(addresses) == 1
+    # The last parameter comes first, and each is aligned to a cache line.
+    first, *_, last = next(iter(addresses))
     assert 0 < first - last <= 4 * 64
 
 
-def test_one_view_does_not_change_with_another(hvd, model):
+def test_views_have_separate_version_counters(hvd, model):
     optimizer = wrapped(hvd, model, gradient_as_bucket_view=True)
     loss_of(model).backward()
     optimizer.step()
@@ -128,16 +128,16 @@ def test_one_view_does_not_change_with_another(hvd, model):
     assert [g._version for g in gradients[1:]] == before[1:]
 
 
-def test_gradients_of_other_strides_move_too(hvd):
+def test_non_contiguous_gradients_move_into_their_views(hvd):
     layer = torch.nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
-    twin = torch.nn.Conv2d(3, 4, 2)
-    twin.load_state_dict(layer.state_dict())
+    reference = torch.nn.Conv2d(3, 4, 2)
+    reference.load_state_dict(layer.state_dict())
     optimizer = wrapped(hvd, layer, gradient_as_bucket_view=True)
     inputs = torch.randn(2, 3, 5, 5).to(memory_format=torch.channels_last)
     for _ in range(2):
-        for net in (layer, twin):
+        for net in (layer, reference):
             net.zero_grad()
             net(inputs).square().sum().backward()
         optimizer.synchronize()
         assert layer.weight.grad.is_contiguous()
-        torch.testing.assert_close(layer.weight.grad, twin.weight.grad)
+        torch.testing.assert_close(layer.weight.grad, reference.weight.grad)

@@ -1,4 +1,4 @@
-"""The ways in which gradients may travel: compressed, in groups, sparse, or not yet."""
+"""Tests of compressed, grouped, sparse and locally accumulated gradients."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def wrapped(hvd, model, **options):
 
 
 @pytest.fixture(autouse=True)
-def cores_to_spare(monkeypatch):
-    """So that gradients are submitted during the backward pass."""
+def idle_cores(monkeypatch):
+    """Reports idle cores, so that gradients are submitted during the backward pass."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(1 << 20))
 
 
@@ -36,7 +36,7 @@ def model():
     return network()
 
 
-def regroup(core, hvd, size):
+def reinit(core, hvd, size):
     hvd.shutdown()
     core.size = size
     hvd.init()
@@ -61,8 +61,8 @@ def local_gradients():
 
 @pytest.mark.parametrize("groups", [None, 1])
 @pytest.mark.parametrize("kind", ["fp16", "bf16"])
-def test_compressed_gradients_come_back_in_their_dtype(core, hvd, model, kind, groups):
-    regroup(core, hvd, 2)
+def test_compressed_gradients_keep_their_dtype(core, hvd, model, kind, groups):
+    reinit(core, hvd, 2)
     optimizer = wrapped(
         hvd, model, compression=getattr(hvd.Compression, kind), op=hvd.Sum, groups=groups
     )
@@ -77,7 +77,7 @@ def test_compressed_gradients_come_back_in_their_dtype(core, hvd, model, kind, g
         assert torch.equal(parameter.grad, (local.to(dtype) * 2).float())
 
 
-def test_a_compressor_of_the_script(core, hvd, model):
+def test_user_defined_compressor_is_applied(core, hvd, model):
     class Halves(hvd.Compressor):
         @staticmethod
         def compress(tensor):
@@ -91,11 +91,11 @@ def test_a_compressor_of_the_script(core, hvd, model):
     loss_of(model).backward()
     optimizer.synchronize()
     assert all(call.input.dim() == 1 for call in core.calls)
-    for ours, local in zip(gradients(model), local_gradients(), strict=True):
-        assert torch.equal(ours, local)
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        assert torch.equal(actual, local)
 
 
-def test_what_is_no_compressor(hvd, model):
+def test_invalid_compression_is_rejected(hvd, model):
     with pytest.raises(UsageError, match=r"has no method compress; use Compression\.none"):
         wrapped(hvd, model, compression="fp16")
 
@@ -103,7 +103,7 @@ def test_what_is_no_compressor(hvd, model):
 # --- groups ---
 
 
-def test_groups_by_number(core, hvd, model):
+def test_integer_groups_split_consecutive_parameters(core, hvd, model):
     optimizer = wrapped(hvd, model, groups=2, gradient_predivide_factor=4.0)
     loss_of(model).backward()
     assert sorted(core.names) == [
@@ -118,7 +118,7 @@ def test_groups_by_number(core, hvd, model):
     optimizer.step()
 
 
-def test_groups_by_lists(core, hvd, model):
+def test_listed_groups_are_reduced_together(core, hvd, model):
     optimizer = wrapped(hvd, model, groups=[[model[0].weight, model[2].bias], [model[2].weight]])
     loss_of(model).backward()
     assert sorted(core.names) == [
@@ -129,7 +129,7 @@ def test_groups_by_lists(core, hvd, model):
     optimizer.step()
 
 
-def test_groups_start_when_their_last_gradient_is_there(core, hvd, model):
+def test_group_starts_when_its_last_gradient_is_ready(core, hvd, model):
     optimizer = wrapped(hvd, model, groups=1, backward_passes_per_step=2)
     loss_of(model).backward()
     assert core.calls == []
@@ -138,13 +138,13 @@ def test_groups_start_when_their_last_gradient_is_there(core, hvd, model):
     optimizer.step()
 
 
-def test_a_group_with_missing_frozen_and_thawed_parameters(core, hvd, model):
+def test_group_handles_missing_frozen_and_unfrozen_parameters(core, hvd, model):
     extra = torch.nn.Parameter(torch.ones(2))
     frozen = torch.nn.Parameter(torch.ones(2), requires_grad=False)
     sgd = torch.optim.SGD([*model.parameters(), extra, frozen], lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd, groups=[[*model.parameters(), extra, frozen]])
     loss_of(model).backward()
-    assert core.calls == []  # extra might still come
+    assert core.calls == []  # the gradient of extra may still arrive
     optimizer.step()
     assert [len(tensors_of(call)) for call in core.calls] == [5]
     assert torch.equal(extra.grad, torch.zeros(2))
@@ -173,7 +173,7 @@ def test_groups_survive_a_copy(core, hvd, model):
     assert len(core.calls) == 1
 
 
-def test_num_groups_is_the_old_word(core, hvd, model):
+def test_num_groups_is_deprecated(core, hvd, model):
     with pytest.warns(DeprecationWarning, match="replaced by groups"):
         optimizer = wrapped(hvd, model, num_groups=1)
     loss_of(model).backward()
@@ -182,30 +182,30 @@ def test_num_groups_is_the_old_word(core, hvd, model):
 
 
 @pytest.mark.parametrize(
-    ("groups", "words"),
+    ("groups", "message"),
     [
-        (0, "groups=0 is not"),
-        (-1, "groups=-1 is not"),
+        (0, "groups=0 must be a positive integer"),
+        (-1, "groups=-1 must be a positive integer"),
         ("ab", "lists of parameters"),
-        (1.5, "groups=1.5 is neither"),
-        ([1], "neither"),
+        (1.5, "groups=1.5 must be a positive integer or a list"),
+        ([1], "a positive integer or a list"),
         ([[1]], r"groups\[0\] holds a int"),
         ([[torch.ones(3)]], r"groups\[0\] holds a tensor of shape \(3,\)"),
     ],
 )
-def test_what_groups_refuses(hvd, model, groups, words):
-    with pytest.raises(ValueError, match=words):
+def test_invalid_groups_are_rejected(hvd, model, groups, message):
+    with pytest.raises(ValueError, match=message):
         wrapped(hvd, model, groups=groups)
 
 
-def test_a_parameter_in_two_groups(hvd, model):
+def test_parameter_in_two_groups_is_rejected(hvd, model):
     with pytest.raises(ValueError, match="in groups twice"):
         wrapped(hvd, model, groups=[[model[0].bias], [model[0].bias]])
     with pytest.raises(ValueError, match="lists of parameters"):
         wrapped(hvd, model, groups=[model[0].bias])
 
 
-def test_a_lost_engine_leaves_no_group_pending(core, hvd, model):
+def test_peer_failure_leaves_no_group_pending(core, hvd, model):
     optimizer = wrapped(hvd, model, groups=1)
     core.fail_submit = PeerFailedError("rank 1 is gone")
     with pytest.raises(PeerFailedError):
@@ -229,8 +229,8 @@ def table_and_optimizer(hvd, make=None, **options):
 
 @pytest.mark.parametrize("as_dense", [False, True])
 @pytest.mark.parametrize("op", ["Average", "Sum"])
-def test_sparse_gradients(core, hvd, as_dense, op):
-    regroup(core, hvd, 3)
+def test_sparse_gradients_are_reduced_and_stay_sparse(core, hvd, as_dense, op):
+    reinit(core, hvd, 3)
     table, optimizer = table_and_optimizer(hvd, op=getattr(hvd, op), sparse_as_dense=as_dense)
     for _ in range(2):
         optimizer.zero_grad()
@@ -259,7 +259,7 @@ def test_sparse_adam_without_a_row_on_this_rank(hvd, as_dense):
     assert table.weight[3].abs().sum() > 0
 
 
-def test_a_missing_gradient_is_sparse_where_the_last_one_was(core, hvd):
+def test_missing_gradient_is_sparse_if_the_previous_one_was(core, hvd):
     table, optimizer = table_and_optimizer(hvd)
     table(torch.tensor([0])).sum().backward()
     optimizer.step()
@@ -271,7 +271,7 @@ def test_a_missing_gradient_is_sparse_where_the_last_one_was(core, hvd):
     assert [t.shape for t in tensors_of(core.calls[1])][:2] == [(0, 1), (0, 2)]
 
 
-def test_sparse_gradients_leave_their_group(core, hvd):
+def test_sparse_gradient_is_reduced_outside_its_group(core, hvd):
     table, scale = torch.nn.Embedding(6, 2, sparse=True), torch.nn.Parameter(torch.ones(2))
     bias = torch.nn.Parameter(torch.ones(2))
     everything = [table.weight, scale, bias]
@@ -279,19 +279,19 @@ def test_sparse_gradients_leave_their_group(core, hvd):
     optimizer = hvd.DistributedOptimizer(sgd, groups=[everything])
     (table(torch.tensor([1])) * scale + bias).sum().backward()
     optimizer.step()
-    # The two dense ones; and the rows of the table with their places and its shape.
+    # The two dense gradients, and the table's indices, values and shape.
     assert sorted(len(tensors_of(call)) for call in core.calls) == [2, 3]
     assert table.weight.grad.is_sparse
 
 
-def test_sparse_gradients_have_no_maximum(hvd):
+def test_sparse_gradients_reject_max(hvd):
     table, optimizer = table_and_optimizer(hvd, op=hvd.Max)
     with pytest.raises(UsageError, match=r"group0\.param0.*op=Max"):
         table(torch.tensor([1])).sum().backward()
     del optimizer
 
 
-# --- backward passes that reduce nothing, and those that cannot ---
+# --- no_sync, and unsupported backward passes ---
 
 
 def test_no_sync_accumulates(core, hvd, model):
@@ -305,8 +305,8 @@ def test_no_sync_accumulates(core, hvd, model):
     loss_of(model).backward()
     assert len(core.calls) == 4
     optimizer.synchronize()
-    for ours, local in zip(gradients(model), local_gradients(), strict=True):
-        torch.testing.assert_close(ours, 4 * local)
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        torch.testing.assert_close(actual, 4 * local)
 
 
 def test_a_step_after_no_sync_reduces(core, hvd, model):
@@ -322,7 +322,7 @@ def test_a_step_after_no_sync_reduces(core, hvd, model):
     optimizer.step()
 
 
-def test_no_sync_does_not_hide_a_pass_too_many(core, hvd, model):
+def test_extra_backward_pass_raises_inside_no_sync(core, hvd, model):
     core.hold()
     optimizer = wrapped(hvd, model)
     loss_of(model).backward()
@@ -332,9 +332,9 @@ def test_no_sync_does_not_hide_a_pass_too_many(core, hvd, model):
 
 
 @pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
-def test_a_graph_of_gradients(core, hvd, model):
+def test_gradient_with_a_graph_is_rejected(core, hvd, model):
     optimizer = wrapped(hvd, model)
-    with pytest.raises(UsageError, match=r"has a graph.*torch\.autograd\.grad"):
+    with pytest.raises(UsageError, match=r"has an autograd graph.*torch\.autograd\.grad"):
         loss_of(model).backward(create_graph=True)
     assert core.calls == []
     for parameter in model.parameters():
@@ -346,7 +346,7 @@ def test_a_graph_of_gradients(core, hvd, model):
     assert len(core.calls) == 4
 
 
-def test_lazy_parameters(core, hvd):
+def test_lazy_parameters_must_be_materialized_before_a_step(core, hvd):
     model = torch.nn.LazyLinear(2)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0))
     with pytest.raises(UsageError, match="lazy parameter"):
@@ -356,8 +356,8 @@ def test_lazy_parameters(core, hvd):
     assert len(core.calls) == 2
 
 
-def test_a_compiled_module(core, hvd, model):
-    regroup(core, hvd, 2)
+def test_compiled_module_is_reduced(core, hvd, model):
+    reinit(core, hvd, 2)
     optimizer = wrapped(hvd, model, op=hvd.Sum)
     compiled = torch.compile(model, backend="aot_eager")
     for _ in range(2):
@@ -366,5 +366,5 @@ def test_a_compiled_module(core, hvd, model):
         assert len(core.calls) == 4
         optimizer.synchronize()
         core.calls.clear()
-    for ours, local in zip(gradients(model), local_gradients(), strict=True):
-        torch.testing.assert_close(ours, 2 * local)
+    for actual, local in zip(gradients(model), local_gradients(), strict=True):
+        torch.testing.assert_close(actual, 2 * local)

@@ -1,4 +1,4 @@
-"""Local SGD over a fake engine, whose other rank learns the same: when it sends what."""
+"""Tests of LocalSGD's schedule on a fake engine whose other rank is identical."""
 
 from __future__ import annotations
 
@@ -48,17 +48,16 @@ def wrapped(hvd, parameters):
 
 @pytest.mark.parametrize("outer", [None, nesterov, torch.optim.Adam])
 @pytest.mark.parametrize("options", [{}, {"overlap": 2}, {"fragments": 2}], ids=str)
-def test_an_outer_step_goes_downhill(wrapped, parameters, outer, options):
-    """In the direction in which the ranks have gone, not back."""
+def test_outer_step_reduces_the_loss(wrapped, parameters, outer, options):
     optimizer = wrapped(every=4, outer=outer, **options)
     before = loss_of(parameters)
     train(optimizer, parameters, 4)
-    optimizer.param_groups[0]["lr"] = 0.0  # from here on, only what the exchange brings
+    optimizer.param_groups[0]["lr"] = 0.0  # only the exchange changes the parameters from here on
     train(optimizer, parameters, 2)
     assert loss_of(parameters) < before
 
 
-def test_what_is_sent_when(core, wrapped, parameters):
+def test_fragments_are_sent_at_their_own_steps(core, wrapped, parameters):
     optimizer = wrapped(every=4, fragments=2, warmup=1)
     sent = []
     for _ in range(9):
@@ -69,20 +68,22 @@ def test_what_is_sent_when(core, wrapped, parameters):
     assert sent == [first + second, second, [], first, [], second, [], first, []]
 
 
-def test_an_exchange_ends_while_steps_go_on(core, wrapped, parameters):
+def test_overlapped_exchange_finishes_during_later_steps(core, wrapped, parameters):
     optimizer = wrapped(every=4, overlap=2)
     core.hold()
     train(optimizer, parameters, 5)
     assert (len(core.calls), core.waited) == (3, [])
     train(optimizer, parameters)
     assert len(core.waited) == 3
-    alone = [torch.nn.Parameter(torch.full((2,), float(value))) for value in (1, 2, 3)]
-    train(torch.optim.SGD(alone, lr=0.01), alone, 6)  # the mean of equals changes nothing
-    torch.testing.assert_close(parameters, alone)
+    reference = [torch.nn.Parameter(torch.full((2,), float(value))) for value in (1, 2, 3)]
+    train(
+        torch.optim.SGD(reference, lr=0.01), reference, 6
+    )  # averaging equal values changes nothing
+    torch.testing.assert_close(parameters, reference)
 
 
 @pytest.mark.parametrize("copied", [copy.deepcopy, lambda pair: pickle.loads(pickle.dumps(pair))])
-def test_copies_go_on_alike(wrapped, parameters, copied):
+def test_copy_continues_identically(wrapped, parameters, copied):
     optimizer = wrapped(every=3, outer=nesterov)
     train(optimizer, parameters, 4)
     other, others = copied((optimizer, parameters))
@@ -92,37 +93,37 @@ def test_copies_go_on_alike(wrapped, parameters, copied):
         assert all(map(torch.equal, parameters, others))
 
 
-def test_a_checkpoint_holds_the_outer_optimizer(hvd, wrapped, parameters):
+def test_state_dict_includes_the_outer_optimizer(hvd, wrapped, parameters):
     optimizer = wrapped(every=2, outer=nesterov)
     assert "hvd" not in optimizer.state_dict()
     train(optimizer, parameters, 3)
     state, values = copy.deepcopy((optimizer.state_dict(), parameters))
     train(optimizer, parameters, 3)
-    wanted = [parameter.tolist() for parameter in parameters]
+    expected = [parameter.tolist() for parameter in parameters]
     with torch.no_grad():
         for parameter, value in zip(parameters, values, strict=True):
             parameter.copy_(value)
-    again = wrapped(every=2, outer=nesterov)
-    again.load_state_dict(state)
-    train(again, parameters, 3)
-    assert [parameter.tolist() for parameter in parameters] == wanted
+    resumed = wrapped(every=2, outer=nesterov)
+    resumed.load_state_dict(state)
+    train(resumed, parameters, 3)
+    assert [parameter.tolist() for parameter in parameters] == expected
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"every": 0}, r"LocalSGD\(every=0\): a whole number from 1"),
-        ({"every": 4, "overlap": -1}, r"overlap=-1\): a whole number from 0"),
+        ({"every": 0}, r"LocalSGD\(every=0\): expected an integer >= 1"),
+        ({"every": 4, "overlap": -1}, r"overlap=-1\): expected an integer >= 0"),
         ({"every": 4, "overlap": 4}, "overlap < every"),
         ({"every": 4, "fragments": 5}, "fragments <= every"),
     ],
 )
-def test_what_makes_no_sense(hvd, options, message):
+def test_invalid_arguments_are_rejected(hvd, options, message):
     with pytest.raises(hvd.UsageError, match=message):
         hvd.LocalSGD(**options)
 
 
-def test_options_about_gradients_are_refused(hvd, parameters):
+def test_gradient_options_are_rejected(hvd, parameters):
     sgd = torch.optim.SGD(parameters, lr=0.01)
     with pytest.raises(hvd.UsageError, match="exchanges parameters; groups"):
         hvd.DistributedOptimizer(sgd, groups=1, algorithm=hvd.LocalSGD(every=2))

@@ -1,4 +1,4 @@
-"""DistributedOptimizer over a fake engine: when it reduces, what it refuses, what it delegates."""
+"""Tests of DistributedOptimizer on the fake engine: reduction, validation and delegation."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def loss_of(model):
 
 
 @pytest.fixture(autouse=True)
-def cores_to_spare(monkeypatch):
-    """So that gradients are submitted during the backward pass."""
+def idle_cores(monkeypatch):
+    """Reports idle cores, so that gradients are submitted during the backward pass."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(1 << 20))
 
 
@@ -44,7 +44,7 @@ def optimizer(hvd, model):
 def test_gradients_are_submitted_during_the_backward_pass(core, model, optimizer):
     core.hold()
     loss_of(model).backward()
-    # The last layer's gradients are there first.
+    # The last layer's gradients are ready first.
     assert core.names == [
         f"DistributedOptimizer.0.{name}" for name in ("2.bias", "2.weight", "0.bias", "0.weight")
     ] or sorted(core.names) == sorted(
@@ -56,19 +56,19 @@ def test_gradients_are_submitted_during_the_backward_pass(core, model, optimizer
     assert len(core.calls) == 4
 
 
-def test_a_step_is_that_of_the_wrapped_optimizer(model, optimizer):
-    twin = network()
-    plain = torch.optim.SGD(twin.parameters(), lr=0.1, momentum=0.9)
+def test_step_matches_the_wrapped_optimizer(model, optimizer):
+    reference = network()
+    plain = torch.optim.SGD(reference.parameters(), lr=0.1, momentum=0.9)
     for _ in range(3):
-        for m, o in ((model, optimizer), (twin, plain)):
+        for m, o in ((model, optimizer), (reference, plain)):
             o.zero_grad()
             loss_of(m).backward()
             o.step()
-    for ours, theirs in zip(model.parameters(), twin.parameters(), strict=True):
-        assert torch.equal(ours, theirs)
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        assert torch.equal(actual, expected)
 
 
-def test_it_is_an_optimizer_and_owns_nothing(hvd, model):
+def test_wrapper_shares_the_state_of_the_wrapped_optimizer(hvd, model):
     adam = torch.optim.Adam(model.parameters(), lr=0.5)
     loss_of(model).backward()
     adam.step()
@@ -76,7 +76,7 @@ def test_it_is_an_optimizer_and_owns_nothing(hvd, model):
     optimizer = hvd.DistributedOptimizer(adam)
     assert isinstance(optimizer, torch.optim.Optimizer)
     assert optimizer.state is state
-    assert len(state) == 4  # what was there before is kept
+    assert len(state) == 4  # the existing state is kept
     assert optimizer.param_groups is adam.param_groups
     assert optimizer.defaults is adam.defaults
     assert optimizer.state_dict().keys() == adam.state_dict().keys()
@@ -97,7 +97,7 @@ def test_step_hooks_run_once(model, optimizer):
 
 
 @pytest.mark.parametrize("wrap_first", [True, False])
-def test_learning_rate_schedulers(hvd, model, wrap_first):
+def test_learning_rate_schedulers_accept_the_wrapper(hvd, model, wrap_first):
     sgd = torch.optim.SGD(model.parameters(), lr=1.0)
     optimizer = hvd.DistributedOptimizer(sgd)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer if wrap_first else sgd, 1, gamma=0.5)
@@ -127,15 +127,15 @@ def saved_and_loaded(pair):
 def test_copies_reduce_under_their_own_names(core, model, optimizer, copied):
     loss_of(model).backward()
     optimizer.step()
-    twin, twin_optimizer = copied((model, optimizer))
+    reference, copied_optimizer = copied((model, optimizer))
     core.calls.clear()
-    twin_optimizer.zero_grad()
-    loss_of(twin).backward()
-    twin_optimizer.step()
+    copied_optimizer.zero_grad()
+    loss_of(reference).backward()
+    copied_optimizer.step()
     assert sorted(core.names) == sorted(
         f"DistributedOptimizer.1.{name}" for name, _ in model.named_parameters()
     )
-    assert len(twin_optimizer.state) == 4
+    assert len(copied_optimizer.state) == 4
     core.calls.clear()
     optimizer.zero_grad()
     loss_of(model).backward()
@@ -143,7 +143,7 @@ def test_copies_reduce_under_their_own_names(core, model, optimizer, copied):
     assert all(name.startswith("DistributedOptimizer.0.") for name in core.names)
 
 
-def test_a_copy_that_never_reduces_takes_no_number(core, hvd, model, optimizer):
+def test_unused_copy_takes_no_sequence_number(core, hvd, model, optimizer):
     copy.deepcopy(optimizer)
     other = network()
     second = hvd.DistributedOptimizer(torch.optim.SGD(other.parameters(), lr=1.0))
@@ -165,7 +165,7 @@ def test_two_optimizers_may_have_parameters_of_the_same_name(core, hvd):
         optimizer.step()
 
 
-def test_the_model_does_not_keep_a_dropped_optimizer(core, hvd, model):
+def test_model_does_not_keep_a_deleted_optimizer_alive(core, hvd, model):
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0))
     alive = weakref.ref(optimizer)
     del optimizer
@@ -175,7 +175,7 @@ def test_the_model_does_not_keep_a_dropped_optimizer(core, hvd, model):
     assert core.calls == []
 
 
-def test_several_backward_passes_per_step(core, hvd, model):
+def test_gradients_are_reduced_after_the_last_backward_pass(core, hvd, model):
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=1.0), backward_passes_per_step=2
     )
@@ -195,19 +195,19 @@ def test_several_backward_passes_per_step(core, hvd, model):
     optimizer.step()
 
 
-def test_more_backward_passes_than_promised(core, model, optimizer):
+def test_extra_backward_pass_raises(core, model, optimizer):
     core.hold()
     loss_of(model).backward()
     with pytest.raises(UsageError, match=r"'[02]\.(bias|weight)'.*backward_passes_per_step=1"):
         loss_of(model).backward()
 
 
-def test_after_a_backward_pass_too_many(core, model, optimizer):
+def test_training_recovers_after_an_extra_backward_pass(core, model, optimizer):
     core.hold()
     loss_of(model).backward()
     with pytest.raises(UsageError, match="more than backward_passes_per_step"):
         loss_of(model).backward()
-    optimizer.synchronize()  # that error has been told
+    optimizer.synchronize()  # the error was already raised
     with pytest.raises(UsageError, match="beyond backward_passes_per_step=1"):
         optimizer.step()
     optimizer.zero_grad()
@@ -216,20 +216,20 @@ def test_after_a_backward_pass_too_many(core, model, optimizer):
 
 
 @pytest.mark.parametrize("op", ["x", [1], 6])
-def test_ops_that_are_none(hvd, model, op):
-    with pytest.raises(UsageError, match="none of Average, Sum"):
+def test_invalid_op_is_rejected(hvd, model, op):
+    with pytest.raises(UsageError, match="is invalid; expected Average, Sum"):
         hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), op=op)
 
 
 @pytest.mark.parametrize("factor", ["x", 0, float("nan")])
-def test_predivision_by_nothing(hvd, model, factor):
-    with pytest.raises(UsageError, match=f"gradient_predivide_factor={factor!r} is not"):
+def test_invalid_predivide_factor_is_rejected(hvd, model, factor):
+    with pytest.raises(UsageError, match=f"gradient_predivide_factor={factor!r} must be"):
         hvd.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=1.0), gradient_predivide_factor=factor
         )
 
 
-def test_zero_grad_while_gradients_travel(core, model, optimizer):
+def test_zero_grad_raises_while_gradients_are_in_flight(core, model, optimizer):
     core.hold()
     loss_of(model).backward()
     with pytest.raises(UsageError, match=r"zero_grad.*before step.*call synchronize\(\) alone"):
@@ -241,7 +241,7 @@ def test_zero_grad_while_gradients_travel(core, model, optimizer):
     assert all(p.grad is None for p in model.parameters())
 
 
-def test_clipping(core, hvd, model):
+def test_clipping_after_synchronize_applies_to_the_step(core, hvd, model):
     core.size = 2
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), op=hvd.Sum)
     loss_of(model).backward()
@@ -271,7 +271,7 @@ def test_step_after_synchronize_reduces_once(core, hvd, model, optimizer):
     assert len(core.calls) == 12
 
 
-def test_skip_synchronize_without_synchronize(core, model, optimizer):
+def test_skip_synchronize_requires_synchronize(core, model, optimizer):
     core.hold()
     loss_of(model).backward()
     with optimizer.skip_synchronize(), pytest.raises(UsageError, match=r"call .*synchronize\(\)"):
@@ -286,13 +286,13 @@ def test_skip_synchronize_without_synchronize(core, model, optimizer):
         lambda model: setattr(model[0].bias, "grad", torch.zeros(3)),
     ],
 )
-def test_gradients_changed_while_they_travel(core, model, optimizer, change):
+def test_modifying_gradients_in_flight_raises(core, model, optimizer, change):
     core.hold()
     loss_of(model).backward()
     change(model)
     with pytest.raises(UsageError, match="changed between"):
         optimizer.step()
-    optimizer.zero_grad()  # nothing is left under way
+    optimizer.zero_grad()  # nothing is left in flight
 
 
 def test_parameters_without_a_gradient_contribute_zeros(core, hvd, model):
@@ -310,11 +310,11 @@ def test_parameters_without_a_gradient_contribute_zeros(core, hvd, model):
     optimizer.zero_grad()
     core.calls.clear()
     (frozen.sum() + loss_of(model)).backward()
-    assert len(core.calls) == 5  # thawed and hooked
+    assert len(core.calls) == 5  # the unfrozen parameter has a hook
     optimizer.step()
 
 
-def test_closures(core, model, optimizer):
+def test_closure_reduces_gradients_and_loss(core, model, optimizer):
     core.size = 2
     calls = []
 
@@ -329,7 +329,7 @@ def test_closures(core, model, optimizer):
     assert len(core.calls) == 5  # four gradients and the loss
 
 
-def test_lbfgs(core, hvd, model):
+def test_lbfgs_reduces_after_each_evaluation(core, hvd, model):
     core.size = 2
     optimizer = hvd.DistributedOptimizer(
         torch.optim.LBFGS(model.parameters(), max_iter=4, line_search_fn="strong_wolfe")
@@ -349,7 +349,7 @@ def test_lbfgs(core, hvd, model):
     assert loss_of(model).item() < losses[0]
 
 
-def test_predivision(core, hvd, model):
+def test_predivide_factor_sets_prescale_and_postscale(core, hvd, model):
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=1.0), gradient_predivide_factor=4.0
     )
@@ -362,7 +362,7 @@ def test_predivision(core, hvd, model):
         )
 
 
-def test_names(core, hvd, model):
+def test_invalid_constructor_arguments_are_rejected(core, hvd, model):
     def sgd():
         return torch.optim.SGD(model.parameters(), lr=1.0)
 
@@ -383,7 +383,7 @@ def test_names(core, hvd, model):
         hvd.DistributedOptimizer(sgd(), backward_passes_per_step=0)
 
 
-def test_the_order_of_arguments_is_horovods(core, hvd, model):
+def test_positional_arguments_match_horovod(core, hvd, model):
     sgd = torch.optim.SGD(model.parameters(), lr=1.0)
     names, everyone = model.named_parameters(), hvd.global_process_set
     args = (sgd, names, hvd.Compression.none, 2, hvd.Sum, 1.0, 0, 2, True, everyone)
@@ -397,31 +397,33 @@ def test_the_order_of_arguments_is_horovods(core, hvd, model):
     optimizer.step()
 
 
-def test_horovods_name_for_the_names(hvd, model, optimizer):
+def test_parameter_names_attribute_matches_horovod(hvd, model, optimizer):
     assert optimizer._parameter_names == {p: name for name, p in model.named_parameters()}
 
 
-def test_a_process_set(core, hvd, model):
+def test_only_members_of_the_process_set_reduce(core, hvd, model):
     hvd.shutdown()
     core.size = 2
     hvd.init()
-    ours, theirs = hvd.add_process_set([0]), hvd.add_process_set([1])
+    included, excluded = hvd.add_process_set([0]), hvd.add_process_set([1])
     core.calls.clear()
-    twin = network()
-    inside = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), process_set=ours)
-    outside = hvd.DistributedOptimizer(
-        torch.optim.SGD(twin.parameters(), lr=0.1), process_set=theirs
+    reference = network()
+    inside = hvd.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.1), process_set=included
     )
-    for m, optimizer in ((model, inside), (twin, outside)):
+    outside = hvd.DistributedOptimizer(
+        torch.optim.SGD(reference.parameters(), lr=0.1), process_set=excluded
+    )
+    for m, optimizer in ((model, inside), (reference, outside)):
         loss_of(m).backward()
         optimizer.step()
         optimizer.zero_grad()
     assert {(call.process_set, call.name[:23]) for call in core.calls} == {
-        (ours.process_set_id, "DistributedOptimizer.0.")
+        (included.process_set_id, "DistributedOptimizer.0.")
     }
     assert outside.step(lambda: 3.5) == 3.5
     assert len(core.calls) == 4
-    for p, q in zip(model.parameters(), twin.parameters(), strict=True):
+    for p, q in zip(model.parameters(), reference.parameters(), strict=True):
         assert torch.equal(p, q)
     with pytest.raises(UsageError, match="add_process_set"):
         hvd.DistributedOptimizer(inside._inner, process_set=hvd.ProcessSet([0, 1]))
@@ -437,26 +439,26 @@ def _optimizers():
 
 
 @pytest.mark.parametrize("kind", _optimizers(), ids=lambda kind: kind.__name__)
-def test_every_optimizer_of_pytorch(hvd, kind):
+def test_every_pytorch_optimizer_can_be_wrapped(hvd, kind):
     weight = torch.nn.Parameter(torch.ones(3, 2))  # Muon takes matrices only
-    twin = torch.nn.Parameter(torch.ones(3, 2))
-    optimizer, plain = hvd.DistributedOptimizer(kind([weight], lr=0.1)), kind([twin], lr=0.1)
+    reference = torch.nn.Parameter(torch.ones(3, 2))
+    optimizer, plain = hvd.DistributedOptimizer(kind([weight], lr=0.1)), kind([reference], lr=0.1)
 
-    def closure(of, stepping):
-        stepping.zero_grad()
-        loss = (of * of).sum()
+    def closure(parameter, optimizer):
+        optimizer.zero_grad()
+        loss = (parameter * parameter).sum()
         loss.backward()
         return loss
 
     for _ in range(2):
         optimizer.step(lambda: closure(weight, optimizer))
-        plain.step(lambda: closure(twin, plain))
+        plain.step(lambda: closure(reference, plain))
         hvd.broadcast_optimizer_state(optimizer, root_rank=0)
-    assert torch.equal(weight, twin)
+    assert torch.equal(weight, reference)
     assert copy.deepcopy(optimizer).state_dict().keys() == plain.state_dict().keys()
 
 
-def test_added_groups(core, optimizer, model):
+def test_added_param_group_is_reduced(core, optimizer, model):
     more = torch.nn.Parameter(torch.ones(1))
     optimizer.add_param_group({"params": [more], "lr": 0.0})
     (loss_of(model) + more.sum()).backward()
@@ -464,7 +466,7 @@ def test_added_groups(core, optimizer, model):
     assert "DistributedOptimizer.0.group1.param0" in core.names
 
 
-def test_a_lost_group_leaves_nothing_pending(core, model, optimizer):
+def test_peer_failure_leaves_nothing_pending(core, model, optimizer):
     core.fail_submit = PeerFailedError("rank 1 is gone")
     with pytest.raises(PeerFailedError):
         loss_of(model).backward()

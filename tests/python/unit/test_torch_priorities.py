@@ -35,14 +35,14 @@ CALLS = {
 
 @pytest.mark.parametrize("named", [True, False])
 @pytest.mark.parametrize("call", CALLS)
-def test_it_reaches_the_engine(core, hvd, call, named):
+def test_priority_reaches_the_engine(core, hvd, call, named):
     name = {"name": "n"} if named else {}
     CALLS[call](hvd, priority=7, **name)
     CALLS[call](hvd, **name)
     assert [call.priority for call in core.calls] == [7, 0]
 
 
-def test_gradients_have_that_of_the_operation(core, hvd):
+def test_backward_uses_the_priority_of_the_forward_operation(core, hvd):
     rows = torch.ones(2, requires_grad=True)
     for operation in (hvd.allreduce, hvd.allgather, hvd.alltoall, hvd.reducescatter):
         operation(rows, priority=3).sum().backward()

@@ -1,4 +1,4 @@
-"""An algorithm is one class: the optimizer asks it at every point, whatever it does there."""
+"""Tests of the Strategy interface: which hooks the optimizer calls, and when."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def parameters():
 
 @pytest.fixture
 def wrapped(hvd, parameters):
-    """Makes an optimizer with a strategy of the test's own."""
+    """Returns a function that builds an optimizer with a given strategy."""
 
     def wrap(strategy, **options):
         sgd = torch.optim.SGD(parameters, lr=0.5)
@@ -40,7 +40,7 @@ def base(hvd):
 
 @pytest.fixture
 def local_sgd(base):
-    """The one of the documentation."""
+    """The example from the documentation of Strategy."""
 
     class LocalSGD(base):
         def __init__(self, every):
@@ -67,7 +67,7 @@ def backward(parameters):
     sum((parameter.sum() for parameter in parameters), torch.zeros(())).backward()
 
 
-def test_local_sgd(core, wrapped, local_sgd, parameters):
+def test_documented_local_sgd_combines_every_second_step(core, wrapped, local_sgd, parameters):
     optimizer = wrapped(local_sgd(2), op=1)  # the fake engine's other rank has the same values
     for step in range(4):
         backward(parameters)
@@ -83,11 +83,11 @@ def test_local_sgd(core, wrapped, local_sgd, parameters):
     assert len(core.calls) == 3
 
 
-def test_what_it_has_learnt_is_saved_with_the_optimizer(wrapped, local_sgd, parameters):
+def test_strategy_state_is_saved_with_the_optimizer(wrapped, local_sgd, parameters):
     strategy = local_sgd(3)
     optimizer = wrapped(strategy)
     optimizer.step()
-    assert strategy.steps == 0  # a description, for other optimizers, too
+    assert strategy.steps == 0  # the optimizer works on a copy
     state = optimizer.state_dict()
     assert state["hvd"] == {"steps": 1}
     torch.optim.SGD(parameters).load_state_dict(state)
@@ -97,36 +97,36 @@ def test_what_it_has_learnt_is_saved_with_the_optimizer(wrapped, local_sgd, para
     assert copy.deepcopy(other).state_dict()["hvd"] == {"steps": 1}
 
 
-def test_gradients_are_told_after_the_last_backward_pass(core, wrapped, base, parameters):
-    told = []
+def test_grad_ready_is_called_in_the_last_backward_pass(core, wrapped, base, parameters):
+    events = []
 
     class Listening(base):
         def grad_ready(self, name, parameter):
-            told.append((name, parameter.grad.tolist()))
+            events.append((name, parameter.grad.tolist()))
 
         def before_step(self):
-            told.append("step")
+            events.append("step")
             return False
 
     optimizer = wrapped(Listening(), backward_passes_per_step=2)
     for _ in range(2):
         backward(parameters)
-        assert told == []
+        assert events == []
         backward(parameters[1:])
-        assert sorted(told) == [("group0.param1", [2.0, 2.0]), ("group0.param2", [2.0, 2.0])]
+        assert sorted(events) == [("group0.param1", [2.0, 2.0]), ("group0.param2", [2.0, 2.0])]
         optimizer.step()
-        assert told.pop() == "step"
-        assert parameters[1].tolist() == [1.0, 1.0]  # the wrapped optimizer was not to step
+        assert events.pop() == "step"
+        assert parameters[1].tolist() == [1.0, 1.0]  # before_step skipped the wrapped step
         optimizer.zero_grad()
-        told.clear()
+        events.clear()
     assert not core.calls
 
 
 @pytest.mark.parametrize("at", ["the step", "after_step"])
-def test_a_failure_is_undone(wrapped, base, at):
+def test_undo_step_is_called_after_a_failure(wrapped, base, at):
     calls = []
 
-    class Careful(base):
+    class FailingStrategy(base):
         def after_step(self):
             calls.append("after_step")
             raise ZeroDivisionError
@@ -139,11 +139,11 @@ def test_a_failure_is_undone(wrapped, base, at):
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        wrapped(Careful()).step(closure)
+        wrapped(FailingStrategy()).step(closure)
     assert calls == (["undo_step"] if at == "the step" else ["after_step", "undo_step"])
 
 
-def test_names_of_0_1_tell_the_strategy(hvd, parameters):
+def test_release_0_1_classes_match_by_strategy(hvd, parameters):
     adasum = importlib.import_module("hora.torch.adasum_optimizer").AdasumOptimizer
     in_backward = importlib.import_module("hora.torch.in_backward_optimizer").InBackwardOptimizer
 
@@ -164,11 +164,11 @@ def test_names_of_0_1_tell_the_strategy(hvd, parameters):
 
 
 @pytest.mark.parametrize("option", [{"op": 2}, {"step_in_backward": True}])
-def test_two_algorithms_are_refused(hvd, wrapped, option):
-    with pytest.raises(hvd.UsageError, match=r"algorithms of their own: .* algorithm=AllReduce"):
+def test_conflicting_algorithms_are_rejected(hvd, wrapped, option):
+    with pytest.raises(hvd.UsageError, match=r"each select an algorithm\. .* algorithm=AllReduce"):
         wrapped(hvd.AllReduce(), **option)
 
 
-def test_an_algorithm_is_an_object(hvd, wrapped):
-    with pytest.raises(hvd.UsageError, match=r"AllReduce.* is no Strategy: give an object"):
+def test_algorithm_must_be_an_instance(hvd, wrapped):
+    with pytest.raises(hvd.UsageError, match=r"AllReduce.* is not a Strategy instance"):
         wrapped(hvd.AllReduce)
