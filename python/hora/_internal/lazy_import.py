@@ -1,28 +1,33 @@
-"""Names of a package whose modules are imported only when somebody asks for them."""
+"""Imports the modules of a package on first attribute access."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
-from importlib.machinery import PathFinder
 from typing import Any
 
 
 def on_demand(package: str, names_by_module: Mapping[str, Sequence[str]]) -> Callable[[str], Any]:
-    """A ``__getattr__`` that finds these names, and the package's own modules."""
+    """Returns a module ``__getattr__`` that resolves these names and the package's submodules."""
     module_of = {name: module for module, names in names_by_module.items() for name in names}
-    itself = sys.modules[package]
+    package_module = sys.modules[package]
 
-    def find(name: str) -> Any:
+    def resolve(name: str) -> Any:
         if name in module_of:
-            found = vars(itself)[name] = getattr(import_module(module_of[name]), name)
-            return found
-        if name.isidentifier() and name[0] != "_" and PathFinder.find_spec(name, itself.__path__):
-            return import_module(f"{package}.{name}")
-        raise AttributeError(f"module '{package}' has no attribute '{name}'{_hint(itself, name)}")
+            value = vars(package_module)[name] = getattr(import_module(module_of[name]), name)
+            return value
+        if name.isidentifier() and name[0] != "_":
+            try:
+                return import_module(f"{package}.{name}")
+            except ModuleNotFoundError as error:
+                if error.name != f"{package}.{name}":
+                    raise
+        raise AttributeError(
+            f"module '{package}' has no attribute '{name}'{_hint(package_module, name)}"
+        )
 
-    return find
+    return resolve
 
 
 def _hint(package: object, name: str) -> str:

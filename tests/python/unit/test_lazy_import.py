@@ -1,3 +1,5 @@
+"""Packages import their modules and frameworks only on first use."""
+
 import subprocess
 import sys
 
@@ -5,6 +7,19 @@ import hora
 import pytest
 
 FRAMEWORKS = "torch", "numpy", "jax", "tensorflow", "keras"
+_PROGRAM = """
+import sys
+import hora.torch as hvd
+import hora
+assert not {"hora.data", "hora.torch.elastic", "hora.torch.algorithms.gossip"} & set(sys.modules)
+assert set(hvd.__all__) <= set(dir(hvd))
+assert hvd.operations.coding and hvd.optimizer.learning_rate and not hasattr(hvd, "a.state")
+assert hvd.algorithms.gossip.Gossip is hvd.Gossip
+assert hora.data.sampler.DistributedSampler is hvd.DistributedSampler
+assert hora.elastic.run is hvd.elastic.run
+from hora.torch import *
+assert callable(metrics) and not hasattr(hora, "nothing")
+"""
 
 
 def test_hora_imports_no_framework():
@@ -18,8 +33,13 @@ def test_hora_imports_no_framework():
     assert (done.stdout, done.stderr.strip()) == ("1\n", "")
 
 
-def test_every_name_is_there():
+def test_every_exported_name_resolves():
     for name in hora.__all__:
         assert getattr(hora, name) is not None
     with pytest.raises(AttributeError, match="no attribute 'allreduces'"):
         _ = hora.allreduces
+
+
+def test_lazy_names_and_submodules_resolve_as_attributes():
+    pytest.importorskip("torch")
+    subprocess.run([sys.executable, "-c", _PROGRAM], check=True)

@@ -1,4 +1,4 @@
-"""Modules that have moved since 0.1 are found under their old names, too."""
+"""Modules that have moved can still be imported under their old paths."""
 
 import importlib
 import pickle
@@ -6,34 +6,34 @@ import subprocess
 import sys
 
 import pytest
-from hora.moved import MOVED
+from hora.compat.module_aliases import MOVED
 
 TORCH_FREE = sorted(old for old in MOVED if not old.startswith("hora.torch"))
 
 
 @pytest.mark.parametrize("old", TORCH_FREE)
-def test_old_name_is_the_module_of_today(old):
-    today = importlib.import_module(MOVED[old])
-    assert importlib.import_module(old) is today
-    assert today.__name__ == today.__spec__.name == MOVED[old]
+def test_old_name_imports_the_current_module(old):
+    current = importlib.import_module(MOVED[old])
+    assert importlib.import_module(old) is current
+    assert current.__name__ == current.__spec__.name == MOVED[old]
 
 
 def test_class_that_was_pickled_under_its_old_name_loads():
-    from hora.membership.place import Position
+    from hora.membership.topology import HostLayout
 
-    position = Position(1, 2, 1, 2, "slurm", "--distribution")
-    document = pickle.dumps(position, protocol=0)
-    old = document.replace(b"hora.membership.place", b"hora.starters.place")
-    assert old != document
-    assert pickle.loads(old) == position
+    layout = HostLayout((2, 1))
+    data = pickle.dumps(layout, protocol=0)
+    old = data.replace(b"hora.membership.topology", b"hora.starters.place")
+    assert old != data
+    assert pickle.loads(old) == layout
 
 
-def test_old_modules_of_torch_import_first():
+def test_torch_aliases_import_in_a_fresh_process():
     old = [name for name in MOVED if name.startswith("hora.torch")]
     code = f"import importlib\nfor name in {old}: importlib.import_module(name)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_what_has_never_been_is_not_found():
+def test_unknown_module_is_not_found():
     with pytest.raises(ModuleNotFoundError, match=r"hora\.never"):
         importlib.import_module("hora.never")
