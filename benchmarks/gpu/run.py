@@ -72,7 +72,7 @@ def machine(command: str) -> Record:
     import torch
     from hora.probes import gpus
 
-    facts = gpus.look()
+    facts = gpus.probe_gpus()
     first = facts.gpus[0] if facts.gpus else None
     commit = os.environ.get("COMMIT") or report.commit()
     return report.context() | {

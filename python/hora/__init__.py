@@ -1,8 +1,8 @@
 """hora: collective communication for data-parallel training.
 
-``import hora.torch as hvd`` is where a PyTorch script starts. This package itself imports no
-framework, so that the launcher and the command line start quickly; its operations work on arrays of
-any library (see ``hora.arrays``). ``hora.run`` calls a function on several ranks from Python.
+A PyTorch script starts with ``import hora.torch as hvd``. The top-level package imports no
+framework, so that the launcher and the command line start quickly. Its operations accept arrays of
+any library (see ``hora.arrays``), and ``hora.run`` calls a Python function on several ranks.
 """
 
 import sys
@@ -30,24 +30,24 @@ if TYPE_CHECKING:
     from hora.runtime import *  # noqa: F403
 
 
-def _refuse_sub_interpreters() -> None:
-    """Raises ImportError where the engine, and PyTorch, would wait for ever for Python's lock."""
+def _check_main_interpreter() -> None:
+    """Raises ImportError in a sub-interpreter, where the engine would deadlock on the GIL."""
     name = "_interpreters" if sys.version_info >= (3, 13) else "_xxsubinterpreters"
     try:
         interpreters = import_module(name)
-    except ImportError:  # of CPython only
+    except ImportError:  # Only CPython has this module.
         return
     if interpreters.get_current() != interpreters.get_main():
         raise ImportError(
-            "hora cannot be imported in a sub-interpreter: it works in the main interpreter of a "
-            "process; start another process instead"
+            "hora cannot be imported in a sub-interpreter: use the main interpreter, or start "
+            "another process"
         )
 
 
-_refuse_sub_interpreters()
+_check_main_interpreter()
 sys.meta_path.append(Finder)
 
-# Where to look, once somebody asks.
+# The module of each public name. It is imported on first access.
 _MODULES = {
     "hora.arrays": (
         "allgather", "allreduce", "alltoall", "barrier", "broadcast", "grouped_allreduce",

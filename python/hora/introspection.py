@@ -1,4 +1,4 @@
-"""What hora is doing and what it is made of: counters, state, timeline, what was built."""
+"""Metrics, debug state, the timeline, and queries for the features of this build."""
 
 from __future__ import annotations
 
@@ -35,46 +35,47 @@ __all__ = [
 
 
 class DebugState(dict[str, Any]):
-    """What ``debug_state`` returns: a dict that prints as a table."""
+    """The result of ``debug_state``: a dict that prints as a table."""
 
     def __repr__(self) -> str:
         if not self["initialized"]:
-            return "hora: not initialised"
+            return "hora: not initialized"
         lines = [f"hora: rank {self['rank']} of {self['size']}"]
-        for number, ranks in sorted(self["process_sets"].items()):
-            lines.append(f"  process set {number}: ranks {_shortened(ranks)}")
+        for set_id, ranks in sorted(self["process_sets"].items()):
+            lines.append(f"  process set {set_id}: ranks {_format_ranks(ranks)}")
         lines.append(f"  pending operations: {len(self['pending'])}")
-        for one in self["pending"]:
-            where = f" in process set {one['process_set']}" if one["process_set"] else ""
-            lines.append(f"    {one['seconds']:8.3f} s  {one['kind']} '{one['name']}'{where}")
+        for op in self["pending"]:
+            where = f" in process set {op['process_set']}" if op["process_set"] else ""
+            lines.append(f"    {op['seconds']:8.3f} s  {op['kind']} '{op['name']}'{where}")
         for title in ("metrics", "tuning"):
-            numbers = ", ".join(f"{name} {value}" for name, value in self[title].items())
-            lines.append(f"  {title}: {numbers}")
+            counters = ", ".join(f"{name} {value}" for name, value in self[title].items())
+            lines.append(f"  {title}: {counters}")
         return "\n".join(lines)
 
     __str__ = __repr__
 
 
 def debug_state() -> DebugState:
-    """What this rank sees now, for a person or a log; any thread, also while others are blocked.
+    """Returns a snapshot of this rank's state. Safe from any thread, even while others block.
 
-    Keys: ``initialized``; then, if it is, ``rank``, ``size``, ``local_rank``, ``local_size``,
-    ``process_sets`` (global ranks by id), ``pending`` (operations not done, the oldest first: dicts
-    of ``process_set``, ``kind``, ``name`` and age in ``seconds``), ``metrics`` and ``tuning``.
+    The key ``initialized`` is always present. After ``init`` there are also ``rank``, ``size``,
+    ``local_rank``, ``local_size``, ``process_sets`` (global ranks by id), ``metrics``, ``tuning``
+    and ``pending``. The last lists the unfinished operations, oldest first, as dicts with
+    ``process_set``, ``kind``, ``name`` and the age in ``seconds``.
     """
     if not _core.is_initialized():
         return DebugState(initialized=False)
-    place = _core.topology()
+    topology = _core.topology()
     pending = [
-        dict(zip(("process_set", "kind", "name", "seconds"), one, strict=True))
-        for one in sorted(_core.pending(), key=lambda one: -one[3])
+        dict(zip(("process_set", "kind", "name", "seconds"), op, strict=True))
+        for op in sorted(_core.pending(), key=lambda op: -op[3])
     ]
     return DebugState(
         initialized=True,
-        rank=place.rank,
-        size=place.size,
-        local_rank=place.local_rank,
-        local_size=place.local_size,
+        rank=topology.rank,
+        size=topology.size,
+        local_rank=topology.local_rank,
+        local_size=topology.local_size,
         process_sets=_core.process_sets(),
         pending=pending,
         metrics=_core.metrics(),
@@ -87,19 +88,19 @@ def metrics(format: None = None) -> dict[str, int]: ...
 @overload
 def metrics(format: Literal["prometheus"]) -> str: ...
 def metrics(format: str | None = None) -> dict[str, int] | str:
-    """Counters of this rank since ``init``: operations and bytes submitted, batches, failures, ….
+    """Returns this rank's counters since ``init``, such as operations, bytes and failures.
 
-    With ``format="prometheus"``, in Prometheus' text format, each counter as
-    ``hora_<name>_total{rank="…"}``; that takes the package prometheus-client (``hora[metrics]``).
+    With ``format="prometheus"``, returns Prometheus text with one ``hora_<name>_total{rank="…"}``
+    per counter. This requires prometheus-client (``hora[metrics]``).
     """
-    numbers = _core.metrics()
+    counters = _core.metrics()
     if format is None:
-        return numbers
+        return counters
     if format != "prometheus":
         raise UsageError(f"format={format!r} is neither None nor 'prometheus'")
     try:
         prometheus = importlib.import_module("prometheus_client")
-        family_of = importlib.import_module("prometheus_client.core").CounterMetricFamily
+        counter_family = importlib.import_module("prometheus_client.core").CounterMetricFamily
     except ImportError as error:
         raise UsageError(
             "format='prometheus' needs the package prometheus-client: pip install prometheus-client"
@@ -109,8 +110,8 @@ def metrics(format: str | None = None) -> dict[str, int] | str:
     class Counters:
         def collect(self) -> list[Any]:
             families = []
-            for name, value in numbers.items():
-                family = family_of(f"hora_{name}", f"hora: {name}", labels=["rank"])
+            for name, value in counters.items():
+                family = counter_family(f"hora_{name}", f"hora: {name}", labels=["rank"])
                 family.add_metric([rank], value)
                 families.append(family)
             return families
@@ -122,107 +123,107 @@ def metrics(format: str | None = None) -> dict[str, int] | str:
 
 
 def start_timeline(file_path: str | os.PathLike[str], mark_cycles: bool = False) -> None:
-    """Writes what this rank does to a Chrome trace (Perfetto reads it) until ``stop_timeline``.
+    """Records this rank's activity as a Chrome trace, for Perfetto, until ``stop_timeline``.
 
-    Rank 0 writes to ``file_path``, rank 3 to ``trace.rank3.json`` if that is ``trace.json``, so
-    every rank may pass the same path. Any rank may call it at any time. ``mark_cycles`` adds a mark
-    for every decision of the ranks. A timeline that is being written is completed first. Raises
-    ``ResourceError`` when the file cannot be written.
+    All ranks may pass the same path: for ``trace.json``, rank 0 writes that file and rank 3 writes
+    ``trace.rank3.json``. Any rank may call this at any time; a running timeline is closed first.
+    ``mark_cycles`` adds a marker for each negotiation cycle. Raises ``ResourceError`` if the file
+    cannot be written.
     """
     rank = _core.topology().rank
     _core.start_timeline(str(rank_path(Path(file_path), rank)), bool(mark_cycles))
 
 
 def stop_timeline() -> None:
-    """Completes the timeline's file. Raises ``UsageError`` when none is being written."""
+    """Closes the timeline file. Raises ``UsageError`` if no timeline is being recorded."""
     _core.stop_timeline()
 
 
 def set_log_level(level: str) -> None:
-    """From now on, this rank logs ``level`` and worse: trace, debug, info, warning, error, off."""
+    """Sets this rank's log level: trace, debug, info, warning, error or off."""
     _core.set_log_level(level)
 
 
 def is_homogeneous() -> bool:
-    """Whether all hosts have the same number of ranks. Raises ``NotInitializedError``."""
-    place = current_topology()
-    return place.local_size * place.cross_size == place.size
+    """Returns whether all hosts have the same number of ranks. Raises ``NotInitializedError``."""
+    topology = current_topology()
+    return topology.local_size * topology.cross_size == topology.size
 
 
 def mpi_threads_supported() -> bool:
-    """False: hora does not run over MPI."""
+    """Returns False, because hora's control plane does not use MPI."""
     return False
 
 
 def mpi_enabled() -> bool:
-    """False: the ranks speak hora's own protocol."""
+    """Returns False, because hora has its own control plane."""
     return False
 
 
 def mpi_built() -> bool:
-    """Whether the MPI plugin and a library for it are there, for ``HORA_BACKEND=mpi``.
+    """Returns whether the MPI plugin and an MPI library are available for ``HORA_BACKEND=mpi``.
 
-    Whether a launcher of MPI has started this process does not matter. The first call starts a
-    short-lived process, so that this one opens no MPI that it does not use.
+    The result does not depend on the launcher. The first call probes in a subprocess, so that this
+    process does not load MPI.
     """
     return _plugin_is_usable("mpi")
 
 
 def gloo_enabled() -> bool:
-    """False: the ranks speak hora's own protocol."""
+    """Returns False, because hora has its own control plane."""
     return False
 
 
 def gloo_built() -> bool:
-    """Whether the Gloo plugin and its library are there, for ``HORA_BACKEND=gloo``.
+    """Returns whether the Gloo plugin and its library are available for ``HORA_BACKEND=gloo``.
 
-    The first call starts a short-lived process.
+    The first call probes in a subprocess.
     """
     return _plugin_is_usable("gloo")
 
 
 @functools.cache
 def nccl_built() -> int:
-    """NCCL's version as a number, 22809 for 2.28.9; 0 where there is none, or hora has no CUDA.
+    """Returns NCCL's version code (22809 for 2.28.9), or 0 if NCCL or CUDA support is missing.
 
-    It is the one that GPU tensors would go by: ``HORA_NCCL_LIBRARY``, else PyTorch's, else the
-    system's. Whether there is a GPU does not matter. The first call starts a short-lived process.
+    The library is ``HORA_NCCL_LIBRARY``, else PyTorch's, else the system's. No GPU is needed. The
+    first call probes in a subprocess.
     """
-    from hora.probes.gpus import look
+    from hora.probes.gpus import probe_gpus
 
-    return look().nccl_version if cuda_built() else 0
+    return probe_gpus().nccl_version if cuda_built() else 0
 
 
 def ddl_built() -> bool:
-    """False: this version has no DDL."""
+    """Returns False, because hora does not support DDL."""
     return False
 
 
 def ccl_built() -> bool:
-    """False: this version has no oneCCL."""
+    """Returns False, because hora does not support oneCCL."""
     return False
 
 
 def cuda_built() -> bool:
-    """Whether hora was built with CUDA; whether there is a GPU does not matter."""
+    """Returns whether hora was built with CUDA. No GPU is needed."""
     from hora.probes.gpus import has_cuda_plugin
 
     return has_cuda_plugin()
 
 
 def rocm_built() -> bool:
-    """False: this version has no ROCm."""
+    """Returns False, because hora does not support ROCm."""
     return False
 
 
 @functools.cache
 def _plugin_is_usable(engine: str) -> bool:
-    from hora.probes import plugins  # only who asks pays for the import
+    from hora.probes import plugins  # Imported late to keep the import of hora fast.
 
     return plugins.is_usable(engine)
 
 
-def _shortened(ranks: list[int]) -> str:
+def _format_ranks(ranks: list[int]) -> str:
     if len(ranks) > 2 and ranks == list(range(ranks[0], ranks[-1] + 1)):
         return f"{ranks[0]} to {ranks[-1]}"
     return ", ".join(map(str, ranks))

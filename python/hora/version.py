@@ -1,9 +1,9 @@
-"""Which hora this is, and where it lies: for modules that the whole package is made of."""
+"""hora's version and installation directory. Any module may import this one."""
 
-from os.path import dirname  # pathlib takes longer to import than all of hora
+from os.path import dirname  # Importing pathlib would take longer than all of hora.
 from typing import Final
 
 __version__ = "0.1.0"
 
-# The folder on sys.path from which hora is imported.
+# The directory on sys.path that contains the hora package.
 IMPORTED_FROM: Final = dirname(dirname(__file__))

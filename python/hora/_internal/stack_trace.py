@@ -1,4 +1,4 @@
-"""Where the script of a rank is while others wait for it. The engine asks, and logs the answer."""
+"""Stack traces for stall warnings. The engine calls this module and logs the result."""
 
 from __future__ import annotations
 
@@ -8,15 +8,21 @@ import traceback
 
 __all__ = ["of_main_thread"]
 
-_EACH_END = 6  # calls of a deep stack: the script's own are at one end, what waits at the other
+_FRAMES_PER_END = (
+    6  # The script's frames are at one end of a deep stack, the blocked call at the other.
+)
 
 
 def of_main_thread() -> str:
-    """Its stack, as lines for a warning."""
+    """Returns the warning for a stalled rank, with the stack of its main thread."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     if frame is None:
-        return "others wait for this rank, whose script has ended"
-    calls = traceback.format_stack(frame)
-    if len(calls) > 2 * _EACH_END + 1:
-        calls[_EACH_END:-_EACH_END] = [f"  … {len(calls) - 2 * _EACH_END} more calls\n"]
-    return "others wait for this rank, which is here:\n" + "".join(calls).rstrip()
+        return "other ranks are waiting for this rank, whose script has finished"
+    frames = traceback.format_stack(frame)
+    if len(frames) > 2 * _FRAMES_PER_END + 1:
+        frames[_FRAMES_PER_END:-_FRAMES_PER_END] = [
+            f"  … {len(frames) - 2 * _FRAMES_PER_END} more frames\n"
+        ]
+    return (
+        "other ranks are waiting for this rank; its main thread is at:\n" + "".join(frames).rstrip()
+    )

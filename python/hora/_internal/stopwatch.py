@@ -1,4 +1,4 @@
-"""How long this rank works in each step, which is what all ranks have in common but for waiting."""
+"""Measures how long this rank waits for other ranks, to separate that from its compute time."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["Stopwatch", "stopwatch"]
 
 
 class Stopwatch:
-    """Adds up how long this rank has waited for others, while somebody wants to know.
+    """Accumulates this rank's waiting time while ``is_running``. For the main thread only.
 
-    Whoever hands out batches starts and reads it; an optimizer says when it waits. Main thread.
+    The batch balancer starts and reads it; the optimizer marks the waits.
     """
 
     def __init__(self) -> None:
@@ -20,15 +20,15 @@ class Stopwatch:
         self.waited_s = 0.0
 
     @contextmanager
-    def waiting(self, settle: Callable[[], None]) -> Iterator[None]:
-        """Within it this rank waits; ``settle`` blocks until a GPU has done what it was given."""
-        settle()
-        began = perf_counter()
+    def waiting(self, synchronize: Callable[[], None]) -> Iterator[None]:
+        """Counts the block as waiting time. ``synchronize`` waits for the queued GPU work."""
+        synchronize()
+        start = perf_counter()
         try:
             yield
-            settle()
+            synchronize()
         finally:
-            self.waited_s += perf_counter() - began
+            self.waited_s += perf_counter() - start
 
 
 stopwatch = Stopwatch()

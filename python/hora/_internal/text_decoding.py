@@ -1,4 +1,4 @@
-"""Text files as people save them: Notepad's, PowerShell's and spreadsheets' encodings."""
+"""Decodes text files in the encodings that Notepad, PowerShell and spreadsheets produce."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 
 __all__ = ["UNKNOWN", "decode", "read_text"]
 
-UNKNOWN = "\ufffd"  # in place of a character
+UNKNOWN = "\ufffd"  # Replaces a character that cannot be decoded.
 
-# UTF-32 first: its mark begins with UTF-16's.
-_MARKS = (
+# UTF-32 comes first, because its byte order mark starts with that of UTF-16.
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -20,15 +20,16 @@ _MARKS = (
 
 
 def read_text(path: Path, *, with_unknown: bool = False) -> str:
-    """The file's text, its lines ended by newlines. Raises OSError, and ValueError as decode."""
+    """Reads and decodes a file. Raises OSError, and ValueError like ``decode``."""
     return decode(path.read_bytes(), with_unknown=with_unknown)
 
 
 def decode(data: bytes, *, with_unknown: bool = False) -> str:
-    """UTF-8, UTF-16 or UTF-32 by their marks; without one UTF-8, UTF-16, or else Windows-1252.
+    """Decodes ``data`` and normalizes its line endings.
 
-    ``with_unknown``: in a file of another code page, characters beyond ASCII may be ``UNKNOWN``.
-    Raises ValueError that says what to do about anything else; it never repeats the data.
+    A byte order mark selects UTF-8, UTF-16 or UTF-32. Without one, tries UTF-8, UTF-16 and
+    Windows-1252. With ``with_unknown``, other code pages are accepted and undecodable characters
+    become ``UNKNOWN``. Otherwise raises ValueError, which never quotes the data.
     """
     for encoding in _encodings(data):
         try:
@@ -36,21 +37,21 @@ def decode(data: bytes, *, with_unknown: bool = False) -> str:
         except UnicodeError:
             continue
         if "\0" not in text:
-            # Files that were put together have marks inside, too.
-            return _plain(text)
+            return _normalize(text)
     if with_unknown and encoding == "cp1252" and b"\0" not in data:
-        return _plain(data.decode(encoding, errors="replace"))
+        return _normalize(data.decode(encoding, errors="replace"))
     raise ValueError("not a text file, or in an unknown encoding (save it as UTF-8)")
 
 
-def _plain(text: str) -> str:
+def _normalize(text: str) -> str:
+    """Normalizes line endings and removes byte order marks, which concatenated files contain."""
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _encodings(data: bytes) -> tuple[str, ...]:
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return (encoding,)
-    if b"\0" in data:  # every second byte of ASCII characters
+    if b"\0" in data:  # In UTF-16, every second byte of ASCII text is zero.
         return ("utf-16-be",) if data.startswith(b"\0") else ("utf-16-le",)
     return "utf-8", "cp1252"

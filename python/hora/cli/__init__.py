@@ -1,4 +1,4 @@
-"""The ``hora`` command: run, env, check, test, server, timeline, bench."""
+"""The ``hora`` command and its subcommands."""
 
 from hora.cli.main import main
 

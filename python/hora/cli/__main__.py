@@ -1,4 +1,4 @@
-"""``python -m hora.cli`` is ``hora``."""
+"""Runs the ``hora`` command as ``python -m hora.cli``."""
 
 import sys
 

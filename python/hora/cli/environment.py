@@ -1,4 +1,4 @@
-"""``hora env``: what a report of a problem should say about the machine and the installation."""
+"""``hora env``: prints the details of the installation and the host for a bug report."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SHOWN_VARIABLES = (
 
 
 def package_version(name: str) -> str | None:
-    """A distribution's version, without importing it; None when it is not installed."""
+    """Returns a package's version without importing it, or None if it is not installed."""
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
@@ -34,14 +34,14 @@ def package_version(name: str) -> str | None:
 
 
 def cpu_flags() -> list[str]:
-    """What the processor can do, as the kernel names it; only what matters to kernels."""
+    """Returns the CPU features in /proc/cpuinfo that matter to hora's kernels."""
     fields = _cpu_fields()
     present = set((fields.get("flags") or fields.get("Features") or "").split())
     return [flag for flag in _CPU_FLAGS if flag in present]
 
 
 def collect() -> dict[str, str]:
-    """The report, in the order in which it is printed."""
+    """Returns the report's fields in the order in which they are printed."""
     python = f"{platform.python_version()} ({platform.python_implementation()})"
     report = {
         "hora": hora.__version__,
@@ -64,14 +64,16 @@ def collect() -> dict[str, str]:
     return report
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints the report; ``--json`` as one JSON object; ``--variables`` what could be set."""
-    parser = argparse.ArgumentParser(prog="hora env", description=__doc__, allow_abbrev=False)
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument(
-        "--variables", action="store_true", help="instead, explain every HORA_* variable"
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora env``."""
+    parser = argparse.ArgumentParser(
+        prog="hora env",
+        description="Print versions, platform, paths and variables for a bug report.",
+        allow_abbrev=False,
     )
-    args = parser.parse_args(words)
+    parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
+    parser.add_argument("--variables", action="store_true", help="describe every HORA_* variable")
+    args = parser.parse_args(argv)
     if args.variables:
         print(_all_variables())
         return 0
@@ -90,10 +92,10 @@ def _all_variables() -> str:
     lines = []
     for topic, variables in TOPICS.items():
         lines.append(f"{topic}:".replace("`", ""))
-        for one in variables:
-            default = f" (default: {one.default})" if one.default else ""
-            lines.append(f"  {one.name}={one.values}{default}".replace("`", ""))
-            lines.append(f"      {one.meaning}".replace("`", ""))
+        for variable in variables:
+            default = f" (default: {variable.default})" if variable.default else ""
+            lines.append(f"  {variable.name}={variable.values}{default}".replace("`", ""))
+            lines.append(f"      {variable.meaning}".replace("`", ""))
     return "\n".join(lines)
 
 

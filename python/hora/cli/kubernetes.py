@@ -1,4 +1,4 @@
-"""``hora kubernetes``: writes what ``kubectl apply -f -`` needs to run a job."""
+"""``hora kubernetes``: prints the manifests of a job, for ``kubectl apply -f -``."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ Print manifests that run a command on N ranks in Kubernetes:
 
   hora kubernetes -np 4 --image registry/train:1 -- python train.py | kubectl apply -f -
 
-The image holds hora and the script. The script needs no change: hvd.init() finds the others.
+The image must contain hora and the script. The script needs no changes for Kubernetes.
 """
 _KINDS = """\
-job         an Indexed Job with its Service: needs nothing but Kubernetes 1.24 (default)
-trainjob    a TrainJob of Kubeflow's Trainer, version 2
-pytorchjob  a PyTorchJob of Kubeflow's training operator
-mpijob      an MPIJob, whose first pod starts the ranks by ssh"""
+job         an Indexed Job and its Service; needs only Kubernetes 1.24 (default)
+trainjob    a TrainJob for Kubeflow Trainer v2
+pytorchjob  a PyTorchJob for the Kubeflow training operator
+mpijob      an MPIJob, whose launcher pod starts the ranks over ssh"""
 _PORT = 29500
 _SHM = "1Gi"
-# Pods start at different times, when images have come; one that is lost comes back after a while.
-_PATIENCE = "HORA_START_TIMEOUT_SECONDS=600"
-# From the operator: all pods, and a program that prints those that run.
+# Pods start at different times because of image pulls, and a lost pod takes a while to return.
+_START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS=600"
+# Provided by the MPI operator: a list of all pods, and a script that prints the running ones.
 _ALL_HOSTS, _HOSTS = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
 _NAME = re.compile(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?")
 _JOB_LABEL = "job-name"
@@ -34,47 +34,47 @@ _JOB_LABEL = "job-name"
 Manifest = dict[str, Any]
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints YAML; returns the exit code."""
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora kubernetes`` and returns the exit status."""
     import yaml  # type: ignore[import-untyped]
 
     parser = _parser()
-    given = parser.parse_args(words)
-    command = given.command[1:] if given.command[:1] == ["--"] else given.command
+    args = parser.parse_args(argv)
+    command = args.command[1:] if args.command[:1] == ["--"] else args.command
     if not command:
         parser.error("the command is missing: hora kubernetes … -- python train.py")
-    if not _NAME.fullmatch(given.name):
-        parser.error(f"--name {given.name}: small letters, digits and hyphens only, at most 52")
-    if given.num_proc < 1 or given.per_pod < 1 or given.num_proc % given.per_pod:
-        parser.error(f"-np {given.num_proc} ranks cannot be spread over pods of {given.per_pod}")
-    for setting in given.env:
+    if not _NAME.fullmatch(args.name):
+        parser.error(f"--name {args.name}: use at most 52 lowercase letters, digits and hyphens")
+    if args.num_proc < 1 or args.per_pod < 1 or args.num_proc % args.per_pod:
+        parser.error(f"-np {args.num_proc} must be a positive multiple of --per-pod {args.per_pod}")
+    for setting in args.env:
         if "=" not in setting:
-            parser.error(f"--env {setting}: NAME=VALUE is needed")
-    if problem := _problem_of_volumes(given):
-        parser.error(f"--volume {problem}")
-    if given.kind == "trainjob" and (given.restarts or given.shm != _SHM):
-        parser.error("--restarts, --shm: a trainjob has those of its runtime; change them there")
-    if given.least is not None and given.kind != "mpijob":
-        parser.error(f"--min-np needs --kind mpijob: a {given.kind} has as many ranks as pods")
-    if given.least is not None and not 1 <= given.least <= given.num_proc:
-        parser.error(f"--min-np {given.least}: from 1 to {given.num_proc}, the ranks at the start")
+            parser.error(f"--env {setting}: expected NAME=VALUE")
+    if message := _volume_error(args):
+        parser.error(f"--volume {message}")
+    if args.kind == "trainjob" and (args.restarts or args.shm != _SHM):
+        parser.error("--restarts, --shm: a trainjob takes these from its runtime; set them there")
+    if args.min_np is not None and args.kind != "mpijob":
+        parser.error(f"--min-np needs --kind mpijob: a {args.kind} has a fixed number of ranks")
+    if args.min_np is not None and not 1 <= args.min_np <= args.num_proc:
+        parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
 
-    if given.per_pod == 1 and given.kind in ("job", "pytorchjob"):
-        given.env = [_PATIENCE, *given.env]
-    manifests = _WRITERS[given.kind](given, command)
-    apart = json.loads(json.dumps(manifests))  # or YAML would refer from one part to another
-    print(yaml.safe_dump_all(apart, sort_keys=False), end="")
+    if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
+        args.env = [_START_TIMEOUT, *args.env]
+    manifests = _WRITERS[args.kind](args, command)
+    copies = json.loads(json.dumps(manifests))  # A deep copy, so that YAML uses no anchors.
+    print(yaml.safe_dump_all(copies, sort_keys=False), end="")
     return 0
 
 
-def _problem_of_volumes(given: argparse.Namespace) -> str:
-    for volume in given.volume:
+def _volume_error(args: argparse.Namespace) -> str:
+    for volume in args.volume:
         if not re.fullmatch(r"[^=]+=/.+", volume):
-            return f"{volume}: CLAIM=/PATH is needed"
-    if len(set(given.volume)) > len(_claim_at(given)):
-        return f"{' '.join(given.volume)}: only one claim can be at a path"
-    if given.volume and given.kind == "trainjob":
-        return f"{given.volume[0]}: a trainjob has the volumes of its runtime; add it there"
+            return f"{volume}: expected CLAIM=/PATH"
+    if len(set(args.volume)) > len(_claims_by_path(args)):
+        return f"{' '.join(args.volume)}: only one claim can be mounted at a path"
+    if args.volume and args.kind == "trainjob":
+        return f"{args.volume[0]}: a trainjob takes its volumes from its runtime; add it there"
     return ""
 
 
@@ -83,93 +83,90 @@ def _parser() -> argparse.ArgumentParser:
         prog="hora kubernetes", description=_DESCRIPTION,
         formatter_class=argparse.RawTextHelpFormatter,
     )  # fmt: skip
-    parser.add_argument("-np", "--num-proc", type=int, required=True, metavar="N", help="ranks")
-    parser.add_argument("--image", required=True, help="of the container")
-    parser.add_argument("--name", default="hora", help="of the job (%(default)s)")
-    parser.add_argument("--kind", choices=_WRITERS, default="job", help=_KINDS)
-    parser.add_argument("--per-pod", type=int, default=1, metavar="K", help="ranks in each pod (1)")
-    parser.add_argument(
-        "--cpus", type=_thousandths, default="1", help="of each rank: 2 or 500m (1)"
+    add, default = parser.add_argument, " (default: %(default)s)"
+    add("-np", "--num-proc", type=int, required=True, metavar="N", help="number of ranks")
+    add("--image", required=True, help="container image")
+    add("--name", default="hora", help="job name" + default)
+    add("--kind", choices=_WRITERS, default="job", help=_KINDS)
+    add("--per-pod", type=int, default=1, metavar="K", help="ranks per pod" + default)
+    add(
+        "--cpus",
+        type=_parse_millicores,
+        default="1",
+        help="CPUs per rank, e.g. 2 or 500m" + default,
     )
-    parser.add_argument("--memory", type=_bytes, default="2Gi", help="of each pod (%(default)s)")
-    parser.add_argument("--gpus", type=int, default=0, help="of each rank (%(default)s)")
-    parser.add_argument(
-        "--shm", type=_bytes, default=_SHM, help="shared memory of each pod (%(default)s)"
-    )
-    parser.add_argument(
-        "--restarts", type=int, default=0, metavar="R", help="start a failed job so often again (0)"
-    )
-    parser.add_argument(
-        "--min-np", dest="least", type=int, metavar="N",
-        help="of an mpijob: go on with N ranks or more when pods are lost (see hvd.elastic)",
-    )  # fmt: skip
-    parser.add_argument(
-        "--volume", action="append", default=[], metavar="CLAIM=/PATH",
-        help="what a PersistentVolumeClaim holds, and where pods see it; repeatable",
-    )  # fmt: skip
-    parser.add_argument(
-        "--env", action="append", default=[], metavar="NAME=VALUE", help="a variable; repeatable"
-    )
-    parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
+    add("--memory", type=_parse_memory, default="2Gi", help="memory per pod" + default)
+    add("--gpus", type=int, default=0, help="GPUs per rank" + default)
+    add("--shm", type=_parse_memory, default=_SHM, help="size of /dev/shm per pod" + default)
+    add("--restarts", type=int, default=0, metavar="R", help="restarts of a failed job" + default)
+    add("--min-np", type=int, metavar="N",
+        help="mpijob only: continue after losing pods while N ranks remain")  # fmt: skip
+    add("--volume", action="append", default=[], metavar="CLAIM=/PATH",
+        help="mount a PersistentVolumeClaim in every pod; repeatable")  # fmt: skip
+    add("--env", action="append", default=[], metavar="NAME=VALUE",
+        help="set an environment variable; repeatable")  # fmt: skip
+    add("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     return parser
 
 
-def _container(given: argparse.Namespace, name: str, command: Sequence[str]) -> Manifest:
-    resources: Manifest = {"cpu": f"{given.cpus * given.per_pod}m", "memory": given.memory}
-    if given.gpus:
-        resources["nvidia.com/gpu"] = given.gpus * given.per_pod
-    claims = _claims(given)
+def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> Manifest:
+    resources: Manifest = {"cpu": f"{args.cpus * args.per_pod}m", "memory": args.memory}
+    if args.gpus:
+        resources["nvidia.com/gpu"] = args.gpus * args.per_pod
+    claims = _claims(args)
     mounts = [
         {"name": f"volume-{claims.index(claim)}", "mountPath": path}
-        for path, claim in _claim_at(given).items()
+        for path, claim in _claims_by_path(args).items()
     ]
     return {
         "name": name,
-        "image": given.image,
+        "image": args.image,
         "command": list(command),
-        "env": [{"name": name, "value": value} for name, value in _pairs(given.env).items()],
+        "env": [
+            {"name": name, "value": value} for name, value in _parse_variables(args.env).items()
+        ],
         "resources": {"limits": resources, "requests": dict(resources)},
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}, *mounts],
     }
 
 
-def _pairs(settings: Sequence[str]) -> dict[str, str]:
-    """Of NAME=VALUE."""
+def _parse_variables(settings: Sequence[str]) -> dict[str, str]:
+    """Parses NAME=VALUE strings."""
     parts = (setting.partition("=") for setting in settings)
     return {name: value for name, _, value in parts}
 
 
-def _claim_at(given: argparse.Namespace) -> dict[str, str]:
-    """By path."""
-    parts = (volume.partition("=") for volume in given.volume)
+def _claims_by_path(args: argparse.Namespace) -> dict[str, str]:
+    """Returns the claim for each mount path."""
+    parts = (volume.partition("=") for volume in args.volume)
     return {path: claim for claim, _, path in parts}
 
 
-def _claims(given: argparse.Namespace) -> list[str]:
-    """Each once: pods may see one volume in several places."""
-    return list(dict.fromkeys(_claim_at(given).values()))
+def _claims(args: argparse.Namespace) -> list[str]:
+    """Returns the distinct claims. One claim may be mounted at several paths."""
+    return list(dict.fromkeys(_claims_by_path(args).values()))
 
 
-def _thousandths(cpus: str) -> int:
-    """Of "2", "0.5" or "500m"."""
+def _parse_millicores(cpus: str) -> int:
+    """Parses "2", "0.5" or "500m" as millicores."""
     try:
         return int(cpus[:-1]) if cpus.endswith("m") else round(1000 * float(cpus))
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{cpus} is no number of CPUs") from None
+        raise argparse.ArgumentTypeError(f"invalid number of CPUs: {cpus}") from None
 
 
-def _bytes(amount: str) -> str:
-    """As Kubernetes writes it."""
+def _parse_memory(amount: str) -> str:
+    """Validates a Kubernetes memory quantity."""
     if not re.fullmatch(r"\d+(\.\d+)?([KMGTPE]i|[kMGTPE])?", amount):
-        raise argparse.ArgumentTypeError(f"{amount} is no amount of memory, as 2Gi or 500Mi are")
+        raise argparse.ArgumentTypeError(f"invalid memory size: {amount}; use e.g. 2Gi or 500Mi")
     return amount
 
 
-def _pod(given: argparse.Namespace, container: Manifest) -> Manifest:
-    memory = {"medium": "Memory", "sizeLimit": given.shm}
+def _pod(args: argparse.Namespace, container: Manifest) -> Manifest:
+    memory = {"medium": "Memory", "sizeLimit": args.shm}
     claims = [
         {"name": f"volume-{number}", "persistentVolumeClaim": {"claimName": claim}}
-        for number, claim in enumerate(_claims(given))
+        for number, claim in enumerate(_claims(args))
     ]
     return {
         "restartPolicy": "Never",
@@ -178,35 +175,35 @@ def _pod(given: argparse.Namespace, container: Manifest) -> Manifest:
     }
 
 
-def _job(given: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
-    """Pods find the first one by its name; nobody else may speak to them."""
-    pods = given.num_proc // given.per_pod
-    place = {
+def _job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
+    """Returns an Indexed Job, a Service that names pod 0, and a policy that isolates the pods."""
+    pods = args.num_proc // args.per_pod
+    pod_index = {
         "fieldRef": {
             "fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"
         }
     }
-    first = {"MASTER_ADDR": f"{given.name}-0.{given.name}", "MASTER_PORT": str(_PORT)}
-    if given.per_pod == 1:
-        rank, numbers = "RANK", {"WORLD_SIZE": str(pods)} | first
-    else:  # torchrun reads these
+    master = {"MASTER_ADDR": f"{args.name}-0.{args.name}", "MASTER_PORT": str(_PORT)}
+    if args.per_pod == 1:
+        rank, variables = "RANK", {"WORLD_SIZE": str(pods)} | master
+    else:  # torchrun reads the PET_* variables.
         command = ["torchrun", "--no-python", *command]
         rank = "PET_NODE_RANK"
-        numbers = {"PET_NNODES": str(pods), "PET_NPROC_PER_NODE": str(given.per_pod)}
-        numbers |= {f"PET_{name}": value for name, value in first.items()}
-    container = _container(given, "rank", command)
-    container["env"] += [{"name": name, "value": value} for name, value in numbers.items()]
-    container["env"].append({"name": rank, "valueFrom": place})
-    name, chosen = {"name": given.name}, {_JOB_LABEL: given.name}
-    service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": chosen}
-    peers = {"podSelector": {"matchLabels": chosen}}
+        variables = {"PET_NNODES": str(pods), "PET_NPROC_PER_NODE": str(args.per_pod)}
+        variables |= {f"PET_{name}": value for name, value in master.items()}
+    container = _container(args, "rank", command)
+    container["env"] += [{"name": name, "value": value} for name, value in variables.items()]
+    container["env"].append({"name": rank, "valueFrom": pod_index})
+    name, labels = {"name": args.name}, {_JOB_LABEL: args.name}
+    service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": labels}
+    peers = {"podSelector": {"matchLabels": labels}}
     policy = {**peers, "policyTypes": ["Ingress"], "ingress": [{"from": [peers]}]}
     job = {
         "completionMode": "Indexed",
         "completions": pods,
         "parallelism": pods,
-        "backoffLimit": given.restarts * pods,  # when one pod fails, so do the others
-        "template": {"spec": {"subdomain": given.name, **_pod(given, container)}},
+        "backoffLimit": args.restarts * pods,  # When one pod fails, all do.
+        "template": {"spec": {"subdomain": args.name, **_pod(args, container)}},
     }
     return [
         {"apiVersion": "v1", "kind": "Service", "metadata": name, "spec": service},
@@ -218,75 +215,76 @@ def _job(given: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
     ]  # fmt: skip
 
 
-def _train_job(given: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
-    container = _container(given, "node", ["torchrun", "--no-python", *command])
+def _train_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
+    container = _container(args, "node", ["torchrun", "--no-python", *command])
     trainer = {
-        "image": given.image,
+        "image": args.image,
         "command": container["command"],
         "env": container["env"],
-        "numNodes": given.num_proc // given.per_pod,
-        "numProcPerNode": given.per_pod,
+        "numNodes": args.num_proc // args.per_pod,
+        "numProcPerNode": args.per_pod,
         "resourcesPerNode": container["resources"],
     }
     return [
         {
             "apiVersion": "trainer.kubeflow.org/v1alpha1", "kind": "TrainJob",
-            "metadata": {"name": given.name},
+            "metadata": {"name": args.name},
             "spec": {"runtimeRef": {"name": "torch-distributed"}, "trainer": trainer},
         }
     ]  # fmt: skip
 
 
-def _pytorch_job(given: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
-    if given.per_pod > 1:
+def _pytorch_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
+    if args.per_pod > 1:
         command = ["torchrun", "--no-python", *command]
-    pod = _pod(given, _container(given, "pytorch", command))  # the operator looks for this name
+    pod = _pod(args, _container(args, "pytorch", command))  # The operator requires this name.
     del pod["restartPolicy"]
-    restart = "OnFailure" if given.restarts else "Never"
+    restart = "OnFailure" if args.restarts else "Never"
 
     def replicas(count: int) -> Manifest:
         return {"replicas": count, "restartPolicy": restart, "template": {"spec": pod}}
 
-    pods = given.num_proc // given.per_pod
+    pods = args.num_proc // args.per_pod
     parts = {"Master": replicas(1)} | ({"Worker": replicas(pods - 1)} if pods > 1 else {})
     return [
         {
-            "apiVersion": "kubeflow.org/v1", "kind": "PyTorchJob", "metadata": {"name": given.name},
+            "apiVersion": "kubeflow.org/v1", "kind": "PyTorchJob", "metadata": {"name": args.name},
             "spec": {
-                "nprocPerNode": str(given.per_pod),
-                "runPolicy": {"backoffLimit": given.restarts * pods},  # of all pods together
+                "nprocPerNode": str(args.per_pod),
+                # Counts the restarts of all pods.
+                "runPolicy": {"backoffLimit": args.restarts * pods},
                 "pytorchReplicaSpecs": parts,
             },
         }
     ]  # fmt: skip
 
 
-def _mpi_job(given: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
-    passed_on = [word for name in _pairs(given.env) for word in ("-x", name)]
+def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]:
+    forwarded = [arg for name in _parse_variables(args.env) for arg in ("-x", name)]
     hosts = ["--hostfile", _ALL_HOSTS]
-    if given.least is not None:
-        hosts = ["--min-np", str(given.least), "--max-np", str(given.num_proc)]
-        hosts += ["--host-discovery-script", _HOSTS, "--slots-per-host", str(given.per_pod)]
-    # Ranks of an mpirun would meet in files, and pods share none.
-    start = ["horarun", "-np", str(given.num_proc), *hosts, *passed_on, *command]
-    launcher = _container(given, "launcher", start)
+    if args.min_np is not None:
+        hosts = ["--min-np", str(args.min_np), "--max-np", str(args.num_proc)]
+        hosts += ["--host-discovery-script", _HOSTS, "--slots-per-host", str(args.per_pod)]
+    # Use horarun: the ranks of mpirun rendezvous in a shared directory, which pods do not have.
+    start = ["horarun", "-np", str(args.num_proc), *hosts, *forwarded, *command]
+    launcher = _container(args, "launcher", start)
     launcher["resources"] = {"limits": {"cpu": "1", "memory": "1Gi"}}
-    worker = _container(given, "worker", ["/usr/sbin/sshd", "-De"])
-    pods = given.num_proc // given.per_pod
+    worker = _container(args, "worker", ["/usr/sbin/sshd", "-De"])
+    pods = args.num_proc // args.per_pod
 
     def replicas(count: int, container: Manifest) -> Manifest:
-        pod = _pod(given, container)
+        pod = _pod(args, container)
         del pod["restartPolicy"]
         return {"replicas": count, "restartPolicy": "Never", "template": {"spec": pod}}
 
     return [
         {
             "apiVersion": "kubeflow.org/v2beta1", "kind": "MPIJob",
-            "metadata": {"name": given.name},
+            "metadata": {"name": args.name},
             "spec": {
-                "slotsPerWorker": given.per_pod,
+                "slotsPerWorker": args.per_pod,
                 "launcherCreationPolicy": "WaitForWorkersReady",
-                "runPolicy": {"cleanPodPolicy": "Running", "backoffLimit": given.restarts},
+                "runPolicy": {"cleanPodPolicy": "Running", "backoffLimit": args.restarts},
                 "mpiReplicaSpecs": {
                     "Launcher": replicas(1, launcher), "Worker": replicas(pods, worker),
                 },

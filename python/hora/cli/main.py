@@ -1,38 +1,58 @@
-"""``hora <command>``: each command lives in a module of its own and is imported when asked for."""
+"""The entry point of ``hora COMMAND``. Each command's module is imported only when it is run."""
 
 from __future__ import annotations
 
+import importlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import hora
 
 _USAGE = """\
 usage: hora <command> [options]
 
-commands:
-  run     start N ranks of a command, here or on several hosts (the same as horarun)
-  env     print versions, platform and paths, to paste into a report (--json);
-          env --variables explains every HORA_* variable
-  check   say what is built, found and usable here, and how to mend what is not (--json);
-          exit code 1 when a job on this host cannot run
-  test    try this installation for half a minute, also over several hosts (-H h1:2,h2:2);
-          exit code 1 when a part fails
-  server  keep parameters for hvd.ParameterServer(); horarun --servers M starts M beside the ranks
-  kubernetes
-          print manifests that run a command on N ranks in Kubernetes
-  timeline merge OUT FILE...     put the timelines of several ranks into one file
-  bench   measure collectives on this machine, in the columns of nccl-tests;
-          bench plot LOG [-o FILE] draws the log of the autotuner
+Collective communication for distributed training.
 
-  hora <command> --help says more.
+commands:
+  run         launch N ranks of a command on one or more hosts (same as horarun)
+  check       check the installation and this host, and suggest fixes
+  test        run a 30-second self-test on one or more hosts
+  bench       benchmark collectives on this host, in the format of nccl-tests
+  env         print versions, platform and paths for a bug report
+  timeline    merge the timelines of several ranks into one trace
+  server      run a parameter server for hvd.ParameterServer()
+  kubernetes  print Kubernetes manifests that run a command on N ranks
+
+options:
+  -h, --help     show this help
+  -V, --version  show the version
+
+examples:
+  hora run -np 4 python train.py         train on 4 ranks of this host
+  hora test -H h1:2,h2:2                 test two hosts with 2 ranks each
+  hora env --variables                   describe every HORA_* variable
+  hora timeline merge OUT FILE...        merge timelines for Perfetto
+  hora bench plot LOG -o autotune.png    plot the autotuner's log
+
+Run 'hora <command> --help' for the options of a command.
 """
+# The module of each command. It has a function main(argv) that returns the exit status.
+_COMMANDS = {
+    "run": "hora.launch.cli",
+    "env": "hora.cli.environment",
+    "check": "hora.cli.check",
+    "test": "hora.cli.self_test",
+    "server": "hora.cli.server",
+    "kubernetes": "hora.cli.kubernetes",
+    "timeline": "hora.cli.timeline",
+    "bench": "hora.cli.bench",
+}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs one command and returns its exit code; 2 for a usage error."""
-    words = list(sys.argv[1:] if argv is None else argv)
-    name = words.pop(0) if words else "--help"
+    """Runs one command and returns its exit status, which is 2 for a usage error."""
+    args = list(sys.argv[1:] if argv is None else argv)
+    name = args.pop(0) if args else "--help"
     if name in ("-h", "--help", "help"):
         print(_USAGE, end="")
         return 0
@@ -46,64 +66,5 @@ def main(argv: Sequence[str] | None = None) -> int:
         hint = did_you_mean(name, list(_COMMANDS))
         print(f"hora: unknown {kind} {name!r}{hint}\nTry 'hora --help'.", file=sys.stderr)
         return 2
-    return _COMMANDS[name](words)
-
-
-def _run(words: Sequence[str]) -> int:
-    from hora.launch.cli import main as launch
-
-    return launch(words, program="hora run")
-
-
-def _env(words: Sequence[str]) -> int:
-    from hora.cli.environment import main as show
-
-    return show(words)
-
-
-def _check(words: Sequence[str]) -> int:
-    from hora.cli.check import main as check
-
-    return check(words)
-
-
-def _test(words: Sequence[str]) -> int:
-    from hora.cli.self_test import main as test
-
-    return test(words)
-
-
-def _server(words: Sequence[str]) -> int:
-    from hora.cli.server import main as serve
-
-    return serve(words)
-
-
-def _kubernetes(words: Sequence[str]) -> int:
-    from hora.cli.kubernetes import main as write
-
-    return write(words)
-
-
-def _timeline(words: Sequence[str]) -> int:
-    from hora.cli.timeline import main as work_on_timelines
-
-    return work_on_timelines(words)
-
-
-def _bench(words: Sequence[str]) -> int:
-    from hora.cli.bench import main as bench
-
-    return bench(words)
-
-
-_COMMANDS: dict[str, Callable[[Sequence[str]], int]] = {
-    "run": _run,
-    "env": _env,
-    "check": _check,
-    "test": _test,
-    "server": _server,
-    "kubernetes": _kubernetes,
-    "timeline": _timeline,
-    "bench": _bench,
-}
+    run = importlib.import_module(_COMMANDS[name]).main
+    return int(run(args, program="hora run") if name == "run" else run(args))

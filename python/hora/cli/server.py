@@ -1,4 +1,4 @@
-"""``hora server``: one parameter server, until it is ended."""
+"""``hora server``: runs one parameter server until it receives a signal."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ from hora.membership.store import LOOPBACK, endpoint, resolve, split_endpoint
 __all__ = ["main"]
 
 _DESCRIPTION = """\
-Keep parameters for hvd.ParameterServer(). Ranks find the servers of their job by two variables:
-HORA_SERVERS, their addresses with commas between them, and HORA_SECRET_FILE, the file with the key.
-horarun --servers M starts M of them beside the ranks, and sets both.
+Run a parameter server for hvd.ParameterServer(). Ranks find their servers through two variables:
+HORA_SERVERS (comma-separated addresses) and HORA_SECRET_FILE (the file with the job key).
+horarun --servers M starts M servers alongside the ranks and sets both variables.
 """
 
 
-def main(words: Sequence[str]) -> int:
-    """Serves until SIGINT or SIGTERM; returns the exit code."""
+def main(argv: Sequence[str]) -> int:
+    """Serves until SIGINT or SIGTERM and returns the exit status."""
     parser = argparse.ArgumentParser(
         prog="hora server", description=_DESCRIPTION, formatter_class=argparse.RawTextHelpFormatter
     )
     file = os.environ.get(SECRET_FILE)
     for flag, kind, default, metavar, text in (
-        ("--listen", str, f"{LOOPBACK}:0", "A:P", "an address of this host, and a port; 0: any"),
-        ("--secret-file", Path, file, "F", "holds the key: 64 hexadecimal digits, mode 0600"),
-        ("--snapshot", str, "", "F", "go on from this file, and save to it"),
-        ("--save-every", float, 10.0, "S", "seconds between two snapshots"),
+        ("--listen", str, f"{LOOPBACK}:0", "A:P", "address and port; port 0 picks a free one"),
+        ("--secret-file", Path, file, "F", "file with the key: 64 hexadecimal digits, mode 0600"),
+        ("--snapshot", str, "", "F", "resume from this file and save snapshots to it"),
+        ("--save-every", float, 10.0, "S", "seconds between snapshots"),
     ):
-        more = f" (default {default})" if default else ""
-        parser.add_argument(flag, type=kind, default=default, metavar=metavar, help=text + more)
-    given = parser.parse_args(words)
-    if given.secret_file is None:
+        suffix = f" (default: {default})" if default else ""
+        parser.add_argument(flag, type=kind, default=default, metavar=metavar, help=text + suffix)
+    args = parser.parse_args(argv)
+    if args.secret_file is None:
         parser.error(f"--secret-file (or {SECRET_FILE}) is needed")
-    # Before the server's thread is there, so that it takes none of them.
-    ending = {signal.SIGINT, signal.SIGTERM}
-    signal.pthread_sigmask(signal.SIG_BLOCK, ending)
+    # Block the signals before the server's thread starts, so that it inherits the mask.
+    stop_signals = {signal.SIGINT, signal.SIGTERM}
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     try:
         from hora import _core
 
-        secret = read_secret(given.secret_file)
-        host, port = split_endpoint(given.listen)
+        secret = read_secret(args.secret_file)
+        host, port = split_endpoint(args.listen)
         server = _core.ParameterServer(
             endpoint(resolve(host), port), secret.job_id, bytes.fromhex(secret.key),
-            given.snapshot, given.save_every,
+            args.snapshot, args.save_every,
         )  # fmt: skip
     except ImportError as error:
         return _fail(why_no_core(error))
     except (HoraError, ValueError) as error:
         return _fail(str(error))
     print(f"HORA_SERVERS={server.address}", flush=True)
-    signal.sigwait(ending)
+    signal.sigwait(stop_signals)
     server.close()
     return 0
 
 
-def _fail(problem: str) -> int:
-    print(f"hora server: {problem}", file=sys.stderr)
+def _fail(message: str) -> int:
+    print(f"hora server: {message}", file=sys.stderr)
     return 1

@@ -1,8 +1,8 @@
-"""Everything that lets a script written for Horovod run unchanged.
+"""Runs scripts that were written for Horovod without changes.
 
     horarun --horovod -np 2 python train.py
-    torchrun --nproc-per-node 2 -m hora.horovod train.py      without horarun
+    torchrun --nproc-per-node 2 -m hora.horovod train.py      (without horarun)
 
-``path`` is a folder to put on PYTHONPATH; the package ``horovod`` in it wins over an installed one
-and answers every import from ``alias.MODULES``.
+Both put the directory ``path`` on PYTHONPATH. Its package ``horovod`` shadows an installed Horovod
+and resolves imports through ``alias.MODULES``.
 """

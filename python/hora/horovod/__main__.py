@@ -1,6 +1,6 @@
-"""``python -m hora.horovod train.py …``: runs a script that finds hora under Horovod's name.
+"""``python -m hora.horovod train.py …``: runs a script in which ``import horovod`` gives hora.
 
-For jobs that horarun does not start: under torchrun, or as a single process.
+Use it under torchrun or for a single process. With horarun, use ``--horovod`` instead.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ _USAGE = "usage: python -m hora.horovod SCRIPT [arguments …] (or: -m MODULE [a
 
 
 def main() -> None:
-    """Replaces this program by the script in sys.argv, as ``python SCRIPT`` would."""
-    words = sys.argv[1:]
-    if not words or words[0] in ("-h", "--help") or words == ["-m"]:
+    """Runs the script in sys.argv, as ``python SCRIPT`` would."""
+    argv = sys.argv[1:]
+    if not argv or argv[0] in ("-h", "--help") or argv == ["-m"]:
         sys.exit(_USAGE)
-    # For the processes that the script starts, such as a DataLoader's.
-    folders = [str(ALIAS_FOLDER), *filter(None, [os.environ.get("PYTHONPATH")])]
-    os.environ["PYTHONPATH"] = os.pathsep.join(folders)
+    # For child processes, such as DataLoader workers.
+    directories = [str(ALIAS_FOLDER), *filter(None, [os.environ.get("PYTHONPATH")])]
+    os.environ["PYTHONPATH"] = os.pathsep.join(directories)
     sys.path.insert(0, str(ALIAS_FOLDER))
-    __import__("horovod")  # now, so that a package of this name beside the script does not win
-    if words[0] == "-m":
-        sys.argv = words[1:]
+    __import__("horovod")  # Import it first, so that a package next to the script cannot shadow it.
+    if argv[0] == "-m":
+        sys.argv = argv[1:]
         sys.path.insert(0, os.getcwd())
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+        runpy.run_module(argv[1], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = words
-        sys.path.insert(0, str(Path(words[0]).resolve().parent))
-        runpy.run_path(words[0], run_name="__main__")
+        sys.argv = argv
+        sys.path.insert(0, str(Path(argv[0]).resolve().parent))
+        runpy.run_path(argv[0], run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Horovod's modules, each one a view of a module of hora.
+"""Provides Horovod's modules as views of hora's modules.
 
-Nothing is copied: ``horovod.torch.allreduce`` *is* ``hora.torch.allreduce``, whenever it is asked
-for, so that errors, classes and did-you-mean hints are the same under both names.
+Nothing is copied: ``horovod.torch.allreduce`` is looked up in ``hora.torch`` on each access, so
+errors, classes and spelling hints are identical under both names.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from importlib.util import spec_from_loader
 from types import ModuleType
 from typing import Any
 
-HOROVOD_VERSION = "0.28.1"  # the release whose interface this is
+HOROVOD_VERSION = "0.28.1"  # The release whose API hora provides.
 
-_NAMES = "hora.horovod.shims"
+_SHIMS = "hora.horovod.shims"
 _OPTIMIZER = "hora.horovod.optimizer"
 _ELASTIC = "hora.torch.elastic"
 
-# Where the names of each module are looked up, first match wins.
+# The hora modules in which each module's names are looked up. The first match wins.
 MODULES: Mapping[str, Sequence[str]] = {
     "horovod.torch": ("hora.horovod.torch_shims", _OPTIMIZER, "hora.torch"),
     "horovod.torch.mpi_ops": ("hora.horovod.torch_shims", "hora.torch"),
@@ -42,14 +42,14 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.spark": ("hora.spark",),
     "horovod.data": ("hora.data",),
     "horovod.data.data_loader_base": ("hora.data",),
-    "horovod.runner": (_NAMES,),
-    "horovod.runner.util": (_NAMES,),
-    "horovod.runner.util.threads": (_NAMES,),
-    "horovod.common": (_NAMES,),
+    "horovod.runner": (_SHIMS,),
+    "horovod.runner.util": (_SHIMS,),
+    "horovod.runner.util.threads": (_SHIMS,),
+    "horovod.common": (_SHIMS,),
     "horovod.common.elastic": (_ELASTIC,),
-    "horovod.common.exceptions": ("hora.errors", _NAMES),
+    "horovod.common.exceptions": ("hora.errors", _SHIMS),
     "horovod.common.process_sets": ("hora.torch",),
-    "horovod.common.util": (_NAMES,),
+    "horovod.common.util": (_SHIMS,),
 }
 
 # Parts of Horovod that hora does not have.
@@ -57,16 +57,16 @@ ABSENT = ("mxnet",)
 
 
 class AliasFinder(MetaPathFinder):
-    """Answers imports of ``horovod.…``; any thread, as the import system allows."""
+    """An import hook for ``horovod.*``. Thread-safe."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """None for anything but Horovod; raises ModuleNotFoundError saying what there is."""
+        """Returns a spec, or None outside of Horovod. Raises ModuleNotFoundError with a hint."""
         if not fullname.startswith("horovod."):
             return None
         if fullname not in MODULES:
-            raise ModuleNotFoundError(_why_not(fullname), name=fullname)
+            raise ModuleNotFoundError(_not_found_message(fullname), name=fullname)
         return spec_from_loader(fullname, _ViewLoader(), is_package=bool(_children(fullname)))
 
 
@@ -76,15 +76,15 @@ class _ViewLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         assert isinstance(module, _View)
-        module.show(MODULES[module.__name__])
+        module.set_targets(MODULES[module.__name__])
 
 
 class _View(ModuleType):
-    """A module without names of its own."""
+    """A module that forwards attribute access to its targets."""
 
     _targets: tuple[ModuleType, ...] = ()
 
-    def show(self, targets: Sequence[str]) -> None:
+    def set_targets(self, targets: Sequence[str]) -> None:
         self._targets = tuple(importlib.import_module(name) for name in targets)
         self.__all__ = [name for module in self._targets for name in module.__all__]
 
@@ -96,28 +96,25 @@ class _View(ModuleType):
         for module in self._targets:
             if name in module.__all__:
                 return getattr(module, name)
-        return getattr(self._targets[-1], name)  # its error is the one to show
+        return getattr(self._targets[-1], name)  # Raises AttributeError with a hint.
 
     def __dir__(self) -> list[str]:
         return sorted({*super().__dir__(), *self.__all__})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # As modules travel with cloudpickle: horovod.run() is given functions that use one.
+        # Pickle by name, as cloudpickle does for modules: functions for horovod.run() refer to one.
         return importlib.import_module, (self.__name__,)
 
 
 def submodule(package: str, name: str) -> ModuleType:
-    """A module as an attribute of its package, which need not have been imported before.
-
-    Raises AttributeError when the package has none of this name.
-    """
+    """Imports and returns a submodule. Raises AttributeError if ``package`` has no such module."""
     if f"{package}.{name}" not in MODULES:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return importlib.import_module(f"{package}.{name}")
 
 
 def install() -> None:
-    """Makes this process import Horovod's modules from hora; once is enough."""
+    """Installs the import hook. Idempotent."""
     if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, AliasFinder())
 
@@ -126,10 +123,10 @@ def _children(name: str) -> list[str]:
     return [module for module in MODULES if module.startswith(f"{name}.")]
 
 
-def _why_not(name: str) -> str:
+def _not_found_message(name: str) -> str:
     part = name.split(".")[1]
     if part in ABSENT:
-        return f"horovod.{part}: hora has no such part; there is horovod.torch"
+        return f"horovod.{part}: hora does not support {part}; use horovod.torch"
     close = difflib.get_close_matches(name, MODULES, n=1, cutoff=0.8)
     hint = f"; did you mean {close[0]}?" if close else f" (it has {', '.join(MODULES)})"
     return f"hora has no module {name}{hint}"

@@ -1,13 +1,13 @@
-"""Horovod's ``_DistributedOptimizer``, whose methods libraries graft onto an optimizer's class.
+"""Horovod's ``_DistributedOptimizer``, whose methods libraries copy into an optimizer subclass.
 
     methods = dict(_DistributedOptimizer.__dict__)   # or those of a subclass, added to them
     kind = type(inner.__class__.__name__, (inner.__class__,), methods)
     optimizer = kind(inner.param_groups, model.named_parameters())
 
-Most of them change ``_allreduce_grad_async`` or ``synchronize``. Scripts use
-``hvd.DistributedOptimizer``, which is another class, does more, and is faster. A few libraries
-exchange methods of the class itself, ``_register_hooks`` above all, and reduce the gradients of
-what ``DistributedOptimizer`` makes: then it makes such a grafted one.
+Most such libraries override ``_allreduce_grad_async`` or ``synchronize``. Scripts use
+``hvd.DistributedOptimizer``, a separate class that is faster and has more features. A few libraries
+monkey-patch ``_DistributedOptimizer`` itself, usually ``_register_hooks``. ``DistributedOptimizer``
+detects that and builds the subclass shown above instead.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ __all__ = ["DistributedOptimizer", "_DistributedOptimizer"]
 
 
 class _DistributedOptimizer(torch.optim.Optimizer):
-    """Reduces each gradient by ``_allreduce_grad_async`` once a backward pass has made it.
+    """Reduces each gradient with ``_allreduce_grad_async`` as soon as backward has computed it.
 
-    ``step`` waits for all. ``groups`` is taken for Horovod's sake: the engine forms batches itself.
+    ``step`` waits for all reductions. ``groups`` is ignored, because the engine fuses tensors.
     """
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
@@ -44,11 +44,11 @@ class _DistributedOptimizer(torch.optim.Optimizer):
         process_set: hvd.ProcessSet = hvd.global_process_set,
     ) -> None:
         if isinstance(self, _DistributedOptimizer):
-            _behind(self).__init__(params, {})
+            _base(self).__init__(params, {})
         else:
-            _behind(self).__init__(params)
-        everything = [p for group in self.param_groups for p in group["params"]]
-        names = named_parameters or ((f"allreduce.noname.{i}", p) for i, p in enumerate(everything))
+            _base(self).__init__(params)
+        parameters = [p for group in self.param_groups for p in group["params"]]
+        names = named_parameters or ((f"allreduce.noname.{i}", p) for i, p in enumerate(parameters))
         self._parameter_names = {parameter: name for name, parameter in names}
         self._compression = compression
         self.backward_passes_per_step = backward_passes_per_step
@@ -57,17 +57,17 @@ class _DistributedOptimizer(torch.optim.Optimizer):
         self._groups = groups
         self.sparse_as_dense = sparse_as_dense
         self.process_set = process_set
-        self._allreduce_delay = dict.fromkeys(everything, backward_passes_per_step)
+        self._allreduce_delay = dict.fromkeys(parameters, backward_passes_per_step)
         self._handles: dict[torch.Tensor, tuple[Any, Any]] = {}
         self._requires_update: set[torch.Tensor] = set()
-        self._grad_accs: list[Any] = []  # for the hooks of others
+        self._grad_accs: list[Any] = []  # For hooks that libraries register.
         self._synchronized = False
         self._should_synchronize = True
         if hvd.size() > 1:
             self._register_hooks()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """How many gradients are added up before they are reduced."""
+        """Sets the number of backward passes to accumulate before each reduction."""
         self.backward_passes_per_step = passes
         self._allreduce_delay = dict.fromkeys(self._allreduce_delay, passes)
 
@@ -91,7 +91,7 @@ class _DistributedOptimizer(torch.optim.Optimizer):
         return hook
 
     def _allreduce_grad_async(self, p: torch.Tensor) -> tuple[Any, Any]:
-        """Starts the reduction of ``p.grad``: the handle, and what the compression wants back."""
+        """Starts the reduction of ``p.grad``. Returns the handle and the compression context."""
         assert p.grad is not None
         gradient = p.grad.to_dense() if self.sparse_as_dense and p.grad.is_sparse else p.grad
         payload, context = self._compression.compress(gradient)
@@ -107,7 +107,7 @@ class _DistributedOptimizer(torch.optim.Optimizer):
         return handle, context
 
     def synchronize(self) -> None:
-        """Blocks until every gradient is reduced, of zeros where this rank has none."""
+        """Waits for all reductions. A missing gradient is reduced as zeros."""
         for parameter in self._requires_update - self._handles.keys():
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
@@ -120,7 +120,7 @@ class _DistributedOptimizer(torch.optim.Optimizer):
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """Within it, ``step`` takes the gradients as they are."""
+        """Makes ``step`` use the gradients without calling ``synchronize``."""
         self._should_synchronize = False
         try:
             yield
@@ -128,42 +128,42 @@ class _DistributedOptimizer(torch.optim.Optimizer):
             self._should_synchronize = True
 
     def step(self, *args: Any, **kwargs: Any) -> Any:
-        """``synchronize``, then the step of the class behind."""
+        """Calls ``synchronize``, then the base optimizer's ``step``."""
         if self._should_synchronize and hvd.size() > 1:
             self.synchronize()
         self._synchronized = False
-        return _behind(self).step(*args, **kwargs)
+        return _base(self).step(*args, **kwargs)
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> Any:
-        """Refuses to clear gradients that are being reduced."""
+        """Clears the gradients. Raises UsageError while reductions are in flight."""
         if self._handles:
             raise UsageError("zero_grad() was called after backward() but before step()")
-        return _behind(self).zero_grad(*args, **kwargs)
+        return _base(self).zero_grad(*args, **kwargs)
 
 
-def _behind(optimizer: Any) -> Any:
-    """The class onto which the methods were grafted, or PyTorch's for a plain subclass."""
+def _base(optimizer: Any) -> Any:
+    """Returns ``super()``, both for a class with copied methods and for a regular subclass."""
     is_subclass = isinstance(optimizer, _DistributedOptimizer)
     return super(_DistributedOptimizer if is_subclass else type(optimizer), optimizer)
 
 
 _METHODS = {name: value for name, value in vars(_DistributedOptimizer).items() if callable(value)}
-del _METHODS["step"]  # PyTorch exchanges it, to profile it
+del _METHODS["step"]  # PyTorch replaces it with a profiling wrapper.
 
 
-class _AsChanged(type):
+class _DetectMonkeyPatch(type):
     def __call__(cls, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> Any:
         methods = dict(vars(_DistributedOptimizer))
         if all(methods.get(name) is method for name, method in _METHODS.items()):
             return hvd.DistributedOptimizer(optimizer, *args, **kwargs)
         kind = type(type(optimizer).__name__, (type(optimizer),), methods)
-        given = signature(hvd.DistributedOptimizer).bind(optimizer, *args, **kwargs).arguments
-        known = signature(_DistributedOptimizer).parameters.keys() & given.keys()
-        return kind(optimizer.param_groups, **{name: given[name] for name in known})
+        arguments = signature(hvd.DistributedOptimizer).bind(optimizer, *args, **kwargs).arguments
+        supported = signature(_DistributedOptimizer).parameters.keys() & arguments.keys()
+        return kind(optimizer.param_groups, **{name: arguments[name] for name in supported})
 
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, hvd.DistributedOptimizer)
 
 
-class DistributedOptimizer(hvd.DistributedOptimizer, metaclass=_AsChanged):
-    """``hora.torch.DistributedOptimizer``, unless somebody has changed the class above."""
+class DistributedOptimizer(hvd.DistributedOptimizer, metaclass=_DetectMonkeyPatch):
+    """``hora.torch.DistributedOptimizer``, unless ``_DistributedOptimizer`` was monkey-patched."""

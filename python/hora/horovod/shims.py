@@ -1,4 +1,4 @@
-"""Public names of Horovod outside ``horovod.torch`` that scripts and test suites import."""
+"""Horovod's public names outside of ``horovod.torch`` that scripts and test suites import."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ HorovodInternalError = HoraError
 
 
 def get_version_mismatch_message(name: str, version: str, installed_version: str | None) -> str:
-    """One sentence on two versions of ``name``."""
+    """Returns a message about a version mismatch of the package ``name``."""
     return f"{name} is {version} here, but {installed_version} was expected"
 
 
 @functools.wraps(run_function)
 def run(*args: Any, **kwargs: Any) -> list[Any]:
-    """``hora.run`` whose ranks import Horovod's names from hora."""
+    """Calls ``hora.run`` with the Horovod alias enabled in the ranks."""
     return run_function(*args, horovod=True, **kwargs)
 
 
@@ -62,9 +62,9 @@ def in_thread(
     if not isinstance(args, (tuple, list)):
         raise ValueError(f"args must be a tuple, e.g. (arg,), not {type(args).__name__}")
 
-    def quiet(*given: Any) -> None:
+    def quiet(*values: Any) -> None:
         try:
-            target(*given)
+            target(*values)
         except BaseException:
             if not silent:
                 raise
@@ -75,21 +75,21 @@ def in_thread(
 
 
 def check_extension(*_args: Any, **_kwargs: Any) -> None:
-    """Does nothing: importing ``hora.torch`` is the check."""
+    """Does nothing. Importing ``hora.torch`` already checks the extension."""
 
 
 def check_installed_version(*_args: Any, **_kwargs: Any) -> None:
-    """Does nothing: hora works with every PyTorch that it can import."""
+    """Does nothing. hora is not built for a specific PyTorch version."""
 
 
 def extension_available(name: str, verbose: bool = False) -> bool:
-    """Whether there is an interface for the framework ``name``: for "torch"."""
+    """Returns whether ``name`` is "torch"."""
     del verbose
     return name == "torch"
 
 
 def gpu_available(name: str, verbose: bool = False) -> bool:
-    """Whether hora works on this framework's GPU tensors: PyTorch's, where hora has CUDA."""
+    """Returns whether ``name`` is PyTorch and hora was built with CUDA."""
     from hora.probes.gpus import has_cuda_plugin
 
     del verbose
@@ -97,7 +97,7 @@ def gpu_available(name: str, verbose: bool = False) -> bool:
 
 
 def _not_built(verbose: bool = False) -> bool:
-    """False: hora brings its own communication."""
+    """Returns False, because hora does not support this library."""
     del verbose
     return False
 
@@ -106,7 +106,7 @@ ddl_built = ccl_built = _not_built
 
 
 def nccl_built(verbose: bool = False) -> bool:
-    """Whether GPU tensors may go by NCCL, as ``hora.torch.nccl_built`` says."""
+    """Returns whether NCCL is available. See ``hora.torch.nccl_built``."""
     from hora.introspection import nccl_built as built
 
     del verbose
@@ -114,15 +114,15 @@ def nccl_built(verbose: bool = False) -> bool:
 
 
 def mpi_built(verbose: bool = False) -> bool:
-    """Whether ranks may use MPI between hosts, as ``hora.torch.mpi_built`` says."""
+    """Returns whether the MPI plugin is available. See ``hora.torch.mpi_built``."""
     del verbose
-    from hora.introspection import mpi_built as built  # needs the core, other names do not
+    from hora.introspection import mpi_built as built  # Imported late because it loads the core.
 
     return built()
 
 
 def gloo_built(verbose: bool = False) -> bool:
-    """Whether ranks may use Gloo between hosts, as ``hora.torch.gloo_built`` says."""
+    """Returns whether the Gloo plugin is available. See ``hora.torch.gloo_built``."""
     del verbose
     from hora.introspection import gloo_built as built
 
@@ -131,14 +131,14 @@ def gloo_built(verbose: bool = False) -> bool:
 
 @contextmanager
 def env(**variables: str | None) -> Iterator[None]:
-    """Sets environment variables for a while; None leaves one as it is."""
-    given = {name: value for name, value in variables.items() if value is not None}
-    before = {name: os.environ.get(name) for name in given}
-    os.environ.update(given)
+    """Sets environment variables within the block. A value of None is skipped."""
+    values = {name: value for name, value in variables.items() if value is not None}
+    previous = {name: os.environ.get(name) for name in values}
+    os.environ.update(values)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
@@ -146,12 +146,12 @@ def env(**variables: str | None) -> Iterator[None]:
 
 
 def num_rank_is_power_2(count: int) -> bool:
-    """Whether ``count`` is a power of two, 1 included."""
+    """Returns whether ``count`` is a power of two, including 1."""
     return count > 0 and count & (count - 1) == 0
 
 
 def split_list(items: Sequence[Item], count: int) -> list[Sequence[Item]]:
-    """``count`` consecutive parts of ``items``, the first ones longer by one where need be."""
+    """Splits ``items`` into ``count`` consecutive parts. The first ones take the remainder."""
     size, longer = divmod(len(items), count)
     ends = [size * part + min(part, longer) for part in range(count + 1)]
     return [items[begin:end] for begin, end in itertools.pairwise(ends)]

@@ -1,4 +1,4 @@
-"""What differs in ``horovod.torch`` from ``hora.torch``."""
+"""The names of ``horovod.torch`` that differ from ``hora.torch``."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ __all__ = ["init"]
 
 
 def init(*args: Any, **kwargs: Any) -> None:
-    """``hora.torch.init``, after reading the HOROVOD_* variables that have a counterpart.
+    """Translates the HOROVOD_* variables and calls ``hora.torch.init``.
 
-    A HORA_* variable that is set wins. Raises UsageError for a value that means nothing.
+    HORA_* variables take precedence. Raises UsageError for an invalid value.
     """
     import hora.torch
 
-    # For this call only: a script may set other HOROVOD_* variables before its next init.
+    # Only for this call, because a script may change the variables before its next init.
     with env(**translate(os.environ).settings):
         hora.torch.init(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""Data-parallel ``model.fit`` of Keras 3, whether on TensorFlow, JAX or PyTorch.
+"""Data-parallel ``model.fit`` for Keras 3 on TensorFlow, JAX or PyTorch.
 
 import hora.keras as hvd
 

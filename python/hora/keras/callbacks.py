@@ -1,4 +1,4 @@
-"""What ranks do together around the epochs of ``model.fit``; Horovod's names."""
+"""Keras callbacks for distributed training, with the same names as in Horovod."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ __all__ = [
 
 
 class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
-    """Before the first step, all ranks take the weights and the optimizer's state of one.
+    """Broadcasts the weights and the optimizer state from ``root_rank`` before the first step.
 
-    They do so after it where the model has no weights before, as a model without an ``Input`` on
-    TensorFlow.
+    If the model is not built yet, such as a TensorFlow model without an ``Input``, the broadcast
+    happens after the first step.
     """
 
-    async_safe = keras.backend.backend() != "tensorflow"  # Others always have weights before.
+    async_safe = keras.backend.backend() != "tensorflow"  # Other backends build the model first.
 
     def __init__(self, root_rank: int = 0) -> None:
         super().__init__()
         self._root_rank = root_rank
-        self._is_due = False
+        self._needs_broadcast = False
 
     def set_model(self, model: Any) -> None:
-        """XLA cannot compile what leaves the graph, as reductions do on TensorFlow."""
+        """Disables XLA on TensorFlow, because it cannot compile the collectives."""
         super().set_model(model)
         if keras.backend.backend() == "tensorflow":
             model.jit_compile = False
 
     def on_train_begin(self, logs: Any = None) -> None:
-        """A rank that has loaded a model may have variables that the others have still to make."""
-        self._is_due = True
+        """Broadcasts if all models are built. Builds the optimizer so that all ranks match."""
+        self._needs_broadcast = True
         is_built = numpy.array(self.model.built, "int32")
         if hora.allreduce(is_built, op=hora.Min, name="is_built"):
             if not self.model.optimizer.built:
@@ -49,20 +49,20 @@ class BroadcastGlobalVariablesCallback(keras.callbacks.Callback):
             self._broadcast()
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        """After the first step, at the latest."""
-        if self._is_due:
+        """Broadcasts if that has not happened yet."""
+        if self._needs_broadcast:
             self._broadcast()
 
     def _broadcast(self) -> None:
         variables = [*self.model.variables, *self.model.optimizer.variables]
-        for number, variable in enumerate(variables):
+        for index, variable in enumerate(variables):
             value = keras.ops.convert_to_numpy(variable)
-            variable.assign(hora.broadcast(value, self._root_rank, name=f"variable.{number}"))
-        self._is_due = False
+            variable.assign(hora.broadcast(value, self._root_rank, name=f"variable.{index}"))
+        self._needs_broadcast = False
 
 
 class MetricAverageCallback(keras.callbacks.Callback):
-    """At the end of an epoch, averages its metrics; goes before callbacks that read them."""
+    """Averages each epoch's metrics over the ranks. List it before callbacks that read them."""
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Writes the averages into ``logs``."""
@@ -75,10 +75,10 @@ class MetricAverageCallback(keras.callbacks.Callback):
 
 
 class LearningRateScheduleCallback(keras.callbacks.Callback):
-    """Multiplies the learning rate, from ``start_epoch`` on and before ``end_epoch``.
+    """Sets the learning rate to ``initial_lr * multiplier`` in epochs [start_epoch, end_epoch).
 
-    ``multiplier`` is a number, or a function of the epoch, which has a fraction unless it goes by
-    steps (``staircase``).
+    ``multiplier`` is a number or a function of the epoch. Unless ``staircase`` is true, the rate is
+    updated on every batch with a fractional epoch.
     """
 
     def __init__(  # noqa: PLR0917 - Horovod's signature
@@ -99,12 +99,12 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):
         self._epoch = 0
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        """Sets the rate of the epoch."""
+        """Sets the learning rate for the epoch."""
         self._epoch = epoch
         self._adjust(epoch)
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        """Sets the rate of the step."""
+        """Sets the learning rate for the batch, unless ``staircase`` is true."""
         if self._staircase:
             return
         steps = self._steps or self.params.get("steps")
@@ -121,7 +121,7 @@ class LearningRateScheduleCallback(keras.callbacks.Callback):
 
 
 class LearningRateWarmupCallback(LearningRateScheduleCallback):
-    """Raises the learning rate from that of one process to ``initial_lr``, that of all of them."""
+    """Increases the learning rate linearly from ``initial_lr / size()`` to ``initial_lr``."""
 
     def __init__(
         self,
@@ -132,18 +132,18 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
     ) -> None:
         size = hora.size()
 
-        def share(epoch: float) -> float:
+        def warmup_factor(epoch: float) -> float:
             return 1 / size + (1 - 1 / size) * min(1.0, epoch / warmup_epochs)
 
         super().__init__(
-            initial_lr, share, end_epoch=warmup_epochs, staircase=False,
+            initial_lr, warmup_factor, end_epoch=warmup_epochs, staircase=False,
             steps_per_epoch=steps_per_epoch,
         )  # fmt: skip
         self._warmup_epochs = warmup_epochs
         self._verbose = verbose
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        """Leaves the full rate to the epochs after the warm-up, and to their schedules."""
+        """Sets the full learning rate after the last warmup epoch."""
         if epoch == self._warmup_epochs - 1:
             self.model.optimizer.learning_rate = rate = self._initial_lr
             if self._verbose:

@@ -1,4 +1,4 @@
-"""Lets an optimizer of Keras average its gradients over the ranks."""
+"""Gradient averaging for Keras 3 optimizers."""
 
 from __future__ import annotations
 
@@ -21,48 +21,50 @@ def DistributedOptimizer(
     backward_passes_per_step: int = 1,
     average_aggregated_gradients: bool = False,
 ) -> Any:
-    """Returns the same optimizer, which reduces gradients over all ranks before it applies them.
+    """Returns ``optimizer``, patched to reduce gradients over all ranks before applying them.
 
-    It stays of its class, so that saved models open without hora. Under "mixed_float16" it becomes
-    a ``LossScaleOptimizer``, so a loop of your own has to call ``scale_loss``; an overflow on one
-    rank makes all ranks leave out the same step. Gradients of several backward passes are added up,
-    or averaged, before a step is taken.
+    The optimizer keeps its class, so saved models load without hora. Under "mixed_float16" it is
+    wrapped in a ``LossScaleOptimizer``, so a custom training loop must call ``scale_loss``; an
+    overflow on one rank makes all ranks skip that step. The gradients of
+    ``backward_passes_per_step`` passes are summed, or averaged if ``average_aggregated_gradients``.
     """
     if not hasattr(optimizer, "apply"):
-        raise UsageError(f"DistributedOptimizer takes an optimizer of Keras 3, not {optimizer!r}")
+        raise UsageError(f"DistributedOptimizer needs a Keras 3 optimizer, not {optimizer!r}")
     scaled = keras.optimizers.LossScaleOptimizer
     factor = 1
     if backward_passes_per_step > 1:
-        stepping = optimizer.inner_optimizer if isinstance(optimizer, scaled) else optimizer
-        stepping.gradient_accumulation_steps = backward_passes_per_step  # which averages
+        inner = optimizer.inner_optimizer if isinstance(optimizer, scaled) else optimizer
+        inner.gradient_accumulation_steps = backward_passes_per_step  # Keras averages them.
         factor = 1 if average_aggregated_gradients else backward_passes_per_step
     if keras.config.dtype_policy().name == "mixed_float16" and not isinstance(optimizer, scaled):
-        # Else compile() does so, and a rank whose own gradients overflow would not meet the others.
+        # Otherwise compile() wraps it, and a rank with an overflow would skip the allreduce.
         optimizer = scaled(optimizer)
     apply, stateless_apply = optimizer.apply, optimizer.stateless_apply
 
-    def of_all_ranks(grads: Sequence[Any]) -> list[Any]:
-        # What has no gradient keeps its place, so that ranks notice if they differ in that.
-        found = _reduced([keras.ops.zeros((0,)) if one is None else one for one in grads], op)
-        found = found if factor == 1 else [one * factor for one in found]
-        return [None if own is None else one for own, one in zip(grads, found, strict=True)]
+    def reduce_gradients(grads: Sequence[Any]) -> list[Any]:
+        # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
+        results = _allreduce(
+            [keras.ops.zeros((0,)) if grad is None else grad for grad in grads], op
+        )
+        results = results if factor == 1 else [grad * factor for grad in results]
+        return [None if local is None else grad for local, grad in zip(grads, results, strict=True)]
 
     def apply_reduced(grads: Sequence[Any], trainable_variables: Any = None) -> None:
-        apply(of_all_ranks(grads), trainable_variables)
+        apply(reduce_gradients(grads), trainable_variables)
 
     def apply_without_state(optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
-        return stateless_apply(optimizer_variables, of_all_ranks(grads), trainable_variables)
+        return stateless_apply(optimizer_variables, reduce_gradients(grads), trainable_variables)
 
     optimizer.apply = apply_reduced
-    if isinstance(optimizer, scaled):  # on JAX it does not call apply, as others do
+    if isinstance(optimizer, scaled):  # On JAX, only this class bypasses apply.
         optimizer.stateless_apply = apply_without_state
     return optimizer
 
 
 def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any:
-    """Loads a saved model, and gives its optimizer to ``DistributedOptimizer`` with these options.
+    """Loads a model and passes its optimizer to ``DistributedOptimizer`` with ``options``.
 
-    What Keras' own function loads trains alone.
+    A model that Keras' own ``load_model`` returns does not reduce its gradients.
     """
     model = keras.saving.load_model(filepath, custom_objects)
     if getattr(model, "optimizer", None) is not None:
@@ -70,8 +72,8 @@ def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any
     return model
 
 
-def _reduced(gradients: list[Any], op: int) -> Sequence[Any]:
-    """Also where they are a part of what Keras compiles."""
+def _allreduce(gradients: list[Any], op: int) -> Sequence[Any]:
+    """Reduces the gradients. Also works inside a function that Keras compiles."""
     if not gradients:
         return []
 
@@ -86,8 +88,8 @@ def _reduced(gradients: list[Any], op: int) -> Sequence[Any]:
         import jax
 
         shapes = [jax.ShapeDtypeStruct(gradient.shape, gradient.dtype) for gradient in gradients]
-        found: Sequence[Any] = jax.experimental.io_callback(
+        results: Sequence[Any] = jax.experimental.io_callback(
             reduce, shapes, *gradients, ordered=True
         )
-        return found
+        return results
     return reduce(*gradients)

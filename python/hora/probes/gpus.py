@@ -1,7 +1,7 @@
-"""The GPUs of this machine, and what hora needs in order to use them.
+"""Detection of this host's GPUs, driver and NCCL.
 
-Nothing here opens CUDA in the calling process: that would keep memory on a GPU, and a process that
-has done so must not fork.
+CUDA is never initialized in the calling process, which would then hold GPU memory and could no
+longer fork.
 """
 
 from __future__ import annotations
@@ -17,30 +17,32 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hora.errors import ResourceError
-from hora.probes.plugins import CUDA_FILE, ask, first_line, plugin_folder
+from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
 
 __all__ = [
-    "NO_PLUGIN",
+    "BUILD_WITH_CUDA",
     "Gpu",
-    "GpuFacts",
-    "cuda_of_torch",
+    "GpuInfo",
     "driver_version",
     "has_cuda_plugin",
     "listed_gpus",
-    "look",
     "nccl_libraries",
     "nccl_text",
+    "probe_gpus",
+    "torch_cuda_version",
 ]
 
-# What to do about a build without CUDA.
-NO_PLUGIN = "pip install . in a clone, with nvcc 12.8 or newer on the PATH (or CUDA_HOME)"
+# The fix for a build without CUDA.
+BUILD_WITH_CUDA = (
+    "run 'pip install .' in the source tree, with nvcc 12.8 or newer on PATH or in CUDA_HOME"
+)
 _NCCL = "libnccl.so.2"
 _LISTED = re.compile(r"^(?P<indent>\s*)(?:GPU|MIG)\b.*\(UUID:\s*(?P<uuid>[^\s)]+)\)")
 
 
 @dataclass(frozen=True)
 class Gpu:
-    """One device as a process sees it: a GPU, or a MIG slice of one. ``compute`` is "9.0"."""
+    """A visible GPU or MIG slice. ``compute`` is the compute capability, such as "9.0"."""
 
     name: str
     uuid: str
@@ -49,16 +51,16 @@ class Gpu:
 
     @property
     def is_slice(self) -> bool:
-        """Whether it is a part of a GPU (MIG)."""
+        """Whether this is a MIG slice."""
         return " MIG " in f"{self.name} "
 
 
 @dataclass(frozen=True)
-class GpuFacts:
-    """What a process here would have. ``problem`` says why it could use no GPU; else empty.
+class GpuInfo:
+    """The GPU support on this host. ``problem`` is empty, or says why no GPU is usable.
 
-    ``cuda`` is of the plugin and the driver ("CUDA 13.0, driver 13.0"). ``nccl_version`` is 22809
-    for 2.28.9, and 0 where there is none; then ``nccl_problem`` says what was tried.
+    ``cuda`` has the plugin's and the driver's version: "CUDA 13.0, driver 13.0". ``nccl_version``
+    is 22809 for 2.28.9. It is 0 if NCCL is missing, and ``nccl_problem`` then lists the attempts.
     """
 
     cuda: str
@@ -70,28 +72,28 @@ class GpuFacts:
 
 
 def has_cuda_plugin() -> bool:
-    """Whether hora was built with nvcc."""
+    """Returns whether hora was built with nvcc."""
     return (plugin_folder() / CUDA_FILE).exists()
 
 
-def look() -> GpuFacts:
-    """Asks the plugin and NCCL, in a process of their own; takes a second where there are GPUs."""
+def probe_gpus() -> GpuInfo:
+    """Queries the plugin and NCCL in a subprocess. Takes about a second on a host with GPUs."""
     probe = str(Path(__file__).with_name("gpu_probe.py"))
     plugin = str(plugin_folder() / CUDA_FILE)
-    code, text = ask([sys.executable, "-I", probe, plugin, *nccl_libraries(os.environ)])
+    code, text = run_probe([sys.executable, "-I", probe, plugin, *nccl_libraries(os.environ)])
     try:
         found = json.loads(text.strip().splitlines()[-1])
-        gpus = tuple(Gpu(**one) for one in found.pop("gpus"))
-        return GpuFacts(gpus=gpus, **found)
+        gpus = tuple(Gpu(**fields) for fields in found.pop("gpus"))
+        return GpuInfo(gpus=gpus, **found)
     except (ValueError, TypeError, KeyError, IndexError):
-        said = f"the look at the GPUs ended with code {code}: {first_line(text)}"
-        return GpuFacts("", (), said, 0, "", said)
+        message = f"the GPU probe exited with status {code}: {first_line(text)}"
+        return GpuInfo("", (), message, 0, "", message)
 
 
 def nccl_libraries(environ: Mapping[str, str]) -> list[str]:
-    """Where NCCL may be, the best place first: as told, as PyTorch brings it, as installed."""
-    if told := environ.get("HORA_NCCL_LIBRARY"):
-        return [told]
+    """Returns the NCCL libraries to try: HORA_NCCL_LIBRARY, or else PyTorch's and the system's."""
+    if configured := environ.get("HORA_NCCL_LIBRARY"):
+        return [configured]
     try:
         spec = importlib.util.find_spec("nvidia.nccl")
     except (ImportError, ValueError):
@@ -102,14 +104,14 @@ def nccl_libraries(environ: Mapping[str, str]) -> list[str]:
 
 
 def nccl_text(version: int) -> str:
-    """``22809`` as "2.28.9"."""
+    """Formats the version code 22809 as "2.28.9"."""
     return f"{version // 10000}.{version // 100 % 100}.{version % 100}"
 
 
-def cuda_of_torch() -> str | None:
-    """The CUDA that the installed PyTorch is for ("13.0"), "" when for none; None: no PyTorch.
+def torch_cuda_version() -> str | None:
+    """Returns PyTorch's CUDA version, such as "13.0", without importing it.
 
-    It is not imported.
+    Returns "" for a CPU-only build, and None if PyTorch is not installed.
     """
     spec = importlib.util.find_spec("torch")
     if spec is None or spec.origin is None:
@@ -123,7 +125,7 @@ def cuda_of_torch() -> str | None:
 
 
 def driver_version() -> str | None:
-    """NVIDIA's driver ("580.95.05"); None when none is loaded."""
+    """Returns the NVIDIA driver's version, such as "580.95.05", or None if it is not loaded."""
     try:
         text = Path("/proc/driver/nvidia/version").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -134,33 +136,33 @@ def driver_version() -> str | None:
     program = shutil.which("nvidia-smi")
     if program is None:
         return None
-    words = [program, "--query-gpu=driver_version", "--format=csv,noheader"]
-    code, text = ask(words)
+    argv = [program, "--query-gpu=driver_version", "--format=csv,noheader"]
+    code, text = run_probe(argv)
     return first_line(text) if code == 0 else None
 
 
 def listed_gpus() -> list[str]:
-    """All GPUs of this host by their unique names ("GPU-…"), slices instead of those that are cut.
+    """Returns the UUIDs of this host's GPUs. A partitioned GPU is replaced by its MIG slices.
 
-    As nvidia-smi lists them, whatever CUDA_VISIBLE_DEVICES says. Raises ``ResourceError``.
+    Uses nvidia-smi and so ignores CUDA_VISIBLE_DEVICES. Raises ``ResourceError``.
     """
     program = shutil.which("nvidia-smi")
     if program is None:
         raise ResourceError("the GPUs cannot be listed: there is no nvidia-smi on the PATH")
-    code, text = ask([program, "-L"])
+    code, text = run_probe([program, "-L"])
     if code != 0:
         raise ResourceError(f"the GPUs cannot be listed: {program} -L: {first_line(text)}")
     found: list[str] = []
-    whole: str | None = None  # the GPU whose slices may follow
+    parent_gpu: str | None = None  # The GPU that the following slices belong to.
     for line in text.splitlines():
         match = _LISTED.match(line)
         if match is None:
             continue
         if match["indent"]:
-            if whole is not None:
-                found.remove(whole)
-            whole = None
+            if parent_gpu is not None:
+                found.remove(parent_gpu)
+            parent_gpu = None
         else:
-            whole = match["uuid"]
+            parent_gpu = match["uuid"]
         found.append(match["uuid"])
     return found

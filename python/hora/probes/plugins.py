@@ -1,7 +1,7 @@
-"""The parts of hora that are opened at run time: which are there, and what their libraries say.
+"""Detection of the plugins that hora loads at run time, and of their libraries.
 
-They are asked in processes of their own: a process can open one MPI only, and one that has opened
-CUDA's driver keeps memory on a GPU and must not fork.
+Plugins are probed in subprocesses, because a process can load only one MPI, and a process that has
+loaded the CUDA driver holds GPU memory and cannot fork.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ __all__ = [
     "CUDA_FILE",
     "PLUGINS",
     "Plugin",
-    "ask",
     "core_folder",
     "describe",
     "first_line",
     "is_usable",
     "plugin_folder",
+    "run_probe",
 ]
 
 CUDA_FILE = "hora_cuda.so"
-_ANSWER_LIMIT_S = 10.0
+_PROBE_TIMEOUT_S = 10.0
 _DESCRIBE = """
 import sys
 from hora import _core
@@ -40,23 +40,23 @@ except RuntimeError as error:
 
 @dataclass(frozen=True)
 class Plugin:
-    """A collective library behind a plugin. ``family`` is what HORA_MPI calls the library."""
+    """A plugin for a collective library. ``family`` is the library's name in HORA_MPI."""
 
     file: str
-    engine: str  # what HORA_BACKEND calls it
+    engine: str  # The name in HORA_BACKEND.
     title: str
-    to_build: str
-    to_run: str
+    to_build: str  # The Debian packages needed to build the plugin.
+    to_run: str  # The Debian packages needed to load it.
     family: str = ""
 
     @property
     def key(self) -> str:
-        """Stable."""
+        """The plugin's stable key in ``hora check --json``."""
         return f"plugin_{Path(self.file).stem.removeprefix('hora_')}"
 
     @property
     def path(self) -> Path:
-        """Where it is, or would be."""
+        """The path of the plugin's file, which may not exist."""
         return plugin_folder() / self.file
 
 
@@ -70,48 +70,48 @@ PLUGINS = (
 
 
 def core_folder() -> Path:
-    """Where the extension module is, with everything that was built beside it."""
+    """Returns the directory of the extension module and the other compiled files."""
     core = importlib.util.find_spec("hora._core")
     return Path(core.origin).parent if core and core.origin else Path(__file__).parent
 
 
 def plugin_folder() -> Path:
-    """``HORA_PLUGIN_DIRECTORY``, or beside the extension module."""
+    """Returns ``HORA_PLUGIN_DIRECTORY``, or else the directory of the extension module."""
     return Path(os.environ.get("HORA_PLUGIN_DIRECTORY") or core_folder())
 
 
 def describe(plugin: Plugin) -> tuple[bool, str]:
-    """Whether its library can be opened, and what that says of itself, or why it cannot."""
+    """Returns whether the plugin's library loads, and its description or the error."""
     environ = dict(os.environ)
     if plugin.family:
-        # The question is what would be if a launcher of MPI had started the process.
+        # Probe as if mpirun had started the process.
         environ.update(HORA_MPI=plugin.family, PMI_RANK="0")
-    words = [sys.executable, "-c", _DESCRIBE, plugin.engine, str(plugin.path.parent)]
-    code, text = ask(words, environ)
+    argv = [sys.executable, "-c", _DESCRIBE, plugin.engine, str(plugin.path.parent)]
+    code, text = run_probe(argv, environ)
     return code == 0, first_line(text)
 
 
 def is_usable(engine: str) -> bool:
-    """Whether some plugin for this engine is there with its library."""
-    there = (plugin for plugin in PLUGINS if plugin.engine == engine and plugin.path.exists())
-    return any(describe(plugin)[0] for plugin in there)
+    """Returns whether any plugin for ``engine`` is built and its library loads."""
+    built = (plugin for plugin in PLUGINS if plugin.engine == engine and plugin.path.exists())
+    return any(describe(plugin)[0] for plugin in built)
 
 
-def ask(words: Sequence[str], environ: Mapping[str, str] | None = None) -> tuple[int, str]:
-    """Exit code and everything that a program says; 124 when it takes longer than 10 s."""
+def run_probe(argv: Sequence[str], environ: Mapping[str, str] | None = None) -> tuple[int, str]:
+    """Runs a program and returns its exit status and output. The status is 124 on timeout."""
     try:
         done = subprocess.run(
-            words, env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, timeout=_ANSWER_LIMIT_S, check=False,
+            argv, env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT, timeout=_PROBE_TIMEOUT_S, check=False,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        return 124, f"no answer within {_ANSWER_LIMIT_S:g} s"
+        return 124, f"timed out after {_PROBE_TIMEOUT_S:g} s"
     except OSError as error:
         return 126, str(error.strerror)
     return done.returncode, done.stdout.decode(errors="replace")
 
 
 def first_line(text: str) -> str:
-    """What a program said first, for one line of a report."""
+    """Returns the first line of a program's output, for a report."""
     lines = text.strip().splitlines()
-    return " ".join(lines[0].split()) if lines else "nothing"
+    return " ".join(lines[0].split()) if lines else "no output"

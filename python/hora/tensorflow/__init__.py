@@ -5,7 +5,7 @@
     tape = hvd.DistributedGradientTape(tape)
     gradients = tape.gradient(loss, model.trainable_variables)
 
-For Keras' ``fit`` there is ``hora.tensorflow.keras``.
+For ``model.fit``, use ``hora.tensorflow.keras``.
 """
 
 from __future__ import annotations

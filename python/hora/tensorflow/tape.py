@@ -14,7 +14,7 @@ __all__ = ["DistributedGradientTape"]
 
 
 class DistributedGradientTape:
-    """Wraps a ``tf.GradientTape``, during its recording or after it."""
+    """A wrapper for a ``tf.GradientTape``, which may be recording or finished."""
 
     def __init__(self, tape: tf.GradientTape, op: int = Average) -> None:
         self._tape = tape
@@ -27,21 +27,23 @@ class DistributedGradientTape:
         self._tape.__enter__()
         return self
 
-    def __exit__(self, *failure: Any) -> Any:
-        return self._tape.__exit__(*failure)
+    def __exit__(self, *exc_info: Any) -> Any:
+        return self._tape.__exit__(*exc_info)
 
     def gradient(self, target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
-        """As of ``tf.GradientTape``, over all ranks."""
+        """Computes the gradients like ``tf.GradientTape`` and reduces them over all ranks."""
         gradients = self._tape.gradient(target, sources, *args, **kwargs)
-        flat = reduced(tf.nest.flatten(gradients), self._op)
+        flat = reduce_gradients(tf.nest.flatten(gradients), self._op)
         return tf.nest.pack_sequence_as(gradients, flat)
 
 
-def reduced(gradients: Sequence[Any], op: int) -> list[Any]:
-    """Over all ranks; None stays where a variable has no gradient."""
+def reduce_gradients(gradients: Sequence[Any], op: int) -> list[Any]:
+    """Reduces the gradients over all ranks. None entries stay None."""
     if all(gradient is None for gradient in gradients):
         return list(gradients)
-    # It keeps its place, so that ranks notice if they differ in that.
-    there = [tf.zeros([0]) if gradient is None else gradient for gradient in gradients]
-    results = grouped_allreduce(there, op=op, name="gradients")
-    return [None if own is None else one for own, one in zip(gradients, results, strict=True)]
+    # An empty tensor stands in for a missing gradient, so that a mismatch is detected.
+    dense = [tf.zeros([0]) if gradient is None else gradient for gradient in gradients]
+    results = grouped_allreduce(dense, op=op, name="gradients")
+    return [
+        None if local is None else result for local, result in zip(gradients, results, strict=True)
+    ]

@@ -1,11 +1,10 @@
-"""hora without torch, for ranks of tests: they start in a tenth of the time.
+"""A torch-free subset of ``hora.torch``, so that test ranks start ten times faster.
 
     import bare as hvd
     hvd.init()
     hvd.synchronize(hvd.allreduce_async_(hvd.ones(1000), name="x", op=hvd.Sum))
 
-The names are those of ``hora.torch``, the engine is the same; tensors are arrays with no more than
-the attributes of torch's that the engine reads. Nothing here is for users.
+It uses the real engine. Tensors are arrays with only the attributes that the engine reads.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from hora.runtime import (
     size,
 )
 
-# The first lines of a program that runs with this module, or with torch: ``hvd`` and ``ones``.
+# Preambles that define ``hvd`` and ``ones`` in a test program, from this module or from torch.
 BARE = f"""
 import sys
 sys.path.insert(0, {str(Path(__file__).parent)!r})
@@ -57,10 +56,7 @@ _DTYPES = {"f": "torch.float32", "q": "torch.int64", "B": "torch.uint8"}
 
 
 class Tensor:
-    """Floats ("f"), whole numbers ("q") or bytes ("B") in a row.
-
-    To the engine, a contiguous tensor on the CPU.
-    """
+    """A contiguous 1-D CPU tensor of float32 ("f"), int64 ("q") or uint8 ("B")."""
 
     layout = "torch.strided"
     device = SimpleNamespace(type="cpu", index=None)
@@ -74,42 +70,42 @@ class Tensor:
         return len(self.values)
 
     def data_ptr(self) -> int:
-        """Where the numbers lie; they never move."""
+        """Returns the address of the data, which never changes."""
         return self.values.buffer_info()[0]
 
     def is_contiguous(self) -> bool:
-        """Always."""
+        """Returns True."""
         return True
 
     def tolist(self) -> list[Any]:
-        """The numbers."""
+        """Returns the elements."""
         return self.values.tolist()
 
 
 def full(count: int, value: float) -> Tensor:
-    """So many times this number."""
+    """Returns ``count`` copies of ``value``."""
     return Tensor(array("f", [value]) * count)
 
 
 def ones(count: int) -> Tensor:
-    """So many ones."""
+    """Returns ``count`` ones."""
     return full(count, 1.0)
 
 
 def allreduce_async_(tensor: Tensor, name: str, op: ReduceOp, process_set: int = 0) -> _core.Handle:
-    """As of ``hora.torch``, but for the set: its number. Raises UsageError for what cannot work."""
+    """Works like the function in ``hora.torch``, but takes the id of the process set."""
     options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
     return _core.submit(name, tensor, tensor, options)
 
 
 def allreduce_(tensor: Tensor, name: str, op: ReduceOp = Sum, process_set: int = 0) -> Tensor:
-    """As ``allreduce_async_``, with a default of ``op``. Raises the operation's error."""
+    """Runs ``allreduce_async_`` and waits for it. ``op`` defaults to Sum."""
     synchronize(allreduce_async_(tensor, name, op, process_set))
     return tensor
 
 
 def broadcast_(tensor: Tensor, root_rank: int, name: str) -> Tensor:
-    """As of ``hora.torch``. Raises the operation's error."""
+    """Works like the function in ``hora.torch``."""
     options = _core.Options(_core.BROADCAST, root_rank=root_rank)
     synchronize(_core.submit(name, tensor, tensor, options))
     return tensor
@@ -121,10 +117,10 @@ def synchronize(handle: _core.Handle) -> None:
 
 
 def parameter_client() -> _core.ParameterClient:
-    """This rank's way to the parameter servers of its job, in step with the others."""
+    """Returns a synchronous client for the job's parameter servers."""
     secret = read_secret(Path(os.environ["HORA_SECRET_FILE"]))
-    place, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    index, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     return _core.ParameterClient(
-        os.environ["HORA_SERVERS"].split(","), secret.job_id, bytes.fromhex(secret.key), place,
-        (1, place, ranks), 0, True, 60,
+        os.environ["HORA_SERVERS"].split(","), secret.job_id, bytes.fromhex(secret.key), index,
+        (1, index, ranks), 0, True, 60,
     )  # fmt: skip

@@ -1,9 +1,9 @@
-"""A Slurm of its own on this machine: one controller and the nodes n1, n2, all of them this host.
+"""A private Slurm cluster on this host, with one controller and the nodes n1 and n2.
 
     with Slurm(tmp_path) as slurm:
         code, out, err = slurm.run("srun", "-N", "2", "-n", "4", "hostname")
 
-Everything lies in one folder and listens on free ports; the daemons are ended by process id.
+All files are in one directory, the daemons use free ports, and they are stopped by process id.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from pathlib import Path
 from types import TracebackType
 
 _TOOLS = ("munged", "slurmctld", "slurmd", "srun", "scontrol")
-_READY_LIMIT_S = 30.0
+_READY_TIMEOUT_S = 30.0
 _POLL_S = 0.1
 
 
 def why_impossible() -> str:
-    """What is missing on this machine; "" when Slurm can be started."""
+    """Returns why Slurm cannot run on this host, or ""."""
     if os.geteuid() != 0:
         return "Slurm's daemons need root"
     missing = [tool for tool in _TOOLS if not _find(tool)]
@@ -36,7 +36,7 @@ def why_impossible() -> str:
 
 
 class Slurm:
-    """Owns the daemons and their files; see the module's text."""
+    """A context manager that owns the daemons and their files."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / "slurm"
@@ -60,15 +60,15 @@ class Slurm:
 
     @property
     def environment(self) -> dict[str, str]:
-        """With which Slurm's own commands find this one."""
+        """The variables that point Slurm's commands to this cluster."""
         return {"SLURM_CONF": str(self._folder / "slurm.conf")}
 
     def run(
-        self, *words: str, limit_s: float = 90, env: dict[str, str] | None = None
+        self, *argv: str, limit_s: float = 90, env: dict[str, str] | None = None
     ) -> tuple[int, str, str]:
-        """Runs a command to its end: (exit code, stdout, stderr)."""
+        """Runs a command and returns its exit status, stdout and stderr."""
         done = subprocess.run(
-            words,
+            argv,
             env={**os.environ, **self.environment, **(env or {})},
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -78,11 +78,11 @@ class Slurm:
         )
         return done.returncode, done.stdout, done.stderr
 
-    def end_of(self, job: str, limit_s: float) -> str:
-        """Its last state. ``sbatch --wait`` looks only after 2, 10 and 42 seconds."""
-        ask = "squeue", "--noheader", "--format=%T"
-        self._wait_for(f"end of job {job}", lambda: not self.run(*ask)[1], limit_s)
-        return self.run(*ask, "--states=all", f"--jobs={job}")[1].strip()
+    def wait_for_job(self, job: str, limit_s: float) -> str:
+        """Returns the final state of a job. ``sbatch --wait`` polls only after 2, 10 and 42 s."""
+        query = "squeue", "--noheader", "--format=%T"
+        self._wait_for(f"end of job {job}", lambda: not self.run(*query)[1], limit_s)
+        return self.run(*query, "--states=all", f"--jobs={job}")[1].strip()
 
     def _start(self) -> None:
         folder = self._folder
@@ -117,7 +117,7 @@ class Slurm:
             "SwitchType=switch/none\n"
             "JobAcctGatherType=jobacct_gather/none\nAccountingStorageType=accounting_storage/none\n"
             "SlurmdParameters=config_overrides\n"
-            # It does not look how many CPUs there are.
+            # With config_overrides, Slurm does not check the real number of CPUs.
             + "".join(
                 f"NodeName={node} NodeHostname={host} NodeAddr=127.0.0.1 Port={port} CPUs=16 "
                 "RealMemory=1000\n"
@@ -127,33 +127,33 @@ class Slurm:
         )
         (folder / "state").mkdir()
 
-    def _daemon(self, name: str, *words: str) -> None:
+    def _daemon(self, name: str, *argv: str) -> None:
         with (self._folder / f"{name}.out").open("a") as output:
             process = subprocess.Popen(
-                [_find(name), *words],
+                [_find(name), *argv],
                 env={**os.environ, **self.environment},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
             )
-        self._stack.callback(_end, process)
+        self._stack.callback(_stop, process)
 
     def _is_idle(self) -> bool:
         _, out, _ = self.run("sinfo", "-h", "-o", "%D %t", limit_s=20)
         return out.split() == ["2", "idle"]
 
     def _wait_for(
-        self, what: str, is_there: Callable[[], bool], limit_s: float = _READY_LIMIT_S
+        self, what: str, condition: Callable[[], bool], limit_s: float = _READY_TIMEOUT_S
     ) -> None:
         deadline = time.monotonic() + limit_s
-        while not is_there():
+        while not condition():
             if time.monotonic() > deadline:
                 logs = [path.read_text()[-2000:] for path in self._folder.glob("*.out")]
                 raise AssertionError(f"no {what} within {limit_s:g} s: {logs}")
             time.sleep(_POLL_S)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
     process.send_signal(signal.SIGTERM)
     try:
         process.wait(10)
@@ -168,11 +168,11 @@ def _find(tool: str) -> str:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Lower ones than the system gives to those who do not choose, or another could get them."""
-    found: list[int] = []
+    """Returns free ports below the ephemeral range, which other processes could take."""
+    ports: list[int] = []
     for port in random.sample(range(10_000, 32_768), 100):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(port)
-        if len(found) == count:
-            return found
+            ports.append(port)
+        if len(ports) == count:
+            return ports
     raise AssertionError("no free ports")

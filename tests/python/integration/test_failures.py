@@ -294,7 +294,9 @@ def test_stall_is_reported_by_every_rank_and_ends() -> None:
     assert code != 0
     for rank in range(3):
         assert re.search(rf"rank {rank}\] warning.*'lost'.*missing on rank 2", output), output
-    assert set(re.findall(r"rank (\d)\] warning: others wait for this rank", output)) == {"2"}
+    assert set(
+        re.findall(r"rank (\d)\] warning: other ranks are waiting for this rank", output)
+    ) == {"2"}
     assert re.search(r"\[2\].*line \d+, in evaluate", output), output
     error = r".*StallError: rank 2 never submitted.*'lost'"
     assert re.search(rf"ranks 0-1 showed the same traceback:{error}", output), output

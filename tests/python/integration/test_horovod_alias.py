@@ -15,7 +15,7 @@ pytest.importorskip("torch")
 DEADLINE_S = 300  # for a whole job, start-up of torch included
 pytestmark = pytest.mark.unhurried
 
-# As tutorials have it, with made-up digits in place of the download.
+# Horovod's MNIST tutorial, with synthetic data instead of the download.
 MNIST = """
 import argparse
 
@@ -91,7 +91,7 @@ for epoch in range(1, args.epochs + 1):
     test()
 """
 
-# Every import that Horovod's documentation and tests show, and what is the same object.
+# Every import in Horovod's documentation and tests. The aliases must be identical objects.
 IMPORTS = """
 import horovod, importlib, sys
 import horovod.torch as hvd
@@ -124,7 +124,7 @@ assert HorovodInternalError is hora.torch.HoraError
 assert hvd.DistributedOptimizer is DistributedOptimizer
 assert "allreduce" in dir(hvd)
 for name in MODULES:
-    if "tensorflow" not in name and "keras" not in name:  # which need not be installed
+    if "tensorflow" not in name and "keras" not in name:  # These may not be installed.
         importlib.import_module(name)
 star = {}
 exec("from horovod.torch import *", star)
@@ -133,7 +133,7 @@ for name in ABSENT:
     try:
         importlib.import_module("horovod." + name)
     except ImportError as error:
-        assert "there is horovod.torch" in str(error)
+        assert "use horovod.torch" in str(error)
     else:
         raise AssertionError(name)
 try:
@@ -146,13 +146,13 @@ print("all there")
 """
 
 
-def run(*words: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def run(*argv: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     dropped = ("HOROVOD_", "HORA_")
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(dropped)}
     return subprocess.run(
-        [sys.executable, "-m", *words],
+        [sys.executable, "-m", *argv],
         cwd=cwd,
-        env=kept | {"OMP_NUM_THREADS": "1"} | variables,
+        env=environ | {"OMP_NUM_THREADS": "1"} | variables,
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
@@ -162,7 +162,7 @@ def run(*words: str, cwd: Path, **variables: str) -> subprocess.CompletedProcess
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Holds the scripts, and a horovod of its own that must not win."""
+    """A directory with the scripts and a fake installed horovod, which must be shadowed."""
     (tmp_path / "train.py").write_text(MNIST)
     (tmp_path / "imports.py").write_text(IMPORTS)
     real = tmp_path / "site" / "horovod"
@@ -177,17 +177,17 @@ def python_path(folder: Path) -> str:
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
-    """The folder of a tutorial's script that two ranks have run with a timeline, and its output."""
+    """Runs the tutorial on two ranks with a timeline. Returns its directory and output."""
     folder = tmp_path_factory.mktemp("trained")
     (folder / "train.py").write_text(MNIST)
     options = ("--timeline-filename", "trace.json", "--timeline-mark-cycles")
-    words = ("--horovod", "-np", "2", *options, "train.py", "--epochs", "2")
-    done = run("hora.launch", *words, cwd=folder)
+    argv = ("--horovod", "-np", "2", *options, "train.py", "--epochs", "2")
+    done = run("hora.launch", *argv, cwd=folder)
     assert (done.returncode, done.stderr) == (0, "")
     return folder, done.stdout
 
 
-def test_a_tutorials_script_learns_the_same_on_both_ranks(trained: tuple[Path, str]) -> None:
+def test_tutorial_trains_identically_on_both_ranks(trained: tuple[Path, str]) -> None:
     found = re.findall(r"rank (\d) of 2: loss (\S+) accuracy (\S+)", trained[1])
     by_rank = {rank: [line[1:] for line in found if line[0] == rank] for rank in "01"}
     assert len(by_rank["0"]) == 2
@@ -195,13 +195,13 @@ def test_a_tutorials_script_learns_the_same_on_both_ranks(trained: tuple[Path, s
     assert float(by_rank["0"][-1][1]) > 0.9
 
 
-def test_every_module_is_there_and_an_installed_horovod_does_not_win(folder: Path) -> None:
+def test_all_modules_import_and_shadow_an_installed_horovod(folder: Path) -> None:
     path = python_path(folder)
     done = run("hora.launch", "--horovod", "-np", "1", "imports.py", cwd=folder, PYTHONPATH=path)
     assert (done.returncode, done.stdout) == (0, "[0] all there\n"), done.stderr
 
 
-def test_submodules_are_attributes_without_an_import_of_their_own(folder: Path) -> None:
+def test_submodules_resolve_as_attributes(folder: Path) -> None:
     (folder / "attributes.py").write_text(
         "import horovod.torch as hvd\n"
         "print(hvd.mpi_ops.Sum is hvd.Sum)\n"
@@ -219,7 +219,7 @@ def test_submodules_are_attributes_without_an_import_of_their_own(folder: Path) 
     assert done.stdout.endswith("False\n")
 
 
-def test_without_the_launcher(folder: Path) -> None:
+def test_alias_works_without_horarun(folder: Path) -> None:
     (folder / "horovod.py").write_text("raise ImportError('beside the script')\n")
     done = run("hora.horovod", "imports.py", cwd=folder, PYTHONPATH=python_path(folder))
     assert (done.returncode, done.stdout) == (0, "all there\n"), done.stderr
@@ -252,14 +252,14 @@ except ValueError as error:
 """
 
 
-def test_each_init_reads_what_the_script_itself_has_set(folder: Path) -> None:
+def test_each_init_reads_the_current_horovod_variables(folder: Path) -> None:
     (folder / "set.py").write_text(VARIABLES)
     done = run("hora.launch", "--horovod", "-np", "2", "set.py", cwd=folder)
     lines = [line for line in done.stdout.splitlines() if "refused: " not in line]
-    of_each = [f"[{rank}] {text}" for rank in "01" for text in ("2 4096", "2 8192", "[]")]
-    assert sorted(lines) == of_each, done.stderr
-    refusal = "refused: HOROVOD_FUSION_THRESHOLD: '64 MB' is not a whole number"
-    assert done.stdout.count(refusal) == 2, done.stdout + done.stderr
+    expected = [f"[{rank}] {text}" for rank in "01" for text in ("2 4096", "2 8192", "[]")]
+    assert sorted(lines) == expected, done.stderr
+    error = "refused: HOROVOD_FUSION_THRESHOLD: '64 MB' is not a whole number"
+    assert done.stdout.count(error) == 2, done.stdout + done.stderr
 
 
 FUNCTION = """
@@ -281,6 +281,6 @@ def test_horovod_run(folder: Path) -> None:
     assert done.stdout == "[(10, 2), (11, 2)]\n", done.stderr
 
 
-def test_a_timeline_of_every_rank_from_the_start(trained: tuple[Path, str]) -> None:
+def test_every_rank_writes_a_timeline_from_the_start(trained: tuple[Path, str]) -> None:
     for name in ("trace.json", "trace.rank1.json"):
         assert "conv1.weight" in (trained[0] / name).read_text()

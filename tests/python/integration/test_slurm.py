@@ -28,8 +28,8 @@ def slurm(tmp_path_factory):
 
 
 @pytest.fixture
-def meeting(tmp_path):
-    """The ranks' environment: a folder for their files."""
+def rank_env(tmp_path):
+    """The ranks' environment, with a private rendezvous directory."""
     return {"HORA_RENDEZVOUS_DIR": str(tmp_path / "jobs"), "OMP_NUM_THREADS": "1"}
 
 
@@ -42,15 +42,15 @@ def meeting(tmp_path):
     ],
     ids=["one node", "two nodes", "unequal nodes"],
 )
-def test_ranks_of_srun_meet(slurm, tmp_path, meeting, options, sizes):
-    words = ("srun", "--overcommit", *options, *rank_words(tmp_path))
-    code, out, err = slurm.run(*words, env=meeting)
+def test_srun_ranks_rendezvous(slurm, tmp_path, rank_env, options, sizes):
+    argv = ("srun", "--overcommit", *options, *rank_words(tmp_path))
+    code, out, err = slurm.run(*argv, env=rank_env)
     assert code == 0, out + err
     check_ranks(tmp_path, sizes, "slurm")
     assert list((tmp_path / "jobs").iterdir()) == []
 
 
-_WITH_GARBAGE = f"""
+_WITH_INVALID_VARIABLE = f"""
 import os, sys, time
 {BARE}
 if os.environ["SLURM_PROCID"] == "3":
@@ -58,80 +58,84 @@ if os.environ["SLURM_PROCID"] == "3":
     del os.environ[name]
     if value:
         os.environ[name] = value
-number, begun = os.environ["SLURM_LOCALID"] + os.environ["SLURM_NODEID"], time.monotonic()
+number, start = os.environ["SLURM_LOCALID"] + os.environ["SLURM_NODEID"], time.monotonic()
 try:
     hvd.init()
 except hvd.HoraError as error:
     with open(f"{{sys.argv[1]}}/error.{{number}}", "w") as out:
-        out.write(f"{{time.monotonic() - begun}} {{error}}")
+        out.write(f"{{time.monotonic() - start}} {{error}}")
 """
 
 
 @pytest.mark.parametrize(
-    "garbage",
+    "setting",
     ["SLURM_STEP_NUM_TASKS=many", "SLURM_PROCID=x", "SLURM_PROCID", "SLURM_STEP_ID",
      "SLURM_STEP_ID=9",
      "SLURM_JOB_ID=4242", "SLURM_RESTART_COUNT=3", "HORA_RENDEZVOUS_DIR=/tmp",
      "HORA_RENDEZVOUS_DIR=elsewhere", "HORA_HEARTBEAT_SECONDS=soon", "another key"],
 )  # fmt: skip
-def test_garbage_of_one_rank_is_told_to_all(slurm, tmp_path, meeting, garbage):
-    """By a note in the folder, and from there through the store to those who have gone on.
+def test_invalid_variable_is_reported_to_all_ranks(slurm, tmp_path, rank_env, setting):
+    """The error goes through the directory, then through the store to ranks that already wait.
 
-    Who looks for the others in another place leaves it where those of its host do find it.
+    A rank that uses the wrong directory publishes it in its host's local error store.
     """
-    garbage = garbage.replace("elsewhere", str(tmp_path / "elsewhere"))
-    meeting |= {"HORA_HEARTBEAT_SECONDS": "3", "SLURM_RESTART_COUNT": "0"}
-    if garbage == "another key":
+    setting = setting.replace("elsewhere", str(tmp_path / "elsewhere"))
+    rank_env |= {"HORA_HEARTBEAT_SECONDS": "3", "SLURM_RESTART_COUNT": "0"}
+    if setting == "another key":
         for name, digits in (("key", "7b"), ("other", "7c")):
             (tmp_path / name).touch(0o600)
             (tmp_path / name).write_text(digits * 32)
-        meeting |= {"HORA_SECRET_FILE": str(tmp_path / "key")}
-        garbage = f"HORA_SECRET_FILE={tmp_path / 'other'}"
-    program = (sys.executable, "-c", _WITH_GARBAGE, str(tmp_path), garbage)
+        rank_env |= {"HORA_SECRET_FILE": str(tmp_path / "key")}
+        setting = f"HORA_SECRET_FILE={tmp_path / 'other'}"
+    program = (sys.executable, "-c", _WITH_INVALID_VARIABLE, str(tmp_path), setting)
     options = ("--overcommit", "-N", "2", "-n", "4", "-m", "block")
-    slurm.run("srun", *options, *program, env=meeting)
+    slurm.run("srun", *options, *program, env=rank_env)
     found = [path.read_text().partition(" ") for path in tmp_path.glob("error.*")]
     print(found)
     assert len(found) == 4
     assert max(float(seconds) for seconds, _, _ in found) < 5
-    name, _, value = garbage.partition("=")
-    told = ("was told", value) if value in ("3", str(tmp_path / "elsewhere")) else (name, value)
-    assert all(told[0] in words and told[1] in words for _, _, words in found)
+    name, _, value = setting.partition("=")
+    expected = (
+        ("rendezvous mismatch", value)
+        if value in ("3", str(tmp_path / "elsewhere"))
+        else (name, value)
+    )
+    assert all(expected[0] in text and expected[1] in text for _, _, text in found)
 
 
-def test_ranks_that_go_round_the_nodes_are_refused(slurm, tmp_path, meeting):
+def test_cyclic_distribution_is_rejected(slurm, tmp_path, rank_env):
     options = ("--overcommit", "-N", "2", "-n", "4", "-m", "cyclic")
-    code, _, err = slurm.run("srun", *options, *rank_words(tmp_path), env=meeting)
+    code, _, err = slurm.run("srun", *options, *rank_words(tmp_path), env=rank_env)
     assert code != 0
-    assert "srun --distribution=block does so" in err
+    assert "use srun --distribution=block" in err
 
 
-def test_horarun_starts_srun_in_an_allocation(slurm, tmp_path, meeting):
+def test_horarun_starts_srun_in_an_allocation(slurm, tmp_path, rank_env):
     launcher = (sys.executable, "-m", "hora.launch", "--slurm", "-np", "4", "--slurm-options")
-    words = (*launcher, "--overcommit -N 2", "--", *rank_words(tmp_path))
-    code, out, err = slurm.run("salloc", "-N", "2", "-n", "2", *words, env=meeting)
+    argv = (*launcher, "--overcommit -N 2", "--", *rank_words(tmp_path))
+    code, out, err = slurm.run("salloc", "-N", "2", "-n", "2", *argv, env=rank_env)
     assert code == 0, out + err
     check_ranks(tmp_path, [2, 2], "slurm")
 
 
 @pytest.mark.unhurried
-def test_the_batch_script_of_the_examples(slurm, tmp_path, meeting):
+def test_the_batch_script_of_the_examples(slurm, tmp_path, rank_env):
     pytest.importorskip("sklearn")
     output, root = tmp_path / "output", Path(__file__).parents[3]
-    meeting |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    words = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
-    code, out, err = slurm.run(*words, "examples/slurm.sbatch", "--epochs", "1", env=meeting)
+    rank_env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    argv = ("sbatch", "--parsable", "--overcommit", f"--chdir={root}", f"--output={output}")
+    code, out, err = slurm.run(*argv, "examples/slurm.sbatch", "--epochs", "1", env=rank_env)
     assert code == 0, out + err
-    state = slurm.end_of(out.strip(), limit_s=300)
+    state = slurm.wait_for_job(out.strip(), limit_s=300)
     printed = output.read_text()
     assert state == "COMPLETED", printed
     assert "0: 4 ranks against 1 process" in printed
     assert float(re.search(r"largest parameter difference (\S+),", printed)[1]) <= 1e-5
 
 
-def test_horarun_returns_a_ranks_exit_code(slurm, meeting):
+def test_horarun_returns_a_ranks_exit_code(slurm, rank_env):
     launcher = (sys.executable, "-m", "hora.launch", "--slurm", "-np", "1")
-    code, _, err = slurm.run("salloc", "-n", "1", *launcher, "sh", "-c", "exit 7", env=meeting)
+    code, _, err = slurm.run("salloc", "-n", "1", *launcher, "sh", "-c", "exit 7", env=rank_env)
     assert code == 7, err
 
 
@@ -139,7 +143,7 @@ def test_commands_of_the_manual(slurm, tmp_path):
     for page, commands in manual.commands("slurm").items():
         env = prepare(tmp_path, page)
         for command in commands:
-            # What belongs into a script of sbatch has an allocation.
+            # These commands are meant for a batch script, so they need an allocation.
             allocated = ("salloc", "-n", "8", "-c", "4") if command.startswith("horarun") else ()
             code, out, err = slurm.run(*allocated, *shell(command, tmp_path), env=env)
             assert code == 0, command + out + err
@@ -150,16 +154,16 @@ _CANCEL = "run sh -c 'scancel --signal={} $SLURM_JOB_ID.$SLURM_STEP_ID'"
 
 
 @pytest.mark.parametrize(
-    ("fault", "places"),
+    ("fault", "slots"),
     [("kill", [0, 1, 2, 3]), (_CANCEL.format("TERM"), [2, 3]), (_CANCEL.format("KILL"), [2, 3])],
     ids=["a rank", "a node is taken back", "a node is lost"],
 )
-def test_an_elastic_job_goes_on(slurm, tmp_path, fault, places):
+def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2", "--no-prefix")
-    words = ledger.program(tmp_path, len(places), {"0 5": fault})
-    code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *words)
+    argv = ledger.program(tmp_path, len(slots), {"0 5": fault})
+    code, out, err = slurm.run("salloc", "-N2", "--ntasks-per-node=2", *launcher, *argv)
     assert code == 0, err
-    assert ledger.check(out, places, len(places))[-1]["groups"][0] == 4
+    assert ledger.check(out, slots, len(slots))[-1]["groups"][0] == 4
 
 
 ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
@@ -167,7 +171,7 @@ _LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
 _NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"
 
 
-def test_ranks_of_an_elastic_job_have_the_numbers_of_tasks(slurm):
+def test_elastic_ranks_get_slurm_task_variables(slurm):
     _, out, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {_NUMBERS}")
     assert sorted(out.splitlines()) == [f"{rank} {rank % 2} 4 2" for rank in range(4)], err
 
@@ -180,13 +184,13 @@ def test_an_elastic_job_begins_without_a_node_that_has_failed(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("option", "said"),
+    ("option", "expected"),
     [("--slurm-options=--bogus", "'--bogus'"), ("--slurm-options=-l", "labels the output itself"),
      ("--host-discovery-script=/bin/true", "--slurm with --host-discovery-script")],
 )  # fmt: skip
-def test_what_an_elastic_job_cannot_use_is_named(slurm, option, said):
+def test_unsupported_elastic_option_is_named(slurm, option, expected):
     code, _, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {option} true")
-    assert code != 0 and said in err, err
+    assert code != 0 and expected in err, err
 
 
 def test_ranks_get_one_sigterm_when_the_launcher_and_its_agent_do(slurm, tmp_path):
@@ -195,7 +199,7 @@ import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR1})
 os.kill(int(sys.argv[1]), signal.SIGTERM)
 print(signal.sigwait({signal.SIGTERM}).name)
-for signum in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1):  # the agent has had a whole turn
+for signum in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR1):  # Lets the agent's loop run once.
     os.kill(os.getppid(), signum)
     if signum == signal.SIGUSR1:
         signal.sigwait({signum})

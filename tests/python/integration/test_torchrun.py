@@ -16,11 +16,11 @@ pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 
-def test_ranks_of_torchrun_meet(tmp_path):
-    words = [*TORCHRUN, "--standalone", "--nproc-per-node", "4", *rank_words(tmp_path)]
+def test_torchrun_ranks_rendezvous(tmp_path):
+    argv = [*TORCHRUN, "--standalone", "--nproc-per-node", "4", *rank_words(tmp_path)]
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
-        words, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+        argv, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     check_ranks(tmp_path, [4], "torchrun")
@@ -37,14 +37,14 @@ for name in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"):
 os.environ["MASTER_PORT"] = os.environ["PORTS"].split()[group]
 os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
 hvd.init()
-os.write(1, f"group {{group}}: {{hvd.rank()}} of {{hvd.size()}}\\n".encode())  # at once
+os.write(1, f"group {{group}}: {{hvd.rank()}} of {{hvd.size()}}\\n".encode())  # Atomic.
 """
 
 
-def test_groups_of_ranks_that_are_jobs_of_their_own(two):
-    words = [*TORCHRUN, "--standalone", "--nproc-per-node", "4", sys.executable, "-c", _GROUP]
-    env = {"OMP_NUM_THREADS": "1", "PORTS": "29502 29503"}  # nobody else's: a network of its own
-    code, out, err = two.run("h1", words, DEADLINE_S, env)
+def test_ranks_can_split_into_separate_jobs(two):
+    argv = [*TORCHRUN, "--standalone", "--nproc-per-node", "4", sys.executable, "-c", _GROUP]
+    env = {"OMP_NUM_THREADS": "1", "PORTS": "29502 29503"}  # Free in the private network.
+    code, out, err = two.run("h1", argv, DEADLINE_S, env)
     assert code == 0, err
     expected = [f"group {group}: {rank} of 2" for group in range(2) for rank in range(2)]
     assert sorted(out.splitlines()) == expected
@@ -53,11 +53,11 @@ def test_groups_of_ranks_that_are_jobs_of_their_own(two):
 _TWICE = """
 import sys, uuid
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
-for place in ("soon", ""):
+for local_rank in ("soon", ""):
     job = {"run_id": uuid.uuid4().hex, "rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0"}
     job = LaunchConfig(1, 1, 2, max_restarts=0, **job)
     try:
-        elastic_launch(job, sys.executable)("-c", sys.argv[1], place)
+        elastic_launch(job, sys.executable)("-c", sys.argv[1], local_rank)
     except Exception as error:
         print(type(error).__name__)
 """
@@ -66,15 +66,15 @@ import os, sys
 {BARE}
 os.environ["LOCAL_RANK"] = sys.argv[1] or os.environ["LOCAL_RANK"]
 hvd.init()
-os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())  # at once
+os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())  # Atomic.
 """
 
 
-def test_a_second_job_of_the_same_process():
-    """It does not hear why the first one, which this process started as well, could not be."""
-    words = [sys.executable, "-c", _TWICE, _OF_TWO]
+def test_second_elastic_launch_is_independent_of_the_first():
+    """The second job must not see the first job's init error."""
+    argv = [sys.executable, "-c", _TWICE, _OF_TWO]
     done = subprocess.run(
-        words, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
+        argv, env={**os.environ, "OMP_NUM_THREADS": "1"}, capture_output=True, text=True,
         timeout=DEADLINE_S, check=False,
     )  # fmt: skip
     out = sorted(done.stdout.splitlines())
@@ -82,17 +82,17 @@ def test_a_second_job_of_the_same_process():
 
 
 def test_hosts_whose_names_nobody_knows(tmp_path):
-    """As in the pods of a cluster: only the first one's address is given."""
+    """As in Kubernetes, only the first host's address is known."""
     if why_impossible():
         pytest.skip(why_impossible())
-    (tmp_path / "said").mkdir()
+    (tmp_path / "results").mkdir()
     with Hosts(2, tmp_path, names_resolve=False) as pods:
-        run_on(pods, rank_words(tmp_path / "said"), {"OMP_NUM_THREADS": "1"})
-    check_ranks(tmp_path / "said", [2, 2], "torchrun")
+        run_on(pods, rank_words(tmp_path / "results"), {"OMP_NUM_THREADS": "1"})
+    check_ranks(tmp_path / "results", [2, 2], "torchrun")
 
 
 @pytest.mark.parametrize("secret", [False, True], ids=["key through the store", "secret file"])
-def test_ranks_of_two_torchruns_meet(two, tmp_path, secret):
+def test_ranks_of_two_torchruns_rendezvous(two, tmp_path, secret):
     env = {"OMP_NUM_THREADS": "1"}
     if secret:
         file = tmp_path / "secret"

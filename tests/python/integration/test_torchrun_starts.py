@@ -1,4 +1,4 @@
-"""Ranks that torchrun starts again, and starts that fail."""
+"""Restarts and init failures under torchrun."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ pytest.importorskip("hora._core")
 
 _RESTARTED = f"""{BARE}
 import os, signal
-me = os.environ["RANK"]
-has_begun = os.path.join(sys.argv[1], me)
+rank = os.environ["RANK"]
+marker = os.path.join(sys.argv[1], rank)
 hvd.init()
 total = hvd.allreduce_(hvd.ones(1), name="total").tolist()
-os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}: {{total[0]:g}}\\n".encode())  # at once
-if not os.path.exists(has_begun):
-    open(has_begun, "w").close()
-    if me == "1":
+os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}: {{total[0]:g}}\\n".encode())  # Atomic.
+if not os.path.exists(marker):
+    open(marker, "w").close()
+    if rank == "1":
         os._exit(1)
-    signal.pause()  # at work, until torchrun ends it
+    signal.pause()  # Until torchrun terminates it.
 """
 
 
-def test_ranks_that_torchrun_starts_anew_on_all_hosts(two, tmp_path):
-    """Only the host of the failure counts a restart, and the first group's store is still there."""
-    words = (
+def test_ranks_rendezvous_again_after_a_restart(two, tmp_path):
+    """Only the failed host counts a restart, and the first group's store still exists."""
+    argv = (
         *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--max-restarts", "1",
         "--rdzv-backend", "c10d", "--rdzv-id", "job", "--monitor-interval", "0.1",
         "--rdzv-endpoint", f"{two.address('h1')}:29505",
         sys.executable, "-c", _RESTARTED, str(tmp_path),
     )  # fmt: skip
-    jobs = [two.start(host, words, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
+    jobs = [two.start(host, argv, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
     try:
-        said = [job.communicate(timeout=DEADLINE_S) for job in jobs]
+        outputs = [job.communicate(timeout=DEADLINE_S) for job in jobs]
     finally:
         for job in jobs:
             job.kill()
-    assert [job.returncode for job in jobs] == [0, 0], said
-    lines = sorted(line for out, _ in said for line in out.splitlines())
+    assert [job.returncode for job in jobs] == [0, 0], outputs
+    lines = sorted(line for out, _ in outputs for line in out.splitlines())
     assert lines == sorted([f"{rank} of 2: 2" for rank in range(2)] * 2)
 
 
@@ -54,32 +54,32 @@ for _ in range(2):
     total = hvd.allreduce_(hvd.ones(1), name="total").tolist()
 os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}: {{total[0]:g}}\\n".encode())
 if hvd.size() == 2:
-    signal.pause()  # at work, until torchrun ends it
+    signal.pause()  # Until torchrun terminates it.
 """
 
 
-def test_torchrun_starts_anew_with_another_number_of_ranks(two):
+def test_restart_with_a_different_world_size(two):
     def start(host, ranks):
-        words = (
+        argv = (
             *TORCHRUN, "--nnodes", "1:2", "--nproc-per-node", ranks, "--monitor-interval", "0.1",
             "--rdzv-backend", "c10d", "--rdzv-id", "job", "--rdzv-conf", "last_call_timeout=1",
             "--rdzv-endpoint", f"{two.address('h1')}:29507", sys.executable, "-c", _GROWS,
         )  # fmt: skip
-        # Or torchrun never tells a node that comes later where the ranks' store is.
-        return two.start(host, words, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
+        # Otherwise torchrun never gives the store's address to a node that joins later.
+        return two.start(host, argv, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
 
     jobs = [start("h1", "2")]
     try:
         assert {jobs[0].stdout.readline() for _ in range(2)} == {"0 of 2: 2\n", "1 of 2: 2\n"}
         jobs.append(start("h2", "1"))
-        said = [jobs[0].communicate(timeout=DEADLINE_S)]
-        assert jobs[0].returncode == 0, said[0][1]
-        said.append(jobs[1].communicate(timeout=DEADLINE_S))
+        outputs = [jobs[0].communicate(timeout=DEADLINE_S)]
+        assert jobs[0].returncode == 0, outputs[0][1]
+        outputs.append(jobs[1].communicate(timeout=DEADLINE_S))
     finally:
         for job in jobs:
             job.kill()
-    assert jobs[1].returncode == 0, said[1][1]
-    lines = {line for out, _ in said for line in out.splitlines() if "of 3" in line}
+    assert jobs[1].returncode == 0, outputs[1][1]
+    lines = {line for out, _ in outputs for line in out.splitlines() if "of 3" in line}
     assert lines == {f"{rank} of 3: 3" for rank in range(3)}
 
 
@@ -89,7 +89,7 @@ from pathlib import Path
 {BARE}
 mark = Path(sys.argv[1], "started." + os.environ["RANK"])
 if os.environ["RANK"] == "1" and not mark.exists():
-    os.environ["HORA_TREE_FAN_OUT"] = "nonsense"  # the others hear of it
+    os.environ["HORA_TREE_FAN_OUT"] = "nonsense"  # Reported to the other rank.
 mark.touch()
 hvd.init()
 hvd.synchronize(hvd.allreduce_async_(hvd.ones(1), name="x", op=hvd.Sum))
@@ -97,78 +97,77 @@ os.write(1, f"{{hvd.rank()}} of {{hvd.size()}}\\n".encode())
 """
 
 
-def test_a_start_that_failed_leaves_nothing_for_the_next(two, tmp_path):
-    """What a rank has said of the first start lies in a store that torchrun keeps."""
-    words = (
+def test_init_error_does_not_affect_the_restart(two, tmp_path):
+    """The error of the first attempt stays in the store that torchrun keeps."""
+    argv = (
         *TORCHRUN, "--nnodes", "2", "--nproc-per-node", "1", "--max-restarts", "3",
         "--rdzv-backend", "c10d", "--rdzv-id", "job", "--monitor-interval", "0.1",
         "--rdzv-endpoint", f"{two.address('h1')}:29506",
         sys.executable, "-c", _FAILS_FIRST, str(tmp_path),
     )  # fmt: skip
-    jobs = [two.start(host, words, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
+    jobs = [two.start(host, argv, {"OMP_NUM_THREADS": "1"}) for host in ("h1", "h2")]
     try:
-        said = [job.communicate(timeout=DEADLINE_S) for job in jobs]
+        outputs = [job.communicate(timeout=DEADLINE_S) for job in jobs]
     finally:
         for job in jobs:
             job.kill()
-    assert [job.returncode for job in jobs] == [0, 0], said
-    lines = sorted(line for out, _ in said for line in out.splitlines())
+    assert [job.returncode for job in jobs] == [0, 0], outputs
+    lines = sorted(line for out, _ in outputs for line in out.splitlines())
     assert lines == ["0 of 2", "1 of 2"]
 
 
-# Of one rank, and what all say of it then.
-GARBAGE = {
+# An invalid setting on one rank, and the error that all ranks then report.
+INVALID_SETTINGS = {
     "RANK=soon": "RANK='soon' is not a whole number",
     "GROUP_WORLD_SIZE=5": "WORLD_SIZE=4 with GROUP_WORLD_SIZE=5",
     "MASTER_ADDR=no.such.host": "MASTER_ADDR=no.such.host",
     "MASTER_PORT=1": "MASTER_PORT=1",
     "TORCHELASTIC_RUN_ID=other": "TORCHELASTIC_RUN_ID=other",
 }
-# argv: folder, and what rank 3 is told by mistake, one after the other. To the ranks each of these
-# is another start of their job.
-_WITH_GARBAGE = f"""
+# argv: a directory, then the invalid settings for rank 3. Each counts as one restart of the job.
+_WITH_INVALID_SETTING = f"""
 import os, sys, time
-import torch.distributed  # which takes its time
+import torch.distributed  # Slow, so import it before the timing starts.
 {BARE}
-rank, told = os.environ["RANK"], dict(os.environ)
+rank, environ = os.environ["RANK"], dict(os.environ)
 open(f"{{sys.argv[1]}}/here.{{rank}}", "w").close()
 while len([name for name in os.listdir(sys.argv[1]) if name[:5] == "here."]) < 4:
     time.sleep(0.02)
-for start, garbage in enumerate(sys.argv[2:]):
-    os.environ.update(told, TORCHELASTIC_RESTART_COUNT=str(start))
+for start, setting in enumerate(sys.argv[2:]):
+    os.environ.update(environ, TORCHELASTIC_RESTART_COUNT=str(start))
     if rank == "3":
-        os.environ.update([garbage.split("=")])
-    begun = time.monotonic()
+        os.environ.update([setting.split("=")])
+    start_time = time.monotonic()
     try:
         hvd.init()
     except hvd.HoraError as error:
         with open(f"{{sys.argv[1]}}/{{start}}.{{rank}}", "w") as out:
-            out.write(f"{{time.monotonic() - begun}} {{error}}")
-    # Who leaves first has its torchrun end the other rank of this host.
+            out.write(f"{{time.monotonic() - start_time}} {{error}}")
+    # Wait for the other ranks, because torchrun kills them when one exits.
     while len([name for name in os.listdir(sys.argv[1]) if name[:2] == f"{{start}}."]) < 4:
         time.sleep(0.02)
-        if time.monotonic() - begun > 8:
+        if time.monotonic() - start_time > 8:
             sys.exit(1)
 """
 
 
 @pytest.fixture(scope="module")
 def errors(two, tmp_path_factory) -> dict[str, list[tuple[float, str]]]:
-    """For each garbage, after how many seconds each rank failed, and with which words."""
+    """Each rank's time to failure and error message, by invalid setting."""
     folder = tmp_path_factory.mktemp("errors")
-    program = [sys.executable, "-c", _WITH_GARBAGE, str(folder), *GARBAGE]
+    program = [sys.executable, "-c", _WITH_INVALID_SETTING, str(folder), *INVALID_SETTINGS]
     run_on(two, program, {"OMP_NUM_THREADS": "1"})
     found = {}
-    for start, garbage in enumerate(GARBAGE):
+    for start, setting in enumerate(INVALID_SETTINGS):
         parts = [path.read_text().partition(" ") for path in folder.glob(f"{start}.*")]
-        found[garbage] = [(float(seconds), words) for seconds, _, words in parts]
+        found[setting] = [(float(seconds), text) for seconds, _, text in parts]
     return found
 
 
-@pytest.mark.parametrize("garbage", GARBAGE)
-def test_garbage_of_one_rank_is_told_to_all(errors, garbage):
-    found = errors[garbage]
+@pytest.mark.parametrize("setting", INVALID_SETTINGS)
+def test_invalid_variable_is_reported_to_all_ranks(errors, setting):
+    found = errors[setting]
     print(found)
     assert len(found) == 4
-    assert all(GARBAGE[garbage] in words for _, words in found)
+    assert all(INVALID_SETTINGS[setting] in text for _, text in found)
     assert max(seconds for seconds, _ in found) < 5

@@ -1,4 +1,4 @@
-"""torchrun, on one host and on two."""
+"""Commands for running torchrun on one host and on two."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--no-python")
 
 
 def run_on(two: Hosts, program: list[str], env: dict[str, str]) -> None:
-    """Two torchruns of two ranks each; both must end well."""
+    """Runs torchrun with two ranks on each of two hosts and asserts that both succeed."""
     common = (*TORCHRUN, "--nnodes", "2", "--nproc-per-node", "2", "--master-port", "29500")
     common = (*common, "--master-addr", two.address("h1"), "--node-rank")
     second = two.start("h2", [*common, "1", *program], env)

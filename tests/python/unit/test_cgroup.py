@@ -1,4 +1,4 @@
-"""Limits of control groups, from files as the kernel writes them."""
+"""Reading cgroup limits from files in the kernel's format."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ def write(root, files):
         (root / name).write_text(text)
 
 
-def test_without_groups_there_is_no_limit(tmp_path):
+def test_no_cgroup_gives_no_limit(tmp_path):
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (None, None)
 
 
-def test_the_tightest_group_counts(tmp_path):
+def test_lowest_limit_applies(tmp_path):
     write(tmp_path, {
         "proc/self/cgroup": "0::/job/rank\n",
         "sys/fs/cgroup/job/memory.max": "5000\n",
@@ -25,10 +25,10 @@ def test_the_tightest_group_counts(tmp_path):
     assert (memory_limit(tmp_path), core_limit(tmp_path)) == (5000, 1.5)
 
 
-def test_the_first_version(tmp_path):
+def test_cgroup_v1_limits_are_read(tmp_path):
     write(tmp_path, {
         "proc/self/cgroup": "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n",
-        "sys/fs/cgroup/memory/memory.limit_in_bytes": "7000\n",  # the container's own, at the top
+        "sys/fs/cgroup/memory/memory.limit_in_bytes": "7000\n",  # The container's group.
         "sys/fs/cgroup/cpu/docker/1/cpu.cfs_quota_us": "200000\n",
         "sys/fs/cgroup/cpu/docker/1/cpu.cfs_period_us": "100000\n",
         "sys/fs/cgroup/cpu/cpu.cfs_quota_us": "-1\n",

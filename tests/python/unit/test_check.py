@@ -1,4 +1,4 @@
-"""``hora check``: its report, its exit code, and what it says of variables."""
+"""``hora check``: its report, its exit status, and its validation of variables."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from pathlib import Path
 import hora
 import pytest
 from hora.cli import check
-from hora.cli.check import components as check_parts
-from hora.cli.check import machine as check_machine
+from hora.cli.check import components, machine
 from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
 from hora.probes import plugins
@@ -23,12 +22,12 @@ def states(findings):
 
 
 @pytest.fixture
-def quick(monkeypatch):
-    """No program is asked for its version."""
-    monkeypatch.setattr(plugins, "ask", lambda words, environ=None: (0, "tool 1.2.3"))
+def fake_probes(monkeypatch):
+    """Replaces the version probes with a constant."""
+    monkeypatch.setattr(plugins, "run_probe", lambda argv, environ=None: (0, "tool 1.2.3"))
 
 
-def test_the_report_is_one_document_with_stable_keys(quick, monkeypatch, capsys):
+def test_json_report_has_stable_keys(fake_probes, monkeypatch, capsys):
     monkeypatch.setenv("HORA_CACHE_CAPACITY", "10")
     code = main(["check", "--json"])
     document = json.loads(capsys.readouterr().out)
@@ -51,18 +50,18 @@ def test_the_report_is_one_document_with_stable_keys(quick, monkeypatch, capsys)
             assert part["state"] in ("ok", "absent", "warning", "failed")
 
 
-def test_elsewhere_than_on_a_terminal_it_is_plain_text(quick, capsys):
+def test_output_is_plain_text_without_a_terminal(fake_probes, capsys):
     main(["check"])
     out = capsys.readouterr().out
     assert "This machine:" in out and "\x1b" not in out and "│" not in out
 
 
-def test_what_is_missing_says_what_to_install(tmp_path, monkeypatch):
+def test_missing_components_name_their_packages(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    findings = [*check_parts.built_findings(), *check_parts.found_findings()]
-    missing = {one.key: one.advice for one in findings if one.state == "absent"}
+    findings = [*components.built_findings(), *components.found_findings()]
+    missing = {finding.key: finding.advice for finding in findings if finding.state == "absent"}
     assert "libgloo-dev" in missing["plugin_gloo"]
     assert "libopenmpi-dev" in missing["plugin_mpi_ompi"]
     assert "libmpich-dev" in missing["plugin_mpi_mpich"]
@@ -71,33 +70,33 @@ def test_what_is_missing_says_what_to_install(tmp_path, monkeypatch):
     assert missing["srun"] == "apt-get install slurm-client"
 
 
-def test_a_plugin_without_its_library_says_what_is_wrong(tmp_path, monkeypatch):
+def test_plugin_without_its_library_reports_the_load_error(tmp_path, monkeypatch):
     (tmp_path / "hora_gloo.so").touch()
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
-    monkeypatch.setattr(plugins, "ask", lambda *_: (1, "libgloo.so.0: cannot open\n"))
-    found = next(one for one in check_parts.built_findings() if one.key == "plugin_gloo")
+    monkeypatch.setattr(plugins, "run_probe", lambda *_: (1, "libgloo.so.0: cannot open\n"))
+    found = next(finding for finding in components.built_findings() if finding.key == "plugin_gloo")
     assert found.state == "absent" and found.advice == "apt-get install libgloo0"
     assert "libgloo.so.0: cannot open" in found.detail
 
 
-def test_mpirun_of_each_family_is_told_from_the_other(tmp_path, monkeypatch):
-    def program(name, says):
+def test_open_mpi_and_mpich_launchers_are_distinguished(tmp_path, monkeypatch):
+    def program(name, output):
         path = tmp_path / name
-        path.write_text(f"#!/bin/sh\necho '{says}'\n")
+        path.write_text(f"#!/bin/sh\necho '{output}'\n")
         path.chmod(0o755)
 
     program("mpirun", "mpirun (Open MPI) 5.0.8")
     program("mpirun.mpich", "HYDRA build details: Version: 4.0.2")
     monkeypatch.setenv("PATH", f"{tmp_path}:/bin")
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    found = {one.key: one.detail for one in check_parts.found_findings()}
+    found = {finding.key: finding.detail for finding in components.found_findings()}
     assert found["mpirun_openmpi"] == f"5.0.8 ({tmp_path}/mpirun)"
     assert found["mpirun_mpich"] == f"4.0.2 ({tmp_path}/mpirun.mpich)"
 
 
-def test_a_program_that_hangs_does_not_hold_it_up(monkeypatch):
-    monkeypatch.setattr(plugins, "_ANSWER_LIMIT_S", 0.05)
-    assert plugins.ask(["sleep", "1000"])[0] == 124
+def test_hanging_probe_times_out(monkeypatch):
+    monkeypatch.setattr(plugins, "_PROBE_TIMEOUT_S", 0.05)
+    assert plugins.run_probe(["sleep", "1000"])[0] == 124
 
 
 @pytest.mark.parametrize(
@@ -117,7 +116,7 @@ def test_a_program_that_hangs_does_not_hold_it_up(monkeypatch):
         ("HORA_SECRET_FILE", "/nowhere"),
     ],
 )
-def test_a_value_without_sense_fails(name, value):
+def test_invalid_value_fails(name, value):
     (found,) = setting_findings({name: value, "HOME": "/"})
     assert found.state == "failed" and name in found.advice
 
@@ -125,49 +124,49 @@ def test_a_value_without_sense_fails(name, value):
 @pytest.mark.parametrize(
     ("backend", "state"), [("gloo", "warning"), ("flat-mpi", "failed"), ("flat-tcp", "ok")]
 )
-def test_a_backend_without_its_plugin(tmp_path, monkeypatch, backend, state):
+def test_backend_without_its_plugin_is_reported(tmp_path, monkeypatch, backend, state):
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
     (finding,) = setting_findings({"HORA_BACKEND": backend})
     assert (finding.state, backend in finding.detail) == (state, True)
 
 
-def test_what_is_known_and_what_was_meant():
+def test_misspelled_variable_gets_a_suggestion():
     found = setting_findings({
         "HORA_BACKND": "gloo", "HORA_STALL_ABORT_SECONDS": "0", "HORA_WINDOW_BYTES": "8192"
     })  # fmt: skip
-    assert [one.state for one in found] == ["warning", "ok", "ok"]
+    assert [finding.state for finding in found] == ["warning", "ok", "ok"]
     assert "did you mean HORA_BACKEND?" in found[0].detail
 
 
-def test_a_bad_setting_makes_the_exit_code_1(quick, monkeypatch, capsys):
+def test_invalid_variable_gives_exit_status_1(fake_probes, monkeypatch, capsys):
     monkeypatch.setenv("HORA_CHUNK_BYTES", "many")
     assert main(["check"]) == 1
-    assert "No job can run on this host before this is mended: HORA_CHUNK_BYTES" in (
+    assert "This host cannot run hora jobs until you fix: HORA_CHUNK_BYTES" in (
         capsys.readouterr().out
     )
 
 
-def test_without_the_core_it_fails_and_says_so(quick, monkeypatch, capsys):
+def test_missing_core_fails_with_build_advice(fake_probes, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "hora._core", None)
     assert main(["check"]) == 1
     assert "pip install ." in capsys.readouterr().out
 
 
-def test_the_network_names_the_interface_of_a_job(monkeypatch):
+def test_network_finding_names_the_chosen_interface(monkeypatch):
     pytest.importorskip("hora._core")
-    found, interfaces = check_machine.network_findings({"HORA_NETWORK_INTERFACES": "lo"})
+    found, interfaces = machine.network_findings({"HORA_NETWORK_INTERFACES": "lo"})
     assert found.state == "ok" and found.detail.startswith("lo 127.0.0.1")
     assert [each["name"] for each in interfaces if each["is_chosen"]] == ["lo"]
-    found, _ = check_machine.network_findings({"HORA_NETWORK_INTERFACES": "nothing7"})
+    found, _ = machine.network_findings({"HORA_NETWORK_INTERFACES": "nothing7"})
     assert found.state == "failed" and "nothing7" in found.detail
 
 
-def test_an_interface_that_is_not_there_is_no_good_setting(quick, monkeypatch, capsys):
+def test_unknown_interface_fails(fake_probes, monkeypatch, capsys):
     pytest.importorskip("hora._core")
     monkeypatch.setenv("HORA_NETWORK_INTERFACES", "eth9")
     assert main(["check"]) == 1
     out = capsys.readouterr().out
-    assert "before this is mended: network, HORA_NETWORK_INTERFACES" in out
+    assert "until you fix: network, HORA_NETWORK_INTERFACES" in out
     assert "eth9" in out.partition("fix: correct it, or unset HORA_NETWORK_INTERFACES")[0]
 
 
@@ -178,25 +177,25 @@ def test_a_terminal_gets_a_table(monkeypatch, capsys):
     assert "A [b]" in out and "→ do" in out
 
 
-def test_it_starts_without_torch():
-    code = "import sys, hora.cli.check as c; c.examine(); sys.exit('torch' in sys.modules)"
+def test_check_does_not_import_torch():
+    code = "import sys, hora.cli.check as c; c.run_checks(); sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.parametrize(
-    ("problem", "advice"),
+    ("message", "advice"),
     [
         ("libcrypto.so.3: cannot open shared object file: No such file", "OpenSSL 3"),
         ("/lib/libssl.so.1: version `OPENSSL_3.0.0' not found", "OpenSSL 3"),
         ("No module named 'hora._core'", "pip install ."),
     ],
 )
-def test_a_core_that_cannot_be_loaded_gets_advice_that_helps(monkeypatch, problem, advice):
+def test_core_import_error_gets_matching_advice(monkeypatch, message, advice):
     def fail(name):
-        raise ImportError(problem)
+        raise ImportError(message)
 
     monkeypatch.setattr("importlib.import_module", fail)
-    assert advice in check_parts.check_core().advice
+    assert advice in components.check_core().advice
 
 
 def test_no_advice_installs_a_package_that_is_not_published():

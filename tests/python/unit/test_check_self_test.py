@@ -1,4 +1,4 @@
-"""``hora test`` without any rank: what its collectives must give, and how verdicts are reached."""
+"""The expected results, verdicts and options of ``hora test``, without launching ranks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ def case(part, dtype=torch.int32, count=4, reduction=""):
     return cases.Case(part, reduction, dtype, count)
 
 
-def results(what, size=2):
-    return [cases.expected(what, rank, size).tolist() for rank in range(size)]
+def results(call, size=2):
+    return [cases.expected(call, rank, size).tolist() for rank in range(size)]
 
 
-def test_what_ranks_must_get():
+def test_expected_results():
     # Rank 0 gives 0 5 3 1, rank 1 gives 3 1 6 4.
     assert results(case("allreduce", reduction="sum")) == [[3, 6, 9, 5]] * 2
     assert results(case("allreduce", reduction="min")) == [[0, 1, 3, 1]] * 2
@@ -33,9 +33,7 @@ def test_what_ranks_must_get():
     )
     assert results(case("allreduce", reduction="product"))[0] == [2, 1, 1, 1]
     assert results(case("reducescatter", count=3, reduction="sum")) == [[3, 6], [9]]
-    assert (
-        results(case("allgather")) == [[0, 5, 3, 1]] * 2
-    )  # the first half of what each would give
+    assert results(case("allgather")) == [[0, 5, 3, 1]] * 2  # The first half of each rank's input.
     assert results(case("alltoall")) == [[0, 5, 3, 1], [3, 1, 6, 4]]
     assert results(case("broadcast")) == [[3, 1, 6, 4]] * 2  # from rank 1
 
@@ -46,20 +44,20 @@ def test_values_do_not_repeat_with_a_power_of_two():
     assert not torch.equal(source[: 1 << 16], source[1 << 16 : 2 << 16])
 
 
-def test_every_kind_is_tried_with_every_dtype_and_size():
-    tried = list(cases.cases(seed=0))
-    assert {one.part for one in tried} == set(cases.PARTS)
-    assert len({one.dtype for one in tried if one.part == "allgather"}) == 11
-    largest = {one.part: one.count * one.dtype.itemsize for one in tried}
+def test_cases_cover_every_part_dtype_and_size():
+    all_cases = list(cases.cases(seed=0))
+    assert {call.part for call in all_cases} == set(cases.PARTS)
+    assert len({call.dtype for call in all_cases if call.part == "allgather"}) == 11
+    largest = {call.part: call.count * call.dtype.itemsize for call in all_cases}
     assert set(largest.values()) == {64 << 20}
-    assert {one.count for one in tried if one.is_required} == {1, 1000}
-    assert not any(one.is_required for one in cases.cases(seed=1))
+    assert {call.count for call in all_cases if call.is_required} == {1, 1000}
+    assert not any(call.is_required for call in cases.cases(seed=1))
 
 
 def test_one_wrong_bit_is_found():
-    found = torch.zeros(1000)
-    found[7] = -0.0
-    assert cases.difference(found, torch.zeros(1000)) == (
+    actual = torch.zeros(1000)
+    actual[7] = -0.0
+    assert cases.difference(actual, torch.zeros(1000)) == (
         "1 of 1000 elements are wrong; element 7 is -0.0 instead of 0.0"
     )
     assert cases.difference(torch.zeros(2), torch.zeros(2)) == ""
@@ -69,7 +67,7 @@ def test_one_wrong_bit_is_found():
 
 def feed(report, *messages):
     for message in messages:
-        report.take(message)
+        report.handle(message)
 
 
 def hello(size=2, hosts=1):
@@ -92,7 +90,7 @@ def states(report):
     return {verdict.part: verdict.state for verdict in report.verdicts}
 
 
-def test_all_well():
+def test_report_passes_if_all_parts_pass():
     report = Report()
     feed(report, *hello(hosts=2))
     for part in WORK:
@@ -100,14 +98,14 @@ def test_all_well():
     feed(report, *figures())
     report.end_work("")
     feed(report, {"kind": "survivor", "rank": 0, "victim": 1, "seconds": 0.1, "text": "rank 1 …"})
-    report.end_death("")
+    report.end_failure_test("")
     assert report.passed and set(states(report).values()) == {"passed"}
     assert report.verdicts[0].detail == "2 ranks on 2 hosts"
     assert report.verdicts[1].detail == "10 checks, x"
-    assert report.verdicts[-1].detail == "rank 1 named by all others within 100 ms"
+    assert report.verdicts[-1].detail == "loss of rank 1 detected within 100 ms"
 
 
-def test_a_wrong_result_on_one_rank_fails_its_part_alone():
+def test_wrong_result_fails_only_its_part():
     report = Report()
     feed(report, *hello(), {"kind": "wrong", "part": "join", "rank": 1, "text": "sum: 3, not 4"})
     for part in WORK:
@@ -119,61 +117,61 @@ def test_a_wrong_result_on_one_rank_fails_its_part_alone():
     assert failed.detail == "1 of 10 checks: rank 1: sum: 3, not 4"
 
 
-def test_a_part_is_not_decided_before_all_ranks_have_told():
+def test_part_is_undecided_until_all_ranks_report():
     report = Report()
     feed(report, *hello(), done("allreduce")[0])
     assert "allreduce" not in report.decided
 
 
-def test_an_error_fails_the_part_under_way_and_names_its_cause():
+def test_error_fails_the_current_part_with_the_root_cause():
     report = Report()
     feed(report, *hello(), *done("allreduce"))
     for rank, kind in ((0, "PeerFailedError"), (1, "InternalError")):
         feed(report, {"kind": "error", "rank": rank, "type": kind, "text": "…"})
     report.end_work("exit code 1")
-    found = {verdict.part: verdict for verdict in report.verdicts}
-    assert found["grouped allreduce"].state == "failed"
-    assert found["grouped allreduce"].detail == "rank 1: InternalError: …"
-    assert found["allgather"].state == found["speed"].state == "skipped"
+    actual = {verdict.part: verdict for verdict in report.verdicts}
+    assert actual["grouped allreduce"].state == "failed"
+    assert actual["grouped allreduce"].detail == "rank 1: InternalError: …"
+    assert actual["allgather"].state == actual["speed"].state == "skipped"
 
 
-def test_ranks_that_never_start_fail_with_what_the_launcher_said():
+def test_failed_start_shows_the_launcher_error():
     report = Report()
     report.end_work("hora: h2: ssh exit 255: Connection refused")
     assert report.verdicts[0].part == "start" and "h2" in report.verdicts[0].detail
 
 
 @pytest.mark.parametrize(
-    ("told", "problem"),
+    ("reports", "detail"),
     [
-        ([], "rank 0 said nothing"),
+        ([], "rank 0 reported nothing"),
         ([(0.1, "the ring broke")], "rank 0 does not name rank 1"),
         ([(1.5, "rank 1 is gone")], "rank 0 took 1.50 s"),
     ],
 )
-def test_a_death_must_be_told_by_name_and_soon(told, problem):
+def test_survivors_must_name_the_killed_rank_in_time(reports, detail):
     report = Report()
     feed(report, *hello())
-    for seconds, text in told:
+    for seconds, text in reports:
         feed(report, {"kind": "survivor", "rank": 0, "victim": 1, "seconds": seconds, "text": text})
-    report.end_death("")
+    report.end_failure_test("")
     assert report.verdicts[-1].state == "failed"
-    assert problem in report.verdicts[-1].detail
+    assert detail in report.verdicts[-1].detail
 
 
 @pytest.mark.parametrize(
-    "words", [["--seconds", "0"], ["-np", "x"], ["--no-such-thing"], ["-H", "h1:2", "-np", "3"]]
+    "argv", [["--seconds", "0"], ["-np", "x"], ["--no-such-thing"], ["-H", "h1:2", "-np", "3"]]
 )
-def test_usage_errors_end_with_code_2(words, capsys):
+def test_usage_errors_end_with_code_2(argv, capsys):
     try:
-        code = main(["test", *words])
+        code = main(["test", *argv])
     except SystemExit as error:
         code = error.code
     assert code == 2
     assert "hora test: " in capsys.readouterr().err
 
 
-def test_other_options_are_horaruns():
+def test_unknown_options_are_passed_to_horarun():
     args, others = self_test._parser().parse_known_args(
         ["--ssh-port", "2222", "-H", "h1:2", "--backend", "gloo", "--seconds", "3"]
     )
@@ -191,13 +189,13 @@ def test_other_options_are_horaruns():
         (["--hosts=localhost:2"], False),
     ],
 )
-def test_a_number_of_ranks_is_chosen_where_it_is_open(flags, added):
-    sized = self_test._sized(flags)
+def test_default_size_is_added_only_if_needed(flags, added):
+    sized = self_test._with_default_size(flags)
     assert sized[: len(flags)] == flags
     assert (len(sized) == len(flags) + 1) is added
 
 
-def test_what_is_no_message_is_not_taken_for_one():
+def test_invalid_message_is_rejected():
     report = Report()
     with pytest.raises((LookupError, TypeError, ValueError)):
-        report.take(json.loads('{"kind": "part", "part": "nothing", "rank": 0}'))
+        report.handle(json.loads('{"kind": "part", "part": "nothing", "rank": 0}'))

@@ -1,4 +1,4 @@
-"""``hora bench``: its options, its values and its table, without any rank."""
+"""``hora bench``: options, expected results and output format, without launching ranks."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def test_sizes_are_read(text, count):
 
 
 @pytest.mark.parametrize("text", ["", "K", "-4", "1.5M", "4T", "0"])
-def test_what_is_no_size_is_refused(text):
-    with pytest.raises(argparse.ArgumentTypeError, match="is no size"):
+def test_invalid_size_is_rejected(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="invalid size"):
         bench_options.parse_bytes(text)
 
 
@@ -36,22 +36,22 @@ def test_sizes_grow_by_the_factor_up_to_the_largest():
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [["allreduc"], ["-f", "1"], ["-np", "0"], ["-b", "x"], ["-b", "2M", "-e", "1M"], ["-d", "x"]],
 )
-def test_usage_errors_end_with_code_2(words, capsys):
+def test_usage_errors_end_with_code_2(argv, capsys):
     with pytest.raises(SystemExit) as error:
-        main(["bench", *words])
+        main(["bench", *argv])
     assert error.value.code == 2
     assert "hora bench: error:" in capsys.readouterr().err
 
 
-def test_what_ranks_must_get():
+def test_expected_results():
     def results(op, reduction="sum"):
-        what = Collective(op, 4, torch.float32, reduction)
-        return [what.expected(rank, 2).tolist() for rank in range(2)]
+        collective = Collective(op, 4, torch.float32, reduction)
+        return [collective.expected(rank, 2).tolist() for rank in range(2)]
 
-    # Rank 0 brings 1 2 3 4, rank 1 brings 2 3 4 5; of an allgather only the first half.
+    # The inputs are 1 2 3 4 on rank 0 and 2 3 4 5 on rank 1. An allgather uses the first half.
     assert results("allreduce") == [[3, 5, 7, 9]] * 2
     assert results("allreduce", "max") == [[2, 3, 4, 5]] * 2
     assert results("allreduce", "average") == [[1.5, 2.5, 3.5, 4.5]] * 2
@@ -62,11 +62,11 @@ def test_what_ranks_must_get():
 
 
 def test_wrong_elements_are_counted():
-    what = Collective("allreduce", 3, torch.float16)
-    result = what.expected(0, 2)
-    assert what.count_wrong(result, 0, 2) == 0
+    collective = Collective("allreduce", 3, torch.float16)
+    result = collective.expected(0, 2)
+    assert collective.count_wrong(result, 0, 2) == 0
     result[1] = 0
-    assert what.count_wrong(result, 0, 2) == 1
+    assert collective.count_wrong(result, 0, 2) == 1
 
 
 def test_bus_bandwidth_is_that_of_nccl_tests():
@@ -75,10 +75,10 @@ def test_bus_bandwidth_is_that_of_nccl_tests():
     assert bus_factor("alltoall", 4) == 0.75
 
 
-def test_a_row_stands_below_its_heading():
-    figures = {"time_us": 12.345, "algbw_GBps": 1.5, "busbw_GBps": 1.5, "wrong": 0}
-    what = {"bytes": 8, "count": 2, "dtype": "float32", "redop": "sum", "root": -1}
-    line = bench.line_of({**what, "library": "hora", "in_place": figures})
+def test_row_is_aligned_with_the_heading():
+    metrics = {"time_us": 12.345, "algbw_GBps": 1.5, "busbw_GBps": 1.5, "wrong": 0}
+    row = {"bytes": 8, "count": 2, "dtype": "float32", "redop": "sum", "root": -1}
+    line = bench.format_row({**row, "library": "hora", "in_place": metrics})
     columns = bench.HEADING.splitlines()[1]
     for name, value in (("type", "float32"), ("redop", "sum"), ("root", "-1")):
         assert line.index(value) + len(value) == columns.index(name) + len(name)

@@ -1,3 +1,5 @@
+"""The manifests that ``hora kubernetes`` prints, and its validation of options."""
+
 import shlex
 from pathlib import Path
 
@@ -8,20 +10,20 @@ from hora.cli.main import main
 COMMAND = ["--", "python", "train.py", "--lr", "0.1"]
 
 
-def written(capsys, *options):
+def manifests(capsys, *options):
     assert main(["kubernetes", "--image", "here/train:1", *options, *COMMAND]) == 0
     return list(yaml.safe_load_all(capsys.readouterr().out))
 
 
-def test_a_rank_in_each_pod_meets_the_others_at_the_first(capsys):
+def test_indexed_job_uses_pod_0_for_rendezvous(capsys):
     options = ("-np", "4", "--name", "digits", "--env", "A=b=c", "--restarts", "2")
-    service, policy, job = written(capsys, *options)
+    service, policy, job = manifests(capsys, *options)
     spec = job["spec"]
     assert (spec["completions"], spec["parallelism"], spec["backoffLimit"]) == (4, 4, 8)
     pod = spec["template"]["spec"]
     (container,) = pod["containers"]
     assert container["command"] == ["python", "train.py", "--lr", "0.1"]
-    variables = {one["name"]: one.get("value") for one in container["env"]}
+    variables = {item["name"]: item.get("value") for item in container["env"]}
     assert variables == {
         "A": "b=c", "WORLD_SIZE": "4", "RANK": None, "MASTER_PORT": "29500",
         "HORA_START_TIMEOUT_SECONDS": "600",
@@ -32,7 +34,7 @@ def test_a_rank_in_each_pod_meets_the_others_at_the_first(capsys):
 
 
 def test_several_ranks_in_a_pod_are_started_by_torchrun(capsys):
-    *_, job = written(capsys, "-np", "4", "--per-pod", "2", "--cpus", "500m", "--gpus", "1")
+    *_, job = manifests(capsys, "-np", "4", "--per-pod", "2", "--cpus", "500m", "--gpus", "1")
     (container,) = job["spec"]["template"]["spec"]["containers"]
     assert container["command"][:3] == ["torchrun", "--no-python", "python"]
     assert {"name": "PET_NNODES", "value": "2"} in container["env"]
@@ -40,14 +42,16 @@ def test_several_ranks_in_a_pod_are_started_by_torchrun(capsys):
     assert (limits["cpu"], limits["nvidia.com/gpu"]) == ("1000m", 2)
 
 
-def test_pods_see_volumes(capsys):
-    wanted = ["runs=/runs", "data=/in", "runs=/old"]  # one of them in two places
-    *_, job = written(capsys, "-np", "2", *(f"--volume={volume}" for volume in wanted))
+def test_volumes_are_mounted(capsys):
+    volumes = ["runs=/runs", "data=/in", "runs=/old"]  # One claim is mounted twice.
+    *_, job = manifests(capsys, "-np", "2", *(f"--volume={volume}" for volume in volumes))
     pod = job["spec"]["template"]["spec"]
-    claims = {one["name"]: one["persistentVolumeClaim"]["claimName"] for one in pod["volumes"][1:]}
+    claims = {
+        item["name"]: item["persistentVolumeClaim"]["claimName"] for item in pod["volumes"][1:]
+    }
     assert sorted(claims.values()) == ["data", "runs"]
     mounts = pod["containers"][0]["volumeMounts"][1:]
-    assert [f"{claims[one['name']]}={one['mountPath']}" for one in mounts] == wanted
+    assert [f"{claims[item['name']]}={item['mountPath']}" for item in mounts] == volumes
 
 
 @pytest.mark.parametrize(
@@ -61,16 +65,16 @@ def test_pods_see_volumes(capsys):
         ),
     ],
 )
-def test_an_mpijob_has_horarun_ask_the_operator_for_pods(capsys, options, hosts):
-    words = ["-np", "6", "--per-pod", "2", "--kind", "mpijob", *options.split(), "--env", "A=1"]
-    (job,) = written(capsys, *words)
+def test_mpijob_gets_its_hosts_from_the_operator(capsys, options, hosts):
+    argv = ["-np", "6", "--per-pod", "2", "--kind", "mpijob", *options.split(), "--env", "A=1"]
+    (job,) = manifests(capsys, *argv)
     launcher = job["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
     assert launcher["command"] == [
         "horarun", "-np", "6", *hosts.split(), "-x", "A", *COMMAND[1:],
     ]  # fmt: skip
 
 
-def test_the_example_is_what_its_command_prints(capsys):
+def test_example_matches_the_output_of_its_command(capsys):
     example = (Path(__file__).parents[3] / "examples" / "kubernetes.yaml").read_text()
     *_, command = (line for line in example.splitlines() if line.startswith("#"))
     assert main(shlex.split(command)[2:]) == 0  # without "# hora"
@@ -82,7 +86,7 @@ def test_the_example_is_what_its_command_prints(capsys):
     [("trainjob", [3]), ("pytorchjob", [1, 2]), ("mpijob", [1, 3])],
 )
 def test_operators_get_all_pods(capsys, kind, counts):
-    (job,) = written(capsys, "-np", "6", "--per-pod", "2", "--kind", kind)
+    (job,) = manifests(capsys, "-np", "6", "--per-pod", "2", "--kind", kind)
     spec = job["spec"]
     parts = spec.get("pytorchReplicaSpecs") or spec.get("mpiReplicaSpecs")
     found = [p["replicas"] for p in parts.values()] if parts else [spec["trainer"]["numNodes"]]
@@ -90,29 +94,32 @@ def test_operators_get_all_pods(capsys, kind, counts):
 
 
 @pytest.mark.parametrize(
-    ("words", "reason"),
+    ("argv", "reason"),
     [
         (["-np", "2"], "the command is missing"),
-        (["-np", "3", "--per-pod", "2", *COMMAND], "cannot be spread over pods of 2"),
-        (["-np", "2", "--name", "My_job", *COMMAND], "small letters"),
-        (["-np", "2", "--env", "A", *COMMAND], "NAME=VALUE is needed"),
-        (["-np", "2", "--volume", "runs", *COMMAND], "CLAIM=/PATH is needed"),
+        (
+            ["-np", "3", "--per-pod", "2", *COMMAND],
+            "-np 3 must be a positive multiple of --per-pod 2",
+        ),
+        (["-np", "2", "--name", "My_job", *COMMAND], "lowercase letters"),
+        (["-np", "2", "--env", "A", *COMMAND], "expected NAME=VALUE"),
+        (["-np", "2", "--volume", "runs", *COMMAND], "expected CLAIM=/PATH"),
         (["-np", "2", "--volume", "a=/a", "--volume", "b=/a", *COMMAND], "only one claim"),
-        (["-np", "2", "--volume", "a=/a", "--kind", "trainjob", *COMMAND], "of its runtime"),
-        (["-np", "2", "--restarts", "5", "--kind", "trainjob", *COMMAND], "of its runtime"),
+        (["-np", "2", "--volume", "a=/a", "--kind", "trainjob", *COMMAND], "from its runtime"),
+        (["-np", "2", "--restarts", "5", "--kind", "trainjob", *COMMAND], "from its runtime"),
         (["-np", "2", "--min-np", "1", *COMMAND], "needs --kind mpijob"),
         (["-np", "2", "--min-np", "3", "--kind", "mpijob", *COMMAND], "from 1 to 2"),
-        (["-np", "2", "--cpus", "many", *COMMAND], "many is no number"),
-        (["-np", "2", "--memory", "2GB", *COMMAND], "2GB is no amount"),
-        (["-np", "2", "--shm", "lots", *COMMAND], "lots is no amount"),
+        (["-np", "2", "--cpus", "many", *COMMAND], "invalid number of CPUs: many"),
+        (["-np", "2", "--memory", "2GB", *COMMAND], "invalid memory size: 2GB"),
+        (["-np", "2", "--shm", "lots", *COMMAND], "invalid memory size: lots"),
     ],
 )
-def test_what_cannot_run_is_refused(capsys, words, reason):
+def test_invalid_options_are_rejected(capsys, argv, reason):
     with pytest.raises(SystemExit, match="2"):
-        main(["kubernetes", "--image", "x", *words])
+        main(["kubernetes", "--image", "x", *argv])
     assert reason in capsys.readouterr().err
 
 
 def test_a_pytorchjob_counts_the_restarts_of_all_pods(capsys):
-    (job,) = written(capsys, "--kind", "pytorchjob", "-np", "4", "--restarts", "2")
+    (job,) = manifests(capsys, "--kind", "pytorchjob", "-np", "4", "--restarts", "2")
     assert job["spec"]["runPolicy"]["backoffLimit"] == 8

@@ -1,4 +1,4 @@
-"""``hora timeline merge`` and ``hora bench plot``, over files as the engine writes them."""
+"""``hora timeline merge`` and ``hora bench plot``, on files in the engine's formats."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hora.cli.bench import plot as bench_plot
 from hora.cli.main import main
 
-# As the engine writes it, and its own tests pin it.
+# The engine's tests check that it writes this header.
 HEADER = (
     "sample,phase,seconds,bytes,gigabytes_per_second,relative_speed,"
     "fusion_threshold_bytes,chunk_bytes,small_allreduce_bytes,urgent_bytes"
@@ -40,30 +40,30 @@ def test_merge_keeps_every_rank_a_process(tmp_path):
     assert events[1]["ts"] == 1700000000000001.5
 
 
-def test_merge_takes_what_a_killed_rank_has_written(tmp_path, capsys):
+def test_merge_accepts_a_truncated_timeline(tmp_path, capsys):
     events = merged(tmp_path, trace(tmp_path / "a", 0), trace(tmp_path / "b", 1, complete=False))
     assert [event["pid"] for event in events] == [0, 0, 0, 1, 1]
-    assert "b ends early" in capsys.readouterr().err
+    assert "b is truncated" in capsys.readouterr().err
 
 
-def test_merge_takes_traces_of_other_programs(tmp_path):
+def test_merge_accepts_traces_of_other_programs(tmp_path):
     other = tmp_path / "other.json"
     other.write_text(json.dumps({"traceEvents": [{"ph": "X", "pid": 7}], "more": 1}, indent=1))
     assert merged(tmp_path, other) == [{"ph": "X", "pid": 7}]
 
 
-def test_merge_tells_when_a_rank_comes_twice(tmp_path, capsys):
+def test_merge_warns_about_a_duplicate_rank(tmp_path, capsys):
     merged(tmp_path, trace(tmp_path / "a", 0), trace(tmp_path / "b", 0))
     assert "rank 0 is in" in capsys.readouterr().err
 
 
-def test_merge_refuses_what_is_no_timeline(tmp_path, capsys):
+def test_merge_rejects_other_files(tmp_path, capsys):
     (tmp_path / "text").write_text("hello\n")
     out = tmp_path / "out.json"
     before = '[\n{"ph":"M","pid":0},\n{"ph":"M","pid":1}\n]\n'
     out.write_text(before)
     assert main(["timeline", "merge", str(out), str(tmp_path / "text")]) == 1
-    assert "is no timeline" in capsys.readouterr().err
+    assert "is not a timeline" in capsys.readouterr().err
     assert main(["timeline", "merge", str(out), str(tmp_path / "nowhere")]) == 1
     assert out.read_text() == before
     assert sorted(path.name for path in tmp_path.iterdir()) == ["out.json", "text"]
@@ -77,16 +77,16 @@ def test_merge_does_not_overwrite_its_input(tmp_path):
 
 
 @pytest.mark.parametrize("others", [["trace.rank1.json"], ["trace.rank1.json", "trace.rank2.json"]])
-def test_merge_does_not_take_a_ranks_timeline_for_the_file_to_write(tmp_path, capsys, others):
+def test_merge_does_not_overwrite_the_timeline_of_a_rank(tmp_path, capsys, others):
     first = trace(tmp_path / "trace.json", 0)
     before = first.read_text()
     sources = [trace(tmp_path / name, rank) for rank, name in enumerate(others, 1)]
     assert main(["timeline", "merge", str(first), *map(str, sources)]) == 1
-    assert "the first name is the file to write" in capsys.readouterr().err
+    assert "The first argument is the output file" in capsys.readouterr().err
     assert first.read_text() == before
 
 
-def test_merge_replaces_an_earlier_merge_alone(tmp_path):
+def test_merge_overwrites_only_an_earlier_merge(tmp_path):
     sources = trace(tmp_path / "a", 0), trace(tmp_path / "b", 1)
     assert merged(tmp_path, *sources) == merged(tmp_path, *sources)
     assert merged(tmp_path, sources[0]) == merged(tmp_path, sources[0])
@@ -109,20 +109,20 @@ LINES = [
 ]
 
 
-def test_a_log_is_read_up_to_a_line_that_is_cut(tmp_path):
+def test_truncated_log_row_is_skipped(tmp_path):
     samples = bench_plot.read_log(write_log(tmp_path / "log.csv", [*LINES[:2], "3,screen,0.1"]))
     assert [sample.phase for sample in samples] == ["warmup", "start"]
     assert samples[1].parameters == (1024, 512, 0, 64)
     assert bench_plot._best_so_far(samples)[1] == 2.0
 
 
-def test_of_several_runs_in_a_log_the_last_counts(tmp_path):
+def test_last_run_in_a_log_is_used(tmp_path):
     samples = bench_plot.read_log(write_log(tmp_path / "log.csv", [*LINES, HEADER, LINES[0]]))
     assert len(samples) == 1
 
 
 @pytest.mark.parametrize("text", ["", "a,b\n1,2\n", HEADER + "\n"])
-def test_what_is_no_log_is_refused(tmp_path, capsys, text):
+def test_invalid_log_is_rejected(tmp_path, capsys, text):
     path = tmp_path / "log.csv"
     path.write_text(text)
     assert main(["bench", "plot", str(path)]) == 1
@@ -130,14 +130,14 @@ def test_what_is_no_log_is_refused(tmp_path, capsys, text):
 
 
 @pytest.mark.skipif(importlib.util.find_spec("matplotlib") is None, reason="needs matplotlib")
-def test_a_log_is_drawn(tmp_path):
+def test_plot_writes_a_png(tmp_path):
     target = tmp_path / "plot.png"
     log = write_log(tmp_path / "log.csv", LINES)
     assert main(["bench", "plot", str(log), "-o", str(target)]) == 0
     assert target.read_bytes().startswith(b"\x89PNG")
 
 
-def test_without_matplotlib_it_says_how_to_get_it(tmp_path, capsys, monkeypatch):
+def test_missing_matplotlib_gives_install_advice(tmp_path, capsys, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "matplotlib.figure", None)
     monkeypatch.setitem(__import__("sys").modules, "matplotlib.backends.backend_agg", None)
     log = write_log(tmp_path / "log.csv", LINES)

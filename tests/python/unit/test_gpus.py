@@ -1,4 +1,4 @@
-"""What is told of GPUs: over a plugin and an NCCL of a few lines, and an nvidia-smi of two."""
+"""GPU detection and its report in ``hora check``, with a fake plugin, NCCL and nvidia-smi."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from hora.errors import ResourceError
 from hora.probes import gpus, plugins
 
 ROOT = Path(__file__).resolve().parents[3]
-# Two devices, the second a slice; compiled against the very header of the real one.
+# The second device is a MIG slice. This is compiled against the real plugin's header.
 PLUGIN = r"""
 #include <stdio.h>
 #include "hora/cuda/cuda_abi.h"
 static int describe(char* text, size_t bytes, int32_t* devices, hora_cuda_error* error) {
   snprintf(text, bytes, "CUDA 13.0, driver 13.1");
   *devices = DEVICES;
-  snprintf(error->text, sizeof(error->text), "the driver sleeps");
+  snprintf(error->text, sizeof(error->text), "driver unavailable");
   return DEVICES < 0;
 }
-static int facts(int32_t device, hora_cuda_facts* facts, hora_cuda_error* error) {
-  snprintf(facts->name, sizeof(facts->name), device ? "Chip MIG 1g.18gb" : "Chip");
-  snprintf(facts->uuid, sizeof(facts->uuid), "GPU-%d", device);
-  facts->compute_major = 9, facts->compute_minor = device;
-  facts->memory_bytes = 141ull << 30;
+static int get_properties(int32_t device, hora_cuda_properties* out, hora_cuda_error* error) {
+  snprintf(out->name, sizeof(out->name), device ? "Chip MIG 1g.18gb" : "Chip");
+  snprintf(out->uuid, sizeof(out->uuid), "GPU-%d", device);
+  out->compute_major = 9, out->compute_minor = device;
+  out->memory_bytes = 141ull << 30;
   return 0;
 }
-static const hora_cuda table = {.abi = ABI, .describe = describe, .facts = facts};
+static const hora_cuda table = {
+    .abi = ABI, .describe = describe, .get_properties = get_properties};
 const hora_cuda* hora_cuda_get(void) { return &table; }
 """
 NCCL = "int ncclGetVersion(int* version) { *version = VERSION; return CODE; }\n"
@@ -46,12 +47,12 @@ GPU 2: NVIDIA A100-SXM4-80GB (UUID: GPU-eeee)
 OWN, OTHER = "HORA_CUDA_ABI", "(HORA_CUDA_ABI+1)"
 
 
-def compiled(path: Path, source: str, **macros: int | str) -> Path:
+def compile_library(path: Path, source: str, **macros: int | str) -> Path:
     if shutil.which("cc") is None:
         pytest.skip("no C compiler")
-    words = ["cc", "-shared", "-fPIC", "-x", "c", "-", f"-I{ROOT / 'csrc'}", "-o", str(path)]
-    words += [f"-D{name}={value}" for name, value in macros.items()]
-    subprocess.run(words, input=source.encode(), check=True)
+    argv = ["cc", "-shared", "-fPIC", "-x", "c", "-", f"-I{ROOT / 'csrc'}", "-o", str(path)]
+    argv += [f"-D{name}={value}" for name, value in macros.items()]
+    subprocess.run(argv, input=source.encode(), check=True)
     return path
 
 
@@ -61,19 +62,19 @@ def program(path: Path, text: str, code: int = 0) -> None:
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
-    """Plugins, programs and NCCL are only what a test puts there."""
+def directory(tmp_path, monkeypatch):
+    """An empty directory in which hora looks for plugins, programs and NCCL."""
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     monkeypatch.setenv("HORA_NCCL_LIBRARY", str(tmp_path / "libnccl.so.2"))
     return tmp_path
 
 
-def test_a_look_at_devices_and_nccl(folder):
-    compiled(folder / plugins.CUDA_FILE, PLUGIN, DEVICES=2, ABI=OWN)
-    compiled(folder / "libnccl.so.2", NCCL, VERSION=22809, CODE=0)
-    found = gpus.look()
-    assert found == gpus.GpuFacts(
+def test_probe_reports_devices_and_nccl(directory):
+    compile_library(directory / plugins.CUDA_FILE, PLUGIN, DEVICES=2, ABI=OWN)
+    compile_library(directory / "libnccl.so.2", NCCL, VERSION=22809, CODE=0)
+    found = gpus.probe_gpus()
+    assert found == gpus.GpuInfo(
         cuda="CUDA 13.0, driver 13.1",
         gpus=(
             gpus.Gpu("Chip", "GPU-0", "9.0", 141 << 30),
@@ -81,7 +82,7 @@ def test_a_look_at_devices_and_nccl(folder):
         ),
         problem="",
         nccl_version=22809,
-        nccl_path=str(folder / "libnccl.so.2"),
+        nccl_path=str(directory / "libnccl.so.2"),
     )
     assert [gpu.is_slice for gpu in found.gpus] == [False, True]
     assert gpus.nccl_text(found.nccl_version) == "2.28.9"
@@ -90,52 +91,55 @@ def test_a_look_at_devices_and_nccl(folder):
 @pytest.mark.parametrize(
     ("macros", "problem"),
     [
-        ({"DEVICES": -1, "ABI": OWN}, "the driver sleeps"),
+        ({"DEVICES": -1, "ABI": OWN}, "driver unavailable"),
         ({"DEVICES": 0, "ABI": OWN}, "none is visible"),
-        ({"DEVICES": 1, "ABI": OTHER}, "of another version of hora"),
+        ({"DEVICES": 1, "ABI": OTHER}, "belongs to another version of hora"),
     ],
 )
-def test_why_no_device_can_be_used(folder, macros, problem):
-    compiled(folder / plugins.CUDA_FILE, PLUGIN, **macros)
-    found = gpus.look()
+def test_probe_reports_why_no_device_is_usable(directory, macros, problem):
+    compile_library(directory / plugins.CUDA_FILE, PLUGIN, **macros)
+    found = gpus.probe_gpus()
     assert problem in found.problem and found.gpus == ()
 
 
-def test_without_plugin_and_nccl(folder):
-    found = gpus.look()
-    assert "there is no" in found.problem and found.nccl_version == 0
+def test_probe_reports_missing_plugin_and_nccl(directory):
+    found = gpus.probe_gpus()
+    assert "does not exist" in found.problem and found.nccl_version == 0
     assert "libnccl.so.2" in found.nccl_problem
-    (folder / plugins.CUDA_FILE).write_text("no library")
-    assert "invalid ELF header" in gpus.look().problem or "too short" in gpus.look().problem
+    (directory / plugins.CUDA_FILE).write_text("no library")
+    assert (
+        "invalid ELF header" in gpus.probe_gpus().problem
+        or "too short" in gpus.probe_gpus().problem
+    )
 
 
-def test_a_library_that_is_no_nccl(folder):
-    compiled(folder / "libnccl.so.2", "int other;\n")
-    assert "ncclGetVersion" in gpus.look().nccl_problem
-    compiled(folder / "libnccl.so.2", NCCL, VERSION=1, CODE=3)
-    assert "does not tell its version" in gpus.look().nccl_problem
+def test_probe_rejects_a_library_that_is_not_nccl(directory):
+    compile_library(directory / "libnccl.so.2", "int other;\n")
+    assert "ncclGetVersion" in gpus.probe_gpus().nccl_problem
+    compile_library(directory / "libnccl.so.2", NCCL, VERSION=1, CODE=3)
+    assert "ncclGetVersion failed with error 3" in gpus.probe_gpus().nccl_problem
 
 
-def test_a_look_that_fails_says_how(folder, monkeypatch):
-    monkeypatch.setattr(gpus, "ask", lambda words: (139, ""))
-    assert gpus.look().problem == "the look at the GPUs ended with code 139: nothing"
+def test_crashed_probe_reports_its_exit_status(directory, monkeypatch):
+    monkeypatch.setattr(gpus, "run_probe", lambda argv: (139, ""))
+    assert gpus.probe_gpus().problem == "the GPU probe exited with status 139: no output"
 
 
-def test_the_plugin_of_this_build_answers():
-    found = gpus.look()
+def test_probe_works_with_the_plugin_of_this_build():
+    found = gpus.probe_gpus()
     if gpus.has_cuda_plugin():
         assert "CUDA" in found.cuda and bool(found.gpus) != bool(found.problem)
     else:
-        assert "there is no" in found.problem
+        assert "does not exist" in found.problem
 
 
-def test_slices_are_listed_instead_of_their_gpu(folder):
-    program(folder / "nvidia-smi", LISTED)
+def test_slices_are_listed_instead_of_their_gpu(directory):
+    program(directory / "nvidia-smi", LISTED)
     assert gpus.listed_gpus() == ["GPU-aaaa", "MIG-cccc", "MIG-dddd", "GPU-eeee"]
 
 
-def test_why_gpus_cannot_be_listed(folder, monkeypatch):
-    program(folder / "nvidia-smi", "NVIDIA-SMI has failed\nbecause", 9)
+def test_listing_gpus_reports_nvidia_smi_failures(directory, monkeypatch):
+    program(directory / "nvidia-smi", "NVIDIA-SMI has failed\nbecause", 9)
     with pytest.raises(ResourceError, match=r"nvidia-smi -L: NVIDIA-SMI has failed$"):
         gpus.listed_gpus()
     monkeypatch.setenv("PATH", "/nowhere")
@@ -151,7 +155,7 @@ def test_why_gpus_cannot_be_listed(folder, monkeypatch):
         ("__version__ = '2.13.0+cpu'\ncuda: str | None = None\n", ""),
     ],
 )
-def test_the_cuda_of_pytorch(tmp_path, monkeypatch, text, version):
+def test_torch_cuda_version_is_read_from_its_version_file(tmp_path, monkeypatch, text, version):
     (tmp_path / "version.py").write_text(text)
     (tmp_path / "__init__.py").touch()
 
@@ -159,12 +163,12 @@ def test_the_cuda_of_pytorch(tmp_path, monkeypatch, text, version):
         origin = str(tmp_path / "__init__.py")
 
     monkeypatch.setattr(gpus.importlib.util, "find_spec", lambda name: Spec)
-    assert gpus.cuda_of_torch() == version
+    assert gpus.torch_cuda_version() == version
     monkeypatch.setattr(gpus.importlib.util, "find_spec", lambda name: None)
-    assert gpus.cuda_of_torch() is None
+    assert gpus.torch_cuda_version() is None
 
 
-def test_nccl_is_where_the_user_says_else_in_pytorchs_wheel(tmp_path, monkeypatch):
+def test_nccl_variable_overrides_the_pytorch_wheel(tmp_path, monkeypatch):
     assert gpus.nccl_libraries({"HORA_NCCL_LIBRARY": "/opt/libnccl.so"}) == ["/opt/libnccl.so"]
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib/libnccl.so.2").touch()
@@ -180,52 +184,59 @@ def test_nccl_is_where_the_user_says_else_in_pytorchs_wheel(tmp_path, monkeypatc
 # --- hora check ----------------------------------------------------------------------------------
 
 CHIP = gpus.Gpu("Chip", "GPU-0", "9.0", 141 << 30)
-READY = gpus.GpuFacts("CUDA 13.0, driver 13.0", (CHIP,), "", 22809, "/nccl")
+READY = gpus.GpuInfo("CUDA 13.0, driver 13.0", (CHIP,), "", 22809, "/nccl")
 
 
-def rows(monkeypatch, facts, driver="580.95", torch_cuda="13.0", environ=None, plugin=True):
-    monkeypatch.setattr(check_gpus, "look", lambda: facts)
+def findings_by_key(
+    monkeypatch, facts, driver="580.95", torch_cuda="13.0", environ=None, plugin=True
+):
+    monkeypatch.setattr(check_gpus, "probe_gpus", lambda: facts)
     monkeypatch.setattr(check_gpus, "driver_version", lambda: driver)
-    monkeypatch.setattr(check_gpus, "cuda_of_torch", lambda: torch_cuda)
+    monkeypatch.setattr(check_gpus, "torch_cuda_version", lambda: torch_cuda)
     monkeypatch.setattr(check_gpus, "has_cuda_plugin", lambda: plugin)
-    return {one.key: one for one in check_gpus.gpu_findings(environ or {})}
+    return {finding.key: finding for finding in check_gpus.gpu_findings(environ or {})}
 
 
-def test_check_where_all_is_there(monkeypatch):
-    found = rows(monkeypatch, READY)
-    assert {one.state for one in found.values()} == {"ok"}
+def test_check_passes_with_full_gpu_support(monkeypatch):
+    found = findings_by_key(monkeypatch, READY)
+    assert {finding.state for finding in found.values()} == {"ok"}
     assert found["gpus"].detail == "1 visible; CUDA 13.0, driver 13.0"
     assert found["gpu_0"].detail == "Chip, 144384 MiB, compute 9.0, GPU-0"
     assert found["nccl"].detail == "2.28.9 (/nccl)"
-    assert found["gpu_backend"].detail.startswith("auto: NCCL where each rank has a GPU of its own")
+    assert found["gpu_backend"].detail.startswith("auto: NCCL if all ranks are on one host")
 
 
-def test_check_where_hora_was_built_without_nvcc(folder, monkeypatch):
-    found = rows(monkeypatch, gpus.look(), plugin=False)
+def test_check_suggests_nvcc_for_a_build_without_cuda(directory, monkeypatch):
+    found = findings_by_key(monkeypatch, gpus.probe_gpus(), plugin=False)
     assert found["gpus"].state == "warning" and "nvcc 12.8 or newer" in found["gpus"].advice
-    assert rows(monkeypatch, gpus.look(), None, plugin=False)["gpus"].state == "absent"
+    assert (
+        findings_by_key(monkeypatch, gpus.probe_gpus(), None, plugin=False)["gpus"].state
+        == "absent"
+    )
     monkeypatch.undo()
-    monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(folder))
+    monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(directory))
     plugin = check_gpus.check_cuda_plugin()
     assert plugin.state == "absent" and "nvcc 12.8 or newer" in plugin.advice
 
 
-def test_check_where_nothing_of_gpus_is_there(monkeypatch):
-    nothing = gpus.GpuFacts("CUDA 13.0, driver 0.0", (), "no driver", 0, "", "no libnccl")
-    found = rows(monkeypatch, nothing, driver=None, torch_cuda="")
-    assert {one.state for one in found.values()} == {"absent"}
+def test_check_reports_absent_on_a_host_without_gpus(monkeypatch):
+    nothing = gpus.GpuInfo("CUDA 13.0, driver 0.0", (), "no driver", 0, "", "no libnccl")
+    found = findings_by_key(monkeypatch, nothing, driver=None, torch_cuda="")
+    assert {finding.state for finding in found.values()} == {"absent"}
 
 
-def test_check_says_what_keeps_a_gpu_from_being_used(monkeypatch):
-    lost = gpus.GpuFacts("CUDA 13.0, driver 13.0", (), "none is visible", 0, "", "no libnccl")
-    assert "--gpus all" in rows(monkeypatch, lost)["gpus"].advice
-    no_nccl = gpus.GpuFacts(READY.cuda, READY.gpus, "", 0, "", "no libnccl")
-    found = rows(monkeypatch, no_nccl, torch_cuda="", environ={"HORA_GPU_BACKEND": "nccl"})
+def test_check_warns_about_an_unusable_gpu(monkeypatch):
+    lost = gpus.GpuInfo("CUDA 13.0, driver 13.0", (), "none is visible", 0, "", "no libnccl")
+    assert "--gpus all" in findings_by_key(monkeypatch, lost)["gpus"].advice
+    no_nccl = gpus.GpuInfo(READY.cuda, READY.gpus, "", 0, "", "no libnccl")
+    found = findings_by_key(
+        monkeypatch, no_nccl, torch_cuda="", environ={"HORA_GPU_BACKEND": "nccl"}
+    )
     assert found["torch_cuda"].state == "warning" and "for CUDA" in found["torch_cuda"].advice
     assert found["nccl"].state == "warning" and "nvidia-nccl-cu13" in found["nccl"].advice
     assert found["gpu_backend"].state == "warning"
-    old = gpus.GpuFacts(READY.cuda, READY.gpus, "", 21503, "/nccl")
-    assert "2.15.3 (/nccl) is too old" in rows(monkeypatch, old)["nccl"].detail
+    old = gpus.GpuInfo(READY.cuda, READY.gpus, "", 21503, "/nccl")
+    assert "2.15.3 (/nccl) is too old" in findings_by_key(monkeypatch, old)["nccl"].detail
 
 
 @pytest.mark.parametrize(
@@ -233,17 +244,16 @@ def test_check_says_what_keeps_a_gpu_from_being_used(monkeypatch):
     [
         (
             "CUDA 13.0, driver 12.8", "cudaErrorInsufficientDriver",
-            "install a driver for CUDA 13 (580 or newer), or hora again with the nvcc of CUDA 12.8",
+            "install a driver for CUDA 13 (580 or newer), or reinstall hora with the nvcc of "
+            "CUDA 12.8",
         ),
-        ("CUDA 12.8, driver 13.0", "no device", "look at nvidia-smi and CUDA_VISIBLE_DEVICES"),
-        ("CUDA 13.0, driver 0.0", "no driver", "look at nvidia-smi and CUDA_VISIBLE_DEVICES"),
-        ("", "hora_cuda.so is of another version of hora", "install hora again, on this machine"),
+        ("CUDA 12.8, driver 13.0", "no device", "check nvidia-smi and CUDA_VISIBLE_DEVICES"),
+        ("CUDA 13.0, driver 0.0", "no driver", "check nvidia-smi and CUDA_VISIBLE_DEVICES"),
+        ("", "hora_cuda.so belongs to another version of hora", "reinstall hora on this host"),
     ],
 )  # fmt: skip
-def test_check_says_what_to_install_for_a_gpu_that_cannot_be_used(
-    monkeypatch, cuda, problem, advice
-):
-    found = rows(monkeypatch, gpus.GpuFacts(cuda, (), problem, 22809, "/nccl"))
+def test_check_suggests_a_fix_for_an_unusable_gpu(monkeypatch, cuda, problem, advice):
+    found = findings_by_key(monkeypatch, gpus.GpuInfo(cuda, (), problem, 22809, "/nccl"))
     assert found["gpus"].state == "warning" and problem in found["gpus"].detail
     assert found["gpus"].advice.startswith(advice)
 
@@ -253,8 +263,8 @@ def test_check_says_what_to_install_for_a_gpu_that_cannot_be_used(
     [("13.0", "12.8", "warning"), ("12.8", "13.0", "ok"), ("13.2", "13.0", "ok")],
 )
 def test_check_compares_the_cuda_of_pytorch_with_the_driver(monkeypatch, torch_cuda, driver, state):
-    facts = gpus.GpuFacts(f"CUDA 12.8, driver {driver}", (CHIP,), "", 22809, "/nccl")
-    found = rows(monkeypatch, facts, torch_cuda=torch_cuda)["torch_cuda"]
+    facts = gpus.GpuInfo(f"CUDA 12.8, driver {driver}", (CHIP,), "", 22809, "/nccl")
+    found = findings_by_key(monkeypatch, facts, torch_cuda=torch_cuda)["torch_cuda"]
     assert found.state == state
     if state == "warning":
         assert found.advice == (
@@ -263,12 +273,12 @@ def test_check_compares_the_cuda_of_pytorch_with_the_driver(monkeypatch, torch_c
 
 
 def test_check_names_the_nccl_that_belongs_to_pytorch(monkeypatch):
-    nothing = gpus.GpuFacts("", (), "there is no plugin", 0, "", "no libnccl")
-    found = rows(monkeypatch, nothing, torch_cuda="12.8", plugin=False)["nccl"]
+    nothing = gpus.GpuInfo("", (), "there is no plugin", 0, "", "no libnccl")
+    found = findings_by_key(monkeypatch, nothing, torch_cuda="12.8", plugin=False)["nccl"]
     assert found.state == "warning" and "nvidia-nccl-cu12, " in found.advice
 
 
-def test_the_probe_needs_nothing_of_hora(tmp_path):
+def test_probe_runs_without_importing_hora(tmp_path):
     probe = ROOT / "python/hora/probes/gpu_probe.py"
-    code, text = plugins.ask(["python3", "-I", str(probe), str(tmp_path / "no.so")])
-    assert code == 0 and "there is no" in json.loads(text)["problem"]
+    code, text = plugins.run_probe(["python3", "-I", str(probe), str(tmp_path / "no.so")])
+    assert code == 0 and "does not exist" in json.loads(text)["problem"]

@@ -1,4 +1,4 @@
-"""What hora tells of itself, over a fake engine."""
+"""Metrics, debug state, timeline and build queries, on the fake engine."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import sys
 import pytest
 import torch
 from hora.errors import HoraError, UsageError
-from hora.horovod import shims as names
-from hora.probes import plugins as parts
+from hora.horovod import shims
+from hora.probes import plugins as plugin_probes
 
 
 def test_debug_state(core, hvd):
@@ -36,7 +36,7 @@ def test_debug_state(core, hvd):
     assert repr(state) == str(state)
     hvd.shutdown()
     assert hvd.debug_state() == {"initialized": False}
-    assert repr(hvd.debug_state()) == "hora: not initialised"
+    assert repr(hvd.debug_state()) == "hora: not initialized"
 
 
 def test_metrics(core, hvd, monkeypatch):
@@ -84,7 +84,7 @@ def test_log_level(core, hvd):
     assert core.log_level == "debug"
 
 
-def test_what_was_built(hvd):
+def test_unsupported_features_report_false(hvd):
     for name in ("ddl", "ccl", "rocm"):
         assert not getattr(hvd, f"{name}_built")()
     assert not (hvd.mpi_enabled() or hvd.gloo_enabled() or hvd.mpi_threads_supported())
@@ -102,7 +102,7 @@ def test_exceptions_of_horovod(hvd):
 
 @pytest.fixture
 def plugins(hvd, tmp_path, monkeypatch):
-    """An empty folder of plugins, and nothing remembered of another one."""
+    """An empty plugin directory, with the probe cache cleared."""
     from hora import introspection
 
     monkeypatch.setenv("HORA_PLUGIN_DIRECTORY", str(tmp_path))
@@ -111,9 +111,9 @@ def plugins(hvd, tmp_path, monkeypatch):
     introspection._plugin_is_usable.cache_clear()
 
 
-def test_plugins_that_are_not_there_are_not_built(hvd, plugins):
+def test_missing_plugins_are_not_built(hvd, plugins):
     assert not hvd.gloo_built() and not hvd.mpi_built()
-    assert not names.gloo_built(verbose=True) and not names.mpi_built(verbose=True)
+    assert not shims.gloo_built(verbose=True) and not shims.mpi_built(verbose=True)
 
 
 def test_a_plugin_that_cannot_be_opened_is_not_built(hvd, plugins):
@@ -124,43 +124,45 @@ def test_a_plugin_that_cannot_be_opened_is_not_built(hvd, plugins):
 
 @pytest.mark.parametrize("file", ["hora_gloo.so", "hora_mpi_ompi.so", "hora_mpi_mpich.so"])
 def test_a_plugin_with_its_library_is_built(hvd, plugins, monkeypatch, file):
-    asked = []
+    probed = []
 
-    def answer(words, environ):
-        asked.append(words[-2:])
+    def run_probe(argv, environ):
+        probed.append(argv[-2:])
         return 0, "Some library 1.2"
 
-    monkeypatch.setattr(parts, "ask", answer)
+    monkeypatch.setattr(plugin_probes, "run_probe", run_probe)
     (plugins / file).touch()
     engine = "gloo" if "gloo" in file else "mpi"
-    for _ in range(2):  # the second time it is remembered
+    for _ in range(2):  # The second call is cached.
         assert (hvd.gloo_built(), hvd.mpi_built()) == (engine == "gloo", engine == "mpi")
-    assert asked == [[engine, str(plugins)]]
-    assert getattr(names, f"{engine}_built")(verbose=True)
+    assert probed == [[engine, str(plugins)]]
+    assert getattr(shims, f"{engine}_built")(verbose=True)
 
 
 def test_cuda_and_nccl_are_built_where_the_plugin_is(hvd, plugins, monkeypatch):
     from hora import introspection
     from hora.probes import gpus
 
-    found = gpus.GpuFacts("CUDA 13.0", (), "no driver", 22809, "/nccl")
-    monkeypatch.setattr(gpus, "look", lambda: found)
+    found = gpus.GpuInfo("CUDA 13.0", (), "no driver", 22809, "/nccl")
+    monkeypatch.setattr(gpus, "probe_gpus", lambda: found)
     for has_cuda in (False, True):
         introspection.nccl_built.cache_clear()
         assert hvd.cuda_built() is has_cuda
         assert hvd.nccl_built() == 22809 * has_cuda
-        assert names.nccl_built() is has_cuda
-        assert names.gpu_available("horovod.torch") is has_cuda
-        assert not names.gpu_available("tensorflow")
+        assert shims.nccl_built() is has_cuda
+        assert shims.gpu_available("horovod.torch") is has_cuda
+        assert not shims.gpu_available("tensorflow")
         (plugins / "hora_cuda.so").touch()
     introspection.nccl_built.cache_clear()
 
 
 def test_the_plugins_of_this_build_are_found():
-    # In a process of its own: over the real engine, and nothing is remembered there.
+    # A subprocess has the real engine and an empty cache.
     script = "import hora.torch as hvd; print(hvd.gloo_built(), hvd.mpi_built())"
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True
     )
-    there = {one.engine for one in parts.PLUGINS if parts.is_usable(one.engine)}
-    assert done.stdout.split() == [str("gloo" in there), str("mpi" in there)]
+    usable = {
+        plugin.engine for plugin in plugin_probes.PLUGINS if plugin_probes.is_usable(plugin.engine)
+    }
+    assert done.stdout.split() == [str("gloo" in usable), str("mpi" in usable)]

@@ -1,4 +1,4 @@
-"""Files as editors, shells and spreadsheets save them, in each place that reads one."""
+"""Every reader of text files accepts what editors, shells and spreadsheets write."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LOG = (
     "fusion_threshold_bytes,chunk_bytes,small_allreduce_bytes,urgent_bytes\n"
     "1,start,0.1,1000,2.0000,1.2500,1024,512,0,64\n"
 )
-SAVED = {
+ENCODERS = {
     "Notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
     "PowerShell": lambda text: b"\xff\xfe" + text.replace("\n", "\r\n").encode("utf-16-le"),
     "big endian": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
@@ -27,39 +27,39 @@ SAVED = {
 }
 
 
-@pytest.fixture(params=SAVED)
+@pytest.fixture(params=ENCODERS)
 def save(request, tmp_path):
-    """Writes a text as this program does; returns its path."""
+    """A function that saves text in one of the encodings and returns the path."""
 
     def save(text):
         path = tmp_path / "file"
-        path.write_bytes(SAVED[request.param](text))
+        path.write_bytes(ENCODERS[request.param](text))
         path.chmod(0o600)
         return path
 
     return save
 
 
-def test_a_host_file(save, monkeypatch):
+def test_hostfile_in_any_encoding(save, monkeypatch):
     monkeypatch.setattr("hora.launch.options.hosts.is_this_host", lambda name: False)
     hosts = read_hosts(None, str(save("n1 slots=2 # für uns\n\nn2:3\n")))
     assert [(host.name, host.slots) for host in hosts] == [("n1", 2), ("n2", 3)]
 
 
-def test_a_configuration_file(save):
+def test_config_file_in_any_encoding(save):
     path = save("# für uns\nnp: 3\nenv: [A=ü]\n")
     spec = parse(["--config-file", str(path), "true"])
     assert (spec.size, spec.settings) == (3, {"A": "ü"})
 
 
-def test_a_secret_file(save, tmp_path):
+def test_secret_file_in_any_encoding(save, tmp_path):
     plain = tmp_path / "plain"
     plain.write_text("0f" * 32)
     plain.chmod(0o600)
     assert read_secret(save("0f" * 32 + "\n")) == read_secret(plain)
 
 
-def test_a_log_of_the_autotuner(save):
+def test_autotuner_log_in_any_encoding(save):
     (sample,) = bench_plot.read_log(save(LOG))
     assert (sample.relative_speed, sample.parameters) == (1.25, (1024, 512, 0, 64))
 
@@ -81,7 +81,7 @@ def test_a_log_that_a_spreadsheet_saved(tmp_path, text):
     assert (sample.relative_speed, sample.parameters) == (1.25, (1024, 512, 0, 64))
 
 
-def test_points_between_thousands(tmp_path):
+def test_log_with_thousands_separators(tmp_path):
     (tmp_path / "log.csv").write_text(LOG.replace(",", ";").replace(";1024;", ";1.048.576;"))
     (sample,) = bench_plot.read_log(tmp_path / "log.csv")
     assert sample.parameters[0] == 1048576
@@ -127,14 +127,14 @@ def test_a_host_file_that_a_spreadsheet_saved(tmp_path, monkeypatch, text):
         ('Host,Slots,Note\nn1,2,"new\nn2,3,old\n', ":4: .* a quote may be missing"),
     ],
 )
-def test_a_sheet_that_is_unclear_is_refused(tmp_path, text, cause):
+def test_ambiguous_host_sheet_is_rejected(tmp_path, text, cause):
     (tmp_path / "hosts").write_text(text)
     with pytest.raises(UsageError, match=f"hosts{cause}"):
         read_hosts(None, str(tmp_path / "hosts"))
 
 
 @pytest.mark.parametrize("text", ['"{}",', "# our secret\n{}", "Secret\n\n{}\n", "key={}"])
-def test_a_secret_with_something_around_it(tmp_path, text):
+def test_secret_is_found_in_surrounding_text(tmp_path, text):
     found = []
     for number, content in enumerate((text.format("0f" * 32), "0F" * 32)):
         path = tmp_path / str(number)
@@ -156,29 +156,29 @@ def test_a_secret_with_something_around_it(tmp_path, text):
 )
 def test_a_configuration_file_typed_by_hand(tmp_path, text, found):
     (tmp_path / "file").write_text(text)
-    words = ["--config-file", str(tmp_path / "file"), "true"]
+    argv = ["--config-file", str(tmp_path / "file"), "true"]
     if isinstance(found, int):
-        assert parse(words).size == found
+        assert parse(argv).size == found
     else:
         with pytest.raises(UsageError, match=found):
-            parse(words)
+            parse(argv)
 
 
 @pytest.mark.parametrize("encoding", ["cp850", "cp437", "mac-roman", "koi8-r", "shift-jis", "gbk"])
 def test_comments_in_any_encoding(tmp_path, monkeypatch, encoding):
     monkeypatch.setattr("hora.launch.options.hosts.is_this_host", lambda name: False)
-    remark = {"shift-jis": "計算機", "gbk": "计算机", "koi8-r": "наши машины"}.get(
+    comment = {"shift-jis": "計算機", "gbk": "计算机", "koi8-r": "наши машины"}.get(
         encoding, "für üäö"
     )
     path = tmp_path / "file"
-    path.write_bytes(f"# {remark}\nn1 slots=2 # {remark}\nn2:3\n".encode(encoding))
+    path.write_bytes(f"# {comment}\nn1 slots=2 # {comment}\nn2:3\n".encode(encoding))
     hosts = read_hosts(None, str(path))
     assert [(host.name, host.slots) for host in hosts] == [("n1", 2), ("n2", 3)]
-    path.write_bytes(f"# {remark}\nnp: 3\n".encode(encoding))
+    path.write_bytes(f"# {comment}\nnp: 3\n".encode(encoding))
     assert parse(["--config-file", str(path), "true"]).size == 3
 
 
-def test_what_matters_is_in_no_unknown_encoding(tmp_path):
+def test_values_in_an_unknown_encoding_are_rejected(tmp_path):
     path = tmp_path / "file"
     path.write_bytes("für uns\nn1:2\n".encode("cp850"))
     with pytest.raises(UsageError, match=r":1: .* a line that is no host begins with #"):
@@ -193,7 +193,7 @@ def test_what_matters_is_in_no_unknown_encoding(tmp_path):
 
 
 @pytest.mark.parametrize("data", [b"\x7fELF\x02\x01\x00\x00\x00", b"\xff\xfea", b"\x81\xff"])
-def test_what_is_no_text_is_refused(data):
+def test_binary_data_is_rejected(data):
     with pytest.raises(ValueError, match="not a text file"):
         decode(data)
 

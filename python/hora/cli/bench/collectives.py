@@ -1,6 +1,6 @@
-"""What ``hora bench`` measures: five collectives over hora or gloo, on values known beforehand.
+"""The five collectives that ``hora bench`` measures on hora and Gloo, and their expected results.
 
-A *size* is the larger of what a rank sends and receives, as in nccl-tests.
+As in nccl-tests, the *size* is the larger of what a rank sends and what it receives.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ __all__ = [
     "bus_factor",
 ]
 
-_SAME_MEMORY = ("allreduce", "broadcast")  # have an in-place form
+_IN_PLACE_OPS = ("allreduce", "broadcast")
 
 Call = Callable[[], Any]
 
 
 def bus_factor(op: str, ranks: int) -> float:
-    """What turns algbw into busbw, the load of a wire (nccl-tests, doc/PERFORMANCE.md)."""
+    """Returns busbw / algbw, as defined in doc/PERFORMANCE.md of nccl-tests."""
     if op == "allreduce":
         return 2 * (ranks - 1) / ranks
     return 1.0 if op == "broadcast" else (ranks - 1) / ranks
@@ -33,51 +33,51 @@ def bus_factor(op: str, ranks: int) -> float:
 
 @dataclass(frozen=True)
 class Collective:
-    """One operation of one size. Raises ``ValueError`` for words it does not know."""
+    """One collective at one size."""
 
     op: str
-    count: int  # elements of the larger side
+    count: int  # Elements of the input or the output, whichever is larger.
     dtype: torch.dtype
     reduction: str = "sum"
 
     @property
     def nbytes(self) -> int:
-        """The size."""
+        """The size in bytes."""
         return self.count * self.dtype.itemsize
 
     @property
     def reduces(self) -> bool:
-        """Whether the reduction matters."""
+        """Whether the collective is a reduction."""
         return self.op in ("allreduce", "reducescatter")
 
     @property
     def can_be_in_place(self) -> bool:
         """Whether input and output may be the same tensor."""
-        return self.op in _SAME_MEMORY
+        return self.op in _IN_PLACE_OPS
 
     def source(self, rank: int, size: int) -> torch.Tensor:
-        """What ``rank`` brings: small whole numbers, so that sums are exact."""
+        """Returns the input of ``rank``: small integers, so that sums are exact."""
         count = self.count // size if self.op == "allgather" else self.count
         return (torch.arange(count) % 7 + rank + 1).to(self.dtype)
 
     def target(self, size: int) -> torch.Tensor:
-        """Room for the result."""
+        """Returns an uninitialized output tensor."""
         count = self.count // size if self.op == "reducescatter" else self.count
         return torch.empty(count, dtype=self.dtype)
 
     def expected(self, rank: int, size: int) -> torch.Tensor:
-        """What ``rank`` must get."""
+        """Returns the expected output of ``rank``."""
         inputs = [self.source(r, size) for r in range(size)]
         part = self.count // size
-        mine = slice(rank * part, (rank + 1) * part)
+        own_rows = slice(rank * part, (rank + 1) * part)
         if self.op == "broadcast":
             return inputs[0]
         if self.op == "allgather":
             return torch.cat(inputs)
         if self.op == "alltoall":
-            return torch.cat([values[mine] for values in inputs])
+            return torch.cat([values[own_rows] for values in inputs])
         total = self._reduced(inputs)
-        return total if self.op == "allreduce" else total[mine]
+        return total if self.op == "allreduce" else total[own_rows]
 
     def _reduced(self, inputs: list[torch.Tensor]) -> torch.Tensor:
         stacked = torch.stack(inputs).to(torch.float64)
@@ -91,7 +91,7 @@ class Collective:
         return total.to(self.dtype)
 
     def count_wrong(self, result: torch.Tensor, rank: int, size: int) -> int:
-        """Elements that are not what they must be, but for the rounding of an average."""
+        """Returns the number of wrong elements. Averages and products get a rounding tolerance."""
         expected = self.expected(rank, size)
         if self.reduction in ("sum", "min", "max") or not self.dtype.is_floating_point:
             return int((result != expected).sum())
@@ -100,25 +100,25 @@ class Collective:
 
 
 class Library(Protocol):
-    """A library under test, as one of its ranks sees it."""
+    """One rank's interface to a library under test."""
 
     rank: int
     size: int
 
     def barrier(self) -> None:
-        """Until all ranks are here."""
+        """Blocks until all ranks have called it."""
 
     def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
-        """Memory for an operand that is reduced in place."""
+        """Allocates a tensor for an in-place collective."""
 
     def call(
-        self, what: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
+        self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """One operation; returns its result or fills ``target``. None: there is no such form."""
+        """Returns a call that returns the result or fills ``target``, or None if unsupported."""
 
 
 class HoraLibrary:
-    """By name, negotiated, blocking."""
+    """hora's blocking, named collectives."""
 
     def __init__(self, zero_copy: bool = False) -> None:
         import hora.torch as hvd
@@ -127,13 +127,13 @@ class HoraLibrary:
         self._zero_copy = zero_copy
 
     def barrier(self) -> None:
-        """Until all ranks are here."""
+        """Blocks until all ranks have called it."""
         import hora.torch as hvd
 
         hvd.barrier()
 
     def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
-        """In symmetric memory, if that is wanted."""
+        """Allocates a tensor, in symmetric memory for ``--zero-copy``."""
         import hora.torch as hvd
 
         if self._zero_copy:
@@ -141,30 +141,30 @@ class HoraLibrary:
         return torch.empty(count, dtype=dtype)
 
     def call(
-        self, what: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
+        self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """An allreduce and a broadcast have both forms, the others one."""
+        """Returns the call. Only allreduce and broadcast have an in-place variant."""
         import hora.torch as hvd
 
-        reduction = getattr(hvd, what.reduction.capitalize())
-        name = f"bench.{what.op}.{what.count}.{what.dtype}.{what.reduction}.{in_place}"
+        reduction = getattr(hvd, collective.reduction.capitalize())
+        name = f"bench.{collective.op}.{collective.count}.{collective.dtype}.{collective.reduction}.{in_place}"
         if in_place:
             calls: dict[str, Call] = {
                 "allreduce": lambda: hvd.allreduce_(target, name=name, op=reduction),
                 "broadcast": lambda: hvd.broadcast_(target, 0, name=name),
             }
-            return calls.get(what.op)
+            return calls.get(collective.op)
         return {
             "allreduce": lambda: hvd.allreduce(source, name=name, op=reduction),
             "broadcast": lambda: hvd.broadcast(source, 0, name=name),
             "allgather": lambda: hvd.allgather(source, name=name),
             "reducescatter": lambda: hvd.reducescatter(source, name=name, op=reduction),
             "alltoall": lambda: hvd.alltoall(source, name=name),
-        }[what.op]
+        }[collective.op]
 
 
 class GlooLibrary:
-    """torch.distributed on gloo. Needs an initialised default process group."""
+    """torch.distributed with Gloo. Requires an initialized default process group."""
 
     def __init__(self) -> None:
         import torch.distributed as dist
@@ -172,24 +172,26 @@ class GlooLibrary:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
 
     def barrier(self) -> None:
-        """Until all ranks are here."""
+        """Blocks until all ranks have called it."""
         import torch.distributed as dist
 
         dist.barrier()
 
     def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
-        """Ordinary memory."""
+        """Allocates a tensor."""
         return torch.empty(count, dtype=dtype)
 
     def call(
-        self, what: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
+        self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """An allreduce and a broadcast are in place only; gloo has no average."""
+        """Returns the call. Allreduce and broadcast are in place only, and there is no average."""
         import torch.distributed as dist
 
-        if in_place != what.can_be_in_place or (what.reduces and what.reduction == "average"):
+        if in_place != collective.can_be_in_place or (
+            collective.reduces and collective.reduction == "average"
+        ):
             return None
-        reduction = getattr(dist.ReduceOp, what.reduction.upper())
+        reduction = getattr(dist.ReduceOp, collective.reduction.upper())
         calls: dict[str, Call] = {
             "allreduce": lambda: dist.all_reduce(target, op=reduction),
             "broadcast": lambda: dist.broadcast(target, 0),
@@ -197,4 +199,4 @@ class GlooLibrary:
             "reducescatter": lambda: dist.reduce_scatter_tensor(target, source, op=reduction),
             "alltoall": lambda: dist.all_to_all_single(target, source),
         }
-        return calls[what.op]
+        return calls[collective.op]

@@ -1,4 +1,4 @@
-"""``hora bench plot``: draws the log of the autotuner."""
+"""``hora bench plot``: plots the autotuner's log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _COLUMNS = (*_MEASURED, *_PARAMETERS)
 
 
 class NotALogError(ValueError):
-    """A file that the autotuner has not written."""
+    """The file is not an autotuner log."""
 
 
 class PlotLibraryMissingError(ImportError):
@@ -29,60 +29,62 @@ class PlotLibraryMissingError(ImportError):
 
 @dataclass(frozen=True)
 class Sample:
-    """One line of the log: how fast operations were with one tuning."""
+    """One row of the log: the speed measured with one set of parameters."""
 
     number: int
     phase: str  # warmup, start, screen, duel, check or settled
-    relative_speed: float  # to the mean of all steps of about the same size
+    relative_speed: float  # Relative to the mean of all steps of similar size.
     parameters: tuple[int, ...]  # bytes, in the order of the log's columns
 
 
 def read_log(path: Path) -> list[Sample]:
-    """The samples of the autotuner's last run in the file; a line that is cut short is left out.
+    """Returns the samples of the last run in the log. Skips truncated rows.
 
     Raises ``NotALogError`` and ``OSError``.
     """
     samples: list[Sample] | None = None
-    first = 0  # of the columns: a spreadsheet may have put one before them
+    first = 0  # Index of the first column. A spreadsheet may have inserted columns before it.
     for number, row in enumerate(_rows(read_text(path)), 1):
-        if row[-len(_COLUMNS) :] == _COLUMNS:  # a later run appended its own
+        if row[-len(_COLUMNS) :] == _COLUMNS:  # Each run appends its own header.
             samples, first = [], len(row) - len(_COLUMNS)
         elif samples is not None and len(row) == first + len(_COLUMNS):
             try:
                 samples.append(_sample(row[first:]))
             except ValueError:
-                raise NotALogError(f"{path}:{number}: a number is none: {' '.join(row)}") from None
+                raise NotALogError(
+                    f"{path}:{number}: invalid number in row: {' '.join(row)}"
+                ) from None
     if samples is None:
-        raise NotALogError(f"{path} is no log of the autotuner (HORA_AUTOTUNE_LOG)")
+        raise NotALogError(f"{path} is not an autotuner log (see HORA_AUTOTUNE_LOG)")
     if not samples:
         raise NotALogError(f"{path} has no samples yet; the autotuner adds one every few steps")
     return samples
 
 
 def _rows(text: str) -> Iterator[tuple[str, ...]]:
-    """The log's fields, also where a spreadsheet put other separators and decimal commas."""
-    separator = next((one for one in ";\t" if f"phase{one}" in text), ",")
+    """Yields the rows. Also accepts a spreadsheet's separators and decimal commas."""
+    separator = next((candidate for candidate in ";\t" if f"phase{candidate}" in text), ",")
     for line in text.split("\n"):
         fields = next(csv.reader([line], delimiter=separator), [])
-        while fields and not fields[-1]:  # of a line that is cut, or of a wider sheet
+        while fields and not fields[-1]:  # From a truncated row or a wider sheet.
             fields.pop()
         yield tuple(field.strip().replace(",", ".") for field in fields)
 
 
 def _sample(row: tuple[str, ...]) -> Sample:
-    return Sample(int(row[0]), row[1], float(row[5]), tuple(map(_whole, row[6:])))
+    return Sample(int(row[0]), row[1], float(row[5]), tuple(map(_parse_int, row[6:])))
 
 
-def _whole(text: str) -> int:
-    """Also of 1.048.576, with points between thousands."""
+def _parse_int(text: str) -> int:
+    """Parses an integer that may have thousands separators, such as 1.048.576."""
     return int(text.replace(".", "")) if text.count(".") > 1 else int(float(text))
 
 
 def plot(samples: Sequence[Sample], target: Path) -> None:
-    """Draws speed, the best so far, and the parameters over the samples.
+    """Plots the speed, the best speed so far, and the parameters for each sample.
 
-    The format is that of ``target``'s suffix. Raises ``PlotLibraryMissingError``, ``ValueError``
-    for a suffix that is no format, and ``OSError``.
+    The suffix of ``target`` selects the format. Raises ``PlotLibraryMissingError``, ``OSError``,
+    and ``ValueError`` for an unknown suffix.
     """
     try:
         canvas = importlib.import_module("matplotlib.backends.backend_agg").FigureCanvasAgg
@@ -95,11 +97,11 @@ def plot(samples: Sequence[Sample], target: Path) -> None:
     numbers = [sample.number for sample in samples]
     speed, tuning = figure.subplots(2, 1, sharex=True)
     for phase in dict.fromkeys(sample.phase for sample in samples):
-        chosen = [sample for sample in samples if sample.phase == phase]
+        in_phase = [sample for sample in samples if sample.phase == phase]
         marker = "*" if phase == "settled" else "o"
         speed.plot(
-            [sample.number for sample in chosen],
-            [sample.relative_speed for sample in chosen],
+            [sample.number for sample in in_phase],
+            [sample.relative_speed for sample in in_phase],
             marker,
             label=phase,
         )
@@ -124,24 +126,23 @@ def _best_so_far(samples: Sequence[Sample]) -> list[float]:
     return line
 
 
-def main(words: Sequence[str]) -> int:
-    """Runs ``hora bench plot``; returns 1 when a file or a library is not what is needed."""
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora bench plot``. Returns 1 if the log is invalid or matplotlib is missing."""
     parser = argparse.ArgumentParser(
         prog="hora bench plot",
-        description="Draws the log of the autotuner "
-        "(HORA_AUTOTUNE=1 HORA_AUTOTUNE_LOG=autotune.csv).",
+        description="Plot the autotuner's log (HORA_AUTOTUNE=1 HORA_AUTOTUNE_LOG=autotune.csv).",
         allow_abbrev=False,
     )
-    parser.add_argument("log", type=Path, metavar="LOG", help="what HORA_AUTOTUNE_LOG named")
+    parser.add_argument("log", type=Path, metavar="LOG", help="the HORA_AUTOTUNE_LOG file")
     parser.add_argument(
         "-o",
         "--output",
         type=Path,
         default=Path("autotune.png"),
         metavar="FILE",
-        help="the picture, .png, .svg or .pdf (default: %(default)s)",
+        help="output image: .png, .svg or .pdf (default: %(default)s)",
     )
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     try:
         samples = read_log(args.log)
         plot(samples, args.output)

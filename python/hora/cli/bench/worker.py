@@ -1,6 +1,6 @@
-"""What every rank of ``hora bench`` runs. Rank 0 prints a JSON object per line for its parent.
+"""The program that each rank of ``hora bench`` runs. Rank 0 prints the results as JSON lines.
 
-python -m hora.cli.bench.worker JSON     # the options, as bench.py makes them
+Usage: python -m hora.cli.bench.worker OPTIONS_AS_JSON
 """
 
 from __future__ import annotations
@@ -24,41 +24,39 @@ from hora.cli.bench.collectives import (
     bus_factor,
 )
 
-ROUNDS = 5  # in which the libraries take turns
-
-Forms = dict[tuple[str, bool], "Form"]
+ROUNDS = 5  # The libraries are interleaved in each round.
 
 
-class Form:
-    """One library's call, in place or not, with what it has measured so far."""
+class BenchCase:
+    """One library's in-place or out-of-place call, and its measurements."""
 
-    def __init__(self, library: Library, what: Collective, in_place: bool) -> None:
-        self._library, self._what, self._in_place = library, what, in_place
-        self._source = what.source(library.rank, library.size)
-        self._target = what.target(library.size)
+    def __init__(self, library: Library, collective: Collective, in_place: bool) -> None:
+        self._library, self._collective, self._in_place = library, collective, in_place
+        self._source = collective.source(library.rank, library.size)
+        self._target = collective.target(library.size)
         if in_place:
-            self._target = library.empty(what.count, what.dtype)
+            self._target = library.empty(collective.count, collective.dtype)
             self._target.copy_(self._source)
-        self._call = library.call(what, self._source, self._target, in_place)
-        self.times_us: list[float] = []  # one per round
+        self._call = library.call(collective, self._source, self._target, in_place)
+        self.times_us: list[float] = []  # One per round.
         self.wrong = 0
 
     @property
     def exists(self) -> bool:
-        """Whether the library has such a call."""
+        """Whether the library supports this call."""
         return self._call is not None
 
     def check(self) -> None:
-        """One call on known values."""
+        """Runs the call once and counts the wrong elements."""
         result = self._call() if self._call else None
-        found = self._target if result is None else result
-        self.wrong = self._what.count_wrong(found, self._library.rank, self._library.size)
+        results = self._target if result is None else result
+        self.wrong = self._collective.count_wrong(results, self._library.rank, self._library.size)
         self._source.zero_()
         if self._in_place:
             self._target.zero_()
 
     def run(self, iterations: int, keep: bool) -> None:
-        """Calls back to back, after a barrier."""
+        """Times back-to-back calls after a barrier, and records the mean if ``keep`` is true."""
         call = self._call or (lambda: None)
         self._library.barrier()
         begin = time.perf_counter()
@@ -68,51 +66,51 @@ class Form:
         if keep:
             self.times_us.append(spent)
 
-    def figures(self) -> dict[str, float]:
-        """Median over rounds of the slowest rank's time, rates in GB/s, wrong elements of all."""
+    def metrics(self) -> dict[str, float]:
+        """Returns the median of the slowest rank's times, the bandwidths and the error count."""
         times = hvd.allreduce(
             torch.tensor(self.times_us, dtype=torch.float64), name="bench.times", op=hvd.Max
         )
         wrong = hvd.allreduce(torch.tensor([self.wrong]), name="bench.wrong", op=hvd.Sum)
         time_us = statistics.median(times.tolist())
-        algbw = self._what.nbytes / time_us / 1e3
+        algbw = self._collective.nbytes / time_us / 1e3
         return {
             "time_us": time_us,
             "algbw_GBps": algbw,
-            "busbw_GBps": algbw * bus_factor(self._what.op, self._library.size),
+            "busbw_GBps": algbw * bus_factor(self._collective.op, self._library.size),
             "wrong": int(wrong.item()),
         }
 
 
 def measure(
-    libraries: dict[str, Library], what: Collective, iterations: int, warmup: int
+    libraries: dict[str, Library], collective: Collective, iterations: int, warmup: int
 ) -> dict[str, dict[str, Any]]:
-    """For each library its figures ``out_of_place`` and ``in_place``, as far as there are such."""
-    forms: Forms = {}
+    """Returns each library's ``out_of_place`` and ``in_place`` metrics, where supported."""
+    cases: dict[tuple[str, bool], BenchCase] = {}
     for name, library in libraries.items():
         for in_place in (False, True):
-            if in_place and not what.can_be_in_place:
+            if in_place and not collective.can_be_in_place:
                 continue
-            form = Form(library, what, in_place)
-            if form.exists:
-                forms[name, in_place] = form
-    for form in forms.values():
-        form.check()
-        form.run(warmup, keep=False)
+            case = BenchCase(library, collective, in_place)
+            if case.exists:
+                cases[name, in_place] = case
+    for case in cases.values():
+        case.check()
+        case.run(warmup, keep=False)
     for _ in range(ROUNDS):
-        for form in forms.values():
-            form.run(iterations, keep=True)
-    found: dict[str, dict[str, Any]] = {name: {} for name in libraries}
-    for (name, in_place), form in forms.items():
-        found[name]["in_place" if in_place else "out_of_place"] = form.figures()
-    return found
+        for case in cases.values():
+            case.run(iterations, keep=True)
+    results: dict[str, dict[str, Any]] = {name: {} for name in libraries}
+    for (name, in_place), case in cases.items():
+        results[name]["in_place" if in_place else "out_of_place"] = case.metrics()
+    return results
 
 
-def work(options: dict[str, Any], say: Callable[[dict[str, Any]], None]) -> None:
-    """Everything that the options ask for."""
+def run_benchmarks(options: dict[str, Any], emit: Callable[[dict[str, Any]], None]) -> None:
+    """Runs all requested benchmarks and passes each result to ``emit``."""
     libraries: dict[str, Library] = {"hora": HoraLibrary(options["zero_copy"])}
     if options["peers"] == "gloo":
-        # Names that torch is about to give up, for others that older versions do not have.
+        # torch deprecates these function names, but older versions lack the replacements.
         warnings.filterwarnings("ignore", category=FutureWarning, module="torch")
         torch.distributed.init_process_group("gloo")
         libraries["gloo"] = GlooLibrary()
@@ -123,25 +121,27 @@ def work(options: dict[str, Any], say: Callable[[dict[str, Any]], None]) -> None
             if op not in ("allreduce", "broadcast"):
                 count -= count % hvd.size()
             if count == 0:
-                say({"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"})
+                emit({"skipped": f"{op} of {nbytes} bytes: fewer elements than ranks"})
                 continue
-            what = Collective(op, count, dtype, options["op"])
-            for name, row in measure(libraries, what, options["iters"], options["warmup"]).items():
-                say(_described(what, name, row))
+            collective = Collective(op, count, dtype, options["op"])
+            for name, row in measure(
+                libraries, collective, options["iters"], options["warmup"]
+            ).items():
+                emit(_make_record(collective, name, row))
     if "gloo" in libraries:
         torch.distributed.destroy_process_group()
 
 
-def _described(what: Collective, library: str, row: dict[str, Any]) -> dict[str, Any]:
+def _make_record(collective: Collective, library: str, row: dict[str, Any]) -> dict[str, Any]:
     return {
         "library": library,
-        "collective": what.op,
+        "collective": collective.op,
         "ranks": hvd.size(),
-        "bytes": what.nbytes,
-        "count": what.count,
-        "dtype": str(what.dtype).removeprefix("torch."),
-        "redop": what.reduction if what.reduces else "none",
-        "root": 0 if what.op == "broadcast" else -1,
+        "bytes": collective.nbytes,
+        "count": collective.count,
+        "dtype": str(collective.dtype).removeprefix("torch."),
+        "redop": collective.reduction if collective.reduces else "none",
+        "root": 0 if collective.op == "broadcast" else -1,
         **row,
     }
 
@@ -151,11 +151,11 @@ def main() -> int:
     torch.set_num_threads(1)
     hvd.init()
 
-    def say(record: dict[str, Any]) -> None:
+    def emit(record: dict[str, Any]) -> None:
         if hvd.rank() == 0:
             print(json.dumps(record), flush=True)
 
-    work(json.loads(sys.argv[1]), say)
+    run_benchmarks(json.loads(sys.argv[1]), emit)
     hvd.shutdown()
     return 0
 

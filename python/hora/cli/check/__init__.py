@@ -1,15 +1,15 @@
-"""``hora check``: what is built, found and usable here, with how to mend what is not.
+"""``hora check``: diagnoses the installation and this host, and suggests fixes.
 
-``--json`` prints one object, whose keys do not change:
+``--json`` prints one object with stable keys:
 
     format         1
-    hora           this version
-    usable         whether a job on this host can run; the exit code is 0 if so, else 1
+    hora           the version
+    usable         whether a job can run on this host; the exit status is 0 if so, else 1
     built, found, versions, gpus, machine, network, settings
-                   for each part, by its key: {"part", "state", "detail", "advice"}
+                   each maps a component's key to {"part", "state", "detail", "advice"}
     interfaces     [{"name", "address", "prefix_length", "is_up", "is_chosen"}, …]
 
-States are "ok"; "absent": optional, and not there; "warning": usable, with a drawback; "failed".
+See ``Finding`` for the states.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from hora.cli.check.env_vars import setting_findings
 from hora.cli.check.gpus import check_cuda_plugin, gpu_findings
 from hora.cli.check.machine import machine_findings, network_findings
 from hora.cli.environment import package_version
-from hora.probes.gpus import has_cuda_plugin, look
+from hora.probes.gpus import has_cuda_plugin, probe_gpus
 
-__all__ = ["Report", "examine", "main", "needed", "print_build"]
+__all__ = ["Report", "main", "print_build", "required_findings", "run_checks"]
 
 _FORMAT = 1
 _TITLES = {
@@ -48,21 +48,21 @@ _TITLES = {
     "gpus": "GPUs",
     "machine": "This machine",
     "network": "Network",
-    "settings": "Settings in force",
+    "settings": "Environment variables",
 }
-_COLOURS = {"ok": "green", "absent": "dim", "warning": "yellow", "failed": "bold red"}
+_COLORS = {"ok": "green", "absent": "dim", "warning": "yellow", "failed": "bold red"}
 
 
 @dataclass(frozen=True)
 class Report:
-    """All findings by section, and the network's interfaces."""
+    """The findings by section, and the network interfaces."""
 
     sections: dict[str, list[Finding]]
     interfaces: list[dict[str, Any]]
 
     @property
     def failed(self) -> list[Finding]:
-        """What keeps a job on this host from running."""
+        """The findings that prevent a job from running on this host."""
         return [
             finding
             for findings in self.sections.values()
@@ -70,8 +70,8 @@ class Report:
             if finding.state == "failed"
         ]
 
-    def document(self) -> dict[str, Any]:
-        """What ``--json`` prints."""
+    def to_json(self) -> dict[str, Any]:
+        """Returns the object that ``--json`` prints."""
         return {
             "format": _FORMAT,
             "hora": hora.__version__,
@@ -81,8 +81,8 @@ class Report:
         }
 
 
-def examine() -> Report:
-    """Looks at everything; takes a second or two, for it asks programs for their versions."""
+def run_checks() -> Report:
+    """Runs all checks. Takes a second or two, because it runs programs to get their versions."""
     network, interfaces = network_findings(os.environ)
     sections = {
         "versions": version_findings(hora.__version__),
@@ -96,20 +96,20 @@ def examine() -> Report:
     return Report(sections, interfaces)
 
 
-def needed() -> list[Finding]:
-    """Only what can keep a job from running, and so quickly; PyTorch's absence among it."""
+def required_findings() -> list[Finding]:
+    """Runs only the fast checks that can prevent a job from running. PyTorch is required here."""
     torch = check_torch()
-    if torch.detail.startswith("not installed"):
+    if package_version("torch") is None:
         torch = replace(torch, state="failed")
     return [check_core(), torch, *machine_findings(), *setting_findings(os.environ)]
 
 
 def print_build() -> None:
-    """What ``horarun --check-build`` shows: the parts in Horovod's words, then this machine."""
+    """Prints the output of ``horarun --check-build``: Horovod's feature list, then this host."""
     has_torch = package_version("torch") is not None
     has_core = check_core().state == "ok"
     plugins = plugin_files()
-    has_nccl = has_cuda_plugin() and look().nccl_version > 0
+    has_nccl = has_cuda_plugin() and probe_gpus().nccl_version > 0
     has_mpi = plugins["plugin_mpi_ompi"] or plugins["plugin_mpi_mpich"]
     parts = {
         "Available Frameworks": {"TensorFlow": False, "PyTorch": has_torch, "MXNet": False},
@@ -127,29 +127,30 @@ def print_build() -> None:
     print(f"hora v{hora.__version__}:")
     for title, lines in parts.items():
         print(f"\n{title}:")
-        for name, is_there in lines.items():
-            print(f"    [{'X' if is_there else ' '}] {name}")
+        for name, is_available in lines.items():
+            print(f"    [{'X' if is_available else ' '}] {name}")
 
 
-def main(words: Sequence[str]) -> int:
-    """Prints every finding; returns 1 when a job on this host cannot run."""
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora check``. Returns 1 if a job cannot run on this host."""
     parser = argparse.ArgumentParser(
         prog="hora check",
-        description="Say what is built, found and usable here, and how to mend what is not.",
-        epilog="Exit code 0: a job on this host can run; 1: it cannot. See also: hora test.",
+        description="Check the installation and this host, and suggest a fix for each problem. "
+        "Components marked 'absent' are optional.",
+        epilog="Exit status: 0 if a job can run on this host, otherwise 1. See also: hora test.",
         allow_abbrev=False,
     )
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     parser.add_argument(
-        "--build", action="store_true", help="only what horarun --check-build shows: what is built"
+        "--build", action="store_true", help="list only the built features (horarun --check-build)"
     )
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     if args.build:
         print_build()
         return 0
-    report = examine()
+    report = run_checks()
     if args.json:
-        print(json.dumps(report.document(), indent=2))
+        print(json.dumps(report.to_json(), indent=2))
     elif sys.stdout.isatty():
         _print_table(report)
     else:
@@ -165,9 +166,12 @@ def _by_key(findings: Sequence[Finding]) -> dict[str, dict[str, str]]:
 
 
 def _rows(report: Report) -> list[tuple[str, list[tuple[str, str, str, str]]]]:
-    """Titles with (state, part, detail, advice); sections without anything are left out."""
+    """Returns each non-empty section's title and its (state, part, detail, advice) rows."""
     rows = [
-        (_TITLES[name], [(one.state, one.part, one.detail, one.advice) for one in findings])
+        (
+            _TITLES[name],
+            [(finding.state, finding.part, finding.detail, finding.advice) for finding in findings],
+        )
         for name, findings in report.sections.items()
         if findings
     ]
@@ -184,16 +188,18 @@ def _rows(report: Report) -> list[tuple[str, list[tuple[str, str, str, str]]]]:
 
 def _verdict(report: Report) -> str:
     if not report.failed:
-        return "A job on this host can run; try it with: hora test"
+        return "This host can run hora jobs. To run a self-test: hora test"
     parts = ", ".join(finding.part for finding in report.failed)
-    return f"No job can run on this host before this is mended: {parts}"
+    return f"This host cannot run hora jobs until you fix: {parts}"
 
 
 def _print_lines(report: Report) -> None:
     for title, lines in _rows(report):
         print(f"{title}:")
         for state, part, detail, advice in lines:
-            print(f"  {state:8} {part:18} {detail}" + (f"; fix: {advice}" * bool(advice)))
+            print(f"  {state:8} {part:18} {detail}")
+            if advice:
+                print(f"  {'':8} {'':18} fix: {advice}")
     print(_verdict(report))
 
 
@@ -212,7 +218,7 @@ def _print_table(report: Report) -> None:
             shown = Text(detail)
             if advice:
                 shown.append(f"\n→ {advice}", style="cyan")
-            table.add_row(Text(f"  {state}", style=_COLOURS[state]), Text(part), shown)
+            table.add_row(Text(f"  {state}", style=_COLORS[state]), Text(part), shown)
     console = Console()
     console.print(table)
     console.print(Text(_verdict(report), style="bold red" if report.failed else "bold green"))

@@ -1,4 +1,4 @@
-"""What of hora is built, and which programs and libraries of others it can use here."""
+"""Checks hora's compiled components and the third-party programs and libraries that it can use."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _APT = "apt-get install"
 
 @dataclass(frozen=True)
 class Finding:
-    """The state of one part: ``key`` never changes, the other texts are for people.
+    """The result of checking one component. ``key`` is stable; the other texts are for people.
 
-    ``state`` is "ok"; "absent": optional, and not there; "warning": usable, with a drawback;
-    "failed": a job on one host cannot run. ``advice`` says how to mend it.
+    ``state`` is "ok", "absent" (optional and missing), "warning" (usable with a drawback) or
+    "failed" (a single-host job cannot run). ``advice`` is the suggested fix.
     """
 
     key: str
@@ -48,27 +48,27 @@ class Finding:
 
 
 def built_findings() -> list[Finding]:
-    """Parts of hora itself; what a plugin's library says needs a process of its own for each."""
+    """Checks hora's compiled components. Each plugin is loaded in a subprocess."""
     return [check_core(), _check_torch_operators(), *map(check_plugin, PLUGINS)]
 
 
 def found_findings() -> list[Finding]:
-    """Programs and libraries of others."""
+    """Checks the third-party programs and libraries."""
     return [
         check_torch(),
         _check_openssl(),
-        _check_program("ssh", "ssh", "-V", "openssh-client", "starts ranks on other hosts"),
+        _check_program("ssh", "ssh", "-V", "openssh-client", "needed to start ranks on other hosts"),
         _check_torchrun(),
         _check_mpirun("mpirun_openmpi", "Open MPI's mpirun", "openmpi-bin",
                       ("mpirun.openmpi",), ("Open MPI", "OpenRTE")),
         _check_mpirun("mpirun_mpich", "MPICH's mpirun", "mpich",
                       ("mpirun.mpich", "mpiexec.hydra"), ("HYDRA",)),
-        _check_program("srun", "srun", "--version", "slurm-client", "starts ranks under Slurm"),
+        _check_program("srun", "srun", "--version", "slurm-client", "needed only under Slurm"),
     ]  # fmt: skip
 
 
 def check_core() -> Finding:
-    """The C++ core can be imported."""
+    """Checks that the C++ extension can be imported."""
     try:
         core = importlib.import_module("hora._core")
     except ImportError as error:
@@ -77,42 +77,44 @@ def check_core() -> Finding:
 
 
 def plugin_files() -> dict[str, bool]:
-    """Which plugins are there, by the key of their finding."""
+    """Returns whether each plugin's file exists, by the key of its finding."""
     return {plugin.key: plugin.path.exists() for plugin in PLUGINS}
 
 
 def _check_torch_operators() -> Finding:
-    """The operators of ``torch.compile``; without them graphs are cut at every collective."""
+    """Checks the custom operators that let ``torch.compile`` trace through collectives."""
     key, part = "torch_operators", "torch operators"
     if (plugins.core_folder() / "_torch_ops.so").exists():
         return Finding(key, part, "ok", "built")
     version = package_version("torch")
     advice = (
-        "install PyTorch 2.10 or newer, then hora again"
+        "install PyTorch 2.10 or newer, then reinstall hora"
         if version is None
-        else "install hora again with --config-settings=cmake.define.HORA_TORCH_OPS=ON, which "
-        f"tells why (PyTorch is {version})"
+        else "reinstall hora with --config-settings=cmake.define.HORA_TORCH_OPS=ON to see the "
+        f"build error (PyTorch is {version})"
     )
     return Finding(
-        key, part, "warning", "not built: collectives cut the graphs of torch.compile", advice
+        key, part, "warning", "not built: collectives cause graph breaks in torch.compile", advice
     )
 
 
 def check_plugin(plugin: Plugin) -> Finding:
-    """The plugin and its library."""
+    """Checks that the plugin is built and that its library loads."""
     if not plugin.path.exists():
-        advice = f"{_APT} {plugin.to_build}, then install hora again"
+        advice = f"{_APT} {plugin.to_build}, then reinstall hora"
         return Finding(plugin.key, plugin.title, "absent", "not built", advice)
     is_usable, text = plugins.describe(plugin)
     if is_usable:
-        use = ", for ranks that an mpirun starts" if plugin.family else ""
-        return Finding(plugin.key, plugin.title, "ok", text + use)
+        purpose = ", for ranks started by mpirun" if plugin.family else ""
+        return Finding(plugin.key, plugin.title, "ok", text + purpose)
     advice = f"{_APT} {plugin.to_run}"
-    return Finding(plugin.key, plugin.title, "absent", f"built, but: {text}", advice)
+    return Finding(
+        plugin.key, plugin.title, "absent", f"built, but cannot be loaded: {text}", advice
+    )
 
 
 def check_torch() -> Finding:
-    """PyTorch is there and not too old; it is not imported."""
+    """Checks PyTorch's version without importing it."""
     version = package_version("torch")
     if version is None:
         advice = "pip install torch"
@@ -120,66 +122,66 @@ def check_torch() -> Finding:
     number = tuple(int(part) for part in version.split("+")[0].split(".")[:2] if part.isdigit())
     if number < _OLDEST_TORCH:
         oldest = ".".join(map(str, _OLDEST_TORCH))
-        what = f"{version}; the fast tensor exchange needs {oldest}"
-        return Finding("torch", "torch", "warning", what, "pip install --upgrade torch")
+        detail = f"{version}; the fast path for tensors needs {oldest} or newer"
+        return Finding("torch", "torch", "warning", detail, "pip install --upgrade torch")
     return Finding("torch", "torch", "ok", version)
 
 
 def _check_openssl() -> Finding:
-    """The library that the core is linked with, as this process has loaded it."""
+    """Reports the OpenSSL library that the C++ extension has loaded."""
     import ctypes
 
-    for path in _loaded("libcrypto"):
+    for path in _loaded_paths("libcrypto"):
         version = ctypes.CDLL(path).OpenSSL_version
         version.restype = ctypes.c_char_p
         return Finding("openssl", "OpenSSL", "ok", f"{version(0).decode()} ({path})")
     if check_core().state == "failed":
         advice = f"{_APT} libssl3"
         return Finding("openssl", "OpenSSL", "absent", "unknown without the core", advice)
-    return Finding("openssl", "OpenSSL", "ok", "part of the core extension")
+    return Finding("openssl", "OpenSSL", "ok", "linked into the core extension")
 
 
-def _loaded(library: str) -> Iterator[str]:
-    """Paths of a library in this process; ours before those that Python's ssl may have."""
+def _loaded_paths(library: str) -> Iterator[str]:
+    """Yields the paths of a library that is mapped into this process, after loading the core."""
     check_core()
     with open("/proc/self/maps") as maps:
         paths = {line.split()[-1] for line in maps if f"/{library}" in line}
     yield from sorted(paths)
 
 
-def _check_program(key: str, program: str, flag: str, package: str, use: str) -> Finding:
+def _check_program(key: str, program: str, flag: str, package: str, purpose: str) -> Finding:
     path = shutil.which(program)
     if path is None:
-        return Finding(key, program, "absent", f"not found; {use}", f"{_APT} {package}")
-    code, text = plugins.ask([path, flag])
-    return Finding(key, program, *_said(code, path, text))
+        return Finding(key, program, "absent", f"not found; {purpose}", f"{_APT} {package}")
+    code, text = plugins.run_probe([path, flag])
+    return Finding(key, program, *_version_result(code, path, text))
 
 
 def _check_torchrun() -> Finding:
-    beside = Path(sys.executable).with_name("torchrun")
-    path = str(beside) if beside.exists() else shutil.which("torchrun")
+    next_to_python = Path(sys.executable).with_name("torchrun")
+    path = str(next_to_python) if next_to_python.exists() else shutil.which("torchrun")
     if path is None:
         return Finding("torchrun", "torchrun", "absent", "not found", "pip install torch")
     return Finding("torchrun", "torchrun", "ok", path)
 
 
 def _check_mpirun(
-    key: str, part: str, package: str, own: tuple[str, ...], marks: tuple[str, ...]
+    key: str, part: str, package: str, program_names: tuple[str, ...], signatures: tuple[str, ...]
 ) -> Finding:
-    """A launcher of one family: of a Python package, under its own name, or as plain mpirun."""
-    beside = str(Path(sys.executable).with_name("mpirun"))
-    for program in (beside, *own, "mpirun"):
+    """Finds one MPI's launcher: next to Python, under a name in ``program_names``, or as plain mpirun."""
+    next_to_python = str(Path(sys.executable).with_name("mpirun"))
+    for program in (next_to_python, *program_names, "mpirun"):
         path = shutil.which(program)
         if path is None:
             continue
-        code, text = plugins.ask([path, "--version"])
-        if any(mark in text for mark in marks):
-            return Finding(key, part, *_said(code, path, text))
+        code, text = plugins.run_probe([path, "--version"])
+        if any(signature in text for signature in signatures):
+            return Finding(key, part, *_version_result(code, path, text))
     return Finding(key, part, "absent", "not found", f"{_APT} {package}")
 
 
-def _said(code: int, path: str, text: str) -> tuple[str, str]:
-    """State and detail of a program that was asked for its version."""
+def _version_result(code: int, path: str, text: str) -> tuple[str, str]:
+    """Returns the state and detail for a program's version output."""
     if code:
         return "warning", f"{path} does not work: {first_line(text)}"
     version = re.search(r"\d+(\.\d+)+\w*", text)
@@ -187,7 +189,7 @@ def _said(code: int, path: str, text: str) -> tuple[str, str]:
 
 
 def version_findings(hora_version: str) -> list[Finding]:
-    """What a report of a problem needs first."""
+    """Returns the versions that a bug report needs."""
     libc = " ".join(platform.libc_ver()).strip() or "unknown"
     return [
         Finding("hora", "hora", "ok", hora_version),

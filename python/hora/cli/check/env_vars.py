@@ -1,4 +1,4 @@
-"""The HORA_* variables that are set: values without sense, and what misspelt names should be."""
+"""Checks the HORA_* variables that are set for invalid values and misspelled names."""
 
 from __future__ import annotations
 
@@ -10,22 +10,19 @@ from hora.probes.plugins import is_usable
 
 __all__ = ["setting_findings"]
 
-_DISPENSABLE = ("HORA_AUTOTUNE_LOG",)  # without the file, a job only warns
+_NON_FATAL = ("HORA_AUTOTUNE_LOG",)  # If the file cannot be written, a job only warns.
 
 
 def setting_findings(environ: Mapping[str, str]) -> list[Finding]:
-    """One for each HORA_* variable that says something.
-
-    A value without sense fails, an unknown name only warns.
-    """
-    given = {name: value.strip() for name, value in environ.items() if name.startswith("HORA_")}
-    return [_finding(name, value) for name, value in sorted(given.items()) if value]
+    """Checks each non-empty HORA_* variable. An invalid value fails; an unknown name warns."""
+    variables = {name: value.strip() for name, value in environ.items() if name.startswith("HORA_")}
+    return [_finding(name, value) for name, value in sorted(variables.items()) if value]
 
 
 def _finding(name: str, value: str) -> Finding:
     if name not in VARIABLES:
-        what = f"{value!r}: hora has no such variable{suggest_variable(name)}"
-        return Finding(name, name, "warning", what, f"unset {name}")
+        detail = f"{value!r}: unknown variable{suggest_variable(name)}"
+        return Finding(name, name, "warning", detail, f"unset {name}")
     advice = f"correct it, or unset {name}"
     try:
         value = VARIABLES[name].read(value)
@@ -34,12 +31,15 @@ def _finding(name: str, value: str) -> Finding:
     try:
         value = VARIABLES[name].check_on_host(value)
     except ValueError as error:
-        state = "warning" if name in _DISPENSABLE else "failed"
+        state = "warning" if name in _NON_FATAL else "failed"
         return Finding(name, name, state, str(error), advice)
     if name == "HORA_BACKEND" and not _has_backend(value):
-        state = "failed" if value.startswith("flat-") else "warning"  # one host needs no other
-        what = f"{value}: its plugin cannot be used here"
-        return Finding(name, name, state, what, "install what 'Built' names, or unset HORA_BACKEND")
+        # A single host does not use the plugin.
+        state = "failed" if value.startswith("flat-") else "warning"
+        detail = f"{value}: its plugin cannot be used here"
+        return Finding(
+            name, name, state, detail, "install the plugin (see 'Built'), or unset HORA_BACKEND"
+        )
     return Finding(name, name, "ok", value)
 
 

@@ -1,4 +1,4 @@
-"""What this machine allows: processors, shared memory, local sockets, limits, networks."""
+"""Checks this host's CPUs, memory, sockets, resource limits and network interfaces."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ __all__ = ["machine_findings", "network_findings"]
 _PROBE_BYTES = 1 << 20
 _AVX2 = {"avx2", "fma", "f16c"}
 _AVX512 = {"avx512f", "avx512bw", "avx512vl", "avx512dq"}
-_SMALL_SHM_BYTES = 64 << 20  # docker's default
+_SMALL_SHM_BYTES = 64 << 20  # Docker's default.
 _STRICT_OVERCOMMIT = "2"
 
 
 def machine_findings() -> list[Finding]:
-    """Without the network."""
+    """Runs all checks of this module except for the network."""
     return [
         _check_cores(),
         _check_simd(),
@@ -43,68 +43,65 @@ def machine_findings() -> list[Finding]:
 
 
 def network_findings(environ: Mapping[str, str]) -> tuple[Finding, list[dict[str, Any]]]:
-    """The address that a job over several hosts would use, and all that there are.
+    """Returns a finding for the address that a multi-host job would use, and all interfaces.
 
-    Of each: ``name``, ``address``, ``prefix_length``, ``is_up``, ``is_chosen``.
+    Each interface has ``name``, ``address``, ``prefix_length``, ``is_up`` and ``is_chosen``.
     """
     key, part = "network", "network"
     try:
         core: Any = importlib.import_module("hora._core")
         listed = core.network_interfaces()
     except (ImportError, RuntimeError) as error:
-        return Finding(key, part, "absent", f"no interfaces can be listed: {error}"), []
-    asked = configured_interfaces(environ)
-    chosen, problem = "", ""
+        return Finding(key, part, "absent", f"cannot list the interfaces: {error}"), []
+    configured = configured_interfaces(environ)
+    chosen, failure = "", ""
     try:
-        chosen = choose_address(asked, DEFAULT_ROUTE_TARGET)
+        chosen = choose_address(configured, DEFAULT_ROUTE_TARGET)
     except (HoraError, UsageError) as error:
-        problem = str(error)
+        failure = str(error)
     interfaces = [
         {"name": name, "address": address, "prefix_length": length, "is_up": is_up,
          "is_chosen": address == chosen}
         for name, address, length, is_up in listed
     ]  # fmt: skip
-    if problem and asked:
-        advice = "name one of those below in HORA_NETWORK_INTERFACES, or unset it"
-        return Finding(key, part, "failed", problem, advice), interfaces
-    if problem:
-        advice = "for several hosts, give --network-interfaces (or HORA_NETWORK_INTERFACES)"
-        return Finding(key, part, "absent", problem, advice), interfaces
+    if failure and configured:
+        advice = "set HORA_NETWORK_INTERFACES to one of the interfaces below, or unset it"
+        return Finding(key, part, "failed", failure, advice), interfaces
+    if failure:
+        advice = "for multi-host jobs, pass --network-interfaces or set HORA_NETWORK_INTERFACES"
+        return Finding(key, part, "absent", failure, advice), interfaces
     names = [each["name"] for each in interfaces if each["is_chosen"]]
-    why = "as HORA_NETWORK_INTERFACES says" if asked else "the default route"
-    detail = f"{names[0] if names else 'unnamed'} {chosen} ({why})"
+    source = "from HORA_NETWORK_INTERFACES" if configured else "default route"
+    detail = f"{names[0] if names else 'unnamed'} {chosen} ({source})"
     return Finding(key, part, "ok", detail), interfaces
 
 
 def _check_cores() -> Finding:
-    """More ranks than cores work, but wait for each other."""
+    """Checks the usable cores. Ranks can share a core, but then wait for each other."""
     allowed = len(os.sched_getaffinity(0))
     quota = core_limit()
-    detail = f"{allowed} of {os.cpu_count()} allowed"
+    detail = f"{allowed} of {os.cpu_count()} usable"
     if quota is not None and quota < allowed:
-        detail += f", but the control group has the time of {quota:g}"
+        detail += f", but the cgroup's CPU quota is {quota:g}"
         allowed = max(1, int(quota))
     if allowed == 1:
         advice = "start one rank, or allow more cores (taskset, docker run --cpus)"
-        return Finding("cores", "cores", "warning", f"{detail}; ranks will take turns", advice)
+        return Finding("cores", "cores", "warning", f"{detail}; ranks will share one core", advice)
     return Finding("cores", "cores", "ok", detail)
 
 
 def _check_simd() -> Finding:
-    """What the engine has chosen; without it, what the processor could do."""
+    """Reports the engine's SIMD kernels or, without the engine, what the CPU supports."""
     with contextlib.suppress(ImportError, AttributeError):
         core: Any = importlib.import_module("hora._core")
-        chosen = core.processor()
-        if chosen["kernels"] != "scalar":
-            detail = f"{chosen['kernels']}; large copies are written {chosen['copies']}"
-            detail += f"; ranks gather {chosen['gathers']}"
-            return Finding("simd", "SIMD", "ok", detail)
+        if (kernels := core.processor()["kernels"]) != "scalar":
+            return Finding("simd", "SIMD", "ok", kernels)
     if platform.machine() == "aarch64":
         return Finding("simd", "SIMD", "ok", "neon")
     flags = set(cpu_flags())
     if flags >= _AVX2:
         return Finding("simd", "SIMD", "ok", "avx512" if flags >= _AVX512 else "avx2")
-    return Finding("simd", "SIMD", "warning", "none: reductions run element by element")
+    return Finding("simd", "SIMD", "warning", "none: reductions use slower scalar kernels")
 
 
 def _check_memory() -> Finding:
@@ -112,12 +109,12 @@ def _check_memory() -> Finding:
     detail = f"{_mebibytes(available)} available" if available is not None else "unknown"
     limit = memory_limit()
     if limit is not None:
-        detail += f", the control group may use {_mebibytes(limit)}"
+        detail += f", cgroup limit {_mebibytes(limit)}"
     return Finding("memory", "memory", "ok", detail)
 
 
 def _check_memfd() -> Finding:
-    """Anonymous shared memory of 1 MiB can be made and filled; all of a job's ranks use it."""
+    """Checks that anonymous shared memory, which all ranks use, can be allocated."""
     key, part = "memfd", "shared memory"
     try:
         fd = os.memfd_create("hora-check", os.MFD_CLOEXEC)
@@ -138,14 +135,14 @@ def _check_overcommit() -> Finding:
     except OSError:
         return Finding(key, part, "ok", "unknown")
     if policy == _STRICT_OVERCOMMIT:
-        detail = "strict (2): every byte of a shared segment counts when it is made"
-        advice = "sysctl vm.overcommit_memory=0 if jobs end with 'Cannot allocate memory'"
+        detail = "strict (2): shared segments count in full as soon as they are created"
+        advice = "sysctl vm.overcommit_memory=0 if jobs fail with 'Cannot allocate memory'"
         return Finding(key, part, "warning", detail, advice)
     return Finding(key, part, "ok", {"0": "heuristic (0)", "1": "always (1)"}.get(policy, policy))
 
 
 def _check_dev_shm() -> Finding:
-    """Not for hora, but for the workers of PyTorch's DataLoader and for MPI."""
+    """Checks /dev/shm, which DataLoader workers and MPI use."""
     key, part = "dev_shm", "/dev/shm"
     use = "DataLoader workers and MPI need it, hora does not"
     try:
@@ -160,7 +157,7 @@ def _check_dev_shm() -> Finding:
 
 
 def _check_sockets() -> Finding:
-    """Ranks of a host meet on a socket in the abstract namespace."""
+    """Checks abstract Unix sockets, which the ranks of a host use for their rendezvous."""
     key, part = "local_sockets", "local sockets"
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
@@ -172,25 +169,27 @@ def _check_sockets() -> Finding:
 
 
 def _check_open_files() -> Finding:
-    """The launcher needs six descriptors per rank."""
+    """Checks the limit on open files. The launcher needs six descriptors per rank."""
     key, part = "nofile", "open files"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    detail = f"limit {_limit(soft)}, at most {_limit(hard)}"
+    detail = f"soft limit {_limit(soft)}, hard limit {_limit(hard)}"
     if hard != resource.RLIM_INFINITY and hard < 256:
-        detail += f": room for {max(0, (hard - 64) // 6)} ranks"
+        detail += f": enough for {max(0, (hard - 64) // 6)} ranks"
         return Finding(key, part, "warning", detail, "raise the hard limit (ulimit -Hn, limits.d)")
     return Finding(key, part, "ok", detail)
 
 
 def _check_locked_memory() -> Finding:
-    """InfiniBand's libraries, below MPI, lock the memory that they send from."""
+    """Reports the locked-memory limit, which matters for MPI over InfiniBand."""
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    sizes = [_limit(one) if one < 0 else _mebibytes(one) for one in (soft, hard)]
-    return Finding("memlock", "locked memory", "ok", f"limit {sizes[0]}, at most {sizes[1]}")
+    sizes = [_limit(limit) if limit < 0 else _mebibytes(limit) for limit in (soft, hard)]
+    return Finding(
+        "memlock", "locked memory", "ok", f"soft limit {sizes[0]}, hard limit {sizes[1]}"
+    )
 
 
 def _meminfo(name: str) -> int | None:
-    """A line of /proc/meminfo in bytes."""
+    """Returns a field of /proc/meminfo in bytes, or None if it is unavailable."""
     try:
         for line in Path("/proc/meminfo").read_text().splitlines():
             if line.startswith(f"{name}:"):

@@ -1,7 +1,7 @@
-"""``hora test``: half a minute in which an installation shows that it works, on one host or many.
+"""``hora test``: a 30-second self-test of the installation, on one or more hosts.
 
-The ranks are started as by ``horarun``, twice: for the work, and for a death. ``--json`` prints one
-object, whose keys do not change:
+It launches two jobs with ``horarun``: one checks results and speed, the other kills a rank to check
+failure detection. ``--json`` prints one object with stable keys:
 
     format, hora, passed, ranks, hosts, seconds
     parts     {part: {"state": "passed", "failed" or "skipped", "detail"}}
@@ -25,8 +25,8 @@ from typing import Any
 
 import hora
 from hora.cli.self_test.report import (
-    DYING,
     FAILED,
+    FAILURE_DETECTION,
     INSTALLATION,
     PASSED,
     SKIPPED,
@@ -42,48 +42,48 @@ __all__ = ["main"]
 
 _FORMAT = 1
 _SECONDS = "30"
-_MOST_DEFAULT_RANKS = 4
-_DEATH_SHARE = 0.2  # of the time on the progress bar
-# Beyond the time asked for, before a job is ended: for starting, and for the part under way.
-_PATIENCE_S = 60.0
+_MAX_DEFAULT_RANKS = 4
+_FAILURE_TEST_SHARE = 0.2  # The share of the progress bar for the failure test.
+# Time beyond --seconds before a job is terminated, for startup and the part in progress.
+_GRACE_S = 60.0
 _KILL_AFTER_S = 20.0
 _STALL_ABORT_S = "20"
-_ENDED_BY = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
-_COLOURS = {PASSED: "\x1b[32m", FAILED: "\x1b[1;31m", SKIPPED: "\x1b[2m"}
+_EXIT_STATUS = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 129}
+_COLORS = {PASSED: "\x1b[32m", FAILED: "\x1b[1;31m", SKIPPED: "\x1b[2m"}
 
-Take = Callable[[dict[str, Any]], None]
+MessageHandler = Callable[[dict[str, Any]], None]
 
 
-class _Ended(BaseException):
-    """A signal asks for the end."""
+class _Interrupted(BaseException):
+    """Raised by the handler of a terminating signal."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
         self.signum = signum
 
 
-def main(words: Sequence[str]) -> int:
-    """Runs ``hora test``: 0 when all parts passed, 1 when one failed, 2 for a usage error."""
+def main(argv: Sequence[str]) -> int:
+    """Runs ``hora test``. Returns 0 if all parts passed, 1 if one failed, 2 on a usage error."""
     parser = _parser()
-    args, flags = parser.parse_known_args(words)
+    args, flags = parser.parse_known_args(argv)
     flags = _flags(args, flags)
     try:
-        flags = _sized(flags)
+        flags = _with_default_size(flags)
         spec = parse([*flags, "--", sys.executable], "hora test")
     except UsageError as error:
         print(f"hora test: {error}\nTry 'hora test --help'.", file=sys.stderr)
         return EXIT_USAGE
-    if spec is None:  # a flag that only asks for information
+    if spec is None:  # A flag such as --version.
         return 0
     begin = time.monotonic()
-    with _signals():
+    with _raise_on_signal():
         try:
             report = _run(flags, float(args.seconds), spec.size, as_json=args.json)
-        except _Ended as error:
-            print("hora test: interrupted; all ranks have ended", file=sys.stderr)
-            return _ENDED_BY[signal.Signals(error.signum)]
+        except _Interrupted as error:
+            print("hora test: interrupted; all ranks have exited", file=sys.stderr)
+            return _EXIT_STATUS[signal.Signals(error.signum)]
     if args.json:
-        print(json.dumps(_document(report, time.monotonic() - begin), indent=2))
+        print(json.dumps(_to_json(report, time.monotonic() - begin), indent=2))
     elif report.passed:
         print("All parts passed.")
     else:
@@ -96,30 +96,30 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hora test",
         usage="hora test [-np N] [-H h1:2,h2:2 | --hostfile F] [--seconds S] [--json] "
-        "[options of horarun]",
-        description="Try this installation for half a minute: every collective on known values, "
-        "process sets, join, an optimizer, a rank that dies; with latency and bandwidth.",
-        epilog="All other options are horarun's, as --backend gloo, --ssh-port P, --data-plane "
-        "auth. Exit code 0: all parts passed; 1: one failed.",
+        "[horarun options]",
+        description="Run a self-test: every collective, process sets, join, an optimizer and "
+        "failure detection. Also measures latency and bandwidth.",
+        epilog="Other options are passed to horarun, for example --backend gloo or --ssh-port P. "
+        "Exit status: 0 if all parts passed, otherwise 1.",
         allow_abbrev=False,
     )
     parser.add_argument(
         "-np", "-n", "--num-proc", dest="size", metavar="N",
-        help=f"ranks (default: as many as the hosts have room for, or here 2 to "
-        f"{_MOST_DEFAULT_RANKS}, by the cores)",
+        help="number of ranks (default: all slots of the hosts; on this host, 2 to "
+        f"{_MAX_DEFAULT_RANKS} depending on the cores)",
     )  # fmt: skip
-    parser.add_argument("-H", "--hosts", metavar="H:N,…", help="hosts and their ranks")
-    parser.add_argument("-hostfile", "--hostfile", metavar="F", help="the same from a file")
+    parser.add_argument("-H", "--hosts", metavar="H:N,…", help="hosts and their number of slots")
+    parser.add_argument("-hostfile", "--hostfile", metavar="F", help="read the hosts from a file")
     parser.add_argument(
         "--seconds", type=argparse_type(seconds(3600, low=1)), default=_SECONDS, metavar="S",
-        help=f"about how long to try (default {_SECONDS})",
+        help=f"approximate duration (default: {_SECONDS})",
     )  # fmt: skip
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
     return parser
 
 
 def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
-    """What horarun is given."""
+    """Returns the flags for horarun."""
     flags = [] if others[:1] == ["--"] else list(others)
     for flag in ("hosts", "hostfile"):
         if getattr(args, flag) is not None:
@@ -129,13 +129,13 @@ def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
     return flags
 
 
-def _sized(flags: list[str]) -> list[str]:
-    """With a number of ranks, where the flags leave that open. Raises UsageError."""
+def _with_default_size(flags: list[str]) -> list[str]:
+    """Adds a default number of ranks if the flags do not determine one. Raises UsageError."""
     command = ["--", sys.executable]
     try:
         parse([*flags, *command], "hora test")
     except UsageError:
-        size = max(2, min(_MOST_DEFAULT_RANKS, len(os.sched_getaffinity(0))))
+        size = max(2, min(_MAX_DEFAULT_RANKS, len(os.sched_getaffinity(0))))
         sized = [*flags, f"--num-proc={size}"]
         if not any(flag.startswith("--num-proc=") for flag in flags):
             parse([*sized, *command], "hora test")
@@ -149,130 +149,136 @@ def _run(flags: list[str], limit_s: float, size: int, as_json: bool) -> Report:
     with _progress(limit_s) as show:
         printed = 0
 
-        def told(message: dict[str, Any]) -> None:
+        def on_message(message: dict[str, Any]) -> None:
             nonlocal printed
             if message.get("kind") == "progress":
                 show(str(message["part"]), None)
                 return
-            report.take(message)
-            printed = tell()
+            report.handle(message)
+            printed = print_new_verdicts()
 
-        def tell() -> int:
+        def print_new_verdicts() -> int:
             for verdict in [] if as_json else report.verdicts[printed:]:
                 show("", verdict)
             return len(report.verdicts)
 
         _check_installation(report)
-        printed = tell()
+        printed = print_new_verdicts()
         if not report.passed:
             return report
-        work_s = limit_s * (1 - _DEATH_SHARE)
-        report.end_work(_run_job(flags, {"part": "work", "seconds": work_s}, limit_s, told))
-        printed = tell()
+        work_s = limit_s * (1 - _FAILURE_TEST_SHARE)
+        report.end_work(_run_job(flags, {"part": "work", "seconds": work_s}, limit_s, on_message))
+        printed = print_new_verdicts()
         if size == 1:
-            report.add(DYING, SKIPPED, "needs two ranks")
+            report.add(FAILURE_DETECTION, SKIPPED, "needs two ranks")
         elif not report.size:
-            report.add(DYING, SKIPPED, "the ranks did not start")
+            report.add(FAILURE_DETECTION, SKIPPED, "the ranks did not start")
         else:
-            show(DYING, None)
-            reason = _run_job(flags, {"part": "death"}, limit_s, told, is_fatal=True)
-            report.end_death(reason)
-        tell()
+            show(FAILURE_DETECTION, None)
+            reason = _run_job(flags, {"part": "death"}, limit_s, on_message, expects_failure=True)
+            report.end_failure_test(reason)
+        print_new_verdicts()
     return report
 
 
 def _check_installation(report: Report) -> None:
-    """What ``hora check`` knows of this host, as far as it can keep ranks from starting."""
-    from hora.cli.check import needed
+    """Adds a verdict for the checks of ``hora check`` that can prevent ranks from starting."""
+    from hora.cli.check import required_findings
 
-    failed = [finding for finding in needed() if finding.state == FAILED]
+    failed = [finding for finding in required_findings() if finding.state == FAILED]
     if failed:
-        lines = [f"{one.part}: {one.detail} (fix: {one.advice})" for one in failed]
+        lines = [f"{item.part}: {item.detail} (fix: {item.advice})" for item in failed]
         report.add(INSTALLATION, FAILED, "; ".join(lines))
     else:
         report.add(INSTALLATION, PASSED, f"hora {hora.__version__}")
 
 
 def _run_job(
-    flags: list[str], what: dict[str, Any], limit_s: float, take: Take, is_fatal: bool = False
+    flags: list[str],
+    task: dict[str, Any],
+    limit_s: float,
+    handle: MessageHandler,
+    expects_failure: bool = False,
 ) -> str:
-    """Starts ranks and hears them out; returns what went wrong with the job as a whole, or "".
+    """Runs a job and passes its messages to ``handle``. Returns the job's error, or "".
 
-    ``is_fatal``: a rank is expected to die. No rank is left when this returns or raises.
+    ``expects_failure`` means that a rank will be killed. No rank outlives this call.
     """
-    worker = [sys.executable, "-m", "hora.cli.self_test.worker", json.dumps(what)]
-    words = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
+    worker = [sys.executable, "-m", "hora.cli.self_test.worker", json.dumps(task)]
+    argv = [sys.executable, "-m", "hora.launch", *flags, "--no-prefix", "--", *worker]
     defaults = {"OMP_NUM_THREADS": "1", "HORA_STALL_ABORT_SECONDS": _STALL_ABORT_S}
     with tempfile.TemporaryFile("w+") as errors:
-        # A session of its own: a terminal's Ctrl-C reaches the ranks once, through here.
+        # In a new session, so that Ctrl-C reaches the ranks only once, through this process.
         process = subprocess.Popen(
-            words, env={**defaults, **os.environ}, stdin=subprocess.DEVNULL,
+            argv, env={**defaults, **os.environ}, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=errors, text=True, start_new_session=True,
         )  # fmt: skip
-        patience_s = limit_s + _PATIENCE_S
+        timeout_s = limit_s + _GRACE_S
         timers = [
-            threading.Timer(patience_s, process.send_signal, [signal.SIGTERM]),
-            threading.Timer(patience_s + _KILL_AFTER_S, process.kill),
+            threading.Timer(timeout_s, process.send_signal, [signal.SIGTERM]),
+            threading.Timer(timeout_s + _KILL_AFTER_S, process.kill),
         ]
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         try:
             for timer in timers:
                 timer.start()
-            strange = _hear(process, take)
+            other_output = _read_messages(process, handle)
             code = process.wait()
         except BaseException as error:
-            process.send_signal(error.signum if isinstance(error, _Ended) else signal.SIGTERM)
+            process.send_signal(error.signum if isinstance(error, _Interrupted) else signal.SIGTERM)
             process.communicate()
             raise
         finally:
             for timer in timers:
                 timer.cancel()
         errors.seek(0)
-        said = [*errors.read().splitlines(), *strange]
+        output = [*errors.read().splitlines(), *other_output]
     if time.monotonic() > deadline:
-        return f"ended after {patience_s:g} s without a result"
-    if code == 0 or is_fatal:
+        return f"timed out after {timeout_s:g} s without a result"
+    if code == 0 or expects_failure:
         return ""
-    return "; ".join(line.strip() for line in said[-5:] if line.strip()) or f"exit code {code}"
+    return "; ".join(line.strip() for line in output[-5:] if line.strip()) or f"exit code {code}"
 
 
-def _hear(process: subprocess.Popen[str], take: Take) -> list[str]:
-    """Passes on what ranks tell; returns what something else has printed among it."""
+def _read_messages(process: subprocess.Popen[str], handle: MessageHandler) -> list[str]:
+    """Passes the ranks' messages to ``handle`` and returns all other lines of output."""
     assert process.stdout is not None
-    strange = []
+    other_output = []
     for line in process.stdout:
         try:
-            take(json.loads(line))
+            handle(json.loads(line))
         except (LookupError, TypeError, ValueError, AttributeError):
-            strange.append(line.rstrip())
-    return strange
+            other_output.append(line.rstrip())
+    return other_output
 
 
 @contextmanager
-def _signals() -> Iterator[None]:
-    """Signals that end this program end the ranks first; a second one is left to the launcher."""
+def _raise_on_signal() -> Iterator[None]:
+    """Turns the first terminating signal into an exception, and ignores further ones."""
 
-    def end(signum: int, frame: object) -> None:
+    def interrupt(signum: int, frame: object) -> None:
         del frame
-        for one in _ENDED_BY:
-            signal.signal(one, signal.SIG_IGN)
-        raise _Ended(signum)
+        for item in _EXIT_STATUS:
+            signal.signal(item, signal.SIG_IGN)
+        raise _Interrupted(signum)
 
-    # Below nohup, the end of the terminal is to be ignored.
-    taken = [
-        one for one in _ENDED_BY if one != signal.SIGHUP or signal.getsignal(one) != signal.SIG_IGN
+    # Under nohup, SIGHUP stays ignored.
+    handled = [
+        item
+        for item in _EXIT_STATUS
+        if item != signal.SIGHUP or signal.getsignal(item) != signal.SIG_IGN
     ]
-    before = {signum: signal.signal(signum, end) for signum in taken}
+    previous = {signum: signal.signal(signum, interrupt) for signum in handled}
     try:
         yield
     finally:
-        for signum, handler in before.items():
+        for signum, handler in previous.items():
             signal.signal(signum, handler)
 
 
 @contextmanager
 def _progress(total_s: float) -> Iterator[Callable[[str, Verdict | None], None]]:
-    """A bar on a terminal, with verdicts printed above it."""
+    """Shows a progress bar on a terminal. Yields a function that updates it or prints a verdict."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -297,11 +303,11 @@ def _progress(total_s: float) -> Iterator[Callable[[str, Verdict | None], None]]
 def _line(verdict: Verdict) -> str:
     state = f"{verdict.state.upper() if verdict.state == FAILED else verdict.state:8}"
     if sys.stdout.isatty():
-        state = f"{_COLOURS[verdict.state]}{state}\x1b[0m"
+        state = f"{_COLORS[verdict.state]}{state}\x1b[0m"
     return f"{state} {verdict.part:17} {verdict.detail}"
 
 
-def _document(report: Report, spent_s: float) -> dict[str, Any]:
+def _to_json(report: Report, spent_s: float) -> dict[str, Any]:
     return {
         "format": _FORMAT,
         "hora": hora.__version__,

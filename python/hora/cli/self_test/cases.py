@@ -1,7 +1,7 @@
-"""The collectives that ``hora test`` tries, on values whose results are known bit by bit.
+"""The collective calls that ``hora test`` makes, and their bitwise expected results.
 
-All values are small whole numbers, so that every dtype holds every sum exactly, in any order; what
-is rounded (an average) is rounded once, as hora promises.
+All inputs are small integers, so every sum is exact in every dtype and in any order. An average is
+rounded once, as hora guarantees.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ import hora.torch as hvd
 
 __all__ = ["Case", "cases", "difference", "expected", "perform"]
 
-MOST_BYTES = 64 << 20
+MAX_BYTES = 64 << 20
 _DTYPES = (
     torch.float32, torch.bfloat16, torch.int32, torch.float16, torch.float64, torch.uint8,
     torch.int64, torch.bool, torch.int8, torch.complex64, torch.int16,
 )  # fmt: skip
-_SMALL = (1, 1000, 65_537)  # elements; then bytes
-_LARGE = (1 << 20, 8 << 20, MOST_BYTES)
+_SMALL = (1, 1000, 65_537)  # In elements.
+_LARGE = (1 << 20, 8 << 20, MAX_BYTES)  # In bytes.
 _REDUCTIONS = {"sum": hvd.Sum, "average": hvd.Average, "min": hvd.Min, "max": hvd.Max,
                "product": hvd.Product}  # fmt: skip
 _NARROW = (torch.float16, torch.bfloat16)
-# Kinds of call: the part of the report, and the reduction.
+# Each kind of call: its part in the report, and its reduction.
 _KINDS = (
     *(("allreduce", reduction) for reduction in _REDUCTIONS),
     ("grouped allreduce", "sum"),
@@ -40,27 +40,27 @@ PARTS = tuple(dict.fromkeys(part for part, _ in _KINDS))
 
 @dataclass(frozen=True)
 class Case:
-    """One call. ``count``: elements of the larger of what a rank gives and gets, at least."""
+    """One call. The larger of its input and output has about ``count`` elements."""
 
     part: str
     reduction: str
     dtype: torch.dtype
     count: int
     seed: int = 0
-    is_required: bool = False  # tried however little time there is
+    is_required: bool = False  # Runs even if the time is up.
 
     def __str__(self) -> str:
         kind = f"{self.part} {self.reduction}".strip()
         return f"{kind} of {str(self.dtype).removeprefix('torch.')}[{self.count}]"
 
     def rows(self, size: int) -> int:
-        """Elements that a rank gives; an alltoall sends as many to everybody."""
+        """Returns the number of input elements. An alltoall sends the same number to each rank."""
         if self.part == "allgather":
             return max(1, self.count // size)
         return -(-self.count // size) * size if self.part == "alltoall" else self.count
 
     def source(self, rank: int, size: int) -> torch.Tensor:
-        """What ``rank`` gives: [rows]."""
+        """Returns the input of ``rank``."""
         count = self.rows(size)
         pattern = torch.arange(min(count, 1 << 16), dtype=torch.int64)
         pattern = (pattern * 5 + rank * 3 + self.seed) % 7
@@ -68,35 +68,35 @@ class Case:
             pattern = pattern // 4
         elif self.reduction == "product":
             pattern = torch.where(pattern == 0, 2, 1)
-        # A period that no power of two divides, so that shifted blocks are noticed.
+        # The period is odd, so that a block shifted by a power of two is detected.
         pattern = pattern.to(self.dtype)[: 65_533 if count > 65_533 else count]
         return pattern.repeat(-(-count // len(pattern)))[:count]
 
 
 def cases(seed: int) -> Iterator[Case]:
-    """All, small ones first; of large ones, every kind in every size before the next dtype."""
+    """Yields the small cases, then the large ones with the dtypes in rotation."""
     for count in _SMALL:
         for dtype in _DTYPES:
             for part, reduction in _KINDS:
-                if _exists(reduction, dtype):
+                if _is_supported(reduction, dtype):
                     is_required = seed == 0 and count < 10_000
                     yield Case(part, reduction, dtype, count, seed, is_required)
     for turn in range(len(_DTYPES)):
         for nbytes in _LARGE:
             for index, (part, reduction) in enumerate(_KINDS):
                 dtype = _DTYPES[(turn + index) % len(_DTYPES)]
-                if _exists(reduction, dtype):
+                if _is_supported(reduction, dtype):
                     yield Case(part, reduction, dtype, nbytes // dtype.itemsize, seed)
 
 
-def _exists(reduction: str, dtype: torch.dtype) -> bool:
-    if reduction == "average":  # of whole numbers it is whole, too: no simple reference
+def _is_supported(reduction: str, dtype: torch.dtype) -> bool:
+    if reduction == "average":  # Integer averages have no simple reference.
         return dtype.is_floating_point or dtype.is_complex
     return not (dtype.is_complex and reduction in ("min", "max", "product"))
 
 
 def perform(case: Case, rank: int, size: int) -> torch.Tensor:
-    """Calls hora; all ranks. Raises HoraError."""
+    """Runs the collective on this rank and returns the result. Raises HoraError."""
     source = case.source(rank, size)
     name = f"self_test.{case.part.replace(' ', '_')}.{case.reduction}"
     if case.part == "allgather":
@@ -115,20 +115,20 @@ def perform(case: Case, rank: int, size: int) -> torch.Tensor:
 
 
 def expected(case: Case, rank: int, size: int) -> torch.Tensor:
-    """What ``perform`` must return on this rank."""
+    """Returns the result that ``perform`` must give on this rank."""
     if case.part == "allgather":
         return torch.cat([case.source(other, size) for other in range(size)])
     if case.part == "broadcast":
         return case.source(_root(case, size), size)
     if case.part == "alltoall":
         share = case.rows(size) // size
-        mine = slice(rank * share, (rank + 1) * share)
-        return torch.cat([case.source(other, size)[mine] for other in range(size)])
+        own_rows = slice(rank * share, (rank + 1) * share)
+        return torch.cat([case.source(other, size)[own_rows] for other in range(size)])
     total = _reduced(case, size)
     if case.part == "reducescatter":
-        share, more = divmod(case.count, size)
-        begin = rank * share + min(rank, more)
-        return total[begin : begin + share + (rank < more)]
+        share, remainder = divmod(case.count, size)
+        begin = rank * share + min(rank, remainder)
+        return total[begin : begin + share + (rank < remainder)]
     return total
 
 
@@ -153,26 +153,24 @@ def _reduced(case: Case, size: int) -> torch.Tensor:
         else:
             total += other
     if case.reduction == "average":
-        # A scalar of the same width: a Python number would multiply a complex one in full.
+        # Scale the real view: multiplying by a Python number would be a complex multiplication.
         real = torch.view_as_real(total) if total.is_complex() else total
         real *= torch.tensor(1 / size, dtype=real.dtype)
     return total.to(case.dtype)
 
 
-def difference(found: torch.Tensor, wanted: torch.Tensor) -> str:
-    """Where two tensors differ in any bit; "" where they do not."""
-    if found.dtype != wanted.dtype or found.shape != wanted.shape:
-        return (
-            f"got {found.dtype} {list(found.shape)} instead of {wanted.dtype} {list(wanted.shape)}"
-        )
-    if torch.equal(_bits(found), _bits(wanted)):
+def difference(actual: torch.Tensor, reference: torch.Tensor) -> str:
+    """Describes the first bitwise difference between two tensors, or returns ""."""
+    if actual.dtype != reference.dtype or actual.shape != reference.shape:
+        return f"got {actual.dtype} {list(actual.shape)} instead of {reference.dtype} {list(reference.shape)}"
+    if torch.equal(_bits(actual), _bits(reference)):
         return ""
-    width = found.dtype.itemsize
-    rows = (_bits(found) != _bits(wanted)).reshape(-1, width).any(1).nonzero().flatten()
+    width = actual.dtype.itemsize
+    rows = (_bits(actual) != _bits(reference)).reshape(-1, width).any(1).nonzero().flatten()
     first = int(rows[0])
     return (
-        f"{len(rows)} of {found.numel()} elements are wrong; element {first} is "
-        f"{found[first].item()} instead of {wanted[first].item()}"
+        f"{len(rows)} of {actual.numel()} elements are wrong; element {first} is "
+        f"{actual[first].item()} instead of {reference[first].item()}"
     )
 
 

@@ -1,4 +1,4 @@
-"""What the ranks of ``hora test`` have told, folded into one verdict per part."""
+"""Combines the messages from the ranks of ``hora test`` into one verdict per part."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 __all__ = [
-    "DYING",
     "FAILED",
+    "FAILURE_DETECTION",
     "INSTALLATION",
     "PASSED",
     "SKIPPED",
@@ -17,23 +17,23 @@ __all__ = [
     "Verdict",
 ]
 
-INSTALLATION, START, DYING, SPEED = "installation", "start", "a dying rank", "speed"
-# In the order in which the ranks come to them (self_test_worker.py).
+INSTALLATION, START, FAILURE_DETECTION, SPEED = "installation", "start", "a dying rank", "speed"
+# In the order in which worker.py runs them.
 WORK = (
     "allreduce", "grouped allreduce", "allgather", "broadcast", "alltoall", "reducescatter",
     "process sets", "join", "optimizer",
 )  # fmt: skip
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 _DETECTION_LIMIT_S = 1.0
-# Errors of ranks that only suffered from another one's.
-_CONSEQUENCES = ("PeerFailedError", "ShutDownError")
-_MOST_TOLD = 3
+# Secondary failures, caused by an error on another rank.
+_SECONDARY_ERRORS = ("PeerFailedError", "ShutDownError")
+_MAX_ERRORS_SHOWN = 3
 _FIGURES = {"allreduce_4B_us", "allreduce_64MiB_ms", "allreduce_64MiB_busbw_GBps"}
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """One line: ``state`` is "passed", "failed" or "skipped"."""
+    """The result of one part. ``state`` is "passed", "failed" or "skipped"."""
 
     part: str
     state: str
@@ -41,8 +41,8 @@ class Verdict:
 
 
 @dataclass
-class _Told:
-    """Of one part: by rank its checks and wrong results."""
+class _PartResults:
+    """The results of one part so far. ``checks`` and ``wrong`` are counts by rank."""
 
     checks: dict[int, int] = field(default_factory=dict)
     wrong: dict[int, int] = field(default_factory=dict)
@@ -51,9 +51,9 @@ class _Told:
 
 
 class Report:
-    """Takes messages of the ranks, decides parts as soon as all ranks have told. Not thread-safe.
+    """Collects the ranks' messages, and decides a part when all have reported. Not thread-safe.
 
-    A message without sense raises LookupError, TypeError or ValueError.
+    An invalid message raises LookupError, TypeError or ValueError.
     """
 
     def __init__(self) -> None:
@@ -61,9 +61,9 @@ class Report:
         self.figures: dict[str, float] = {}
         self.size = 0
         self.hosts = 0
-        self._hellos: set[int] = set()
-        self._told: dict[str, _Told] = {part: _Told() for part in WORK}
-        self._errors: list[tuple[bool, int, str]] = []  # a consequence, rank, text
+        self._started_ranks: set[int] = set()
+        self._results: dict[str, _PartResults] = {part: _PartResults() for part in WORK}
+        self._errors: list[tuple[bool, int, str]] = []  # (is secondary, rank, message)
         self._survivors: dict[int, tuple[float, str, int]] = {}
 
     @property
@@ -73,91 +73,102 @@ class Report:
 
     @property
     def decided(self) -> set[str]:
-        """Parts with a verdict."""
+        """The parts that have a verdict."""
         return {verdict.part for verdict in self.verdicts}
 
-    def take(self, message: Mapping[str, Any]) -> None:
-        """What a rank says."""
+    def handle(self, message: Mapping[str, Any]) -> None:
+        """Records a message from a rank."""
         kind, rank = message["kind"], int(message["rank"])
         if kind == "hello":
-            self._hellos.add(rank)
+            self._started_ranks.add(rank)
             self.size = int(message["size"])
             self.hosts = max(self.hosts, int(message["hosts"]))
-            if len(self._hellos) == self.size:
+            if len(self._started_ranks) == self.size:
                 hosts = f" on {self.hosts} hosts" if self.hosts > 1 else ""
                 self.add(START, PASSED, f"{self.size} ranks{hosts}")
         elif kind == "wrong":
-            self._told[message["part"]].texts.append(f"rank {rank}: {message['text']}")
+            self._results[message["part"]].texts.append(f"rank {rank}: {message['text']}")
         elif kind == "part":
-            told = self._told[message["part"]]
-            told.checks[rank], told.wrong[rank] = int(message["checks"]), int(message["wrong"])
-            told.notes = [str(note) for note in message["notes"]]
-            self._decide(message["part"], told)
+            results = self._results[message["part"]]
+            results.checks[rank], results.wrong[rank] = (
+                int(message["checks"]),
+                int(message["wrong"]),
+            )
+            results.notes = [str(note) for note in message["notes"]]
+            self._decide(message["part"], results)
         elif kind == "error":
             text = f"rank {rank}: {message['type']}: {message['text']}"
-            self._errors.append((message["type"] in _CONSEQUENCES, rank, text))
+            self._errors.append((message["type"] in _SECONDARY_ERRORS, rank, text))
         elif kind == "figure":
             self.figures[str(message["name"])] = float(message["value"])
         elif kind == "survivor":
-            told_of_death = (float(message["seconds"]), message["text"], int(message["victim"]))
-            self._survivors[rank] = told_of_death
+            detection = (float(message["seconds"]), message["text"], int(message["victim"]))
+            self._survivors[rank] = detection
 
     def add(self, part: str, state: str, detail: str) -> None:
-        """A verdict that was reached elsewhere."""
+        """Adds a verdict."""
         self.verdicts.append(Verdict(part, state, detail))
 
     def end_work(self, reason: str) -> None:
-        """All that is not decided when the first job has ended has failed, and why.
+        """Ends the first job: the first undecided part fails, and the later ones are skipped.
 
-        ``reason``: of the launcher, "" when the job ended as it should.
+        ``reason`` is the launcher's error, or "" if the job succeeded.
         """
-        why = min(self._errors)[2] if self._errors else reason or "the ranks ended without a word"
+        cause = (
+            min(self._errors)[2] if self._errors else reason or "the ranks exited without a result"
+        )
         for part in (START, *WORK):
             if part in self.decided:
                 continue
-            if why:
-                told = self._told.get(part)
-                texts = told.texts[:_MOST_TOLD] if told else []
-                self.add(part, FAILED, "; ".join([*texts, why]))
-                why = ""
+            if cause:
+                results = self._results.get(part)
+                texts = results.texts[:_MAX_ERRORS_SHOWN] if results else []
+                self.add(part, FAILED, "; ".join([*texts, cause]))
+                cause = ""
             else:
                 self.add(part, SKIPPED, "not reached")
         if self.figures.keys() >= _FIGURES:
             self.add(SPEED, PASSED, self._speed())
         else:
-            self.add(SPEED, FAILED if why else SKIPPED, why or "not reached")
+            self.add(SPEED, FAILED if cause else SKIPPED, cause or "not reached")
         if reason and self.passed:
             self.add("end", FAILED, reason)
 
-    def end_death(self, reason: str) -> None:
-        """Whether all ranks but the dead one have named it in time."""
-        problems = []
+    def end_failure_test(self, reason: str) -> None:
+        """Ends the second job: passes if all survivors named the killed rank in time."""
+        failures = []
         for rank in range(self.size - 1):
             if rank not in self._survivors:
-                problems.append(f"rank {rank} said nothing")
+                failures.append(f"rank {rank} reported nothing")
                 continue
             seconds, text, victim = self._survivors[rank]
             if f"rank {victim}" not in text:
-                problems.append(f"rank {rank} does not name rank {victim}: {text or 'no error'!r}")
+                failures.append(f"rank {rank} does not name rank {victim}: {text or 'no error'!r}")
             elif seconds > _DETECTION_LIMIT_S:
-                problems.append(f"rank {rank} took {seconds:.2f} s to name rank {victim}")
-        if problems:
-            problems = problems[:_MOST_TOLD] + [reason] * bool(reason)
-            self.add(DYING, FAILED, "; ".join(problems))
+                failures.append(
+                    f"rank {rank} took {seconds:.2f} s to detect the loss of rank {victim}"
+                )
+        if failures:
+            failures = failures[:_MAX_ERRORS_SHOWN] + [reason] * bool(reason)
+            self.add(FAILURE_DETECTION, FAILED, "; ".join(failures))
             return
         slowest = max(seconds for seconds, _, _ in self._survivors.values())
         victim = self.size - 1
-        self.add(DYING, PASSED, f"rank {victim} named by all others within {slowest * 1e3:.0f} ms")
+        self.add(
+            FAILURE_DETECTION,
+            PASSED,
+            f"loss of rank {victim} detected within {slowest * 1e3:.0f} ms",
+        )
 
-    def _decide(self, part: str, told: _Told) -> None:
-        if len(told.checks) < self.size:
+    def _decide(self, part: str, results: _PartResults) -> None:
+        if len(results.checks) < self.size:
             return
-        checks, wrong = sum(told.checks.values()), sum(told.wrong.values())
+        checks, wrong = sum(results.checks.values()), sum(results.wrong.values())
         if wrong:
-            what = "; ".join(told.texts[:_MOST_TOLD])
-            self.add(part, FAILED, f"{wrong} of {checks} checks: {what}")
+            details = "; ".join(results.texts[:_MAX_ERRORS_SHOWN])
+            self.add(part, FAILED, f"{wrong} of {checks} checks: {details}")
         else:
-            self.add(part, PASSED, ", ".join([f"{checks} checks", *told.notes]))
+            self.add(part, PASSED, ", ".join([f"{checks} checks", *results.notes]))
 
     def _speed(self) -> str:
         figures = self.figures

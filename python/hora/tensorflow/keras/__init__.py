@@ -1,6 +1,6 @@
-"""Horovod's names for ``tf.keras``: those of ``hora.keras``.
+"""The API of ``hora.keras`` for ``tf.keras``.
 
-They work with Keras 2, too, which TensorFlow takes where ``TF_USE_LEGACY_KERAS=1`` is set.
+It also supports Keras 2, which TensorFlow uses if ``TF_USE_LEGACY_KERAS=1`` is set.
 """
 
 from __future__ import annotations

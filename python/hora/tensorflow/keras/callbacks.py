@@ -1,4 +1,4 @@
-"""The callbacks of ``hora.keras``, for the Keras that is ``tf.keras``."""
+"""The callbacks of ``hora.keras``, for whichever Keras version ``tf.keras`` is."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import tensorflow as tf
 from hora.keras import callbacks as keras_3
 from hora.keras.callbacks import __all__  # noqa: F401
 
-_of_tf_keras: Any = keras_3
+_callbacks: Any = keras_3
 if not issubclass(keras_3.MetricAverageCallback, tf.keras.callbacks.Callback):
-    from hora.tensorflow.keras import keras_2_callbacks as _of_tf_keras
+    from hora.tensorflow.keras import keras_2_callbacks as _callbacks
 
-BroadcastGlobalVariablesCallback = _of_tf_keras.BroadcastGlobalVariablesCallback
-LearningRateScheduleCallback = _of_tf_keras.LearningRateScheduleCallback
-LearningRateWarmupCallback = _of_tf_keras.LearningRateWarmupCallback
-MetricAverageCallback = _of_tf_keras.MetricAverageCallback
+BroadcastGlobalVariablesCallback = _callbacks.BroadcastGlobalVariablesCallback
+LearningRateScheduleCallback = _callbacks.LearningRateScheduleCallback
+LearningRateWarmupCallback = _callbacks.LearningRateWarmupCallback
+MetricAverageCallback = _callbacks.MetricAverageCallback

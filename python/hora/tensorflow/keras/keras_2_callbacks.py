@@ -1,4 +1,4 @@
-"""The callbacks of ``hora.keras`` as Keras 2 takes them: they are also of its own class."""
+"""The callbacks of ``hora.keras`` as subclasses of Keras 2's ``Callback``."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from hora.tensorflow.operations import broadcast_variables
 
 
 class BroadcastGlobalVariablesCallback(tf.keras.callbacks.Callback):
-    """After the first step, all ranks take the weights and the optimizer's state of one.
+    """Broadcasts the weights and the optimizer state from ``root_rank`` after the first step.
 
-    Before it, Keras 2 may have no variables.
+    Keras 2 may not have created the variables before that.
     """
 
     def __init__(self, root_rank: int = 0) -> None:
         super().__init__()
         self._root_rank = root_rank
-        self._is_due = False
+        self._needs_broadcast = False
 
     def on_train_begin(self, logs: Any = None) -> None:
-        """Each ``fit`` begins with a common state."""
-        self._is_due = True
+        """Schedules a broadcast for each ``fit``."""
+        self._needs_broadcast = True
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        """All variables that there are."""
-        if self._is_due:
+        """Broadcasts all variables after the first batch."""
+        if self._needs_broadcast:
             variables = [*self.model.variables, *self.model.optimizer.variables()]
             broadcast_variables(variables, self._root_rank)
-            self._is_due = False
+            self._needs_broadcast = False
 
 
 class MetricAverageCallback(keras_3.MetricAverageCallback, tf.keras.callbacks.Callback):
@@ -44,4 +44,4 @@ class LearningRateScheduleCallback(
 
 
 class LearningRateWarmupCallback(keras_3.LearningRateWarmupCallback, tf.keras.callbacks.Callback):
-    """Raises the learning rate from that of one process to that of all."""
+    """Increases the learning rate linearly from ``initial_lr / size()`` to ``initial_lr``."""

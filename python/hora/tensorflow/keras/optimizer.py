@@ -1,4 +1,4 @@
-"""Lets an optimizer of ``tf.keras`` average its gradients over the ranks."""
+"""Gradient averaging for ``tf.keras`` optimizers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import tensorflow as tf
 from hora.errors import UsageError
 from hora.keras import optimizer as keras_3
 from hora.ops import Average
-from hora.tensorflow.tape import reduced
+from hora.tensorflow.tape import reduce_gradients
 
 __all__ = ["DistributedOptimizer", "load_model"]
 
@@ -22,7 +22,7 @@ def DistributedOptimizer(
     backward_passes_per_step: int = 1,
     average_aggregated_gradients: bool = False,
 ) -> Any:
-    """As of ``hora.keras``; of Keras 2, it takes a step after every backward pass."""
+    """Works like ``hora.keras.DistributedOptimizer``. Keras 2 cannot accumulate gradients."""
     if hasattr(optimizer, "apply") or not hasattr(optimizer, "apply_gradients"):
         return keras_3.DistributedOptimizer(
             optimizer, op=op, backward_passes_per_step=backward_passes_per_step,
@@ -37,13 +37,13 @@ def DistributedOptimizer(
     if precision.global_policy().name == "mixed_float16" and not isinstance(
         optimizer, precision.LossScaleOptimizer
     ):
-        # Else compile() does so, and a rank whose own gradients overflow would not meet the others.
+        # Otherwise compile() wraps it, and a rank with an overflow would skip the allreduce.
         optimizer = precision.LossScaleOptimizer(optimizer)
     apply = optimizer.apply_gradients
 
     def apply_reduced(grads_and_vars: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         pairs = list(grads_and_vars)
-        results = reduced([gradient for gradient, _ in pairs], op)
+        results = reduce_gradients([gradient for gradient, _ in pairs], op)
         variables = [variable for _, variable in pairs]
         return apply(zip(results, variables, strict=True), *args, **kwargs)
 
@@ -52,7 +52,7 @@ def DistributedOptimizer(
 
 
 def load_model(filepath: Any, custom_objects: Any = None, **options: Any) -> Any:
-    """As of ``hora.keras``."""
+    """Works like ``hora.keras.load_model``."""
     model = tf.keras.models.load_model(filepath, custom_objects)
     if getattr(model, "optimizer", None) is not None:
         model.optimizer = DistributedOptimizer(model.optimizer, **options)

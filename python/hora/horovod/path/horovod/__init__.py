@@ -1,4 +1,4 @@
-"""Horovod's name for hora; see ``hora.horovod.alias`` for what is where."""
+"""Provides hora under the name ``horovod``. ``hora.horovod.alias`` maps the submodules."""
 
 from types import ModuleType
 
