@@ -84,7 +84,7 @@ MISMATCHES = {
 
 
 @pytest.mark.ranks(2)
-@pytest.mark.parametrize("what", MISMATCHES)
+@pytest.mark.parametrize("label", MISMATCHES)
 def test_a_mismatch_is_an_error_on_every_rank(hvd, label):
     call, values = MISMATCHES[label]
     name = f"mismatch.{label}"
@@ -245,7 +245,7 @@ def _(hvd):
 @case("B77 names of any length and content")
 def _(hvd):
     for name in ("", "x" * 65536):
-        with pytest.raises(UsageError, match="name has 1 to"):
+        with pytest.raises(UsageError, match="name must have 1 to"):
             hvd.allreduce(torch.ones(1), name=name)
     names = ["a\0b", "a\0c", "a", "é" * 100, "\n", "%s{}"]
     handles = [
@@ -282,7 +282,7 @@ def _(hvd):
         torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.parametrize("do", CASES.values())
+@pytest.mark.parametrize("bad_input", CASES.values())
 def test_next_operation_works_after_bad_input(hvd, bad_input):
     bad_input(hvd)
     found = hvd.allreduce(torch.arange(1000) * (hvd.rank() + 1), op=hvd.Sum)

@@ -215,7 +215,9 @@ def test_process_sets(hvd):
 @pytest.mark.ranks(2)
 def test_allgather_rejects_unequal_row_counts(hvd):
     compiled = torch.compile(hvd.allgather, fullgraph=True, backend="aot_eager")
-    with pytest.raises(RuntimeError, match=r"ranks brought .* rows.*Pad them, or gather outside"):
+    with pytest.raises(
+        RuntimeError, match=r"ranks contributed .* rows.*Pad them, or gather outside"
+    ):
         compiled(torch.ones(2 if hvd.rank() == 0 else 5, 3))
     assert hvd.allgather(torch.ones(1)).shape == (hvd.size(),)  # the group still works
 

@@ -44,9 +44,9 @@ def test_missing_cuda_plugin_is_reported(hvd, tmp_path, monkeypatch):
     hvd.shutdown()
     hvd.init()
     try:
-        with pytest.raises(ResourceError, match=r"no .*hora_cuda\.so: hora was built without nvcc"):
+        with pytest.raises(ResourceError, match=r"hora_cuda\.so does not exist: .* without nvcc"):
             _core.choose_device(0)
-        with pytest.raises(ResourceError, match=r"allreduce 'none': .*install CUDA"):
+        with pytest.raises(ResourceError, match=r"allreduce 'none': .*Install CUDA"):
             start(_core.ALLREDUCE, "none", GpuTensor(torch.ones(2)))
         assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == hvd.size()
     finally:
@@ -59,11 +59,11 @@ def test_a_rank_has_one_gpu(hvd, gpu):
     _core.choose_device(0)
     _core.choose_device(0)
     assert _core.chosen_device() == 0
-    with pytest.raises(UsageError, match=r"works on cuda:0, and cannot on cuda:1"):
+    with pytest.raises(UsageError, match=r"already uses cuda:0 and cannot also use cuda:1"):
         _core.choose_device(1)
     with pytest.raises(UsageError, match=r"there is no cuda:7"):
         _core.choose_device(7)
-    with pytest.raises(UsageError, match=r"allreduce 'elsewhere': .*works on cuda:0"):
+    with pytest.raises(UsageError, match=r"allreduce 'elsewhere': .*already uses cuda:0"):
         start(_core.ALLREDUCE, "elsewhere", GpuTensor(torch.ones(2), device=1))
 
 

@@ -210,7 +210,7 @@ def test_message_of_the_wrong_size_is_rejected(rank, size):
         dist.send(torch.zeros(3), 1)
         dist.send(torch.ones(3), 1)
     elif rank == 1:
-        with pytest.raises(MismatchError, match="rank 0 has sent 12 bytes with tag 0"):
+        with pytest.raises(MismatchError, match="rank 0 sent 12 bytes with tag 0"):
             dist.recv(torch.zeros(5), 0)
         values = torch.zeros(3)
         dist.recv(values, 0)

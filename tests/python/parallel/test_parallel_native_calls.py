@@ -119,18 +119,22 @@ def test_options(hvd):
 @pytest.mark.parametrize(
     ("arguments", "options", "message"),
     [
-        ((), {}, "takes the kind of operation"),
-        ((1 << 40,), {}, "takes the kind of operation"),
-        ((7,), {}, "takes the kind of operation"),
-        ((0, 1), {}, "takes the kind of operation"),
-        ((0,), {"colour": 1}, "no argument colour"),
-        ((0,), {"reduce_op": 6}, "^op=6 is none of Average, Sum, Adasum, Min, Max and Product"),
-        ((0,), {"reduce_op": "sum"}, "^op='sum' is none of"),
-        ((0,), {"reduce_op": -1}, "^op=-1 is none of"),
+        ((), {}, "takes the operation kind"),
+        ((1 << 40,), {}, "takes the operation kind"),
+        ((7,), {}, "takes the operation kind"),
+        ((0, 1), {}, "takes the operation kind"),
+        ((0,), {"color": 1}, "unexpected keyword argument 'color'"),
+        (
+            (0,),
+            {"reduce_op": 6},
+            "^op=6 is invalid; expected Average, Sum, Adasum, Min, Max or Product",
+        ),
+        ((0,), {"reduce_op": "sum"}, "^op='sum' is invalid"),
+        ((0,), {"reduce_op": -1}, "^op=-1 is invalid"),
         ((0,), {"prescale": "x"}, "^allreduce: prescale_factor='x' is not a number"),
         ((0,), {"postscale": None}, "^allreduce: postscale_factor=None is not a number"),
-        ((0,), {"priority": 0.5}, "^allreduce: priority=0.5 is not an integer of 32 bits"),
-        ((0,), {"priority": 1 << 31}, "is not an integer of 32 bits"),
+        ((0,), {"priority": 0.5}, "^allreduce: priority=0.5 is not a 32-bit integer"),
+        ((0,), {"priority": 1 << 31}, "is not a 32-bit integer"),
         ((4,), {"splits": "ab"}, "^alltoall: splits='ab' is not a list of integers"),
         ((0,), {"process_set": "all"}, "process_set='all' is not a ProcessSet"),
     ],
@@ -143,7 +147,7 @@ def test_invalid_options_are_rejected(hvd, arguments, options, message):
 def test_invalid_call_signatures_are_rejected():
     tensor = torch.ones(1)
     for function in (_core.submit, _core.run):
-        with pytest.raises(TypeError, match="an input, an output and options"):
+        with pytest.raises(TypeError, match="name, input, output and options"):
             function("x", tensor, tensor)
         with pytest.raises(TypeError, match="needs Options, not int"):
             function("x", tensor, tensor, 0)
@@ -159,9 +163,9 @@ SUFFIXES = "", "_", "_async", "_async_"
         ("name", b"bytes", r"name=b'bytes' is not a string"),
         ("name", "\ud800", r"name=.* is not a string"),
         ("prescale_factor", "one", r"prescale_factor='one' is not a number"),
-        ("priority", "high", r"priority='high' is not an integer of 32 bits"),
-        ("priority", None, r"priority=None is not an integer of 32 bits"),
-        ("op", [1], r"op=\[1\] is none of Average"),
+        ("priority", "high", r"priority='high' is not a 32-bit integer"),
+        ("priority", None, r"priority=None is not a 32-bit integer"),
+        ("op", [1], r"op=\[1\] is invalid; expected Average"),
     ],
 )
 def test_bad_arguments_are_named(hvd, argument, value, message):
@@ -228,7 +232,7 @@ def test_handles(hvd):
         with pytest.raises(TypeError):
             pickle.dumps(handle)
     assert named.name == "handle"
-    with pytest.raises(TypeError, match="made by submitting"):
+    with pytest.raises(TypeError, match="submit an operation to create one"):
         hvd.Handle("handle")
 
 

@@ -136,7 +136,7 @@ class Options:
         from hora.process_sets import id_of
 
         if reduce_op not in (None, *range(6)):
-            raise UsageError(f"op={reduce_op!r} is none of Average, Sum, …")
+            raise UsageError(f"op={reduce_op!r} is invalid; expected Average, Sum, …")
         self.kind, self.reduce_op, self.root_rank = kind, int(reduce_op or 0), root_rank
         self.prescale, self.postscale = prescale, postscale
         self.process_set = process_set if isinstance(process_set, int) else id_of(process_set)
@@ -356,7 +356,7 @@ class FakeCore:
 
     def choose_device(self, index):
         if self.device not in (None, index):
-            raise UsageError(f"this rank works on cuda:{self.device}")
+            raise UsageError(f"this rank already uses cuda:{self.device}")
         self.device = index
 
     def chosen_device(self):

@@ -57,7 +57,7 @@ def test_selecting_the_cpu_does_nothing(hvd, core, gpus):
 def test_second_gpu_is_rejected(hvd, gpus):
     chosen = gpus(2)
     hvd.set_device(0)
-    with pytest.raises(UsageError, match="works on cuda:0"):
+    with pytest.raises(UsageError, match="already uses cuda:0"):
         hvd.set_device(1)
     assert chosen == [torch.device("cuda", 0)]
 

@@ -60,7 +60,7 @@ def test_losses_without_waiting(core, pair):
 def test_loss_reducer_rejects_invalid_arguments(pair):
     with pytest.raises(UsageError, match="every=0"):
         pair.DistributedLossReducer(every=0)
-    with pytest.raises(UsageError, match="none of Average"):
+    with pytest.raises(UsageError, match="invalid; expected Average"):
         pair.DistributedLossReducer(op="mean")
     with pytest.raises(UsageError, match=r"shape \(2,\).*mean"):
         pair.DistributedLossReducer()(torch.ones(2))

@@ -126,7 +126,7 @@ def test_average_and_op_together(hvd):
 
 @pytest.mark.parametrize("op", [6, 99, "sum", [1]])
 def test_unknown_reduce_ops(hvd, op):
-    with pytest.raises(UsageError, match="none of Average"):
+    with pytest.raises(UsageError, match="invalid; expected Average"):
         hvd.allreduce_(torch.ones(1), op=op)
 
 

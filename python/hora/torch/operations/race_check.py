@@ -23,7 +23,7 @@ from hora.torch.operations.validation import ALLREDUCE, BROADCAST, REDUCESCATTER
 ENABLED = get_value("HORA_CHECK_TENSORS", os.environ) == "1"
 
 
-class _BorrowedTensor:
+class _Borrow:
     """A tensor that an operation uses, from submission until the handle is waited for."""
 
     def __init__(self, tensor: torch.Tensor, operation: str, is_written: bool) -> None:
@@ -32,7 +32,7 @@ class _BorrowedTensor:
         self.copy = tensor.detach().clone()
         self._before = self.copy.clone()
 
-    def check_no_overlap(self, other: _BorrowedTensor) -> None:
+    def check_no_overlap(self, other: _Borrow) -> None:
         """Raises ``UsageError`` if the two tensors overlap and either one is written."""
         first, second = self._memory, other._memory
         overlaps = max(first.start, second.start) < min(first.stop, second.stop)
@@ -44,9 +44,7 @@ class _BorrowedTensor:
         tensor, advice = self._tensor, "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
             raise self._error("was resized or reallocated during the operation", advice)
-        if not any(
-            _bytes_of(tensor).equal(_bytes_of(expected)) for expected in (self._before, self.copy)
-        ):
+        if not any(_bytes_of(tensor).equal(_bytes_of(copy)) for copy in (self._before, self.copy)):
             raise self._error("was modified during the operation", advice)
         if self._is_written:
             tensor.data.copy_(self.copy)
@@ -56,7 +54,7 @@ class _BorrowedTensor:
         return UsageError(f"{where}: its tensor {fault}; {advice}, or pass tensor.clone()")
 
 
-_in_use: WeakSet[_BorrowedTensor] = WeakSet()
+_in_use: WeakSet[_Borrow] = WeakSet()
 _lock = threading.Lock()  # guards the set above
 
 
@@ -66,21 +64,19 @@ class _CheckedHandle(Handle[Any]):
     def __new__(cls, inner: Handle[Any], *_: Any) -> _CheckedHandle:
         return super().__new__(cls, inner)
 
-    def __init__(
-        self, inner: Handle[Any], borrowed_tensors: list[_BorrowedTensor], in_place: Any
-    ) -> None:
-        self._inner, self._borrowed, self._in_place = inner, borrowed_tensors, in_place
+    def __init__(self, inner: Handle[Any], borrows: list[_Borrow], in_place: Any) -> None:
+        self._inner, self._borrows, self._in_place = inner, borrows, in_place
         with _lock:
-            _in_use.update(borrowed_tensors)
+            _in_use.update(borrows)
 
     def wait(self, timeout: float | None = None) -> Any:
         """See ``Handle.wait``."""
         try:
             result = self._inner.wait(timeout)
         finally:
-            borrowed_tensors = self._take_borrowed() if self.completed() else []
-        for borrowed in borrowed_tensors:
-            borrowed.release()
+            borrows = self._take_borrows() if self.completed() else []
+        for borrow in borrows:
+            borrow.release()
         return result if self._in_place is None else self._in_place
 
     def done(self) -> bool:
@@ -100,14 +96,14 @@ class _CheckedHandle(Handle[Any]):
             return True
         return False
 
-    def _take_borrowed(self) -> list[_BorrowedTensor]:
+    def _take_borrows(self) -> list[_Borrow]:
         with _lock:
-            borrowed_tensors, self._borrowed = self._borrowed, []
-            _in_use.difference_update(borrowed_tensors)
-        return borrowed_tensors
+            borrows, self._borrows = self._borrows, []
+            _in_use.difference_update(borrows)
+        return borrows
 
     def __del__(self) -> None:
-        if self._borrowed and self._in_place is not None:
+        if self._borrows and self._in_place is not None:
             message = f"'{self.name}' was never waited for, so its tensor does not get the result"
             warnings.warn(f"HORA_CHECK_TENSORS: {message}", RuntimeWarning, stacklevel=2)
 
@@ -141,17 +137,15 @@ def _submit(  # noqa: PLR0917 - the core's signature
     operation, in_place = op_label(options.kind, name), outputs is inputs
     for tensor in tensors if options.kind in (ALLREDUCE, REDUCESCATTER) else ():
         _warn_unless_finite(tensor, operation)
-    borrowed_tensors = [_BorrowedTensor(tensor, operation, in_place) for tensor in tensors]
+    borrows = [_Borrow(tensor, operation, in_place) for tensor in tensors]
     with _lock:
         others = list(_in_use)
     # a broadcast of tied weights overlaps harmlessly
-    for borrowed in borrowed_tensors if options.kind != BROADCAST else ():
+    for borrow in borrows if options.kind != BROADCAST else ():
         for other in others:
-            borrowed.check_no_overlap(other)
-        others.append(borrowed)
-    copies: Any = (
-        [borrowed.copy for borrowed in borrowed_tensors] if grouped else borrowed_tensors[0].copy
-    )
+            borrow.check_no_overlap(other)
+        others.append(borrow)
+    copies: Any = [borrow.copy for borrow in borrows] if grouped else borrows[0].copy
     handle = _core.submit(
         name, copies, copies if in_place else outputs, options, grouped, will_wait
     )
@@ -159,7 +153,7 @@ def _submit(  # noqa: PLR0917 - the core's signature
         return None
     for tensor in tensors if in_place else ():
         torch.autograd.graph.increment_version(tensor)
-    return _CheckedHandle(handle, borrowed_tensors, inputs if in_place else None)
+    return _CheckedHandle(handle, borrows, inputs if in_place else None)
 
 
 def _run(name: str | None, inputs: Any, outputs: Any, options: Options, /) -> Any:
