@@ -85,8 +85,7 @@ class Handle:
 
         The calling thread does the engine's work meanwhile, and the current CUDA stream is made to
         wait for the operation. After ``timeout`` seconds, raises ``WaitTimeoutError`` and leaves
-        the
-        operation running. Ctrl-C interrupts the wait. May be called again after completion.
+        the operation running. Ctrl-C interrupts the wait. May be called again after completion.
         """
     def gathered(self) -> list[Gathered]:
         """Returns the outputs of a finished allgather or alltoall, one per tensor."""
@@ -137,8 +136,8 @@ def init(
 ) -> None:
     """Starts the engine; blocks until all ranks arrive, the timeout expires or ``check()`` raises.
 
-    On one host, ranks connect to the Unix socket ``rendezvous``; ``listen_fd`` is -1 except on
-    rank 0. On several hosts they connect to ``store`` ("ip:port"). A failed call may be retried.
+    On one host, ranks connect to the Unix socket ``rendezvous``; ``listen_fd`` is -1 except on rank
+    0. On several hosts they connect to ``store`` ("ip:port"). A failed call may be retried.
     """
 
 def join_group(
@@ -337,8 +336,8 @@ def process_sets() -> dict[int, list[int]]:
 def symmetric_memory(process_set: int, nbytes: int, description: str) -> SymmetricMemory | None:
     """Allocates zeroed memory that all ranks of the set map; None for zero bytes or one rank.
 
-    Collective over the set, with equal arguments; ``description`` is used in errors. An
-    error is the same on every rank and leaves the set usable.
+    Collective over the set, with equal arguments; ``description`` is used in errors. An error is
+    the same on every rank and leaves the set usable.
     """
 
 def compression_errors(process_set: int, prefix: str) -> list[tuple[str, int, bytes]]:
@@ -443,11 +442,11 @@ def torch_ops_api() -> int:
 class GradientCollector:
     """Submits an optimizer's gradients from autograd hooks without running Python code.
 
-    Counts backward passes and submits dense floating-point gradients on the CPU or a GPU: from
-    each hook if ``early``, else all in ``submit``. Other gradients are left to the caller:
-    ``submit`` skips them, and with ``early`` the hook calls ``on_ready(index)``. More than
-    ``passes`` backward passes call ``on_overrun(index)``, which raises. A gradient that cannot be
-    copied into the parameter's view calls ``on_foreign(index)``.
+    Counts backward passes and submits dense floating-point gradients on the CPU or a GPU: from each
+    hook if ``early``, else all in ``submit``. Other gradients are left to the caller: ``submit``
+    skips them, and with ``early`` the hook calls ``on_ready(index)``. More than ``passes`` backward
+    passes call ``on_overrun(index)``, which raises. A gradient that cannot be copied into the
+    parameter's view calls ``on_foreign(index)``.
     """
 
     early: bool

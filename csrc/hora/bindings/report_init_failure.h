@@ -15,9 +15,8 @@ struct RendezvousEndpoint {
 };
 
 // Makes the ranks that wait for their first rendezvous at `endpoint` fail with `error`. `rank` is
-// the
-// failed rank, or -1 if the reporter is not a rank. Best effort, with a timeout of one second. Does
-// not use Python; callable from any thread.
+// the failed rank, or -1 if the reporter is not a rank. Best effort, with a timeout of one second.
+// Does not use Python; callable from any thread.
 void ReportInitFailure(const RendezvousEndpoint& endpoint, int rank, const Status& error);
 
 }  // namespace hora::bindings

@@ -11,8 +11,7 @@
 namespace hora {
 
 // Returns every rank's string, indexed by group rank. Collective; no other pending operation may
-// have
-// `name`. After 2 * `timeout`, aborts the set and fails with kStalled.
+// have `name`. After 2 * `timeout`, aborts the set and fails with kStalled.
 Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::string& name,
                                                   std::string_view local, Duration timeout);
 
@@ -21,8 +20,7 @@ Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& l
                        Duration timeout);
 
 // Submits `entry` with `handle` and waits for it. The entry's memory must stay valid only during
-// the
-// call. Times out like AllgatherStrings.
+// the call. Times out like AllgatherStrings.
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
                      Duration timeout);
 

@@ -37,9 +37,8 @@ class Engine {
   using Owner = std::unique_ptr<Engine, Deleter>;
 
   // Takes ownership of `group`, from FormJobGroup or FormHostGroup, even on failure. Blocks until
-  // this
-  // rank is connected to its peers on other hosts. `open` opens the GPU runtime; if empty, the CUDA
-  // plugin is used.
+  // this rank is connected to its peers on other hosts. `open` opens the GPU runtime; if empty, the
+  // CUDA plugin is used.
   static Result<Owner> Start(const Topology& topology, const Config& config, JobGroup group,
                              DeviceContext::Open open = {});
   static Result<Owner> Start(const Topology& topology, const Config& config, HostGroup group,
@@ -60,10 +59,8 @@ class Engine {
 
   // Adds a process set and returns its id; ids are never reused. Collective over the job: all ranks
   // must call it in the same order with the same ascending `ranks`, which the caller verifies.
-  // Blocks
-  // until every member is ready. A failure, such as out of memory, is the same on every rank,
-  // changes
-  // nothing, and may be retried.
+  // Blocks until every member is ready. A failure, such as out of memory, is the same on every
+  // rank, changes nothing, and may be retried.
   Result<int> AddProcessSet(const std::vector<int>& ranks);
   // Collective over the job. Each member first finishes its pending operations in the set.
   Status RemoveProcessSet(int id);

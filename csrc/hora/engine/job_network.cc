@@ -18,12 +18,8 @@ constexpr char kOkPrefix = '=', kErrorPrefix = '!';
 std::string PluginId(const Plugin& plugin) {
   return plugin.path.filename().string() + '\n' + plugin.description;
 }
-std::string_view FamilyOf(std::string_view payloads) {
-  return payloads.substr(0, payloads.find('\n'));
-}
-std::string_view LibraryOf(std::string_view payloads) {
-  return payloads.substr(payloads.find('\n') + 1);
-}
+std::string_view FamilyOf(std::string_view id) { return id.substr(0, id.find('\n')); }
+std::string_view LibraryOf(std::string_view id) { return id.substr(id.find('\n') + 1); }
 
 }  // namespace
 
@@ -47,9 +43,9 @@ Status JobNetwork::ConnectAll() {
   bool peer_failed = false;
   group_.network->SetAbortCheck([&] {
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    const Result<std::string> payloads = group_.store->Get(FailureKey(), Now());
-    peer_failed = payloads.has_value();
-    return peer_failed ? Status(StatusCode::kPeerFailed, *payloads) : Status::Ok();
+    const Result<std::string> error = group_.store->Get(FailureKey(), Now());
+    peer_failed = error.has_value();
+    return peer_failed ? Status(StatusCode::kPeerFailed, *error) : Status::Ok();
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
@@ -87,20 +83,19 @@ Status JobNetwork::SyncStatus(const Status& local, const std::string& library) {
   if (!result) return result.error();
   const std::string& first = result->payloads.front();
   for (std::size_t rank = 0; rank < result->payloads.size(); ++rank) {
-    const std::string& payloads = result->payloads[rank];
+    const std::string& received = result->payloads[rank];
     const std::string& host =
         group_.host_names[static_cast<std::size_t>(group_.layout.host_of(static_cast<int>(rank)))];
-    if (payloads.starts_with(kErrorPrefix)) {
+    if (received.starts_with(kErrorPrefix)) {
       return Error(StatusCode::kPeerFailed, "rank {} on {} cannot join: {}", rank, host,
-                   payloads.substr(1))
+                   received.substr(1))
           .WithReason(ErrorReason::kPeerInitFailed, RankSet::Of(static_cast<int>(rank)));
     }
-    if (FamilyOf(payloads) != FamilyOf(first)) {
+    if (FamilyOf(received) != FamilyOf(first)) {
       return Error(StatusCode::kMismatch,
                    "library mismatch: rank {} on {} uses {}, but rank 0 uses {}. All ranks need "
-                   "the same library; "
-                   "check HORA_MPI and what is installed on that host",
-                   rank, host, LibraryOf(payloads), LibraryOf(first));
+                   "the same library; check HORA_MPI and what is installed on that host",
+                   rank, host, LibraryOf(received), LibraryOf(first));
     }
   }
   return Status::Ok();

@@ -19,15 +19,12 @@
 namespace hora {
 
 // Owns the plugin handle and, on local rank 0, the heartbeats. Shares the peer network and the
-// store.
-// Thread-safe unless noted.
+// store. Thread-safe unless noted.
 class JobNetwork {
  public:
   // Opens the configured plugin, and connects the heartbeats and the global set. Collective over
-  // the
-  // job: returns once all ranks have connected, and one rank's error is reported on all ranks.
-  // Blocks
-  // for at most start_timeout.
+  // the job: returns once all ranks have connected, and one rank's error is reported on all ranks.
+  // Blocks for at most start_timeout.
   static Result<std::unique_ptr<JobNetwork>> Open(int rank, const Config& config, JobGroup group);
 
   const std::shared_ptr<ProcessSetNetwork>& global_set() const { return global_set_; }

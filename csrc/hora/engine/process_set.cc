@@ -25,9 +25,8 @@ namespace {
 
 constexpr Duration kMaxSleep = std::chrono::minutes(1);
 // Asynchronous submissions do not wake the background thread one by one. They accumulate for
-// `time`,
-// or until they reach `bytes` or a thread waits. The delay is longer without spare cores, where an
-// early start only takes the core from a computing rank.
+// `time`, or until they reach `bytes` or a thread waits. The delay is longer without spare cores,
+// where an early start only takes the core from a computing rank.
 struct BatchingDelay {
   std::size_t bytes;
   Duration time;
@@ -302,8 +301,7 @@ bool ProcessSet::PeerShutDown() const {
 }
 
 // A peer may have left because it learned of a third rank's failure slightly before this rank.
-// Waits
-// briefly for that abort, which is the root cause.
+// Waits briefly for that abort, which is the root cause.
 bool ProcessSet::AbortArrivesSoon() const {
   const Status status =
       board_->Await(local_, wait_policy_, Now() + kAbortGracePeriod, [] { return false; });

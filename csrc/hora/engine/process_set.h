@@ -58,8 +58,7 @@ class ProcessSet {
   Status Submit(TensorEntry&& entry, bool will_wait);
 
   // Skips the batching delay for what has been submitted. Does nothing if no core is idle, where
-  // the
-  // next waiting thread does the work more cheaply.
+  // the next waiting thread does the work more cheaply.
   void Flush();
 
   // Makes progress until the handle is done (kWoken), the deadline, or a signal (kInterrupted;
@@ -67,17 +66,15 @@ class ProcessSet {
   WakeReason Wait(const Handle& handle, TimePoint deadline);
 
   // Start a point-to-point transfer of host memory, which is in use until the handle is done. The
-  // n-th
-  // send with a tag matches the n-th receive. `from` may be Mailbox::kAnyRank. On error, nothing
-  // starts.
+  // n-th send with a tag matches the n-th receive. `from` may be Mailbox::kAnyRank. On error,
+  // nothing starts.
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle);
 
   // Enables in-place allreduce of tensors in `heap`, from the same operation on every rank.
-  // Collective,
-  // and called once. Blocks and fails like SubmitAndWait.
+  // Collective, and called once. Blocks and fails like SubmitAndWait.
   Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
   // Aborts the set on all of its ranks.

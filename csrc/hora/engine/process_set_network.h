@@ -52,16 +52,14 @@ class ProcessSetNetwork {
                                                  TcpBackendOptions options);
 
   // Returns the cross-host part of the lane's backend. Null if the backend is not hierarchical or
-  // this
-  // rank takes no part in it.
+  // this rank takes no part in it.
   CollectiveBackend* across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
   bool flat() const { return options_.config.flat(); }
 
   // Opens a point-to-point stream to a rank on another host, which must make the same call.
-  // Thread-safe;
-  // blocks until the deadline at most. See TcpStream for `wake`.
+  // Thread-safe; blocks until the deadline at most. See TcpStream for `wake`.
   Result<std::unique_ptr<MessageStream>> ConnectP2p(int peer, TimePoint deadline,
                                                     std::function<void()> wake) const;
 

@@ -38,8 +38,7 @@ struct ProcessSetOptions {
   Observer* observer = nullptr;  // outlives the set
   Autotune* autotune = nullptr;  // only on rank 0 of the global set; outlives the set
   // Called at most once, from any thread and with the progress lock held, after the set has failed
-  // and
-  // completed all handles.
+  // and completed all handles.
   std::function<void(const Status&)> on_failure;
 };
 

@@ -32,8 +32,7 @@ void ProcessSet::Fail(const Status& cause) {
 }
 
 // Handles may be failed only when no lane uses their memory, which the abort soon ensures. Every
-// thread
-// calls this after it leaves a lane.
+// thread calls this after it leaves a lane.
 void ProcessSet::CloseIfFailed() {
   if (state_.load() != State::kFailing) return;
   const std::unique_lock progress(progress_mutex_, std::try_to_lock);
@@ -128,11 +127,11 @@ Status ProcessSet::ReportStuckThread(const Status& cause) {
   Fail(cause);
   queue_.RejectNew(cause);
   const Status stuck = InProcessSet(
-      options_.id, Error(StatusCode::kStalled,
-                         "rank {} cannot shut down: {} s after the abort, a thread is still "
-                         "blocked in the GPU driver, "
-                         "NCCL or an allocator. The memory that it uses is not freed",
-                         global_rank(), std::chrono::duration<double>(kLaneExitTimeout).count()));
+      options_.id,
+      Error(StatusCode::kStalled,
+            "rank {} cannot shut down: {} s after the abort, a thread is still blocked in the GPU "
+            "driver, NCCL or an allocator. The memory that it uses is not freed",
+            global_rank(), std::chrono::duration<double>(kLaneExitTimeout).count()));
   Log(LogLevel::kError, global_rank(), stuck.message());
   return stuck;
 }

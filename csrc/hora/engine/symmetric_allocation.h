@@ -24,11 +24,9 @@ class SymmetricAllocator {
       : host_(std::move(host)), set_(std::move(set)), timeout_(timeout) {}
 
   // Collective over the set: all ranks make the same calls in the same order. `description` is used
-  // in
-  // errors. Returns null for zero bytes or a single rank. Blocks until every rank may use the
-  // memory.
-  // A failure is the same on every rank and changes nothing: kMismatch if the requests differ, and
-  // kResource if out of memory.
+  // in errors. Returns null for zero bytes or a single rank. Blocks until every rank may use the
+  // memory. A failure is the same on every rank and changes nothing: kMismatch if the requests
+  // differ, and kResource if out of memory.
   Result<std::shared_ptr<SymmetricMemory>> Allocate(std::size_t bytes,
                                                     std::string_view description);
 

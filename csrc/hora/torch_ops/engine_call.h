@@ -36,8 +36,7 @@ struct SetRank {
 };
 
 // The functions below accept inputs with any strides. They throw std::runtime_error with the
-// engine's
-// message, which PyTorch turns into RuntimeError.
+// engine's message, which PyTorch turns into RuntimeError.
 SetRank RankInSet(std::int64_t process_set);
 
 // Blocks until each input is reduced or broadcast into the corresponding output.

@@ -1,7 +1,6 @@
 // Kernels of torch.ops.hora.*, shared by the CPU and CUDA. Their schemas, fake kernels and
-// gradients
-// are in python/hora/torch/operations/custom_ops.py, because the stable ABI supports tags only from
-// PyTorch 2.12.
+// gradients are in python/hora/torch/operations/custom_ops.py, because the stable ABI supports tags
+// only from PyTorch 2.12.
 //
 // Every value that differs between ranks or jobs and affects an output's shape or gradient is an
 // argument. Compilers cache compiled graphs across processes and jobs, so equal graphs must mean
@@ -109,8 +108,7 @@ Tensor Reducescatter(Tensor input, std::int64_t rows, std::int64_t size, std::st
 }
 
 // A negative `rows` accepts any number of rows. `fill` pads the output with zeros to `rows`, for
-// the
-// gradient of input rows that were not sent because the splits summed to less.
+// the gradient of input rows that were not sent because the splits summed to less.
 std::tuple<Tensor, Tensor> Alltoall(Tensor input, Tensor splits, std::int64_t rows, bool fill,
                                     std::string name, std::int64_t process_set) {
   const OpArgs args{.kind = OpKind::kAlltoall, .name = std::move(name), .process_set = process_set};

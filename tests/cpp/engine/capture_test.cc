@@ -10,8 +10,8 @@ namespace {
 
 using testing::DeviceJob;
 using testing::FloatsOf;
-using testing::UserStream;
 using testing::RankContext;
+using testing::UserStream;
 
 // Installs an allocator that, like PyTorch's, calls the driver without handling captures.
 void InstallCaptureUnawareAllocator(SimulatedDevice& device, RankContext& self) {
@@ -35,8 +35,7 @@ TEST_P(Capture, CollectivesDoNotInvalidateAnotherThreadsCapture) {
     UserStream captured(job.device(), self);
     job.device().BeginCapture(captured.get(), CaptureMode::kGlobal);
     // Use a thread other than the capturing one. It creates streams, memory and the NCCL
-    // communicator,
-    // queries events and allocates outputs.
+    // communicator, queries events and allocates outputs.
     std::jthread([&] {
       RankContext gpu = self.OnDevice();
       std::vector<float> values(100, 1.0f), rows(10, static_cast<float>(self.rank()));

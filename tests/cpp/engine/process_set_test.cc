@@ -286,8 +286,7 @@ TEST(ProcessSet, ShutdownOfAMemberFailsPendingOperations) {
 }
 
 // The control data overflows a ring. Rank 0 must not block on sending the second agreement while
-// the
-// other ranks wait for it in the first agreement's operations.
+// the other ranks wait for it in the first agreement's operations.
 TEST(ProcessSet, MoreNamesThanOneAgreementHolds) {
   constexpr int kNames = 6000;
   RunRanks(3, [](RankContext& self) {

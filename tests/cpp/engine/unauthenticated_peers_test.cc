@@ -1,7 +1,6 @@
 // Tests that a multi-host job stays correct and accepts its members while clients without the job
-// key
-// send invalid input to its ports. Under AddressSanitizer, this also checks that nothing beyond the
-// hello of such a client is parsed.
+// key send invalid input to its ports. Under AddressSanitizer, this also checks that nothing beyond
+// the hello of such a client is parsed.
 #include <gtest/gtest.h>
 
 #include <atomic>

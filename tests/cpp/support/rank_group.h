@@ -78,8 +78,7 @@ struct RankGroupOptions {
   int size = 2;
   Config config;
   // The number of ranks on each simulated host, adding up to `size`; empty for one host. Hosts
-  // share
-  // no board and connect over loopback TCP.
+  // share no board and connect over loopback TCP.
   std::vector<int> hosts;
   std::shared_ptr<DeviceRuntime> device;  // the GPU runtime of the ranks; null for none
   RankSet without_device;

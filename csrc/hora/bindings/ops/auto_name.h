@@ -40,8 +40,7 @@ class AutoName {
 };
 
 // Restarts the counters of one process set, or of all. Every rank calls this at the same point:
-// when
-// it joins a group, and after join(), before which ranks may have submitted different counts.
+// when it joins a group, and after join(), before which ranks may have submitted different counts.
 void ResetAutoNames(std::optional<int> process_set);
 
 }  // namespace hora::bindings

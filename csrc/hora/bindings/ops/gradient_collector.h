@@ -27,9 +27,8 @@ struct CollectorOptions {
 
 // Counts backward passes, tracks the state of each parameter's gradient, and submits dense
 // floating-point gradients on the CPU or a GPU. The caller reduces all other gradients and
-// registers
-// them with Expect. Holds references to the parameters, and to each gradient from OnGradient or
-// Expect until Forget. All methods require the GIL; Wait releases it while blocking.
+// registers them with Expect. Holds references to the parameters, and to each gradient from
+// OnGradient or Expect until Forget. All methods require the GIL; Wait releases it while blocking.
 //
 // With `early`, a gradient is submitted as soon as autograd produces it. Otherwise Submit submits
 // all of them and the next waiting thread does the work, which is faster when no core is idle.
@@ -57,8 +56,7 @@ class GradientCollector {
   void OnGradient(std::size_t index);  // called after autograd accumulates the gradient
 
   // Submits the ready gradients and returns the number in flight, including the caller's. A
-  // gradient
-  // that cannot be submitted is reset to not ready.
+  // gradient that cannot be submitted is reset to not ready.
   std::size_t Submit();
   // Blocks until all operations submitted by this class are done, and makes the current CUDA stream
   // wait for them. Propagates exceptions from signal handlers.
@@ -74,13 +72,12 @@ class GradientCollector {
   // Records that the caller started reducing this gradient and needs `reduction` to finish.
   void Expect(std::size_t index, pybind11::object gradient, pybind11::object reduction);
   // Returns (index, gradient is unmodified, reduction) for each Expect on these parameters, or on
-  // all
-  // if `indices` is None. Each reduction is returned once.
+  // all if `indices` is None. Each reduction is returned once.
   pybind11::list Reclaim(const std::optional<std::vector<std::size_t>>& indices);
   bool IsInFlight(std::size_t index) const;
   int PassesLeft(std::size_t index) const { return slots_.at(index).passes_left; }
   bool has_pending() const { return pending_ != 0; }
-  void Forget();     // resets all gradients for the next step
+  void Forget();            // resets all gradients for the next step
   void ResetUnsubmitted();  // resets only the gradients that are not in flight
 
   bool reduced = false;  // set by the caller after a reduction; cleared by the next gradient

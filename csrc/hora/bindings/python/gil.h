@@ -9,9 +9,8 @@
 namespace hora::bindings {
 
 // Acquires the GIL for its scope. If the interpreter is shutting down, where acquiring the GIL
-// would
-// kill or hang the thread, ok() is false and Python must not be used. Any thread may create one on
-// its stack, including a thread that holds the GIL.
+// would kill or hang the thread, ok() is false and Python must not be used. Any thread may create
+// one on its stack, including a thread that holds the GIL.
 class GilAcquire {
  public:
   GilAcquire();

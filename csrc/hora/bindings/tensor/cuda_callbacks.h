@@ -27,13 +27,11 @@ CudaCallbacks& GetCudaCallbacks();
 DeviceStream CurrentStream(StreamQuery query, int device);
 
 // Returns an allocator that creates outputs as PyTorch tensors. Engine threads call it without
-// holding
-// locks, and it takes the GIL for a few microseconds. It fails with kResource.
+// holding locks, and it takes the GIL for a few microseconds. It fails with kResource.
 DeviceContext::Allocate ResultAllocator();
 
 // Makes PyTorch's allocator release its cached memory, and logs a failure. Takes the GIL and may
-// wait
-// for the device, so the caller must hold no locks.
+// wait for the device, so the caller must hold no locks.
 void EmptyCache(int device);
 
 // Returns the tensor behind memory from ResultAllocator, or null for other memory. Requires the

@@ -12,8 +12,7 @@
 namespace hora::bindings {
 
 // Implements __dlpack__: returns a capsule with a 1-D uint8 tensor over `bytes`. `owner` is
-// released
-// on whichever thread drops the last tensor over the memory.
+// released on whichever thread drops the last tensor over the memory.
 pybind11::object ExportDLPack(std::shared_ptr<const void> owner, std::span<std::byte> bytes,
                               const Device& device = {});
 // Implements __dlpack_device__.

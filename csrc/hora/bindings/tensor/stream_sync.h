@@ -16,9 +16,8 @@ namespace hora::bindings {
 class StreamSync {
  public:
   // Selects GPU `index` for this rank and records `ready`, the event that the operation waits for,
-  // on
-  // the current stream. Fails like DeviceContext, or with kInvalidArgument if the stream is being
-  // captured into a graph. Releases the GIL while it loads the driver, once per process.
+  // on the current stream. Fails like DeviceContext, or with kInvalidArgument if the stream is
+  // being captured into a graph. Releases the GIL while it loads the driver, once per process.
   static Result<std::shared_ptr<StreamSync>> Begin(DeviceContext& device, int index,
                                                    StreamQuery query, EventPool::Lease& ready);
 
@@ -28,8 +27,8 @@ class StreamSync {
 
   enum class Order { kOnSubmitter, kElsewhere };
   // Makes the current stream wait for `event`, unless it is null or equals `known`, which the
-  // stream
-  // already waits for. Fails with kInvalidArgument if the stream is being captured into a graph.
+  // stream already waits for. Fails with kInvalidArgument if the stream is being captured into a
+  // graph.
   Result<Order> Follow(const EventPool::Lease& event, DeviceEvent known = {});
   // Returns true once Follow has been called on the submitting stream.
   bool is_followed() const { return is_followed_; }

@@ -12,8 +12,7 @@
 namespace hora {
 
 // Returns the strings of all `size` ranks, which may contain any bytes and are truncated to
-// `max_bytes`
-// (equal on all ranks). Collective; blocks and fails like CollectiveBackend::Execute.
+// `max_bytes` (equal on all ranks). Collective; blocks and fails like CollectiveBackend::Execute.
 Result<std::vector<std::string>> AllgatherStringsOnLane(CollectiveBackend& backend, int rank,
                                                         int size, std::string_view local,
                                                         std::size_t max_bytes);

@@ -1,6 +1,5 @@
 // Exchange of alltoall splits. They change with every call, so they are sent before the data
-// instead
-// of being negotiated.
+// instead of being negotiated.
 #pragma once
 
 #include <cstdint>
@@ -36,8 +35,7 @@ class SplitTable {
 };
 
 // Allgathers each rank's `splits` (one per rank) with `params`, an int64 allgather. Collective;
-// blocks
-// and fails like CollectiveBackend::Execute.
+// blocks and fails like CollectiveBackend::Execute.
 Result<SplitTable> ExchangeSplits(CollectiveBackend& backend, const OpParams& params,
                                   std::span<std::int64_t> splits);
 

@@ -21,8 +21,8 @@
 namespace hora {
 
 // Returns true if an operation takes the bulk lane: it is large, of unknown size, of negative
-// priority,
-// or on a GPU, which has a single order. Uses only agreed data, so all ranks get the same answer.
+// priority, or on a GPU, which has a single order. Uses only agreed data, so all ranks get the same
+// answer.
 bool IsBulk(const Response& response, int size, const Tuning& tuning);
 // Predicts IsBulk from a local submission.
 bool WillBeBulk(const OpParams& params, std::uint64_t bytes, const Tuning& tuning);
@@ -56,8 +56,7 @@ class BulkLane {
 
   // Runs work until `should_stop()` or none is left. Returns at once if another thread is running.
   // Calls `notify` after each item, and when it returns with work left. An error means that the
-  // data
-  // plane has failed; the handles are then still pending.
+  // data plane has failed; the handles are then still pending.
   Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
   // No thread runs the lane while the returned lock is held.

@@ -16,14 +16,13 @@
 namespace hora {
 
 // One per rank: a rank uses exactly one GPU. Owns the lazily opened runtime and the event and
-// pinned
-// memory pools. Thread-safe. Only opening the runtime blocks, for about 100 ms to load the driver.
+// pinned memory pools. Thread-safe. Only opening the runtime blocks, for about 100 ms to load the
+// driver.
 class DeviceContext {
  public:
   using Open = std::function<Result<std::shared_ptr<DeviceRuntime>>()>;
   // Allocates stream-ordered device memory for an output whose size is known only after
-  // negotiation.
-  // The last owner may release it while `stream` still uses it.
+  // negotiation. The last owner may release it while `stream` still uses it.
   using Allocate = std::function<Result<std::shared_ptr<std::byte>>(int device, std::size_t bytes,
                                                                     DeviceStream stream)>;
 

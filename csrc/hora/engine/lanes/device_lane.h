@@ -94,14 +94,13 @@ class DeviceLane {
   // Returns true if an event from Mark was incomplete at the last Mark or Check.
   bool is_busy() const { return marked_.load() != 0; }
   // Polls the device. Fails if NCCL reports an error, the set is aborted, or an operation exceeds
-  // the
-  // timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if possible.
+  // the timeout. A failure is fatal to the set and aborts NCCL, which unblocks the stream if
+  // possible.
   Status Check();
   void Abort(const Status& cause);
 
   // Waits for the device for at most shutdown_timeout(), aborting NCCL after half of that, and
-  // frees
-  // the stream, buffers and communicator. Returns false, logs a warning and leaks them if the
+  // frees the stream, buffers and communicator. Returns false, logs a warning and leaks them if the
   // device is still running. Afterwards Open and the methods that need it fail with kShutDown.
   bool Close();
 

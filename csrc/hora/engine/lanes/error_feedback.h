@@ -20,8 +20,7 @@ namespace hora {
 class ErrorFeedbackStore {
  public:
   // Returns the residual of one tensor of an operation. It is zero at first. A call with a
-  // different
-  // `elements` resets it and invalidates earlier spans.
+  // different `elements` resets it and invalidates earlier spans.
   std::span<float> Of(std::string_view name, std::uint32_t tensor, std::size_t elements);
 
   // Calls visit(name, tensor, residual) for every residual.

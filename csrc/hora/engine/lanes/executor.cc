@@ -329,8 +329,7 @@ Status Executor::Dispatch(CollectiveCall& call) {
 }
 
 // Completes the operations whose last tensors were in this batch. Their names are released first,
-// so
-// that a waiter can reuse them at once.
+// so that a waiter can reuse them at once.
 void Executor::BatchDone(const Batch& batch) {
   done_.clear();
   entries_.clear();

@@ -38,9 +38,8 @@ struct ExecutorOptions {
 };
 
 // Owns the backends; the queue and the observer must outlive it. Used by one thread at a time.
-// Blocks
-// while data moves, but completes a GPU operation's handle once it is enqueued on the stream. A
-// cached allreduce reuses its buffers in the steady state.
+// Blocks while data moves, but completes a GPU operation's handle once it is enqueued on the
+// stream. A cached allreduce reuses its buffers in the steady state.
 class Executor {
  public:
   // `device` runs GPU operations and may use the backends. It is null on a lane without them.
@@ -48,16 +47,14 @@ class Executor {
            std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer);
 
   // Consumes the responses and completes each handle once all its tensors are done. An error means
-  // that
-  // the data plane has failed; the handles of this and later batches are then still pending.
+  // that the data plane has failed; the handles of this and later batches are then still pending.
   Status Execute(std::span<ReadyOp> agreed);
 
   // Completes the handle of `entry`, which may be null, with an error.
   void Reject(TensorEntry* entry, const Status& error);
 
   // Set the tuning, and enable in-place allreduce of tensors in `heap`. Both take effect with the
-  // next
-  // Execute and must be called before the same operation on all ranks.
+  // next Execute and must be called before the same operation on all ranks.
   void Retune(const Tuning& tuning);
   void EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
 

@@ -14,11 +14,11 @@ namespace hora {
 
 // The description of its GPU that each rank sends to the others.
 struct GpuCapabilities {
-  std::string requested;    // HORA_GPU_BACKEND: auto, nccl or staged
-  std::string uuid;      // of the GPU or MIG instance
-  int nccl_version = 0;  // 0 if NCCL is unavailable
-  std::string nccl_error;   // why NCCL is unavailable
-  std::string error;   // why this rank cannot use a GPU; empty if it can
+  std::string requested;   // HORA_GPU_BACKEND: auto, nccl or staged
+  std::string uuid;        // of the GPU or MIG instance
+  int nccl_version = 0;    // 0 if NCCL is unavailable
+  std::string nccl_error;  // why NCCL is unavailable
+  std::string error;       // why this rank cannot use a GPU; empty if it can
 
   // The maximum size of ToText, which truncates long fields.
   static constexpr std::size_t kBytes = 1024;
@@ -42,8 +42,7 @@ struct GpuBackendSelection {
 // hosts, because NCCL neither authenticates nor encrypts. `flat` disables kHierarchical.
 //
 // Fails with kResource if a rank has no GPU or NCCL is requested but unusable, and with kMismatch
-// if
-// the ranks request different backends.
+// if the ranks request different backends.
 Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> all_caps,
                                              const RankMap& names, const HostLayout& layout,
                                              bool flat);

@@ -20,8 +20,8 @@
 namespace hora {
 
 // Owns the mailbox. Ranks on this host are connected at construction. Ranks on other hosts are
-// connected
-// on demand, by a thread that exits once no connection is pending. Thread-safe; only Close blocks.
+// connected on demand, by a thread that exits once no connection is pending. Thread-safe; only
+// Close blocks.
 class P2pLane {
  public:
   explicit P2pLane(const ProcessSetOptions& options);
