@@ -303,7 +303,7 @@ ELSEWHERE = {
     "B27 a host that nobody knows": """
         test_hosts.py::test_a_closed_port_and_an_unknown_host""",
     "B28 names that cannot be looked up": """
-        test_torchrun.py::test_hosts_whose_names_nobody_knows""",
+        test_torchrun.py::test_rendezvous_without_name_resolution""",
     "B29 a rank twice, beyond the size, or missing": """
         StoreGatheringTest.ARankTwiceFailsAllAndNamesBothAddresses
         StoreGatheringTest.ARankBeyondTheSizeFailsAll
@@ -312,7 +312,7 @@ ELSEWHERE = {
         PeerNetworkTest.StrangersAndOtherJobsDelayNobody""",
     "B31 variables without sense": """
         test_hosts_failures.py::test_garbage_is_named_with_what_is_allowed
-        test_bootstrap.py::test_garbage_in_torchruns_variables""",
+        test_bootstrap.py::test_invalid_torchrun_variable_is_named""",
     "B32 tensors of any strides, or that share memory": """
         test_parallel_layouts.py::test_any_strides
         test_parallel_layouts.py::test_expanded_tensors""",

@@ -81,7 +81,7 @@ def test_second_elastic_launch_is_independent_of_the_first():
     assert out == ["0 of 2", "1 of 2", "ChildFailedError"], done.stderr
 
 
-def test_hosts_whose_names_nobody_knows(tmp_path):
+def test_rendezvous_without_name_resolution(tmp_path):
     """As in Kubernetes, only the first host's address is known."""
     if why_impossible():
         pytest.skip(why_impossible())

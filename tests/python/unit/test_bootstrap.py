@@ -53,7 +53,7 @@ def test_torchrun_with_one_rank_needs_no_torch():
     ],
 )
 @pytest.mark.parametrize("value", ["abc", "-1", "1e99", "", "99999999999", "1.5", " "])
-def test_garbage_in_torchruns_variables(name, allowed, value):
+def test_invalid_torchrun_variable_is_named(name, allowed, value):
     environ = {**TORCHRUN, "WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "4", name: value}
     with pytest.raises(UsageError) as caught:
         detect(environ, timeout=0)
