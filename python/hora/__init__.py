@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from hora._internal.lazy_import import on_demand
+from hora._internal.lazy_import import lazy_getattr
 from hora.compat.module_aliases import Finder
 from hora.version import __version__ as __version__
 
@@ -67,4 +67,4 @@ _MODULES = {
 _NAMES = [name for names in _MODULES.values() for name in names]
 
 __all__: Final = ["__version__", *_NAMES]  # noqa: PLE0604 - these are strings
-__getattr__ = on_demand(__name__, _MODULES)
+__getattr__ = lazy_getattr(__name__, _MODULES)

@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import Any
 
 
-def on_demand(package: str, names_by_module: Mapping[str, Sequence[str]]) -> Callable[[str], Any]:
+def lazy_getattr(package: str, names_by_module: Mapping[str, Sequence[str]]) -> Callable[[str], Any]:
     """Returns a module ``__getattr__`` that resolves these names and the package's submodules."""
     module_of = {name: module for module, names in names_by_module.items() for name in names}
     package_module = sys.modules[package]

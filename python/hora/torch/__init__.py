@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hora import introspection
-from hora._internal.lazy_import import on_demand
+from hora._internal.lazy_import import lazy_getattr
 from hora.codecs import BF16, FP16, Codec, Int4, Int8, OneBit, TopK
 from hora.errors import (
     HoraError,
@@ -273,7 +273,7 @@ _MODULES = {
 }
 
 if not TYPE_CHECKING:  # type checkers must still report unknown names
-    __getattr__ = on_demand(__name__, _MODULES)
+    __getattr__ = lazy_getattr(__name__, _MODULES)
 
 
 def __dir__() -> list[str]:

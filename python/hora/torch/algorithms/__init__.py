@@ -1,5 +1,5 @@
 """Strategies other than plain gradient allreduce."""
 
-from hora._internal.lazy_import import on_demand
+from hora._internal.lazy_import import lazy_getattr
 
-__getattr__ = on_demand(__name__, {})
+__getattr__ = lazy_getattr(__name__, {})

@@ -1,6 +1,6 @@
 """Collective operations on PyTorch tensors. The package itself exports the allreduce family."""
 
-from hora._internal.lazy_import import on_demand
+from hora._internal.lazy_import import lazy_getattr
 from hora.torch.operations.allreduces import (
     Adasum,
     Average,
@@ -26,4 +26,4 @@ __all__ = [
     "allreduce_async",
     "allreduce_async_",
 ]
-__getattr__ = on_demand(__name__, {})
+__getattr__ = lazy_getattr(__name__, {})
