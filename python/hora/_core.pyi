@@ -156,7 +156,7 @@ def join_group(
     and to waiting for other ranks to submit an operation.
     """
 
-def set_patience(group: int, seconds: float) -> None:
+def set_group_timeout(group: int, seconds: float) -> None:
     """Sets a standalone group's timeout on this rank, for operations submitted afterwards.
 
     Raises ``NotInitializedError``.
@@ -220,10 +220,10 @@ class ParameterClient:
         """Stops other workers from waiting for this one until its next push."""
     staleness: int  # the largest lead over the slowest worker so far, in steps
 
-def moments_of(rule: UpdateRule) -> int:
+def num_moments(rule: UpdateRule) -> int:
     """Returns the number of state values that the rule keeps per parameter element."""
 
-def coded_bytes(codec: CodecParams, count: int) -> int:
+def encoded_bytes(codec: CodecParams, count: int) -> int:
     """Returns the encoded size of ``count`` elements."""
 
 def encode(codec: CodecParams, values: Any, to: Any) -> None:
@@ -232,7 +232,7 @@ def encode(codec: CodecParams, values: Any, to: Any) -> None:
 def decode(codec: CodecParams, message: Any, values: Any) -> None:
     """Decodes ``message`` into ``values``. Raises ValueError for an invalid message."""
 
-def copy_past_caches(to: Any, source: Any) -> bool:
+def copy_nontemporal(to: Any, source: Any) -> bool:
     """Copies past the CPU cache. Returns False unless both are dense CPU tensors of equal size."""
 
 def checksum(tensors: Sequence[Any]) -> int:
@@ -248,10 +248,10 @@ def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
 def receive(tensor: Any, source: int, tag: int, process_set: int = 0) -> Handle:
     """Starts receiving into a tensor; ``source`` -1 accepts any rank."""
 
-def settings_problem() -> str:
+def config_error() -> str:
     """Returns the error that ``init`` would raise for the HORA_ variables, or "" if valid."""
 
-def tell_peers(
+def report_init_failure(
     store: str,
     rendezvous: str,
     job_id: str,
@@ -305,7 +305,7 @@ def choose_device(index: int) -> None:
 def chosen_device() -> int | None:
     """Returns this rank's GPU, or None if none is selected yet."""
 
-def set_device_calls(
+def set_cuda_callbacks(
     current_stream: Callable[[int], int],
     allocate: Callable[[int, int, int], Any],
     record: Callable[[Any], None],
@@ -402,7 +402,7 @@ def forget_names(process_set: int | None = None) -> None:
 def set_tensor_types(*types: type) -> None:
     """Registers PyTorch's tensor classes: torch.Tensor and torch.nn.Parameter."""
 
-def set_torch_calls(
+def set_torch_callbacks(
     handle_class: type[Handle],
     empty_like: Callable[[Any], Any],
     mark_changed: Callable[[tuple[Any, ...]], None],

@@ -127,7 +127,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         raise UsageError(message)
     bootstrap = detect(os.environ, timeout=float(os.environ.get(_START_TIMEOUT, "30")))
     _check_comm(comm, bootstrap.size)
-    if bootstrap.store and (message := _core.settings_problem()):
+    if bootstrap.store and (message := _core.config_error()):
         session.report_init_failure(message, bootstrap)  # _core.init raises the error.
     topology = bootstrap.as_tuple()
     try:

@@ -44,7 +44,7 @@ void Decode(const py::object& codec, const py::object& from, const py::object& v
 }  // namespace
 
 void BindCodecs(py::module_& module) {
-  module.def("coded_bytes", &EncodedSize, py::arg("codec"), py::arg("count"));
+  module.def("encoded_bytes", &EncodedSize, py::arg("codec"), py::arg("count"));
   module.def("encode", &Encode, py::arg("codec"), py::arg("values"), py::arg("to"));
   module.def("decode", &Decode, py::arg("codec"), py::arg("message"), py::arg("values"));
 }

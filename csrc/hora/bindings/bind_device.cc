@@ -31,7 +31,7 @@ void BindDevice(py::module_& module) {
   module.def("choose_device", &Select, py::arg("index"));
   module.def("chosen_device", [] { return CurrentEngine()->device().index(); });
   module.def(
-      "set_device_calls",
+      "set_cuda_callbacks",
       [](py::object current_stream, py::object allocate, py::object record,
          py::object empty_cache) {
         GetCudaCallbacks() = {std::move(current_stream), std::move(allocate), std::move(record),

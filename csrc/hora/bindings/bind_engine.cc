@@ -135,7 +135,7 @@ void BindGroups(py::module_& module) {
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"));
   module.def(
-      "set_patience",
+      "set_group_timeout",
       [](int group, double seconds) { EngineOf(group)->SetTimeout(FromSeconds(seconds)); },
       py::arg("group"), py::arg("seconds"));
   module.def(

@@ -38,7 +38,7 @@ std::uint32_t ChecksumOf(const py::iterable& tensors) {
 }  // namespace
 
 void BindMemory(py::module_& module) {
-  module.def("copy_past_caches", &CopyTensor, py::arg("to"), py::arg("source"));
+  module.def("copy_nontemporal", &CopyTensor, py::arg("to"), py::arg("source"));
   module.def("checksum", &ChecksumOf, py::arg("tensors"));
 }
 

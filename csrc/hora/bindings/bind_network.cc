@@ -130,12 +130,12 @@ void BindNetwork(py::module_& module) {
            py::arg("job_id"), py::arg("key"))
       .def_property_readonly("address", &Server::address)
       .def("close", &Server::Close);
-  module.def("settings_problem", [] {
+  module.def("config_error", [] {
     const Result<Config> config = Config::FromEnvironment();
     return config ? std::string() : config.error().message();
   });
   module.def(
-      "tell_peers",
+      "report_init_failure",
       [](const std::string& store, const std::string& rendezvous, const std::string& job_id,
          const py::bytes& key, int rank, const std::string& message, bool exited) {
         const RendezvousEndpoint endpoint{

@@ -156,7 +156,7 @@ void BindOperations(py::module_& module) {
   module.def("forget_names", &ResetAutoNames, py::arg("process_set") = py::none());
   module.def("set_tensor_types", [](const py::args& types) { SetTensorTypes(types); });
   module.def(
-      "set_torch_calls",
+      "set_torch_callbacks",
       [](py::type handle_class, py::object empty_like, py::object mark_changed,
          py::object is_profiling, py::object profiled) {
         CheckHandleType(handle_class);

@@ -171,7 +171,7 @@ class PyParameterServer {
 }  // namespace
 
 void BindParameterServer(py::module_& module) {
-  module.def("moments_of", [](const RuleTuple& rule) { return RuleOf(rule).moments(); });
+  module.def("num_moments", [](const RuleTuple& rule) { return RuleOf(rule).moments(); });
   py::class_<PyParameterServer>(module, "ParameterServer")
       .def(py::init<const std::string&, std::string, const py::bytes&, std::string, double>(),
            py::arg("address"), py::arg("job_id"), py::arg("key"), py::arg("snapshot") = "",

@@ -64,7 +64,7 @@ def notify_waiting_ranks(
     """
     _export_settings(settings)
     key = bytes.fromhex(point.key)
-    _native("tell_peers")(
+    _native("report_init_failure")(
         point.store, point.rendezvous, point.job_id, key, rank, message, exited=True
     )
 

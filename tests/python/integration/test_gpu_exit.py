@@ -62,14 +62,14 @@ def allocate(*which):
     print("allocated", flush=True)
     return tensor
 
-_core.set_device_calls(gpu.current, allocate, gpu.record)
+_core.set_cuda_callbacks(gpu.current, allocate, gpu.record)
 handle = gather("last")
 assert inside.wait(30)
 atexit.register(ending.set)  # last, so it runs first
 """
 
 ALLOCATES_WHEN_ALL_IS_OVER = """
-_core.set_device_calls(gpu.current, gpu.allocate, gpu.record)
+_core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)
 gather("first").wait()
 
 def last_of_all():

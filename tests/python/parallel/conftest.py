@@ -105,14 +105,14 @@ def devices(group, request):
     calls.is_staged = request.param == "staged"
     group.shutdown()
     group.init()
-    _core.set_device_calls(calls.current, calls.allocate, calls.record)
+    _core.set_cuda_callbacks(calls.current, calls.allocate, calls.record)
     _core.set_tensor_types(simulated_gpu.plain_class(calls), torch.Tensor, torch.nn.Parameter)
     torch_types = group.Handle, torch.empty_like
     profiler = profiling.profiling, profiling.profiled
-    _core.set_torch_calls(*torch_types, lambda tensors: None, *profiler)  # no version counters
+    _core.set_torch_callbacks(*torch_types, lambda tensors: None, *profiler)  # no version counters
     yield calls
     _core.set_tensor_types(torch.Tensor, torch.nn.Parameter)
-    _core.set_torch_calls(*torch_types, torch.autograd.graph.increment_version, *profiler)
+    _core.set_torch_callbacks(*torch_types, torch.autograd.graph.increment_version, *profiler)
     group.shutdown()
     for name in settings:
         del os.environ[name]

@@ -326,7 +326,7 @@ def test_shutdown_with_an_operation_in_flight(hvd, gpu):
     hvd.shutdown()
     assert handle.completed()
     hvd.init()
-    _core.set_device_calls(gpu.current, gpu.allocate, gpu.record)
+    _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)
 
 
 @pytest.mark.ranks(2)
@@ -338,7 +338,7 @@ def test_engine_empties_the_pytorch_cache_when_out_of_memory(hvd, gpu):
         asked.append(device)
         gpu.limit_memory((1 << 64) - 1)
 
-    _core.set_device_calls(gpu.current, gpu.allocate, gpu.record, empty_cache)
+    _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record, empty_cache)
     try:
         if hvd.rank() != 0:
             gpu.limit_memory(64)
@@ -351,4 +351,4 @@ def test_engine_empties_the_pytorch_cache_when_out_of_memory(hvd, gpu):
         assert asked == ([] if hvd.rank() == 0 else [_core.chosen_device()])
     finally:
         gpu.limit_memory((1 << 64) - 1)
-        _core.set_device_calls(gpu.current, gpu.allocate, gpu.record)
+        _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)

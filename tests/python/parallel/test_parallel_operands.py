@@ -191,5 +191,5 @@ def test_operands_stay_until_shutdown_after_a_lost_device(hvd, gpu, held):
     finally:
         hvd.shutdown()
         hvd.init()
-        _core.set_device_calls(gpu.current, gpu.allocate, gpu.record)
+        _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)
     assert operator.dropped == ([77] if in_use else [])

@@ -338,7 +338,7 @@ class FakeCore:
     def set_tensor_types(self, *types):
         self.tensor_types = types
 
-    def set_torch_calls(self, *calls):
+    def set_torch_callbacks(self, *calls):
         self.torch_calls = calls
 
     def can_read(self, tensor):
@@ -351,7 +351,7 @@ class FakeCore:
             and not (tensor.is_neg() or tensor.is_conj())
         )
 
-    def set_device_calls(self, current_stream, allocate, record, empty_cache=None):
+    def set_cuda_callbacks(self, current_stream, allocate, record, empty_cache=None):
         self.device_calls = current_stream, allocate, record, empty_cache
 
     def choose_device(self, index):
@@ -393,10 +393,10 @@ class FakeCore:
             setattr(module, name, globals()[name])
         for name in (
             "init", "shutdown", "abort", "failed_rank", "is_initialized", "topology", "submit",
-            "run", "can_read", "set_tensor_types", "set_torch_calls", "forget_names",
+            "run", "can_read", "set_tensor_types", "set_torch_callbacks", "forget_names",
             "add_process_set", "remove_process_set", "process_sets", "metrics", "pending", "tuning",
             "set_log_level", "start_timeline", "stop_timeline", "compression_errors",
-            "set_device_calls", "choose_device", "chosen_device",
+            "set_cuda_callbacks", "choose_device", "chosen_device",
         ):  # fmt: skip
             setattr(module, name, getattr(self, name))
         module.GradientCollector = functools.partial(GradientCollector, self)

@@ -62,7 +62,7 @@ def test_engine_and_hora_check_accept_the_same_values(monkeypatch, value):
         monkeypatch.setenv(name, value)
         findings = setting_findings({name: value, "HORA_PLUGIN_DIRECTORY": ""})
         normalize_env(os.environ)
-        error = _core.settings_problem()
+        error = _core.config_error()
         wrong = [
             finding.detail
             for finding in findings

@@ -50,7 +50,7 @@ class DeltaCodec:
         """Returns the buffer for a message about a vector like this one."""
         shape, dtype = like.shape, like.dtype
         if self.codec is not None and not self._uncompressed_left:
-            shape = torch.Size([_core.coded_bytes(self.codec.terms, len(like))])
+            shape = torch.Size([_core.encoded_bytes(self.codec.terms, len(like))])
             dtype = torch.uint8
         if self._buffer.shape != shape or self._buffer.dtype != dtype:
             self._buffer = torch.empty(shape, dtype=dtype, device="cpu")

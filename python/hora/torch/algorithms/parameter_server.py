@@ -145,4 +145,4 @@ class ParameterServer(Strategy):
         if self._client is None:
             return self._server_state
         rules = rules_of(self.optimizer).values() if self.push == "grad" else [ADD_RULE]
-        return self._client.read_state(max(map(_core.moments_of, rules)))
+        return self._client.read_state(max(map(_core.num_moments, rules)))

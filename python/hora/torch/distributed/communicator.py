@@ -77,7 +77,7 @@ class Communicator:
 
     def apply_timeout(self) -> None:
         """Applies the spec's current timeout to operations submitted from now on."""
-        _core.set_patience(self.number, self._spec.timeout_s)
+        _core.set_group_timeout(self.number, self._spec.timeout_s)
 
     def leave(self) -> None:
         """Leaves the group, which fails pending operations on all ranks. Idempotent."""

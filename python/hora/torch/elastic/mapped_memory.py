@@ -22,7 +22,7 @@ def aligned(size: int) -> int:
 
 def copy_nontemporal(destination: torch.Tensor, tensor: torch.Tensor) -> None:
     """Copies a tensor to memory that will not be read soon, bypassing the caches if large."""
-    if destination.nbytes < _NONTEMPORAL_MIN_BYTES or not _core.copy_past_caches(
+    if destination.nbytes < _NONTEMPORAL_MIN_BYTES or not _core.copy_nontemporal(
         destination, tensor
     ):
         destination.copy_(tensor.detach())

@@ -123,4 +123,4 @@ def _empty_cache(index: int) -> None:
 
 used_on_current_stream = record_current_stream  # name in release 0.1
 
-_core.set_device_calls(_current_stream, _allocate, record_current_stream, _empty_cache)
+_core.set_cuda_callbacks(_current_stream, _allocate, record_current_stream, _empty_cache)

@@ -45,7 +45,7 @@ except AttributeError:
     _bump_versions = torch.autograd.graph.increment_version
 
 _core.set_tensor_types(*PLAIN_TYPES)
-_core.set_torch_calls(Handle, torch.empty_like, _bump_versions, profiling, profiled)
+_core.set_torch_callbacks(Handle, torch.empty_like, _bump_versions, profiling, profiled)
 
 
 class GatherResult(NamedTuple):
