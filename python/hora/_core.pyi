@@ -483,15 +483,15 @@ class GradientCollector:
         """Blocks until all submitted operations complete, and makes the current stream wait."""
     def reduce_all(self) -> bool:
         """Submits, waits and resets. Returns False if the caller must finish those steps."""
-    def troubles(self) -> list[tuple[int, HoraError | None]]:
+    def failures(self) -> list[tuple[int, HoraError | None]]:
         """Returns (index, error) per failed gradient; the error is None if it was modified."""
     def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
         """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""
     def reclaim(self, indices: Sequence[int] | None = None) -> list[tuple[int, bool, Any]]:
         """Returns (index, is unmodified, reduction) once for each ``expect`` of these or all."""
-    def is_under_way(self, index: int) -> bool: ...
+    def is_in_flight(self, index: int) -> bool: ...
     def passes_left(self, index: int) -> int: ...
     def forget(self) -> None: ...  # resets all gradients for the next step
-    def start_over(self) -> None:
+    def reset_unsubmitted(self) -> None:
         """Resets the gradients that are not in flight."""

@@ -251,7 +251,7 @@ def test_gradients(hvd, gpu, early):
     assert collector.submit() == len(parameters)
     collector.wait()
     assert callbacks == []
-    assert collector.troubles() == []
+    assert collector.failures() == []
     collector.forget()
     gpu.synchronize()
     for index, parameter in enumerate(parameters):

@@ -142,7 +142,7 @@ class GradientCollector:
     def reduce_all(self):
         return False  # the caller's slow path has the same effect
 
-    def troubles(self):
+    def failures(self):
         return [
             (index, error) for index, unmodified, error in self.results if error or not unmodified
         ]
@@ -164,7 +164,7 @@ class GradientCollector:
                 slot.reduction = slot.gradient = None
         return reclaimed
 
-    def is_under_way(self, index):
+    def is_in_flight(self, index):
         return self.slots[index].state in {"in flight", "expected"}
 
     def passes_left(self, index):
@@ -179,7 +179,7 @@ class GradientCollector:
             slot.passes_left, slot.state = self.passes, "awaited"
             slot.handle = slot.reduction = slot.gradient = None
 
-    def start_over(self):
+    def reset_unsubmitted(self):
         for slot in self.slots:
             if slot.state not in {"in flight", "expected"}:
                 slot.passes_left, slot.state, slot.gradient = self.passes, "awaited", None

@@ -379,7 +379,7 @@ class GradientReducer:
     def end_group(self, group: GradientGroup) -> list[torch.Tensor]:
         """Blocks until a group is reduced and returns the parameters that took part."""
         indices = [
-            state.index for state in group.states if self._collector.is_under_way(state.index)
+            state.index for state in group.states if self._collector.is_in_flight(state.index)
         ]
         errors = self._complete(indices)
         if errors:
@@ -419,7 +419,7 @@ class GradientReducer:
 
     def _is_missing(self, state: ParameterState) -> bool:
         """Returns whether this step still has to start the parameter's reduction."""
-        return state.parameter.requires_grad and not self._collector.is_under_way(state.index)
+        return state.parameter.requires_grad and not self._collector.is_in_flight(state.index)
 
     def _on_overrun(self, index: int) -> None:
         state = self._states[index]
@@ -471,7 +471,7 @@ class GradientReducer:
     def _wait(self) -> None:
         self._collector.wait()
         errors = []
-        for index, error in self._collector.troubles():
+        for index, error in self._collector.failures():
             errors += self._errors_to_report(index, error or self._modified_error(index))
         self._collector.mark_changed()
         errors += self._complete(None)
@@ -517,7 +517,7 @@ class GradientReducer:
 
     def _start_over(self) -> None:
         """Discards the gradients that are not in flight, so that they can be recomputed."""
-        self._collector.start_over()
+        self._collector.reset_unsubmitted()
         for group in self._groups:
             group.reset()
 
