@@ -216,7 +216,7 @@ class ParameterClient:
         """Pushes the tensors, compressed by ``codecs``, and overwrites values with the reply."""
     def read(self, tensors: Tensors) -> list[int]:
         """Fetches the current values and moments, and returns their update counts."""
-    def rest(self) -> None:
+    def pause(self) -> None:
         """Stops other workers from waiting for this one until its next push."""
     staleness: int  # the largest lead over the slowest worker so far, in steps
 

@@ -110,7 +110,7 @@ class ParameterClient:
 
     def pause(self) -> None:
         """Stops other ranks from waiting for this one until its next push."""
-        self._client.rest()
+        self._client.pause()
 
     def read(self) -> None:
         """Replaces the parameters with the servers' current values."""
