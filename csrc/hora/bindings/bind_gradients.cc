@@ -100,7 +100,7 @@ void BindGradients(py::module_& module) {
       .def("submit", &Collector::Submit)
       .def("wait", &Collector::Wait)
       .def("reduce_all", &Collector::ReduceAll)
-      .def("troubles", &Collector::Failures)
+      .def("failures", &Collector::Failures)
       .def("mark_changed", &Collector::MarkReduced)
       .def("expect", &Collector::Expect)
       .def("reclaim", &Collector::Reclaim, py::arg("indices") = py::none())

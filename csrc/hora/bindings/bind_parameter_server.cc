@@ -187,7 +187,7 @@ void BindParameterServer(py::module_& module) {
       .def("exchange", &PyParameterClient::Exchange, py::arg("step"), py::arg("weight"),
            py::arg("tensors"), py::arg("codecs") = std::vector<py::object>())
       .def("read", &PyParameterClient::Read, py::arg("tensors"))
-      .def("rest", &PyParameterClient::Pause)
+      .def("pause", &PyParameterClient::Pause)
       .def_property_readonly("staleness", &PyParameterClient::staleness);
 }
 
