@@ -1,20 +1,20 @@
-"""What the other ranks learn when this process ends.
+"""Exit hooks that report to the peers and to horarun why this process exits.
 
-One that ends in order says goodbye at exit. One that fails tells the others why, so that their
-error reads "rank 1 ended with ValueError: …" instead of "rank 1 is gone": as soon as its main
-thread has ended, for ordinary threads may go on for long, and Python calls what is registered at
-exit only after them.
+After a normal exit the rank shuts down cleanly. After a failure it aborts the job with a reason, so
+that its peers raise "rank 1 ended with ValueError: ..." instead of a generic error. The report is
+sent when the main thread ends, because Python runs ``atexit`` hooks only after all non-daemon
+threads have finished, which can take long.
 """
 
 from __future__ import annotations
 
 import atexit
-import concurrent.futures.thread  # noqa: F401 - waits at exit, but after who registers later
+import concurrent.futures.thread  # noqa: F401 - its exit hook blocks, so it must run after ours
 import contextlib
 import os
 import sys
 import threading
-from _sitebuiltins import Quitter  # what exit() and quit() are
+from _sitebuiltins import Quitter  # the type of exit() and quit()
 from collections.abc import Callable
 from functools import partial, wraps
 from opcode import opname
@@ -22,106 +22,108 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from hora import _core
-from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError
+from hora.errors import ErrorReason, HoraError
 from hora.membership.detect import session
 from hora.membership.launcher_protocol import Failure, SecondaryFailure
+from hora.membership.root_cause import classify_error
 from hora.worker_topology import current_topology
 
 __all__ = ["describe", "leave", "tell_failure", "uncaught", "watch_exit", "when_main_thread_ends"]
 
-_REASON_LIMIT = 300  # characters of an exception's message that peers are told
-_UNKNOWN = -1  # some other rank
+_MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
+_NO_RANK = -1
 
 
-class _Failure(NamedTuple):
-    """``culprit``: the other rank by which this one fails; None: it fails by itself."""
+class _Exit(NamedTuple):
+    """An abnormal exit. ``secondary`` is None unless another rank has caused it."""
 
-    what: str
+    description: str
     exit_code: int
-    culprit: int | None
+    secondary: SecondaryFailure | None
 
 
-_rank = _UNKNOWN  # of this process in its last group
-_watching = False
-# What sys.exit() has been told, which may be caught, and the script's frame: all others of the main
-# thread are called from there.
-_exit: tuple[_Failure, FrameType] | None = None
+_rank = _NO_RANK  # in the most recent group
+_is_installed = False
+# The last sys.exit() call, whose SystemExit may yet be caught, and the script's outermost frame.
+_exit: tuple[_Exit, FrameType] | None = None
 
 
 def watch_exit() -> None:
-    """Registers what happens at exit; once, however often the process joins and leaves."""
-    global _rank, _watching  # noqa: PLW0603
+    """Records the current rank, and installs the exit hooks on the first call."""
+    global _rank, _is_installed  # noqa: PLW0603
     _rank = current_topology().rank
-    if _watching:
+    if _is_installed:
         return
-    _watching = True
-    end, quit_ = sys.exit, Quitter.__call__
+    _is_installed = True
+    original_exit, original_quit = sys.exit, Quitter.__call__
 
-    @wraps(end)
-    def note_and_end(status: Any = None, /) -> None:
+    @wraps(original_exit)
+    def recording_exit(status: Any = None, /) -> None:
         with contextlib.suppress(Exception):
-            _note_exit(status)
-        end(status)
+            _record_exit(status)
+        original_exit(status)
 
-    def note_and_quit(quitter: Quitter, code: Any = None) -> None:
+    def recording_quit(quitter: Quitter, code: Any = None) -> None:
         with contextlib.suppress(Exception):
-            _note_exit(code)
-        quit_(quitter, code)
+            _record_exit(code)
+        original_quit(quitter, code)
 
-    # Python tells nobody of a SystemExit.
-    sys.exit = note_and_end  # type: ignore[assignment]
-    Quitter.__call__ = note_and_quit  # type: ignore[assignment,method-assign]
-    script = vars(sys.modules["__main__"])  # which may have it from "from sys import exit"
-    script.update({name: note_and_end for name, value in script.items() if value is end})
+    # Python has no hook for an uncaught SystemExit, so the functions that raise it are wrapped.
+    sys.exit = recording_exit  # type: ignore[assignment]
+    Quitter.__call__ = recording_quit  # type: ignore[assignment,method-assign]
+    script = vars(sys.modules["__main__"])  # it may have run "from sys import exit"
+    script.update(
+        {name: recording_exit for name, value in script.items() if value is original_exit}
+    )
     when_main_thread_ends(partial(tell_failure, os.getpid()))
     atexit.register(leave, os.getpid())
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:
-    """Calls it then, before other threads have ended; never, if that thread has ended."""
+    """Calls ``call`` before Python joins other threads. Does nothing if that time has passed."""
     with contextlib.suppress(RuntimeError):
         threading._register_atexit(call)  # type: ignore[attr-defined]
 
 
 def uncaught() -> BaseException | None:
-    """The exception that has ended the main thread; None for SystemExit, or while it goes on."""
-    trace = getattr(sys, "last_traceback", None)  # set before any hook is called
-    if trace is None or hasattr(sys, "ps1"):  # a prompt goes on
+    """Returns the exception that ended the main thread, or None. SystemExit does not count."""
+    trace = getattr(sys, "last_traceback", None)  # set before any exit hook runs
+    if trace is None or hasattr(sys, "ps1"):  # an interactive session survives exceptions
         return None
-    # Others are noted there as well: by test runners, by C code that calls Python.
-    if trace.tb_frame.f_back or not _has_ended_early(trace.tb_frame):
+    # Test runners and C code that calls into Python also set sys.last_traceback.
+    if trace.tb_frame.f_back or not _ended_by_exception(trace.tb_frame):
         return None
     return getattr(sys, "last_value", None)
 
 
 def describe(error: BaseException) -> str:
-    """What peers are told of an exception: one line, not too long."""
+    """Returns the type and the message of an exception as one short line."""
     text = type(error).__name__
-    # Whatever happens in between, a second Ctrl-C above all, they learn of the first error.
+    # Even a second Ctrl-C must not prevent the report of the first error.
     with contextlib.suppress(BaseException):
-        if reason := _brief(error):
+        if reason := _one_line(error):
             text += f": {reason}"
     return text
 
 
 def tell_failure(owner_pid: int) -> None:
-    """Tells horarun and the others why the main thread has ended, unless it has in order."""
+    """Reports an abnormal end of the main thread. Does nothing in a forked child."""
     if os.getpid() != owner_pid:
         return
-    failure = _failure()
-    culprit = failure.culprit if failure else _named()  # also for "raise SystemExit(3)"
-    if culprit is not None:
-        with contextlib.suppress(HoraError):  # horarun has ended, and soon ends this process
-            session.send_to_launcher(SecondaryFailure(() if culprit < 0 else (culprit,)))
+    failure = _abnormal_exit()
+    # A "raise SystemExit(3)" is not recorded, but the engine still knows of a failed peer.
+    if secondary := failure.secondary if failure else _failed_peer():
+        with contextlib.suppress(HoraError):  # horarun has exited, which will kill this process
+            session.send_to_launcher(secondary)
     elif failure:
+        with contextlib.suppress(HoraError):  # before the abort, which may end the peers at once
+            session.send_to_launcher(Failure(failure.exit_code))
         with contextlib.suppress(HoraError):
-            session.send_to_launcher(Failure(failure.exit_code))  # first: peers may exit at once
-        with contextlib.suppress(HoraError):
-            _core.abort(f"rank {_rank} ended with {failure.what}")
+            _core.abort(f"rank {_rank} ended with {failure.description}")
 
 
 def leave(owner_pid: int) -> None:
-    """Says goodbye, if this is no forked child that runs its parent's exit functions."""
+    """Shuts the engine down. Does nothing in a forked child, which inherits the exit hooks."""
     if os.getpid() != owner_pid:
         return
     try:
@@ -130,21 +132,21 @@ def leave(owner_pid: int) -> None:
         print(f"hora: while leaving the group: {error}", file=sys.stderr)
 
 
-def _failure() -> _Failure | None:
+def _abnormal_exit() -> _Exit | None:
     if error := uncaught():
-        return _Failure(describe(error), 1, _culprit(error))
-    if _exit and _has_ended_early(_exit[1]):
+        return _Exit(describe(error), 1, _secondary_failure(error))
+    if _exit and _ended_by_exception(_exit[1]):
         return _exit[0]
     return None
 
 
-def _has_ended_early(script: FrameType) -> bool:
-    """Whether an exception has ended it: it was doing something else than to return."""
+def _ended_by_exception(script: FrameType) -> bool:
+    """Returns whether an exception ended the frame: its last instruction is not a return."""
     return not opname[script.f_code.co_code[script.f_lasti]].startswith("RETURN")
 
 
-def _note_exit(status: Any) -> None:
-    """As the interpreter reads it: a number, or what it shows before it ends with 1."""
+def _record_exit(status: Any) -> None:
+    """Records a ``sys.exit`` call. As in the interpreter, a non-integer status means code 1."""
     global _exit  # noqa: PLW0603
     if threading.current_thread() is not threading.main_thread():
         return
@@ -152,32 +154,30 @@ def _note_exit(status: Any) -> None:
     if code == 0:
         _exit = None
         return
-    what = f"exit code {code}"
+    description = f"exit code {code}"
     if not isinstance(status, int):
-        what += f": {_brief(status)}"
-    culprit = _named()
-    if culprit is None:
-        culprit = _culprit(sys.exc_info()[1])
+        description += f": {_one_line(status)}"
+    secondary = _failed_peer() or _secondary_failure(sys.exc_info()[1])
     script = sys._getframe()
     while script.f_back:
         script = script.f_back
-    _exit = _Failure(what, code, culprit), script
+    _exit = _Exit(description, code, secondary), script
 
 
-def _named() -> int | None:
-    """The other rank whose end has failed operations of this one."""
-    failed = _core.failed_rank()
-    return None if failed in (_UNKNOWN, _rank) else failed
+def _failed_peer() -> SecondaryFailure | None:
+    """Returns a report about the peer whose exit has failed this rank's operations, or None."""
+    rank = _core.failed_rank()
+    return None if rank in (_NO_RANK, _rank) else SecondaryFailure((rank,), ErrorReason.PEER_EXITED)
 
 
-def _culprit(error: BaseException | None) -> int | None:
-    """The other rank that has caused the error, which all others know; None: this one has."""
-    if isinstance(error, StallError):
-        return None if error.late_rank == _rank else error.late_rank
-    if isinstance(error, (PeerFailedError, ShutDownError)):
-        return _UNKNOWN if (named := _named()) is None else named
-    return _culprit(error.__cause__) if error else None
+def _secondary_failure(error: BaseException | None) -> SecondaryFailure | None:
+    """Returns a report if other ranks have caused ``error``, or None if this rank has."""
+    failure = classify_error(error, _rank)
+    if not failure.is_secondary:
+        return None
+    report = SecondaryFailure(failure.ranks, failure.reason)
+    return report if failure.ranks else _failed_peer() or report
 
 
-def _brief(error: object) -> str:
-    return " ".join(str(error).split())[:_REASON_LIMIT]
+def _one_line(error: object) -> str:
+    return " ".join(str(error).split())[:_MESSAGE_LIMIT]

@@ -1,4 +1,4 @@
-"""A function on ranks that Spark starts, also on YARN: ``hora.spark.run(train, num_proc=4)``."""
+"""Runs a function on ranks that are Spark tasks: ``hora.spark.run(train, num_proc=4)``."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ def run(
 ) -> list[Any]:
     """Calls the function on each of ``num_proc`` ranks, and returns their results in rank order.
 
-    The ranks are the tasks of one barrier stage: Spark starts all of them at once, or none. The
-    default is as many as Spark runs in parallel. In the function, ``hvd.init()`` joins the others.
+    The ranks are the tasks of one barrier stage, which Spark starts all at once; this also works on
+    YARN. ``num_proc`` defaults to Spark's default parallelism. The function must call
+    ``hvd.init()``.
 
-    With ``retry``, Spark starts all tasks anew when one has failed or its executor is lost, up to
-    ``spark.stage.maxConsecutiveAttempts`` times. What a state has left with ``keep_in`` is where
-    they go on.
+    With ``retry``, Spark restarts all tasks after a task fails or an executor is lost, up to
+    ``spark.stage.maxConsecutiveAttempts`` times. The ranks resume from the checkpoint that
+    ``state.keep_in`` has written.
     """
     from pyspark import BarrierTaskContext, SparkContext
 
@@ -36,19 +37,17 @@ def run(
     if context is None:
         raise UsageError("hora.spark.run needs a session: SparkSession.builder.getOrCreate()")
     size = num_proc or context.defaultParallelism
-    call = ClusterTask.of(fn, args, kwargs or {}, size)
+    task = ClusterTask.create(fn, args, kwargs or {}, size)
 
-    def task(_: Iterator[int]) -> Iterator[tuple[int, Any]]:
-        here = BarrierTaskContext.get()
-        place = here.partitionId()
-        hosts = [info.address.rpartition(":")[0] for info in here.getTaskInfos()]
-        rank = assign_ranks_by_host(hosts)[place]
-        with closing(RendezvousHost(call.key, hosts)) if rank == 0 else nullcontext() as meeting:
-            told = here.allGather(json.dumps(meeting.variables) if meeting else "")
-            yield rank, call.as_rank(rank, json.loads("".join(told)))
+    def run_partition(_: Iterator[int]) -> Iterator[tuple[int, Any]]:
+        barrier = BarrierTaskContext.get()
+        hosts = [info.address.rpartition(":")[0] for info in barrier.getTaskInfos()]
+        rank = assign_ranks_by_host(hosts)[barrier.partitionId()]
+        with closing(RendezvousHost(task.key, hosts)) if rank == 0 else nullcontext() as rendezvous:
+            gathered = barrier.allGather(json.dumps(rendezvous.variables) if rendezvous else "")
+            yield rank, task.run_as_rank(rank, json.loads("".join(gathered)))
 
-    stage = context.parallelize(range(size), size).barrier().mapPartitions(task)
-    if retry:  # which Spark does with every stage of a job but the last one
+    stage = context.parallelize(range(size), size).barrier().mapPartitions(run_partition)
+    if retry:  # Spark retries every barrier stage of a job except the last one
         stage = stage.partitionBy(1)
-    found = stage.collect()
-    return [result for _, result in sorted(found, key=lambda one: one[0])]
+    return [result for _, result in sorted(stage.collect(), key=lambda pair: pair[0])]

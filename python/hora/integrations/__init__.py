@@ -1,1 +1,1 @@
-"""Trainers of others on hora; each module needs the package that it is named after."""
+"""Integrations with other frameworks. Each module imports the package that it is named after."""

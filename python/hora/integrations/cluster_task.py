@@ -1,10 +1,9 @@
-"""A function called as one rank of a job, in a process that another engine has started."""
+"""Runs a function as one rank of a job, in a process that Ray or Spark has started."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -12,22 +11,23 @@ from dataclasses import dataclass
 from typing import Any
 
 from hora import _core, runtime
-from hora.errors import HoraError, PeerFailedError, ShutDownError, WaitTimeoutError
+from hora.errors import HoraError
 from hora.exit_hooks import describe
 from hora.launch.ranks.environment import reserve_port
-from hora.membership.launchers.cluster_task import VARIABLE as MEETING
+from hora.membership.launcher_protocol import new_job_key
+from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
 from hora.membership.rendezvous.rendezvous import open_store
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
 from hora.membership.topology import HostLayout
 
-__all__ = ["ClusterTask", "RendezvousHost", "first_cause", "assign_ranks_by_host", "is_consequence"]
+__all__ = ["ClusterTask", "RendezvousHost", "assign_ranks_by_host"]
 
 
 @dataclass(frozen=True)
 class ClusterTask:
-    """What all ranks are to do. It travels through the engine's own channel, with the job's key."""
+    """The call that every rank makes, and the job key. Ray or Spark sends it to the workers."""
 
     function: Callable[..., Any]
     args: Sequence[Any]
@@ -36,50 +36,49 @@ class ClusterTask:
     key: str
 
     @classmethod
-    def of(
+    def create(
         cls, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], size: int
     ) -> ClusterTask:
-        """With a key of its own."""
-        return cls(function, args, kwargs, size, secrets.token_hex(32))
+        """Returns a task with a new job key."""
+        return cls(function, args, kwargs, size, new_job_key())
 
-    def as_rank(self, rank: int, meeting: Mapping[str, str]) -> Any:
-        """Returns the function's result; ``meeting``: the variables of a ``RendezvousHost``."""
-        with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # others cannot read it
+    def run_as_rank(self, rank: int, variables: Mapping[str, str]) -> Any:
+        """Calls the function as ``rank``, with the ``variables`` of a ``RendezvousHost``."""
+        with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
             file.write(self.key)
             file.flush()
-            return self.with_variables({
-                "RANK": str(rank), "WORLD_SIZE": str(self.size), SECRET_FILE: file.name, **meeting,
-            })  # fmt: skip
+            own = {"RANK": str(rank), "WORLD_SIZE": str(self.size), SECRET_FILE: file.name}
+            return self.run_with_env({**own, **variables})
 
-    def with_variables(self, variables: Mapping[str, str]) -> Any:
-        """Returns the function's result, where ``hvd.init()`` finds these in the environment.
+    def run_with_env(self, variables: Mapping[str, str]) -> Any:
+        """Calls the function with additional environment variables and returns its result.
 
-        In the end the process is as before: engines use it again.
+        Then it shuts hora down and restores the environment, because the process will be reused.
         """
-        before = dict(os.environ)
+        saved_environ = dict(os.environ)
         os.environ.update(variables)
         try:
             return self.function(*self.args, **self.kwargs)
         except Exception as error:
-            if runtime.is_initialized():  # or the others would wait for this rank
+            if runtime.is_initialized():  # otherwise the peers would wait for this rank
                 with contextlib.suppress(HoraError):
                     _core.abort(f"rank {runtime.rank()} ended with {describe(error)}")
             raise
         finally:
             runtime.shutdown()
             os.environ.clear()
-            os.environ.update(before)
+            os.environ.update(saved_environ)
 
 
 class RendezvousHost:
-    """Where the ranks of a ``ClusterTask`` meet, in the process of rank 0, until all have returned.
+    """The rendezvous endpoint of a ``ClusterTask``, kept open by rank 0's process.
 
-    Owns a store, and a free port for a store of PyTorch's, if the function wants one.
-    ``variables`` tell the ranks of both.
+    It owns the store, and reserves MASTER_PORT in case the function starts a PyTorch store.
+    ``variables`` holds the addresses of both, for the ranks' environment.
     """
 
     def __init__(self, key: str, hosts: Sequence[str]) -> None:
-        """``hosts``: that of each process, as for ``assign_ranks_by_host``."""
+        """Opens the store. ``hosts`` is the host of each process."""
         sizes = Counter(hosts)
         names = list(sizes)
         secret = Secret.of(bytes.fromhex(key))
@@ -87,27 +86,17 @@ class RendezvousHost:
         self._store = open_store(names[-1], secret.job_id, bytes.fromhex(key), os.environ)
         self.variables = {
             "MASTER_ADDR": names[0], "MASTER_PORT": str(self._port.getsockname()[1]),
-            MEETING: encode_endpoint(self._store.address, HostLayout(tuple(sizes.values()))),
+            RENDEZVOUS: encode_endpoint(self._store.address, HostLayout(tuple(sizes.values()))),
         }  # fmt: skip
 
     def close(self) -> None:
-        """Nobody meets here again."""
+        """Closes the store and releases the port."""
         self._store.close()
         self._port.close()
 
 
 def assign_ranks_by_host(hosts: Sequence[str]) -> list[int]:
-    """The rank of each process, given its host: all of one host come before those of the next."""
-    first = {host: place for place, host in reversed(list(enumerate(hosts)))}
-    order = sorted(range(len(hosts)), key=lambda place: (first[hosts[place]], place))
-    return [order.index(place) for place in range(len(hosts))]
-
-
-def is_consequence(error: Exception) -> bool:
-    """Whether a rank has only suffered from another one's end, or waited for it in vain."""
-    return isinstance(error, PeerFailedError | ShutDownError | WaitTimeoutError)
-
-
-def first_cause(errors: Sequence[Exception]) -> Exception:
-    """Of what several ranks have raised."""
-    return next((error for error in errors if not is_consequence(error)), errors[0])
+    """Returns the rank of each process, given its host. The ranks of a host are consecutive."""
+    first = {host: index for index, host in reversed(list(enumerate(hosts)))}
+    order = sorted(range(len(hosts)), key=lambda index: (first[hosts[index]], index))
+    return [order.index(index) for index in range(len(hosts))]

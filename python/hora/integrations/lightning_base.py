@@ -1,7 +1,7 @@
-"""What Lightning's classes lack to train on ranks that a launcher has started and counted.
+"""Mixins that make Lightning train on the ranks that a launcher has started.
 
-Lightning has two names, each with classes of its own. The module beside this one that is named as
-the user's import puts these before them.
+Lightning is published as two packages with separate classes. The modules ``lightning`` and
+``pytorch_lightning`` combine these mixins with the classes of each.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ __all__ = ["LaunchedEnvironment", "LaunchedStrategy"]
 
 
 class LaunchedEnvironment:
-    """Of a ``TorchElasticEnvironment``."""
+    """A mixin for ``TorchElasticEnvironment``."""
 
     def validate_settings(self, num_devices: int, num_nodes: int) -> None:
-        """Whatever ``Trainer`` was told, the launcher knows better."""
+        """Accepts any ``Trainer`` arguments, because the launcher determines the ranks."""
 
 
 class LaunchedStrategy:
-    """Of a ``DDPStrategy``. Without a launcher Lightning starts the ranks, and counts them."""
+    """A mixin for ``DDPStrategy``. Without a launcher, Lightning starts the ranks itself."""
 
     strategy_name = "hora"
     launched_environment: type
-    # Lightning's
+    # Provided by Lightning's class.
     parallel_devices: list[torch.device]
     local_rank: int
     global_rank: int
@@ -40,7 +40,7 @@ class LaunchedStrategy:
 
     @property
     def root_device(self) -> torch.device:
-        """One a rank, also where ``Trainer`` was told of fewer, as it is by default on CPUs."""
+        """The device of this rank, even if ``Trainer`` has fewer devices, as by default on CPUs."""
         if self.local_rank < len(self.parallel_devices):
             return self.parallel_devices[self.local_rank]
         kind = self.parallel_devices[0].type
@@ -48,5 +48,5 @@ class LaunchedStrategy:
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """Each rank has its share of the samples."""
+        """The sampler arguments, based on the launcher's ranks."""
         return {"num_replicas": self.world_size, "rank": self.global_rank}

@@ -1,6 +1,6 @@
 """DDP on hora for scripts that import ``pytorch_lightning``: ``Trainer(strategy="hora")``.
 
-It is there under this name once the module has been imported.
+Importing this module registers the strategy.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ class _Environment(LaunchedEnvironment, TorchElasticEnvironment):
 class HoraStrategy(LaunchedStrategy, DDPStrategy):
     """``DDPStrategy``, with all its options, over hora.
 
-    It trains on the ranks that horarun or torchrun has started, whatever ``devices`` and
-    ``num_nodes`` say. Where nobody has started any, Lightning does, as many as these say.
+    It uses the ranks that horarun or torchrun has started, regardless of ``devices`` and
+    ``num_nodes``. Without a launcher, Lightning starts as many ranks as those arguments specify.
     """
 
     launched_environment = _Environment

@@ -1,26 +1,17 @@
-"""Starts the ranks of a job, shows their output, and leaves nothing behind when they end.
+"""The launcher: starts the ranks of a job, forwards their output and cleans up their processes.
 
-``horarun`` = ``hora run`` = ``python -m hora.launch``. Two processes make up the launcher: a
-guardian that only watches (``guardian``), and its child that runs the job (``job``), so that
-whichever of them is killed, the other one ends every rank and every descendant of a rank.
+``horarun``, ``hora run`` and ``python -m hora.launch`` are the same program. It runs as two
+processes, a supervisor and its child that runs the job. If either one is killed, the other one
+terminates every rank and every descendant of a rank.
 
-    cli ─┬─ options  (parser, flags, host_options, config_file, hosts) → job_spec
-         └─ command → guardian → job ─┬─ crew: one_host or hosts_crew ─ generations
-                                      ├─ output  (streams, pipes, terminal)
-                                      ├─ signals, escalation
-                                      └─ fates   (what happened to each rank, in words)
+    cli -> options -> JobSpec -> supervisor -> Job -+- ElasticController (membership, restarts)
+     |                                              +- output (prefixes, files, terminal)
+     |                                              +- SingleHostGroup -> LocalRanks
+     |                                              +- MultiHostGroup =ssh=> Agent -> LocalRanks
+     +-> external_launcher (replaces this process with srun or mpirun)
 
-    cli ─── handover: this process becomes srun or mpirun, and none of the above runs
+A worker group starts processes and carries messages; ``Job`` and ``ElasticController`` make the
+decisions. In a multi-host job, an agent on each host is the parent of that host's ranks.
 
-    one_host ─── local_ranks ─── rank_process, process_tree (environment)
-    hosts_crew ─ preflight, agent_host ─ agent_link ══ ssh ══ agent ─ host_checks, local_ranks
-                                             └──── messages ────┘
-
-Ranks that leave their group ask the launcher for the next one; ``generations`` decides when there
-is one, and who is in it.
-
-Over several hosts, each one has an agent, which has the ranks there as its children and knows
-nothing of policy: the job decides, wherever its ranks are.
-
-``hora.run`` is ``function``, which starts the launcher with ``call`` as the ranks' program.
+``hora.run`` is in ``function``. It starts the launcher, whose ranks run ``function_main``.
 """

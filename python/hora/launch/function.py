@@ -1,8 +1,8 @@
 """``hora.run(function)``: calls a Python function on N ranks and returns their results.
 
-The function travels by cloudpickle through files that only this user can read, in a folder that is
-gone when ``run`` returns. Other hosts have folders of their own, and horarun copies the files
-between them through ssh. It starts the ranks in a process of its own, which ends with the caller's.
+The function is pickled with cloudpickle into a temporary directory that only this user can read.
+Remote hosts have their own directories, and horarun copies the files over ssh. horarun runs in a
+child process, which terminates when the caller exits.
 """
 
 from __future__ import annotations
@@ -13,39 +13,56 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hora.errors import HoraError, StallError, UsageError
+from hora.errors import ErrorReason, HoraError, UsageError
 from hora.launch.cli import parse
+from hora.membership.root_cause import root_cause
 from hora.version import IMPORTED_FROM
 
 __all__ = ["RankError", "run"]
 
-_ENDING_DEADLINE_S = 30.0
-# Errors of ranks that only suffered from another one's end.
-_CONSEQUENCES = ("PeerFailedError", "ShutDownError")
-_SIZES = ("--num-proc", "--min-num-proc", "--max-num-proc", "--hosts", "--hostfile")
-# hora may be importable here only because of what this process did to sys.path.
-_ENTRY_CODE = "import sys; sys.path.append(sys.argv.pop(1)); from hora.launch.function_main import main; main()"
+_SHUTDOWN_TIMEOUT_S = 30.0
+_SIZE_FLAGS = ("--num-proc", "--min-num-proc", "--max-num-proc", "--hosts", "--hostfile")
+# The caller may have imported hora from a directory that it added to sys.path.
+_ENTRY_CODE = (
+    "import sys; sys.path.append(sys.argv.pop(1)); "
+    "from hora.launch.function_main import main; main()"
+)
 
 
 class RankError(HoraError):
-    """A rank's function raised; the message ends with that rank's traceback.
+    """The function raised an exception on a rank. The message ends with that rank's traceback.
 
-    ``rank``; ``kind``: the class's name; ``traceback``: as text.
+    Attributes:
+        rank: The rank that raised the exception.
+        kind: The name of the exception's class.
+        traceback: The formatted traceback.
+        reason: The ``reason`` of the exception if it is a ``HoraError``.
+        ranks: The ``ranks`` of the exception if it is a ``HoraError``.
     """
 
-    def __init__(self, rank: int, kind: str, message: str, traceback: str) -> None:
-        super().__init__(f"rank {rank} raised {kind}: {message}\n\n{traceback}")
+    def __init__(
+        self,
+        rank: int,
+        kind: str,
+        message: str,
+        traceback: str,
+        *,
+        reason: int = ErrorReason.UNSPECIFIED,
+        ranks: Iterable[int] = (),
+    ) -> None:
+        text = f"rank {rank} raised {kind}: {message}\n\n{traceback}"
+        super().__init__(text, reason=reason, ranks=ranks)
         self.rank = rank
         self.kind = kind
         self.traceback = traceback
         self._arguments = (rank, kind, message, traceback)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), self._arguments
+        return type(self), self._arguments, vars(self)
 
 
 def run(  # noqa: PLR0917 - Horovod's order
@@ -81,18 +98,22 @@ def run(  # noqa: PLR0917 - Horovod's order
 ) -> list[Any]:
     """Calls ``func(*args, **kwargs)`` on ``num_proc`` ranks (default 1); returns their results.
 
-    ``func`` calls ``hora.torch.init()`` itself. The results are in rank order. What the ranks print
-    is shown as by ``horarun``. ``np`` is another word for ``num_proc``; ``executable`` is the
-    ranks' Python; ``horovod`` makes ``import horovod.torch`` mean hora there. All other arguments
-    are horarun's flags of the same name, and Horovod's: those without effect say so.
+    ``func`` must call ``hora.torch.init()`` itself. The results are in rank order, and the ranks'
+    output is shown as by ``horarun``. The call blocks until all ranks have exited; Ctrl-C ends
+    them.
 
-    Raises RankError with the traceback of the first rank that raised; HoraError when a rank ended
-    without a result; UsageError, before anything is started, for an argument that cannot work,
-    also a function that cannot be pickled. Ctrl-C ends all ranks. Blocks until all have ended.
+    ``np`` is an alias of ``num_proc``, ``executable`` is the ranks' Python, and ``horovod`` makes
+    ``import horovod.torch`` load hora in the ranks. Every other argument is the horarun flag of the
+    same name. Horovod's arguments that have no effect cause a warning.
+
+    Raises:
+        RankError: The function raised an exception. The error describes the root cause.
+        HoraError: A rank exited without a result.
+        UsageError: An argument is invalid or the function cannot be pickled. No rank was started.
     """
     if use_gloo and use_mpi:
         raise UsageError("give either use_gloo or use_mpi, not both")
-    given: dict[str, Any] = {
+    values: dict[str, Any] = {
         "--num-proc": _either(num_proc, np),
         "--min-num-proc": _either(min_num_proc, min_np),
         "--max-num-proc": _either(max_num_proc, max_np),
@@ -113,25 +134,25 @@ def run(  # noqa: PLR0917 - Horovod's order
         "--network-interfaces": _either(network_interfaces, network_interface),
         "--horovod": horovod,
     }
-    flags = [word for name, value in given.items() for word in _flag(name, value)]
+    flags = [argument for name, value in values.items() for argument in _flag(name, value)]
     if cooldown_range is not None:
         flags += ["--blacklist-cooldown-range", *map(str, cooldown_range)]
-    if all(given[name] is None for name in _SIZES):
+    if all(values[name] is None for name in _SIZE_FLAGS):
         flags.append("--num-proc=1")
-    words = [*flags, "--", executable or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM]
-    spec = parse(words, "hora.run")  # mistakes are the caller's exceptions
+    argv = [*flags, "--", executable or sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM]
+    spec = parse(argv, "hora.run")  # raises usage errors in the caller's process
     assert spec is not None
     with tempfile.TemporaryDirectory(prefix="hora-run-") as folder:
-        words.append(folder)
+        argv.append(folder)
         _write_call(Path(folder), func, args, kwargs or {})
-        code = _launch(words)
+        code = _launch(argv)
         if spec.elastic and code == 0:
-            return _results_of_any(Path(folder))
+            return _elastic_results(Path(folder))
         return _results(Path(folder), spec.size, code)
 
 
-def _either(value: Any, other_name: Any) -> Any:
-    return value if value is not None else other_name
+def _either(value: Any, alias: Any) -> Any:
+    return value if value is not None else alias
 
 
 def _flag(name: str, value: Any) -> list[str]:
@@ -143,25 +164,25 @@ def _flag(name: str, value: Any) -> list[str]:
 def _write_call(
     folder: Path, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Leaves the call for the ranks, with the folders that this process imports modules from."""
-    from hora._internal.pickling import dumps  # only who travels pays for the import
+    """Writes the pickled call, with this process's ``sys.path``, for the ranks to load."""
+    from hora._internal.pickling import dumps  # cloudpickle is slow to import
 
     try:
         call = dumps((func, tuple(args), dict(kwargs)))
-    except Exception as error:  # whatever an object's own __reduce__ raises
+    except Exception as error:  # a __reduce__ method may raise anything
         name = getattr(func, "__qualname__", repr(func))
         raise UsageError(
-            f"{name} or one of its arguments cannot be pickled ({error}): open what belongs to "
-            "this process, such as a file or a lock, inside the function"
+            f"{name} or one of its arguments cannot be pickled ({error}): create process-local "
+            "objects, such as files and locks, inside the function"
         ) from error
     (folder / "call").write_bytes(pickle.dumps((sys.executable, list(sys.path), call)))
 
 
-def _launch(words: Sequence[str]) -> int:
-    """Runs horarun to its end and returns its code; an exception here ends the ranks first."""
-    # A session of its own: a terminal's Ctrl-C reaches the ranks once, through here.
+def _launch(argv: Sequence[str]) -> int:
+    """Runs horarun and returns its exit code. On an exception, terminates the ranks first."""
+    # In its own session, horarun receives a terminal's Ctrl-C only once, from this process.
     launcher = subprocess.Popen(
-        [sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, str(os.getpid()), *words],
+        [sys.executable, "-c", _ENTRY_CODE, IMPORTED_FROM, str(os.getpid()), *argv],
         stdin=subprocess.DEVNULL,
         start_new_session=True,
     )
@@ -169,60 +190,57 @@ def _launch(words: Sequence[str]) -> int:
         return launcher.wait()
     except BaseException as error:
         signum = signal.SIGINT if isinstance(error, KeyboardInterrupt) else signal.SIGTERM
-        for stronger in (signum, signal.SIGTERM):
-            launcher.send_signal(stronger)
+        for next_signal in (signum, signal.SIGTERM):
+            launcher.send_signal(next_signal)
             try:
-                launcher.wait(_ENDING_DEADLINE_S)
+                launcher.wait(_SHUTDOWN_TIMEOUT_S)
                 break
             except (subprocess.TimeoutExpired, KeyboardInterrupt):
                 continue  # the second signal makes the launcher kill at once
         else:
             launcher.kill()
-            launcher.wait(_ENDING_DEADLINE_S)
+            launcher.wait(_SHUTDOWN_TIMEOUT_S)
         raise
 
 
-def _results_of_any(folder: Path) -> list[Any]:
-    """The values of an elastic job that ended well: ranks may have gone, and others come."""
+def _elastic_results(folder: Path) -> list[Any]:
+    """Returns the results of a successful elastic job, whose ranks may have changed."""
     files = sorted(folder.glob("result.*"), key=lambda file: int(file.suffix[1:]))
     outcomes = [pickle.loads(file.read_bytes()) for file in files]
-    ended = sorted((one for one in outcomes if "value" in one), key=lambda one: one["rank"])
-    return [pickle.loads(one["value"]) for one in ended]
+    succeeded = sorted(
+        (outcome for outcome in outcomes if "value" in outcome), key=lambda outcome: outcome["rank"]
+    )
+    return [pickle.loads(outcome["value"]) for outcome in succeeded]
 
 
 def _results(folder: Path, size: int, code: int) -> list[Any]:
-    """Every rank's value, or the error that explains why there is none."""
+    """Returns the result of every rank, or raises the error that explains a missing one."""
     outcomes: dict[int, dict[str, Any]] = {}
     for rank in range(size):
         file = folder / f"result.{rank}"
         if file.exists():
             outcomes[rank] = pickle.loads(file.read_bytes())
-    failed = [
-        (_is_consequence(rank, outcome), outcome["time"], rank)
-        for rank, outcome in outcomes.items()
-        if "kind" in outcome
-    ]
+    failed = [rank for rank, outcome in outcomes.items() if "failure" in outcome]
+    failed.sort(key=lambda rank: outcomes[rank]["time"])
     missing = [rank for rank in range(size) if rank not in outcomes]
     error = None
     if failed:
-        is_consequence, _, rank = min(failed)
-        outcome = outcomes[rank]
-        error = RankError(rank, outcome["kind"], outcome["message"], outcome["traceback"])
-        if not (is_consequence and missing):
+        rank = root_cause({rank: outcomes[rank]["failure"] for rank in failed})
+        outcome, failure = outcomes[rank], outcomes[rank]["failure"]
+        error = RankError(
+            rank, outcome["kind"], outcome["message"], outcome["traceback"],
+            reason=failure.reason, ranks=failure.ranks,
+        )  # fmt: skip
+        if not (failure.is_secondary and missing):
             raise error
     if missing:
         ranks = f"rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
-        why = "the lines above say why" if code else "did the function call sys.exit?"
+        hint = "see the output above" if code else "did the function call sys.exit?"
         raise HoraError(
-            f"{ranks} ended without a result; horarun's exit code is {code}: {why}"
+            f"{ranks} exited without a result; horarun's exit code is {code}: {hint}",
+            reason=ErrorReason.PEER_EXITED,
+            ranks=missing,
         ) from error
     if code:
         raise HoraError(f"the job failed after every rank had its result: exit code {code}")
     return [pickle.loads(outcomes[rank]["value"]) for rank in range(size)]
-
-
-def _is_consequence(rank: int, outcome: Mapping[str, Any]) -> bool:
-    """Whether this rank has only suffered from another one."""
-    if outcome["kind"] == "StallError":
-        return StallError(outcome["message"]).late_rank not in (None, rank)
-    return outcome["kind"] in _CONSEQUENCES

@@ -1,7 +1,7 @@
-"""The processes behind ``hora.run``, told apart by their first argument.
+"""The entry point of the processes that ``hora.run`` starts. It takes one of two argument lists.
 
-<pid> <horarun's words …>    the launcher; it ends with process <pid>; the last word is the folder
-<folder>                     one rank: calls the function that is there
+PID HORARUN_ARGS... DIRECTORY    the launcher, which terminates when process PID exits
+DIRECTORY                        a rank, which calls the function stored in DIRECTORY
 """
 
 from __future__ import annotations
@@ -16,68 +16,71 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from hora.membership.root_cause import classify_error
+
 
 def main() -> None:
-    """Becomes what the first argument says."""
-    first, *words = sys.argv[1:]
+    """Runs the launcher or a rank, depending on the first argument."""
+    first, *argv = sys.argv[1:]
     if first.isdigit():
         from hora.launch.cli import main as launch
         from hora.launch.ranks.process_tree import die_with_parent
 
         die_with_parent(int(first), signal.SIGTERM)
-        code = launch(words, "hora.run", Path(words[-1]))
-        if os.getppid() != int(first):  # nobody is left to read the results and clear them away
-            shutil.rmtree(words[-1], ignore_errors=True)
+        code = launch(argv, "hora.run", Path(argv[-1]))
+        if os.getppid() != int(first):  # the caller has exited and cannot clean up
+            shutil.rmtree(argv[-1], ignore_errors=True)
         sys.exit(code)
     call(Path(first), int(os.environ["RANK"]))
 
 
 def call(folder: Path, rank: int) -> None:
-    """Calls the function in ``folder/call`` and leaves the outcome in ``folder/result.<rank>``.
+    """Calls the function in ``folder/call`` and writes the outcome to ``folder/result.<rank>``.
 
-    An exception is left as text and goes on, so that the job ends and the other ranks learn why.
+    An exception is recorded and re-raised, so that the job ends and the peers learn the reason.
     """
     try:
-        python, search_path, document = pickle.loads((folder / "call").read_bytes())
-        # The same modules as the caller's; but another Python has a library of its own.
+        python, search_path, pickled_call = pickle.loads((folder / "call").read_bytes())
+        # Import the same modules as the caller, unless another Python has its own standard library.
         first = search_path if python == sys.executable else []
         sys.path[:] = dict.fromkeys([*first, *sys.path, *search_path])
-        func, args, kwargs = pickle.loads(document)
+        func, args, kwargs = pickle.loads(pickled_call)
         value = _pickled(func(*args, **kwargs))
     except BaseException as error:
         if not isinstance(error, SystemExit):
-            _leave(folder, rank, _failure(error))
+            _write_outcome(folder, rank, _failure_outcome(error, _last_rank(rank)))
         raise
-    _leave(folder, rank, {"value": value, "rank": _last_rank(rank)})
+    _write_outcome(folder, rank, {"value": value, "rank": _last_rank(rank)})
 
 
-def _last_rank(first: int) -> int:
-    """Ranks of an elastic job get other numbers."""
-    numbers = getattr(sys.modules.get("hora.runtime"), "_last_topology", ())
-    return numbers[0] if numbers else first
+def _last_rank(slot: int) -> int:
+    """Returns the rank in the last generation, which may differ from ``slot`` in an elastic job."""
+    topology = getattr(sys.modules.get("hora.runtime"), "_last_topology", ())
+    return topology[0] if topology else slot
 
 
 def _pickled(value: object) -> bytes:
-    from hora._internal.pickling import dumps  # after the caller's folders have joined sys.path
+    from hora._internal.pickling import dumps  # sys.path now includes the caller's entries
 
     try:
         return dumps(value)
-    except Exception as error:  # whatever an object's own __reduce__ raises
+    except Exception as error:  # a __reduce__ method may raise anything
         kind = type(value).__name__
         raise TypeError(f"the result, a {kind}, cannot be pickled: {error}") from None
 
 
-def _failure(error: BaseException) -> dict[str, Any]:
+def _failure_outcome(error: BaseException, rank: int) -> dict[str, Any]:
     return {
+        "failure": classify_error(error, rank),
         "kind": type(error).__name__,
         "message": str(error),
         "traceback": "".join(traceback.format_exception(error)),
-        "time": time.monotonic(),  # one clock for all processes of a host
+        "time": time.monotonic(),  # comparable between the processes of one host
     }
 
 
-def _leave(folder: Path, rank: int, outcome: dict[str, Any]) -> None:
-    """Writes the outcome whole or not at all."""
+def _write_outcome(folder: Path, rank: int, outcome: dict[str, Any]) -> None:
+    """Writes the outcome atomically."""
     unfinished = folder / f"unfinished.{rank}"
     unfinished.write_bytes(pickle.dumps(outcome))
     unfinished.rename(folder / f"result.{rank}")

@@ -21,7 +21,6 @@ from hora.membership.topology import MAX_SIZE, Bootstrap, RankTopology, open_lis
 
 PROTOCOL_VERSION = 4
 MESSAGE_LIMIT_BYTES = 64 << 10
-ENDED_EARLY = "before all ranks had met"
 
 
 @dataclass(frozen=True)
@@ -51,7 +50,7 @@ class RendezvousEndpoint:
         return cls(job_id, key, *open_listener(size), generation=generation)
 
     @classmethod
-    def at_the_door(cls) -> RendezvousEndpoint:
+    def for_late_join(cls) -> RendezvousEndpoint:
         """Returns generation 0, which makes a late process ask to join the next generation."""
         return cls(new_job_id(), new_job_key(), generation=0)
 
@@ -59,11 +58,12 @@ class RendezvousEndpoint:
         """Returns a context manager that closes the launcher's copy of the listening socket."""
         return self.listener or nullcontext()
 
-    def bootstrap_for(self, place: RankTopology) -> Bootstrap:
+    def bootstrap_for(self, topology: RankTopology) -> Bootstrap:
         """Returns the bootstrap information for one rank."""
-        listener = self.listener if place.rank == 0 else None
+        listener = self.listener if topology.rank == 0 else None
         return Bootstrap(
-            *place.as_tuple(), rendezvous=self.rendezvous, key=memoryview(bytes.fromhex(self.key)),
+            *topology.as_tuple(), rendezvous=self.rendezvous,
+            key=memoryview(bytes.fromhex(self.key)),
             listen_fd=listener.fileno() if listener else None, launcher="horarun",
             job_id=self.job_id, store=self.store, interfaces=self.interfaces,
             generation=self.generation,
@@ -237,7 +237,7 @@ def decode(packet: bytes, listen_fd: int | None = None) -> Message:
         if cls is Assignment:
             return Assignment(_parse_bootstrap(values, listen_fd))
         message: Message = cls(**values)
-        if all(_VALIDATORS[one.type](getattr(message, one.name)) for one in fields(message)):
+        if all(_VALIDATORS[item.type](getattr(message, item.name)) for item in fields(message)):
             return message
     raise ValueError(f"invalid launcher message (expected protocol version {PROTOCOL_VERSION})")
 
@@ -253,7 +253,7 @@ def send_message(channel: socket.socket, message: Message) -> None:
 
 def _bootstrap_fields(message: Assignment) -> dict[str, Any]:
     bootstrap = message.bootstrap
-    values = {one.name: getattr(bootstrap, one.name) for one in fields(bootstrap)}
+    values = {item.name: getattr(bootstrap, item.name) for item in fields(bootstrap)}
     del values["host"], values["launcher"], values["listen_fd"]
     return {**values, "version": PROTOCOL_VERSION, "key": bootstrap.key.hex()}
 

@@ -1,6 +1,6 @@
-"""Functions on ranks that are Ray's actors: ``hora.ray.run(train, num_proc=4)``.
+"""Runs a function on ranks that are Ray actors: ``hora.ray.run(train, num_proc=4)``.
 
-For Ray Train, hora is a backend of ``torch.distributed``: ``TorchConfig(backend="hora")``.
+With Ray Train, use hora as a ``torch.distributed`` backend: ``TorchConfig(backend="hora")``.
 """
 
 from __future__ import annotations
@@ -9,46 +9,48 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hora.errors import UsageError
-from hora.integrations.cluster_task import ClusterTask, RendezvousHost, first_cause, assign_ranks_by_host
+from hora.integrations.cluster_task import ClusterTask, RendezvousHost, assign_ranks_by_host
+from hora.membership.root_cause import classify_error, root_cause
 
 __all__ = ["RayExecutor", "run"]
 
-_WISHES = {"PACK": "DEFAULT", "SPREAD": "SPREAD"}  # what Ray calls them for single actors
+# The scheduling strategy of a single actor that corresponds to each placement group strategy.
+_ACTOR_STRATEGIES = {"PACK": "DEFAULT", "SPREAD": "SPREAD"}
 
 
-class _Rank:
-    """An actor."""
+class _RankActor:
+    """An actor that runs one rank of a job of fixed size."""
 
-    _meeting: RendezvousHost | None = None
+    _rendezvous: RendezvousHost | None = None
 
     def address(self) -> str:
-        """Of its node."""
+        """Returns the address of the actor's node."""
         import ray
 
         return str(ray.util.get_node_ip_address())
 
-    def host(self, key: str, hosts: Sequence[str]) -> Mapping[str, str]:
-        """Has the ranks of the next call meet here; returns what they have to know."""
-        if self._meeting:
-            self._meeting.close()
-        self._meeting = RendezvousHost(key, hosts)
-        return self._meeting.variables
+    def open_rendezvous(self, key: str, hosts: Sequence[str]) -> Mapping[str, str]:
+        """Hosts the rendezvous of the next call. Returns the variables for the ranks."""
+        if self._rendezvous:
+            self._rendezvous.close()
+        self._rendezvous = RendezvousHost(key, hosts)
+        return self._rendezvous.variables
 
-    def call(self, call: ClusterTask, rank: int, meeting: Mapping[str, str]) -> Any:
-        """Returns the function's result on this rank."""
-        return call.as_rank(rank, meeting)
+    def call(self, task: ClusterTask, rank: int, variables: Mapping[str, str]) -> Any:
+        """Runs the task's function and returns its result."""
+        return task.run_as_rank(rank, variables)
 
 
 class RayExecutor:
-    """Keeps ``num_workers`` actors, which may be called again and again; a context manager.
+    """A reusable group of ``num_workers`` actors. It can be used as a context manager.
 
-    ``strategy`` says how the placement group spreads them: PACK on few nodes, SPREAD on many, or
-    STRICT_PACK, STRICT_SPREAD.
+    ``strategy`` is the strategy of the placement group: PACK (few nodes), SPREAD (many nodes),
+    STRICT_PACK or STRICT_SPREAD.
 
-    With ``min_workers`` the job is elastic: where ``hvd.elastic.run`` decorates what the function
-    trains with, it outlives actors and nodes that are lost. The others go on as long as there are
-    so many. Ray is asked for another actor at once, which joins them at a commit. Then there is no
-    placement group; PACK and SPREAD are wishes.
+    ``min_workers`` makes the job elastic. Training inside ``hvd.elastic.run`` then survives the
+    loss of actors and nodes, and continues while ``min_workers`` actors are left. A replacement is
+    requested at once and joins at a commit. An elastic job has no placement group, so PACK and
+    SPREAD are only preferences.
     """
 
     def __init__(
@@ -62,50 +64,50 @@ class RayExecutor:
     ) -> None:
         if min_workers is not None and not 1 <= min_workers <= num_workers:
             raise UsageError(f"min_workers={min_workers} is not a number from 1 to {num_workers}")
-        if min_workers is not None and strategy not in _WISHES:
-            raise UsageError(f"strategy={strategy!r}: with min_workers it is PACK or SPREAD")
+        if min_workers is not None and strategy not in _ACTOR_STRATEGIES:
+            raise UsageError(f"strategy={strategy!r}: with min_workers it must be PACK or SPREAD")
         self._bundles = [{"CPU": cpus_per_worker, "GPU": gpus_per_worker}] * num_workers
         self._strategy = strategy
-        self._least = min_workers
-        self._elastic: Any = None  # who has the actors then
+        self._min_workers = min_workers
+        self._elastic: Any = None  # owns the actors of an elastic job
         self._group: Any = None
         self._actors: list[Any] = []  # in rank order
-        self._hosts: list[str] = []  # of theirs
+        self._hosts: list[str] = []  # the address of each actor's node
 
     def start(self) -> None:
-        """Blocks until Ray has room for all of them, or for ``min_workers``."""
+        """Blocks until Ray has scheduled all actors, or ``min_workers`` of them."""
         import ray
         from ray.util.placement_group import placement_group
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         from hora.ray.resources import wait_for_resources
 
-        of_each = self._bundles[0]
-        if self._least is not None:
+        per_rank = self._bundles[0]
+        if self._min_workers is not None:
             from hora.ray.elastic import ElasticWorkers
 
             options = {
-                "num_cpus": of_each["CPU"], "num_gpus": of_each["GPU"],
-                "scheduling_strategy": _WISHES[self._strategy],
+                "num_cpus": per_rank["CPU"], "num_gpus": per_rank["GPU"],
+                "scheduling_strategy": _ACTOR_STRATEGIES[self._strategy],
             }  # fmt: skip
-            self._elastic = ElasticWorkers(options, len(self._bundles), self._least)
+            self._elastic = ElasticWorkers(options, len(self._bundles), self._min_workers)
             self._elastic.start()
             return
         self._group = placement_group(self._bundles, strategy=self._strategy)
-        room = self._group.ready()
-        wait_for_resources([room], 1, of_each, len(self._bundles), self._strategy)
-        ray.get(room)
-        actor = ray.remote(_Rank)
+        ready = self._group.ready()
+        wait_for_resources([ready], 1, per_rank, len(self._bundles), self._strategy)
+        ray.get(ready)
+        actor_class = ray.remote(_RankActor)
         actors = [
-            actor.options(
+            actor_class.options(
                 num_cpus=bundle["CPU"], num_gpus=bundle["GPU"],
                 scheduling_strategy=PlacementGroupSchedulingStrategy(
-                    self._group, placement_group_bundle_index=place
+                    self._group, placement_group_bundle_index=index
                 ),
             ).remote()
-            for place, bundle in enumerate(self._bundles)
+            for index, bundle in enumerate(self._bundles)
         ]  # fmt: skip
-        self._hosts = ray.get([one.address.remote() for one in actors])
+        self._hosts = ray.get([actor.address.remote() for actor in actors])
         ranks = assign_ranks_by_host(self._hosts)
         self._actors = [actors[ranks.index(rank)] for rank in range(len(actors))]
 
@@ -115,29 +117,28 @@ class RayExecutor:
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> list[Any]:
-        """Calls the function on every rank, and returns the results; raises what a rank raises."""
+        """Calls the function on every rank and returns the results, or raises the root cause."""
         import ray
 
         if not (self._actors or self._elastic):
             raise UsageError("RayExecutor.run() needs actors: call start() first")
-        call = ClusterTask.of(fn, args, kwargs or {}, len(self._bundles))
+        task = ClusterTask.create(fn, args, kwargs or {}, len(self._bundles))
         if self._elastic:
-            return list(self._elastic.run(call))
-        meeting = ray.get(self._actors[0].host.remote(call.key, self._hosts))
-        results, errors = [], []
-        for result in [
-            actor.call.remote(call, rank, meeting) for rank, actor in enumerate(self._actors)
-        ]:
+            return list(self._elastic.run(task))
+        variables = ray.get(self._actors[0].open_rendezvous.remote(task.key, self._hosts))
+        refs = [actor.call.remote(task, rank, variables) for rank, actor in enumerate(self._actors)]
+        results, failures = [], {}
+        for rank, ref in enumerate(refs):
             try:
-                results.append(ray.get(result))
+                results.append(ray.get(ref))
             except ray.exceptions.RayError as error:
-                errors.append(error)
-        if errors:
-            raise first_cause(errors)
+                failures[error] = classify_error(error, rank)
+        if failures:
+            raise root_cause(failures)
         return results
 
     def shutdown(self) -> None:
-        """Ends the actors."""
+        """Kills the actors."""
         import ray
         from ray.util.placement_group import remove_placement_group
 
@@ -153,7 +154,7 @@ class RayExecutor:
     def __enter__(self) -> RayExecutor:
         try:
             self.start()
-        except BaseException:  # Ctrl-C, while it waits for room
+        except BaseException:  # for example Ctrl-C during the wait for resources
             self.shutdown()
             raise
         return self

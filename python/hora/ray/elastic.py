@@ -1,7 +1,7 @@
-"""Ray's actors as the ranks of one job that outlives some of them.
+"""Elastic jobs whose ranks are Ray actors.
 
-The driver tells actors who is in the group, in the words in which horarun tells its ranks: each
-actor has a socket for them. So ``hvd.elastic.run`` goes on in the processes that are left.
+The driver runs horarun's ``ElasticController``, and each actor relays the launcher protocol to its
+rank over a socket pair. ``hvd.elastic.run`` therefore continues in the surviving processes.
 """
 
 from __future__ import annotations
@@ -12,299 +12,286 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import ray
 
 from hora.errors import HoraError
-from hora.integrations.cluster_task import ClusterTask, first_cause, is_consequence
-from hora.launch.elastic.generations import Generation, Generations
-from hora.launch.elastic.restart_policy import RestartPolicy
+from hora.integrations.cluster_task import ClusterTask
+from hora.launch.elastic.controller import ElasticController
+from hora.launch.elastic.generations import Generation
 from hora.launch.options.job_spec import ElasticSpec
-from hora.launch.ranks.exit_report import ExitReport
-from hora.launch.ranks.local_ranks import PeerNotice, how_it_ended
+from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
+from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.launcher_protocol import (
-    MESSAGE_LIMIT_BYTES,
-    RendezvousEndpoint,
-    new_job_id,
-    new_job_key,
-)
+from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.launchers.horarun import LAUNCHER
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
+from hora.membership.root_cause import classify_error, root_cause
 from hora.membership.store import StoreHost, endpoint
-from hora.membership.topology import RankTopology, HostLayout
+from hora.membership.topology import HostLayout, RankTopology
 from hora.ray.resources import wait_for_resources
 
 __all__ = ["ElasticWorkers"]
 
-_OTHERS_S = 30.0  # after the least number of actors is there
-_PATIENCE_S = "600"  # of ranks, until enough others are there
-_BLAME_S = 5.0  # until it is known who has failed first
-_GROUPS = {"listen": 1, "speak": 1}  # of an actor's methods, with as many threads each
+_EXTRA_ACTORS_TIMEOUT_S = 30.0  # after the minimum number of actors has started
+_ELASTIC_TIMEOUT_S = "600"
+_ROOT_CAUSE_TIMEOUT_S = 5.0
+_CONCURRENCY_GROUPS = {"receive": 1, "send": 1}  # threads in addition to the one for ``call``
 _logger = logging.getLogger("hora.ray")
 
 
-class _Member:
-    """An actor. While ``call`` runs, others are called in threads of their own: see ``_GROUPS``."""
+class _ElasticActor:
+    """An actor that runs one rank and relays its messages from other threads."""
 
     _store: StoreHost | None = None
 
-    def open(self) -> str:
-        """Makes the socket of the next call; returns the node's address."""
-        self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._fd = theirs.detach()  # whoever joins the group owns it
-        self.meet(RendezvousEndpoint.at_the_door(), HostLayout((1,)).place(0))
+    def open_channel(self) -> str:
+        """Creates the socket pair for the next call. Returns the address of the actor's node."""
+        self._channel, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._fd = rank_end.detach()  # hora.init() takes ownership
+        self.assign(RendezvousEndpoint.for_late_join(), HostLayout((1,)).place(0))
         return str(ray.util.get_node_ip_address())
 
-    def call(self, call: ClusterTask, number: int) -> Any:
-        """Returns the function's result."""
+    def call(self, task: ClusterTask, slot: int) -> Any:
+        """Runs the task's function and returns its result."""
         variables = {
-            CHANNEL: str(self._fd), LAUNCHER: "horarun", ELASTIC_TIMEOUT: _PATIENCE_S,
-            "RANK": str(number), "WORLD_SIZE": str(call.size),
+            CHANNEL: str(self._fd), LAUNCHER: "horarun", ELASTIC_TIMEOUT: _ELASTIC_TIMEOUT_S,
+            "RANK": str(slot), "WORLD_SIZE": str(task.size),
         }  # fmt: skip
         try:
-            return call.with_variables(variables)
+            return task.run_with_env(variables)
         finally:
             self._channel.shutdown(socket.SHUT_RDWR)
 
-    def listen(self) -> protocol.Message | None:
-        """What the rank says next; nothing after its end."""
-        packet = self._channel.recv(MESSAGE_LIMIT_BYTES)
+    def receive(self) -> protocol.Message | None:
+        """Returns the rank's next message, or None after the function has finished."""
+        packet = self._channel.recv(protocol.MESSAGE_LIMIT_BYTES)
         return protocol.decode(packet) if packet else None
 
-    def tell(self, words: protocol.Message) -> None:
-        """Answers the rank, or has news for it."""
-        protocol.send_message(self._channel, words)
+    def send(self, message: protocol.Message) -> None:
+        """Sends a message to the rank."""
+        protocol.send_message(self._channel, message)
 
-    def meet(self, point: RendezvousEndpoint, place: RankTopology) -> None:
-        """Tells the rank where its next group meets."""
-        self.tell(protocol.Assignment(point.bootstrap_for(place)))
+    def assign(self, rendezvous: RendezvousEndpoint, topology: RankTopology) -> None:
+        """Sends an ``Assignment``. It is built here because its key cannot be pickled."""
+        self.send(protocol.Assignment(rendezvous.bootstrap_for(topology)))
 
-    def start_store(self, job_id: str, key: str) -> str:
-        """Opens the place where a group meets; returns its address."""
+    def open_store(self, job_id: str, key: str) -> str:
+        """Starts the store of a generation and returns its address."""
         if self._store:
             self._store.close()
-        address = ray.util.get_node_ip_address()
-        self._store = StoreHost(endpoint(address, 0), job_id, key)
+        self._store = StoreHost(endpoint(ray.util.get_node_ip_address(), 0), job_id, key)
         return self._store.address
 
 
 @dataclass(eq=False)
-class _Worker:
-    """A ``Rank`` as the driver sees it: one actor, in a place that others may take after it."""
+class _Worker(Rank):
+    """The driver's record of one actor."""
 
-    rank: int
-    actor: Any
-    node: str = "a node that Ray has yet to choose"
-    called: Any = None  # what its function will have returned
-    place: RankTopology | None = None  # in the group of today
-    is_member: bool = False
-    has_met: bool = False
-    exit_code: int | None = None
-    is_lost: bool = False
-    sent: signal.Signals | None = None
-    oom_kills: int | None = None
-    exit_report: ExitReport = field(default_factory=ExitReport)
+    actor: Any = None
+    result: Any = None  # the ObjectRef of ``call``
+    group_rank: int = 0  # in its latest generation
 
-    @property
-    def where(self) -> str:
-        """For people."""
-        return f"an actor on {self.node}"
+    @classmethod
+    def for_actor(cls, slot: int, actor: Any) -> _Worker:
+        """Returns the record of an actor whose node is not known yet."""
+        return cls(slot, "an actor without a node", False, actor=actor, group_rank=slot)
 
-    def speak(self, method: str, *args: Any) -> Any:
-        """Calls a method of the actor beside its function; never waits."""
-        return getattr(self.actor, method).options(concurrency_group="speak").remote(*args)
+    def submit(self, method: str, *args: Any) -> Any:
+        """Calls a method of the actor concurrently with its function. Returns an ObjectRef."""
+        return getattr(self.actor, method).options(concurrency_group="send").remote(*args)
 
 
 class ElasticWorkers:
-    """Owns the actors, up to ``max_size``; a function goes on with ``min_size`` of them. One thread.
+    """The ``RankTransport`` that owns up to ``max_size`` actors. Not thread-safe.
 
-    ``ranks`` are those that Ray has found room for.
+    A function continues while ``min_size`` actors are left. ``ranks`` lists the scheduled actors.
     """
+
+    has_checkpoint = False
+    is_waiting_for_hosts = True  # Ray can always be asked for another actor
 
     def __init__(self, options: Mapping[str, Any], max_size: int, min_size: int) -> None:
         self._options = options
-        self._most = max_size
-        self._least = min_size
-        self.ranks: list[Any] = []  # of _Worker
-        self._coming: dict[Any, _Worker] = {}  # by the node's address, once Ray knows it
-        self._events: dict[Any, Callable[[Any], None]] = {}  # by what they wait for
-        self._recovery = RestartPolicy(ElasticSpec(min_size))
+        self._max_size = max_size
+        self._min_size = min_size
+        self.ranks: list[_Worker] = []
+        self._starting: dict[Any, _Worker] = {}  # by the ObjectRef of ``open_channel``
+        self._callbacks: dict[Any, Callable[[Any], None]] = {}  # by ObjectRef
+        self._controller = ElasticController(HostLayout(()), self, ElasticSpec(min_size))
 
     def start(self) -> None:
-        """Blocks until Ray has room for ``min_size``; the others have half a minute to come, too."""
-        known = {worker.rank for worker in [*self.ranks, *self._coming.values()]}
-        for number in sorted(set(range(self._most)) - known):
-            self._hire(number)
-        min_size = min(self._least, len(self._coming))
-        options = self._options
-        of_each = {"CPU": options["num_cpus"], "GPU": options["num_gpus"]}
-        wait_for_resources(list(self._coming), min_size, of_each, min_size, options["scheduling_strategy"])
-        ray.wait(list(self._coming), num_returns=len(self._coming), timeout=_OTHERS_S)
+        """Blocks until Ray has scheduled ``min_size`` actors, then up to 30 s for the others."""
+        known = {worker.slot for worker in [*self.ranks, *self._starting.values()]}
+        for slot in sorted(set(range(self._max_size)) - known):
+            self.restart(slot)
+        refs, options = list(self._starting), self._options
+        count = min(self._min_size, len(refs))
+        per_rank = {"CPU": options["num_cpus"], "GPU": options["num_gpus"]}
+        wait_for_resources(refs, count, per_rank, count, options["scheduling_strategy"])
+        ray.wait(refs, num_returns=len(refs), timeout=_EXTRA_ACTORS_TIMEOUT_S)
 
-    def run(self, call: ClusterTask) -> list[Any]:
-        """The results of the last group, in rank order; raises what a rank raises."""
-        self._call = call
-        self._generations = Generations(HostLayout(()), self, self._least)
-        self._recovery = RestartPolicy(ElasticSpec(self._least))
+    def run(self, task: ClusterTask) -> list[Any]:
+        """Returns the results of the last generation in rank order, or raises the root cause."""
+        self._task = task
+        self._controller = ElasticController(HostLayout(()), self, ElasticSpec(self._min_size))
         self._nodes: list[str] = []
-        self._results: list[tuple[int, Any]] = []  # with the rank in the last group
-        self._notice: PeerNotice | None = None  # of the group of today
+        self._results: list[tuple[int, Any]] = []  # with the rank in the last generation
+        self._notifier: PeerFailureNotifier | None = None  # None before the first generation
+        for worker in self._starting.values():
+            self._controller.on_rank_started(worker)
         for worker in self.ranks:
-            self._open(_Worker(worker.rank, worker.actor))
+            self._open_channel(_Worker.for_actor(worker.slot, worker.actor))
         self.ranks = []
         try:
             self.start()
             while not self._is_complete:
-                self._turn()
+                self._poll_once()
         except BaseException:
             self.shutdown()
             raise
-        for worker in [one for one in self.ranks if one.exit_code is None]:  # it came too late
+        for worker in [worker for worker in self.ranks if worker.is_running]:  # too late to join
             ray.kill(worker.actor)
             self.ranks.remove(worker)
-        return [result for _, result in sorted(self._results, key=lambda one: one[0])]
+        return [result for _, result in sorted(self._results, key=lambda pair: pair[0])]
+
+    def shutdown(self) -> None:
+        """Kills the actors."""
+        for worker in [*self.ranks, *self._starting.values()]:
+            ray.kill(worker.actor)
+        self.ranks, self._starting, self._callbacks = [], {}, {}
 
     @property
     def _is_complete(self) -> bool:
-        has_met = self._notice is not None
-        works = any(one.exit_code is None and (one.is_member or not has_met) for one in self.ranks)
-        return bool(self._results) and not works
+        needed = [worker for worker in self.ranks if worker.is_member or self._notifier is None]
+        return bool(self._results) and not any(worker.is_running for worker in needed)
 
-    def _turn(self) -> None:
-        """Waits until something happens."""
-        if not (self._coming or self._events):
-            raise HoraError("no actor is left that could go on; the warnings above say why")
-        awaited = [*self._coming, *self._events]
-        for ready in ray.wait(awaited, timeout=self._generations.seconds_left())[0]:
-            if ready in self._coming:
-                self._arrived(self._coming.pop(ready), ready)
+    def _poll_once(self) -> None:
+        if not (self._starting or self._callbacks):
+            raise HoraError("no actor is left to continue the job; see the warnings above")
+        generations = self._controller.generations
+        refs = [*self._starting, *self._callbacks]
+        for ready in ray.wait(refs, timeout=generations.seconds_left())[0]:
+            if ready in self._starting:
+                self._on_scheduled(self._starting.pop(ready), ready)
             else:
-                self._events.pop(ready)(ready)
-        self._generations.go_on()
+                self._callbacks.pop(ready)(ready)
+        generations.advance()
 
-    def shutdown(self) -> None:
-        """Ends the actors."""
-        for worker in [*self.ranks, *self._coming.values()]:
-            ray.kill(worker.actor)
-        self.ranks, self._coming, self._events = [], {}, {}
+    # --- actor events ----------------------------------------------------------------------------
 
-    # --- what happens to actors ------------------------------------------------------------------
+    def _open_channel(self, worker: _Worker) -> None:
+        self._starting[worker.actor.open_channel.remote()] = worker
+        self._controller.on_rank_started(worker)
 
-    def _hire(self, number: int) -> None:
-        """Asks Ray for an actor in this place, and goes on."""
-        member = ray.remote(concurrency_groups=_GROUPS)(_Member)
-        self._open(_Worker(number, member.options(**self._options).remote()))
-
-    def _open(self, worker: _Worker) -> None:
-        self._coming[worker.actor.open.remote()] = worker
-        self._recovery.started(worker)
-
-    def _arrived(self, worker: _Worker, opened: Any) -> None:
-        """Ray has found room for it."""
+    def _on_scheduled(self, worker: _Worker, ref: Any) -> None:
         try:
-            worker.node = ray.get(opened)
+            node = ray.get(ref)
         except ray.exceptions.RayActorError as error:
-            self._died(worker, error)
+            self._on_actor_died(worker, error)
             return
-        if worker.node not in self._nodes:
-            self._nodes.append(worker.node)
+        if node not in self._nodes:
+            self._nodes.append(node)
+        worker.location = f"an actor on {node}"
         self.ranks.append(worker)
-        self._generations.comes(worker.rank, self._nodes.index(worker.node))
-        self._recovery.started(worker)
-        worker.called = worker.actor.call.remote(self._call, worker.rank)
-        self._events[worker.called] = partial(self._ended, worker)
-        self._listen(worker)
+        self._controller.generations.place([worker.slot], self._nodes.index(node))
+        self._controller.on_rank_started(worker)
+        worker.result = worker.actor.call.remote(self._task, worker.slot)
+        self._callbacks[worker.result] = partial(self._on_call_finished, worker)
+        self._receive(worker)
 
-    def _listen(self, worker: _Worker) -> None:
-        said = worker.actor.listen.options(concurrency_group="listen").remote()
-        self._events[said] = partial(self._heard, worker)
+    def _receive(self, worker: _Worker) -> None:
+        ref = worker.actor.receive.options(concurrency_group="receive").remote()
+        self._callbacks[ref] = partial(self._on_message, worker)
 
-    def _heard(self, worker: _Worker, message: Any) -> None:
+    def _on_message(self, worker: _Worker, ref: Any) -> None:
         try:
-            said = ray.get(message)
+            message = ray.get(ref)
         except ray.exceptions.RayActorError:
             return
-        if not said:  # its function has ended
-            return
-        worker.has_met |= isinstance(said, protocol.RendezvousComplete)
-        if not worker.exit_report.hear(said):
-            self._generations.hear(worker.rank, said)
-        self._listen(worker)
+        if message is not None:
+            self._controller.handle_message(worker, message)
+            self._receive(worker)
 
-    def _ended(self, worker: _Worker, called: Any) -> None:
-        """Its function has returned or raised, or the actor has died."""
+    def _on_call_finished(self, worker: _Worker, ref: Any) -> None:
         try:
-            result = ray.get(called)
+            result = ray.get(ref)
         except ray.exceptions.RayActorError as error:
             self.ranks.remove(worker)
-            self._died(worker, error)
+            self._on_actor_died(worker, error)
             return
         except ray.exceptions.RayError as error:
-            raise self._cause_of(error) from None
-        worker.exit_code = 0
-        self._results.append((worker.place.rank if worker.place else worker.rank, result))
-        self._generations.ended([worker])
+            raise self._find_root_cause(worker, error) from None
+        # Ray may deliver the result before the rank's RendezvousComplete.
+        worker.exit_code, worker.has_joined = 0, True
+        self._results.append((worker.group_rank, result))
+        self._controller.on_ranks_exited([worker])
 
-    def _cause_of(self, error: Exception) -> Exception:
-        """What another function has raised, if this one suffers from it."""
-        errors = [error]
-        if is_consequence(error):
-            others = [worker.called for worker in self.ranks if worker.exit_code is None]
-            for ended in ray.wait(others, num_returns=len(others), timeout=_BLAME_S)[0]:
+    def _find_root_cause(self, failed: _Worker, error: Exception) -> Exception:
+        """Returns ``error``, or the exception of another rank that has caused it."""
+        failures = {error: classify_error(error, failed.group_rank)}
+        if failures[error].is_secondary or failures[error].timed_out:
+            ranks = {worker.result: worker.group_rank for worker in self.ranks if worker.is_running}
+            for ref in ray.wait([*ranks], num_returns=len(ranks), timeout=_ROOT_CAUSE_TIMEOUT_S)[0]:
                 try:
-                    ray.get(ended)
+                    ray.get(ref)
                 except ray.exceptions.RayError as other:
-                    errors.append(other)
-        return first_cause(errors)
+                    failures[other] = classify_error(other, ranks[ref])
+        return root_cause(failures)
 
-    def _died(self, worker: _Worker, error: Exception) -> None:
-        why = str(error).partition("\n")[0]
-        _logger.warning("rank %d, %s, has died: %s", worker.rank, worker.where, why)
+    def _on_actor_died(self, worker: _Worker, error: Exception) -> None:
+        reason = str(error).partition("\n")[0]
+        _logger.warning("rank %d, %s, has died: %s", worker.slot, worker.location, reason)
         worker.exit_code = -signal.SIGKILL
-        if self._notice and worker.place and not worker.has_met:
-            self._notice.send(worker.place.rank, how_it_ended(worker.exit_code))
-        self._generations.ended([worker])
-        if self._recovery.replaces(worker):
-            self._hire(worker.rank)
+        self._controller.on_ranks_exited([worker])
+        self._controller.restart_failed([worker])
 
-    # --- what the ranks are told -----------------------------------------------------------------
+    # --- RankTransport ---------------------------------------------------------------------------
 
-    def answer(self, process: int, words: protocol.Message) -> None:
-        """Says something to one of them."""
+    def restart(self, slot: int) -> None:
+        """Asks Ray for a new actor in ``slot`` without waiting for it."""
+        actor_class = ray.remote(concurrency_groups=_CONCURRENCY_GROUPS)(_ElasticActor)
+        self._open_channel(_Worker.for_actor(slot, actor_class.options(**self._options).remote()))
+
+    def send(self, slot: int, message: protocol.Message) -> None:
+        """Sends a message to a rank through its actor."""
         for worker in self.ranks:
-            if worker.rank == process:
-                worker.speak("tell", words)
+            if worker.slot == slot:
+                worker.submit("send", message)
 
-    def begin(self, generation: Generation) -> None:
-        """Tells all members where they meet."""
-        places = {
-            process: place
-            for host in range(len(generation.hosts))
-            for process, place in generation.places(host).items()
-        }
-        members = [worker for worker in self.ranks if worker.rank in places]
+    def start_generation(self, generation: Generation) -> None:
+        """Starts a store in the first live member and sends every member its assignment."""
+        topologies: dict[int, RankTopology] = {}
+        for host in range(len(generation.hosts)):
+            topologies |= generation.topologies(host)
+        members = [worker for worker in self.ranks if worker.slot in topologies]
         job_id, key = new_job_id(), new_job_key()
         for worker in members:
-            with contextlib.suppress(ray.exceptions.RayActorError):  # it has died meanwhile
-                store = ray.get(worker.speak("start_store", job_id, key))
+            with contextlib.suppress(ray.exceptions.RayActorError):  # the actor has just died
+                store = ray.get(worker.submit("open_store", job_id, key))
                 break
         else:
             return
-        point = RendezvousEndpoint(job_id, key, store=store, generation=generation.number)
-        self._notice = PeerNotice(point, generation.size, os.environ)
+        rendezvous = RendezvousEndpoint(job_id, key, store=store, generation=generation.number)
+        if self._notifier:
+            self._notifier.cancel()
+        self._notifier = PeerFailureNotifier(rendezvous, generation.size, os.environ)
         for worker in members:
-            worker.place = places[worker.rank]
-            worker.is_member, worker.has_met = True, False
-            worker.speak("meet", point, worker.place)
+            worker.group_rank = topologies[worker.slot].rank
+            worker.submit("assign", rendezvous, topologies[worker.slot])
 
-    def give_up_on(self, process: int, why: str) -> None:
-        """Ends a rank that does not come."""
+    def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
+        """Reports an exited rank at the store of the current generation."""
+        if self._notifier:
+            self._notifier.notify(peer)
+
+    def evict(self, slot: int, reason: str) -> None:
+        """Kills the actor of a rank that keeps its peers waiting."""
         for worker in self.ranks:
-            if worker.rank == process:
-                _logger.warning("rank %d is ended: %s", process, why)
+            if worker.slot == slot:
+                _logger.warning("rank %d is evicted: %s", slot, reason)
                 ray.kill(worker.actor)

@@ -1,10 +1,10 @@
-"""What the ranks of Ray and Spark are given to do."""
+"""The functions that the Ray and Spark tests run as ranks."""
 
 
 def work(scale):
     import sys
 
-    sys.modules.setdefault("torch", None)  # where nobody has imported it, nobody can
+    sys.modules.setdefault("torch", None)  # makes a later import of torch fail
     import hora
     import numpy
 
@@ -23,8 +23,8 @@ def fail():
     hora.allreduce(numpy.ones(1))
 
 
-def outlive(folder, enough):
-    """Adds up 1, 2, 3, …; rank 1 is killed, and the job ends when there are ``enough`` again."""
+def survive_killed_rank(folder, enough):
+    """Sums 1, 2, 3, ... Kills rank 1, and returns once there are ``enough`` ranks again."""
     import os
     import signal
     from pathlib import Path
@@ -50,7 +50,7 @@ def outlive(folder, enough):
 
 
 def resume(folder):
-    """Adds up 1, 2, 3, …; rank 1 fails once, when there is something on the disk to go on from."""
+    """Sums 1, 2, 3, ... Rank 1 fails once, after a checkpoint has been written."""
     import time
     from pathlib import Path
 
@@ -71,7 +71,7 @@ def resume(folder):
                 while not list(Path(folder).glob("commit-*.safetensors")):
                     time.sleep(0.01)
                 failed.touch()
-                raise ValueError("a disk is gone")
+                raise ValueError("injected failure")
         return first
 
     state = hvd.elastic.TorchState(done=0, total=0)

@@ -1,4 +1,4 @@
-"""Lightning's DDP on hora, under its two names and however the ranks are started."""
+"""Lightning's DDP on hora, for both package names and every way of starting the ranks."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def train(folder: str, package: str, strategy: str, **options) -> None:
 
 
 @pytest.mark.parametrize(
-    ("launcher", "words"),
+    ("launcher", "argv"),
     [
         (HORARUN, ("lightning.pytorch", "hora")),
         (TORCHRUN, ("pytorch_lightning", "hora")),
@@ -66,8 +66,8 @@ def train(folder: str, package: str, strategy: str, **options) -> None:
     ],
     ids=["horarun", "torchrun, old name", "started by Lightning", "DDPStrategy"],
 )
-def test_ranks_learn_as_one_process(tmp_path, launcher, words):
-    run(launcher, __file__, tmp_path, *words)
+def test_training_matches_a_single_process(tmp_path, launcher, argv):
+    run(launcher, __file__, tmp_path, *argv)
     check_ranks(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Functions on ranks that are Ray's actors."""
+"""``hora.ray``: functions on ranks that are Ray actors."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cluster_functions import fail, outlive, work
+from cluster_functions import fail, survive_killed_rank, work
 from regression import ALONE, EXAMPLES, needs, run
 
 pytestmark = [needs("ray"), pytest.mark.timeout(300)]
@@ -26,46 +26,46 @@ def start_cluster() -> None:
     )  # fmt: skip
 
 
-def wait_for_room() -> None:
-    """One of two CPUs is taken until hora says that it waits for both."""
+def check_resource_warning() -> None:
+    """Occupies one of two CPUs until hora warns that it is waiting for both."""
     import hora.ray
     import ray
 
-    told = []
+    messages = []
 
     class Listener(logging.Handler):
         def emit(self, record):
-            told.append(record.getMessage())
-            ray.kill(taken)
+            messages.append(record.getMessage())
+            ray.kill(holder)
 
     listener = Listener()
     logging.getLogger("hora.ray").addHandler(listener)
     for options in ({}, {"min_workers": 2}):
-        taken = ray.remote(num_cpus=1)(Taken).remote()
-        ray.get(taken.is_there.remote())
-        with patch("hora.ray.resources._SILENT_S", 0.1), hora.ray.RayExecutor(2, **options):
-            assert "2 ranks need 2 CPU (the cluster has 2, " in told.pop()
+        holder = ray.remote(num_cpus=1)(CpuHolder).remote()
+        ray.get(holder.ping.remote())
+        with patch("hora.ray.resources._WARNING_DELAY_S", 0.1), hora.ray.RayExecutor(2, **options):
+            assert "2 ranks need 2 CPU (the cluster has 2, " in messages.pop()
     logging.getLogger("hora.ray").removeHandler(listener)
 
 
-class Taken:
-    def is_there(self) -> bool:
+class CpuHolder:
+    def ping(self) -> bool:
         return True
 
 
 def main(folder: str) -> None:
     import hora.ray
 
-    wait_for_room()
+    check_resource_warning()
     with hora.ray.RayExecutor(2) as executor:
-        for scale in (1, 10):  # the same actors form another group
+        for scale in (1, 10):  # reuses the actors
             expected = [(rank, 2, [3.0 * scale] * 2) for rank in range(2)]
             assert executor.run(work, [scale]) == expected
         with pytest.raises(ValueError, match="no more data"):
             executor.run(fail)
     assert hora.ray.run(work, kwargs={"scale": 2}, num_proc=1) == [(0, 1, [2.0, 2.0])]
     with hora.ray.RayExecutor(2, min_workers=1) as executor:
-        (first, second) = executor.run(outlive, [folder, 2])
+        (first, second) = executor.run(survive_killed_rank, [folder, 2])
         assert (first[0], second[0], second[1:]) == (0, 1, first[1:])
         _, done, total, sizes = first
         assert total == done * (done + 1) // 2
@@ -76,7 +76,7 @@ def main(folder: str) -> None:
     assert len(list(Path(folder).glob("killed *"))) == 1
 
 
-def test_actors_are_ranks_and_may_be_lost(tmp_path):
+def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
     run(ALONE, __file__, tmp_path, deadline_s=280)
 
 

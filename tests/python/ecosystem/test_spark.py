@@ -1,4 +1,4 @@
-"""Functions on ranks that are the tasks of a barrier stage."""
+"""``hora.spark``: functions on ranks that are the tasks of a barrier stage."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ pytestmark = [
 ]
 
 
-_QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # to start
-# Executors are processes of their own, as on a cluster.
+_QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # speeds up the JVM's startup
+# Each executor is a separate process, as on a cluster.
 SUBMIT = (
     "spark-submit", "--master", "local-cluster[2,1,1024]",
     "--conf", "spark.driver.host=127.0.0.1",
@@ -49,7 +49,7 @@ def main(folder: str) -> None:
 
 @pytest.fixture
 def submit(monkeypatch):
-    """The command, up to the script."""
+    """Returns the spark-submit command without the script."""
     import pyspark
 
     home = Path(pyspark.__file__).parent
@@ -60,7 +60,7 @@ def submit(monkeypatch):
     return str(home / "bin" / SUBMIT[0]), *SUBMIT[1:]
 
 
-def test_tasks_are_ranks(tmp_path, submit):
+def test_run_returns_results_raises_errors_and_retries(tmp_path, submit):
     run(submit, __file__, tmp_path, deadline_s=280)
 
 

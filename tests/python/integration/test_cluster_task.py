@@ -1,4 +1,4 @@
-"""Functions that another engine calls as ranks, in processes that it has started."""
+"""Functions that run as ranks in processes of Ray or Spark, simulated by a process pool."""
 
 from __future__ import annotations
 
@@ -8,26 +8,33 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from hora.errors import PeerFailedError, UsageError, WaitTimeoutError
-from hora.integrations.cluster_task import ClusterTask, RendezvousHost, first_cause, assign_ranks_by_host
+from hora.errors import ErrorReason, PeerFailedError, StallError, UsageError, WaitTimeoutError
+from hora.integrations.cluster_task import ClusterTask, RendezvousHost, assign_ranks_by_host
 from hora.membership.detect import detect
+from hora.membership.root_cause import classify_error, root_cause
 
 HOSTS = ["127.0.0.1"] * 2
 
 
 @pytest.fixture
 def call():
-    """Calls a function on two ranks; returns what the calls will have returned."""
+    """Returns a function that runs its argument on two ranks and returns their futures."""
     spawn = multiprocessing.get_context("spawn")
     with ExitStack() as stack:
         processes = stack.enter_context(ProcessPoolExecutor(2, mp_context=spawn))
 
         def on_ranks(function):
-            job = ClusterTask.of(function, [], {}, 2)
-            meeting = stack.enter_context(closing(RendezvousHost(job.key, HOSTS)))
-            return [processes.submit(job.as_rank, rank, meeting.variables) for rank in range(2)]
+            job = ClusterTask.create(function, [], {}, 2)
+            rendezvous = stack.enter_context(closing(RendezvousHost(job.key, HOSTS)))
+            return [
+                processes.submit(job.run_as_rank, rank, rendezvous.variables) for rank in range(2)
+            ]
 
         yield on_ranks
+
+
+def root_cause_of(errors):
+    return root_cause({error: classify_error(error, rank) for rank, error in enumerate(errors)})
 
 
 def add_up_without_torch():
@@ -36,7 +43,7 @@ def add_up_without_torch():
     import numpy
 
     sums = []
-    for _ in range(2):  # the same ranks may meet again
+    for _ in range(2):  # the same ranks can rendezvous again
         hora.init()
         sums.append(hora.allreduce(numpy.full(2, hora.rank() + 1.0), op=hora.Sum).tolist())
         hora.shutdown()
@@ -54,33 +61,41 @@ def fail_on_rank_1():
 
 
 def test_ranks_need_no_torch(call):
-    assert [one.result() for one in call(add_up_without_torch)] == [("hora", [[3.0, 3.0]] * 2)] * 2
+    assert [future.result() for future in call(add_up_without_torch)] == [
+        ("hora", [[3.0, 3.0]] * 2)
+    ] * 2
 
 
-def test_the_first_cause_is_told(call):
-    errors = [one.exception() for one in call(fail_on_rank_1)]
+def test_root_cause_is_the_error_of_the_failed_rank(call):
+    errors = [future.exception() for future in call(fail_on_rank_1)]
     assert isinstance(errors[0], PeerFailedError)
-    assert str(first_cause(errors)) == "no more data"
+    assert str(root_cause_of(errors)) == "no more data"
 
 
 @pytest.mark.parametrize(
     ("variable", "value", "reason"),
     [
-        ("HORA_MEETING", "127.0.0.1:1", "no address with numbers"),
-        ("HORA_MEETING", "127.0.0.1:1 0 2", "no address with numbers"),
+        ("HORA_MEETING", "127.0.0.1:1", "expected an address followed by the number of ranks"),
+        ("HORA_MEETING", "127.0.0.1:1 0 2", "expected an address followed by the number of ranks"),
         ("RANK", "2", "from 0 to 1"),
         ("HORA_SECRET_FILE", "/none", "secret file /none"),
     ],
 )
-def test_variables_that_somebody_has_changed(variable, value, reason):
-    told = {"HORA_MEETING": "127.0.0.1:1 1 1", "RANK": "1", "HORA_SECRET_FILE": "/none"}
+def test_invalid_variables_are_rejected(variable, value, reason):
+    environ = {"HORA_MEETING": "127.0.0.1:1 1 1", "RANK": "1", "HORA_SECRET_FILE": "/none"}
     with pytest.raises(UsageError, match=reason):
-        detect(told | {variable: value}, timeout=0)
+        detect(environ | {variable: value}, timeout=0)
 
 
-def test_who_waits_in_vain_is_not_the_cause():
+def test_timed_out_rank_is_not_the_root_cause():
     cause = ValueError("no more data")
-    assert first_cause([WaitTimeoutError("1 is missing"), cause]) is cause
+    assert root_cause_of([WaitTimeoutError("1 is missing"), cause]) is cause
+
+
+def test_waiting_rank_is_not_the_root_cause_of_a_stall():
+    late = {"reason": ErrorReason.NEVER_SUBMITTED, "ranks": (1, 3)}
+    errors = [StallError("stalled", **late) for _ in range(4)]
+    assert root_cause_of(errors) is errors[1]
 
 
 def test_ranks_are_numbered_host_by_host():

@@ -94,7 +94,7 @@ if not committed:
     options = ("-np", "2", "--min-np", "1", "--output-dir", str(logs))
     code, _, err = horarun(*options, sys.executable, "-c", text, str(logs))
     assert code == 0, err
-    assert "hora: the ranks start again, from their last commit" in err
+    assert "hora: restarting the ranks from their last commit" in err
     for rank in (0, 1):
         assert (logs / f"rank.{rank}" / "stdout").read_text() == f"begins\nstate {rank}\n"
 
@@ -214,7 +214,7 @@ def test_hosts_that_have_vanished_are_not_awaited_for_ever(two, tmp_path):
     words = ledger.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
     code, _, err = discovering(two, tmp_path, "h2:1", "--elastic-timeout", "2", *words)
     assert code == 69, err
-    assert "no host has come within 2 s (--elastic-timeout)" in err
+    assert "timed out after 2 s waiting for hosts (--elastic-timeout)" in err
 
 
 def test_a_host_that_is_told_to_end_is_lost_like_any_other(two, tmp_path):
@@ -226,7 +226,7 @@ def test_a_host_that_is_told_to_end_is_lost_like_any_other(two, tmp_path):
 
 @pytest.mark.parametrize(
     ("later", "said"),
-    [("os.kill(os.getppid(), 9)", "h2 is lost with ranks 1"), ("exit(1)", "before they met")],
+    [("os.kill(os.getppid(), 9)", "h2 is lost with ranks 1"), ("exit(1)", "before the rendezvous")],
 )
 def test_a_host_that_comes_back_in_vain_ends_the_job(two, tmp_path, later, said):
     text = f"import os, signal; os.environ['RANK'] == '0' or {later}; os.kill(os.getppid(), 9)"

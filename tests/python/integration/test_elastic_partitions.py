@@ -57,4 +57,4 @@ def test_of_two_hosts_that_do_not_reach_each_other_one_goes_on(cut_off):
     code, out, err = cut_off("h2:2,h3:2", LOSE_WAY.format(2), 2)
     assert code == 0, err
     ledger.check(out, [0, 1], 2)
-    assert "h3 is lost with ranks 2, 3: it and h2 do not reach each other" in err
+    assert "h3 is lost with ranks 2, 3: it and h2 cannot reach each other" in err

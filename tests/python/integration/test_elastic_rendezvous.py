@@ -51,7 +51,10 @@ def test_rank_killed_during_rendezvous_fails_it_immediately():
     argv = (sys.executable, "-c", REJOIN, "os.getpid()")
     code, out, err = horarun("-np", "2", *argv)
     assert code == 0, err
-    expected = r"PeerFailedError rank 1 \(pid \d+\) was ended by SIGKILL before all ranks had met\n"
+    expected = (
+        r"PeerFailedError rank 1 \(pid \d+ on \S+\) was killed by SIGKILL "
+        r"before the rendezvous completed\n"
+    )
     assert re.fullmatch(expected, out), out + err
 
 
@@ -60,7 +63,9 @@ def test_host_lost_during_rendezvous_fails_it_immediately(two):
     argv = (sys.executable, "-c", REJOIN, "os.getppid()")  # the agent
     code, out, err = two.run("h1", [*command, *argv], DEADLINE_S)
     assert code == 0, err
-    expected = r"PeerFailedError rank 1 \(pid \d+ on h2\) was lost before all ranks had met\n"
+    expected = (
+        r"PeerFailedError rank 1 \(pid \d+ on h2\) was lost before the rendezvous completed\n"
+    )
     assert re.fullmatch(expected, out), out + err
 
 

@@ -194,7 +194,7 @@ def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("was ended by SIGKILL") == len(killed), done.stderr
+    assert done.stderr.count("was killed by SIGKILL") == len(killed), done.stderr
     return done.stdout.splitlines()
 
 

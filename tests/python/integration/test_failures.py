@@ -204,10 +204,10 @@ def test_a_rank_goes_on_in_its_threads(tmp_path: Path, end: str) -> None:
 
 @pytest.mark.parametrize(
     ("end", "code", "said"),
-    [("raise ValueError('mine')", 1, r"rank 1 \(pid \d+\) fails with exit code 1 and still runs"),
-     ("sys.exit(75)", 75, r"rank 1 \(pid \d+\) fails with exit code 75 and still runs"),
-     ("raise SystemExit(75)", 143, r"the others failed by rank 1 \(pid \d+\), which still runs"),
-     ("threading.Event().wait()", 143, r"the others failed by rank 1 \(.*\), which still runs")],
+    [("raise ValueError('mine')", 1, r"rank 1 \(pid \d+\) failed with exit code 1 and is still running"),
+     ("sys.exit(75)", 75, r"rank 1 \(pid \d+\) failed with exit code 75 and is still running"),
+     ("raise SystemExit(75)", 143, r"rank 1 \(pid \d+\) caused the other ranks to fail and is"),
+     ("threading.Event().wait()", 143, r"rank 1 \(.*\) caused the other ranks to fail and is")],
 )  # fmt: skip
 def test_a_culprit_that_does_not_end_is_blamed(end: str, code: int, said: str) -> None:
     got, output = run(
@@ -240,7 +240,7 @@ def test_a_culprit_that_ends_late_gives_its_own_exit_code(tmp_path: Path) -> Non
     )
     assert job.stdout
     lines = []
-    while not lines or "still runs" not in lines[-1]:
+    while not lines or "is still running" not in lines[-1]:
         lines.append(job.stdout.readline())
         assert lines[-1], lines
     (tmp_path / "noted").write_text("")
@@ -272,7 +272,7 @@ def test_a_rank_without_its_pipe_is_told_to_all() -> None:
     )
     assert code == 3
     assert re.search(r"\[1\].*HORA_BOOTSTRAP_FD is not set, although horarun", output), output
-    told = r"rank 1 on \S+ ended before all ranks had met \(exit code 3\)"
+    told = r"rank 1 \(pid \d+ on \S+\) exited with code 3 before the rendezvous completed"
     # Who comes when rank 0 has heard it and has ended is told that.
     for rank in (0, 2):
         assert re.search(rf"\[{rank}\] after .*({told}|rank 0 .*has ended)", output), output

@@ -49,4 +49,4 @@ def test_a_launcher_of_all_hosts_refuses_them(two):
     words = ("-H", "h1:1,h2:1", "--network-interfaces", "fe80::/10")
     code, _, err = two.run("h1", two.horarun(*words, "true"), DEADLINE_S)
     assert code == 126, err
-    assert re.search(r"the way to h2 is link-local \(fe80::\S+%eth0\)", err), err
+    assert re.search(r"the route to h2 is link-local \(fe80::\S+%eth0\)", err), err

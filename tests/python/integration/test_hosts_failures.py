@@ -318,7 +318,7 @@ def test_a_protection_that_a_library_cannot_keep(two, start, tmp_path, backend, 
     library = backend.rpartition("-")[2]
     for rank, words in found.items():
         assert f"HORA_DATA_PLANE={plane}" in words, f"rank {rank}: {words}"
-        assert f"cannot be kept by {library}" in words, f"rank {rank}: {words}"
+        assert f"is not supported by {library}" in words, f"rank {rank}: {words}"
 
 
 @pytest.mark.parametrize("backend", ["gloo", "flat-gloo"])
@@ -342,9 +342,11 @@ def test_a_launcher_whose_first_host_never_comes_says_so(two, tmp_path):
     )  # fmt: skip
     code, _, err = two.run("h2", words)
     assert code != 0
-    lines = [line for line in err.splitlines() if "rank 1 still waits for the job's store" in line]
+    lines = [
+        line for line in err.splitlines() if "rank 1 is still waiting for the job's store" in line
+    ]
     assert len(lines) == 1, err
-    assert "10.77.0.1:29502 refuses connections" in lines[0] and "gives up in 2 s" in lines[0]
+    assert "10.77.0.1:29502: connection refused" in lines[0] and "times out in 2 s" in lines[0]
     assert_nothing_left(two)
 
 
@@ -430,7 +432,8 @@ def test_a_rank_that_dies_under_another_launcher(two, tmp_path):
     seconds, _ = run_both(two, program, (*secret, "--", "sh", "-c", "exit 7"))
     for rank in (0, 1):
         _, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
-        assert re.search("rank [23] on h2 ended before all ranks had met", text), text
+        expected = r"rank [23] \(pid \d+ on h2\) exited with code 7 before the rendezvous completed"
+        assert re.search(expected, text), text
     assert seconds < LIMIT_S + 4  # in which START waits for all four
     assert_nothing_left(two)
 
@@ -447,9 +450,9 @@ def test_another_secret_on_one_host(two, tmp_path):
         seconds, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
         assert float(seconds) < LIMIT_S
         assert "must be the same on all hosts (--secret-file)" in text
-    warning = r"turned away a connection to 10\.77\.0\.1:29504 from 10\.77\.0\.2:"
+    warning = r"rejected a connection to 10\.77\.0\.1:29504 from 10\.77\.0\.2:"
     assert re.search(warning, said[0])
     for rank in (0, 1):
         _, _, text = (tmp_path / f"error.{rank}").read_text().partition(" ")
-        assert "missing 2-3" in text and "turned away" in text, text
+        assert "missing 2-3" in text and "rejected" in text, text
     assert_nothing_left(two)

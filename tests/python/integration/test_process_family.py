@@ -121,8 +121,10 @@ def test_a_rank_that_ends_before_init_is_told_to_the_others() -> None:
     began = time.monotonic()
     code, output = run(BARE + "import os\nif os.environ['RANK'] == '0': hvd.init()\n")
     assert code == 1, output
-    assert "rank 1 on " in output
-    assert "ended before all ranks had met (exit code 0)" in output
+    assert "rank 1 (pid " in output
+    assert (
+        f" on {os.uname().nodename}) exited with code 0 before the rendezvous completed" in output
+    )
     assert time.monotonic() - began < 20  # and not after the start timeout of 30 s
 
 

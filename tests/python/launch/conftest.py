@@ -1,4 +1,4 @@
-"""Starts the launcher as a user would, and ends it whatever the test does."""
+"""Fixtures that start the launcher as a user would and always clean it up."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def start() -> Iterator[Callable[..., Launch]]:
     """Starts the launcher in the background; it is killed at the end of the test."""
     running: list[subprocess.Popen[bytes]] = []
 
-    def start(*words: str, env: dict[str, str] | None = None, **options) -> Launch:
+    def start(*argv: str, env: dict[str, str] | None = None, **options) -> Launch:
         options.setdefault("stdin", subprocess.DEVNULL)
         process = subprocess.Popen(
-            [sys.executable, "-m", "hora.launch", *words],
+            [sys.executable, "-m", "hora.launch", *argv],
             env=environment(**(env or {})),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -43,10 +43,10 @@ def start() -> Iterator[Callable[..., Launch]]:
 
 @pytest.fixture
 def launch(start):
-    """Runs the launcher to its end: (exit code, stdout lines, stderr)."""
+    """Runs the launcher to completion and returns (exit code, stdout lines, stderr)."""
 
-    def launch(*words: str, **options) -> tuple[int, list[str], str]:
-        job = start(*words, **options)
+    def launch(*argv: str, **options) -> tuple[int, list[str], str]:
+        job = start(*argv, **options)
         code, err = job.end()
         return code, job.lines, err
 
@@ -55,7 +55,7 @@ def launch(start):
 
 @pytest.fixture
 def ssh(tmp_path_factory, monkeypatch) -> FakeSsh:
-    """A fake ssh in the place of the real one."""
+    """Puts a fake ssh first on PATH."""
     fake = FakeSsh(tmp_path_factory.mktemp("ssh"), hora.__version__)
     monkeypatch.setenv("PATH", f"{fake.folder}{os.pathsep}{os.environ['PATH']}")
     return fake

@@ -1,4 +1,4 @@
-"""An ssh that runs the command on this machine, or fails, as the host's name says."""
+"""A fake ssh that runs the command locally or fails, depending on the host name."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import json
 import sys
 from pathlib import Path
 
-# Like sshd: a bare environment, and the command as one string for the login shell.
+# Like sshd, it starts with a minimal environment and passes the command to a shell as one string.
 _PROGRAM = """#!{python}
 import json, os, subprocess, sys
-words = sys.argv[1:]
+argv = sys.argv[1:]
 with open({log!r}, "a") as log:
-    print(json.dumps(words), file=log)
-after = words.index("--")
-host, command = words[after + 1], " ".join(words[after + 2:])
-says = {{
+    print(json.dumps(argv), file=log)
+after = argv.index("--")
+host, command = argv[after + 1], " ".join(argv[after + 2:])
+errors = {{
     "refused": "ssh: connect to host refused port 22: Connection refused",
     "denied": "me@denied: Permission denied (publickey).",
     "keyless": "Warning: Identity file k not accessible: No such file or directory.\\n"
@@ -22,15 +22,15 @@ says = {{
     "unknown": "ssh: Could not resolve hostname unknown: Name or service not known",
     "changed": "Host key verification failed.",
 }}
-if host in says:
-    sys.exit(print(says[host], file=sys.stderr) or 255)
-if host == "hangs":  # its sshd: this ssh keeps to its limit
+if host in errors:
+    sys.exit(print(errors[host], file=sys.stderr) or 255)
+if host == "hangs":  # sshd hangs, and ssh gives up after its ConnectTimeout
     import time
-    (limit,) = [word[15:] for word in words if word.startswith("ConnectTimeout=")]
+    (limit,) = [arg[15:] for arg in argv if arg.startswith("ConnectTimeout=")]
     time.sleep(int(limit))
     print("Connection timed out during banner exchange", file=sys.stderr)
     sys.exit(255)
-if host == "dozes":  # its shell
+if host == "dozes":  # the login shell hangs
     os.execvp("sleep", ["sleep", "1000"])
 hello = {{"kind": "hello", "hora": {version!r}, "python": "python", "address": "127.0.0.1"}}
 if host == "old":
@@ -42,7 +42,7 @@ if host == "garbles":
     sys.stdin.read()
 if host == "nonsense":
     print(json.dumps(hello), flush=True)
-    print('{{"kind": "out", "rank": 77, "fd": "x", "data": 3}}', flush=True)
+    print('{{"kind": "output", "slot": 77, "fd": "x", "data": 3}}', flush=True)
     sys.stdin.read()
 if host == "endless":
     print("x" * 100_000, flush=True)
@@ -54,7 +54,7 @@ if host == "halfway":
     sys.stdin.readline()
     print("Connection to halfway closed by remote host.", file=sys.stderr)
     sys.exit(255)
-# All names are this machine; the launcher is to take them for different hosts.
+# Every name refers to this machine, so each agent gets a fake identity, except on "again".
 ours = 'from hora.launch.remote import agent; agent.host_identity = lambda: "{{}}"; agent.main()'
 if host != "again":
     usual = "from hora.launch.remote.agent import main; main()"
@@ -66,7 +66,7 @@ sys.exit(subprocess.call(["sh", "-c", command], env=bare))
 
 
 class FakeSsh:
-    """Lies in ``folder``, which comes first on PATH."""
+    """Installs the fake ssh in ``folder`` and logs its invocations."""
 
     def __init__(self, folder: Path, version: str) -> None:
         self.folder = folder
@@ -77,7 +77,7 @@ class FakeSsh:
         program.chmod(0o755)
 
     def calls(self) -> list[list[str]]:
-        """The argument vectors so far."""
+        """Returns the argv of every invocation so far."""
         if not self._log.exists():
             return []
         return [json.loads(line) for line in self._log.read_text().splitlines()]

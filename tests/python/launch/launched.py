@@ -1,4 +1,4 @@
-"""A running launcher and the processes below it, watched with deadlines instead of sleeps."""
+"""Access to a running launcher and its descendants, with timeouts instead of sleeps."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PACKAGE_ROOT = Path(hora.__file__).parents[1]
 
 
 def environment(**changes: str) -> dict[str, str]:
-    """The tests' environment without any launcher's variables."""
+    """Returns this process's environment without the variables of any launcher."""
     dropped = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "OMP_NUM_THREADS")
     kept = {
         name: value
@@ -28,7 +28,7 @@ def environment(**changes: str) -> dict[str, str]:
 
 
 def default_signals() -> None:
-    """A background shell ignores SIGINT for its children; a user's shell does not."""
+    """Restores the signals that a background shell ignores for its children."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
@@ -62,7 +62,7 @@ class Launch:
         return [int(self.wait_for(1, f"[{rank}] pid ")[0]) for rank in range(size)]
 
     def end(self) -> tuple[int, str]:
-        """Waits for the end; returns (exit code, stderr)."""
+        """Waits for the launcher to exit and returns (exit code, stderr)."""
         out, err = self.process.communicate(timeout=DEADLINE_S)
         self.lines += (self.unread + out).decode().splitlines()
         self.unread = b""
@@ -70,7 +70,7 @@ class Launch:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    """Fails unless every process has ended before the deadline."""
+    """Fails unless every process exits before the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     for pid in pids:
         try:
@@ -79,12 +79,12 @@ def wait_until_gone(pids: list[int]) -> None:
             continue
         try:
             ready, _, _ = select.select([watch], [], [], max(0, deadline - time.monotonic()))
-            assert ready, f"process {pid} is still there"
+            assert ready, f"process {pid} is still running"
         finally:
             os.close(watch)
 
 
 def launcher_processes(outer: int) -> list[int]:
-    """The guardian and its only child, the process that runs the job."""
+    """Returns the pids of the supervisor and of its child, which runs the job."""
     children = Path(f"/proc/{outer}/task/{outer}/children").read_text().split()
     return [outer, *map(int, children)]

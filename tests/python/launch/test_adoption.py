@@ -1,4 +1,4 @@
-"""``horarun --adopt``: a job goes on when its launcher is killed, and the next one takes over."""
+"""``horarun --adopt``: a job survives its launcher, and a new launcher takes it over."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from launched import launcher_processes, wait_until_gone
 
 RANK = """
 import os, signal, sys
-orders = {signal.SIGUSR1, signal.SIGUSR2}
-signal.pthread_sigmask(signal.SIG_BLOCK, orders)
+signals = {signal.SIGUSR1, signal.SIGUSR2}
+signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 print("pid", os.getpid(), flush=True)
-while signal.sigwait(orders) == signal.SIGUSR1:
+while signal.sigwait(signals) == signal.SIGUSR1:
     print("pid", os.getpid(), flush=True)
-print("last words", flush=True)
+print("exiting", flush=True)
 sys.exit(7)
 """
 
@@ -24,15 +24,15 @@ sys.exit(7)
 @pytest.fixture
 def horarun(start, tmp_path):
     def horarun(*options, folder=tmp_path):
-        words = ("-np", "2", "--adopt", "--elastic-timeout", "20", *options)
-        return start(*words, "--", sys.executable, "-c", RANK, cwd=folder)
+        argv = ("-np", "2", "--adopt", "--elastic-timeout", "20", *options)
+        return start(*argv, "--", sys.executable, "-c", RANK, cwd=folder)
 
     return horarun
 
 
 def kill(job):
     job.process.kill()
-    assert job.end()[0] == -signal.SIGKILL  # nobody keeps its output open
+    assert job.end()[0] == -signal.SIGKILL  # the job must not keep the old launcher's pipes open
 
 
 def adopted(job):
@@ -40,7 +40,7 @@ def adopted(job):
     return job
 
 
-def test_the_same_processes_go_on_under_one_launcher_after_the_other(horarun):
+def test_ranks_survive_repeated_adoption(horarun):
     job = horarun()
     pids = job.rank_pids(2)
     for _ in range(2):
@@ -62,28 +62,28 @@ def test_output_and_exit_code_wait_for_the_next_launcher(horarun):
     wait_until_gone(pids)
     second = horarun()
     code, err = second.end()
-    assert (code, sorted(second.lines)) == (7, ["[0] last words", "[1] last words"])
+    assert (code, sorted(second.lines)) == (7, ["[0] exiting", "[1] exiting"])
     assert "ranks 0-1: exit 7" in err
 
 
-def test_a_job_that_nobody_adopts_ends(horarun):
+def test_job_ends_if_it_is_not_adopted_in_time(horarun):
     job = horarun("--elastic-timeout", "0.2")
     pids = job.rank_pids(2) + launcher_processes(job.process.pid)
     kill(job)
     wait_until_gone(pids)
 
 
-def test_no_job_is_taken_from_a_launcher_that_lives(horarun, tmp_path_factory):
+def test_job_with_a_live_launcher_cannot_be_adopted(horarun, tmp_path_factory):
     jobs = horarun(), horarun(folder=tmp_path_factory.mktemp("elsewhere"))
     assert jobs[0].rank_pids(2) != jobs[1].rank_pids(2)
     code, err = horarun().end()
-    assert code == 2 and "its horarun lives" in err
+    assert code == 2 and "its horarun is alive" in err
     for job in jobs:
         job.process.send_signal(signal.SIGUSR2)
         assert job.end()[0] == 7
 
 
-def test_the_new_launcher_ends_with_the_process_that_runs_the_job(horarun):
+def test_adopting_launcher_exits_when_the_job_is_killed(horarun):
     first = horarun()
     pids = first.rank_pids(2)
     _, inner = launcher_processes(first.process.pid)

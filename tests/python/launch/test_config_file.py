@@ -1,4 +1,4 @@
-"""``--config-file``: horovodrun's sections and our own names, and mistakes with their line."""
+"""``--config-file``: horovodrun's sections, flag names as keys, and errors with line numbers."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ logging:
 def job(tmp_path):
     """Parses a command line with this text as the configuration file."""
 
-    def job(text: str, *words: str):
+    def job(text: str, *argv: str):
         path = tmp_path / "config.yaml"
         path.write_text(text)
-        return parse(["--config-file", str(path), *words, "true"])
+        return parse(["--config-file", str(path), *argv, "true"])
 
     return job
 
 
-def test_every_key_of_horovods_sections(job):
+def test_every_key_of_the_horovod_sections_is_accepted(job):
     spec = job(HOROVOD_SETTINGS, "-np", "2")
     assert spec.verbose
     assert spec.settings == STALL_CHECKS_DISABLED | {
@@ -67,12 +67,12 @@ def test_every_key_of_horovods_sections(job):
         "HORA_TIMELINE_MARK_CYCLES": "1",
         "HORA_LOG_LEVEL": "info",
     }
-    assert len(spec.notes) == len(
+    assert len(spec.warnings) == len(
         ["gloo", "cycle", "hierarchical", "noise", "MPI", "NCCL", "affinity", "gloo timeout"]
     )
 
 
-def test_our_own_names(job, tmp_path):
+def test_flag_names_are_accepted_as_keys(job, tmp_path):
     text = "num_proc: 3\nstart-timeout: 90\nx: [A=1, B=2]\nquiet: no\noutput_dir: "
     spec = job(f"{text}{tmp_path}/logs\n")
     assert (spec.size, spec.style.quiet) == (3, False)
@@ -80,23 +80,23 @@ def test_our_own_names(job, tmp_path):
     assert spec.style.directory == tmp_path / "logs"
 
 
-def test_hosts(job, tmp_path, monkeypatch):
+def test_hosts_are_read_and_can_be_overridden(job, tmp_path, monkeypatch):
     monkeypatch.setattr("hora.launch.options.hosts.is_this_host", lambda name: False)
     text = (
         "hosts: [h1:2, h2]\nssh-port: 2222\nssh_option: [A=b, C=d]\nconnect-timeout: 9\n"
         "network-interfaces: [eth0, 10.0.0.0/8]\nenv: [X=1]\n"
     )
     spec = job(text)
-    assert [(host.name, host.slots) for host in spec.where.hosts] == [("h1", 2), ("h2", 1)]
-    assert (spec.where.ssh.port, spec.where.ssh.options) == (2222, ("A=b", "C=d"))
-    assert spec.where.ssh.connect_timeout_s == 9
+    assert [(host.name, host.slots) for host in spec.cluster.hosts] == [("h1", 2), ("h2", 1)]
+    assert (spec.cluster.ssh.port, spec.cluster.ssh.options) == (2222, ("A=b", "C=d"))
+    assert spec.cluster.ssh.connect_timeout_s == 9
     assert spec.settings == {"HORA_NETWORK_INTERFACES": "eth0,10.0.0.0/8", "X": "1"}
-    assert job(text, "-H", "h3:4").placement.sizes == (4,)
+    assert job(text, "-H", "h3:4").layout.sizes == (4,)
     (tmp_path / "hostfile").write_text("h4 slots=5\n")
     assert job(text, "--hostfile", str(tmp_path / "hostfile")).size == 5
 
 
-def test_flag_over_environment_over_file(job, monkeypatch):
+def test_flags_override_the_environment_which_overrides_the_file(job, monkeypatch):
     text = "np: 2\nparams: {cache_capacity: 1}\nlogging: {level: info}\n"
     assert job(text).settings == {"HORA_CACHE_CAPACITY": "1", "HORA_LOG_LEVEL": "info"}
     monkeypatch.setenv("HORA_CACHE_CAPACITY", "2")
@@ -109,11 +109,11 @@ def test_flag_over_environment_over_file(job, monkeypatch):
     assert job(text, "--horovod").settings["HORA_CACHE_CAPACITY"] == "5"
 
 
-def test_no_file_has_a_say_where_a_switch_is_false(job):
+def test_false_switches_and_empty_sections(job):
     text = "np: 1\nautotune: {enabled: false}\nstall_check:\nlogging: {with_timestamp: yes}\n"
     spec = job(text)
     assert spec.settings == {"HORA_AUTOTUNE": "0"}
-    assert "--log-with-timestamp has no effect" in spec.notes[0]
+    assert "--log-with-timestamp has no effect" in spec.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -132,23 +132,26 @@ def test_no_file_has_a_say_where_a_switch_is_false(job):
         ("np: {a: 1}\n", ":1: expected a single value"),
     ],
 )
-def test_mistakes_name_file_and_line(job, text, message):
+def test_errors_name_the_file_and_the_line(job, text, message):
     with pytest.raises(UsageError) as caught:
         job(text, "-np", "2")
     assert message in str(caught.value)
 
 
-def test_a_file_that_is_not_there():
+def test_missing_file_is_reported():
     with pytest.raises(UsageError, match="--config-file /no/such: No such file"):
         parse(["--config-file", "/no/such", "-np", "2", "true"])
 
 
 @pytest.mark.parametrize(
-    ("text", "problem"),
+    ("text", "message"),
     [
-        ("np: 2\nverbose: true\nnp: 3\n", "config.yaml:3: np is there twice"),
-        ("params:\n  cache_capacity: 1\n  cache_capacity: 2\n", "config.yaml:3: cache_capacity is"),
-        ("num-proc: 2\nnum_proc: 3\n", "config.yaml:2: num_proc is there twice"),
+        ("np: 2\nverbose: true\nnp: 3\n", "config.yaml:3: duplicate key np"),
+        (
+            "params:\n  cache_capacity: 1\n  cache_capacity: 2\n",
+            "config.yaml:3: duplicate key cache_capacity",
+        ),
+        ("num-proc: 2\nnum_proc: 3\n", "config.yaml:2: duplicate key num_proc"),
         ("num_proc: 2\nnp: 3\n", "config.yaml:2: np sets the same as num_proc"),
         (
             "log-level: info\nlogging:\n  level: off\n",
@@ -158,11 +161,11 @@ def test_a_file_that_is_not_there():
         ("? [np]\n: 2\n", "config.yaml:1: expected a single value"),
     ],
 )
-def test_mistakes_of_yaml_itself(job, text, problem):
-    with pytest.raises(UsageError, match=problem):
+def test_duplicate_and_malformed_keys_are_rejected(job, text, message):
+    with pytest.raises(UsageError, match=message):
         job(text, "-np", "2")
 
 
-def test_switches_in_every_usual_word(job):
-    for word in ("yes", "1", '"true"', "On"):
-        assert job(f"np: 1\nautotune: {{enabled: {word}}}\n").settings == {"HORA_AUTOTUNE": "1"}
+def test_switches_accept_all_boolean_spellings(job):
+    for value in ("yes", "1", '"true"', "On"):
+        assert job(f"np: 1\nautotune: {{enabled: {value}}}\n").settings == {"HORA_AUTOTUNE": "1"}

@@ -1,4 +1,4 @@
-"""``horarun --mpi``: what mpirun is told, here by a program that only says whose it is."""
+"""``horarun --mpi``: the mpirun command line, with a fake mpirun that prints only its version."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from hora.launch.cli import parse_command_line
 
 
 @pytest.fixture
-def words(tmp_path, monkeypatch):
-    """The words of the command that a line becomes."""
+def mpirun_args(tmp_path, monkeypatch):
+    """Returns a function that maps horarun's options to mpirun's."""
     mpirun = tmp_path / "mpirun"
     mpirun.write_text("#!/bin/sh\necho HYDRA build details:\n")
     mpirun.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
 
-    def words(*options: str) -> list[str]:
-        return list(parse_command_line(["--mpi", *options, "true"], "horarun").words)[1:-1]
+    def mpirun_args(*options: str) -> list[str]:
+        return list(parse_command_line(["--mpi", *options, "true"], "horarun").argv)[1:-1]
 
-    return words
+    return mpirun_args
 
 
 @pytest.mark.parametrize(
@@ -32,29 +32,31 @@ def words(tmp_path, monkeypatch):
         (["-H", "h1,h2", "--nproc-per-node=2"], ["-np", "4", "-hosts", "h1:2,h2:2"]),
     ],
 )
-def test_ranks_are_counted_as_without_mpi(words, options, expected):
-    assert words("--no-prefix", *options) == expected
+def test_ranks_are_counted_as_without_mpi(mpirun_args, options, expected):
+    assert mpirun_args("--no-prefix", *options) == expected
 
 
 @pytest.mark.parametrize(
-    ("options", "problem"),
+    ("options", "message"),
     [
-        (["-H", "h1:2", "-np", "8"], "-np 8, but --hosts has room for 2"),
+        (["-H", "h1:2", "-np", "8"], "-np 8, but --hosts has only 2 slots"),
         (["-np", "2", "--ssh-port=23"], "--ssh-port cannot be combined with --mpi"),
         (["-np", "2", "--remote-python=/p"], "--remote-python cannot be combined with --mpi"),
         (["-np", "2", "--standalone"], "--standalone cannot be combined with --mpi"),
-        ([], "how many ranks"),
+        ([], "the number of ranks is missing"),
     ],
 )
-def test_what_mpirun_would_not_do_is_refused(words, options, problem):
-    with pytest.raises(UsageError, match=problem):
-        words(*options)
+def test_options_that_mpirun_cannot_honor_are_rejected(mpirun_args, options, message):
+    with pytest.raises(UsageError, match=message):
+        mpirun_args(*options)
 
 
-def test_a_job_under_mpirun_is_told_that_it_is_not_elastic(words):
-    assert words("-np", "2", "--min-np", "1", "--no-prefix") == ["-np", "2"]
-    assert parse_command_line(["--mpi", "-np", "2", "true"], "horarun").notes == []
-    assert parse_command_line(["--mpi", "-np", "2", "--min-np", "1", "true"], "horarun").notes == [
+def test_min_np_with_mpirun_causes_a_warning(mpirun_args):
+    assert mpirun_args("-np", "2", "--min-np", "1", "--no-prefix") == ["-np", "2"]
+    assert parse_command_line(["--mpi", "-np", "2", "true"], "horarun").warnings == []
+    assert parse_command_line(
+        ["--mpi", "-np", "2", "--min-np", "1", "true"], "horarun"
+    ).warnings == [
         "--min-np has no effect: mpirun ends the job when a rank fails; "
-        "leave --mpi out to outlive it"
+        "remove --mpi to survive that"
     ]

@@ -1,4 +1,4 @@
-"""``hora.run(function)``: results in rank order, and what every kind of failure turns into."""
+"""``hora.run(function)``: results in rank order, and the error for each kind of failure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 import hora
 import pytest
 from hora import RankError
-from hora.errors import HoraError, UsageError
+from hora.errors import ErrorReason, HoraError, UsageError
 from launched import DEADLINE_S, default_signals, environment, wait_until_gone
 
 
@@ -26,8 +26,8 @@ def clean_environment(monkeypatch):
         monkeypatch.delenv(name)
 
 
-def rank_and(word: str, times: int = 1) -> tuple[int, str]:
-    return int(os.environ["RANK"]), word * times
+def rank_and(text: str, times: int = 1) -> tuple[int, str]:
+    return int(os.environ["RANK"]), text * times
 
 
 def test_results_are_in_rank_order():
@@ -35,13 +35,13 @@ def test_results_are_in_rank_order():
 
 
 def test_ranks_on_other_hosts_get_the_function_and_return_results(ssh):
-    word = "a" * 3_000_000  # in several parts
+    text = "a" * 3_000_000  # several chunks
 
-    def folder_and_word() -> tuple[str, str]:
-        return Path("/proc/self/cmdline").read_text().split("\0")[-2], word
+    def folder_and_text() -> tuple[str, str]:
+        return Path("/proc/self/cmdline").read_text().split("\0")[-2], text
 
-    results = hora.run(folder_and_word, hosts="one:2,two:1")
-    assert [found for _, found in results] == [word] * 3
+    results = hora.run(folder_and_text, hosts="one:2,two:1")
+    assert [found for _, found in results] == [text] * 3
     folders = {folder for folder, _ in results}
     assert len(folders) == 2
     assert not any(map(os.path.exists, folders))
@@ -52,7 +52,7 @@ def test_an_exception_comes_back_from_another_host(ssh):
         hora.run(lambda: 1 / (1 - int(os.environ["RANK"])), hosts="one:1,two:1")
 
 
-def test_closures_and_lambdas_travel():
+def test_closures_and_lambdas_can_be_run():
     offset = 5
     assert hora.run(lambda: offset + int(os.environ["RANK"]), num_proc=2) == [5, 6]
 
@@ -64,14 +64,14 @@ def test_one_rank_is_the_default():
 def test_the_environment_holds_only_what_was_asked_for(monkeypatch):
     monkeypatch.setenv("HOROVOD_FUSION_THRESHOLD", "77")
 
-    def ours() -> dict[str, str]:
+    def hora_variables() -> dict[str, str]:
         return {k: v for k, v in os.environ.items() if k.startswith(("HORA_", "HOROVOD_"))}
 
-    (plain,) = hora.run(ours)
+    (plain,) = hora.run(hora_variables)
     assert plain.keys() == {
         "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", "HOROVOD_FUSION_THRESHOLD"
     }  # fmt: skip
-    (set_up,) = hora.run(ours, start_timeout=50, horovod=True)
+    (set_up,) = hora.run(hora_variables, start_timeout=50, horovod=True)
     assert set_up["HORA_START_TIMEOUT_SECONDS"] == "50"
     assert set_up["HORA_FUSION_THRESHOLD_BYTES"] == "77"
     assert (set_up["HOROVOD_RANK"], set_up["HOROVOD_LOCAL_SIZE"]) == ("0", "1")
@@ -79,10 +79,10 @@ def test_the_environment_holds_only_what_was_asked_for(monkeypatch):
 
 
 def test_output_is_shown_as_by_horarun(capfd, tmp_path):
-    def talk() -> None:
+    def greet() -> None:
         print("hello from", os.environ["RANK"])
 
-    hora.run(talk, np=2, output_filename=str(tmp_path), use_gloo=True)
+    hora.run(greet, np=2, output_filename=str(tmp_path), use_gloo=True)
     shown = capfd.readouterr()
     assert sorted(shown.out.splitlines()) == ["[0] hello from 0", "[1] hello from 1"]
     assert "--gloo has no effect" in shown.err
@@ -105,7 +105,7 @@ def test_an_exception_comes_back_with_its_rank_and_traceback(capfd):
 
 
 def _cell(text: str) -> dict[str, Any]:
-    """The names that a notebook's cell of this text defines: there is no file of its name."""
+    """Executes ``text`` like a notebook cell, which has no file. Returns its namespace."""
     name = "<a notebook's cell>"
     linecache.cache[name] = (len(text), None, text.splitlines(keepends=True), name)
     names: dict[str, Any] = {"__name__": "__main__"}
@@ -132,13 +132,13 @@ class Failing:
     ],
     ids=["method", "notebook"],
 )
-def test_a_traceback_shows_the_lines_of_whatever_has_travelled(func, line):
+def test_traceback_shows_the_source_of_a_pickled_function(func, line):
     with pytest.raises(RankError) as caught:
         hora.run(func)
     assert line in caught.value.traceback
 
 
-def test_the_cause_is_told_and_not_its_consequence():
+def test_root_cause_is_raised_instead_of_a_secondary_failure():
     def fail() -> None:
         from hora.errors import PeerFailedError
 
@@ -150,18 +150,43 @@ def test_the_cause_is_told_and_not_its_consequence():
         hora.run(fail, np=2)
 
 
-def test_who_never_came_is_blamed():
+@pytest.mark.parametrize("late", [(1,), (1, 3)])
+def test_late_rank_is_the_root_cause_of_a_stall(late):
     def fail() -> None:
+        import time
+
         from hora.errors import StallError
 
-        raise StallError("rank 1 never submitted allreduce 'x', for which rank 0 has waited 1 s")
+        time.sleep(0.3 if int(os.environ["RANK"]) in late else 0)  # the waiting ranks fail first
+        raise StallError("stalled", reason=ErrorReason.NEVER_SUBMITTED, ranks=late)
 
-    with pytest.raises(RankError, match="rank 1 raised StallError"):
-        hora.run(fail, np=2)
+    with pytest.raises(RankError, match="raised StallError") as caught:
+        hora.run(fail, np=max(late) + 1)
+    for error in (caught.value, pickle.loads(pickle.dumps(caught.value))):
+        assert error.rank in late
+        assert (error.reason, error.ranks) == (ErrorReason.NEVER_SUBMITTED, late)
+
+
+def test_two_late_ranks_are_named_instead_of_a_waiting_rank(monkeypatch):
+    monkeypatch.setenv("HORA_STALL_ABORT_SECONDS", "3")
+
+    def stall() -> None:
+        import numpy
+
+        hora.init()
+        if hora.rank() in (1, 3):
+            signal.pause()
+        hora.allreduce(numpy.ones(1))
+
+    with pytest.raises(HoraError, match="ranks 1, 3 exited without a result") as caught:
+        hora.run(stall, np=4)
+    assert caught.value.ranks == (1, 3)
+    waiting = caught.value.__cause__
+    assert (waiting.kind, waiting.ranks) == ("StallError", (1, 3))
 
 
 @pytest.mark.parametrize("end", [lambda: sys.exit(75), lambda: os.kill(os.getpid(), 9)])
-def test_the_rank_without_a_result_is_blamed_by_those_that_missed_it(end):
+def test_rank_without_a_result_is_the_root_cause_of_peer_failures(end):
     def fail() -> None:
         from hora.errors import PeerFailedError
 
@@ -169,17 +194,17 @@ def test_the_rank_without_a_result_is_blamed_by_those_that_missed_it(end):
             end()
         raise PeerFailedError("rank 1 is gone")
 
-    with pytest.raises(HoraError, match="rank 1 ended without a result") as caught:
+    with pytest.raises(HoraError, match="rank 1 exited without a result") as caught:
         hora.run(fail, np=2)
     assert "rank 0 raised PeerFailedError: rank 1 is gone" in str(caught.value.__cause__)
 
 
-def test_a_result_that_cannot_travel():
+def test_unpicklable_result_is_reported():
     with pytest.raises(RankError, match="the result, a lock, cannot be pickled"):
         hora.run(threading.Lock)
 
 
-def test_a_function_that_cannot_travel():
+def test_unpicklable_function_is_rejected():
     lock = threading.Lock()
 
     def holding() -> None:
@@ -196,10 +221,10 @@ def test_a_function_that_cannot_travel():
         (lambda: os.kill(os.getpid(), signal.SIGKILL), "exit code is 137"),
     ],
 )
-def test_a_rank_without_a_result(function, message):
+def test_missing_result_is_explained(function, message):
     with pytest.raises(HoraError) as caught:
         hora.run(function, np=2)
-    assert "ended without a result" in str(caught.value)
+    assert "exited without a result" in str(caught.value)
     assert message in str(caught.value)
 
 
@@ -214,7 +239,7 @@ def test_a_rank_without_a_result(function, message):
         ({"cooldown_range": (1,)}, "expected 2 arguments"),
     ],
 )
-def test_mistakes_start_nothing(arguments, message):
+def test_invalid_arguments_raise_usage_error(arguments, message):
     with pytest.raises(UsageError, match=message):
         hora.run(rank_and, ("a",), **arguments)
 
@@ -242,8 +267,8 @@ def test_ranks_end_with_the_caller(tmp_path, signum, code):
     caller = subprocess.Popen(
         [sys.executable, "-c", CALLER],
         env=environment() | {"TMPDIR": str(tmp_path)},
-        stdout=subprocess.PIPE,  # the launcher's, too: it ends when that has ended
-        bufsize=0,  # select() knows nothing of lines in a buffer
+        stdout=subprocess.PIPE,  # shared with the launcher, so EOF means that it has exited
+        bufsize=0,  # select() does not see buffered lines
         stderr=subprocess.DEVNULL,
         preexec_fn=default_signals,  # noqa: PLW1509
     )

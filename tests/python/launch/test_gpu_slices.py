@@ -1,4 +1,4 @@
-"""``--gpus-per-rank``: what each rank sees, with and without CUDA_VISIBLE_DEVICES."""
+"""``--gpus-per-rank``: the GPUs of each rank, with and without CUDA_VISIBLE_DEVICES."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def slices(visible: str | None, each: str, ranks: int) -> list[str]:
     environ = {"HORA_GPUS_PER_RANK": each}
     if visible is not None:
         environ["CUDA_VISIBLE_DEVICES"] = visible
-    return [one["CUDA_VISIBLE_DEVICES"] for one in gpu_environments(environ, ranks)]
+    return [env["CUDA_VISIBLE_DEVICES"] for env in gpu_environments(environ, ranks)]
 
 
 @pytest.fixture
 def nvidia_smi(tmp_path, monkeypatch):
-    """A program in its place that lists three GPUs; returns the PATH."""
+    """Installs a fake nvidia-smi that lists three GPUs, and returns the new PATH."""
     (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\ncat <<'END'\n{LISTED}END\n")
     (tmp_path / "nvidia-smi").chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
@@ -39,11 +39,11 @@ def nvidia_smi(tmp_path, monkeypatch):
         ("MIG-p,MIG-q", "1", ["MIG-p", "MIG-q"]),
     ],
 )
-def test_each_rank_gets_its_slice_of_what_is_visible(visible, each, expected):
+def test_each_rank_gets_a_slice_of_the_visible_gpus(visible, each, expected):
     assert slices(visible, each, len(expected)) == expected
 
 
-def test_else_of_all_gpus_by_their_unique_names(nvidia_smi):
+def test_gpus_are_assigned_by_uuid_without_the_variable(nvidia_smi):
     assert slices(None, "1", 2) == ["GPU-a", "GPU-b"]
     assert slices(None, "3", 1) == ["GPU-a,GPU-b,GPU-c"]
 
@@ -66,34 +66,34 @@ def test_too_few_gpus_are_an_error(nvidia_smi):
         slices("5", "1", 2)
 
 
-def test_a_process_sees_one_slice_at_most():
+def test_several_mig_slices_per_rank_are_rejected():
     with pytest.raises(UsageError, match=r"one MIG slice at most \(MIG-p, MIG-q\)"):
         slices("MIG-p,MIG-q", "2", 1)
 
 
-def test_a_number_without_sense(monkeypatch):
+def test_invalid_count_is_rejected(monkeypatch):
     with pytest.raises(UsageError, match="--gpus-per-rank: 'two' is not a whole number"):
         slices("0", "two", 1)
     with pytest.raises(UsageError, match="'0' is not a whole number"):
         parse(["-np", "1", "--gpus-per-rank", "0", "true"])
 
 
-def test_gpus_that_cannot_be_listed(monkeypatch):
+def test_missing_nvidia_smi_is_reported(monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(ResourceError, match="no nvidia-smi"):
         slices(None, "1", 1)
 
 
-def test_ranks_see_their_own(launch, nvidia_smi):
-    words = ("-np", "2", "--gpus-per-rank", "1", "sh", "-c", SEES)
+def test_ranks_see_only_their_own_gpus(launch, nvidia_smi):
+    argv = ("-np", "2", "--gpus-per-rank", "1", "sh", "-c", SEES)
     environ = {"PATH": nvidia_smi}
-    _, out, _ = launch(*words, env=environ)
+    _, out, _ = launch(*argv, env=environ)
     assert sorted(out) == ["[0] sees GPU-a", "[1] sees GPU-b"]
-    _, out, _ = launch(*words, env=environ | {"CUDA_VISIBLE_DEVICES": "2,0"})
+    _, out, _ = launch(*argv, env=environ | {"CUDA_VISIBLE_DEVICES": "2,0"})
     assert sorted(out) == ["[0] sees 2", "[1] sees 0"]
 
 
-def test_ranks_see_all_unless_it_is_asked_for(launch):
+def test_ranks_see_all_gpus_by_default(launch):
     _, out, _ = launch("-np", "2", "sh", "-c", SEES, env={"CUDA_VISIBLE_DEVICES": "2,0"})
     assert sorted(out) == ["[0] sees 2,0", "[1] sees 2,0"]
 
@@ -106,13 +106,13 @@ def test_a_job_without_enough_gpus_does_not_start(launch):
     assert "it has 1 (CUDA_VISIBLE_DEVICES is '0')" in err
 
 
-def test_who_else_starts_ranks_gives_them_their_gpus():
-    line = ["--mpi", "-np", "2", "--gpus-per-rank=1", "true"]
+def test_option_is_rejected_with_mpirun():
+    argv = ["--mpi", "-np", "2", "--gpus-per-rank=1", "true"]
     with pytest.raises(UsageError, match="--gpus-per-rank cannot be combined with --mpi"):
-        parse_command_line(line, "horarun")
+        parse_command_line(argv, "horarun")
 
 
-def test_what_moves_gpu_tensors_is_an_option():
+def test_gpu_backend_flag_sets_its_variable():
     assert parse(["-np", "1", "--gpu-backend", "staged", "true"]).settings == {
         "HORA_GPU_BACKEND": "staged"
     }

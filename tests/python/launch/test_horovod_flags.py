@@ -1,4 +1,4 @@
-"""horovodrun's flags: what they set, which do nothing and say so, which are refused."""
+"""horovodrun's flags: the variables they set, warnings for ignored flags, and invalid values."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ VALUED = {
 }  # fmt: skip
 
 
-def job(*words: str):
-    return parse(["-np", "2", *words, "true"])
+def job(*argv: str):
+    return parse(["-np", "2", *argv, "true"])
 
 
 @pytest.mark.parametrize("flag", BARE)
-def test_flags_without_a_value(flag):
+def test_flags_without_a_value_are_accepted(flag):
     assert job(flag).size == 2
 
 
 @pytest.mark.parametrize("flag", VALUED)
-def test_flags_with_a_value(flag):
+def test_flags_with_a_value_are_accepted(flag):
     assert job(flag, VALUED[flag]).size == 2
     assert job(f"{flag}={VALUED[flag]}").size == 2
 
 
 @pytest.mark.parametrize(
-    ("words", "settings"),
+    ("argv", "settings"),
     [
         (["--fusion-threshold-mb", "64"], {"HORA_FUSION_THRESHOLD_BYTES": str(64 << 20)}),
         (["--fusion-threshold-mb", "0"], {"HORA_FUSION_THRESHOLD_BYTES": "0"}),
@@ -77,13 +77,13 @@ def test_flags_with_a_value(flag):
         (["--start-timeout", "86400"], {"HORA_START_TIMEOUT_SECONDS": "86400"}),
     ],
 )
-def test_settings(words, settings):
-    spec = job(*words)
-    assert (spec.settings, spec.notes) == (settings, [])
+def test_flags_set_their_variables(argv, settings):
+    spec = job(*argv)
+    assert (spec.settings, spec.warnings) == (settings, [])
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["--fusion-threshold-mb", "-1"], "argument --fusion-threshold-mb: '-1' is not a whole"),
         (["--fusion-threshold-mb", "1e3"], "'1e3' is not a whole number"),
@@ -106,30 +106,30 @@ def test_settings(words, settings):
         (["-H", "a;b:2"], "'a;b:2': write each host on a line of its own"),
         (["-H", "$(id):2"], "is not the name or address of a host"),
         (["-H", "localhost:0"], "'localhost:0' is not a host with its number of slots"),
-        (["-H", "localhost:1"], "-np 2, but --hosts has room for 1"),
+        (["-H", "localhost:1"], "-np 2, but --hosts has only 1 slots"),
         (["-H", "localhost:two"], "'localhost:two' is not a host with its number of slots"),
         (["-H", "localhost:2,"], "'' is not a host"),
         (["-H", "localhost:2", "--hostfile", "f"], "either --hosts or --hostfile"),
         (["--hostfile", "/no/such"], "--hostfile /no/such: No such file"),
     ],
 )
-def test_mistakes_name_the_flag_and_the_value(words, message):
+def test_errors_name_the_flag_and_the_value(argv, message):
     with pytest.raises(UsageError) as caught:
-        job(*words)
+        job(*argv)
     assert message in str(caught.value)
 
 
-def test_flags_without_effect_say_why_once_per_reason():
-    notes = job("--cycle-time-ms", "1", "--gloo", "--gloo", "--mpi-args", "-x A").notes
-    assert notes == [
+def test_ignored_flags_warn_once_per_reason():
+    warnings = job("--cycle-time-ms", "1", "--gloo", "--gloo", "--mpi-args", "-x A").warnings
+    assert warnings == [
         "--cycle-time-ms has no effect: the engine acts when tensors are ready, not in cycles",
-        "--gloo has no effect: ranks agree through hora itself; --backend gloo moves their data "
-        "between hosts",
+        "--gloo has no effect: hora has its own control plane; --backend gloo sends tensor data "
+        "through Gloo",
         "--mpi-args has no effect: horarun starts the ranks itself without --mpi",
     ]
 
 
-def test_this_host_by_all_its_names(tmp_path):
+def test_all_names_of_the_local_host_are_merged(tmp_path):
     name = socket.gethostname()
     hostfile = tmp_path / "hosts"
     hostfile.write_text(f"# ours\n{name} slots=2\n\nlocalhost:1  # again\n")
@@ -142,7 +142,7 @@ def test_this_host_by_all_its_names(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "size", "least"),
+    ("argv", "size", "min_size"),
     [
         (["--min-np", "3", "--max-np", "3"], 3, 3),
         (["-H", "localhost:4", "--min-np", "1", "--max-np", "3"], 3, 1),
@@ -150,20 +150,20 @@ def test_this_host_by_all_its_names(tmp_path):
         (["-np", "2", "--min-np", "1", "--max-np", "4"], 2, 1),
     ],
 )
-def test_sizes_of_elastic_jobs(words, size, least):
-    spec = parse([*words, "true"])
-    assert (spec.size, spec.elastic.least) == (size, least)
-    assert ("HORA_SPARES" in spec.settings) == (size == least)
+def test_sizes_of_elastic_jobs(argv, size, min_size):
+    spec = parse([*argv, "true"])
+    assert (spec.size, spec.elastic.min_size) == (size, min_size)
+    assert ("HORA_SPARES" in spec.settings) == (size == min_size)
 
 
-def test_one_rank_with_output_files(launch, tmp_path):
+def test_output_filename_saves_the_output(launch, tmp_path):
     folder = tmp_path / "logs"
     got = launch("-np", "1", "--output-filename", str(folder), "echo", "hello")
     assert got == (0, ["[0] hello"], "")
     assert (folder / "rank.0" / "stdout").read_text() == "hello\n"
 
 
-def test_check_build(launch):
+def test_check_build_lists_the_components(launch):
     code, out, err = launch("-cb")
     assert (code, err) == (0, "")
     assert out[0].startswith("hora v")
@@ -191,7 +191,7 @@ def test_horovod_reads_variables_and_warns_once(launch):
     code, out, err = launch("--horovod", "-np", "2", "sh", "-c", show, env=variables)
     assert (code, sorted(out)) == (0, ["[0] 4096 20", "[1] 4096 20"])
     assert err == (
-        "hora: these variables of Horovod mean nothing to hora: "
+        "hora: these variables of Horovod have no effect in hora: "
         "HOROVOD_CYCLE_TIME, HOROVOD_GLOO_IFACE\n"
     )
     flagged = ("--horovod", "-np", "1", "--fusion-threshold-mb=1", "--cache-capacity=30")
@@ -199,15 +199,15 @@ def test_horovod_reads_variables_and_warns_once(launch):
     assert launch("-np", "1", "sh", "-c", show, env=variables)[1] == ["[0] 20"]
 
 
-def test_a_rank_of_horovods_may_work_alone_for_as_long_as_it_likes(launch):
+def test_horovod_mode_disables_the_stall_abort_by_default(launch):
     show = ("-np", "1", "sh", "-c", 'echo "$HORA_STALL_ABORT_SECONDS"')
     assert launch("--horovod", *show)[1] == ["[0] 0"]
-    mine = {"HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": "60"}
-    assert launch("--horovod", *show, env=mine)[1] == ["[0] 60"]
+    variables = {"HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": "60"}
+    assert launch("--horovod", *show, env=variables)[1] == ["[0] 60"]
     assert launch(*show)[1] == ["[0] "]
 
 
-def test_ranks_learn_their_place_in_horovods_words(launch):
+def test_horovod_mode_sets_the_topology_variables(launch):
     show = ("sh", "-c", 'echo "$HOROVOD_RANK/$HOROVOD_SIZE $HOROVOD_LOCAL_RANK $HOROVOD_HOSTNAME"')
     outer = {"HOROVOD_RANK": "7", "HOROVOD_SIZE": "8"}
     code, out, err = launch("--horovod", "-np", "2", *show, env=outer)
@@ -215,17 +215,17 @@ def test_ranks_learn_their_place_in_horovods_words(launch):
     assert launch("-np", "1", *show, env=outer)[1] == ["[0] /  "]
 
 
-def test_a_variable_without_sense_starts_nothing(launch):
+def test_invalid_horovod_variable_prevents_the_start(launch):
     variables = {"HOROVOD_FUSION_THRESHOLD": "64MB"}
     code, out, err = launch("--horovod", "-np", "2", "echo", env=variables)
     assert (code, out) == (2, [])
     assert "HOROVOD_FUSION_THRESHOLD: '64MB' is not a whole number" in err
 
 
-def test_the_alias_is_in_reach_only_when_asked_for(launch):
+def test_horovod_alias_is_on_the_path_only_with_the_flag(launch):
     show = ("sh", "-c", 'echo "$PYTHONPATH"')
-    mine = {"PYTHONPATH": f"{PACKAGE_ROOT}:/mine"}
-    code, out, _ = launch("--horovod", "-np", "1", *show, env=mine)
+    variables = {"PYTHONPATH": f"{PACKAGE_ROOT}:/mine"}
+    code, out, _ = launch("--horovod", "-np", "1", *show, env=variables)
     first, *rest = out[0].removeprefix("[0] ").split(":")
     assert (code, rest[-1]) == (0, "/mine")
     assert os.listdir(first) == ["horovod"]

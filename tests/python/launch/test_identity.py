@@ -1,4 +1,4 @@
-"""What each rank learns about itself, and that the job key is nowhere else."""
+"""The assignment and the variables that each rank receives, and the secrecy of the job key."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from launched import launcher_processes
 REPORT = """
 import json, os, socket
 channel = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
-document, descriptors, _, _ = socket.recv_fds(channel, 65536, 4)
-told = json.loads(document)
-listeners = [socket.socket(fileno=one) for one in descriptors]
-told["listeners"] = [one.getsockname().decode() for one in listeners]
-told["env"] = {k: os.environ.get(k) for k in (
+packet, descriptors, _, _ = socket.recv_fds(channel, 65536, 4)
+report = json.loads(packet)
+listeners = [socket.socket(fileno=fd) for fd in descriptors]
+report["listeners"] = [listener.getsockname().decode() for listener in listeners]
+report["env"] = {k: os.environ.get(k) for k in (
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR",
     "MASTER_PORT", "OMP_NUM_THREADS", "TORCHELASTIC_USE_AGENT_STORE")}
-print("told", json.dumps(told))
+print("report", json.dumps(report))
 """
 
 
-def ask(launch, size: int, **options) -> list[dict]:
+def collect_reports(launch, size: int, **options) -> list[dict]:
     code, out, err = launch("-np", str(size), sys.executable, "-c", REPORT, **options)
     assert code == 0, err
-    told = [json.loads(line.split("told ", 1)[1]) for line in out]
-    return sorted(told, key=lambda fields: fields["rank"])
+    reports = [json.loads(line.split("report ", 1)[1]) for line in out]
+    return sorted(reports, key=lambda fields: fields["rank"])
 
 
-def test_documents_of_three_ranks(launch):
-    told = ask(launch, 3)
-    first = told[0]
-    for rank, fields in enumerate(told):
+def test_assignments_of_three_ranks(launch):
+    reports = collect_reports(launch, 3)
+    first = reports[0]
+    for rank, fields in enumerate(reports):
         assert (fields["version"], fields["generation"]) == (4, 1)
         assert (fields["rank"], fields["size"]) == (rank, 3)
         assert (fields["local_rank"], fields["local_size"]) == (rank, 3)
@@ -47,10 +47,10 @@ def test_documents_of_three_ranks(launch):
     assert re.fullmatch(r"hora-[0-9a-f]{32}", first["rendezvous"])
 
 
-def test_torchrun_variables(launch):
-    # What an outer launcher said is not repeated to our ranks.
-    told = ask(launch, 2, env={"TORCHELASTIC_USE_AGENT_STORE": "True", "RANK": "9"})
-    for rank, fields in enumerate(told):
+def test_ranks_get_torchrun_variables(launch):
+    # The variables of an enclosing launcher must not reach the ranks.
+    reports = collect_reports(launch, 2, env={"TORCHELASTIC_USE_AGENT_STORE": "True", "RANK": "9"})
+    for rank, fields in enumerate(reports):
         env = fields["env"]
         assert (env["RANK"], env["LOCAL_RANK"]) == (str(rank), str(rank))
         assert (env["WORLD_SIZE"], env["LOCAL_WORLD_SIZE"], env["GROUP_RANK"]) == ("2", "2", "0")
@@ -62,8 +62,8 @@ def test_torchrun_variables(launch):
 
 
 def test_omp_num_threads_of_the_user_wins(launch):
-    (told,) = ask(launch, 1, env={"OMP_NUM_THREADS": "7"})
-    assert told["env"]["OMP_NUM_THREADS"] == "7"
+    (reports,) = collect_reports(launch, 1, env={"OMP_NUM_THREADS": "7"})
+    assert reports["env"]["OMP_NUM_THREADS"] == "7"
 
 
 def test_rank_0_can_listen_on_the_reserved_port(launch):
@@ -81,8 +81,8 @@ if os.environ["RANK"] == "0":
 def test_the_key_is_in_no_command_line_environment_or_output(start):
     code = f"{REPORT}\nimport signal; signal.pause()"
     job = start("-np", "2", "--verbose", sys.executable, "-c", code)
-    told = [json.loads(text) for text in job.wait_for(2, "told ")]
-    key = told[0]["key"]
+    reports = [json.loads(text) for text in job.wait_for(2, "report ")]
+    key = reports[0]["key"]
     encodings = (key.encode(), bytes.fromhex(key))
     scanned = 0
     for process in Path("/proc").glob("[0-9]*"):
@@ -99,7 +99,7 @@ def test_the_key_is_in_no_command_line_environment_or_output(start):
     assert key not in job.end()[1]
 
 
-def test_the_launcher_lets_go_of_the_listening_socket(start):
+def test_launcher_closes_its_copy_of_the_listening_socket(start):
     code = f"{REPORT}\nimport signal; print('pid', os.getpid()); signal.pause()"
     job = start("-np", "2", sys.executable, "-c", code)
     pids = job.rank_pids(2)
@@ -110,6 +110,6 @@ def test_the_launcher_lets_go_of_the_listening_socket(start):
 
 
 def sockets(pid: int) -> set[str]:
-    """The sockets a process holds, as /proc names them."""
+    """Returns the sockets of a process, as /proc names them."""
     links = (os.readlink(f"/proc/{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd"))
     return {link for link in links if link.startswith("socket:")}

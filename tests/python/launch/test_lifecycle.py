@@ -1,4 +1,4 @@
-"""How jobs end: exit codes, signals, deaths of every kind, and that nothing outlives them."""
+"""The end of a job: exit codes, signals, root causes, and the cleanup of all processes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from launched import DEADLINE_S, environment, launcher_processes, wait_until_gone
 
-# Each rank starts a child and a grandchild, the latter in a session of its own, says all their
-# process ids and then waits for ever.
+# Each rank starts a child and a grandchild, the latter in its own session. All of them print their
+# pids and block forever.
 FAMILY = """
 import os, subprocess, sys
 child = subprocess.Popen([sys.executable, "-c", '''
@@ -40,7 +40,7 @@ def test_success_is_silent(launch):
 
 
 @pytest.mark.parametrize("code", [1, 2, 77, 255])
-def test_exit_code_is_the_failing_ranks(launch, code):
+def test_job_exits_with_the_code_of_the_failed_rank(launch, code):
     got, _, err = launch("-np", "3", "sh", "-c", f"[ $RANK != 1 ] || exit {code}")
     assert got == code
     assert "rank 1 (pid " in err
@@ -49,19 +49,19 @@ def test_exit_code_is_the_failing_ranks(launch, code):
     assert f"rank 1: exit {code}" in err.splitlines()[-1]
 
 
-def test_killed_rank_is_named_and_the_others_are_ended(start):
+def test_killed_rank_is_named_and_the_others_are_terminated(start):
     job = start("-np", "3", "--grace-period", "0.2", *python(PAUSE))
     pids = job.rank_pids(3)
     os.kill(pids[1], signal.SIGKILL)
     code, err = job.end()
     assert code == 128 + signal.SIGKILL
-    assert f"rank 1 (pid {pids[1]}) was ended by SIGKILL" in err
+    assert f"rank 1 (pid {pids[1]}) was killed by SIGKILL" in err
     assert "memory" in err
     assert "ranks 0,2: SIGTERM from the launcher; rank 1: SIGKILL" in err
     wait_until_gone(pids)
 
 
-def test_others_have_the_grace_period_to_say_why(launch, tmp_path):
+def test_other_ranks_get_the_grace_period_to_print_their_errors(launch, tmp_path):
     code = """
 import os, select, sys
 if os.environ["RANK"] == "1":
@@ -82,7 +82,7 @@ sys.exit(3)
     assert "ranks 0-1: exit 3" in err
 
 
-# Rank 1 ends with code 3; once the launcher has taken note of that, rank 0 goes on below.
+# Rank 1 exits with code 3. Rank 0 runs the appended code once the launcher has reaped rank 1.
 AFTER_RANK_1 = """
 import os, signal, sys
 if os.environ["RANK"] == "1":
@@ -101,25 +101,42 @@ except ProcessLookupError:
 
 
 @pytest.fixture
-def rendezvous(tmp_path):
+def fifo_folder(tmp_path):
     os.mkfifo(tmp_path / "pid")
     os.mkfifo(tmp_path / "go")
     return tmp_path
 
 
-def test_the_killed_rank_is_blamed_also_if_another_noticed_and_was_gone_first(launch, rendezvous):
-    # A process that is killed closes its files first, and may be preempted before its own end.
+def test_killed_rank_is_the_root_cause_even_if_a_peer_exits_first(launch, fifo_folder):
+    # A killed process closes its sockets first, and may be preempted before it exits.
     code = AFTER_RANK_1 + "os.kill(os.getpid(), signal.SIGKILL)"
-    got, _, err = launch("-np", "2", *python(code), cwd=rendezvous)
+    got, _, err = launch("-np", "2", *python(code), cwd=fifo_folder)
     assert got == 128 + signal.SIGKILL
     assert "rank 0 (pid " in err.splitlines()[0]
-    assert "was ended by SIGKILL" in err.splitlines()[0]
+    assert "was killed by SIGKILL" in err.splitlines()[0]
     assert "rank 0: SIGKILL; rank 1: exit 3" in err
 
 
-def test_an_interrupt_after_a_failure_does_not_hide_it(launch, rendezvous):
+def test_waiting_rank_is_not_the_root_cause_when_two_ranks_are_late(launch):
+    code = """
+import signal, hora, numpy
+hora.init()
+if hora.rank() in (1, 3):
+    signal.pause()
+hora.allreduce(numpy.ones(1))
+"""
+    options = ("-np", "4", "--stall-abort", "3", "--grace-period", "1")
+    got, _, err = launch(*options, *python(code))
+    assert "ranks 1, 3 never submitted" in err
+    first = next(line for line in err.splitlines() if line.startswith("hora: rank"))
+    assert first.startswith("hora: rank 1 (pid ") and "caused the other ranks to fail" in first, err
+    assert "exited with code" not in err
+    assert got == 128 + signal.SIGTERM
+
+
+def test_an_interrupt_after_a_failure_does_not_hide_it(launch, fifo_folder):
     code = AFTER_RANK_1 + "os.kill(os.getppid(), signal.SIGINT); signal.pause()"
-    got, _, err = launch("-np", "2", *python(code), cwd=rendezvous)
+    got, _, err = launch("-np", "2", *python(code), cwd=fifo_folder)
     assert got == 3
     assert ") exited with code 3\n" in err
 
@@ -135,16 +152,16 @@ signal.pause()
     os.kill(job.rank_pids(2)[1], signal.SIGSEGV)
     code, err = job.end()
     assert code == 128 + signal.SIGSEGV
-    assert "was ended by SIGSEGV" in err
+    assert "was killed by SIGSEGV" in err
     assert "rank 0: SIGKILL from the launcher" in err
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_signals_are_passed_on_once(start, signum):
+def test_signals_are_forwarded_once(start, signum):
     code = f"""
 import signal, sys
 def stop(signum, frame):
-    print("told", signum)
+    print("received", signum)
     sys.exit(0)
 signal.signal({int(signum)}, stop)
 print("ready")
@@ -155,14 +172,14 @@ signal.pause()
     job.process.send_signal(signum)
     code, err = job.end()
     assert code == 128 + signum
-    assert sum("told" in line for line in job.lines) == 2
+    assert sum("received" in line for line in job.lines) == 2
     assert f"received {signum.name}" in err
 
 
 def test_second_interrupt_kills_at_once(start):
     code = """
 import signal
-signal.signal(signal.SIGINT, lambda *_: print("told"))
+signal.signal(signal.SIGINT, lambda *_: print("received"))
 print("ready")
 while True:
     signal.pause()
@@ -170,27 +187,27 @@ while True:
     job = start("-np", "2", "--grace-period", "1000", *python(code))
     job.wait_for(2, "ready")
     job.process.send_signal(signal.SIGINT)
-    job.wait_for(2, "told")
+    job.wait_for(2, "received")
     job.process.send_signal(signal.SIGINT)
     code, err = job.end()
     assert code == 128 + signal.SIGINT
     assert "ranks 0-1: SIGKILL from the launcher" in err
 
 
-def test_user_signals_reach_the_ranks_and_end_nothing(start):
+def test_user_signals_are_forwarded_without_ending_the_job(start):
     code = """
 import signal
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
 print("ready")
 signal.sigwait({signal.SIGUSR1})
-print("told")
+print("received")
 """
     job = start("-np", "2", *python(code))
     job.wait_for(2, "ready")
     job.process.send_signal(signal.SIGUSR1)
     code, err = job.end()
     assert (code, err) == (0, "")
-    assert sum("told" in line for line in job.lines) == 2
+    assert sum("received" in line for line in job.lines) == 2
 
 
 def test_nohup_is_respected():
@@ -198,7 +215,7 @@ def test_nohup_is_respected():
 import signal, sys
 from hora.launch.cli import main
 signal.signal(signal.SIGHUP, signal.SIG_IGN)
-sys.exit(main(["-np", "1", "sh", "-c", "kill -HUP $PPID; echo goes on"]))
+sys.exit(main(["-np", "1", "sh", "-c", "kill -HUP $PPID; echo alive"]))
 """
     done = subprocess.run(
         [sys.executable, "-c", code],
@@ -207,10 +224,10 @@ sys.exit(main(["-np", "1", "sh", "-c", "kill -HUP $PPID; echo goes on"]))
         timeout=DEADLINE_S,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (0, b"[0] goes on\n")
+    assert (done.returncode, done.stdout) == (0, b"[0] alive\n")
 
 
-@pytest.mark.parametrize("victim", [0, 1], ids=["guardian", "inner"])
+@pytest.mark.parametrize("victim", [0, 1], ids=["supervisor", "job"])
 def test_killing_the_launcher_leaves_no_descendant(start, victim):
     job = start("-np", "2", *python(FAMILY))
     pids = [int(pid) for pid in job.wait_for(6, "pid ")]
@@ -227,7 +244,7 @@ def test_a_killed_rank_leaves_no_descendant(start):
     wait_until_gone(pids)
 
 
-def test_what_a_successful_rank_leaves_behind_is_ended(start):
+def test_orphans_of_a_successful_rank_are_terminated(start):
     code = """
 import subprocess
 left = subprocess.Popen(["sleep", "1000"], start_new_session=True)
@@ -239,7 +256,7 @@ print("pid", left.pid)
     wait_until_gone(pids)
 
 
-def test_a_stopped_rank_is_ended_too(start):
+def test_stopped_rank_is_killed_too(start):
     job = start("-np", "2", "--grace-period", "0.2", *python(PAUSE))
     pids = job.rank_pids(2)
     os.kill(pids[0], signal.SIGSTOP)
@@ -248,7 +265,7 @@ def test_a_stopped_rank_is_ended_too(start):
     wait_until_gone(pids)
 
 
-def test_a_command_that_cannot_be_executed(launch, tmp_path):
+def test_unexecutable_command_exits_with_126(launch, tmp_path):
     broken = tmp_path / "broken"
     broken.write_text("no interpreter line\n")
     broken.chmod(0o755)
@@ -258,13 +275,13 @@ def test_a_command_that_cannot_be_executed(launch, tmp_path):
     assert "Exec format error" in err
 
 
-def test_children_the_launcher_did_not_start_are_spared():
+def test_children_that_predate_the_launcher_are_not_killed():
     script = f"sleep 1000 & echo $!; exec {sys.executable} -m hora.launch -np 1 true"
     done = subprocess.Popen(["sh", "-c", script], env=environment(), stdout=subprocess.PIPE)
     sleeper = int(done.stdout.readline())
     assert done.wait(DEADLINE_S) == 0
     done.stdout.close()
-    os.kill(sleeper, signal.SIGTERM)  # raises if it had been ended
+    os.kill(sleeper, signal.SIGTERM)  # raises if the launcher has killed it
     wait_until_gone([sleeper])
 
 
@@ -272,16 +289,16 @@ def test_an_idle_launcher_does_not_wake_up(start):
     job = start("-np", "2", *python(PAUSE))
     job.rank_pids(2)
     launcher = launcher_processes(job.process.pid)
-    before = [switches(pid) for pid in launcher]
-    select.select([], [], [], 0.5)  # the time over which nothing must happen
-    after = [switches(pid) for pid in launcher]
+    before = [context_switches(pid) for pid in launcher]
+    select.select([], [], [], 0.5)  # the interval in which the launcher must stay idle
+    after = [context_switches(pid) for pid in launcher]
     assert all(b - a <= 3 for a, b in zip(before, after, strict=True))
     job.process.send_signal(signal.SIGTERM)
     assert job.end()[0] == 128 + signal.SIGTERM
 
 
-def switches(pid: int) -> int:
-    """How often the process has gone to sleep so far."""
+def context_switches(pid: int) -> int:
+    """Returns the number of voluntary context switches of the process."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("voluntary_ctxt_switches"):
             return int(line.split()[1])
@@ -299,7 +316,7 @@ def wait_for_state(pids: list[int], stopped: bool) -> None:
         time.sleep(0.01)
 
 
-def test_ctrl_z_stops_the_ranks_and_fg_lets_them_go_on(start):
+def test_ctrl_z_stops_the_ranks_and_fg_resumes_them(start):
     job = start("-np", "2", *python(PAUSE))
     pids = [job.process.pid, *job.rank_pids(2)]
     job.process.send_signal(signal.SIGTSTP)

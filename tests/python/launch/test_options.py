@@ -1,4 +1,4 @@
-"""The command line: what it accepts, what it says otherwise, and what it starts."""
+"""horarun's command line: accepted forms, error messages, and the command that it starts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_equals_sign_and_dashes_in_values():
     )
 
 
-def test_options_after_the_command_are_the_commands():
+def test_options_after_the_command_belong_to_the_command():
     assert list(parse(["-np", "1", "ls", "--version", "-np", "4"]).command)[1:] == [
         "--version",
         "-np",
@@ -36,26 +36,26 @@ def test_options_after_the_command_are_the_commands():
     ]
 
 
-@pytest.mark.parametrize("word", ["--bogus", "--zzzzzz"])
-def test_only_near_misses_are_suggested(word):
+@pytest.mark.parametrize("option", ["--bogus", "--zzzzzz"])
+def test_only_near_misses_are_suggested(option):
     with pytest.raises(UsageError) as caught:
-        parse([word, "true"])
-    assert str(caught.value) == f"unknown option {word}"
+        parse([option, "true"])
+    assert str(caught.value) == f"unknown option {option}"
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["--outptu-dir", "d", "true"], "unknown option --outptu-dir: did you mean --output-dir?"),
         (["--nproc", "2", "true"], "did you mean --"),
         (["--zzzzzz", "true"], "unknown option --zzzzzz"),
-        (["true"], "how many ranks? Give -np N"),
+        (["true"], "the number of ranks is missing. Give -np N"),
         (["-np"], "option -np needs a value"),
         (["-np", "0", "true"], "'0' is not a whole number of ranks from 1 to 1,048,576"),
         (["-np", "-1", "true"], "'-1' is not a whole number of ranks"),
         (["-np", "two", "true"], "'two' is not a whole number of ranks"),
         (["-np", "1e9", "true"], "'1e9' is not a whole number of ranks"),
-        (["-np", "", "true"], "how many ranks? Give -np N"),
+        (["-np", "", "true"], "the number of ranks is missing. Give -np N"),
         (["-np", "2"], "no command given"),
         (["-np", "2", "no-such-command"], "command 'no-such-command' not found on PATH"),
         (["-np", "2", "./no-such-command"], "command './no-such-command' not found"),
@@ -68,13 +68,13 @@ def test_only_near_misses_are_suggested(word):
         (["-np", "2", "--grace-period", "-1", "true"], "'-1' is not a number of seconds"),
         (["-np", "2", "--log-level", "loud", "true"], "trace"),
         (["-np", "2", "--backend", "flat-mpi", "true"], "start with mpirun or horarun --mpi"),
-        (["-H", "h1:1,h2:1", "--backend", "mpi", "true"], "--backend mpi (HORA_BACKEND): horarun"),
+        (["-H", "h1:1,h2:1", "--backend", "mpi", "true"], "--backend mpi (HORA_BACKEND) needs"),
         (["-np", "2", "--output-dir", "/proc/none", "true"], "--output-dir /proc/none"),
     ],
 )
-def test_mistakes_are_explained(words, message):
+def test_usage_errors_are_explained(argv, message):
     with pytest.raises(UsageError) as caught:
-        parse(words)
+        parse(argv)
     assert message in str(caught.value)
 
 
@@ -84,7 +84,7 @@ def test_one_host_needs_no_mpi_between_hosts(monkeypatch):
     assert parse(["-np", "1", "true"])
 
 
-def test_mistakes_end_with_code_2_and_without_a_traceback(launch):
+def test_usage_error_exits_with_2_and_no_traceback(launch):
     code, out, err = launch("-np", "2", "no-such-command")
     assert (code, out) == (2, [])
     assert err == "horarun: command 'no-such-command' not found on PATH\nTry 'horarun --help'.\n"
@@ -105,8 +105,8 @@ def test_scripts_and_modules_run_with_this_python(launch, tmp_path):
     (tmp_path / "train.py").write_text("import sys; print(sys.executable, *sys.argv[1:])\n")
     expected = f"[0] {sys.executable} --lr 1"
     assert launch("-np", "1", "train.py", "--lr", "1", cwd=tmp_path)[1] == [expected]
-    words = ("-np", "1", "-m", "train", "--lr", "1")
-    assert launch(*words, cwd=tmp_path)[1] == [expected]
+    argv = ("-np", "1", "-m", "train", "--lr", "1")
+    assert launch(*argv, cwd=tmp_path)[1] == [expected]
 
 
 def test_variables_reach_the_ranks(launch):
@@ -127,8 +127,15 @@ def test_version_and_help(launch):
     code, out, _ = launch("--help")
     assert code == 0
     text = "\n".join(out)
-    for word in ("-np", "--output-dir", "--grace-period", "examples:", "time limits"):
-        assert word in text
+    for option in ("-np", "--output-dir", "--grace-period", "examples:", "timeouts"):
+        assert option in text
+
+
+def test_help_fits_80_columns_and_shows_defaults(launch):
+    code, out, _ = launch("--help", env={"COLUMNS": "80"})
+    assert code == 0
+    assert [line for line in out if len(line) > 80] == []
+    assert "(default: 30) [HORA_START_TIMEOUT_SECONDS]" in " ".join(" ".join(out).split())
 
 
 def test_verbose_names_command_and_pids(launch):
@@ -137,9 +144,9 @@ def test_verbose_names_command_and_pids(launch):
     assert "rank 1 is pid " in err
 
 
-def run_hora(*words: str) -> subprocess.CompletedProcess[str]:
+def run_hora(*argv: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "hora.cli", *words],
+        [sys.executable, "-m", "hora.cli", *argv],
         env=environment(),
         capture_output=True,
         text=True,
@@ -153,7 +160,7 @@ def test_hora_run_is_horarun():
     assert done.returncode == 7
 
 
-def test_hora_names_what_was_meant():
+def test_misspelled_subcommand_gets_a_suggestion():
     done = run_hora("rnu")
     assert done.returncode == 2
     assert "unknown command 'rnu': did you mean run?" in done.stderr
@@ -182,17 +189,17 @@ def test_the_launcher_starts_without_torch():
 
 
 @pytest.mark.parametrize("by_file", [False, True])
-def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch, by_file):
+def test_tilde_expands_to_the_home_directory(tmp_path, monkeypatch, by_file):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hosts").write_text("localhost:2")
     (tmp_path / "config.yaml").write_text("output-dir: ~/logs\nhostfile: ~/hosts\n")
-    words = (
+    argv = (
         ["--config-file=~/config.yaml"]
         if by_file
         else ["--output-dir=~/logs", "--hostfile=~/hosts"]
     )
-    spec = parse([*words, "true"])
+    spec = parse([*argv, "true"])
     assert (spec.style.directory, spec.size) == (tmp_path / "logs", 2)
     assert not (tmp_path / "~").exists()
 
@@ -200,7 +207,7 @@ def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch, by_file):
 def test_a_dry_run_shows_the_job_and_starts_nothing(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("hora.launch.options.hosts.is_this_host", lambda name: False)
     monkeypatch.setenv("HORA_CACHE_CAPACITY", "5")
-    words = [
+    argv = [
         "-H",
         "h1:2,h2:1",
         "--output-dir",
@@ -209,14 +216,14 @@ def test_a_dry_run_shows_the_job_and_starts_nothing(tmp_path, monkeypatch, capsy
         "-x",
         "KEY=s",
     ]
-    assert parse([*words, "--dry-run", "sh", "-c", "exit 3"]) is None
+    assert parse([*argv, "--dry-run", "sh", "-c", "exit 3"]) is None
     assert capsys.readouterr().out.splitlines() == [
         "command: sh -c 'exit 3'",
         "ranks 0-1: h1",
         "rank 2: h2",
         "variable: HORA_LOG_LEVEL=info",
         "variable: KEY",
-        "variable: HORA_CACHE_CAPACITY=5, of this shell",
+        "variable: HORA_CACHE_CAPACITY=5 (inherited)",
         f"output: {tmp_path}/logs",
     ]
     assert not (tmp_path / "logs").exists()

@@ -1,4 +1,4 @@
-"""What of the ranks' output reaches the screen and the files, and in what form."""
+"""The format of the ranks' output on the terminal and in files."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def test_eight_ranks_lose_no_line(launch):
     code, out, _ = launch("-np", "8", "sh", "-c", script)
     assert code == 0
     for rank in range(8):
-        mine = [line for line in out if line.startswith(f"[{rank}] ")]
-        assert mine == [f"[{rank}] {rank}-{i}" for i in range(500)]
+        own = [line for line in out if line.startswith(f"[{rank}] ")]
+        assert own == [f"[{rank}] {rank}-{i}" for i in range(500)]
 
 
-def test_prefix_can_be_left_out_or_timed(launch):
+def test_no_prefix_and_prefix_timestamp(launch):
     assert launch("-np", "1", "--no-prefix", "echo", "plain")[1] == ["plain"]
     (line,) = launch("-np", "1", "--prefix-timestamp", "echo", "timed")[1]
     assert re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} \[0\] timed", line)
@@ -43,7 +43,7 @@ def test_unfinished_last_line_is_shown(launch):
     assert launch("-np", "1", "printf", "no newline")[1] == ["[0] no newline"]
 
 
-def test_bytes_that_are_not_text_do_no_harm(launch):
+def test_invalid_utf8_is_replaced(launch):
     code, out, _ = launch("-np", "1", "printf", r"a\377\000b\n")
     assert (code, out) == (0, ["[0] a\ufffd\0b"])
 
@@ -77,20 +77,20 @@ def test_output_dir_of_one_rank(launch, tmp_path, option):
 
 
 def test_output_dir_keeps_bytes_and_quiet_hides_them(launch, tmp_path):
-    words = ("-np", "2", "--quiet", "--output-dir", str(tmp_path), "printf", r"\r1%%\r\377no end")
-    code, out, err = launch(*words)
+    argv = ("-np", "2", "--quiet", "--output-dir", str(tmp_path), "printf", r"\r1%%\r\377no end")
+    code, out, err = launch(*argv)
     assert (code, out, err) == (0, [], "")
     assert (tmp_path / "rank.1/stdout").read_bytes() == b"\r1%\r\xffno end"
 
 
-def test_quiet_shows_the_last_words_of_the_rank_that_failed(launch):
+def test_quiet_shows_the_stderr_tail_of_the_failed_rank(launch):
     script = 'if [ $RANK = 1 ]; then for i in $(seq 30); do echo "why $i" >&2; done; exit 9; fi'
     code, out, err = launch("-np", "2", "--quiet", "sh", "-c", script)
     assert (code, out) == (9, [])
     assert re.findall(r"^\[1\]! why (\d+)$", err, re.M) == [str(i) for i in range(11, 31)]
 
 
-def test_full_disk_costs_the_file_not_the_job(launch, tmp_path):
+def test_full_disk_does_not_end_the_job(launch, tmp_path):
     (tmp_path / "rank.0").mkdir()
     (tmp_path / "rank.0/stdout").symlink_to("/dev/full")
     code, out, err = launch("-np", "1", "--output-dir", str(tmp_path), "sh", "-c", "echo a; echo b")
@@ -109,9 +109,9 @@ def test_closed_stdout_ends_the_job_like_a_pipeline(start):
     wait_until_gone(pids)
 
 
-def test_reader_that_stops_holds_the_ranks_back_and_ctrl_c_still_works(start):
+def test_ctrl_c_works_while_the_reader_is_blocked(start):
     job = start("-np", "1", "--grace-period", "0.2", "yes")
-    # Nothing reads stdout: the launcher must still answer signals.
+    # The test stops reading stdout; the launcher must still handle signals.
     job.wait_for(1, "[0] y")
     job.process.send_signal(signal.SIGINT)
     assert job.process.wait(DEADLINE_S) == 128 + signal.SIGINT
@@ -135,15 +135,15 @@ def test_progress_bar_stays_below_other_ranks_lines_on_a_terminal(tmp_path):
     os.close(terminal)
     seen = b""
     deadline = time.monotonic() + DEADLINE_S
-    told = False
+    has_resumed = False
     while True:
         assert select.select([screen], [], [], max(0, deadline - time.monotonic()))[0], seen
         try:
             seen += os.read(screen, 4096)
         except OSError:  # EIO: the other side is closed
             break
-        if not told and b"hello" in seen and b"10%" in seen:
-            told = True
+        if not has_resumed and b"hello" in seen and b"10%" in seen:
+            has_resumed = True
             fifo.write_text("go\n")
     os.close(screen)
     assert process.wait(DEADLINE_S) == 0
@@ -151,7 +151,8 @@ def test_progress_bar_stays_below_other_ranks_lines_on_a_terminal(tmp_path):
     assert b"[1] hello" in rows
     assert b"[0]! 20%" in rows
     if seen.index(b"10%") < seen.index(b"hello"):
-        assert seen.split(b"hello\r\n")[1].startswith(b"[0]! 10%")  # drawn again below it
+        # redrawn below the other rank's line
+        assert seen.split(b"hello\r\n")[1].startswith(b"[0]! 10%")
 
 
 def test_rank_0_reads_stdin_and_the_others_nothing(launch, tmp_path):
@@ -180,15 +181,15 @@ def test_splitter_cuts_an_endless_line():
 
 
 def test_closed_descriptors_do_not_confuse_the_launcher():
-    words = f"exec {sys.executable} -m hora.launch -np 2 sh -c 'echo $RANK' <&- 2>&-"
+    argv = f"exec {sys.executable} -m hora.launch -np 2 sh -c 'echo $RANK' <&- 2>&-"
     done = subprocess.run(
-        ["sh", "-c", words], env=environment(), capture_output=True, timeout=DEADLINE_S, check=False
+        ["sh", "-c", argv], env=environment(), capture_output=True, timeout=DEADLINE_S, check=False
     )
     assert done.returncode == 0
     assert sorted(done.stdout.splitlines()) == [b"[0] 0", b"[1] 1"]
 
 
-def test_a_script_for_horovod_is_told_of_the_flag(launch):
+def test_failed_horovod_import_suggests_the_flag(launch):
     script = "import sys; sys.exit(\"ModuleNotFoundError: No module named 'horovod'\")"
     _, _, err = launch("-np", "2", sys.executable, "-c", script)
     assert err.count("horarun --horovod runs scripts that import horovod") == 1
@@ -220,34 +221,36 @@ def test_the_same_traceback_of_all_ranks_is_shown_once(launch, tmp_path):
 TRACEBACK = ["Traceback (most recent call last):", "  File"]
 
 
-def shown_of_the_second(*lines):
-    """What is shown of a rank that says the same as another one before it."""
+def shown_for_second_rank(*lines):
+    """Feeds ``lines`` to two ranks' filters and returns what the second one shows."""
     known = Tracebacks()
     for rank in range(2):
-        said = TracebackFilter(rank, known)
+        traceback_filter = TracebackFilter(rank, known)
         given = [line.replace("RANK", str(rank)).encode() for line in lines]
-        shown = [shown for line in given for shown in said.feed(line)]
-        shown += said.flush()
+        shown = [shown for line in given for shown in traceback_filter.feed(line)]
+        shown += traceback_filter.flush()
     return b"|".join(shown).decode()
 
 
 def test_a_message_of_several_lines_is_shown_once():
-    """Where it says that there are more; a line that differs is always shown."""
+    """A trailing colon announces more lines. A line that differs is always shown."""
     lines = [*TRACEBACK, "Error: in:", "\tall", "\tRANK", "   loss 0.5"]
-    assert shown_of_the_second(*lines) == "\t1|   loss 0.5"
+    assert shown_for_second_rank(*lines) == "\t1|   loss 0.5"
 
 
-def test_what_a_script_prints_after_a_traceback_is_shown():
+def test_output_after_a_traceback_is_shown():
     lines = ["   3 files", "   loss 0.5", "", "next"]
-    assert shown_of_the_second(*TRACEBACK, "Error: none", *lines) == "   3 files|   loss 0.5||next"
+    assert (
+        shown_for_second_rank(*TRACEBACK, "Error: none", *lines) == "   3 files|   loss 0.5||next"
+    )
     lines = ["", "next", "", *TRACEBACK, "Error: two", ""]
-    assert shown_of_the_second(*TRACEBACK, "Error: one", *lines) == "|next||"
+    assert shown_for_second_rank(*TRACEBACK, "Error: one", *lines) == "|next||"
 
 
-def test_tracebacks_that_belong_together_are_shown_once():
+def test_chained_tracebacks_are_shown_once():
     cause = "The above exception was the direct cause of the following exception:"
     lines = [*TRACEBACK, "Error: one", "", cause, "", *TRACEBACK, "Error: two"]
-    assert shown_of_the_second(*lines) == ""
+    assert shown_for_second_rank(*lines) == ""
 
 
 def test_a_traceback_that_is_cut_short_is_shown(launch):

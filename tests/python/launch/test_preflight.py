@@ -1,4 +1,4 @@
-"""What keeps a job over several hosts from starting: all said at once, and nothing left behind."""
+"""The checks before a multi-host job: all errors are reported together, and no rank starts."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ FAILURES = {
     "keyless": "keyless: ssh exit 255: me@keyless: Permission denied (publickey). "
     "(Warning: Identity file k not accessible: ",
     "unknown": "unknown: ssh exit 255: ssh: Could not resolve hostname unknown",
-    "changed": "changed: ssh exit 255: Host key verification failed. (log in once by hand",
+    "changed": "changed: ssh exit 255: Host key verification failed. (log in once manually",
     "old": "old: hora 0.0.1 is installed there, but ",
     "garbles": "garbles: the agent's output is garbled: 'Segmentation fault' instead of a message",
-    "nonsense": "nonsense: the agent's output is garbled: a message without sense",
+    "nonsense": "nonsense: the agent's output is garbled: an invalid message",
     "endless": "endless: the agent's output is garbled: 'xxxxx",
     "halfway": "halfway: ssh exit 255: Connection to halfway closed by remote host.",
 }
 
 
 @pytest.mark.parametrize("host", FAILURES)
-def test_a_host_that_cannot_be_used(ssh, launch, host, tmp_path):
-    words = ("-H", f"one:1,{host}:1", "sh", "-c", f"touch {tmp_path}/started")
-    code, out, err = launch(*words)
+def test_unusable_host_is_reported(ssh, launch, host, tmp_path):
+    argv = ("-H", f"one:1,{host}:1", "sh", "-c", f"touch {tmp_path}/started")
+    code, out, err = launch(*argv)
     assert (code, out) == (126, [])
     assert f"hora: {FAILURES[host]}" in err
     assert "Traceback" not in err
     assert not (tmp_path / "started").exists()
 
 
-def test_all_failures_at_once(ssh, launch):
+def test_errors_of_all_hosts_are_reported_together(ssh, launch):
     code, _, err = launch("-H", ",".join(["one", *FAILURES]), "true")
     assert code == 126
     for failure in FAILURES.values():
         assert failure in err
 
 
-def test_silent_hosts_are_given_up(ssh, launch):
-    """The one by ssh, whose limit is short, the other by horarun: a login may take its time."""
+def test_unresponsive_hosts_time_out(ssh, launch):
+    """ssh times out on a hung sshd. horarun times out, later, on a hung login."""
     begin = time.monotonic()
-    words = ("-H", "one,hangs,dozes,refused", "--connect-timeout", "0.1", "true")
-    code, _, err = launch(*words)
+    argv = ("-H", "one,hangs,dozes,refused", "--connect-timeout", "0.1", "true")
+    code, _, err = launch(*argv)
     assert 6 < time.monotonic() - begin < 30
     assert code == 126
     assert "hangs: ssh exit 255: Connection timed out during banner exchange" in err
@@ -59,23 +59,23 @@ def test_silent_hosts_are_given_up(ssh, launch):
     assert FAILURES["refused"] in err
 
 
-def test_an_sshd_has_4_s_to_answer_and_a_login_6_more(ssh, launch):
+def test_default_connect_and_login_timeouts(ssh, launch):
     assert launch("-H", "one", "true")[0] == 0
     assert "ConnectTimeout=4" in ssh.calls()[0]
     assert SshOptions().hello_timeout_s == 10
 
 
-def test_two_names_of_one_host(ssh, launch, tmp_path):
-    """The name of this machine, and one that only ssh knows for it."""
-    words = ("-H", "localhost:1,again:2,two:1", "sh", "-c", f"touch {tmp_path}/started")
-    code, _, err = launch(*words)
+def test_two_names_of_one_host_are_rejected(ssh, launch, tmp_path):
+    """The name "again" is an ssh alias of this machine."""
+    argv = ("-H", "localhost:1,again:2,two:1", "sh", "-c", f"touch {tmp_path}/started")
+    code, _, err = launch(*argv)
     assert code == 126
     assert "hora: again: this is the same host as localhost: name it once" in err
-    assert "with all that it has room for (localhost:3)" in err
+    assert "with all its slots (localhost:3)" in err
     assert not (tmp_path / "started").exists()
 
 
-def test_no_interpreter_there(ssh, launch):
+def test_missing_remote_interpreter_is_reported(ssh, launch):
     code, _, err = launch("-H", "one", "--remote-python", "/no/python", "true")
     assert code == 126
     assert "one: ssh exit 127: " in err and "/no/python" in err
@@ -83,23 +83,25 @@ def test_no_interpreter_there(ssh, launch):
     assert "one: ssh exit 0" in err
 
 
-def test_no_hora_there(ssh, launch, tmp_path):
-    lonely = tmp_path / "python"
-    lonely.write_text(f"#!/bin/sh\nexec {sys.executable} -S -c 'import hora.launch.remote.agent'\n")
-    lonely.chmod(0o755)
-    _, _, err = launch("-H", "one", "--remote-python", str(lonely), "true")
+def test_missing_remote_hora_is_reported(ssh, launch, tmp_path):
+    bare_python = tmp_path / "python"
+    bare_python.write_text(
+        f"#!/bin/sh\nexec {sys.executable} -S -c 'import hora.launch.remote.agent'\n"
+    )
+    bare_python.chmod(0o755)
+    _, _, err = launch("-H", "one", "--remote-python", str(bare_python), "true")
     assert "one: ssh exit 1: ModuleNotFoundError: No module named 'hora'" in err
     assert "--remote-python" in err
 
 
-def test_no_such_interface(ssh, launch):
-    words = ("-H", "one,two", "--network-interfaces", "nope0", "true")
-    code, _, err = launch(*words)
+def test_unknown_interface_is_reported(ssh, launch):
+    argv = ("-H", "one,two", "--network-interfaces", "nope0", "true")
+    code, _, err = launch(*argv)
     assert code == 126
     assert "nope0" in err and "lo" in err
 
 
-def test_no_ssh_program(launch, monkeypatch, tmp_path):
+def test_missing_ssh_is_reported(launch, monkeypatch, tmp_path):
     (tmp_path / "true").symlink_to("/bin/true")
     monkeypatch.setenv("PATH", str(tmp_path))
     code, _, err = launch("-H", "one:1,two:1", "true")
@@ -107,8 +109,8 @@ def test_no_ssh_program(launch, monkeypatch, tmp_path):
     assert "one: ssh cannot be started: No such file or directory" in err
 
 
-def test_the_folder_and_the_script_must_be_there(ssh, start, tmp_path):
-    """The agent looks for itself: here the folder goes away while the connection is made."""
+def test_script_missing_on_the_remote_host_is_reported(ssh, start, tmp_path):
+    """The script is deleted while ssh connects, so only the agent's check can notice it."""
     folder = tmp_path / "work"
     folder.mkdir()
     (folder / "train.py").write_text("")
@@ -127,7 +129,7 @@ def test_the_folder_and_the_script_must_be_there(ssh, start, tmp_path):
     assert f"one: there is no file 'train.py' (looked in {folder})" in err
 
 
-def test_interrupted_while_connecting(ssh, start):
+def test_interrupt_while_connecting_leaves_no_process(ssh, start):
     job = start("-H", "hangs,one", "--connect-timeout", "900", "true")
     deadline = time.monotonic() + DEADLINE_S
     while len(ssh.calls()) < 2:
@@ -150,11 +152,11 @@ def test_interrupted_while_connecting(ssh, start):
         ("[fe80::1]:2,[fe80::1%eth0]", [("[fe80::1]", 2), ("[fe80::1%eth0]", 1)]),
     ],
 )
-def test_hosts(text, expected):
+def test_host_list_is_parsed(text, expected):
     assert [(host.name, host.slots) for host in read_hosts(text, None)] == expected
 
 
-def test_names_of_this_host():
+def test_local_names_and_addresses_are_recognized():
     own = [info.address for infos in psutil.net_if_addrs().values() for info in infos]
     numbers = [address for address in own if "." in address]
     for name in ("localhost", "127.0.0.1", "127.3.2.1", "[::1]", socket.gethostname(), *numbers):

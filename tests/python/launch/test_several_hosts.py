@@ -1,10 +1,11 @@
-"""Jobs over several hosts that an ssh of our own only pretends to reach: what ranks learn, say."""
+"""Multi-host jobs over a fake ssh: assignments, output, failures and signals."""
 
 from __future__ import annotations
 
 import base64
 import json
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -15,8 +16,9 @@ from launched import PACKAGE_ROOT, launcher_processes, wait_until_gone
 
 REPORT = """
 import json, os, socket, sys
-told = json.loads(socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"])).recv(65536))
-print("told", json.dumps({"document": told, "env": dict(os.environ), "input": sys.stdin.read()}))
+assignment = json.loads(socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"])).recv(65536))
+report = {"assignment": assignment, "env": dict(os.environ), "input": sys.stdin.read()}
+print("report", json.dumps(report))
 """
 PAUSE = "import os, signal; print('pid', os.getpid()); signal.pause()"
 # Each rank has a child in a session of its own.
@@ -33,35 +35,35 @@ def python(code: str) -> tuple[str, ...]:
     return ("--", sys.executable, "-c", code)
 
 
-def ask(launch, *words: str, **options) -> list[dict]:
-    code, out, err = launch(*words, *python(REPORT), **options)
+def collect_reports(launch, *argv: str, **options) -> list[dict]:
+    code, out, err = launch(*argv, *python(REPORT), **options)
     assert code == 0, err
-    told = [json.loads(line.split("told ", 1)[1]) for line in out]
-    return sorted(told, key=lambda fields: fields["document"]["rank"])
+    reports = [json.loads(line.split("report ", 1)[1]) for line in out]
+    return sorted(reports, key=lambda fields: fields["assignment"]["rank"])
 
 
-def test_places_and_meeting_point(ssh, launch):
-    told = ask(launch, "-H", "one:2,two:1,three:2", "--horovod")
-    documents = [fields["document"] for fields in told]
-    places = [
-        tuple(document[name] for name in ("rank", "local_rank", "local_size", "cross_rank"))
-        for document in documents
+def test_topology_and_rendezvous_endpoint_of_each_rank(ssh, launch):
+    reports = collect_reports(launch, "-H", "one:2,two:1,three:2", "--horovod")
+    assignments = [fields["assignment"] for fields in reports]
+    topologies = [
+        tuple(assignment[name] for name in ("rank", "local_rank", "local_size", "cross_rank"))
+        for assignment in assignments
     ]
-    assert places == [(0, 0, 2, 0), (1, 1, 2, 0), (2, 0, 1, 1), (3, 0, 2, 2), (4, 1, 2, 1)]
-    assert [document["cross_size"] for document in documents] == [3, 2, 3, 3, 2]
-    for document in documents:
-        assert (document["size"], document["rendezvous"]) == (5, "")
-        assert all(document[name] == documents[0][name] for name in ("store", "key", "job_id"))
-        assert document["store"].startswith("127.0.0.1:")
-    for rank, fields in enumerate(told):
+    assert topologies == [(0, 0, 2, 0), (1, 1, 2, 0), (2, 0, 1, 1), (3, 0, 2, 2), (4, 1, 2, 1)]
+    assert [assignment["cross_size"] for assignment in assignments] == [3, 2, 3, 3, 2]
+    for assignment in assignments:
+        assert (assignment["size"], assignment["rendezvous"]) == (5, "")
+        assert all(assignment[name] == assignments[0][name] for name in ("store", "key", "job_id"))
+        assert assignment["store"].startswith("127.0.0.1:")
+    for rank, fields in enumerate(reports):
         env = fields["env"]
         assert (env["RANK"], env["WORLD_SIZE"]) == (str(rank), "5")
         assert env["GROUP_RANK"] == "00122"[rank]
         assert env["LOCAL_WORLD_SIZE"] == "22122"[rank]
         assert env["MASTER_ADDR"] == "127.0.0.1"
-        assert env["MASTER_PORT"] == told[0]["env"]["MASTER_PORT"]
+        assert env["MASTER_PORT"] == reports[0]["env"]["MASTER_PORT"]
         assert env["HOROVOD_HOSTNAME"] == ("one", "one", "two", "three", "three")[rank]
-        assert (env["HOROVOD_CROSS_RANK"], env["HOROVOD_SIZE"]) == (str(places[rank][3]), "5")
+        assert (env["HOROVOD_CROSS_RANK"], env["HOROVOD_SIZE"]) == (str(topologies[rank][3]), "5")
         assert fields["input"] == ""
 
 
@@ -80,7 +82,7 @@ def test_ssh_gets_an_argument_vector(ssh, launch):
     assert first[end + 1 : end + 3] == ["me@one", sys.executable]
     assert first[-1] == str(PACKAGE_ROOT)
     assert second[end + 1] == "::1%lo"
-    assert all("HORA" not in word and word != "true" for word in first)
+    assert all("HORA" not in argument and argument != "true" for argument in first)
 
 
 SEARCH = """
@@ -111,51 +113,53 @@ def test_no_process_shows_the_key(ssh, launch):
         assert key not in str(ssh.calls()) + err
 
 
-def test_environment_by_list_and_by_option(ssh, launch):
+def test_only_listed_and_requested_variables_are_forwarded(ssh, launch):
     env = {"OMP_SCHEDULE": "static", "HORA_CACHE_CAPACITY": "77", "MY_TOKEN": "s3", "MINE": "a b;c"}
-    words = ("-H", "one:1", "--env", "MINE", "-x", "GIVEN=$(id)", "--cache-capacity", "5")
-    (told,) = ask(launch, *words, env=env)
-    got = told["env"]
+    argv = ("-H", "one:1", "--env", "MINE", "-x", "GIVEN=$(id)", "--cache-capacity", "5")
+    (reports,) = collect_reports(launch, *argv, env=env)
+    got = reports["env"]
     assert (got["OMP_SCHEDULE"], got["MINE"], got["GIVEN"]) == ("static", "a b;c", "$(id)")
     assert got["HORA_CACHE_CAPACITY"] == "5"
     assert got["PATH"] == os.environ["PATH"]
     assert "MY_TOKEN" not in got
-    assert told["document"]["store"] == ""
-    assert told["document"]["rendezvous"].startswith("hora-")
+    assert reports["assignment"]["store"] == ""
+    assert reports["assignment"]["rendezvous"].startswith("hora-")
 
 
 def test_own_host_needs_no_ssh(ssh, launch):
-    told = ask(launch, "-H", "localhost:1,one:1,127.0.0.1:1", env={"MY_TOKEN": "here"})
-    assert [fields["document"]["local_size"] for fields in told] == [2, 2, 1]
+    reports = collect_reports(
+        launch, "-H", "localhost:1,one:1,127.0.0.1:1", env={"MY_TOKEN": "here"}
+    )
+    assert [fields["assignment"]["local_size"] for fields in reports] == [2, 2, 1]
     assert [call[call.index("--") + 1] for call in ssh.calls()] == ["one"]
-    assert [fields["env"].get("MY_TOKEN") for fields in told] == ["here", "here", None]
+    assert [fields["env"].get("MY_TOKEN") for fields in reports] == ["here", "here", None]
 
 
-def test_hosts_that_are_not_needed_are_left_alone(ssh, launch):
-    assert len(ask(launch, "-np", "3", "-H", "one:2,two:2,three:2")) == 3
+def test_unneeded_hosts_are_not_contacted(ssh, launch):
+    assert len(collect_reports(launch, "-np", "3", "-H", "one:2,two:2,three:2")) == 3
     assert len(ssh.calls()) == 2
 
 
-def test_output_of_all_ranks_is_whole(ssh, launch, tmp_path):
+def test_binary_output_of_all_ranks_is_saved_intact(ssh, launch, tmp_path):
     code = "import os; os.write(1, bytes(range(256)) * 4096); os.write(2, b'last ' + b'x' * 9)"
-    words = ("-H", "one:1,noisy:1", "--output-dir", str(tmp_path), "--quiet")
-    assert launch(*words, *python(code))[0] == 0
+    argv = ("-H", "one:1,noisy:1", "--output-dir", str(tmp_path), "--quiet")
+    assert launch(*argv, *python(code))[0] == 0
     for rank in range(2):
         folder = tmp_path / f"rank.{rank}"
         assert (folder / "stdout").read_bytes() == bytes(range(256)) * 4096
         assert (folder / "stderr").read_bytes() == b"last xxxxxxxxx"
 
 
-def test_lines_are_marked_and_whole(ssh, launch):
+def test_lines_are_prefixed_and_complete(ssh, launch):
     code, out, err = launch("-H", "one:1,two:1", "sh", "-c", "seq 1 30000; echo end >&2")
     assert code == 0
     for rank in range(2):
-        mine = [line for line in out if line.startswith(f"[{rank}] ")]
-        assert mine == [f"[{rank}] {number}" for number in range(1, 30001)]
+        own = [line for line in out if line.startswith(f"[{rank}] ")]
+        assert own == [f"[{rank}] {number}" for number in range(1, 30001)]
     assert sorted(line for line in err.splitlines() if "end" in line) == ["[0]! end", "[1]! end"]
 
 
-def test_a_slow_reader_holds_ranks_back_and_loses_nothing(ssh, start):
+def test_slow_reader_loses_no_output(ssh, start):
     job = start("-H", "one:2", "--no-prefix", *python("for _ in range(8000): print('y' * 999)"))
     job.wait_for(1, "y")
     code, _ = job.end()
@@ -164,8 +168,8 @@ def test_a_slow_reader_holds_ranks_back_and_loses_nothing(ssh, start):
 
 def test_the_failing_rank_is_named_with_its_host(ssh, launch):
     script = "[ $RANK = 2 ] || exec sleep 1000; echo why >&2; exit 7"
-    words = ("-H", "one:2,two:2", "--grace-period", "0.2", "--quiet")
-    code, _, err = launch(*words, "sh", "-c", script)
+    argv = ("-H", "one:2,two:2", "--grace-period", "0.2", "--quiet")
+    code, _, err = launch(*argv, "sh", "-c", script)
     lines = err.splitlines()
     assert code == 7
     assert "rank 2 (pid " in err and " on two) exited with code 7" in err
@@ -173,7 +177,7 @@ def test_the_failing_rank_is_named_with_its_host(ssh, launch):
     assert lines[-1] == "hora: ranks 0-1,3: SIGTERM from the launcher; rank 2: exit 7"
 
 
-def test_a_rank_that_fails_because_of_another_is_not_blamed(ssh, launch, tmp_path):
+def test_secondary_failure_is_not_the_root_cause(ssh, launch, tmp_path):
     os.mkfifo(tmp_path / "gone")
     code = f"""
 import os, select, socket, sys
@@ -181,7 +185,7 @@ gone = {str(tmp_path / "gone")!r}
 if os.environ["RANK"] == "1":
     other = select.poll()
     other.register(os.open(gone, os.O_RDONLY | os.O_NONBLOCK), select.POLLHUP)
-    other.poll()  # until rank 0 has ended
+    other.poll()  # blocks until rank 0 has exited
     sys.exit(75)
 launcher = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
 launcher.recv(65536)
@@ -194,7 +198,7 @@ sys.exit(1)
     assert "rank 1 (pid " in err
 
 
-def test_a_rank_that_others_name_is_blamed_while_it_runs(ssh, launch):
+def test_running_rank_named_by_a_peer_is_the_root_cause(ssh, launch):
     code = """
 import os, signal, socket, sys
 launcher = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
@@ -204,10 +208,10 @@ if os.environ["RANK"] == "1":
 launcher.send(b'{"type": "SecondaryFailure", "ranks": [1]}')
 sys.exit(1)
 """
-    words = ("-np", "2", "-H", "a:1,b:1", "--grace-period", "0.3")
-    got, _, err = launch(*words, "--", sys.executable, "-c", code)
+    argv = ("-np", "2", "-H", "a:1,b:1", "--grace-period", "0.3")
+    got, _, err = launch(*argv, "--", sys.executable, "-c", code)
     assert got == 128 + signal.SIGTERM, err
-    assert "the others failed by rank 1 (pid " in err
+    assert re.search(r"rank 1 \(pid \d+ on b\) caused the other ranks to fail", err), err
 
 
 def test_a_killed_rank_is_named(ssh, start):
@@ -216,7 +220,7 @@ def test_a_killed_rank_is_named(ssh, start):
     os.kill(pids[1], signal.SIGKILL)
     code, err = job.end()
     assert code == 128 + signal.SIGKILL
-    assert f"rank 1 (pid {pids[1]} on two) was ended by SIGKILL" in err
+    assert f"rank 1 (pid {pids[1]} on two) was killed by SIGKILL" in err
     wait_until_gone(pids)
 
 
@@ -225,7 +229,7 @@ def test_signals_reach_all_hosts_once(ssh, start, signum):
     code = f"""
 import signal, sys
 def stop(signum, frame):
-    print("told", signum)
+    print("received", signum)
     sys.exit(0)
 signal.signal({int(signum)}, stop)
 print("ready")
@@ -236,24 +240,24 @@ signal.pause()
     job.process.send_signal(signum)
     code, _ = job.end()
     assert code == 128 + signum
-    assert sum("told" in line for line in job.lines) == 2
+    assert sum("received" in line for line in job.lines) == 2
 
 
 def test_a_second_interrupt_kills(ssh, start):
-    code = "import signal; signal.signal(2, lambda *_: print('told')); print('ready')\n"
+    code = "import signal; signal.signal(2, lambda *_: print('received')); print('ready')\n"
     job = start(
         "-H", "one:1,two:1", "--grace-period", "900", *python(code + "while 1: signal.pause()")
     )
     job.wait_for(2, "ready")
     job.process.send_signal(signal.SIGINT)
-    job.wait_for(2, "told")
+    job.wait_for(2, "received")
     job.process.send_signal(signal.SIGINT)
     code, err = job.end()
     assert code == 128 + signal.SIGINT
     assert "ranks 0-1: SIGKILL from the launcher" in err
 
 
-@pytest.mark.parametrize("victim", [0, 1], ids=["guardian", "inner"])
+@pytest.mark.parametrize("victim", [0, 1], ids=["supervisor", "job"])
 def test_a_killed_launcher_leaves_no_orphan(ssh, start, victim):
     job = start("-H", "localhost:1,one:2", *python(FAMILY))
     pids = [int(pid) for pid in job.wait_for(6, "pid ")]
@@ -262,7 +266,7 @@ def test_a_killed_launcher_leaves_no_orphan(ssh, start, victim):
     wait_until_gone(pids + launcher)
 
 
-def test_a_lost_connection_ends_the_job_and_the_ranks_beyond_it(ssh, start):
+def test_lost_connection_ends_the_job_and_the_remote_ranks(ssh, start):
     job = start("-H", "one:1,two:1", "--grace-period", "0.2", *python(FAMILY))
     pids = [int(pid) for pid in job.wait_for(4, "pid ")]
     _, inner = launcher_processes(job.process.pid)
@@ -275,12 +279,41 @@ def test_a_lost_connection_ends_the_job_and_the_ranks_beyond_it(ssh, start):
     os.kill(connection, signal.SIGKILL)
     code, err = job.end()
     assert code == 69
-    assert "hora: two is lost with ranks 1: ssh was ended by SIGKILL" in err
+    assert "hora: two is lost with ranks 1: ssh was killed by SIGKILL" in err
     assert err.splitlines()[-1] == "hora: rank 0: SIGTERM from the launcher; rank 1: lost"
     wait_until_gone(pids)
 
 
-def test_leftovers_on_a_host_are_ended(ssh, start):
+def test_host_whose_agent_is_terminated_is_reported_as_cancelled(ssh, start):
+    """This is what scancel does to a node: it sends SIGTERM to the agent."""
+    code = "import os, signal; print('pid', os.getppid()); signal.pause()"
+    job = start("-H", "one:1,two:1", "--min-np", "2", "--grace-period", "0.2", *python(code))
+    os.kill(job.rank_pids(2)[1], signal.SIGTERM)
+    got, err = job.end()
+    assert got == 69
+    assert "hora: two was cancelled with ranks 1: ssh exit 143" in err
+    assert err.splitlines()[-1] == "hora: rank 0: SIGTERM from the launcher; rank 1: cancelled"
+    assert "lost" not in err
+
+
+@pytest.mark.parametrize("hosts", ["one:2", "one:1,two:1"], ids=["Unix socket", "store"])
+def test_rank_that_exits_before_the_rendezvous_fails_its_peers(ssh, launch, hosts):
+    code = """
+import os, hora
+from hora.errors import HoraError
+if os.environ["RANK"] == "0":
+    try:
+        hora.init()
+    except HoraError as error:
+        print(error.reason.name, error)
+"""
+    got, out, err = launch("-H", hosts, "--start-timeout", "15", *python(code))
+    assert got == 0, err
+    message = r"rank 1 \(pid \d+ on \w+\) exited with code 0 before the rendezvous completed"
+    assert re.match(rf"\[0\] PEER_EXITED .*{message}", out[0]), out
+
+
+def test_orphans_on_a_remote_host_are_terminated(ssh, start):
     code = """
 import subprocess
 left = subprocess.Popen(["sleep", "1000"], start_new_session=True)
@@ -292,13 +325,13 @@ print("pid", left.pid)
     wait_until_gone(pids)
 
 
-def test_the_key_is_nowhere_to_be_seen(ssh, start, tmp_path):
+def test_key_appears_in_no_argv_environment_file_or_log(ssh, start, tmp_path):
     code = REPORT + "\nsys.stdout.flush(); import signal; signal.pause()"
     (tmp_path / "ask.py").write_text(code)
-    words = ("-H", "localhost:1,one:1", "--verbose", "--output-dir", "out", "ask.py")
-    job = start(*words, cwd=tmp_path)
-    told = [json.loads(text) for text in job.wait_for(2, "told ")]
-    key = told[0]["document"]["key"]
+    argv = ("-H", "localhost:1,one:1", "--verbose", "--output-dir", "out", "ask.py")
+    job = start(*argv, cwd=tmp_path)
+    reports = [json.loads(text) for text in job.wait_for(2, "report ")]
+    key = reports[0]["assignment"]["key"]
     raw = bytes.fromhex(key)
     forms = (key.encode(), raw, base64.b64encode(raw), base64.urlsafe_b64encode(raw))
     seen = 0
@@ -318,12 +351,12 @@ def test_the_key_is_nowhere_to_be_seen(ssh, start, tmp_path):
     assert key not in err
 
 
-def test_a_hostfile(ssh, launch, tmp_path):
+def test_hostfile_determines_the_layout(ssh, launch, tmp_path):
     (tmp_path / "hosts").write_text("# ours\none slots=2 # two\ntwo:1\n\n\tthree\n")
-    told = ask(launch, "--hostfile", str(tmp_path / "hosts"), "-np", "4")
-    assert [fields["env"]["GROUP_RANK"] for fields in told] == ["0", "0", "1", "2"]
+    reports = collect_reports(launch, "--hostfile", str(tmp_path / "hosts"), "-np", "4")
+    assert [fields["env"]["GROUP_RANK"] for fields in reports] == ["0", "0", "1", "2"]
 
 
-def test_ranks_per_node_over_hosts(ssh):
+def test_nproc_per_node_overrides_the_slots(ssh):
     spec = parse(["-H", "one,two:7", "--nproc_per_node", "3", "true"])
-    assert spec.placement.sizes == (3, 3)
+    assert spec.layout.sizes == (3, 3)

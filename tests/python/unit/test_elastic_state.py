@@ -174,14 +174,14 @@ def test_host_discovery_script_output_is_parsed(tmp_path):
     def ask(text):
         path.write_text(f"#!/bin/sh\n{text}\n")
         path.chmod(0o755)
-        return [(host.name, host.slots) for host in HostScript(str(path), slots=4).ask(limit_s=5)]
+        return [(host.name, host.slots) for host in HostScript(str(path), slots=4).ask(5)]
 
     assert ask("printf 'a:2\\r\\n\\nb # new\\nc slots=3'") == [("a", 2), ("b", 4), ("c", 3)]
     assert ask("true") == []
     for text, message in (
         ("echo a:b:c", "its output:1"),
-        ("exit 3", "hosts.sh: it ended with code 3"),
-        ("exec sleep 60", "it did not end within 5 s"),
+        ("exit 3", "hosts.sh: exited with code 3"),
+        ("exec sleep 60", "timed out after 5 s"),
     ):
         with pytest.raises(UsageError, match=message):
             ask(text)

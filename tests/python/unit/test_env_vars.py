@@ -9,7 +9,12 @@ import pytest
 from hora import _core
 from hora.cli.check.env_vars import setting_findings
 from hora.cli.main import main
-from hora.config.env_vars import VARIABLES, unknown_variable_warnings, first_invalid_variable, normalize_env
+from hora.config.env_vars import (
+    VARIABLES,
+    first_invalid_variable,
+    normalize_env,
+    unknown_variable_warnings,
+)
 from hora.config.parsers import marks_cycles
 from hora.errors import UsageError
 from hora.launch.cli import parse
@@ -147,10 +152,12 @@ def test_launcher_warns_about_a_misspelled_variable(monkeypatch):
     spec = parse(["-np", "2", "-x", "HORA_LOG_LEVL=info", "true"])
     assert (
         "HORA_FUSION_TRESHOLD_BYTES: hora has no such variable: did you mean HORA_FUS"
-        in spec.notes[0]
+        in spec.warnings[0]
     )
-    assert "did you mean HORA_LOG_LEVEL?" in spec.notes[1]
-    assert not unknown_variable_warnings({"HORA_CUDA": "1", "HORA_SETUP_ALL": "1", "HORA_TREE_FAN_OUT": "5"})
+    assert "did you mean HORA_LOG_LEVEL?" in spec.warnings[1]
+    assert not unknown_variable_warnings(
+        {"HORA_CUDA": "1", "HORA_SETUP_ALL": "1", "HORA_TREE_FAN_OUT": "5"}
+    )
 
 
 @pytest.mark.parametrize(
@@ -174,7 +181,9 @@ def test_unwritable_timeline_is_an_error(monkeypatch, tmp_path):
         assert setting_findings(environ)[0].state == "failed"
         assert "folder" in first_invalid_variable(environ)
     monkeypatch.setattr(os, "access", lambda path, mode: False)
-    assert "may not be written" in first_invalid_variable({"HORA_TIMELINE": str(tmp_path / "t.json")})
+    assert "may not be written" in first_invalid_variable(
+        {"HORA_TIMELINE": str(tmp_path / "t.json")}
+    )
 
 
 def test_unwritable_autotune_log_is_only_a_warning():

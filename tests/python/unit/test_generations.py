@@ -1,299 +1,316 @@
-"""When the launcher's ranks form another group, and who is in it."""
+"""The elastic controller: when a generation starts, its members, and which ranks are restarted."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 
 import pytest
-from hora.launch.elastic.generations import Generation, Generations
+from hora.errors import ErrorReason
+from hora.launch.elastic.controller import ElasticController
+from hora.launch.elastic.generations import Generation
 from hora.launch.elastic.restart_policy import RestartPolicy
 from hora.launch.options.hosts import HostScript
 from hora.launch.options.job_spec import ElasticSpec
-from hora.launch.ranks.exit_report import ExitReport
+from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout
 
-
-class Ranks:
-    """Remembers what it has to tell them."""
-
-    def __init__(self, *sizes: int) -> None:
-        self.ranks = [
-            SimpleNamespace(
-                rank=rank,
-                where=f"pid {rank}",
-                exit_code=None,
-                is_lost=False,
-                exit_report=ExitReport(),
-            )
-            for rank in range(sum(sizes))
-        ]
-        self.losses: list[tuple[int, protocol.Message]] = []
-        self.answers: list[tuple[int, protocol.Message]] = []
-        self.begun: list[Generation] = []
-        self.generations = Generations(HostLayout(sizes), self)
-
-    def answer(self, process: int, words: protocol.Message) -> None:
-        (self.losses if isinstance(words, protocol.PeerExited) else self.answers).append(
-            (process, words)
-        )
-
-    def begin(self, generation: Generation) -> None:
-        self.begun.append(generation)
-
-    def ask(self, *processes: int, knows: int = 1, has_met: bool = True) -> None:
-        for process in processes:
-            self.generations.hear(process, protocol.JoinRequest(knows, has_met))
-
-    def end(self, process: int, code: int = 0) -> None:
-        self.ranks[process].exit_code = code
-        self.generations.ended([self.ranks[process]])
-        self.generations.go_on()
+CHANGED = protocol.MembershipChanged()
 
 
-def test_all_that_run_have_asked():
-    job = Ranks(4)
-    job.ask(0, 1, 2)
-    assert job.begun == []
-    job.end(3)
-    assert job.begun == [Generation(2, ((0, 1, 2),))]
-    job.ask(2, 1, knows=2)
-    job.end(0)
-    assert job.begun[1:] == [Generation(3, ((1, 2),))]
-    assert job.answers == []
+class FakeTransport:
+    """A ``RankTransport`` that records the controller's decisions."""
+
+    def __init__(self, *sizes: int, min_size: int | None = None) -> None:
+        self.ranks = [Rank(slot, f"pid {slot}") for slot in range(sum(sizes))]
+        self.peer_exits: list[tuple[int, protocol.PeerExited]] = []
+        self.sent: list[tuple[int, protocol.Message]] = []  # all other messages
+        self.aborts: list[protocol.PeerExited] = []
+        self.started: list[Generation] = []
+        self.evicted: list[int] = []
+        elastic = ElasticSpec(min_size) if min_size else None
+        self.controller = ElasticController(HostLayout(sizes), self, elastic)
+        self.generations = self.controller.generations
+
+    def send(self, slot: int, message: protocol.Message) -> None:
+        is_exit = isinstance(message, protocol.PeerExited)
+        (self.peer_exits if is_exit else self.sent).append((slot, message))
+
+    def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
+        self.aborts.append(peer)
+
+    def start_generation(self, generation: Generation) -> None:
+        self.started.append(generation)
+
+    def evict(self, slot: int, reason: str) -> None:
+        assert reason.startswith("it did not rejoin the other ranks")
+        self.evicted.append(slot)
+
+    def restart(self, slot: int) -> None:
+        self.ranks[slot] = Rank(slot, "new", is_member=False)
+
+    def receive(self, slot: int, message: protocol.Message) -> None:
+        self.controller.handle_message(self.ranks[slot], message)
+
+    def join(self, *slots: int, generation: int = 1, joined: bool = True) -> None:
+        for slot in slots:
+            self.receive(slot, protocol.JoinRequest(generation, joined))
+
+    def exit(self, slot: int, code: int = 0) -> None:
+        self.ranks[slot].exit_code = code
+        self.controller.on_ranks_exited([self.ranks[slot]])
+        self.generations.advance()
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=10.0)
+    monkeypatch.setattr("time.monotonic", lambda: clock.now)
+    return clock
+
+
+def test_generation_starts_once_all_running_members_have_asked():
+    job = FakeTransport(4)
+    job.join(0, 1, 2)
+    assert job.started == []
+    job.exit(3)
+    assert job.started == [Generation(2, ((0, 1, 2),))]
+    job.join(2, 1, generation=2)
+    job.exit(0)
+    assert job.started[1:] == [Generation(3, ((1, 2),))]
+    assert job.sent == []
 
 
 def test_ranks_are_numbered_host_by_host():
-    job = Ranks(2, 1, 2)
-    job.end(0)
-    job.end(2)
-    job.ask(4, 3, 1)
-    (group,) = job.begun
-    assert group.hosts == ((1,), (), (3, 4))
-    places = [group.places(host) for host in range(3)]
-    found = {
-        process: (one.rank, one.size, one.local_rank, one.local_size, one.cross_rank)
-        for host in places
-        for process, one in host.items()
+    job = FakeTransport(2, 1, 2)
+    job.exit(0)
+    job.exit(2)
+    job.join(4, 3, 1)
+    (generation,) = job.started
+    assert generation.hosts == ((1,), (), (3, 4))
+    topologies = {
+        slot: (t.rank, t.size, t.local_rank, t.local_size, t.cross_rank)
+        for host in range(3)
+        for slot, t in generation.topologies(host).items()
     }
-    assert found == {1: (0, 3, 0, 1, 0), 3: (1, 3, 0, 2, 1), 4: (2, 3, 1, 2, 0)}
+    assert topologies == {1: (0, 3, 0, 1, 0), 3: (1, 3, 0, 2, 1), 4: (2, 3, 1, 2, 0)}
 
 
-def test_a_group_that_has_not_met_may_still_do_so():
-    job = Ranks(2)
-    job.ask(0, has_met=False)
-    assert job.answers == [(0, protocol.RetryRendezvous())]
-    job.ask(1)  # it has met, and 1 has left it
-    job.ask(0, has_met=False)
-    assert len(job.begun) == 1
+def test_failed_rendezvous_is_retried_until_a_member_has_left():
+    job = FakeTransport(2)
+    job.join(0, joined=False)
+    assert job.sent == [(0, protocol.RetryRendezvous())]
+    job.join(1)  # rank 1 completed the rendezvous and has left the group
+    job.join(0, joined=False)
+    assert len(job.started) == 1
 
 
-def test_who_gives_up_is_told_why_and_is_not_counted():
-    job = Ranks(3)
-    job.ask(0, 1)
-    job.generations.hear(0, protocol.CancelJoin())
-    assert job.answers == [(0, protocol.RanksMissing("rank 2 (pid 2)"))]
-    job.ask(2)
-    assert job.begun == []
-    job.ask(0)
-    assert len(job.begun) == 1
-    job.generations.hear(0, protocol.CancelJoin())  # too late: it is in the next group
-    assert len(job.answers) == 1
+def test_cancelled_join_is_explained_and_not_counted():
+    job = FakeTransport(3)
+    job.join(0, 1)
+    job.receive(0, protocol.CancelJoin())
+    assert job.sent == [(0, protocol.RanksMissing("rank 2 (pid 2)"))]
+    job.join(2)
+    assert job.started == []
+    job.join(0)
+    assert len(job.started) == 1
+    job.receive(0, protocol.CancelJoin())  # too late: the rank is in the new generation
+    assert len(job.sent) == 1
 
 
-def test_after_a_failure_all_are_told():
-    job = Ranks(3)
-    job.ask(0)
-    job.end(1, code=3)
-    job.ask(2)
-    assert [process for process, _ in job.answers] == [0, 2]
-    assert all("rank 1 (pid 1) exited with code 3" in said.description for _, said in job.answers)
-    assert job.begun == []
+def test_join_fails_after_a_failure_in_a_fixed_size_job():
+    job = FakeTransport(3)
+    job.join(0)
+    job.exit(1, code=3)
+    job.join(2)
+    failure = protocol.JobFailed("rank 1 (pid 1) exited with code 3")
+    assert job.sent == [(0, failure), (2, failure)]
+    assert job.started == []
 
 
 @pytest.mark.parametrize(
-    "said", [protocol.Released(), protocol.JoinRequest(9, False), protocol.CancelJoin()]
+    "message", [protocol.Released(), protocol.JoinRequest(9, False), protocol.CancelJoin()]
 )
-def test_words_without_sense(said):
-    job = Ranks(1)
-    job.generations.hear(0, said)
-    assert job.begun == job.answers == []
+def test_unexpected_message_is_ignored(message):
+    job = FakeTransport(1)
+    job.receive(0, message)
+    assert job.started == job.sent == []
 
 
-class ElasticRanks(Ranks):
-    """The same for a job that goes on with ``least`` ranks."""
-
-    def __init__(self, *sizes: int, least: int) -> None:
-        super().__init__(*sizes)
-        self.generations = Generations(HostLayout(sizes), self, least)
-        self.ended: list[int] = []
-
-    def give_up_on(self, process: int, why: str) -> None:
-        assert why.startswith("it did not form another group")
-        self.ended.append(process)
-
-    def replace(self, process: int) -> None:
-        self.ranks[process] = SimpleNamespace(
-            rank=process, where="new", exit_code=None, is_lost=False
-        )
+@pytest.mark.parametrize("min_size", [None, 1], ids=["fixed size", "elastic"])
+def test_exit_before_the_rendezvous_is_reported_alike_in_all_jobs(min_size):
+    job = FakeTransport(2, min_size=min_size)
+    job.exit(1, code=-9)
+    text = "rank 1 (pid 1) was killed by SIGKILL before the rendezvous completed"
+    assert job.aborts == [protocol.PeerExited(1, text)]
+    assert job.peer_exits == ([(0, job.aborts[0])] if min_size else [])
 
 
-def test_an_elastic_job_goes_on_without_those_that_failed():
-    job = ElasticRanks(2, 2, least=2)
-    job.end(1, code=9)
-    job.ask(0, 3, 2)
-    assert [group.hosts for group in job.begun] == [((0,), (2, 3))]
+def test_successful_exit_is_reported_only_before_the_rendezvous():
+    job = FakeTransport(3)
+    job.receive(0, protocol.RendezvousComplete())
+    job.exit(0)
+    job.exit(1)
+    assert [peer.rank for peer in job.aborts] == [1]
 
 
-def test_a_start_that_failed_is_not_tried_again_with_a_rank_that_is_gone():
-    job = ElasticRanks(3, least=1)
-    job.end(2, code=1)
-    job.ask(0, 1, has_met=False)
-    assert [group.hosts for group in job.begun] == [((0, 1),)]
+def test_root_cause_is_a_running_rank_that_a_secondary_failure_names():
+    job = FakeTransport(4)
+    for slot in (0, 2):
+        job.receive(slot, protocol.SecondaryFailure((1, 3), ErrorReason.NEVER_SUBMITTED))
+        job.exit(slot, code=1)
+    assert job.ranks[0].exit_report.reason is ErrorReason.NEVER_SUBMITTED
+    assert job.controller.find_root_cause([job.ranks[0], job.ranks[2]]) is job.ranks[1]
 
 
-def test_who_comes_later_waits_until_the_others_regroup_and_is_last():
-    job = ElasticRanks(3, least=1)
-    job.end(0, code=9)
-    job.ask(1, 2)
-    job.replace(0)
-    job.ask(0, knows=0, has_met=False)
-    assert [(to, words.description[:6]) for to, words in job.losses] == [
-        (1, "rank 0"),
-        (2, "rank 0"),
-    ]
-    assert job.answers == [(1, protocol.MembershipChanged()), (2, protocol.MembershipChanged())]
-    assert len(job.begun) == 1
-    job.ask(1, 2, knows=2)
-    assert job.begun[1:] == [Generation(3, ((1, 2, 0),))]
+def test_elastic_job_continues_without_failed_ranks():
+    job = FakeTransport(2, 2, min_size=2)
+    job.exit(1, code=9)
+    job.join(0, 3, 2)
+    assert [generation.hosts for generation in job.started] == [((0,), (2, 3))]
 
 
-def test_those_who_come_later_are_let_in_together_or_after_a_while(monkeypatch):
-    clock = SimpleNamespace(now=10.0)
-    monkeypatch.setattr("hora.launch.elastic.generations.time.monotonic", lambda: clock.now)
-    job = ElasticRanks(4, least=1)
-    for process in (0, 1, 2):
-        job.end(process, code=-9)
-    job.ask(3)
-    for process in (0, 1, 2):
-        job.replace(process)
-    job.ask(0, knows=0)
-    assert (job.answers, job.generations.seconds_left()) == ([], 30)
-    job.end(1, code=1)
-    assert job.answers == []
-    job.ask(2, knows=0)
-    assert job.answers == [(3, protocol.MembershipChanged())]
-    job.ask(3, knows=2)
-    assert job.begun[1:] == [Generation(3, ((3, 0, 2),))]
-    job.replace(1)
-    job.generations.add_host([4])
-    job.ranks.append(SimpleNamespace(rank=4, exit_code=None, is_lost=False))
-    job.ask(1, knows=0)
+def test_failed_rendezvous_is_not_retried_after_a_member_has_exited():
+    job = FakeTransport(3, min_size=1)
+    job.exit(2, code=1)
+    job.join(0, 1, joined=False)
+    assert [generation.hosts for generation in job.started] == [((0, 1),)]
+
+
+def test_replacement_joins_the_next_generation_as_the_last_rank():
+    job = FakeTransport(3, min_size=1)
+    job.exit(0, code=9)
+    job.join(1, 2)
+    job.restart(0)
+    job.join(0, generation=0, joined=False)
+    assert [(slot, peer.rank) for slot, peer in job.peer_exits] == [(1, 0), (2, 0)]
+    assert job.sent == [(1, CHANGED), (2, CHANGED)]
+    assert len(job.started) == 1
+    job.join(1, 2, generation=2)
+    assert job.started[1:] == [Generation(3, ((1, 2, 0),))]
+
+
+def test_pending_joins_are_admitted_together_or_after_the_timeout(clock):
+    job = FakeTransport(4, min_size=1)
+    for slot in (0, 1, 2):
+        job.exit(slot, code=-9)
+    job.join(3)
+    for slot in (0, 1, 2):
+        job.restart(slot)
+    job.join(0, generation=0)
+    assert (job.sent, job.generations.seconds_left()) == ([], 30)
+    job.exit(1, code=1)
+    assert job.sent == []
+    job.join(2, generation=0)
+    assert job.sent == [(3, CHANGED)]
+    job.join(3, generation=2)
+    assert job.started[1:] == [Generation(3, ((3, 0, 2),))]
+    job.restart(1)
+    job.generations.place([4], host=1)
+    job.ranks.append(Rank(4, "new", is_member=False))
+    job.join(1, generation=0)
     clock.now = 40
-    job.generations.go_on()
-    assert len(job.answers) == 4  # 4 does not come
+    job.generations.advance()
+    assert len(job.sent) == 4  # although slot 4 never asked to join
 
 
-def test_nobody_is_called_for_one_that_has_ended_at_the_door():
-    job = ElasticRanks(3, least=1)
-    for process in (0, 1):
-        job.end(process, code=-9)
-        job.replace(process)
-    job.ask(2)
-    job.ask(0, knows=0)
-    for process in (0, 1):
-        job.end(process, code=1)
-    assert job.answers == []
+def test_members_are_not_notified_of_a_pending_join_that_has_exited():
+    job = FakeTransport(3, min_size=1)
+    for slot in (0, 1):
+        job.exit(slot, code=-9)
+        job.restart(slot)
+    job.join(2)
+    job.join(0, generation=0)
+    for slot in (0, 1):
+        job.exit(slot, code=1)
+    assert job.sent == []
 
 
-def test_nobody_waits_for_ranks_whose_host_is_lost():
-    job = ElasticRanks(1, 1, least=1)
+def test_ranks_of_a_lost_host_are_not_awaited():
+    job = FakeTransport(1, 1, min_size=1)
     job.ranks[1].is_lost = True
-    job.generations.ended([job.ranks[1]])
-    job.end(0, code=-9)
-    job.replace(0)
-    job.ask(0, knows=0)
-    assert [group.hosts for group in job.begun] == [((0,), ())]
+    job.controller.on_ranks_exited([job.ranks[1]])
+    job.exit(0, code=-9)
+    job.restart(0)
+    job.join(0, generation=0)
+    assert [generation.hosts for generation in job.started] == [((0,), ())]
 
 
-def test_who_does_not_come_is_ended(monkeypatch):
-    clock = SimpleNamespace(now=10.0)
-    monkeypatch.setattr("hora.launch.elastic.generations.time.monotonic", lambda: clock.now)
-    job = ElasticRanks(3, least=2)
+def test_member_that_does_not_rejoin_is_evicted(clock):
+    job = FakeTransport(3, min_size=2)
     assert job.generations.seconds_left() is None
-    job.ask(0)
+    job.join(0)
     clock.now = 25
-    job.ask(2)
+    job.join(2)
     assert job.generations.seconds_left() == 15
-    job.generations.go_on()
-    assert job.ended == []
+    job.generations.advance()
+    assert job.evicted == []
     clock.now = 40
-    job.generations.go_on()
-    job.generations.go_on()
-    assert job.ended == [1]
-    job.end(1, code=-9)
-    assert len(job.begun) == 1
+    job.generations.advance()
+    job.generations.advance()
+    assert job.evicted == [1]
+    job.exit(1, code=-9)
+    assert len(job.started) == 1
     assert job.generations.seconds_left() is None
 
 
-def test_too_few_wait_for_others():
-    job = ElasticRanks(3, least=3)
-    job.end(0, code=9)
-    job.ask(1, 2)
-    assert job.begun == []
-    job.generations.hear(2, protocol.CancelJoin())
-    assert job.answers == [(2, protocol.TooFewRanks(2, 3))]
-    job.ask(2)
-    job.replace(0)
-    job.ask(0, knows=0)
-    assert [group.hosts for group in job.begun] == [((1, 2, 0),)]
+def test_generation_waits_for_the_minimum_size():
+    job = FakeTransport(3, min_size=3)
+    job.exit(0, code=9)
+    job.join(1, 2)
+    assert job.started == []
+    job.receive(2, protocol.CancelJoin())
+    assert job.sent == [(2, protocol.TooFewRanks(2, 3))]
+    job.join(2)
+    job.restart(0)
+    job.join(0, generation=0)
+    assert [generation.hosts for generation in job.started] == [((1, 2, 0),)]
 
 
-def test_when_all_are_gone_those_in_their_places_begin_together():
-    job = ElasticRanks(2, least=1)
-    for process in (0, 1):
-        job.end(process, code=-9)
-        job.replace(process)
-    job.ask(1, knows=0)
-    assert job.begun == []
-    job.ask(0, knows=0)
-    assert [group.hosts for group in job.begun] == [((0, 1),)]
+def test_replacements_of_all_members_start_together():
+    job = FakeTransport(2, min_size=1)
+    for slot in (0, 1):
+        job.exit(slot, code=-9)
+        job.restart(slot)
+    job.join(1, generation=0)
+    assert job.started == []
+    job.join(0, generation=0)
+    assert [generation.hosts for generation in job.started] == [((0, 1),)]
 
 
-def failed(place: int, code: int = -9, is_member: bool = True) -> SimpleNamespace:
-    return SimpleNamespace(rank=place, exit_code=code, is_member=is_member, exit_report=ExitReport())
+def failed(slot: int, code: int = -9, is_member: bool = True) -> Rank:
+    return Rank(slot, "pid 1", is_member, exit_code=code)
 
 
-def test_a_place_whose_processes_have_worked_is_always_taken_again():
-    recovery, rank = RestartPolicy(ElasticSpec(1)), failed(0)
-    rank.exit_report.hear(protocol.MadeProgress())
+def test_slot_that_made_progress_is_always_restarted():
+    job, policy = FakeTransport(1, min_size=1), RestartPolicy(ElasticSpec(1))
+    job.receive(0, protocol.MadeProgress())
     for _ in range(10):
-        recovery.started(rank)
-        assert recovery.replaces(rank)
+        policy.record_start(job.ranks[0])
+        assert policy.record_failure(job.ranks[0])
 
 
-def test_a_place_whose_processes_end_early_again_and_again_stays_empty(monkeypatch):
-    clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("hora.launch.elastic.restart_policy.time.monotonic", lambda: clock.now)
-    recovery = RestartPolicy(ElasticSpec(1))
-    for lived_s, is_replaced in ((1, True), (1, True), (100, True), (1, True), (1, False)):
-        recovery.started(failed(0))
-        clock.now += lived_s
-        assert recovery.replaces(failed(0)) == is_replaced
+def test_slot_that_keeps_failing_early_stays_empty(clock):
+    policy = RestartPolicy(ElasticSpec(1))
+    for lifetime_s, is_restarted in ((1, True), (1, True), (100, True), (1, True), (1, False)):
+        policy.record_start(failed(0))
+        clock.now += lifetime_s
+        assert policy.record_failure(failed(0)) == is_restarted
 
 
-def test_what_a_job_has_outlived_until_the_others_regroup():
-    recovery = RestartPolicy(ElasticSpec(2, reset_limit=1))
-    recovery.started(failed(0))
-    recovery.started(failed(1))
-    recovery.replaces(failed(0, code=1))
-    recovery.replaces(failed(1, is_member=False))
-    assert not recovery.was_killed
-    assert recovery.go_on()
-    assert recovery.take_outlived() == []
-    recovery.replaces(failed(1))
-    assert recovery.was_killed
-    assert [rank.rank for rank in recovery.take_outlived()] == [1]
-    assert not recovery.go_on()
-    assert [recovery.is_enough(ranks) for ranks in (1, 2)] == [False, True]
-    assert RestartPolicy(ElasticSpec(2, script=HostScript("hosts.sh"))).is_enough(1)  # others may come
+def test_failures_are_unrecovered_until_the_next_reset():
+    policy = RestartPolicy(ElasticSpec(2, reset_limit=1))
+    policy.record_start(failed(0))
+    policy.record_start(failed(1))
+    policy.record_failure(failed(0, code=1))
+    policy.record_failure(failed(1, is_member=False))
+    assert not policy.was_killed
+    assert policy.record_reset()
+    assert policy.take_unrecovered() == []
+    policy.record_failure(failed(1))
+    assert policy.was_killed
+    assert [rank.slot for rank in policy.take_unrecovered()] == [1]
+    assert not policy.record_reset()
+    assert [policy.is_enough(size) for size in (1, 2)] == [False, True]
+    with_discovery = RestartPolicy(ElasticSpec(2, script=HostScript("hosts.sh")))
+    assert with_discovery.is_enough(1)

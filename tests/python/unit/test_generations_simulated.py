@@ -1,138 +1,138 @@
-"""Ranks fail, come and ask for another group in any order: who lives is in the last one."""
+"""A randomized simulation of failures, restarts and host changes in an elastic job."""
 
 from __future__ import annotations
 
 import os
 import random
-from types import SimpleNamespace
 
 import pytest
-from hora.launch.elastic.generations import Generation, Generations
-from hora.launch.ranks.exit_report import ExitReport
+from hora.launch.elastic.controller import ElasticController
+from hora.launch.elastic.generations import Generation
+from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
 from hora.membership.topology import HostLayout
 
-SEEDS = int(os.environ.get("SEEDS", "500"))  # for each case
+SEEDS = int(os.environ.get("SEEDS", "500"))  # per test case
 
 
-class World:
-    """All processes of a job, each of which does what a rank would do; the seed chooses who."""
+class Simulation:
+    """A ``RankTransport`` whose processes behave like ranks, in an order that the seed chooses."""
 
-    def __init__(self, seed: int, sizes: tuple[int, ...], least: int) -> None:
-        self.chance = random.Random(seed)
-        self.least = least
-        self.ranks = [self.process(number) for number in range(sum(sizes))]
-        self.generations = Generations(HostLayout(sizes), self, least)
+    def __init__(self, seed: int, sizes: tuple[int, ...], min_size: int) -> None:
+        self.random = random.Random(seed)
+        self.min_size = min_size
+        self.ranks = [Rank(slot, "here") for slot in range(sum(sizes))]
+        self.controller = ElasticController(HostLayout(sizes), self, ElasticSpec(min_size))
         self.hosts = [list(HostLayout(sizes).ranks_of(host)) for host in range(len(sizes))]
-        self.knows = dict.fromkeys(range(sum(sizes)), 1)  # the group of each one that lives
-        self.asked: set[int] = set()
-        self.awaited: set[int] = set()
+        self.generation_of = dict.fromkeys(range(sum(sizes)), 1)  # of each live process
+        self.waiting: set[int] = set()
+        self.notified: set[int] = set()
         self.released: set[int] = set()
-        self.now = Generation(1, tuple(map(tuple, self.hosts)))
+        self.current = Generation(1, tuple(map(tuple, self.hosts)))
 
-    @staticmethod
-    def process(number: int) -> SimpleNamespace:
-        return SimpleNamespace(
-            rank=number, exit_code=None, is_lost=False, where="here", exit_report=ExitReport()
-        )
+    # --- RankTransport ---
 
-    # --- what the launcher says ---
+    def send(self, slot: int, message: protocol.Message) -> None:
+        if message == protocol.MembershipChanged():
+            self.notified.add(slot)
+        elif message == protocol.Released():
+            self.released.discard(slot)
+            self.leaving.append(slot)
+        elif not isinstance(message, protocol.PeerExited):
+            assert message == protocol.RetryRendezvous()
+            self.waiting.discard(slot)
 
-    def answer(self, process: int, words: protocol.Message) -> None:
-        if words == protocol.MembershipChanged():
-            self.awaited.add(process)
-        elif words == protocol.Released():
-            self.released.discard(process)
-            self.leaving.append(process)
-        elif not isinstance(words, protocol.PeerExited):
-            assert words == protocol.RetryRendezvous()
-            self.asked.discard(process)
+    def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
+        assert 0 <= peer.rank < self.current.size
 
-    def begin(self, generation: Generation) -> None:
-        members = [process for own in generation.hosts for process in own]
-        assert generation.number == self.now.number + 1
-        assert len(members) == len(set(members)) >= self.least
-        assert set(members) == self.asked - set(self.leaving)
+    def start_generation(self, generation: Generation) -> None:
+        members = generation.slots
+        assert generation.number == self.current.number + 1
+        assert len(members) == len(set(members)) >= self.min_size
+        assert set(members) == self.waiting - set(self.leaving)
         assert all(set(own) <= set(self.hosts[host]) for host, own in enumerate(generation.hosts))
-        self.now = generation
-        self.knows |= dict.fromkeys(members, generation.number)
-        self.asked.clear()
-        self.awaited.clear()
+        self.current = generation
+        self.generation_of |= dict.fromkeys(members, generation.number)
+        self.waiting.clear()
+        self.notified.clear()
 
-    # --- what happens ---
+    # --- events ---
 
-    def end(self, process: int, exit_code: int) -> None:
-        self.ranks[process].exit_code = exit_code
-        del self.knows[process]
-        self.asked.discard(process)
-        self.generations.ended([self.ranks[process]])
-        self.generations.go_on()
+    def exit(self, slot: int, exit_code: int) -> None:
+        self.ranks[slot].exit_code = exit_code
+        del self.generation_of[slot]
+        self.waiting.discard(slot)
+        self.controller.on_ranks_exited([self.ranks[slot]])
+        self.controller.generations.advance()
 
-    def ask(self, process: int) -> None:
-        self.asked.add(process)
-        knows = self.knows[process]
-        self.generations.hear(process, protocol.JoinRequest(knows, knows > 0))
+    def join(self, slot: int) -> None:
+        self.waiting.add(slot)
+        number = self.generation_of[slot]
+        self.controller.handle_message(self.ranks[slot], protocol.JoinRequest(number, number > 0))
 
     def add_host(self) -> None:
-        numbers = range(len(self.ranks), len(self.ranks) + 2)
-        self.hosts.append(list(numbers))
-        self.ranks += map(self.process, numbers)
-        self.generations.add_host(numbers)
-        self.knows |= dict.fromkeys(numbers, 0)
+        slots = range(len(self.ranks), len(self.ranks) + 2)
+        self.controller.generations.place(slots, len(self.hosts))
+        self.hosts.append(list(slots))
+        self.ranks += [Rank(slot, "here", is_member=False) for slot in slots]
+        self.generation_of |= dict.fromkeys(slots, 0)
 
-    def who_may_ask(self) -> list[int]:
-        """Who comes, is awaited, or has lost somebody of the group."""
-        members = {process for own in self.now.hosts for process in own}
-        is_broken = any(self.knows.get(one, 0) == 0 or one in self.asked for one in members)
+    def ready_to_join(self) -> list[int]:
+        """Returns the slots that are new, were notified, or have lost a peer."""
+        is_broken = any(
+            self.generation_of.get(slot, 0) == 0 or slot in self.waiting
+            for slot in self.current.slots
+        )
         return [
-            one
-            for one, knows in self.knows.items()
-            if one not in self.asked and (is_broken or knows == 0 or one in self.awaited)
+            slot
+            for slot, number in self.generation_of.items()
+            if slot not in self.waiting and (is_broken or number == 0 or slot in self.notified)
         ]
 
-    def step(self, *, calm: bool) -> bool:
-        """One thing happens; False: nothing can."""
+    def step(self, *, faults: bool) -> bool:
+        """Simulates one event. Returns False if none is possible."""
         self.leaving: list[int] = []
-        dead = [one.rank for one in self.ranks if one.exit_code]
-        kinds = {
-            "ask": self.who_may_ask(),
-            "replace": dead,
-            "kill": [] if calm or len(self.knows) < 2 else list(self.knows),
-            "add": [] if calm or len(self.hosts) > 4 else [None],
-            "release": [] if calm or self.released else self.hosts[1:],
+        targets = {
+            "join": self.ready_to_join(),
+            "restart": [rank.slot for rank in self.ranks if rank.exit_code],
+            "kill": list(self.generation_of) if faults and len(self.generation_of) >= 2 else [],
+            "add": [None] if faults and len(self.hosts) <= 4 else [],
+            "release": self.hosts[1:] if faults and not self.released else [],
         }
-        weights = {"ask": 12, "replace": 4, "kill": 2, "add": 1, "release": 1}
-        possible = [kind for kind, ends in kinds.items() if ends]
+        weights = {"join": 12, "restart": 4, "kill": 2, "add": 1, "release": 1}
+        possible = [event for event in targets if targets[event]]
         if not possible:
             return False
-        (kind,) = self.chance.choices(possible, [weights[one] for one in possible])
-        what = self.chance.choice(kinds[kind])
-        if kind == "ask":
-            self.ask(what)
-        elif kind == "kill":
-            self.end(what, -9)
-        elif kind == "add":
+        (event,) = self.random.choices(possible, [weights[event] for event in possible])
+        target = self.random.choice(targets[event])
+        if event == "join":
+            self.join(target)
+        elif event == "kill":
+            self.exit(target, -9)
+        elif event == "add":
             self.add_host()
-        elif kind == "release":
-            self.released |= set(what) & self.knows.keys()
-            self.generations.release(what)
+        elif event == "release":
+            self.released |= set(target) & self.generation_of.keys()
+            self.controller.generations.release(target)
         else:
-            self.ranks[what] = self.process(what)
-            self.knows[what] = 0
-        for process in self.leaving:
-            self.end(process, 0)
+            self.ranks[target] = Rank(target, "here", is_member=False)
+            self.generation_of[target] = 0
+        for slot in self.leaving:
+            self.exit(slot, 0)
         return True
 
 
-@pytest.mark.parametrize(("sizes", "least"), [((4,), 1), ((2, 2), 1), ((2, 1, 2), 3)], ids=str)
-def test_who_lives_is_in_the_last_group(sizes, least):
+@pytest.mark.parametrize(("sizes", "min_size"), [((4,), 1), ((2, 2), 1), ((2, 1, 2), 3)], ids=str)
+def test_every_live_process_ends_up_in_the_last_generation(sizes, min_size):
     for seed in range(SEEDS):
-        world = World(seed, sizes, least)
+        job = Simulation(seed, sizes, min_size)
         for _ in range(60):
-            world.step(calm=False)
+            job.step(faults=True)
         steps = 0
-        while world.step(calm=True):
+        while job.step(faults=False):
             steps += 1
-            assert steps < 1000, f"seed {seed}: no end"
-        assert set(world.knows.values()) == {world.now.number}, f"seed {seed}: {world.knows}"
-        assert not world.asked, f"seed {seed}: {world.asked} wait"
+            assert steps < 1000, f"seed {seed}: the job does not settle"
+        generations = set(job.generation_of.values())
+        assert generations == {job.current.number}, f"seed {seed}: {job.generation_of}"
+        assert not job.waiting, f"seed {seed}: {job.waiting} are still waiting"

@@ -1,4 +1,4 @@
-"""HOROVOD_* variables: the table, who wins, what is malformed, and what has no counterpart."""
+"""Translation of HOROVOD_* variables: counterparts, priority and invalid values."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from hora.config.env_vars import VARIABLES
 from hora.config.parsers import STALL_CHECKS_DISABLED, marks_cycles, timeline_path
 from hora.errors import UsageError
 from hora.launch.options.horovod_variables import (
-    HOROVOD_DEFAULTS,
     COUNTERPARTS,
     FULFILLED,
+    HOROVOD_DEFAULTS,
     translate,
 )
 
@@ -50,23 +50,23 @@ READ_BY_PYTHON = {"HORA_TIMELINE", "HORA_TIMELINE_MARK_CYCLES"}
         ("GPU_OPERATIONS", "NCCL", {}),
     ],
 )
-def test_counterparts(variable, value, settings):
+def test_variable_is_translated_to_its_counterpart(variable, value, settings):
     found = translate({f"HOROVOD_{variable}": value, "HOME": "/"})
     assert (found.settings, found.unmatched) == (HOROVOD_DEFAULTS | settings, [])
 
 
-def test_turning_the_stall_check_off_wins_over_its_times():
+def test_stall_check_disable_overrides_the_timeouts():
     environ = {"HOROVOD_STALL_CHECK_DISABLE": "1", "HOROVOD_STALL_CHECK_TIME_SECONDS": "5"}
     assert translate(environ).settings == HOROVOD_DEFAULTS | STALL_CHECKS_DISABLED
 
 
-def test_a_variable_of_ours_wins():
+def test_hora_variable_has_priority():
     environ = {"HOROVOD_CACHE_CAPACITY": "1", "HORA_CACHE_CAPACITY": "2"}
     assert translate(environ).settings == HOROVOD_DEFAULTS
     assert translate(dict.fromkeys(HOROVOD_DEFAULTS, "9")).settings == {}
 
 
-def test_what_has_no_counterpart_is_listed():
+def test_variables_without_a_counterpart_are_listed():
     unmatched = ["HOROVOD_CYCLE_TIME", "HOROVOD_GLOO_IFACE", "HOROVOD_MPI_THREADS_DISABLE"]
     environ = dict.fromkeys(unmatched, "1") | {"HOROVOD_AUTOTUNE": "1"}
     assert translate(environ).unmatched == unmatched
@@ -93,7 +93,7 @@ def test_malformed_values_name_the_variable(variable, value):
     assert str(caught.value).startswith(f"HOROVOD_{variable}: '{value}'")
 
 
-def test_every_counterpart_is_read_by_somebody():
+def test_every_counterpart_is_read_by_python_or_the_engine():
     variables = set(COUNTERPARTS.values()) - READ_BY_PYTHON
     assert [name for name in variables if not VARIABLES[name].in_engine] == []
 
@@ -107,7 +107,7 @@ def test_the_guide_lists_every_counterpart():
         assert f"`HOROVOD_{key}`" in text or f"`_{key}`" in text
 
 
-def test_timelines_of_all_ranks():
+def test_timeline_path_includes_the_rank():
     environ = {"HORA_TIMELINE": "out/trace.json"}
     assert timeline_path(environ, 0) == Path("out/trace.json")
     assert timeline_path(environ, 3) == Path("out/trace.rank3.json")
@@ -116,7 +116,7 @@ def test_timelines_of_all_ranks():
     assert timeline_path({}, 0) is None
 
 
-def test_marking_cycles():
+def test_mark_cycles_variable_is_parsed():
     assert marks_cycles({"HORA_TIMELINE_MARK_CYCLES": "1"})
     assert not marks_cycles({})
     with pytest.raises(UsageError, match="HORA_TIMELINE_MARK_CYCLES='x' is neither 1 nor 0"):

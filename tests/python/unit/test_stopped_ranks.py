@@ -1,4 +1,4 @@
-"""Which ranks of an elastic job were stopped for too long."""
+"""Detection of ranks that have been stopped for too long."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hora.launch.ranks.stopped_ranks import StoppedRankDetector
 
 
 class Rank(SimpleNamespace):
-    """May be a key."""
+    """A hashable stand-in for ``RankProcess``."""
 
     __hash__ = object.__hash__
 
@@ -25,33 +25,33 @@ def rank():
     process.wait()
 
 
-def test_who_is_stopped_has_some_time_to_go_on(rank, monkeypatch):
+def test_stopped_rank_is_due_after_the_timeout_unless_it_resumes(rank, monkeypatch):
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr("hora.launch.ranks.stopped_ranks.time.monotonic", lambda: clock.now)
     ranks = [rank, Rank(pid=os.getpid(), is_running=True)]
-    standstill = StoppedRankDetector(3.0)
-    standstill.look(ranks)
-    assert standstill.seconds_left() is None
+    detector = StoppedRankDetector(3.0)
+    detector.update(ranks)
+    assert detector.seconds_left() is None
 
     def stop():
         os.kill(rank.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, rank.pid, os.WSTOPPED)
-        standstill.look(ranks)
+        detector.update(ranks)
 
     stop()
-    assert standstill.seconds_left() == 3.0
+    assert detector.seconds_left() == 3.0
     clock.now += 2
-    assert standstill.pop_due() == []
+    assert detector.pop_due() == []
     clock.now += 1
-    assert standstill.pop_due() == ranks[:1]
-    assert standstill.seconds_left() is None
+    assert detector.pop_due() == ranks[:1]
+    assert detector.seconds_left() is None
 
-    standstill.look(ranks)
+    detector.update(ranks)
     clock.now += 3
     os.kill(rank.pid, signal.SIGCONT)
     os.waitid(os.P_PID, rank.pid, os.WCONTINUED)
-    assert standstill.pop_due() == []  # it goes on just in time
+    assert detector.pop_due() == []  # it has resumed just in time
 
-    standstill.is_wanted = True  # Ctrl-Z
+    detector.is_job_suspended = True  # Ctrl-Z
     stop()
-    assert standstill.seconds_left() is None
+    assert detector.seconds_left() is None

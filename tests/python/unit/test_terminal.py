@@ -1,4 +1,4 @@
-"""How the launcher keeps a rank's progress bar on one row of the screen."""
+"""Truncation of a rank's progress bar to one row of the terminal."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RED, PLAIN = b"\x1b[38;5;197m", b"\x1b[0m"
         (RED + b"x" * 20 + PLAIN + b"yyy", 10, RED + b"x" * 9 + PLAIN),
     ],
 )
-def test_lines_are_cut_by_what_shows_and_keep_their_colour_codes(
+def test_lines_are_cut_by_visible_width_and_keep_their_color_codes(
     text: bytes, columns: int, expected: bytes
 ) -> None:
     assert _shorten(text, columns) == expected

@@ -122,8 +122,8 @@ def test_a_host_file_that_a_spreadsheet_saved(tmp_path, monkeypatch, text):
         ("Host,Slots\nn1,2\nn2,\n", ":3: 'n2 slots=' is not a host with its number of slots"),
         ("Host,Slots\nn1,2\nTotal,5\n", ":3: 'Total 5' looks like a sum, .* have 2 slots"),
         ("Host,GB,Slots\nn1,1,024,8\n", ":2: 4 cells, but the heading has 3: .* needs quotes"),
-        ("Owner,Rechner,Slots\nalice,n1,2\n", ":1: which columns have the hosts"),
-        ("Host,Slots,Slots\nn1,2,3\n", ":1: which columns have the hosts and their slots"),
+        ("Owner,Rechner,Slots\nalice,n1,2\n", ":1: cannot identify the columns of hosts"),
+        ("Host,Slots,Slots\nn1,2,3\n", ":1: cannot identify the columns of hosts and slots"),
         ('Host,Slots,Note\nn1,2,"new\nn2,3,old\n', ":4: .* a quote may be missing"),
     ],
 )
@@ -150,7 +150,7 @@ def test_secret_is_found_in_surrounding_text(tmp_path, text):
         ("NP: 3", 3),
         ("Num-Proc: 3", 3),
         ("np: 3\nstart-timeout: ''\nAUTOTUNE:\n  ENABLED: true\nstall-check:\n  enabled: true", 3),
-        ("Our settings\nnp: 3", r":2: not YAML: .*; is a line above a title\? Put # before it"),
+        ("Our settings\nnp: 3", r":2: not YAML: .*; if a line above is a title, put # before it"),
         ("env:\n\t- A=b", r":2: not YAML: .*; put spaces in place of tabs"),
     ],
 )
@@ -181,7 +181,7 @@ def test_comments_in_any_encoding(tmp_path, monkeypatch, encoding):
 def test_values_in_an_unknown_encoding_are_rejected(tmp_path):
     path = tmp_path / "file"
     path.write_bytes("für uns\nn1:2\n".encode("cp850"))
-    with pytest.raises(UsageError, match=r":1: .* a line that is no host begins with #"):
+    with pytest.raises(UsageError, match=r":1: .* a comment must begin with #"):
         read_hosts(None, str(path))
     path.write_bytes("np: 2\nenv: [A=ü]\n".encode("cp850"))
     with pytest.raises(UsageError, match=r":2: .* unknown encoding: save the file as UTF-8"):
@@ -229,7 +229,7 @@ def test_lines_of_other_launchers_host_files(tmp_path, monkeypatch, line, slots)
         ("node[01-04]", r":1: .* write each host by its own name"),
         ("\nHosts\nn1 slots=2", ":2: 'Hosts' looks like a title"),
         ("Hostname,Slots\nn1:2", ":1: 'Hostname,Slots' looks like a title"),
-        ("Our cluster\nn1:2", ":1: 'Our cluster' is not the name .* begins with #"),
+        ("Our cluster\nn1:2", ":1: 'Our cluster' is not the name .* must begin with #"),
         ("n1,n2,n3", ":1: .* write each host on a line of its own"),
         ("http://n1:8080", ":1: .* without a protocol"),
         ("Hosts:\nn1:2", ":1: 'Hosts:' looks like a title"),

@@ -110,16 +110,16 @@ def caused_by(cause):
 
 
 @pytest.mark.parametrize(
-    ("error", "root_cause"),
+    ("error", "ranks"),
     [
-        (PeerFailedError("rank 1 is gone"), -1),
-        (caused_by(PeerFailedError("rank 1 is gone")), -1),
-        (stall_by(2, 3, 5), 2),
-        (stall_by(12), 12),
+        (PeerFailedError("rank 1 is gone"), [-1]),
+        (caused_by(PeerFailedError("rank 1 is gone")), [-1]),
+        (stall_by(2, 3, 5), [2, 3, 5]),
+        (stall_by(12), [12]),
     ],
 )
-def test_secondary_failure_does_not_abort_the_group(end_with, error, root_cause):
-    assert end_with(error) == [root_cause]
+def test_secondary_failure_does_not_abort_the_group(end_with, error, ranks):
+    assert end_with(error) == ranks
 
 
 def test_late_rank_reports_its_own_failure(end_with):

@@ -1,4 +1,4 @@
-"""Asks the user's script again and again which hosts there are."""
+"""Periodic, non-blocking execution of the user's host discovery script."""
 
 from __future__ import annotations
 
@@ -14,44 +14,46 @@ from hora.errors import UsageError
 from hora.launch.options.hosts import Host, HostScript
 from hora.launch.ranks.process_tree import die_with_parent
 
-_EVERY_S = 1.0
-_LIMIT_S = 30.0
-_MOST_BYTES = 1 << 20
+_INTERVAL_S = 1.0
+_TIMEOUT_S = 30.0
+_MAX_OUTPUT_BYTES = 1 << 20
 
 
 class Discovery:
-    """Owns the running script. Main thread only; nothing blocks.
+    """Owns the running script. Main thread only; no method blocks.
 
-    ``found`` gets the hosts each time that it has named them; ``note`` a line when the script
-    begins to fail: the hosts of the last time then hold on.
+    ``on_hosts`` receives the hosts after each successful run. ``warn`` receives a message when the
+    script starts to fail; the previous hosts then remain in effect.
     """
 
     def __init__(
         self,
         script: HostScript,
         selector: selectors.BaseSelector,
-        found: Callable[[Sequence[Host]], None],
-        note: Callable[[str], None],
+        on_hosts: Callable[[Sequence[Host]], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._script = script
         self._selector = selector
-        self._found = found
-        self._note = note
+        self._on_hosts = on_hosts
+        self._warn = warn
         self._process: subprocess.Popen[bytes] | None = None
-        self._text = b""
-        self._due = time.monotonic() + _EVERY_S  # to start it, or to give it up
-        self._problem = ""
+        self._output = b""
+        self._due = (
+            time.monotonic() + _INTERVAL_S
+        )  # the next start, or the running script's deadline
+        self._last_error = ""
 
     def seconds_left(self) -> float:
-        """Until ``tick`` has something to do."""
+        """Returns the time until ``tick`` has work to do."""
         return max(0.0, self._due - time.monotonic())
 
     def tick(self) -> None:
-        """Starts the script when it is time, and ends one that takes too long."""
+        """Starts the script when it is due, and kills a script that has timed out."""
         if self.seconds_left() > 0:
             return
         if self._process:
-            self._fail(f"it did not end within {_LIMIT_S:g} s")
+            self._fail(f"timed out after {_TIMEOUT_S:g} s")
             self.close()
             return
         try:
@@ -62,21 +64,21 @@ class Discovery:
             )  # fmt: skip
         except OSError as error:
             self._fail(error.strerror or str(error))
-            self._due = time.monotonic() + _EVERY_S
+            self._due = time.monotonic() + _INTERVAL_S
             return
         assert self._process.stdout
-        self._text = b""
-        self._due = time.monotonic() + _LIMIT_S
+        self._output = b""
+        self._due = time.monotonic() + _TIMEOUT_S
         os.set_blocking(self._process.stdout.fileno(), False)
         self._selector.register(self._process.stdout, selectors.EVENT_READ, self._read)
 
-    def reaped(self, statuses: Mapping[int, int]) -> None:
-        """Children of the launcher have ended, the script perhaps."""
+    def on_reaped(self, statuses: Mapping[int, int]) -> None:
+        """Handles the script's exit if its pid is among the wait ``statuses``."""
         if self._process is None or self._process.pid not in statuses:
             return
-        self._read()  # what it has said at last
+        self._read()  # the rest of its output
         self._process.returncode = os.waitstatus_to_exitcode(statuses[self._process.pid])
-        code, text = self._process.returncode, self._text
+        code, text = self._process.returncode, self._output
         self.close()
         if code:
             self._fail(f"exit code {code}" if code > 0 else f"signal {-code}")
@@ -86,27 +88,31 @@ class Discovery:
         except UsageError as error:
             self._fail(str(error))
             return
-        self._problem = ""
-        self._found(hosts)
+        self._last_error = ""
+        self._on_hosts(hosts)
 
     def close(self) -> None:
-        """Ends the script if it runs."""
+        """Kills the script if it is running."""
         if self._process:
             assert self._process.stdout
             self._selector.unregister(self._process.stdout)
             self._process.stdout.close()
             if self._process.returncode is None:
-                self._process.returncode = -signal.SIGKILL  # somebody else reaps it
+                self._process.returncode = -signal.SIGKILL  # the event loop reaps it
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process = None
-        self._due = time.monotonic() + _EVERY_S
+        self._due = time.monotonic() + _INTERVAL_S
 
     def _read(self) -> None:
         assert self._process and self._process.stdout
-        while len(self._text) < _MOST_BYTES and (data := self._process.stdout.read(1 << 16)):
-            self._text += data
+        while len(self._output) < _MAX_OUTPUT_BYTES and (
+            data := self._process.stdout.read(1 << 16)
+        ):
+            self._output += data
 
-    def _fail(self, problem: str) -> None:
-        if problem != self._problem:
-            self._note(f"--host-discovery-script {self._script.path}: {problem}; the hosts stay")
-        self._problem = problem
+    def _fail(self, message: str) -> None:
+        if message != self._last_error:
+            self._warn(
+                f"--host-discovery-script {self._script.path}: {message}; keeping the current hosts"
+            )
+        self._last_error = message

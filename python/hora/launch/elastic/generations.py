@@ -1,9 +1,9 @@
-"""Who is in the group, and when the ranks form the next one: decisions, without sockets.
+"""The state machine that decides when the next generation starts and which processes are in it.
 
-A *generation* is the group from when its ranks meet until one of them leaves it. Processes keep the
-number with which they were started; their rank is a value of each generation. In an elastic job the
-group outlives ranks that fail, and a process that was started later waits at the door until the
-others form the next group.
+A *generation* is one group of ranks, from its rendezvous until a member leaves. Processes are
+identified by their *slot*, the rank with which they were started; each generation assigns its own
+ranks. In an elastic job, the remaining members form a new generation after a failure, and a process
+that starts later is a *pending join* until the members re-rendezvous.
 """
 
 from __future__ import annotations
@@ -13,278 +13,264 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from hora.launch.ranks.exit_status import describe_failure, signal_name
+from hora.launch.ranks.event_loop import min_timeout
+from hora.launch.ranks.exit_status import describe_failure
 from hora.launch.ranks.worker_group import Rank
 from hora.membership import launcher_protocol as protocol
-from hora.membership.launcher_protocol import ENDED_EARLY
-from hora.membership.topology import RankTopology, HostLayout
+from hora.membership.topology import HostLayout, RankTopology
 
 
 @dataclass(frozen=True)
 class Generation:
-    """``hosts``: on each host the processes that are members, in the order of their ranks."""
+    """One group of ranks. ``hosts`` lists the slots of each host's members, in rank order."""
 
     number: int
     hosts: tuple[tuple[int, ...], ...]
+
+    @property
+    def slots(self) -> list[int]:
+        """The slots of all members, in rank order."""
+        return [slot for host in self.hosts for slot in host]
 
     @property
     def size(self) -> int:
         """The number of ranks."""
         return sum(map(len, self.hosts))
 
-    def places(self, host: int) -> dict[int, RankTopology]:
-        """Where each process of the host is in the group. Hosts without a member do not count."""
-        placement = HostLayout(tuple(len(members) for members in self.hosts if members))
+    def topologies(self, host: int) -> dict[int, RankTopology]:
+        """Returns the topology of each slot on ``host``. Hosts without members are not counted."""
+        layout = HostLayout(tuple(len(slots) for slots in self.hosts if slots))
         first = sum(map(len, self.hosts[:host]))
-        return {
-            process: placement.place(first + index)
-            for index, process in enumerate(self.hosts[host])
-        }
+        return {slot: layout.place(first + index) for index, slot in enumerate(self.hosts[host])}
 
 
-class Messenger(Protocol):
-    """Who can speak to the processes."""
+class RankTransport(Protocol):
+    """The means by which decisions reach the processes: one host, several hosts or Ray."""
 
     @property
     def ranks(self) -> Sequence[Rank]:
-        """All that were started; ``rank`` is the process's number."""
+        """The latest process of every started slot."""
 
-    def answer(self, process: int, words: protocol.Message) -> None:
-        """Says something to one of them that asked, or has to know."""
+    @property
+    def has_checkpoint(self) -> bool:
+        """Whether replacements can resume from a commit even if no member survives."""
 
-    def begin(self, generation: Generation) -> None:
-        """Tells all members where they meet."""
+    @property
+    def is_waiting_for_hosts(self) -> bool:
+        """Whether the job may continue on new hosts even if no member survives."""
 
-    def give_up_on(self, process: int, why: str) -> None:
-        """Ends a process that does not come."""
+    def send(self, slot: int, message: protocol.Message) -> None:
+        """Sends a message to one process."""
+
+    def start_generation(self, generation: Generation) -> None:
+        """Opens a rendezvous endpoint and sends every member its ``Assignment``."""
+
+    def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
+        """Reports an exited rank at the rendezvous endpoint of the current generation."""
+
+    def evict(self, slot: int, reason: str) -> None:
+        """Kills a process that keeps its peers waiting."""
+
+    def restart(self, slot: int) -> None:
+        """Starts a replacement for an exited process, possibly asynchronously."""
 
 
-def soonest(*waits: float | None) -> float | None:
-    """The shortest of them; None stands for one without an end."""
-    return min((wait for wait in waits if wait is not None), default=None)
-
-
-def _fate_of(rank: Rank) -> str:
-    if rank.exit_code is None:
-        return "was lost"
-    return f"was ended by {signal_name(-rank.exit_code)}" if rank.exit_code < 0 else "has failed"
+def peer_exited(rank: int, event: str) -> protocol.PeerExited:
+    """Returns the notification for a rank to which ``event`` happened, such as "left the group"."""
+    return protocol.PeerExited(rank, f"rank {rank} {event} before the rendezvous completed")
 
 
 class Generations:
-    """Counts who has asked for the next group. Main thread only; nothing blocks.
+    """Collects join requests and starts generations. Main thread only; no method blocks.
 
-    ``min_size``: with how few ranks an elastic job goes on; None for one that a failure ends. There,
-    who has not asked ``timeout_s`` after the first one is ended, and replaced like any other. All
-    who come later are let in together, or after so long.
+    ``min_size`` is the smallest size of an elastic job, or None if a failure ends the job. In an
+    elastic job, a member is evicted if it has not asked to join ``timeout_s`` after the first
+    member did. Pending joins are admitted together, or after ``timeout_s``.
     """
 
     def __init__(
         self,
-        placement: HostLayout,
-        messenger: Messenger,
+        layout: HostLayout,
+        transport: RankTransport,
         min_size: int | None = None,
         timeout_s: float = 30.0,
     ) -> None:
-        hosts = tuple(tuple(placement.ranks_of(host)) for host in range(len(placement.sizes)))
-        self._now = Generation(1, hosts)
-        self._host_of = {process: host for host, own in enumerate(hosts) for process in own}
-        self._running = set(self._host_of)  # of the group
-        self._waiting: set[int] = set()  # of these, for the next one
-        self._trying_again: set[int] = set()  # of these, to meet the others in this one
-        self._at_the_door: set[int] = set()  # not of the group yet
-        self._released: set[int] = set()  # whose host is to be given back
-        self._is_over = False
-        self._failure = ""
-        self._messenger = messenger
-        self._least = min_size
+        hosts = tuple(tuple(layout.ranks_of(host)) for host in range(len(layout.sizes)))
+        self._current = Generation(1, hosts)
+        self._host_of = {slot: host for host, slots in enumerate(hosts) for slot in slots}
+        self.members = set(self._host_of)  # the running slots of the current generation
+        self.has_ended = False  # a member has left the current generation
+        self._waiting: set[int] = set()  # members that asked to join the next generation
+        self._retrying: set[int] = set()  # members that retry the current rendezvous
+        self._pending_joins: set[int] = set()  # non-members that asked to join
+        self._released: set[int] = set()  # slots whose host is being removed
+        self._failure = ""  # the first failure of a job that is not elastic
+        self._transport = transport
+        self._min_size = min_size
         self._timeout_s = timeout_s
         self._waiting_since: float | None = None
-        self._door_since: float | None = None  # who is there has yet to be let in
+        self._pending_since: float | None = None  # None once the members were notified
 
-    @property
-    def members(self) -> int:
-        """How many of the group still run."""
-        return len(self._running)
-
-    def hear(self, process: int, said: protocol.Message) -> None:
-        """What a process says: see ``hora.membership.launchers.horarun``."""
-        if isinstance(said, protocol.CancelJoin):
-            if process in self._waiting | self._at_the_door:
-                self._waiting.discard(process)
-                self._at_the_door.discard(process)
-                self._messenger.answer(process, self._why_not(process))
+    def request_join(self, slot: int, request: protocol.JoinRequest) -> None:
+        """Handles a request for a rank in the next generation."""
+        if slot not in self.members:
+            if not self._pending_joins:
+                self._pending_since = time.monotonic()
+            self._pending_joins.add(slot)
+            self.advance()
             return
-        if not isinstance(said, protocol.JoinRequest):
-            return
-        knows = said.generation
-        if process not in self._running:
-            if not self._at_the_door:
-                self._door_since = time.monotonic()
-            self._at_the_door.add(process)
-            self.go_on()
-            return
-        if knows == self._now.number and said.joined and not self._is_over:
-            self._is_over = True
-            self._call_away(self._trying_again & self._running, process, "has left")
-        if self._is_over:  # also for one whose start failed: the others will not come there again
-            if self._least is not None and not self._waiting:
+        is_current = request.generation == self._current.number
+        if is_current and request.joined and not self.has_ended:
+            self.has_ended = True
+            notification = peer_exited(self.rank_of(slot), "left the group")
+            for member in sorted(self._retrying & self.members - {slot}):
+                self._transport.send(member, notification)
+        if self.has_ended:  # even if this member's rendezvous failed: its peers will not retry it
+            if self._min_size is not None and not self._waiting:
                 self._waiting_since = time.monotonic()
-            self._waiting.add(process)
-            self.go_on()
-        elif knows == self._now.number:
-            if self._least is not None:
-                self._trying_again.add(process)
-            self._messenger.answer(process, protocol.RetryRendezvous())
+            self._waiting.add(slot)
+            self.advance()
+        elif is_current:
+            if self._min_size is not None:
+                self._retrying.add(slot)
+            self._transport.send(slot, protocol.RetryRendezvous())
 
-    def ended(self, ranks: Iterable[Rank]) -> None:
-        """These will never ask; ``go_on`` follows.
+    def cancel_join(self, slot: int) -> None:
+        """Withdraws a join request that timed out, and replies with the reason for the delay."""
+        if slot not in self._candidates:
+            return
+        missing = self.members - self._waiting
+        ranks = [rank for rank in self._transport.ranks if rank.slot in missing]
+        if not ranks and self._min_size:
+            self._transport.send(slot, protocol.TooFewRanks(len(self._candidates), self._min_size))
+        else:
+            description = ", ".join(f"rank {rank.slot} ({rank.location})" for rank in ranks)
+            self._transport.send(slot, protocol.RanksMissing(description))
+        self._waiting.discard(slot)
+        self._pending_joins.discard(slot)
 
-        After one that failed only an elastic job forms another group.
-        """
-        for rank in ranks:
-            if self._least is not None:
-                if rank.rank in self._running and rank.exit_code != 0 and not self._is_over:
-                    self._call_away(self._running, rank.rank, f"({rank.where}) {_fate_of(rank)}")
-                self._is_over |= rank.rank in self._running
-            elif rank.exit_code and not self._failure:
-                self._failure = describe_failure(rank, 0)
-            for processes in (self._running, self._waiting, self._at_the_door):
-                processes.discard(rank.rank)
+    def remove(self, rank: Rank) -> None:
+        """Removes a process that exited or was lost. The caller must then call ``advance``."""
+        if self._min_size is not None:
+            self.has_ended |= rank.slot in self.members
+        elif rank.exit_code and not self._failure:
+            self._failure = describe_failure(rank, 0)
+        self._discard({rank.slot})
 
-    def _call_away(self, members: set[int], gone: int, how: str) -> None:
-        """Tells them that one has left the group: who still connects would not notice it."""
-        number = self.number(gone) or 0
-        words = protocol.PeerExited(number, f"rank {number} {how} {ENDED_EARLY}")
-        for member in sorted(members - {gone}):
-            self._messenger.answer(member, words)
+    def place(self, slots: Iterable[int], host: int) -> None:
+        """Records the host from which ``slots`` will ask to join. The next index adds a host."""
+        self._host_of |= dict.fromkeys(slots, host)
+        if host == len(self._current.hosts):
+            self._current = Generation(self._current.number, (*self._current.hosts, ()))
 
-    def add_host(self, processes: Iterable[int]) -> None:
-        """There is one more, with these; they come to the door when they are ready."""
-        self._host_of |= dict.fromkeys(processes, len(self._now.hosts))
-        self._now = Generation(self._now.number, (*self._now.hosts, ()))
+    def release(self, slots: Iterable[int]) -> None:
+        """Marks ``slots`` to be left out of the next generation."""
+        self._released |= set(slots)
+        self._notify_of_release()
 
-    def comes(self, process: int, host: int) -> None:
-        """Somebody will come to the door, from this host: perhaps another one than before."""
-        if host == len(self._now.hosts):
-            self.add_host([process])
-        self._host_of[process] = host
+    def is_waiting_for(self, slots: Iterable[int]) -> bool:
+        """Returns whether members of an elastic job wait for a join request from ``slots``."""
+        late = self.members - self._waiting
+        return self._min_size is not None and bool(self._waiting) and not late.isdisjoint(slots)
 
-    def release(self, processes: Iterable[int]) -> None:
-        """These are to go when the others form their next group."""
-        self._released |= set(processes)
-        self._call_to_part()
+    def rank_of(self, slot: int) -> int:
+        """Returns the rank of a member in the current generation."""
+        return self._current.slots.index(slot)
 
-    def wait_for(self, processes: Iterable[int]) -> bool:
-        """Whether members of an elastic job wait for one of these."""
-        late = self._running - self._waiting
-        return self._least is not None and bool(self._waiting) and not late.isdisjoint(processes)
-
-    def number(self, process: int) -> int | None:
-        """Of this process in the group of today; None: it is not of it."""
-        processes = [one for members in self._now.hosts for one in members]
-        return processes.index(process) if process in processes else None
-
-    def member(self, number: int | None) -> Rank | None:
-        """Who has this number today; None where it is nobody of the messenger's."""
-        processes = [process for members in self._now.hosts for process in members]
-        if number is None or number not in range(len(processes)):
-            return None
-        ranks = self._messenger.ranks
-        return next((rank for rank in ranks if rank.rank == processes[number]), None)
+    def process_of(self, rank: int) -> Rank | None:
+        """Returns the process of a current rank, or None if this launcher has no such process."""
+        slots = self._current.slots
+        slot = slots[rank] if 0 <= rank < len(slots) else None
+        return next((process for process in self._transport.ranks if process.slot == slot), None)
 
     def seconds_left(self) -> float | None:
-        """Until ``go_on`` waits no longer for somebody; None: for nobody."""
-        return soonest(self._patience_left(), self._left_of(self._door_since))
+        """Returns the time until ``advance`` has a timeout to handle, or None if it has none."""
+        return min_timeout(self._until_eviction(), self._until_timeout(self._pending_since))
 
-    def _patience_left(self) -> float | None:
-        """With members that keep the others waiting; None: nobody does."""
-        return None if self._waiting == self._running else self._left_of(self._waiting_since)
+    def advance(self) -> None:
+        """Handles timeouts, and starts the next generation if no process is missing."""
+        if self._failure:
+            for slot in self._candidates:
+                self._transport.send(slot, protocol.JobFailed(self._failure))
+            self._waiting, self._pending_joins = set(), set()
+        self._notify_of_pending_joins()
+        if self._until_eviction() == 0:
+            reason = f"it did not rejoin the other ranks within {self._timeout_s:g} s"
+            for slot in sorted(self.members - self._waiting):
+                self._transport.evict(slot, reason)
+            self._waiting_since = None
+        if self.members:
+            is_complete = self._waiting == self.members
+        else:  # all members failed, and their replacements resume from the checkpoint memory
+            is_complete = bool(self._pending_joins) and self._pending_joins == self._non_members()
+        if is_complete:
+            self._dismiss_released()
+            if len(self._candidates) >= (self._min_size or 0):
+                self._start_next()
 
-    def _left_of(self, since: float | None) -> float | None:
+    def _start_next(self) -> None:
+        # New members come last, so that local rank 0 of each host already has the state.
+        slots = [slot for slot in self._current.slots if slot in self.members]
+        slots += sorted(self._pending_joins)
+        hosts = tuple(
+            tuple(slot for slot in slots if self._host_of[slot] == host)
+            for host in range(len(self._current.hosts))
+        )
+        self._current = Generation(self._current.number + 1, hosts)
+        self.members, self.has_ended = set(slots), False
+        self._waiting, self._retrying, self._pending_joins = set(), set(), set()
+        self._waiting_since = self._pending_since = None
+        for rank in self._transport.ranks:
+            if rank.slot in self.members:
+                rank.is_member, rank.has_joined = True, False
+        self._transport.start_generation(self._current)
+        self._notify_of_release()  # released members stayed only to pass on their state
+
+    @property
+    def _candidates(self) -> set[int]:
+        """The slots that have asked to join the next generation."""
+        return self._waiting | self._pending_joins
+
+    def _non_members(self) -> set[int]:
+        return {rank.slot for rank in self._transport.ranks if rank.is_running} - self.members
+
+    def _discard(self, slots: set[int]) -> None:
+        for group in (self.members, self._waiting, self._pending_joins):
+            group.difference_update(slots)
+
+    def _until_eviction(self) -> float | None:
+        return None if self._waiting == self.members else self._until_timeout(self._waiting_since)
+
+    def _until_timeout(self, since: float | None) -> float | None:
         return None if since is None else max(0.0, since + self._timeout_s - time.monotonic())
 
-    def _coming(self) -> set[int]:
-        """Who runs and is not of the group."""
-        running = [one for one in self._messenger.ranks if one.exit_code is None]
-        return {one.rank for one in running if not one.is_lost} - self._running
+    def _notify_members(self) -> None:
+        """Asks the members to re-rendezvous at their next commit."""
+        for slot in sorted(self.members - self._waiting):
+            self._transport.send(slot, protocol.MembershipChanged())
 
-    def _open_door(self) -> None:
-        """Lets those in who have come later, once nobody else is about to come."""
-        if not self._at_the_door:
-            self._door_since = None
-        if self._door_since is None:
+    def _notify_of_pending_joins(self) -> None:
+        """Notifies the members once all starting processes have asked to join, or on timeout."""
+        if not self._pending_joins:
+            self._pending_since = None
+        if self._pending_since is None:
             return
-        if self._at_the_door >= self._coming() or self._left_of(self._door_since) == 0:
-            self._door_since = None
-            self._call_members()
+        are_all_ready = self._pending_joins >= self._non_members()
+        if are_all_ready or self._until_timeout(self._pending_since) == 0:
+            self._pending_since = None
+            self._notify_members()
 
-    def _call_members(self) -> None:
-        """Asks them to form another group, when their work allows it."""
-        for member in sorted(self._running - self._waiting):
-            self._messenger.answer(member, protocol.MembershipChanged())
+    def _notify_of_release(self) -> None:
+        """Notifies the members if some of them are released and enough processes remain."""
+        remaining = (self.members | self._pending_joins) - self._released
+        if self._released & self.members and len(remaining) >= max(1, self._min_size or 0):
+            self._notify_members()
 
-    def _call_to_part(self) -> None:
-        """Has the members let those go that were released, if the others are enough."""
-        staying = (self._running | self._at_the_door) - self._released
-        if self._released & self._running and len(staying) >= max(1, self._least or 0):
-            self._call_members()
-
-    def _let_go(self) -> None:
-        """Sends away who was released, unless the others need it or what it knows."""
-        gone = self._released & (self._waiting | self._at_the_door)
-        left = (self._waiting | self._at_the_door) - gone
-        if not gone or not (left & self._waiting) or len(left) < (self._least or 0):
-            return
-        for process in sorted(gone):
-            self._messenger.answer(process, protocol.Released())
-        for processes in (self._running, self._waiting, self._at_the_door):
-            processes.difference_update(gone)
-
-    def _why_not(self, asking: int) -> protocol.Message:
-        """Who keeps the others waiting, or how many are too few."""
-        processes = self._running - self._waiting - {asking}
-        found = [rank for rank in self._messenger.ranks if rank.rank in processes]
-        if not found and self._least:
-            here = len(self._waiting | self._at_the_door | {asking})
-            return protocol.TooFewRanks(here, self._least)
-        return protocol.RanksMissing(
-            ", ".join(f"rank {rank.rank} ({rank.where})" for rank in found)
-        )
-
-    def go_on(self) -> None:
-        """Begins the next group if nobody is missing any more; called after others have ended."""
-        if self._failure:
-            for process in self._waiting | self._at_the_door:
-                self._messenger.answer(process, protocol.JobFailed(self._failure))
-            self._waiting, self._at_the_door = set(), set()
-        self._open_door()
-        if self._patience_left() == 0:
-            for process in sorted(self._running - self._waiting):
-                why = f"it did not form another group with the others within {self._timeout_s:g} s"
-                self._messenger.give_up_on(process, why)
-            self._waiting_since = None
-        if self._running:
-            is_anybody_missing = self._waiting != self._running
-        else:  # whoever takes the places of those that failed goes on from what they have left
-            is_anybody_missing = not self._at_the_door or self._at_the_door != self._coming()
-        if is_anybody_missing:
-            return
-        self._let_go()
-        if len(self._waiting | self._at_the_door) < (self._least or 0):
-            return
-        # Who comes new comes last, so that rank 0 of a host has been there before.
-        members = [
-            process for own in self._now.hosts for process in own if process in self._running
-        ]
-        members += sorted(self._at_the_door)
-        hosts = tuple(
-            tuple(process for process in members if self._host_of[process] == host)
-            for host in range(len(self._now.hosts))
-        )
-        self._now = Generation(self._now.number + 1, hosts)
-        self._running, self._trying_again = set(members), set()
-        self._waiting, self._at_the_door = set(), set()
-        self._waiting_since = self._door_since = None
-        self._is_over = False
-        self._messenger.begin(self._now)
-        self._call_to_part()  # the others have learnt what those know who are to go
+    def _dismiss_released(self) -> None:
+        """Removes the released processes, unless the job needs them for its size or its state."""
+        leaving = self._released & self._candidates
+        remaining = self._candidates - leaving
+        if remaining & self._waiting and len(remaining) >= (self._min_size or 0):
+            for slot in sorted(leaving):
+                self._transport.send(slot, protocol.Released())
+            self._discard(leaving)

@@ -1,4 +1,4 @@
-"""How an elastic job outlives ranks that fail: decisions, without processes."""
+"""The policy that decides which failed ranks of an elastic job are restarted."""
 
 from __future__ import annotations
 
@@ -13,48 +13,48 @@ _EARLY_EXIT_S = 60.0  # after the start of a process
 
 
 class RestartPolicy:
-    """Remembers what was outlived since the ranks last met. Main thread only.
+    """Tracks failures and resets. Main thread only.
 
-    A place whose processes fail again and again, soon and before they have worked, stays empty.
+    A slot stays empty once its processes repeatedly fail early and without making progress.
     """
 
     def __init__(self, elastic: ElasticSpec) -> None:
         self._elastic = elastic
-        self._started: dict[int, float] = {}
-        self._early_ends: Counter[int] = Counter()
-        self._groups = 0
-        self._outlived: list[Rank] = []
+        self._start_times: dict[int, float] = {}
+        self._early_exits: Counter[int] = Counter()
+        self._resets = 0
+        self._unrecovered: list[Rank] = []
 
-    def take_outlived(self) -> list[Rank]:
-        """The members that failed and without whom the others have not gone on."""
-        outlived, self._outlived = self._outlived, []
-        return outlived
+    def take_unrecovered(self) -> list[Rank]:
+        """Returns and forgets the members that failed since the last generation started."""
+        unrecovered, self._unrecovered = self._unrecovered, []
+        return unrecovered
 
-    def started(self, rank: Rank) -> None:
-        """A process has taken this place."""
-        self._started[rank.rank] = time.monotonic()
+    def record_start(self, rank: Rank) -> None:
+        """Records the start time of a process."""
+        self._start_times[rank.slot] = time.monotonic()
 
-    def replaces(self, rank: Rank) -> bool:
-        """Whether another process is to take the place of this one, which has failed."""
+    def record_failure(self, rank: Rank) -> bool:
+        """Records a failure. Returns whether the slot should be restarted."""
         if rank.is_member:
-            self._outlived.append(rank)
-        if rank.exit_report.has_worked or time.monotonic() - self._started[rank.rank] > _EARLY_EXIT_S:
-            self._early_ends[rank.rank] = 0
-        self._early_ends[rank.rank] += 1
-        return self._early_ends[rank.rank] < _MAX_EARLY_EXITS
+            self._unrecovered.append(rank)
+        lifetime_s = time.monotonic() - self._start_times[rank.slot]
+        if rank.exit_report.made_progress or lifetime_s > _EARLY_EXIT_S:
+            self._early_exits[rank.slot] = 0
+        self._early_exits[rank.slot] += 1
+        return self._early_exits[rank.slot] < _MAX_EARLY_EXITS
+
+    def record_reset(self) -> bool:
+        """Records a new generation. Returns False if it exceeds the reset limit."""
+        self._unrecovered = []
+        self._resets += 1
+        return self._elastic.reset_limit is None or self._resets <= self._elastic.reset_limit
 
     @property
     def was_killed(self) -> bool:
-        """Whether one of those did not fail by itself: where it has, it would do so again."""
-        return any((rank.exit_code or 0) < 0 for rank in self._outlived)
+        """Whether a signal killed an unrecovered member. An error of the script would recur."""
+        return any(rank.was_killed for rank in self._unrecovered)
 
-    def is_enough(self, ranks: int) -> bool:
-        """Whether so many can go on, or may wait for others."""
-        return ranks >= self._elastic.min_size or self._elastic.script is not None
-
-    def go_on(self) -> bool:
-        """The ranks form another group; whether they may."""
-        self._outlived = []
-        self._groups += 1
-        limit = self._elastic.reset_limit
-        return limit is None or self._groups <= limit
+    def is_enough(self, size: int) -> bool:
+        """Returns whether ``size`` ranks can continue, or may wait for discovery to add hosts."""
+        return size >= self._elastic.min_size or self._elastic.script is not None

@@ -1,1 +1,1 @@
-"""What a caller asks of horarun, from the command line, a file or the environment."""
+"""horarun's options, from the command line, a configuration file and the environment."""

@@ -1,4 +1,4 @@
-"""From the words after the options to what is really executed."""
+"""Resolution of the user's command into the argv that every rank executes."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from pathlib import Path
 from hora.errors import UsageError
 
 
-def resolve_command(words: Sequence[str], as_module: bool) -> list[str]:
+def resolve_command(argv: Sequence[str], as_module: bool) -> list[str]:
     """Returns the argument vector for every rank.
 
-    ``-m`` runs a module and a file ending in .py a script, both with the Python that runs the
-    launcher; anything else must be an executable, on PATH or given as a path. Raises UsageError
-    naming what cannot be found.
+    With ``as_module``, or for a file ending in .py, the command runs in the launcher's Python. Any
+    other command must be an executable, on PATH or given as a path. Raises UsageError if the
+    command does not exist.
     """
-    if words and not words[0].strip():
+    if argv and not argv[0].strip():
         raise UsageError("the command is empty ('')")
-    if not words:
-        raise UsageError("no command given: what should the ranks run?")
-    name, *arguments = words
+    if not argv:
+        raise UsageError("no command given. Add the script or program that the ranks should run")
+    name, *arguments = argv
     if as_module:
         return [sys.executable, "-m", name, *arguments]
     if name.endswith(".py") and (Path(name).is_file() or not shutil.which(name)):
@@ -31,10 +31,10 @@ def resolve_command(words: Sequence[str], as_module: bool) -> list[str]:
         return [sys.executable, name, *arguments]
     if shutil.which(name):
         return [name, *arguments]
-    raise UsageError(_why_not(name))
+    raise UsageError(_describe_missing(name))
 
 
-def _why_not(name: str) -> str:
+def _describe_missing(name: str) -> str:
     path = Path(name)
     if path.is_dir():
         return f"{name!r} is a folder, not a command"

@@ -1,11 +1,11 @@
-"""``--config-file``: a YAML file in horovodrun's sections, or with the flags' own names.
+"""``--config-file``: a YAML file with horovodrun's sections, or with flag names as keys.
 
     params: {fusion_threshold_mb: 64, cache_capacity: 2048}
     timeline: {filename: trace.json}
     start-timeout: 120
 
-Everything becomes a flag, so that a value is checked in one place and its error is the flag's,
-with the file and the line in front.
+Every entry is converted to a flag, so that values are validated in one place. An error is the
+flag's error, prefixed with the file name and the line number.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _AUTOTUNE = (
     "gaussian_process_noise",
 )  # fmt: skip
 _LIBRARY = ("mpi_threads_disable", "num_nccl_streams", "thread_affinity", "gloo_timeout_seconds")
-# Section → (what its keys' flags start with, its keys).
+# Maps each section to the prefix of its flags and to its keys.
 _SECTIONS: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "params": ("--", _PARAMS),
     "autotune": ("--autotune-", _AUTOTUNE),
@@ -42,13 +42,13 @@ _SECTIONS: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "logging": ("--log-", ("level", "with_timestamp", "hide_timestamp")),
 }
 _CONTROLLERS = ("gloo", "mpi", "jsrun")
-# Values with commas between them, which may be written as a list.
-_COMMAS = ("--hosts", "--network-interfaces", "--network-interface", "--preload")
+# Flags with comma-separated values, which the file may give as a list.
+_LIST_FLAGS = ("--hosts", "--network-interfaces", "--network-interface", "--preload")
 _NULL = "tag:yaml.org,2002:null"
 
 
 class _ConfigError(Exception):
-    """What is wrong at a place in the file."""
+    """An error at one line of the file."""
 
     def __init__(self, node: Any, message: str) -> None:
         super().__init__(message)
@@ -61,11 +61,11 @@ def config_argv(
     destinations: Mapping[str, str],
     check: Callable[[list[str]], object],
 ) -> list[str]:
-    """Returns the file as command-line words.
+    """Returns the file's entries as command-line arguments.
 
-    ``options`` holds every spelling and its number of values, ``destinations`` what those that have
-    one value set, which only one key may do; ``check`` parses one flag's words and
-    raises UsageError. Raises UsageError naming the file and the line.
+    ``options`` maps every flag to its number of values. ``destinations`` maps single-valued flags
+    to what they set; only one key may set each destination. ``check`` parses the arguments of one
+    flag and raises UsageError. Raises UsageError with the file name and the line number.
     """
     yaml: Any = importlib.import_module("yaml")
     try:
@@ -76,38 +76,38 @@ def config_argv(
         raise UsageError(f"--config-file {path}: {reason}") from None
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        where = f"{path}:{mark.line + 1}" if mark else path
-        problem = str(getattr(error, "problem", error))
-        raise UsageError(f"{where}: not YAML: {problem}{_advice(problem)}") from None
-    words: list[str] = []
+        location = f"{path}:{mark.line + 1}" if mark else path
+        description = str(getattr(error, "problem", error))
+        raise UsageError(f"{location}: not YAML: {description}{_hint(description)}") from None
+    argv: list[str] = []
     seen: dict[str, str] = {}
     try:
         for flag, key, value in _flags(root, options):
             first = seen.setdefault(destinations.get(flag, flag), _text(key))
             if flag in destinations and first != _text(key):
                 raise _ConfigError(key, f"{_text(key)} sets the same as {first}: keep one of them")
-            flag_words = _with_value(flag, value, options)
+            flag_argv = _flag_argv(flag, value, options)
             try:
-                check(flag_words)
+                check(flag_argv)
             except UsageError as error:
                 raise _ConfigError(key, str(error)) from None
-            words += flag_words
+            argv += flag_argv
     except _ConfigError as error:
         raise UsageError(f"{path}:{error.line}: {error}") from None
-    return words
+    return argv
 
 
-def _advice(problem: str) -> str:
-    """What people most often have typed where YAML finds such a problem."""
-    if "'\\t'" in problem:
+def _hint(description: str) -> str:
+    """Returns the likely fix for a PyYAML error, which has no code other than its text."""
+    if "'\\t'" in description:
         return "; put spaces in place of tabs"
-    if "mapping values" in problem:
-        return "; is a line above a title? Put # before it"
+    if "mapping values" in description:
+        return "; if a line above is a title, put # before it"
     return ""
 
 
 def _flags(root: Any, options: Mapping[str, int]) -> Iterator[tuple[str, Any, Any]]:
-    """Every setting as (flag, key node, value node)."""
+    """Yields (flag, key node, value node) for every setting."""
     for key, value in _pairs(root):
         name = _name(key)
         section = name.replace("-", "_")
@@ -155,13 +155,13 @@ def _pairs(node: Any) -> list[tuple[Any, Any]]:
     for key, _ in node.value:
         name = _text(key)
         if (bare := name.replace("_", "-")) in seen:
-            raise _ConfigError(key, f"{name} is there twice")
+            raise _ConfigError(key, f"duplicate key {name}")
         seen.add(bare)
     return list(node.value)
 
 
 def _name(key: Any) -> str:
-    """Of a setting; some editors begin a line with a capital letter."""
+    """Returns the name of a key, undoing the capitalization that some editors apply."""
     name = _text(key)
     return name.lower() if name.isupper() or name.istitle() else name
 
@@ -170,8 +170,8 @@ def _is_empty(node: Any) -> bool:
     return bool(node.tag == _NULL) or node.value == ""
 
 
-def _with_value(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
-    """The words that give ``flag`` the value: text as it is written in the file."""
+def _flag_argv(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
+    """Returns the arguments that set ``flag`` to the value, as it is written in the file."""
     if value is None:
         return [flag]
     if options[flag] == 0:
@@ -181,7 +181,7 @@ def _with_value(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
             raise _ConfigError(value, f"{flag[2:]}: {error}") from None
     if type(value).__name__ == "SequenceNode":
         texts = [_text(item) for item in value.value]
-        if flag in _COMMAS:
+        if flag in _LIST_FLAGS:
             return [f"{flag}={','.join(texts)}"]
         return [flag, *texts] if options[flag] > 1 else [f"{flag}={text}" for text in texts]
     return [f"{flag}={_text(value)}"]
@@ -191,5 +191,7 @@ def _text(node: Any) -> str:
     if not isinstance(node.value, str):
         raise _ConfigError(node, "expected a single value")
     if UNKNOWN in node.value:
-        raise _ConfigError(node, f"{node.value!r} is in an unknown encoding: save the file as UTF-8")
+        raise _ConfigError(
+            node, f"{node.value!r} is in an unknown encoding: save the file as UTF-8"
+        )
     return node.value

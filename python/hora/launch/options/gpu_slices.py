@@ -1,6 +1,6 @@
-"""``--gpus-per-rank``: every rank sees GPUs of its own and no others.
+"""``--gpus-per-rank``: assignment of disjoint sets of GPUs to the ranks of a host.
 
-Without it all ranks of a host see the same GPUs, and hora picks one for each by its local rank.
+Without the option, all ranks see the same GPUs, and hora selects one by the local rank.
 """
 
 from __future__ import annotations
@@ -19,48 +19,51 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[str, str]]:
-    """By local rank, what its environment gets beside the host's: nothing unless it is asked for.
+    """Returns the additional variables of each local rank, which are empty without the option.
 
-    Raises UsageError when there are not enough GPUs, ResourceError when they cannot be listed. May
-    block for some seconds, until nvidia-smi has answered.
+    Raises UsageError if there are too few GPUs, and ResourceError if they cannot be listed. May
+    block for a few seconds while nvidia-smi runs.
     """
-    wanted = environ.get(VARIABLE)
-    if not wanted:
+    requested = environ.get(VARIABLE)
+    if not requested:
         return [{} for _ in range(local_size)]
     try:
-        each = int(int_in_range(1, MAX_GPUS)(wanted))
+        per_rank = int(int_in_range(1, MAX_GPUS)(requested))
     except ValueError as error:
         raise UsageError(f"--gpus-per-rank: {error}") from None
     visible = visible_gpus(environ)
-    if len(visible) < each * local_size:
-        told = environ.get(_VISIBLE)
-        why = f"{_VISIBLE} is {told!r}" if told is not None else "nvidia-smi lists no more"
+    if len(visible) < per_rank * local_size:
+        value = environ.get(_VISIBLE)
+        source = f"{_VISIBLE} is {value!r}" if value is not None else "nvidia-smi lists no more"
         raise UsageError(
-            f"--gpus-per-rank {each} for {local_size} ranks of this host takes "
-            f"{each * local_size} GPUs, but it has {len(visible)} ({why}): start fewer ranks, or "
-            "drop the option: then ranks share GPUs"
+            f"--gpus-per-rank {per_rank} for {local_size} ranks of this host takes "
+            f"{per_rank * local_size} GPUs, but it has {len(visible)} ({source}). Start fewer "
+            "ranks, or remove the option to let ranks share GPUs"
         )
-    slices = [visible[first : first + each] for first in range(0, each * local_size, each)]
+    slices = [
+        visible[first : first + per_rank] for first in range(0, per_rank * local_size, per_rank)
+    ]
     for gpus in slices:
         if len(gpus) > 1 and any(name.startswith("MIG-") for name in gpus):
             raise UsageError(
-                f"--gpus-per-rank {each}: a process sees one MIG slice at most ({', '.join(gpus)})"
+                f"--gpus-per-rank {per_rank}: a process sees one MIG slice at most "
+                f"({', '.join(gpus)})"
             )
     return [{_VISIBLE: ",".join(gpus)} for gpus in slices]
 
 
 def visible_gpus(environ: Mapping[str, str]) -> list[str]:
-    """The GPUs that a process with this environment sees, by index or unique name.
+    """Returns the indices or UUIDs of the GPUs that a process with this environment sees.
 
-    As CUDA reads the variable: what follows the first name of none does not count. Where it is not
-    set, unique names, because nvidia-smi and CUDA need not count alike.
+    Like CUDA, it ignores everything from the first invalid entry on. If the variable is not set, it
+    returns UUIDs, because nvidia-smi and CUDA may number the devices differently.
     """
-    told = environ.get(_VISIBLE)
-    if told is None:
+    value = environ.get(_VISIBLE)
+    if value is None:
         return listed_gpus()
     names: list[str] = []
-    for word in told.split(","):
-        name = word.strip()
+    for entry in value.split(","):
+        name = entry.strip()
         if not name.isdigit() and not name.startswith(("GPU-", "MIG-")):
             break
         names.append(name)

@@ -1,4 +1,4 @@
-"""HOROVOD_* variables in terms of HORA_*: the table, and how it is applied."""
+"""Translation of HOROVOD_* environment variables to HORA_* variables."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from hora.config.horovod_env_vars import COUNTERPARTS
 from hora.config.parsers import STALL_CHECKS_DISABLED, ValueParser, switch
 from hora.errors import UsageError
 
-# Where Horovod's results differ from hora's on purpose, its scripts get Horovod's.
+# Defaults that give Horovod scripts Horovod's behavior where hora's differs on purpose.
 HOROVOD_DEFAULTS: Mapping[str, str] = {
     "HORA_JOIN_DIVIDES_BY_SIZE": "1",
-    "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work alone for as long as it likes
+    "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work without its peers for any length of time
 }
 
-# What these ask for is always so: sets can be made at any time, log lines carry no time. The rest
-# is set by the launcher, for its ranks.
+# The launcher sets the topology variables. The other two ask for what hora always does: process
+# sets can be added at any time, and log lines have no timestamp.
 PLACE = ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE", "CROSS_RANK", "CROSS_SIZE", "HOSTNAME")
 FULFILLED = ("DYNAMIC_PROCESS_SETS", "LOG_HIDE_TIME", *PLACE)
 
-# Read when Horovod is compiled, and by nothing that runs.
+# Prefixes of the variables that Horovod reads only at build time.
 _BUILD = (
     "WITH_", "WITHOUT_", "GPU", "CUDA_HOME", "ROCM_HOME", "NCCL_HOME", "NCCL_INCLUDE", "NCCL_LIB",
     "NCCL_LINK", "NVTX_INCLUDE", "BUILD_", "CMAKE", "DEBUG", "SKIP_COMPILE", "LOCAL_VERSION",
@@ -30,43 +30,43 @@ _BUILD = (
 )  # fmt: skip
 _PREFIX = "HOROVOD_"
 
-# On PYTHONPATH, it makes ``import horovod`` mean hora.
+# With this directory on PYTHONPATH, ``import horovod`` imports hora.
 ALIAS_FOLDER = Path(__file__).parents[2] / "horovod" / "path"
 
 
 @dataclass(frozen=True)
 class Translation:
-    """``settings`` to add to the environment; ``unmatched`` variables that mean nothing here."""
+    """The ``settings`` to add to the environment, and the variables without a counterpart."""
 
     settings: dict[str, str]
     unmatched: list[str]
 
 
 def translate(environ: Mapping[str, str]) -> Translation:
-    """Reads every HOROVOD_* variable that is set and not empty; a HORA_* one that is set wins.
+    """Translates every non-empty HOROVOD_* variable. A HORA_* variable that is set has priority.
 
-    Raises UsageError naming the variable and its value when that means nothing.
+    Raises UsageError with the variable's name and value if the value is invalid.
     """
-    found = dict(HOROVOD_DEFAULTS)
+    settings = dict(HOROVOD_DEFAULTS)
     unmatched = []
     for name in sorted(environ):
         key = name.removeprefix(_PREFIX)
         if key == name or not environ[name].strip():
             continue
         if key in COUNTERPARTS:
-            found[COUNTERPARTS[key]] = _value(name, environ[name], horovod_parser(key))
+            settings[COUNTERPARTS[key]] = _parse(name, environ[name], horovod_parser(key))
         elif key == "STALL_CHECK_DISABLE":
-            continue  # below, because it wins over the times
+            continue  # handled below, because it overrides the timeouts
         elif key not in FULFILLED and not key.startswith(_BUILD):
             unmatched.append(name)
     off = f"{_PREFIX}STALL_CHECK_DISABLE"
-    if environ.get(off, "").strip() and _value(off, environ[off], switch) == "1":
-        found.update(STALL_CHECKS_DISABLED)
-    return Translation({k: v for k, v in found.items() if not environ.get(k)}, unmatched)
+    if environ.get(off, "").strip() and _parse(off, environ[off], switch) == "1":
+        settings.update(STALL_CHECKS_DISABLED)
+    return Translation({k: v for k, v in settings.items() if not environ.get(k)}, unmatched)
 
 
-def _value(name: str, word: str, read: ValueParser) -> str:
+def _parse(name: str, text: str, read: ValueParser) -> str:
     try:
-        return read(word)
+        return read(text)
     except ValueError as error:
         raise UsageError(f"{name}: {error}") from None

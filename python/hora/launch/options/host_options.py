@@ -1,4 +1,4 @@
-"""The options that say where ranks run, and what they amount to."""
+"""The options that determine the hosts of a job and the number of ranks on each."""
 
 from __future__ import annotations
 
@@ -10,33 +10,29 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.config.env_vars import get_seconds
-from hora.config.parsers import expanded_path, seconds, int_in_range
+from hora.config.parsers import expanded_path, int_in_range, seconds
 from hora.errors import ResourceError, UsageError
 from hora.launch.options.elastic_options import discovery_script
-from hora.launch.options.flags import Setting, add_settings, settings_from_args, argparse_type
+from hora.launch.options.flags import Setting, add_settings, argparse_type, settings_from_args
 from hora.launch.options.gpu_slices import visible_gpus
 from hora.launch.options.hosts import Host, read_hosts
-from hora.launch.options.job_spec import NodeSpec, MultiHostSpec, SshOptions
+from hora.launch.options.job_spec import MultiHostSpec, NodeSpec, SshOptions
 from hora.launch.options.slurm_allocation import allocated_hosts
 from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.store import INTERFACES
 from hora.membership.topology import HostLayout
 
-_MASTER_PORT = 29500  # torchrun's
-_MOST_NODES = 1 << 16
-_COUNTED = ("gpu", "cpu", "auto")
-_NETWORK = (
-    Setting(("--network-interfaces", "--network-interface"), INTERFACES,
-            "names or networks (eth0,10.0.0.0/8) that may be listened on; the first that is up "
-            "counts, on each host; by default the way to the other hosts", "I"),
-)  # fmt: skip
+_MASTER_PORT = 29500  # as in torchrun
+_MAX_NODES = 1 << 16
+_DEVICE_KEYWORDS = ("gpu", "cpu", "auto")
 _SECRET = (
     Setting(("--secret-file",), SECRET_FILE,
-            "with --nnodes: 64 hexadecimal digits, the same on all nodes, mode 0600", "F"),
+            "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
+            "FILE"),
 )  # fmt: skip
-# What one host has no use for: the flag and its destination.
-_SEVERAL_ONLY = {
+# The flags that have no effect on a single host, by destination.
+_MULTI_HOST_ONLY = {
     "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file", INTERFACES:
     "--network-interfaces", "ssh_options": "--ssh-option", "remote_python": "--remote-python",
     "host_failures": "--host-failures",
@@ -44,71 +40,88 @@ _SEVERAL_ONLY = {
 
 
 def add_host_options(parser: argparse.ArgumentParser) -> None:
-    """Adds them in two groups: one launcher for all hosts, and one on each."""
-    hosts = parser.add_argument_group("several hosts, started from here by ssh")
-    hosts.add_argument(
-        "--hosts", "-H", metavar="H:N,…", help="hosts and how many ranks each has room for"
+    """Adds one option group for each way of running on several hosts."""
+    _add_ssh_options(parser.add_argument_group("several hosts, over ssh"))
+    _add_node_options(
+        parser.add_argument_group("several hosts, with one horarun on each (like torchrun)")
     )
-    hosts.add_argument(
-        "--hostfile", "-hostfile", type=expanded_path, metavar="F",
-        help="the same from a file: lines of HOST slots=N or HOST:N, # comments",
+    group = parser.add_argument_group("Slurm and MPI")
+    launcher = group.add_mutually_exclusive_group()
+    launcher.add_argument(
+        "--slurm", action="store_true",
+        help="start the ranks with srun, inside an sbatch or salloc allocation; with --min-np, the "
+        "job survives the loss of ranks and nodes",
     )  # fmt: skip
-    hosts.add_argument("--ssh-port", "-p", type=argparse_type(int_in_range(1, 65535)), metavar="P",
-                       help="ssh's port on the hosts")  # fmt: skip
-    hosts.add_argument(
-        "--ssh-identity-file", "-i", type=expanded_path, metavar="F", help="ssh's private key"
+    launcher.add_argument(
+        "--mpi", action="store_true",
+        help="start the ranks with the mpirun on PATH (Open MPI or MPICH); works with --hosts",
+    )  # fmt: skip
+    group.add_argument("--slurm-options", metavar="ARGS", help="extra srun arguments, in quotes")
+    group.add_argument("--mpi-args", metavar="ARGS", help="extra mpirun arguments, in quotes")
+
+
+def _add_ssh_options(group: argparse._ArgumentGroup) -> None:
+    group.add_argument(
+        "--hosts", "-H", metavar="HOST:N,...",
+        help="hosts and their slots (the maximum number of ranks on each)",
+    )  # fmt: skip
+    group.add_argument(
+        "--hostfile", "-hostfile", type=expanded_path, metavar="FILE",
+        help="file with one 'HOST slots=N' or 'HOST:N' per line; # starts a comment",
+    )  # fmt: skip
+    group.add_argument(
+        "--ssh-port", "-p", type=argparse_type(int_in_range(1, 65535)), metavar="PORT",
+        help="ssh port of the hosts",
+    )  # fmt: skip
+    group.add_argument(
+        "--ssh-identity-file", "-i", type=expanded_path, metavar="FILE", help="ssh private key"
     )
-    hosts.add_argument(
-        "--ssh-option", dest="ssh_options", action="append", default=[], metavar="O",
-        help="passed on as ssh -o O (repeatable); all else is as in your ~/.ssh/config",
+    group.add_argument(
+        "--ssh-option", dest="ssh_options", action="append", default=[], metavar="OPTION",
+        help="passed to ssh as -o OPTION, in addition to ~/.ssh/config (repeatable)",
     )  # fmt: skip
-    hosts.add_argument(
-        "--remote-python", default="", metavar="F",
-        help="the other hosts' Python (default: the same path as here)",
+    group.add_argument(
+        "--remote-python", default="", metavar="PATH",
+        help="Python interpreter on the other hosts (default: the same path as here)",
     )  # fmt: skip
-    hosts.add_argument(
-        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), default="4", metavar="S",
-        help="give up on a host whose sshd does not answer (default 4); the login may take 6 more",
+    group.add_argument(
+        "--connect-timeout", type=argparse_type(seconds(3600, low=0.1)), default="4", metavar="SEC",
+        help="time for a host's sshd to answer; the login may take 6 s more (default: 4)",
     )  # fmt: skip
-    add_settings(hosts, _NETWORK)
-    nodes = parser.add_argument_group("several hosts, horarun started once on each (as torchrun)")
-    nodes.add_argument(
-        "--nproc-per-node", dest="per_node", type=argparse_type(_per_node), metavar="N",
-        help="ranks on each host; gpu, cpu: as many as this host has of them; auto: gpu, or cpu "
-        "where there is none",
+
+
+def _add_node_options(group: argparse._ArgumentGroup) -> None:
+    group.add_argument("--nnodes", type=_parse_nnodes, metavar="N", help="number of nodes")
+    group.add_argument(
+        "--nproc-per-node", dest="per_node", type=argparse_type(_parse_per_node), metavar="N",
+        help="ranks per node: a number, gpu (one per GPU), cpu (one per CPU) or auto (gpu if "
+        "there is a GPU, otherwise cpu)",
     )  # fmt: skip
-    nodes.add_argument("--standalone", action="store_true", help="one host: this one")
-    nodes.add_argument("--nnodes", type=_nodes, metavar="N", help="number of hosts")
-    nodes.add_argument("--node-rank", type=argparse_type(int_in_range(0, _MOST_NODES)), metavar="R",
-                       help="this host's number, from 0")  # fmt: skip
-    nodes.add_argument("--master-addr", metavar="A", help="an address of host 0")
-    nodes.add_argument(
-        "--master-port", type=argparse_type(int_in_range(1, 65534)), metavar="P",
-        help=f"host 0 listens there (default {_MASTER_PORT}); the ranks' MASTER_PORT is the next",
+    group.add_argument(
+        "--node-rank", type=argparse_type(int_in_range(0, _MAX_NODES)), metavar="N",
+        help="index of this node, starting at 0",
     )  # fmt: skip
-    add_settings(nodes, _SECRET)
-    others = parser.add_argument_group("ranks that somebody else starts")
-    starter = others.add_mutually_exclusive_group()
-    starter.add_argument("--slurm", action="store_true",
-                         help="srun, in the allocation of sbatch or salloc; with --min-np, the "
-                         "job outlives ranks and nodes")  # fmt: skip
-    starter.add_argument("--mpi", action="store_true",
-                         help="the mpirun on PATH (Open MPI, MPICH), also on -H hosts")  # fmt: skip
-    others.add_argument("--slurm-options", metavar="'…'", help="more options for srun")
-    others.add_argument("--mpi-args", metavar="'…'", help="more options for mpirun")
+    group.add_argument("--master-addr", metavar="ADDRESS", help="name or address of node 0")
+    group.add_argument(
+        "--master-port", type=argparse_type(int_in_range(1, 65534)), metavar="PORT",
+        help="rendezvous port on node 0; the ranks get PORT + 1 as MASTER_PORT "
+        f"(default: {_MASTER_PORT})",
+    )  # fmt: skip
+    add_settings(group, _SECRET)
+    group.add_argument("--standalone", action="store_true", help="run on this host only")
 
 
 def place_ranks(
     args: argparse.Namespace, environ: Mapping[str, str]
 ) -> tuple[HostLayout, MultiHostSpec | NodeSpec | None]:
-    """How many ranks each host gets, and who starts them. Raises UsageError.
+    """Returns the number of ranks on each host and how to reach the hosts (None: only this one).
 
-    ``environ`` is what the ranks will see of the settings. May block in the resolver.
+    ``environ`` is the ranks' environment. Raises UsageError. May block on name resolution.
     """
     if args.standalone:
-        _refuse_hosts(args)
+        _validate_standalone(args)
     if args.nnodes is not None and int(args.nnodes) > 1:
-        return _one_of_several(args, environ)
+        return _place_node(args, environ)
     for flag in ("node_rank", "master_addr", "master_port"):
         value = getattr(args, flag)
         if value is not None and args.nnodes is None:
@@ -117,10 +130,10 @@ def place_ranks(
     if node > 0:
         raise UsageError(f"--node-rank {node} is not below --nnodes {args.nnodes}")
     hosts, size = hosts_and_size(args)
-    placement = HostLayout.fill([host.slots for host in hosts] or [size], size)
-    used = hosts[: len(placement.sizes)]
+    layout = HostLayout.fill([host.slots for host in hosts] or [size], size)
+    used = hosts[: len(layout.sizes)]
     if not args.script and (not used or (len(used) == 1 and used[0].is_local)):
-        return placement, None
+        return layout, None
     ssh = SshOptions(
         int(args.ssh_port) if args.ssh_port else None,
         args.ssh_identity_file,
@@ -128,17 +141,19 @@ def place_ranks(
         args.remote_python,
         float(args.connect_timeout),
     )
-    return placement, MultiHostSpec(used, ssh)
+    return layout, MultiHostSpec(used, ssh)
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
-    """The hosts that were named, none for this one alone, and how many ranks there shall be.
+    """Returns the listed hosts, which are none for a local job, and the number of ranks.
 
-    Raises UsageError when the options do not say, or contradict each other.
+    Raises UsageError if the options are incomplete or contradictory.
     """
     script = discovery_script(args)
     if args.slurm:
-        hosts = allocated_hosts(os.environ, split_option_value("--slurm-options", args.slurm_options))
+        hosts = allocated_hosts(
+            os.environ, split_option_value("--slurm-options", args.slurm_options)
+        )
     elif script:
         timeout_s = get_seconds(ELASTIC_TIMEOUT, {**os.environ, **settings_from_args(args)})
         hosts = script.wait_for(int(args.min_size or args.size or 1), timeout_s)
@@ -147,11 +162,11 @@ def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
     per_node = _count_per_node(args.per_node)
     if per_node:
         hosts = tuple(replace(host, slots=per_node) for host in hosts)
-    return hosts, _size(args, hosts, per_node)
+    return hosts, _job_size(args, hosts, per_node)
 
 
 def split_option_value(flag: str, text: str | None) -> list[str]:
-    """An option's value as a shell would divide it. Raises UsageError for an open quote."""
+    """Splits an option's value like a shell. Raises UsageError for an unclosed quote."""
     try:
         return shlex.split(text or "")
     except ValueError as error:
@@ -159,40 +174,40 @@ def split_option_value(flag: str, text: str | None) -> list[str]:
 
 
 def single_host_warnings(given: argparse.Namespace, uses_network: bool = False) -> list[str]:
-    """One line on options that a job on this host has no use for."""
+    """Returns a warning, if needed, about the options that have no effect on a single host."""
     flags = [
-        flag for name, flag in _SEVERAL_ONLY.items()
+        flag for name, flag in _MULTI_HOST_ONLY.items()
         if getattr(given, name, None) and not (name == INTERFACES and uses_network)
     ]  # fmt: skip
     have = "has" if len(flags) == 1 else "have"
-    because = "all ranks are on this host, which needs no network"
-    return [f"{', '.join(flags)} {have} no effect: {because}"] if flags else []
+    reason = "all ranks are on this host, which needs no network"
+    return [f"{', '.join(flags)} {have} no effect: {reason}"] if flags else []
 
 
-def _size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | None) -> int:
-    """The number of ranks: -np, or else what the other options amount to."""
+def _job_size(args: argparse.Namespace, hosts: tuple[Host, ...], per_node: int | None) -> int:
+    """Returns the number of ranks: -np, or the number that the other options imply."""
     slots = sum(host.slots for host in hosts) or None
     per_node = None if slots else per_node
     size = args.size or slots or per_node or args.max_size or args.min_size
     if slots and (args.max_size or args.script):
         size = min(slots, int(args.max_size or size))
     if size is None:
-        raise UsageError("how many ranks? Give -np N")
+        raise UsageError("the number of ranks is missing. Give -np N")
     size = int(size)
     if per_node and per_node != size:
         raise UsageError(f"-np {size} with --nproc-per-node {per_node} on one host: give one")
     if slots is not None and size > slots:
-        where = "--hosts" if args.hosts else "the allocation" if args.slurm else "--hostfile"
-        raise UsageError(f"-np {size}, but {where} has room for {slots}")
+        source = "--hosts" if args.hosts else "the allocation" if args.slurm else "--hostfile"
+        raise UsageError(f"-np {size}, but {source} has only {slots} slots")
     return size
 
 
-def _one_of_several(
+def _place_node(
     args: argparse.Namespace, environ: Mapping[str, str]
 ) -> tuple[HostLayout, NodeSpec]:
     count = int(args.nnodes)
     if args.hosts or args.hostfile:
-        raise UsageError(f"--nnodes {count} with --hosts or --hostfile: one of them starts ranks")
+        raise UsageError(f"--nnodes {count} cannot be combined with --hosts or --hostfile")
     if args.node_rank is None or args.master_addr is None:
         missing = "--node-rank" if args.node_rank is None else "--master-addr"
         raise UsageError(f"--nnodes {count} needs {missing}")
@@ -212,11 +227,10 @@ def _one_of_several(
             "made with (umask 077; openssl rand -hex 32 > FILE)"
         )
     port = int(args.master_port or _MASTER_PORT)
-    where = NodeSpec(node, args.master_addr, port, Path(secret))
-    return HostLayout((per_node,) * count), where
+    return HostLayout((per_node,) * count), NodeSpec(node, args.master_addr, port, Path(secret))
 
 
-def _refuse_hosts(args: argparse.Namespace) -> None:
+def _validate_standalone(args: argparse.Namespace) -> None:
     given = [flag for flag, value in (("--hosts", args.hosts), ("--hostfile", args.hostfile),
                                       ("--master-addr", args.master_addr)) if value]  # fmt: skip
     given += [f"--nnodes {args.nnodes}"] if int(args.nnodes or 1) > 1 else []
@@ -224,35 +238,35 @@ def _refuse_hosts(args: argparse.Namespace) -> None:
         raise UsageError(f"--standalone is for this host alone: drop it, or {', '.join(given)}")
 
 
-def _per_node(word: str) -> str:
-    """A number, or one of torchrun's words. Raises ValueError."""
-    if word.strip().lower() in _COUNTED:
-        return word.strip().lower()
+def _parse_per_node(text: str) -> str:
+    """Accepts a number or one of torchrun's keywords. Raises ValueError."""
+    if text.strip().lower() in _DEVICE_KEYWORDS:
+        return text.strip().lower()
     try:
-        return int_in_range(1, 1 << 20)(word)
+        return int_in_range(1, 1 << 20)(text)
     except ValueError as error:
         raise ValueError(f"{error}, gpu, cpu or auto") from None
 
 
-def _count_per_node(word: str | None) -> int | None:
-    """Counts what the word stands for; blocks while the GPUs are asked for. Raises UsageError."""
-    if word not in _COUNTED:
-        return None if word is None else int(word)
-    gpus, why = 0, "this host has none that may be used"
-    if word != "cpu":
+def _count_per_node(text: str | None) -> int | None:
+    """Resolves a keyword to a number. Blocks while it lists the GPUs. Raises UsageError."""
+    if text not in _DEVICE_KEYWORDS:
+        return None if text is None else int(text)
+    gpus, reason = 0, "this host has no usable GPU"
+    if text != "cpu":
         try:
             gpus = len(visible_gpus(os.environ))
         except ResourceError as error:
-            why = str(error)
-    if word == "gpu" and not gpus:
-        raise UsageError(f"--nproc-per-node gpu: {why}")
+            reason = str(error)
+    if text == "gpu" and not gpus:
+        raise UsageError(f"--nproc-per-node gpu: {reason}")
     return gpus or len(os.sched_getaffinity(0))
 
 
-def _nodes(word: str) -> str:
-    min_size, colon, max_size = word.partition(":")
+def _parse_nnodes(text: str) -> str:
+    min_size, colon, max_size = text.partition(":")
     if colon and min_size != max_size:
         raise argparse.ArgumentTypeError(
-            f"{word!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
+            f"{text!r}: the number of nodes is fixed (for an elastic job, see --min-np)"
         )
-    return str(argparse_type(int_in_range(1, _MOST_NODES))(min_size))
+    return str(argparse_type(int_in_range(1, _MAX_NODES))(min_size))

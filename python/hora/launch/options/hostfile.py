@@ -1,25 +1,27 @@
-"""One host with its number of slots, as Horovod, Open MPI and MPICH write it."""
+"""Parsing of host lists in the formats of Horovod, Open MPI, MPICH and spreadsheet exports."""
 
 from __future__ import annotations
 
+import csv
 import re
+from collections.abc import Iterator, Sequence
 
 from hora.errors import UsageError
 
-# Nothing that a shell, ssh or a path would take for more than a name.
+# Excludes every character that is special to a shell, to ssh or in a path.
 _NAME = re.compile(
     r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]*@)?"
     r"(?:[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}|\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9_.-]+)?\])"
 )
-# Of Open MPI and MPICH; neither changes how many ranks a host has room for.
-_WITHOUT_EFFECT = {"max_slots", "binding"}
+# Settings of Open MPI and MPICH that do not change the number of slots.
+_IGNORED_SETTINGS = {"max_slots", "binding"}
 _NAME_AND_NUMBER = re.compile(r"([^\s,;:]+)[\s,;]+(\d+)")
 _TITLE = re.compile(
     r"(?:(?i:hosts|host ?names?|nodes|machines|servers)|Host|Node|Machine|Server|Name)"
     r"(?:[\s,;]+[A-Za-z]+)*:?"
 )
-# What is no name, and what to write.
-_OTHER_FORMS = (
+# Common invalid forms of a host name, each with its fix.
+_INVALID_FORMS = (
     (
         re.compile(r"\w[\[{]"),
         "write each host by its own name (scontrol show hostnames lists Slurm's)",
@@ -31,51 +33,169 @@ _OTHER_FORMS = (
     ),
     (re.compile(r"^[^\[]*:[^\[]*:"), "an IPv6 address needs brackets, as in [2001:db8::1]:4"),
 )
-_MOST_SLOTS = 1 << 20
+_MAX_SLOTS = 1 << 20
+
+_SEPARATORS = ",;\t"
+_BETWEEN_COLUMNS = re.compile(rf"\s*[{_SEPARATORS}]\s*")
+_BEFORE_SETTING = re.compile(r"\s*[,;]\s*(?=[A-Za-z_-]+\s*=)")
+_HOST_AND_NUMBER = re.compile(r"[^\s,;:]+:\d+")
+_COMMENT = re.compile(r'("[^"]*")|#.*')
+
+# Titles of the host column, in order of preference.
+_HOST_TITLES = (
+    *("host", "hosts", "hostname", "host name", "fqdn", "node", "machine", "server", "computer"),
+    *("ip", "ip address", "name", "address"),
+)
+_NUMBER = re.compile(r"[\d,]*\.?\d*")  # a numeric cell
+_TOTAL = re.compile(r"(?i:(grand |sub-?)?totals?|sum|summe|gesamt):?")
+
+Line = tuple[str, str]  # the location, for errors, and the text
+Row = tuple[str, list[str]]
 
 
-def parse_host(where: str, text: str, slots: int = 1) -> tuple[str, int]:
-    """Reads ``HOST``, ``HOST:N`` or ``HOST slots=N``; ``where`` begins the UsageError.
+def parse_host(location: str, text: str, slots: int = 1) -> tuple[str, int]:
+    """Returns the name and slots of ``HOST``, ``HOST:N`` or ``HOST slots=N``.
 
-    ``slots`` is for a host without a number.
+    ``slots`` is the default. Raises UsageError with ``location`` as the prefix of its message.
     """
-    words = re.sub(r"\s*([=:])\s*", r"\1", text).split()
+    tokens = re.sub(r"\s*([=:])\s*", r"\1", text).split()
     settings: dict[str, str] = {}
-    while len(words) > 1 and "=" in words[-1]:
-        key, _, value = words.pop().partition("=")
+    while len(tokens) > 1 and "=" in tokens[-1]:
+        key, _, value = tokens.pop().partition("=")
         settings[key.lower().replace("-", "_")] = value
-    name, number = " ".join(words), settings.pop("slots", None)
-    if hint := _cause(name, settings):
-        raise UsageError(f"{where}: {text!r}: {hint}")
+    name, number = " ".join(tokens), settings.pop("slots", None)
+    if hint := _syntax_hint(name, settings):
+        raise UsageError(f"{location}: {text!r}: {hint}")
     if ":" in name and not name.endswith("]"):
         name, _, after = name.rpartition(":")
-        number = after if number is None else ""  # twice
+        number = after if number is None else ""  # giving the number twice is invalid
     number = str(slots) if number is None else number
     is_number = number.isascii() and number.isdigit() and len(number) < 9
-    if not name or not is_number or not 1 <= int(number) <= _MOST_SLOTS:
-        raise UsageError(f"{where}: {text!r} is not a host with its number of slots, as in host:4")
+    if not name or not is_number or not 1 <= int(number) <= _MAX_SLOTS:
+        raise UsageError(
+            f"{location}: {text!r} is not a host with its number of slots, as in host:4"
+        )
     if not _NAME.fullmatch(name):
-        hint = "; a line that is no host begins with #" if " " in name else ""
-        raise UsageError(f"{where}: {name!r} is not the name or address of a host{hint}")
+        hint = "; a comment must begin with #" if " " in name else ""
+        raise UsageError(f"{location}: {name!r} is not the name or address of a host{hint}")
     return name, int(number)
 
 
-def reject_heading(where: str, text: str) -> None:
+def reject_heading(location: str, text: str) -> None:
     """Raises UsageError if the first line of a list is a heading rather than a host."""
     if _TITLE.fullmatch(text):
         raise UsageError(
-            f"{where}: {text!r} looks like a title: put # before it, or, for a host, :1 after it"
+            f"{location}: {text!r} looks like a title: put # before it, or, for a host, :1 after it"
         )
 
 
-def _cause(name: str, settings: dict[str, str]) -> str:
-    """What makes this form ambiguous or unknown, and how to write it; else ""."""
-    if found := _NAME_AND_NUMBER.fullmatch(name):
-        host, number = found.groups()
+def _syntax_hint(name: str, settings: dict[str, str]) -> str:
+    """Returns the fix for an ambiguous or unsupported form, or "" if the form is neither."""
+    if match := _NAME_AND_NUMBER.fullmatch(name):
+        host, number = match.groups()
         return f"if {number} is its number of slots, write {host} slots={number}"
-    for form, advice in _OTHER_FORMS:
+    for form, fix in _INVALID_FORMS:
         if form.search(name):
-            return advice
-    if unknown := sorted(settings.keys() - _WITHOUT_EFFECT):
+            return fix
+    if unknown := sorted(settings.keys() - _IGNORED_SETTINGS):
         return f"{unknown[0]}= is not known here, slots=N is"
     return ""
+
+
+# --- spreadsheet exports: quotes, empty columns and a heading row ---------------------------------
+
+
+def without_comment(line: str) -> str:
+    """Returns the line up to the first # outside quotes."""
+    return _COMMENT.sub(r"\1", line)
+
+
+def normalize_lines(lines: Sequence[Line]) -> list[Line]:
+    """Rewrites spreadsheet rows as ``HOST slots=N`` or ``HOST:N``, one host per line.
+
+    Other lines are unchanged. Raises UsageError if a table is ambiguous.
+    """
+    for separator in _SEPARATORS:
+        if table := _parse_table(lines, separator):
+            return list(_table_lines(*table))
+    cells = [(location, text.replace('"', "").rstrip(" \t,;").lstrip()) for location, text in lines]
+    return [line for cell in cells if cell[1] for line in _split_hosts(*cell)]
+
+
+def _parse_table(lines: Sequence[Line], separator: str) -> tuple[Row, list[Row]] | None:
+    """Returns the heading and the non-empty rows, or None without a "slots" column."""
+    texts = (f"{text}\n" for _, text in lines)
+    reader = csv.reader(texts, delimiter=separator, skipinitialspace=True, strict=True)
+    nonempty = (
+        (lines[reader.line_num - 1][0], [cell.strip() for cell in cells])
+        for cells in reader
+        if any(map(str.strip, cells))
+    )
+    try:
+        header = next(nonempty, ("", []))
+    except csv.Error:
+        return None
+    if "slots" not in map(str.lower, header[1]):
+        return None
+    try:
+        rows = list(nonempty)
+    except csv.Error as error:
+        location = lines[reader.line_num - 1][0]
+        raise UsageError(f"{location}: {error}; a quote may be missing, here or above") from None
+    return (header, rows) if any(len(cells) > 1 for _, cells in rows) else None
+
+
+def _table_lines(header: Row, rows: Sequence[Row]) -> Iterator[Line]:
+    heading = [title.lower() for title in header[1]]
+    slots = heading.index("slots")
+    table = [(location, _padded(location, cells, len(heading))) for location, cells in rows]
+    sums = [(location, cells) for location, cells in table if _is_sum(cells, slots)]
+    host = _host_column(header[0], heading, [row[1] for row in table if row not in sums])
+    total = 0
+    for location, cells in table:
+        if (location, cells) not in sums:
+            yield location, f"{cells[host]} slots={cells[slots]}"
+            total += int(cells[slots]) if cells[slots].isdecimal() else 0
+        elif cells[slots] not in ("", str(total)):
+            raise UsageError(
+                f"{location}: {' '.join(filter(None, cells))!r} looks like a sum, but the hosts "
+                f"above have {total} slots: put # before it if it is no host"
+            )
+
+
+def _padded(location: str, cells: list[str], width: int) -> list[str]:
+    if any(cells[width:]):
+        raise UsageError(
+            f"{location}: {len(cells)} cells, but the heading has {width}: a cell with commas "
+            "needs quotes around it"
+        )
+    return cells + [""] * (width - len(cells))
+
+
+def _is_sum(cells: Sequence[str], slots: int) -> bool:
+    return not any((*cells[:slots], *cells[slots + 1 :])) or any(map(_TOTAL.fullmatch, cells))
+
+
+def _host_column(location: str, heading: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+    """Returns the column with a usual title for hosts, or else the only non-numeric column."""
+    titles = {}
+    for column, title in enumerate(heading):
+        cells = [row[column] for row in rows if row[column]]
+        if title != "slots" and not all(map(_NUMBER.fullmatch, cells)):
+            has_dots = title == "address" and all("." in cell for cell in cells)
+            titles[column] = "ip" if has_dots else title
+    usual = [column for name in _HOST_TITLES for column, title in titles.items() if title == name]
+    if heading.count("slots") > 1 or (not usual and len(titles) != 1):
+        raise UsageError(
+            f"{location}: cannot identify the columns of hosts and slots. "
+            "Name one Host, and one Slots"
+        )
+    return (usual or list(titles))[0]
+
+
+def _split_hosts(location: str, text: str) -> Iterator[Line]:
+    hosts = _BETWEEN_COLUMNS.split(text)
+    if len(hosts) > 1 and all(map(_HOST_AND_NUMBER.fullmatch, hosts)):
+        yield from ((location, host) for host in hosts)
+    else:
+        yield location, _BEFORE_SETTING.sub(" ", text)

@@ -1,4 +1,4 @@
-"""Where ranks may run, as Horovod's users say it: ``-H h1:2,h2:2`` or a file of such lines."""
+"""The hosts of a job, from ``-H h1:2,h2:2``, a hostfile or a discovery script."""
 
 from __future__ import annotations
 
@@ -16,17 +16,21 @@ from typing import Any
 
 from hora._internal.text_decoding import read_text
 from hora.errors import UsageError
-from hora.launch.options.host_sheet import normalize_lines, without_comment
-from hora.launch.options.hostfile import parse_host, reject_heading
+from hora.launch.options.hostfile import (
+    normalize_lines,
+    parse_host,
+    reject_heading,
+    without_comment,
+)
 
-_RESOLVER_LIMIT_S = 3.0
+_RESOLVER_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True)
 class Host:
-    """A host and how many ranks it has room for; ``is_local``: it is this one.
+    """A host and its slots, the maximum number of ranks on it.
 
-    ``srun``: the words that start a command there, instead of ssh.
+    ``srun`` is the argv prefix that runs a command on a Slurm node. It is empty for ssh.
     """
 
     name: str
@@ -41,7 +45,7 @@ class Host:
 
 
 def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
-    """The hosts in their order, each once; () when neither was given.
+    """Returns the hosts in order and without duplicates, or () if both arguments are None.
 
     ``hosts`` is ``HOST[:N],…``; ``hostfile`` names a file of lines ``HOST [slots=N]`` or
     ``HOST:N``, with # comments. Raises UsageError that names the flag, or the file and line.
@@ -49,7 +53,7 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
     if hosts is not None and hostfile is not None:
         raise UsageError("give either --hosts or --hostfile, not both")
     if hosts is not None:
-        return _each_once(_host("--hosts", word.strip()) for word in hosts.split(","))
+        return _merge_duplicates(_host("--hosts", entry.strip()) for entry in hosts.split(","))
     if hostfile is None:
         return ()
     try:
@@ -59,54 +63,54 @@ def read_hosts(hosts: str | None, hostfile: str | None) -> tuple[Host, ...]:
         raise UsageError(f"--hostfile {hostfile}: {reason}") from None
     if found := _parse_hosts(text, hostfile):
         return found
-    raise UsageError(f"--hostfile {hostfile}: it names no host")
+    raise UsageError(f"--hostfile {hostfile}: the file lists no host")
 
 
 @dataclass(frozen=True)
 class HostScript:
-    """A program that prints the hosts there are, as a hostfile has them.
+    """A program that prints the available hosts in hostfile format.
 
-    ``slots`` is how many ranks a host has room for that comes without a number.
+    ``slots`` is the default for a host that is listed without a number.
     """
 
     path: str
     slots: int = 1
 
-    def wait_for(self, ranks: int, limit_s: float) -> tuple[Host, ...]:
-        """Asks until there is room for so many. Raises UsageError."""
-        deadline = time.monotonic() + limit_s
-        said = False
+    def wait_for(self, ranks: int, timeout_s: float) -> tuple[Host, ...]:
+        """Runs the script every second until the hosts have ``ranks`` slots. Raises UsageError."""
+        deadline = time.monotonic() + timeout_s
+        has_printed = False
         while True:
             hosts = self.ask()
-            room = sum(host.slots for host in hosts)
-            if room >= ranks:
+            available = sum(host.slots for host in hosts)
+            if available >= ranks:
                 return hosts
-            what = f"the hosts of {self.path} have room for {room} of at least {ranks} ranks"
+            status = f"the hosts of {self.path} have {available} slots for at least {ranks} ranks"
             if time.monotonic() > deadline:
-                raise UsageError(f"{what}, after {limit_s:g} s (--elastic-timeout)")
-            if not said:
-                print(f"hora: {what}: waiting for more", file=sys.stderr)
-                said = True
+                raise UsageError(f"timed out after {timeout_s:g} s (--elastic-timeout): {status}")
+            if not has_printed:
+                print(f"hora: {status}: waiting for more", file=sys.stderr)
+                has_printed = True
             time.sleep(1)
 
-    def ask(self, limit_s: float = 60.0) -> tuple[Host, ...]:
-        """Runs it and waits for its answer. Raises UsageError."""
-        where = f"--host-discovery-script {self.path}"
+    def ask(self, timeout_s: float = 60.0) -> tuple[Host, ...]:
+        """Runs the script once and returns the hosts. Raises UsageError."""
+        location = f"--host-discovery-script {self.path}"
         try:
-            done = subprocess.run(
-                [self.path], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=limit_s,
+            result = subprocess.run(
+                [self.path], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=timeout_s,
                 check=True,
             )  # fmt: skip
         except OSError as error:
-            raise UsageError(f"{where}: {error.strerror}") from None
+            raise UsageError(f"{location}: {error.strerror}") from None
         except subprocess.TimeoutExpired:
-            raise UsageError(f"{where}: it did not end within {limit_s:g} s") from None
+            raise UsageError(f"{location}: timed out after {timeout_s:g} s") from None
         except subprocess.CalledProcessError as error:
-            raise UsageError(f"{where}: it ended with code {error.returncode}") from None
-        return self.parse_output(done.stdout)
+            raise UsageError(f"{location}: exited with code {error.returncode}") from None
+        return self.parse_output(result.stdout)
 
     def parse_output(self, output: bytes) -> tuple[Host, ...]:
-        """What the script has printed; perhaps no host. Raises UsageError."""
+        """Returns the hosts in the script's output, possibly none. Raises UsageError."""
         return _parse_hosts(output.decode(errors="replace"), "its output", self.slots)
 
 
@@ -115,52 +119,51 @@ def _parse_hosts(text: str, source: str, slots: int = 1) -> tuple[Host, ...]:
     entries = normalize_lines([(f"{source}:{at}", without_comment(line)) for at, line in lines])
     if len(entries) > 1:
         reject_heading(*entries[0])
-    return _each_once(_host(where, line, slots) for where, line in entries)
+    return _merge_duplicates(_host(location, line, slots) for location, line in entries)
 
 
-def _host(where: str, text: str, slots: int = 1) -> Host:
-    return Host(*parse_host(where, text, slots))
+def _host(location: str, text: str, slots: int = 1) -> Host:
+    return Host(*parse_host(location, text, slots))
 
 
-def _each_once(hosts: Iterable[Host]) -> tuple[Host, ...]:
-    """Adds up what is said about the same host; all names of this host are one."""
+def _merge_duplicates(hosts: Iterable[Host]) -> tuple[Host, ...]:
+    """Adds up the slots of repeated hosts. All names of the local host count as one host."""
     named: dict[str, int] = {}
     for host in hosts:
         named[host.name] = named.get(host.name, 0) + host.slots
-    here = _names_of_this_host(list(named))
+    local = _local_names(list(named))
     found: dict[str, Host] = {}
     for name, slots in named.items():
-        is_local = name in here
+        is_local = name in local
         known = found.get("" if is_local else name, Host(name, 0, is_local))
         found["" if is_local else name] = replace(known, slots=known.slots + slots)
     return tuple(found.values())
 
 
-def _names_of_this_host(names: Sequence[str]) -> set[str]:
-    """Asks about all names at once, since each one may wait for a resolver; not for ever."""
-    here: set[str] = set()
+def _local_names(names: Sequence[str]) -> set[str]:
+    """Returns the names that refer to this host. Resolves them in parallel, with a timeout."""
+    local: set[str] = set()
 
-    def ask(name: str) -> None:
+    def check(name: str) -> None:
         if is_this_host(name):
-            here.add(name)
+            local.add(name)
 
-    threads = [threading.Thread(target=ask, args=(name,), daemon=True) for name in names]
+    threads = [threading.Thread(target=check, args=(name,), daemon=True) for name in names]
     for thread in threads:
         thread.start()
-    deadline = time.monotonic() + _RESOLVER_LIMIT_S
+    deadline = time.monotonic() + _RESOLVER_TIMEOUT_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    return set(here)
+    return set(local)
 
 
 def is_this_host(name: str) -> bool:
-    """Whether the name, or one of its addresses, is this host's.
+    """Returns whether the name, or one of its addresses, belongs to this host.
 
-    A name that only ssh knows is another host. May block in the resolver for a name that is neither
-    this host's own nor a number.
+    A name that only ssh can resolve counts as remote. May block on name resolution.
     """
     if "@" in name:
-        return False  # perhaps as another user
+        return False  # the ranks may have to run as another user
     bare = name.strip("[]")
     own = socket.gethostname()
     if bare in {"localhost", "127.0.0.1", "::1", own, own.split(".")[0]}:
@@ -169,14 +172,14 @@ def is_this_host(name: str) -> bool:
         found = socket.getaddrinfo(bare, None, type=socket.SOCK_STREAM)
     except OSError:
         return False
-    return any(_is_own(str(entry[4][0])) for entry in found)
+    return any(_is_local_address(str(entry[4][0])) for entry in found)
 
 
-def _is_own(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     bare = address.partition("%")[0]
     if ip_address(bare).is_loopback:
         return True
     psutil: Any = importlib.import_module("psutil")
-    # Not by trying to bind it: some machines may bind addresses that they do not have (yet).
+    # A test bind would be wrong: some machines allow binding addresses that they do not have.
     own = (info.address for infos in psutil.net_if_addrs().values() for info in infos)
     return bare in {name.partition("%")[0] for name in own}

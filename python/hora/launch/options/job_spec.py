@@ -1,4 +1,4 @@
-"""What the command line amounts to: the ranks' program, and where they run."""
+"""The description of a job that results from parsing horarun's options."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from hora.launch.output.streams import OutputStyle
 from hora.membership.launcher_protocol import new_job_id
 from hora.membership.topology import HostLayout
 
-LOGIN_TIMEOUT_S = 6.0  # a cold one takes seconds; that nobody answers, ssh itself tells earlier
+LOGIN_TIMEOUT_S = 6.0  # a first login can take seconds; ssh reports an unreachable host sooner
 
 
 @dataclass(frozen=True)
 class SshOptions:
-    """What is added to the user's own ssh configuration.
+    """Additions to the user's ssh configuration.
 
-    ``options`` are ``-o`` values; ``python`` is the other hosts' interpreter ("": the same path as
-    this one); ``connect_timeout_s`` is how long a host's sshd may take to answer.
+    ``options`` are ``-o`` values. ``python`` is the remote interpreter, or "" for the same path as
+    the local one. ``connect_timeout_s`` is the time for a host's sshd to answer.
     """
 
     port: int | None = None
@@ -32,13 +32,13 @@ class SshOptions:
 
     @property
     def hello_timeout_s(self) -> float:
-        """By when the agent must be there: after the login, the shell and the start of Python."""
+        """The time for an agent to report, including the login, the shell and Python's startup."""
         return self.connect_timeout_s + LOGIN_TIMEOUT_S
 
 
 @dataclass(frozen=True)
 class MultiHostSpec:
-    """This launcher starts the ranks of all hosts: by ssh, except on its own."""
+    """A job in which this launcher starts the ranks of all hosts, through ssh or srun."""
 
     hosts: tuple[Host, ...]
     ssh: SshOptions = field(default_factory=SshOptions)
@@ -46,10 +46,10 @@ class MultiHostSpec:
 
 @dataclass(frozen=True)
 class NodeSpec:
-    """One launcher on each host, told apart by ``node``; the store is node 0's.
+    """One node of a job that has a launcher on each host.
 
-    ``master_address`` and ``master_port`` are where the store listens; all launchers read the same
-    key from ``secret_file``.
+    Node 0 runs the store at ``master_address`` and ``master_port``. All launchers read the same key
+    from ``secret_file``.
     """
 
     node: int
@@ -60,59 +60,50 @@ class NodeSpec:
 
 @dataclass(frozen=True)
 class ElasticSpec:
-    """How a job goes on when ranks fail: others take their place, up to the number at the start.
+    """The limits of an elastic job, in which failed ranks are restarted. None means no limit."""
 
-    ``min_size``: with fewer ranks than that, the others wait. ``reset_limit``: how many new groups
-    they may form; None: any number. ``script`` says which hosts there are today; None: always the
-    same. ``max_size``: how many ranks they get together. ``host_failures``: with so many failed ranks,
-    the job does without their host; None: never.
-    """
-
-    min_size: int
-    reset_limit: int | None = None
-    script: HostScript | None = None
+    min_size: int  # with fewer ranks, the remaining ones wait
+    reset_limit: int | None = None  # the number of new generations
+    script: HostScript | None = None  # None: the hosts never change
     max_size: int | None = None
-    host_failures: int | None = None
+    host_failures: int | None = None  # the number of failed ranks at which a host is excluded
 
 
 @dataclass(frozen=True)
 class JobSpec:
-    """What to run: ``settings`` are environment variables that the options stand for.
+    """Everything that the launcher needs to run a job."""
 
-    ``where`` None: on this host. ``notes`` are said before the ranks start. ``function_dir``, the
-    last word of ``command``, has the function of ``hora.run``, and gets what it returns.
-    """
-
-    placement: HostLayout
+    layout: HostLayout
     command: Sequence[str]
-    settings: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, str] = field(default_factory=dict)  # variables that the options set
     style: OutputStyle = field(default_factory=OutputStyle)
     grace_s: float = 5.0
     verbose: bool = False
-    notes: Sequence[str] = ()
-    servers: int = 0  # of parameters, beside the ranks
-    horovod: bool = False  # also say each rank's place in HOROVOD_* variables
-    where: MultiHostSpec | NodeSpec | None = None
+    warnings: Sequence[str] = ()  # printed before the ranks start
+    servers: int = 0  # the number of parameter servers
+    horovod: bool = False  # also set HOROVOD_RANK and the other topology variables
+    cluster: MultiHostSpec | NodeSpec | None = None  # None: all ranks run on this host
     elastic: ElasticSpec | None = None  # None: the first rank that fails ends the job
     job_id: str = field(default_factory=new_job_id)
+    # Under hora.run, holds the function and its results. It is the last argument of ``command``.
     function_dir: Path | None = None
-    adoption_timeout_s: float | None = None  # how long it goes on when its launcher is killed
+    adoption_timeout_s: float | None = None  # how long the job survives its launcher
 
     @property
     def size(self) -> int:
         """The number of ranks of the whole job."""
-        return self.placement.size
+        return self.layout.size
 
     def servers_on_host(self, host: int) -> int:
-        """How many parameter servers the agent on this one of several hosts starts.
+        """Returns the number of parameter servers that the agent on ``host`` starts.
 
-        None in an elastic job, which would not outlive the host: its launcher has them.
+        It is 0 in an elastic job, which must survive the loss of a host: the launcher runs them.
         """
-        if not isinstance(self.where, MultiHostSpec) or self.elastic:
+        if not isinstance(self.cluster, MultiHostSpec) or self.elastic:
             return 0
-        return len(range(host, self.servers, len(self.where.hosts)))
+        return len(range(host, self.servers, len(self.cluster.hosts)))
 
     @property
     def start_timeout_s(self) -> float:
-        """How long ranks wait for each other."""
+        """The rendezvous timeout."""
         return get_seconds("HORA_START_TIMEOUT_SECONDS", {**os.environ, **self.settings})

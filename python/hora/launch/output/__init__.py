@@ -1,1 +1,1 @@
-"""What ranks print, on its way to the terminal and to files."""
+"""Forwarding of the ranks' output to the terminal and to files."""

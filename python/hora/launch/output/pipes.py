@@ -1,4 +1,4 @@
-"""The pipes that the ranks of this host write to, read without blocking as long as wanted."""
+"""Non-blocking reads from the stdout and stderr pipes of the ranks on this host."""
 
 from __future__ import annotations
 
@@ -9,57 +9,57 @@ from functools import partial
 
 from hora.launch.output.terminal import STDERR, STDOUT
 
-BACKLOG_LIMIT_BYTES = 1 << 20  # what waits to be written elsewhere while no more is read
+BACKLOG_LIMIT_BYTES = 1 << 20  # reading pauses while this much output is unwritten
 _READ_BYTES = 64 << 10
 
 
 class OutputPipes:
-    """Owns the read ends. ``data(rank, fd, bytes)`` and ``end(rank, fd)`` get what comes out."""
+    """Owns the read ends. Calls ``on_data(rank, fd, data)``, and ``on_close(rank, fd)`` at EOF."""
 
     def __init__(
         self,
         selector: selectors.BaseSelector,
-        data: Callable[[int, int, bytes], None],
-        end: Callable[[int, int], None],
+        on_data: Callable[[int, int, bytes], None],
+        on_close: Callable[[int, int], None],
     ) -> None:
         self._selector = selector
-        self._data = data
-        self._end = end
+        self._on_data = on_data
+        self._on_close = on_close
         self._open: dict[tuple[int, int], int] = {}  # (rank, fd) → pipe
         self.is_reading = True
 
     def add(self, rank: int, stdout: int, stderr: int) -> None:
-        """Takes over both pipes of a rank."""
+        """Takes ownership of both pipes of a rank."""
         for fd, pipe in ((STDOUT, stdout), (STDERR, stderr)):
             os.set_blocking(pipe, False)
             self._open[rank, fd] = pipe
             if self.is_reading:
                 self._register(rank, fd)
 
-    def listen(self, want: bool) -> None:
-        """Starts or stops reading; full pipes hold their writers back."""
-        if want == self.is_reading:
+    def set_reading(self, enabled: bool) -> None:
+        """Resumes or pauses reading. A full pipe blocks its writer."""
+        if enabled == self.is_reading:
             return
-        self.is_reading = want
+        self.is_reading = enabled
         for (rank, fd), pipe in self._open.items():
-            if want:
+            if enabled:
                 self._register(rank, fd)
             else:
                 self._selector.unregister(pipe)
 
     def drain(self, rank: int) -> None:
-        """Reads what an ended rank has left (one read takes all that a pipe can hold)."""
+        """Reads the remaining output of an exited rank. One read empties a pipe."""
         for fd in (STDOUT, STDERR):
             if (rank, fd) in self._open:
                 self._read(rank, fd)
 
     def finish(self) -> None:
-        """Reads what is left and closes; called when no process holds the other ends."""
+        """Reads and closes all pipes. Call it once no process holds the write ends."""
         for rank, _ in list(self._open):
-            self.end(rank)
+            self.finish_rank(rank)
 
-    def end(self, rank: int) -> None:
-        """The same for one rank: another process takes its place."""
+    def finish_rank(self, rank: int) -> None:
+        """Reads and closes the pipes of one rank, for example before it is replaced."""
         for fd in (STDOUT, STDERR):
             while self._read(rank, fd):
                 pass
@@ -71,7 +71,7 @@ class OutputPipes:
         self._selector.register(self._open[rank, fd], selectors.EVENT_READ, action)
 
     def _read(self, rank: int, fd: int) -> bool:
-        """Returns whether there may be more."""
+        """Reads once. Returns whether more data may be available."""
         pipe = self._open.get((rank, fd))
         if pipe is None:  # closed since it was selected
             return False
@@ -80,7 +80,7 @@ class OutputPipes:
         except BlockingIOError:
             return False
         if data:
-            self._data(rank, fd, data)
+            self._on_data(rank, fd, data)
         else:
             self._close(rank, fd)
         return bool(data)
@@ -90,4 +90,4 @@ class OutputPipes:
         if self.is_reading:
             self._selector.unregister(pipe)
         os.close(pipe)
-        self._end(rank, fd)
+        self._on_close(rank, fd)

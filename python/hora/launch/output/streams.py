@@ -1,4 +1,4 @@
-"""From the ranks to the screen and to ``--output-dir``: prefixes, files, the last lines."""
+"""Line-by-line display of the ranks' output, and its copies in ``--output-dir``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hora.launch.output.tracebacks import TracebackFilter, Tracebacks
 
 LINE_LIMIT_BYTES = 1 << 20
 _TAIL_LINES = 20
-_COLORS = (36, 32, 33, 34, 35, 96)  # never red: that is stderr's
+_COLORS = (36, 32, 33, 34, 35, 96)  # red is reserved for stderr
 _NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 # A "\r" at the very end stays pending: the next byte tells whether it belongs to a "\r\n".
 _LINE_END = re.compile(rb"\r?\n|\r(?!\Z)")
@@ -25,18 +25,18 @@ _LINE_END = re.compile(rb"\r?\n|\r(?!\Z)")
 
 @dataclass(frozen=True)
 class OutputStyle:
-    """How ranks' lines are shown: ``directory`` None means no files."""
+    """The format of the ranks' output. No files are written if ``directory`` is None."""
 
     prefix: bool = True
     timestamp: bool = False
     quiet: bool = False
     directory: Path | None = None
-    appends: bool = False  # to the files that are there
+    append: bool = False  # to existing files
 
 
 @dataclass(frozen=True)
 class Line:
-    """One line without its end; ``overwritten`` when a bare carriage return ended it."""
+    """One line without its terminator. It is ``overwritten`` if a bare carriage return ends it."""
 
     text: bytes
     overwritten: bool = False
@@ -54,7 +54,7 @@ class LineSplitter:
         return self._pending
 
     def feed(self, data: bytes) -> list[Line]:
-        """Returns the lines that ``data`` completes; an endless line is cut at the limit."""
+        """Returns the lines that ``data`` completes. Splits a line that exceeds the limit."""
         buffer = self._pending + data
         lines = []
         start = 0
@@ -74,10 +74,10 @@ class LineSplitter:
 
 
 class RankStream:
-    """What one rank writes to stdout or stderr: shown line by line, and recorded as it is."""
+    """The stdout or stderr of one rank, displayed line by line and optionally saved unchanged."""
 
     def __init__(
-        self, rank: int, fd: int, style: OutputStyle, terminal: Terminal, known: Tracebacks
+        self, rank: int, fd: int, style: OutputStyle, terminal: Terminal, tracebacks: Tracebacks
     ) -> None:
         self.is_open = True
         self.tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
@@ -88,7 +88,7 @@ class RankStream:
         self._prefix = _prefix(rank, fd, terminal.is_tty(fd)) if style.prefix else b""
         self._lines = LineSplitter()
         self._overwritten = b""
-        self._tracebacks = TracebackFilter(rank, known) if fd == STDERR else None
+        self._tracebacks = TracebackFilter(rank, tracebacks) if fd == STDERR else None
         self._file: BinaryIO | None = None
 
     def record_to(self, path: Path, *, append: bool) -> None:
@@ -96,17 +96,17 @@ class RankStream:
         self._file = path.open("ab" if append else "wb", buffering=0)
 
     def feed(self, data: bytes) -> None:
-        """Shows the lines that ``data`` completes, and of rank 0 also the unfinished one."""
+        """Shows the lines that ``data`` completes and, for rank 0, the unfinished line."""
         self._record(data)
         for line in self._lines.feed(data):
             self._show(line)
         if self._rank == 0 and not self._style.quiet:
-            # What a bare "\r" ended stays visible until the text that overwrites it comes.
+            # A line that ends in a bare "\r" stays visible until the next text overwrites it.
             live = self._lines.pending.removesuffix(b"\r") or self._overwritten
             self._terminal.live(self._fd, self._decorate(live) if live else b"")
 
     def close(self) -> None:
-        """Shows the unfinished line and lets the file go."""
+        """Shows the unfinished line and closes the file."""
         for line in self._lines.flush() or [Line(b"")] * bool(self._overwritten):
             self._show(line)
         for text in self._tracebacks.flush() if self._tracebacks else ():
@@ -148,15 +148,15 @@ class RankStream:
                 data = data[self._file.write(data) or 0 :]
         except OSError as error:
             name = f"{self._file.name}: {error.strerror}"
-            self._terminal.note(f"cannot write {name}; the job goes on without this file")
+            self._terminal.note(f"cannot write {name}; the job continues without this file")
             self._file.close()
             self._file = None
 
 
 class RankOutputs:
-    """All ranks' streams: of ranks here through pipes in a selector, of others through ``feed``.
+    """The streams of all ranks. Local ranks write to pipes; remote output arrives by ``feed``.
 
-    Stops reading pipes while the screen lags behind; whoever feeds looks at ``is_reading``.
+    Stops reading the pipes while the terminal lags. Callers of ``feed`` must check ``is_reading``.
     """
 
     def __init__(
@@ -170,13 +170,12 @@ class RankOutputs:
         self._pipes = OutputPipes(selector, self.feed, self.close)
 
     def add(self, rank: int, pipes: tuple[int, int] | None = None) -> None:
-        """Expects a rank's output; raises OSError when its files cannot be made.
+        """Creates the streams of a rank or of its replacement. Raises OSError for their files.
 
-        ``pipes`` are the read ends of (stdout, stderr), which are taken over. Called again for
-        another process in the place of a rank.
+        Takes ownership of ``pipes``, the read ends of stdout and stderr.
         """
-        append = self._style.appends or (rank, STDOUT) in self._streams
-        self._pipes.end(rank)
+        append = self._style.append or (rank, STDOUT) in self._streams
+        self._pipes.finish_rank(rank)
         for fd in _NAMES:
             self.close(rank, fd)
             self._streams[rank, fd] = RankStream(
@@ -191,45 +190,45 @@ class RankOutputs:
                 self._streams[rank, fd].record_to(folder / name, append=append)
 
     def feed(self, rank: int, fd: int, data: bytes) -> None:
-        """What the rank wrote to STDOUT or STDERR."""
+        """Handles data that the rank wrote to STDOUT or STDERR."""
         stream = self._streams.get((rank, fd))
         if stream and stream.is_open:
             stream.feed(data)
 
     def close(self, rank: int, fd: int) -> None:
-        """The rank will write no more to STDOUT or STDERR."""
+        """Handles the end of the rank's STDOUT or STDERR."""
         stream = self._streams.get((rank, fd))
         if stream and stream.is_open:
             stream.close()
 
     @property
     def is_reading(self) -> bool:
-        """Whether the screen keeps up."""
+        """Whether the terminal keeps up with the output."""
         return self._pipes.is_reading
 
     def throttle(self) -> None:
-        """Called once per turn: full pipes hold the ranks back, as a slow terminal would."""
-        self._pipes.listen(self._terminal.backlog_bytes < BACKLOG_LIMIT_BYTES)
+        """Applies backpressure to the ranks. Called once per iteration of the event loop."""
+        self._pipes.set_reading(self._terminal.backlog_bytes < BACKLOG_LIMIT_BYTES)
 
     def drain(self, rank: int) -> None:
-        """Shows what an ended rank has left in its pipes (one read takes all they can hold)."""
+        """Shows the remaining output of an exited rank."""
         self._pipes.drain(rank)
 
     def finish(self) -> None:
-        """Shows what is left; called when no process holds the pipes' other ends."""
+        """Shows all remaining output. Call it once no process holds the pipes' write ends."""
         self._pipes.finish()
         for rank, fd in self._streams:
             self.close(rank, fd)
         self._terminal.close_live()
 
     def tail(self, rank: int) -> list[bytes]:
-        """The last lines of the rank's stderr."""
+        """Returns the last lines of the rank's stderr."""
         stream = self._streams.get((rank, STDERR))
         return list(stream.tail) if stream else []
 
 
 def rank_directory(directory: Path, rank: int, size: int) -> Path:
-    """``directory/rank.<r>``, padded with zeros so that a listing sorts by rank."""
+    """Returns ``directory/rank.<r>``, zero-padded so that a listing sorts by rank."""
     return directory / f"rank.{rank:0{len(str(size - 1))}d}"
 
 

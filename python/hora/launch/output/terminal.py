@@ -1,8 +1,8 @@
-"""The launcher's own stdout and stderr: never blocks the job, keeps one progress line alive.
+"""Non-blocking writes to the launcher's own stdout and stderr.
 
-On a terminal the unfinished line of rank 0 (a progress bar, a debugger's prompt) stays the last
-line of the screen: whatever another rank prints goes above it. Elsewhere every finished line is
-written as it is, carriage returns included.
+On a terminal, the unfinished line of rank 0 (a progress bar or a debugger prompt) is the *live
+line*: it stays at the bottom, and other ranks' lines are printed above it. To a file or pipe, every
+finished line is written unchanged, including carriage returns.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from collections.abc import Callable, Sequence
 
 STDOUT, STDERR = 1, 2
 _ERASE_LINE = b"\r\x1b[K"
-# A poll that says "writable" promises a pipe PIPE_BUF bytes, and a terminal less.
+# When poll reports "writable", a pipe accepts PIPE_BUF bytes, and a terminal accepts fewer.
 _PIPE_CHUNK_BYTES = 4096
 _TERMINAL_CHUNK_BYTES = 256
-# An ANSI control sequence, which takes no room on the screen, or a run of anything else.
+# Matches an ANSI control sequence, which has no width, or a run of other characters.
 _CODE_OR_TEXT = re.compile(r"(\x1b\[[0-?]*[ -/]*[@-~])|([^\x1b]+|\x1b)")
 
 
 class DescriptorWriter:
-    """Writes to one descriptor as far as it takes it without blocking; the rest waits its turn."""
+    """A non-blocking writer that buffers what the descriptor does not accept."""
 
     def __init__(
         self, fd: int, selector: selectors.BaseSelector, on_error: Callable[[int, OSError], None]
@@ -42,7 +42,7 @@ class DescriptorWriter:
 
     @property
     def backlog_bytes(self) -> int:
-        """What is accepted but not yet written."""
+        """The number of buffered bytes."""
         return len(self._buffer)
 
     def write(self, data: bytes) -> None:
@@ -60,16 +60,16 @@ class DescriptorWriter:
             self._is_broken = True
             self._buffer.clear()
             self._on_error(self._fd, error)
-        self._wait_for_room(bool(self._buffer))
+        self._watch_writable(bool(self._buffer))
 
     def abandon(self) -> bytes:
-        """Returns what is not written, and drops all that comes; before the descriptor closes."""
+        """Returns the buffered data and drops later writes. Call it before the fd is closed."""
         self._is_broken = True
         unwritten, self._buffer = bytes(self._buffer), bytearray()
-        self._wait_for_room(False)
+        self._watch_writable(False)
         return unwritten
 
-    def _wait_for_room(self, wait: bool) -> None:
+    def _watch_writable(self, wait: bool) -> None:
         if wait and not self._is_waiting:
             self._selector.register(self._fd, selectors.EVENT_WRITE, self.pump)
         elif self._is_waiting and not wait:
@@ -78,27 +78,27 @@ class DescriptorWriter:
 
 
 class Terminal:
-    """Both descriptors and the live line between them. Main thread only; never blocks.
+    """The launcher's stdout and stderr, with the live line. Main thread only; never blocks.
 
-    ``on_closed`` is called once when the reader of stdout or stderr has gone (EPIPE); other errors
-    (a full disk, a terminal that hung up) cost the output but not the job.
+    ``on_closed`` is called when the reader of stdout or stderr has exited (EPIPE). After any other
+    error, such as a full disk or a hangup, the output is dropped and the job continues.
     """
 
     def __init__(self, selector: selectors.BaseSelector, on_closed: Callable[[], None]) -> None:
         self._selector = selector
         self._on_closed = on_closed
-        self._writers = {fd: DescriptorWriter(fd, selector, self._failed) for fd in (1, 2)}
+        self._writers = {fd: DescriptorWriter(fd, selector, self._on_write_error) for fd in (1, 2)}
         self._is_tty = {fd: os.isatty(fd) for fd in (STDOUT, STDERR)}
         self._live = b""
         self._live_fd = STDOUT
 
     @property
     def backlog_bytes(self) -> int:
-        """Accepted but not yet written, both descriptors."""
+        """The number of bytes that are buffered for both descriptors."""
         return sum(writer.backlog_bytes for writer in self._writers.values())
 
     def flush(self) -> None:
-        """Writes what can be written now, many lines at a time; called once per turn."""
+        """Writes as much as possible. Called once per iteration of the event loop."""
         for writer in self._writers.values():
             writer.pump()
 
@@ -114,7 +114,7 @@ class Terminal:
             self._writers[fd].write(text + end)
 
     def live(self, fd: int, text: bytes) -> None:
-        """Replaces the unfinished last line; b"" takes it away where it is this descriptor's."""
+        """Replaces the live line. b"" removes it if it belongs to ``fd``."""
         if not self._is_tty[fd] or (not text and (not self._live or self._live_fd != fd)):
             return
         self._live = _shorten(text, shutil.get_terminal_size().columns)
@@ -122,17 +122,17 @@ class Terminal:
         self._writers[fd].write(_ERASE_LINE + self._live)
 
     def close_live(self) -> None:
-        """Leaves what is live on the screen as an ordinary line."""
+        """Turns the live line into a finished line."""
         if self._live:
             self._writers[self._live_fd].write(b"\n")
             self._live = b""
 
     def note(self, text: str) -> None:
-        """The launcher's own message, on stderr."""
+        """Prints one of the launcher's own messages on stderr."""
         self.line(STDERR, f"hora: {text}".encode(errors="replace"))
 
     def detach_output(self) -> None:
-        """Lets go of stdout and stderr; what is said from now on stays in memory."""
+        """Releases stdout and stderr, and keeps all further output in memory."""
         self._live = b""
         for fd in (STDOUT, STDERR):
             memory = os.memfd_create("hora-output")
@@ -140,7 +140,7 @@ class Terminal:
             os.close(memory)
 
     def attach_output(self, outputs: Sequence[int]) -> None:
-        """Takes copies of these as stdout and stderr; they first get what was kept for later."""
+        """Duplicates ``outputs`` as stdout and stderr, and replays the output kept in memory."""
         for fd, output in zip((STDOUT, STDERR), outputs, strict=True):
             self._replace(fd, output, os.pread(fd, os.fstat(fd).st_size, 0))
 
@@ -148,23 +148,23 @@ class Terminal:
         unwritten = self._writers[fd].abandon()
         os.dup2(other, fd)
         self._is_tty[fd] = os.isatty(fd)
-        self._writers[fd] = DescriptorWriter(fd, self._selector, self._failed)
+        self._writers[fd] = DescriptorWriter(fd, self._selector, self._on_write_error)
         self._writers[fd].write(first + unwritten)
 
-    def _failed(self, fd: int, error: OSError) -> None:
+    def _on_write_error(self, fd: int, error: OSError) -> None:
         if error.errno == errno.EPIPE:
             self._on_closed()
         elif fd == STDOUT:
-            self.note(f"standard output cannot be written ({error.strerror}); the job goes on")
+            self.note(f"standard output cannot be written ({error.strerror}); the job continues")
 
 
 def _shorten(text: bytes, columns: int) -> bytes:
-    """Cuts what would wrap, because only one screen row can be erased; keeps all control codes."""
+    """Truncates text that would wrap, since only one row can be erased. Keeps control codes."""
     if len(text) < columns:
         return text
-    room = columns - 1
+    remaining = columns - 1
     kept = []
     for code, shown in _CODE_OR_TEXT.findall(text.decode(errors="ignore")):
-        kept.append(code or shown[:room])
-        room -= len(kept[-1]) if shown else 0
+        kept.append(code or shown[:remaining])
+        remaining -= len(kept[-1]) if shown else 0
     return "".join(kept).encode()

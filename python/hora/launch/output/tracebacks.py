@@ -1,29 +1,29 @@
-"""Python's tracebacks in the ranks' stderr: what all ranks say alike is shown once."""
+"""Deduplication of the Python tracebacks that several ranks print to stderr."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-_FIRST = b"Traceback (most recent call last):"
-_BETWEEN = (
+_HEADER = b"Traceback (most recent call last):"
+_CHAIN_SEPARATORS = (
     b"",
     b"During handling of the above exception, another exception occurred:",
     b"The above exception was the direct cause of the following exception:",
 )
-_MOST_LINES = 5000  # of RecursionError's, Python itself leaves out the middle
-_MOST_KNOWN = 200  # a job may log errors for weeks
+_MAX_LINES = 5000  # Python itself shortens the traceback of a RecursionError
+_MAX_TRACEBACKS = 200  # bounds memory, because a job may log errors for weeks
 
 
 class Tracebacks:
-    """Remembers which ranks have said what. The same rank's repetitions are all shown."""
+    """The ranks that have printed each traceback. Repetitions by one rank are all shown."""
 
     def __init__(self) -> None:
         self._ranks: dict[tuple[bytes, ...], list[int]] = {}
-        self._rests: dict[tuple[bytes, ...], list[bytes]] = {}
+        self._continuations: dict[tuple[bytes, ...], list[bytes]] = {}
 
     def is_new(self, rank: int, lines: tuple[bytes, ...]) -> bool:
-        """Whether no other rank has shown these lines."""
-        if lines not in self._ranks and len(self._ranks) == _MOST_KNOWN:
+        """Records a traceback. Returns False if it is this rank's first copy of another rank's."""
+        if lines not in self._ranks and len(self._ranks) == _MAX_TRACEBACKS:
             return True
         ranks = self._ranks.setdefault(lines, [])
         if rank in ranks:
@@ -31,66 +31,69 @@ class Tracebacks:
         ranks.append(rank)
         return len(ranks) == 1
 
-    def rest(self, lines: tuple[bytes, ...]) -> list[bytes]:
-        """What the first rank has said after these lines: a message may have several."""
-        return self._rests.setdefault(lines, []) if lines in self._ranks else []
+    def continuation(self, lines: tuple[bytes, ...]) -> list[bytes]:
+        """Returns the further lines of a multi-line message, as the first rank printed them."""
+        return self._continuations.setdefault(lines, []) if lines in self._ranks else []
 
     def repeated(self) -> Iterator[tuple[list[int], str]]:
-        """The ranks that said the same, and the line that names the exception."""
+        """Yields the ranks and the exception line of each traceback that several ranks printed."""
         for lines, ranks in self._ranks.items():
             if len(ranks) > 1:
                 yield sorted(ranks), lines[-1].decode(errors="replace")
 
 
 class TracebackFilter:
-    """Holds a traceback of one rank back until it is complete, and drops it if it is known."""
+    """Buffers one rank's traceback until it is complete, and drops it if it is a duplicate."""
 
     def __init__(self, rank: int, known: Tracebacks) -> None:
         self._rank = rank
         self._known = known
-        self._held: list[bytes] = []
+        self._buffer: list[bytes] = []
         self._has_dropped = False
-        self._between: list[bytes] = []  # held back: perhaps another traceback belongs to the last
-        self._rest: list[bytes] | None = None  # of the message, while it may go on
-        self._rest_at = 0
-        self._indent = b""  # of the rest
+        self._separators: list[bytes] = []  # buffered in case a chained traceback follows
+        # the further lines of the message, while more may follow
+        self._continuation: list[bytes] | None = None
+        self._position = 0
+        self._indent = b""  # of those lines
 
     def feed(self, line: bytes) -> list[bytes]:
         """Returns the lines to show now."""
-        if self._held:
-            self._held.append(line)
-            if line.startswith(b" ") and len(self._held) < _MOST_LINES:
+        if self._buffer:
+            self._buffer.append(line)
+            if line.startswith(b" ") and len(self._buffer) < _MAX_LINES:
                 return []
             lines = self.flush()
             self._has_dropped = not self._known.is_new(self._rank, tuple(lines))
-            # What is indented after another line may be anything that the script prints.
-            self._rest = self._known.rest(tuple(lines)) if lines[-1].endswith(b":") else None
-            self._rest_at, self._indent = 0, b""
+            # Without the colon, the indented lines that follow may be unrelated output.
+            self._continuation = (
+                self._known.continuation(tuple(lines)) if lines[-1].endswith(b":") else None
+            )
+            self._position, self._indent = 0, b""
             return [] if self._has_dropped else lines
-        if self._rest is not None:
+        if self._continuation is not None:
             self._indent = self._indent or line[: len(line) - len(line.lstrip())]
             if self._indent and line.startswith(self._indent):
-                return self._go_on(self._rest, line)
-            self._rest = None
-        if self._has_dropped and line in _BETWEEN:
-            self._between.append(line)
+                return self._filter_continuation(self._continuation, line)
+            self._continuation = None
+        if self._has_dropped and line in _CHAIN_SEPARATORS:
+            self._separators.append(line)
             return []
-        between, self._between = self._between, []
+        separators, self._separators = self._separators, []
         self._has_dropped = False
-        if line != _FIRST:
-            return [*between, line]
-        self._held = [line]
-        return [] if any(between) else between
+        if line != _HEADER:
+            return [*separators, line]
+        self._buffer = [line]
+        return [] if any(separators) else separators
 
-    def _go_on(self, rest: list[bytes], line: bytes) -> list[bytes]:
-        """Another line of the message: shown unless the first rank has said it, too."""
+    def _filter_continuation(self, continuation: list[bytes], line: bytes) -> list[bytes]:
+        """Filters a further line of the message, dropping it if the first rank printed it too."""
         if not self._has_dropped:
-            rest.append(line)
+            continuation.append(line)
             return [line]
-        self._rest_at += 1
-        return [] if rest[self._rest_at - 1 : self._rest_at] == [line] else [line]
+        self._position += 1
+        return [] if continuation[self._position - 1 : self._position] == [line] else [line]
 
     def flush(self) -> list[bytes]:
-        """Returns what is held back, at the end of the stream."""
-        lines, self._held, self._between = self._between + self._held, [], []
+        """Returns and clears the buffered lines."""
+        lines, self._buffer, self._separators = self._separators + self._buffer, [], []
         return lines

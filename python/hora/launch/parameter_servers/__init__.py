@@ -1,1 +1,1 @@
-"""Parameter servers beside the ranks of a job: ``horarun --servers M``."""
+"""The parameter servers that ``horarun --servers N`` runs alongside the ranks."""

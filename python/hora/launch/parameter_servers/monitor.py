@@ -1,4 +1,4 @@
-"""A process beside the ranks of a host that keeps parameter servers running."""
+"""The monitor process, which runs the parameter servers of one host and restarts them."""
 
 from __future__ import annotations
 
@@ -20,54 +20,54 @@ from hora.launch.ranks.process_tree import die_with_parent
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.version import IMPORTED_FROM
 
-# hora may be importable here only because of where the launcher lies.
+# The launcher may have imported hora from a directory that is not on the default path.
 _ENTRY_CODE = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); import hora; del sys.path[0]; "
     "from hora.cli.main import main; sys.exit(main())"
 )
 _SAVE_EVERY_S = 5
-_SHORT_LIFE_S = 1.0
-_SHORT_LIVES = 5  # in a row, after which a server is given up
+_EARLY_EXIT_S = 1.0
+_MAX_EARLY_EXITS = 5  # consecutive, after which a server is not restarted
 
 
 class ServerMonitor:
-    """Owns the process, which starts those servers anew that end, from their last snapshots.
+    """Owns the monitor process, which restarts exited servers from their latest snapshots.
 
-    It ends them all after ``close``, or when the process that made this and its forks have ended.
-    Make it where there is one thread. What it and the servers say goes to stderr, or can be read
-    from ``news``.
+    The monitor kills the servers after ``close``, or once the creating process and its forks have
+    exited. Create it while the process has one thread. The output of the monitor and the servers
+    goes to stderr or, with ``capture_log``, to ``log_fd``.
     """
 
-    def __init__(self, *, has_news: bool = False) -> None:
-        parent_fd, self._ours = os.pipe()
-        self.news, words = os.pipe() if has_news else (-1, -1)
+    def __init__(self, *, capture_log: bool = False) -> None:
+        parent_fd, self._write_end = os.pipe()
+        self.log_fd, log_write_end = os.pipe() if capture_log else (-1, -1)
         self._process = os.fork()
         if self._process == 0:
-            os.close(self._ours)
-            if has_news:  # whoever reads this process's output waits for its end, too
+            os.close(self._write_end)
+            if capture_log:  # a reader of the inherited stdout would wait for the monitor to exit
                 null = os.open(os.devnull, os.O_RDWR)
-                for theirs, ours in ((null, 0), (null, 1), (words, 2)):
-                    os.dup2(theirs, ours)
-            _run(parent_fd)
+                for source, target in ((null, 0), (null, 1), (log_write_end, 2)):
+                    os.dup2(source, target)
+            _monitor_main(parent_fd)
         os.close(parent_fd)
-        if has_news:
-            os.close(words)
+        if capture_log:
+            os.close(log_write_end)
 
     def start(self, addresses: Sequence[str], settings: Mapping[str, str]) -> None:
-        """Has it start a server at each address of this host. At most once, also in a fork."""
-        with open(self._ours, "w", closefd=False) as file:
+        """Starts a server on each address. Call it at most once; a fork may make the call."""
+        with open(self._write_end, "w", closefd=False) as file:
             json.dump([list(addresses), dict(settings)], file)
             file.write("\n")
 
     def close(self) -> None:
-        """Waits until all have ended."""
-        os.close(self._ours)
-        with suppress(ChildProcessError):  # reaped with what the ranks have left
+        """Stops the servers and waits for the monitor to exit."""
+        os.close(self._write_end)
+        with suppress(ChildProcessError):  # it was reaped with the ranks' descendants
             os.waitpid(self._process, 0)
 
 
 class Server:
-    """One of them, as a process that is started anew when it ends."""
+    """One parameter server process, which can be restarted."""
 
     def __init__(self, address: str, settings: Mapping[str, str], snapshot: Path) -> None:
         self.address = address
@@ -77,67 +77,67 @@ class Server:
             "--secret-file", settings[SECRET_FILE], "--snapshot", str(snapshot),
             "--save-every", str(_SAVE_EVERY_S),
         ]  # fmt: skip
-        self._short_lives = 0
+        self._early_exits = 0
 
     def start(self) -> IO[bytes]:
-        """Starts it; returns a pipe to it, which breaks when it ends."""
+        """Starts the server. Returns its stdin, a pipe that breaks when the server exits."""
         self._started = time.monotonic()
         self._process = subprocess.Popen(
             self._command,
             env=self._env,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            # Safe: the keeper has one thread.
+            # Safe because the monitor has one thread.
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509
         )
         assert self._process.stdin
         return self._process.stdin
 
-    def ended(self) -> bool:
-        """Says so; whether it is to be started anew."""
+    def handle_exit(self) -> bool:
+        """Reaps the server and reports its exit. Returns whether to restart it."""
         code = self._process.wait()
-        lived_s = time.monotonic() - self._started
-        self._short_lives = self._short_lives + 1 if lived_s < _SHORT_LIFE_S else 0
-        goes_on = self._short_lives < _SHORT_LIVES
-        how = f"signal {-code}" if code < 0 else f"exit code {code}"
-        what = "is started again" if goes_on else "is given up"
-        print(f"hora: the parameter server at {self.address} has ended ({how}) and {what}",
+        lifetime_s = time.monotonic() - self._started
+        self._early_exits = self._early_exits + 1 if lifetime_s < _EARLY_EXIT_S else 0
+        should_restart = self._early_exits < _MAX_EARLY_EXITS
+        status = f"signal {-code}" if code < 0 else f"exit code {code}"
+        action = "restarting it" if should_restart else "giving up"
+        print(f"hora: the parameter server at {self.address} has exited ({status}); {action}",
               file=sys.stderr, flush=True)  # fmt: skip
-        return goes_on
+        return should_restart
 
     def kill(self) -> None:
-        """Ends it at once."""
+        """Kills and reaps the server."""
         self._process.kill()
         self._process.wait()
 
 
-def _run(parent_fd: int) -> NoReturn:
+def _monitor_main(parent_fd: int) -> NoReturn:
     try:
         os.setsid()  # a terminal's Ctrl-C is for the ranks, which may still need the servers
         with open(parent_fd, closefd=False) as file:
-            told = file.readline()
-        if told:
-            addresses, settings = json.loads(told)
-            _keep(addresses, settings, parent_fd)
+            line = file.readline()
+        if line:
+            addresses, settings = json.loads(line)
+            _run_servers(addresses, settings, parent_fd)
     finally:
         os._exit(0)
 
 
-def _keep(addresses: Sequence[str], settings: Mapping[str, str], parent_fd: int) -> None:
-    """Returns when nobody holds the other end of the lifeline any more."""
+def _run_servers(addresses: Sequence[str], settings: Mapping[str, str], parent_fd: int) -> None:
+    """Runs the servers until every write end of ``parent_fd`` is closed."""
     folder = Path(tempfile.mkdtemp(prefix="hora-servers-"))
     servers = [
         Server(address, settings, folder / str(index)) for index, address in enumerate(addresses)
     ]
     try:
-        _watch(servers, parent_fd)
+        _restart_loop(servers, parent_fd)
     finally:
         for server in servers:
             server.kill()
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _watch(servers: Sequence[Server], parent_fd: int) -> None:
+def _restart_loop(servers: Sequence[Server], parent_fd: int) -> None:
     poller = select.poll()
     poller.register(parent_fd, select.POLLIN)
     running = {}
@@ -145,7 +145,7 @@ def _watch(servers: Sequence[Server], parent_fd: int) -> None:
     def start(server: Server) -> None:
         pipe = server.start()
         running[pipe.fileno()] = server, pipe
-        poller.register(pipe, 0)  # tells of errors: of its end
+        poller.register(pipe, 0)  # POLLERR is always reported, and means that it exited
 
     for server in servers:
         start(server)
@@ -156,5 +156,5 @@ def _watch(servers: Sequence[Server], parent_fd: int) -> None:
             server, pipe = running.pop(descriptor)
             poller.unregister(pipe)
             pipe.close()
-            if server.ended():
+            if server.handle_exit():
                 start(server)

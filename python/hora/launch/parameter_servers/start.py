@@ -1,4 +1,4 @@
-"""Which parameter servers a job has, where, and how its ranks are told."""
+"""The addresses of a job's parameter servers, and their startup on the launcher's host."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from hora.errors import HoraError
-from hora.launch.options.job_spec import JobSpec, NodeSpec, MultiHostSpec
+from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 from hora.launch.parameter_servers.monitor import ServerMonitor
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.launcher_protocol import new_job_key
@@ -19,22 +19,23 @@ from hora.membership.store import (
     DEFAULT_ROUTE_TARGET,
     LOOPBACK,
     choose_address,
-    endpoint,
     configured_interfaces,
+    endpoint,
     resolve,
 )
 
 SERVERS = "HORA_SERVERS"
-_PORTS_OF_RANKS = 2  # from the master's port on: the store's, and MASTER_PORT
+_SERVER_PORT_OFFSET = 2  # the store's port and MASTER_PORT precede the servers' ports
 
 
 @contextmanager
 def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
-    """Runs a job's servers on this host; yields the job, whose ranks are told where they are.
+    """Runs the job's servers on this host. Yields the job with their addresses in its settings.
 
-    They end after the context, or when this process and its children have ended. Call it where
-    there is one thread. Raises HoraError or OSError. With a launcher on each host, node 0 has the
-    servers. Where agents are to start them (``JobSpec.servers_on_host``), the job only gets their key.
+    The servers stop at the end of the context, or once this process and its children have exited.
+    With one launcher per host, node 0 runs them. If agents run them (``JobSpec.servers_on_host``),
+    the job gets only their key. Call it while the process has one thread. Raises HoraError or
+    OSError.
     """
     if spec.servers == 0:
         yield spec
@@ -43,18 +44,21 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
         secret = write_secret_to_memfd(new_job_key())
         yield replace(spec, settings={**spec.settings, SECRET_FILE: secret})
         return
-    holders: list[socket.socket] = []
-    if isinstance(spec.where, NodeSpec):
-        host, port = resolve(spec.where.master_address), spec.where.master_port + _PORTS_OF_RANKS
+    reserved: list[socket.socket] = []
+    if isinstance(spec.cluster, NodeSpec):
+        host, port = (
+            resolve(spec.cluster.master_address),
+            spec.cluster.master_port + _SERVER_PORT_OFFSET,
+        )
         addresses = [endpoint(host, port + index) for index in range(spec.servers)]
-        secret = str(spec.where.secret_file)
+        secret = str(spec.cluster.secret_file)
     else:
-        holders = [reserve_port(_address(spec)) for _ in range(spec.servers)]
-        addresses = [endpoint(*holder.getsockname()[:2]) for holder in holders]
+        reserved = [reserve_port(_local_address(spec)) for _ in range(spec.servers)]
+        addresses = [endpoint(*port_socket.getsockname()[:2]) for port_socket in reserved]
         secret = write_secret_to_memfd(new_job_key())
-    told = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
-    job = replace(spec, settings={**spec.settings, **told})
-    if isinstance(spec.where, NodeSpec) and spec.where.node != 0:
+    variables = {SERVERS: ",".join(addresses), SECRET_FILE: secret}
+    job = replace(spec, settings={**spec.settings, **variables})
+    if isinstance(spec.cluster, NodeSpec) and spec.cluster.node != 0:
         yield job
         return
     monitor = ServerMonitor()
@@ -63,17 +67,17 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
         yield job
     finally:
         monitor.close()
-        for holder in holders:
-            holder.close()
+        for port_socket in reserved:
+            port_socket.close()
 
 
-def _address(spec: JobSpec) -> str:
-    """Where ranks reach this host."""
-    if not isinstance(spec.where, MultiHostSpec):
+def _local_address(spec: JobSpec) -> str:
+    """Returns the address at which the ranks reach this host."""
+    if not isinstance(spec.cluster, MultiHostSpec):
         return LOOPBACK
-    towards = DEFAULT_ROUTE_TARGET
-    for host in spec.where.hosts:
+    target = DEFAULT_ROUTE_TARGET
+    for host in spec.cluster.hosts:
         if not host.is_local:
-            with suppress(HoraError):  # ssh may know it by another name
-                towards = resolve(host.address)
-    return choose_address(configured_interfaces({**os.environ, **spec.settings}), towards)
+            with suppress(HoraError):  # the name may be an ssh alias
+                target = resolve(host.address)
+    return choose_address(configured_interfaces({**os.environ, **spec.settings}), target)

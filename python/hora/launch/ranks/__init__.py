@@ -1,1 +1,1 @@
-"""The ranks of this host: started, watched, ended."""
+"""Starting, monitoring and terminating the rank processes of one host."""

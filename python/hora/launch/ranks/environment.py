@@ -1,4 +1,4 @@
-"""The environment that a rank starts with: the launcher's own, torchrun's variables, ours."""
+"""The environment of a rank: inherited variables, torchrun's variables and hora's own."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from hora.membership.detect import ELASTIC_TIMEOUT, MEMORY
 from hora.membership.launchers.cluster_task import VARIABLE as MEETING
-from hora.membership.topology import RankTopology, HostLayout
+from hora.membership.topology import HostLayout, RankTopology
 
-# What ranks on another host are told of the environment here; the rest is that host's own, or given
-# with -x. No tokens and passwords, no paths that mean something only here.
+# The variables that remote ranks inherit from the launcher; any other needs -x. The list leaves out
+# credentials and paths that are valid only on the launcher's host.
 _FORWARDED = frozenset({
     "PATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "VIRTUAL_ENV", "CONDA_PREFIX", "LANG", "TZ",
     "TOKENIZERS_PARALLELISM", "NO_COLOR",
@@ -22,8 +22,8 @@ _FORWARDED_PREFIXES = (
     "HORA_", "HOROVOD_", "PYTHON", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "NUMEXPR_",
     "TORCH_", "PYTORCH_", "CUDA_", "NCCL_", "GLOO_", "UCX_", "FI_", "LC_",
 )  # fmt: skip
-# An outer torchrun's store is not ours: a rank that believed these would wait for it in vain. Nor
-# is a place in an outer job.
+# Variables of an enclosing launcher. A rank that inherited them would take the wrong rank number,
+# or wait for a store that does not belong to its job.
 _OUTER_LAUNCHER = (
     "HORA_BOOTSTRAP_FD", "HORA_LAUNCHER", MEETING, MEMORY, ELASTIC_TIMEOUT,
     "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID",
@@ -35,22 +35,22 @@ _OUTER_LAUNCHER = (
 def reserve_port(address: str = "127.0.0.1") -> socket.socket:
     """Binds a free port of ``address`` for MASTER_PORT, without listening on it. Raises OSError.
 
-    While the launcher holds it, the kernel gives the port to nobody who asks for "any free port";
-    rank 0's own bind succeeds because both sockets carry SO_REUSEADDR and this one never listens.
+    While the socket is open, the kernel does not hand out the port as a free one. Rank 0 can still
+    bind it, because both sockets set SO_REUSEADDR and this one never listens.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    holder = socket.socket(family, socket.SOCK_STREAM)
+    reserved = socket.socket(family, socket.SOCK_STREAM)
     try:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind((address, 0))
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind((address, 0))
     except OSError:
-        holder.close()
+        reserved.close()
         raise
-    return holder
+    return reserved
 
 
 def forwarded_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """What of this environment ranks on other hosts start with, too."""
+    """Returns the variables that ranks on other hosts inherit."""
     return {
         name: value
         for name, value in environ.items()
@@ -60,7 +60,7 @@ def forwarded_environment(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def terminal_variables(size: int) -> dict[str, str]:
-    """What ranks are told of the terminal that shows their output; nothing when none does."""
+    """Returns the variables that describe the launcher's terminal, or {} if it has none."""
     if not os.isatty(1):
         return {}
     width = shutil.get_terminal_size()
@@ -70,10 +70,10 @@ def terminal_variables(size: int) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class HostEnvironment:
-    """What the ranks of one host share: their host's number and name, and the master's address."""
+    """The values that all ranks of one host share."""
 
-    placement: HostLayout
-    host: int = 0
+    layout: HostLayout
+    index: int = 0
     host_name: str = "localhost"
     master_address: str = "127.0.0.1"
     master_port: int = 0
@@ -81,57 +81,60 @@ class HostEnvironment:
 
 
 def job_environment(
-    inherited: Mapping[str, str], settings: Mapping[str, str], around: HostEnvironment
+    inherited: Mapping[str, str], settings: Mapping[str, str], host: HostEnvironment
 ) -> dict[str, str]:
-    """What all ranks of a host share; ``settings`` (from options) win over what is inherited."""
-    local_size = around.placement.sizes[around.host]
+    """Returns the environment that the ranks of a host share. ``settings`` have priority."""
+    local_size = host.layout.sizes[host.index]
     env = {name: value for name, value in inherited.items() if name not in _OUTER_LAUNCHER}
     env.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // local_size)))
     # Lines must arrive when they are printed, also from a rank that is about to be killed.
     env.setdefault("PYTHONUNBUFFERED", "1")
     env.update(settings)
     env.update(
-        WORLD_SIZE=str(around.placement.size),
+        WORLD_SIZE=str(host.layout.size),
         LOCAL_WORLD_SIZE=str(local_size),
-        GROUP_RANK=str(around.host),
-        MASTER_ADDR=around.master_address,
-        MASTER_PORT=str(around.master_port),
+        GROUP_RANK=str(host.index),
+        MASTER_ADDR=host.master_address,
+        MASTER_PORT=str(host.master_port),
     )
-    if around.horovod:
-        env["HOROVOD_HOSTNAME"] = around.host_name
+    if host.horovod:
+        env["HOROVOD_HOSTNAME"] = host.host_name
     return env
 
 
 def rank_environment(
-    job: Mapping[str, str], place: RankTopology, bootstrap_fd: int, memory: Sequence[int] = ()
+    job: Mapping[str, str],
+    topology: RankTopology,
+    bootstrap_fd: int,
+    memory_fds: Sequence[int] = (),
 ) -> dict[str, str]:
-    """The host's environment with what only this rank has."""
+    """Returns the host's environment plus the variables of one rank."""
     env = {
         **job,
-        "RANK": str(place.rank),
-        "LOCAL_RANK": str(place.local_rank),
+        "RANK": str(topology.rank),
+        "LOCAL_RANK": str(topology.local_rank),
         "HORA_BOOTSTRAP_FD": str(bootstrap_fd),
         "HORA_LAUNCHER": "horarun",
     }
-    if memory:
-        env[MEMORY] = ",".join(map(str, memory))
+    if memory_fds:
+        env[MEMORY] = ",".join(map(str, memory_fds))
     if "HOROVOD_HOSTNAME" in job:
         env.update(
-            HOROVOD_RANK=str(place.rank),
-            HOROVOD_SIZE=str(place.size),
-            HOROVOD_LOCAL_RANK=str(place.local_rank),
-            HOROVOD_LOCAL_SIZE=str(place.local_size),
-            HOROVOD_CROSS_RANK=str(place.cross_rank),
-            HOROVOD_CROSS_SIZE=str(place.cross_size),
+            HOROVOD_RANK=str(topology.rank),
+            HOROVOD_SIZE=str(topology.size),
+            HOROVOD_LOCAL_RANK=str(topology.local_rank),
+            HOROVOD_LOCAL_SIZE=str(topology.local_size),
+            HOROVOD_CROSS_RANK=str(topology.cross_rank),
+            HOROVOD_CROSS_SIZE=str(topology.cross_size),
         )
     return env
 
 
-def slurm_task_environment(job: Mapping[str, str], place: RankTopology) -> dict[str, str]:
-    """What srun would have told this rank; ``job`` has what it told the one agent of its node."""
-    told = {
-        "PROCID": place.rank, "LOCALID": place.local_rank, "NODEID": place.host,
-        "NTASKS": place.size, "NPROCS": place.size, "NTASKS_PER_NODE": place.local_size,
-        "CPUS_PER_TASK": max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // place.local_size),
+def slurm_task_environment(job: Mapping[str, str], topology: RankTopology) -> dict[str, str]:
+    """Returns the variables that srun would set for this rank, given those of its agent."""
+    values = {
+        "PROCID": topology.rank, "LOCALID": topology.local_rank, "NODEID": topology.host,
+        "NTASKS": topology.size, "NPROCS": topology.size, "NTASKS_PER_NODE": topology.local_size,
+        "CPUS_PER_TASK": max(1, int(job.get("SLURM_CPUS_PER_TASK", "1")) // topology.local_size),
     }  # fmt: skip
-    return {f"SLURM_{name}": str(number) for name, number in told.items()}
+    return {f"SLURM_{name}": str(number) for name, number in values.items()}

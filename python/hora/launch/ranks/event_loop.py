@@ -1,15 +1,20 @@
-"""One turn of an event loop whose selector holds a handler for each descriptor."""
+"""One iteration of an event loop whose selector holds a handler for each descriptor."""
 
 from __future__ import annotations
 
 import selectors
 
 
-def handle_ready(selector: selectors.BaseSelector, wait_s: float | None) -> None:
-    """Waits for at most ``wait_s`` and calls the handlers of what is ready.
+def min_timeout(*timeouts: float | None) -> float | None:
+    """Returns the shortest timeout. None stands for no timeout."""
+    return min((timeout for timeout in timeouts if timeout is not None), default=None)
 
-    A handler may close what others wait for: their events are of the past then, and are left out.
+
+def handle_ready(selector: selectors.BaseSelector, timeout_s: float | None) -> None:
+    """Waits up to ``timeout_s`` and calls the handlers of the ready descriptors.
+
+    Skips the event of a descriptor that an earlier handler has unregistered.
     """
-    for key, _ in selector.select(wait_s):
+    for key, _ in selector.select(timeout_s):
         if selector.get_map().get(key.fd) is key:
             key.data()

@@ -1,31 +1,19 @@
-"""What a rank says about its own end while it still can."""
+"""The information that the launcher has about the exit of a rank, apart from its exit status."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hora.membership import launcher_protocol as protocol
+from hora.errors import ErrorReason
 
 
 @dataclass
 class ExitReport:
-    """``exit_code``: it has failed, and ends with that once its threads have ended."""
+    """A rank's own account of its failure, which may arrive long before its process exits."""
 
-    exit_code: int | None = None
-    is_consequence: bool = False  # it fails because another rank has
-    of: int | None = None  # which one, by its number in the group of today, if it knows
-    ended_because: str = ""  # the launcher has ended it, for others that waited for it
-    has_worked: bool = False  # another process in its place would begin further on
-
-    def hear(self, said: protocol.Message) -> bool:
-        """Records a message. Returns False if it is not about the exit of the rank."""
-        match said:
-            case protocol.Failure(exit_code):
-                self.exit_code = exit_code
-            case protocol.MadeProgress():
-                self.has_worked = True
-            case protocol.SecondaryFailure(ranks):
-                self.is_consequence, self.of = True, next(iter(ranks), None)
-            case _:
-                return False
-        return True
+    exit_code: int | None = None  # announced by a rank that failed by its own error
+    is_secondary: bool = False  # another rank caused the failure
+    reason: ErrorReason = ErrorReason.UNSPECIFIED
+    ranks: tuple[int, ...] = ()  # that caused a secondary failure, in the current generation
+    made_progress: bool = False  # a replacement would resume from a later commit
+    eviction_reason: str = ""  # set if the launcher killed the rank because its peers waited

@@ -1,4 +1,4 @@
-"""What happened to each rank, in words for people."""
+"""Descriptions of exit statuses for the launcher's messages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hora.launch.ranks.worker_group import Rank
 
 
 def signal_name(signum: int) -> str:
-    """Returns "SIGKILL" for 9; real-time signals have no name of their own."""
+    """Returns "SIGKILL" for 9, and "signal N" for a real-time signal, which has no name."""
     try:
         return signal.Signals(signum).name
     except ValueError:
@@ -18,49 +18,58 @@ def signal_name(signum: int) -> str:
 
 
 def shell_code(exit_code: int) -> int:
-    """The code a shell would report: 128 + n for signal n."""
+    """Returns the exit code that a shell would report: 128 + n for signal n."""
     return 128 - exit_code if exit_code < 0 else exit_code
 
 
-def describe_failure(rank: Rank, oom_kills_seen: int) -> str:
-    """One sentence on a rank that failed by itself."""
-    assert rank.exit_code
-    who = f"rank {rank.rank} ({rank.where})"
-    if rank.exit_report.ended_because:
-        return f"{who} was ended: {rank.exit_report.ended_because}"
-    if rank.exit_code > 0:
-        return f"{who} exited with code {rank.exit_code}"
-    sentence = f"{who} was ended by {signal_name(-rank.exit_code)}"
+def describe_exit(exit_code: int | None) -> str:
+    """Returns a phrase such as "exited with code 3". None stands for a process that was lost."""
+    if exit_code is None:
+        return "was lost"
+    if exit_code < 0:
+        return f"was killed by {signal_name(-exit_code)}"
+    return f"exited with code {exit_code}"
+
+
+def describe_failure(rank: Rank, oom_kills: int) -> str:
+    """Returns one sentence about a failed rank, with a hint at the cause if there is one."""
+    subject = f"rank {rank.slot} ({rank.location})"
+    if rank.exit_report.eviction_reason:
+        return f"{subject} was evicted: {rank.exit_report.eviction_reason}"
+    sentence = f"{subject} {describe_exit(rank.exit_code)}"
     if rank.exit_code == -signal.SIGKILL:
         sentence += (
-            "; the kernel killed a process for lack of memory meanwhile: likely this one"
-            if oom_kills_seen > 0
-            else "; if nobody sent it, the usual cause is lack of memory (see dmesg)"
+            "; the kernel's out-of-memory killer ran during the job and probably chose this rank"
+            if oom_kills > 0
+            else "; unless you sent it, the host probably ran out of memory (see dmesg)"
         )
     elif rank.exit_code == -signal.SIGBUS:
         sentence += "; a usual cause is a full /dev/shm (see df /dev/shm)"
     return sentence
 
 
-def describe_late_end(rank: Rank, limit_s: float) -> str:
-    """One sentence on a rank that has failed, and still runs."""
-    who, code = f"rank {rank.rank} ({rank.where})", rank.exit_report.exit_code
-    how = f"{who} fails with exit code {code} and" if code else f"the others failed by {who}, which"
-    return f"{how} still runs: it has {limit_s:g} s to end (--grace-period)"
+def describe_running_failure(rank: Rank, grace_s: float) -> str:
+    """Returns one sentence about a root cause whose process has not exited yet."""
+    code = rank.exit_report.exit_code
+    fault = f"failed with exit code {code}" if code else "caused the other ranks to fail"
+    return (
+        f"rank {rank.slot} ({rank.location}) {fault} and is still running: it has {grace_s:g} s "
+        "to exit (--grace-period)"
+    )
 
 
-def summarise(ranks: Sequence[Rank], expected: Iterable[int]) -> str:
-    """One line with the fate of every rank, equal fates together, in rank order."""
+def summarize(ranks: Sequence[Rank], expected_slots: Iterable[int]) -> str:
+    """Returns one line with the status of every rank, grouping ranks with the same status."""
     groups: dict[str, list[int]] = {}
     for rank in ranks:
-        groups.setdefault(_fate(rank), []).append(rank.rank)
-    if missing := sorted(set(expected) - {rank.rank for rank in ranks}):
+        groups.setdefault(_status(rank), []).append(rank.slot)
+    if missing := sorted(set(expected_slots) - {rank.slot for rank in ranks}):
         groups["not started"] = missing
-    return "; ".join(f"{format_ranks(members)}: {fate}" for fate, members in groups.items())
+    return "; ".join(f"{format_ranks(slots)}: {status}" for status, slots in groups.items())
 
 
 def count_oom_kills() -> int:
-    """How often this machine's kernel has killed for lack of memory; 0 where it does not say."""
+    """Returns the number of out-of-memory kills since boot, or 0 if the kernel has no counter."""
     try:
         for line in Path("/proc/vmstat").read_text().splitlines():
             if line.startswith("oom_kill "):
@@ -70,15 +79,15 @@ def count_oom_kills() -> int:
     return 0
 
 
-def _fate(rank: Rank) -> str:
+def _status(rank: Rank) -> str:
     if rank.is_lost:
-        return "lost"
+        return "cancelled" if rank.is_cancelled else "lost"
     if rank.exit_code is None:
-        return f"still there ({rank.where})"
+        return f"still running ({rank.location})"
     if rank.exit_code >= 0:
         return f"exit {rank.exit_code}"
     name = signal_name(-rank.exit_code)
-    return f"{name} from the launcher" if rank.sent == -rank.exit_code else name
+    return f"{name} from the launcher" if rank.sent_signal == -rank.exit_code else name
 
 
 def format_ranks(ranks: Iterable[int]) -> str:

@@ -1,8 +1,7 @@
-"""Linux's own means against orphans: subreaper, parent-death signal, and a walk over /proc.
+"""Tracking and killing descendants on Linux: subreaper, parent-death signal and /proc.
 
-A process that calls ``become_subreaper`` adopts every descendant whose parent dies, so that
-"no child is left" (ECHILD) means "no descendant is left", whatever sessions or process groups they
-made for themselves.
+A subreaper becomes the parent of every orphaned descendant. For it, "no child is left" (ECHILD)
+therefore means "no descendant is left", whatever sessions or process groups they created.
 """
 
 from __future__ import annotations
@@ -16,44 +15,45 @@ from collections.abc import Collection
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-# Loaded now, not between fork and exec, where only async-signal-safe work is wise.
+# Loaded at import time, because only async-signal-safe calls are safe between fork and exec.
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 
 
 def become_subreaper() -> None:
-    """Makes this process the parent of descendants that lose theirs."""
+    """Makes this process the parent of its orphaned descendants."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def die_with_parent(parent: int, signum: signal.Signals = signal.SIGKILL) -> None:
-    """Called between fork and exec: the kernel sends ``signum`` here when ``parent`` ends."""
+    """Asks the kernel for ``signum`` when ``parent`` exits. Call it between fork and exec."""
     _prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
-    if os.getppid() != parent:  # it died before the request reached the kernel
+    if os.getppid() != parent:  # the parent exited before the prctl call
         os._exit(128 + signum)
 
 
-def descendants(root: int, spare: Collection[int] = ()) -> list[int]:
-    """Process ids of everything below ``root``, parents first, leaving out ``spare``'s subtrees."""
+def descendants(root: int, excluded: Collection[int] = ()) -> list[int]:
+    """Returns the pids below ``root``, parents first, without the subtrees of ``excluded``."""
     children = defaultdict(list)
     for entry in os.listdir("/proc"):
         if entry.isdigit():
             try:
                 with open(f"/proc/{entry}/stat", "rb") as file:
-                    # The command name may hold spaces and brackets; ppid is 2 words after its end.
+                    # The command name may contain spaces and ")"; ppid is the second field after
+                    # it.
                     parent = int(file.read().rpartition(b")")[2].split()[1])
             except (OSError, IndexError, ValueError):
-                continue  # it ended meanwhile
+                continue  # the process has just exited
             children[parent].append(int(entry))
     found: list[int] = []
-    front = [root]
-    while front:
-        front = [pid for parent in front for pid in children[parent] if pid not in spare]
-        found += front
+    frontier = [root]
+    while frontier:
+        frontier = [pid for parent in frontier for pid in children[parent] if pid not in excluded]
+        found += frontier
     return found
 
 
 def signal_processes(pids: Collection[int], signum: int) -> None:
-    """Sends ``signum`` to each process that is still there."""
+    """Sends ``signum`` to each process that still exists."""
     for pid in pids:
         try:
             os.kill(pid, signum)
@@ -62,31 +62,31 @@ def signal_processes(pids: Collection[int], signum: int) -> None:
 
 
 def reap_children() -> tuple[list[tuple[int, int]], bool]:
-    """Returns ([(pid, wait status)] of the children that ended, whether any child is left)."""
-    ended: list[tuple[int, int]] = []
+    """Returns the (pid, wait status) of each exited child, and whether any child is left."""
+    exited: list[tuple[int, int]] = []
     while True:
         try:
             pid, status = os.waitpid(-1, os.WNOHANG)
         except ChildProcessError:
-            return ended, False
+            return exited, False
         if pid == 0:
-            return ended, True
-        ended.append((pid, status))
+            return exited, True
+        exited.append((pid, status))
 
 
-def kill_descendants(spare: Collection[int], deadline_s: float) -> list[int]:
-    """Kills and reaps everything below this process; returns what is left after ``deadline_s``.
+def kill_descendants(excluded: Collection[int], timeout_s: float) -> list[int]:
+    """Kills and reaps all descendants. Returns those that remain after ``timeout_s``.
 
-    SIGCHLD must be blocked in the caller: each death is a reason to look again, because a process
-    may have forked between the look and the kill.
+    The caller must block SIGCHLD. Each exit triggers another scan, because a process may have
+    forked between the scan and the kill.
     """
-    deadline = time.monotonic() + deadline_s
-    while left := descendants(os.getpid(), spare):
-        signal_processes(left, signal.SIGKILL)
+    deadline = time.monotonic() + timeout_s
+    while survivors := descendants(os.getpid(), excluded):
+        signal_processes(survivors, signal.SIGKILL)
         reap_children()
         wait_s = deadline - time.monotonic()
         if wait_s <= 0:
             break
-        if descendants(os.getpid(), spare):
+        if descendants(os.getpid(), excluded):
             signal.sigtimedwait({signal.SIGCHLD}, wait_s)
-    return left
+    return survivors

@@ -1,4 +1,4 @@
-"""When to do what about a job that ends: a short plan of ever stronger steps, each at its time."""
+"""The timed steps by which a job shuts down."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from enum import Enum
 
 
 class Step(Enum):
-    """What happens when a step's time has come."""
+    """An action of the shutdown."""
 
-    BLAME = "say who failed first"
+    REPORT_ROOT_CAUSE = "report the root cause"
     TERMINATE = "SIGTERM"
     KILL = "SIGKILL"
     ABANDON = "give up waiting"
 
 
 class ShutdownSchedule:
-    """The steps still to come. One thread; never blocks; time is ``time.monotonic`` seconds."""
+    """A queue of timed steps. Not thread-safe; never blocks."""
 
     def __init__(self) -> None:
         self._steps: deque[tuple[float, Step]] = deque()
 
     def plan(self, *steps: tuple[float, Step]) -> None:
-        """Replaces the plan; each step comes that many seconds after the one before it."""
+        """Replaces the pending steps. Each delay, in seconds, counts from the previous step."""
         self._steps.clear()
         due = time.monotonic()
         for delay_s, step in steps:
@@ -31,11 +31,11 @@ class ShutdownSchedule:
             self._steps.append((due, step))
 
     def seconds_left(self) -> float | None:
-        """Until the next step; None when there is none."""
+        """Returns the time until the next step, or None if there is none."""
         return max(0.0, self._steps[0][0] - time.monotonic()) if self._steps else None
 
     def pop_due(self) -> Step | None:
-        """Removes and returns the step whose time has come, if any."""
+        """Removes and returns the next step if it is due."""
         if self._steps and self._steps[0][0] <= time.monotonic():
             return self._steps.popleft()[1]
         return None

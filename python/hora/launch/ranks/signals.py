@@ -1,4 +1,4 @@
-"""Signals as events: each one that arrives becomes a byte that a selector can wait for."""
+"""Delivery of signals to the event loop, as bytes on a pipe."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from types import FrameType
 
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
-# Ctrl-Z and fg, and what ranks get for them: in sessions of their own, SIGTSTP does nothing.
+# Maps Ctrl-Z and fg to the ranks' signals. SIGTSTP has no effect on a rank in its own session.
 JOB_CONTROL = {signal.SIGTSTP: signal.SIGSTOP, signal.SIGCONT: signal.SIGCONT}
 
 
 def launcher_signals() -> set[signal.Signals]:
-    """What a launcher acts on; what nohup or a background shell ignored stays ignored."""
+    """Returns the signals to handle, except those that nohup or a background shell ignores."""
     wanted = {*TERMINATION_SIGNALS, *FORWARDED_SIGNALS, *JOB_CONTROL}
     return {s for s in wanted if signal.getsignal(s) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
@@ -28,21 +28,21 @@ class SignalPipe:
         signal.set_wakeup_fd(self._write_end, warn_on_full_buffer=False)
         watched = launcher_signals()
         for signum in watched:
-            signal.signal(signum, _nothing)
-        # The guardian forked this process with them blocked, so that none was lost until now.
+            signal.signal(signum, _noop_handler)
+        # The supervisor blocked these signals before the fork, so that none is lost.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, watched)
 
     def fileno(self) -> int:
-        """For ``selectors``."""
+        """Returns the descriptor to register with a selector."""
         return self._read_end
 
     def read(self) -> list[int]:
-        """The numbers of the signals that arrived since the last call, in order."""
+        """Returns the signals that have arrived since the last call, in order."""
         try:
             return list(os.read(self._read_end, 4096))
         except BlockingIOError:
             return []
 
 
-def _nothing(_signum: int, _frame: FrameType | None) -> None:
-    """A handler has to exist for the wakeup descriptor to be written."""
+def _noop_handler(_signum: int, _frame: FrameType | None) -> None:
+    """Does nothing. Python writes to the wakeup descriptor only for signals with a handler."""

@@ -1,9 +1,9 @@
-"""Processes that have imported what ranks import, and take the place of one that fails.
+"""Spares: idle processes that have already imported torch and can replace a failed rank.
 
-A spare is started with the ranks' own command, so that nothing has to imitate Python: only its
-``sitecustomize``, which Python imports before it turns to the command, is ours. That one imports
-torch, and waits. A process that is no Python, or that a wrapper has started, gets no spare, and
-whoever takes its place starts anew.
+A spare runs the ranks' own command, so nothing has to imitate Python's startup. Only the
+``sitecustomize`` module, which Python imports before it runs the command, is hora's: it imports
+torch and waits for an assignment. A rank that is not Python, or that a wrapper started, gets no
+spare and is replaced by a new process.
 """
 
 from __future__ import annotations
@@ -17,110 +17,104 @@ from pathlib import Path
 
 from hora.config.env_vars import get_value
 from hora.launch.ranks.environment import rank_environment
-from hora.launch.ranks.rank_process import RankProcess, open_process
-from hora.membership.launcher_protocol import Assignment, RendezvousEndpoint, PreloadModules, send_message
+from hora.launch.ranks.rank_process import RankProcess, spawn
+from hora.membership import launcher_protocol as protocol
 from hora.membership.launchers.horarun import VARIABLE as CHANNEL
 from hora.membership.topology import RankTopology
 
-_WAITING = Path(__file__).parent / "spare_site"
+_SITE_DIRECTORY = Path(__file__).parent / "spare_site"
 _PRELOAD = "HORA_PRELOAD"
 
 
-class Spares:
-    """Owns those of one host that still wait. Main thread only; nothing blocks."""
+class SparePool:
+    """Owns the idle spares of one host. Main thread only; no method blocks."""
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str]) -> None:
         self._command = command
         self._env = env
         self._count = int(get_value("HORA_SPARES", env))
-        self._waiting: list[Spare] = []
+        self._idle: list[Spare] = []
 
-    def prepare(self, rank: RankProcess, said: PreloadModules) -> None:
-        """Starts those that are missing. A rank has ``said`` what it is, now that it trains."""
-        if said.pid != rank.pid or _words_of(rank.pid) != list(self._command):
+    def fill(self, rank: RankProcess, message: protocol.PreloadModules) -> None:
+        """Starts the missing spares, unless a wrapper stands between ``rank`` and the sender."""
+        if message.pid != rank.pid or _argv_of(rank.pid) != list(self._command):
             return
-        named = [said.modules, self._env.get(_PRELOAD, "")]
-        modules = ",".join(filter(None, named))
-        while modules and len(self._waiting) < self._count:
+        modules = ",".join(filter(None, [message.modules, self._env.get(_PRELOAD, "")]))
+        while modules and len(self._idle) < self._count:
             try:
-                self._waiting.append(Spare(self._command, self._env, modules))
-            except OSError:  # no memory, say: who is started later says so
+                self._idle.append(Spare(self._command, self._env, modules))
+            except OSError:  # out of memory, for example; a later restart reports the error
                 return
 
     def start_rank(
         self,
-        place: RankTopology,
+        topology: RankTopology,
         env: Mapping[str, str],
-        point: RendezvousEndpoint,
+        endpoint: protocol.RendezvousEndpoint,
         *,
-        reads_input: bool,
-        memory: Sequence[int],
+        inherit_stdin: bool,
+        memory_fds: Sequence[int],
     ) -> RankProcess:
-        """Starts one as ``RankProcess.start`` does, if possible from a spare. Raises OSError."""
-        while self._waiting and memory:
-            spare = self._waiting.pop(0)
+        """Starts a rank like ``RankProcess.start``, from a spare if possible. Raises OSError."""
+        while self._idle and memory_fds:
+            spare = self._idle.pop(0)
             try:
-                return spare.become(place, env, point, reads_input=reads_input, memory=memory)
-            except OSError:  # it has ended
-                spare.end()
+                return spare.assign(topology, env, endpoint, memory_fds, inherit_stdin)
+            except OSError:  # the spare has exited
+                spare.kill()
         return RankProcess.start(
-            place, self._command, env, point, reads_input=reads_input, memory=memory
-        )
+            topology, self._command, env, endpoint,
+            inherit_stdin=inherit_stdin, memory_fds=memory_fds,
+        )  # fmt: skip
 
-    def reaped(self, pids: Iterable[int]) -> None:
-        """Forgets those that have ended."""
-        self._waiting = [spare for spare in self._waiting if spare.pid not in pids]
+    def on_reaped(self, pids: Iterable[int]) -> None:
+        """Removes the spares that have exited."""
+        self._idle = [spare for spare in self._idle if spare.pid not in pids]
 
-    def dismiss(self) -> None:
-        """Ends them all: no rank is left that they could follow."""
-        for spare in self._waiting:
-            spare.end()
+    def close(self) -> None:
+        """Kills all spares and starts no more."""
+        for spare in self._idle:
+            spare.kill()
         self._count = 0
-        self._waiting = []
+        self._idle = []
 
 
 class Spare:
-    """A process that waits at the end of its channel. Main thread only; nothing blocks."""
+    """A process that waits for an assignment on its channel. The constructor raises OSError."""
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str], modules: str) -> None:
-        """Starts it. Raises OSError."""
-        self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
-        self._fd = theirs.fileno()
-        path = os.pathsep.join([str(_WAITING), *filter(None, [env.get("PYTHONPATH")])])
+        self._fd = child_end.fileno()
+        path = os.pathsep.join([str(_SITE_DIRECTORY), *filter(None, [env.get("PYTHONPATH")])])
         self._env = {**env, "PYTHONPATH": path, _PRELOAD: modules, CHANNEL: str(self._fd)}
-        with theirs:
-            self._process = open_process(command, self._env, [self._fd], reads_input=False)
+        with child_end:
+            self._process = spawn(command, self._env, [self._fd], inherit_stdin=False)
         self.pid = self._process.pid
 
-    def become(
+    def assign(
         self,
-        place: RankTopology,
+        topology: RankTopology,
         env: Mapping[str, str],
-        point: RendezvousEndpoint,
-        *,
-        reads_input: bool,
-        memory: Sequence[int],
+        endpoint: protocol.RendezvousEndpoint,
+        memory_fds: Sequence[int],
+        inherit_stdin: bool,
     ) -> RankProcess:
-        """Makes it the rank of this place, with ``env`` as its environment.
-
-        Raises OSError if it has ended.
-        """
-        env = rank_environment(env, place, self._fd, memory)
+        """Turns the spare into a rank with the environment ``env``. Raises OSError if it exited."""
+        env = rank_environment(env, topology, self._fd, memory_fds)
         names = [name for name in {**self._env, **env} if self._env.get(name) != env.get(name)]
         changes = json.dumps({name: env.get(name) for name in names}).encode()
-        socket.send_fds(self._channel, [changes], [*memory, *[0] * reads_input])
-        send_message(self._channel, Assignment(point.bootstrap_for(place)))
-        return RankProcess(place, self._process, self._channel, is_member=False)
+        socket.send_fds(self._channel, [changes], [*memory_fds, *[0] * inherit_stdin])
+        protocol.send_message(self._channel, protocol.Assignment(endpoint.bootstrap_for(topology)))
+        return RankProcess(topology.rank, self._process, self._channel, is_member=False)
 
-    def end(self) -> None:
-        """Ends it and what it may have started."""
+    def kill(self) -> None:
+        """Kills the spare and its process group."""
         self._channel.close()
         os.killpg(self.pid, signal.SIGKILL)
 
 
-def _words_of(pid: int) -> list[str]:
-    """The command that a process runs."""
+def _argv_of(pid: int) -> list[str]:
     try:
         return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
     except OSError:

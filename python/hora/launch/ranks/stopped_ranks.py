@@ -1,4 +1,4 @@
-"""Finds ranks that were stopped and do not go on: others would wait for them in vain."""
+"""Detection of ranks that a signal has stopped, for which their peers would wait forever."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from hora.launch.ranks.rank_process import RankProcess
 
 
 class StoppedRankDetector:
-    """Knows who has been stopped, and since when. Main thread only; nothing blocks."""
+    """Tracks since when each rank has been stopped. Main thread only; no method blocks."""
 
-    def __init__(self, limit_s: float) -> None:
-        self.limit_s = limit_s
-        self.is_wanted = False  # somebody has stopped the whole job, and will let it go on
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.is_job_suspended = False  # the user stopped the whole job, as with Ctrl-Z
         self._since: dict[RankProcess, float] = {}
 
-    def look(self, ranks: Iterable[RankProcess]) -> None:
-        """Called when the kernel tells of children, of one that was stopped, too."""
-        looked_at = () if self.is_wanted else ranks
-        stopped = {rank for rank in looked_at if rank.is_running and _is_stopped(rank.pid)}
+    def update(self, ranks: Iterable[RankProcess]) -> None:
+        """Rescans the ranks. Call it on SIGCHLD, which is also sent when a child stops."""
+        candidates = () if self.is_job_suspended else ranks
+        stopped = {rank for rank in candidates if rank.is_running and _is_stopped(rank.pid)}
         now = time.monotonic()
         self._since = {rank: self._since.get(rank, now) for rank in stopped}
 
     def seconds_left(self) -> float | None:
-        """Until one of them has had its time; None while there is none."""
-        left = [since + self.limit_s - time.monotonic() for since in self._since.values()]
+        """Returns the time until the next timeout, or None if no rank is stopped."""
+        left = [since + self.timeout_s - time.monotonic() for since in self._since.values()]
         return max(0.0, min(left)) if left else None
 
     def pop_due(self) -> list[RankProcess]:
-        """Removes and returns those that still stand there after the time."""
-        due = time.monotonic() - self.limit_s
-        found = [rank for rank, since in self._since.items() if since <= due]
-        for rank in found:
+        """Removes and returns the ranks that are still stopped after the timeout."""
+        due = time.monotonic() - self.timeout_s
+        expired = [rank for rank, since in self._since.items() if since <= due]
+        for rank in expired:
             del self._since[rank]
-        return [rank for rank in found if rank.is_running and _is_stopped(rank.pid)]
+        return [rank for rank in expired if rank.is_running and _is_stopped(rank.pid)]
 
 
 def _is_stopped(pid: int) -> bool:
-    """By a signal; a debugger's hold is another state."""
+    """Returns whether a signal has stopped the process. A debugger's stop does not count."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
     except (OSError, IndexError):

@@ -1,109 +1,111 @@
-"""What a job asks of its ranks, wherever they run, and what it is told about them."""
+"""The interface between a job and the processes of its ranks, on one host or several."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from hora.launch.ranks.exit_report import ExitReport
 
 
-class Rank(Protocol):
-    """One started rank. ``exit_code`` is None while it runs, negative for a signal."""
+@dataclass(eq=False)
+class Rank:
+    """The launcher's record of one started process.
 
-    rank: int
-    exit_code: int | None
-    sent: signal.Signals | None  # the last signal the launcher sent to end it
-    is_lost: bool  # how it ended will never be known
-    is_member: bool  # of a group of ranks; one that was started later is not yet
-    exit_report: ExitReport
-    oom_kills: int | None  # of its host's kernel since the job began; None: not known
+    ``slot`` is the rank with which the process, or the one that it replaces, was started. It never
+    changes and labels the output, whereas every generation assigns its own ranks.
+    """
+
+    slot: int
+    location: str  # for messages, such as "pid 7 on h2"
+    is_member: bool = True  # False for a late process until it is assigned to a generation
+    has_joined: bool = False  # it completed the rendezvous of its latest generation
+    exit_code: int | None = None  # None while it runs; negative for a signal
+    sent_signal: signal.Signals | None = None  # the launcher's last signal to terminate it
+    is_lost: bool = False  # its host is gone, so its exit status will never be known
+    is_cancelled: bool = False  # it is lost because a scheduler terminated its host's agent
+    oom_kills: int | None = None  # on its host since the job started; None for the launcher's host
+    exit_report: ExitReport = field(default_factory=ExitReport)
 
     @property
-    def where(self) -> str:
-        """For people: its process and, if it is another one, its host."""
+    def is_running(self) -> bool:
+        """Whether the process has neither exited nor been lost."""
+        return self.exit_code is None and not self.is_lost
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether a signal terminated the process."""
+        return self.exit_code is not None and self.exit_code < 0
+
+    @property
+    def full_location(self) -> str:
+        """The location including the host, for messages to other hosts."""
+        return self.location
 
 
-class CrewEvents(Protocol):
-    """What happens to ranks; the job is told at once."""
+class WorkerGroupListener(Protocol):
+    """The receiver of a worker group's events. The group calls it synchronously."""
 
-    def rank_started(self, rank: Rank) -> None:
-        """A rank runs."""
+    def on_rank_started(self, rank: Rank) -> None:
+        """Handles the start of a process."""
 
-    def ranks_ended(self, ranks: Sequence[Rank]) -> None:
-        """These ended at the same time."""
+    def on_ranks_exited(self, ranks: Sequence[Rank]) -> None:
+        """Handles processes that exited at the same time."""
 
-    def ranks_regroup(self, size: int) -> None:
-        """So many form another group."""
+    def on_new_generation(self, size: int) -> None:
+        """Handles the start of a generation with ``size`` ranks."""
 
-    def cannot_start(self, reasons: Sequence[str]) -> None:
-        """The job, or a rank of it, cannot be started."""
+    def on_start_failed(self, errors: Sequence[str]) -> None:
+        """Handles a failure to start the job or one of its ranks."""
 
-    def host_lost(self, reason: str) -> None:
-        """A host and its ranks are out of reach."""
+    def on_host_lost(self, reason: str) -> None:
+        """Handles the loss of a host and its ranks."""
 
 
-class Crew(Protocol):
-    """All ranks that one launcher starts. Main thread only; nothing blocks."""
+class WorkerGroup(Protocol):
+    """All ranks that one launcher starts. Main thread only; no method blocks."""
 
     @property
     def ranks(self) -> Sequence[Rank]:
-        """Those that were started, in rank order."""
+        """The started ranks, ordered by slot."""
 
     @property
-    def expected(self) -> Iterable[int]:
-        """The ranks that are to be started."""
+    def expected_slots(self) -> Iterable[int]:
+        """The slots that this launcher is to start."""
 
     @property
-    def is_gone(self) -> bool:
-        """Whether there is nothing left to wait for."""
+    def is_finished(self) -> bool:
+        """Whether no process is left to wait for."""
 
     @property
-    def has_only_leftovers(self) -> bool:
-        """Whether all ranks ended, but not all processes that they started."""
-
-    def member(self, number: int | None) -> Rank | None:
-        """Who of them has this number in the group of today; None: nobody."""
-
-    @property
-    def members(self) -> int:
-        """How many of today's group still run."""
-
-    @property
-    def keeps_state(self) -> bool:
-        """Whether others can go on from what ranks have committed, when none of these is left."""
-
-    @property
-    def awaits_hosts(self) -> bool:
-        """Whether all members were lost with their hosts, and others may come."""
+    def has_only_orphans(self) -> bool:
+        """Whether all ranks have exited but some of their descendants still run."""
 
     def start(self) -> None:
-        """Starts the ranks, or begins to."""
-
-    def start_again(self, rank: int) -> None:
-        """Starts another process in the place of one that has ended, or begins to."""
+        """Starts the ranks, possibly asynchronously."""
 
     def reap(self) -> Sequence[Rank]:
-        """Called when a child ended; returns the ranks that this ended."""
+        """Handles SIGCHLD. Returns the ranks that were children of this process and have exited."""
 
     def seconds_left(self) -> float | None:
-        """Until ``tick`` has something to do; None: never."""
+        """Returns the time until ``tick`` has work to do, or None if it has none."""
 
     def tick(self) -> None:
-        """Called once per turn of the job's loop."""
+        """Handles expired timers. Called once per iteration of the event loop."""
 
     def signal(self, signum: int) -> None:
-        """Signals every rank and what is in its process group."""
+        """Sends a signal to the process group of every rank."""
 
     def terminate(self) -> None:
-        """Sends SIGTERM to every rank, or to what they left behind."""
+        """Sends SIGTERM to every rank, or to their descendants once all ranks have exited."""
 
     def kill(self) -> None:
         """Sends SIGKILL to every rank and every descendant."""
 
-    def leftovers(self) -> str:
-        """What could not be ended, in words; "" when nothing is left."""
+    def describe_survivors(self) -> str:
+        """Describes the processes that could not be killed. Returns "" if there are none."""
 
     def close(self) -> None:
-        """Lets go of what was held for the ranks; called last, also after an error."""
+        """Releases all resources. Called last, also after an error."""

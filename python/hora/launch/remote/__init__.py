@@ -1,1 +1,1 @@
-"""Ranks on other hosts: an agent there, and the way to it."""
+"""Multi-host jobs: the agent on each host and the launcher's connections to the agents."""

@@ -1,4 +1,4 @@
-"""The launcher's end of one agent: its process (ssh, or the agent itself) and three pipes."""
+"""The launcher's connection to one agent: a process (ssh, srun or the agent) and its pipes."""
 
 from __future__ import annotations
 
@@ -17,115 +17,120 @@ from hora.launch.ranks.process_tree import die_with_parent
 from hora.launch.remote.agent_protocol import (
     MessageReader,
     ProtocolError,
-    heartbeat_interval,
     encode,
+    heartbeat_interval,
     short_heartbeat_timeout,
 )
 
 _READ_BYTES = 256 << 10
 _STDERR_BYTES = 4096
+# ssh and the remote Python report these errors only as text on stderr.
 _HINTS = {
     "No module named 'hora": "install this hora for that Python, or name one with --remote-python",
-    "Host key verification failed": "log in once by hand, or add its key to known_hosts",
+    "Host key verification failed": "log in once manually, or add its key to known_hosts",
 }
-_NO_KEY_FILE = "Warning: Identity file"
+_MISSING_KEY_WARNING = "Warning: Identity file"
 
 
 class AgentLink:
     """Owns the process and the pipes. Main thread only; never blocks.
 
-    ``message(kind, fields)`` gets what the agent says. ``problem`` is what went wrong with the
-    connection, "" while nothing did.
+    ``on_message`` receives each message of the agent. ``error`` is the first error of the
+    connection, or "" if there is none.
     """
 
     def __init__(
         self,
-        words: Sequence[str],
+        argv: Sequence[str],
         selector: selectors.BaseSelector,
-        message: Callable[[dict[str, Any]], None],
+        on_message: Callable[[dict[str, Any]], None],
         heartbeat_timeout_s: float,
     ) -> None:
         """Starts the process. Raises OSError."""
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._heartbeat_interval_s = heartbeat_interval(heartbeat_timeout_s)
         self._process = subprocess.Popen(
-            words,
+            argv,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             bufsize=0,
-            start_new_session=True,  # a terminal's Ctrl-C is ours to pass on
+            start_new_session=True,  # the launcher forwards a terminal's Ctrl-C itself
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - one thread here
         )
         assert self._process.stdin and self._process.stdout and self._process.stderr
         self.pid = self._process.pid
-        self.problem = ""
+        self.error = ""
         self.is_running = True
-        self._program = os.path.basename(words[0])
+        self._program = os.path.basename(argv[0])
         self._selector = selector
-        self._message = message
+        self._on_message = on_message
         self._reader = MessageReader("hello")
-        self._stdin = DescriptorWriter(self._process.stdin.fileno(), selector, self._cannot_write)
+        self._stdin = DescriptorWriter(self._process.stdin.fileno(), selector, self._on_write_error)
         self._stdout = self._process.stdout.fileno()
         self._stderr = self._process.stderr.fileno()
         self._stderr_tail = b""
-        self._listens = self._stdout_ended = self._stderr_ended = False
-        self._heard = self._said = time.monotonic()
+        self._is_reading = self._stdout_ended = self._stderr_ended = False
+        self._last_received = self._last_sent = time.monotonic()
         for fd in (self._stdout, self._stderr):
             os.set_blocking(fd, False)
         selector.register(self._stderr, selectors.EVENT_READ, self._read_stderr)
-        self.listen(True)
+        self.set_reading(True)
 
     def send(self, kind: str, **fields: Any) -> None:
         """Queues a message and writes what can be written now."""
-        self._said = time.monotonic()
+        self._last_sent = time.monotonic()
         self._stdin.write(encode(kind, **fields))
         self._stdin.pump()
 
-    def listen(self, want: bool) -> None:
-        """Starts or stops reading messages; a full pipe holds the ranks' output back."""
-        if want == self._listens or (want and self._stdout_ended):
+    def set_reading(self, enabled: bool) -> None:
+        """Resumes or pauses reading. A full pipe applies backpressure to the ranks' output."""
+        if enabled == self._is_reading or (enabled and self._stdout_ended):
             return
-        self._listens = want
-        if want:
-            self._heard = time.monotonic()
+        self._is_reading = enabled
+        if enabled:
+            self._last_received = time.monotonic()
             self._selector.register(self._stdout, selectors.EVENT_READ, self._read)
         else:
             self._selector.unregister(self._stdout)
 
     def tick(self, is_awaited: bool = False) -> None:
-        """Says that this side is alive, and notes when the other one is silent.
+        """Sends a heartbeat if one is due, and fails the connection after a heartbeat timeout.
 
-        ``is_awaited``: others wait for it, so that it may be silent for a shorter time.
+        The timeout is shorter if other ranks already wait for this host (``is_awaited``).
         """
         if not self.is_running:
             return
         now = time.monotonic()
-        if now - self._said >= self._heartbeat_interval_s:
-            self.send("alive")
-        limit_s = short_heartbeat_timeout(self._heartbeat_timeout_s) if is_awaited else self._heartbeat_timeout_s
-        if self._listens and now - self._heard > limit_s:
-            self.fail(f"no sign of life for {limit_s:g} s")
+        if now - self._last_sent >= self._heartbeat_interval_s:
+            self.send("heartbeat")
+        timeout_s = (
+            short_heartbeat_timeout(self._heartbeat_timeout_s)
+            if is_awaited
+            else self._heartbeat_timeout_s
+        )
+        if self._is_reading and now - self._last_received > timeout_s:
+            self.fail(f"no heartbeat for {timeout_s:g} s")
 
     def seconds_left(self) -> float:
-        """Until ``tick`` has something to do."""
-        return max(0.0, self._said + self._heartbeat_interval_s - time.monotonic())
+        """Returns the time until the next heartbeat is due."""
+        return max(0.0, self._last_sent + self._heartbeat_interval_s - time.monotonic())
 
-    def fail(self, problem: str) -> None:
-        """Notes the first thing that went wrong, and ends the process."""
-        self.problem = self.problem or problem
+    def fail(self, error: str) -> None:
+        """Records ``error`` unless there is an earlier one, and kills the process."""
+        self.error = self.error or error
         self.kill()
 
     def kill(self) -> None:
-        """Ends the process; the agent, which reads end of file, ends its ranks."""
+        """Kills the process. The agent then reads EOF and kills its ranks."""
         if self.is_running:
             try:
                 os.killpg(self.pid, signal.SIGKILL)
             except ProcessLookupError:
-                pass  # it ended and waits to be reaped
+                pass  # it has exited but is not reaped yet
 
-    def reaped(self, status: int) -> None:
-        """Takes what the process has left in its pipes and closes them."""
+    def on_reaped(self, status: int) -> None:
+        """Handles the exit of the process: reads the rest of its output and closes the pipes."""
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
         while self._read():
             pass
@@ -138,44 +143,44 @@ class AgentLink:
         for pipe in (self._process.stdin, self._process.stdout, self._process.stderr):
             assert pipe
             pipe.close()
-        self.problem = self.problem or self._how_it_ended(code)
+        self.error = self.error or self._describe_exit(code)
 
-    def _how_it_ended(self, code: int) -> str:
-        said = [line.strip() for line in self._stderr_tail.decode(errors="replace").splitlines()]
-        said = [line for line in said if line and not line.startswith('Try "srun --help"')]
-        reason = said[-1] if said else ""
+    def _describe_exit(self, code: int) -> str:
+        lines = [line.strip() for line in self._stderr_tail.decode(errors="replace").splitlines()]
+        lines = [line for line in lines if line and not line.startswith('Try "srun --help"')]
+        reason = lines[-1] if lines else ""
         if not reason and self._reader.noise:
-            reason = f"it said {self._reader.noise[:60].decode(errors='replace')!r}"
+            reason = f"it printed {self._reader.noise[:60].decode(errors='replace')!r}"
         hints = [hint for mark, hint in _HINTS.items() if mark in reason]
-        hints += [line for line in said if line.startswith(_NO_KEY_FILE)]
+        hints += [line for line in lines if line.startswith(_MISSING_KEY_WARNING)]
         hint = hints[0] if hints else ""
-        who = self._program if self._program in ("ssh", "srun") else "the agent"
-        end = f"exit {code}" if code >= 0 else f"was ended by {signal_name(-code)}"
-        return f"{who} {end}" + f": {reason}" * bool(reason) + f" ({hint})" * bool(hint)
+        program = self._program if self._program in ("ssh", "srun") else "the agent"
+        status = f"exit {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
+        return f"{program} {status}" + f": {reason}" * bool(reason) + f" ({hint})" * bool(hint)
 
     def _read(self) -> bool:
-        """Returns whether there may be more."""
+        """Reads once. Returns whether more data may be available."""
         if self._stdout_ended:
             return False
         try:
             data = os.read(self._stdout, _READ_BYTES)
             for message in self._reader.feed(data):
-                self._message(message)
+                self._on_message(message)
         except BlockingIOError:
             return False
         except (ProtocolError, LookupError, TypeError, ValueError) as error:
-            what = str(error) if isinstance(error, ProtocolError) else "a message without sense"
+            detail = str(error) if isinstance(error, ProtocolError) else "an invalid message"
             self._end_stdout()
-            self.fail(f"the agent's output is garbled: {what}")
+            self.fail(f"the agent's output is garbled: {detail}")
             return False
-        self._heard = time.monotonic()
+        self._last_received = time.monotonic()
         if not data:
-            self._end_stdout()  # the end of the process follows
+            self._end_stdout()  # the process is about to exit
         return bool(data)
 
     def _end_stdout(self) -> None:
         self._stdout_ended = True
-        self.listen(False)
+        self.set_reading(False)
 
     def _read_stderr(self) -> bool:
         if self._stderr_ended:
@@ -194,5 +199,5 @@ class AgentLink:
             self._stderr_ended = True
             self._selector.unregister(self._stderr)
 
-    def _cannot_write(self, _fd: int, _error: OSError) -> None:
-        """The process ends, or has; that will say why."""
+    def _on_write_error(self, _fd: int, _error: OSError) -> None:
+        """Ignores the error, because the exit of the process will explain it."""

@@ -1,4 +1,4 @@
-"""What an agent finds out about its host before any rank starts."""
+"""The checks that an agent runs on its host before any rank starts."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ from hora.errors import HoraError
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.store import choose_address, endpoint, split_endpoint
 
-_REACH_LIMIT_S = 3.0
+_CONNECT_TIMEOUT_S = 3.0
 
 
 @dataclass
 class HostCheckResult:
-    """``address``: what the job uses here; ``port`` is held for MASTER_PORT on rank 0's host.
+    """The errors of a host, the ``address`` that the job uses on it, and its reserved ports.
 
-    ``servers`` are held for parameter servers.
+    ``port`` reserves MASTER_PORT on the first host. ``servers`` reserve parameter server ports.
     """
 
-    problems: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
     address: str = "127.0.0.1"
     port: socket.socket | None = None
     servers: list[socket.socket] = field(default_factory=list)
 
     @property
     def port_number(self) -> int:
-        """0 where no port is held."""
+        """The reserved MASTER_PORT, or 0 if there is none."""
         return int(self.port.getsockname()[1]) if self.port else 0
 
     @property
     def server_addresses(self) -> list[str]:
-        """Where the parameter servers of this host will listen."""
-        return [endpoint(*held.getsockname()[:2]) for held in self.servers]
+        """The addresses on which this host's parameter servers will listen."""
+        return [endpoint(*reserved.getsockname()[:2]) for reserved in self.servers]
 
 
 def host_identity() -> str:
-    """The same for all agents that are on one host, whatever it was called; "" if nobody can say.
+    """Returns a string that is equal for all agents on one host, or "" if it is unavailable.
 
-    Containers with a network or processes of their own are hosts of their own, and so is the same
-    machine for another user.
+    A container with its own network or pid namespace counts as a separate host, and so does the
+    same machine under another user.
     """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -55,52 +55,52 @@ def host_identity() -> str:
 
 
 def check_host(fields: Mapping[str, Any]) -> HostCheckResult:
-    """Makes the job's folder the current one and checks all that can be; blocks for seconds."""
-    found = HostCheckResult()
-    _check_command(fields, found.problems)
+    """Changes to the job's directory and runs all checks. May block for a few seconds."""
+    result = HostCheckResult()
+    _check_command(fields, result.errors)
     if fields["store"]:
         try:
-            _check_network(fields["interfaces"], fields["store"], found)
+            _check_network(fields["interfaces"], fields["store"], result)
         except HoraError as error:
-            found.problems.append(str(error))
-    if not found.problems:
+            result.errors.append(str(error))
+    if not result.errors:
         try:
-            found.port = reserve_port(found.address) if fields["is_first"] else None
-            found.servers = [reserve_port(found.address) for _ in range(fields["servers"])]
+            result.port = reserve_port(result.address) if fields["is_first"] else None
+            result.servers = [reserve_port(result.address) for _ in range(fields["servers"])]
         except OSError as error:
-            found.problems.append(f"no port is free on {found.address}: {error.strerror}")
-    return found
+            result.errors.append(f"no port is free on {result.address}: {error.strerror}")
+    return result
 
 
-def _check_command(fields: Mapping[str, Any], problems: list[str]) -> None:
+def _check_command(fields: Mapping[str, Any], errors: list[str]) -> None:
     folder = fields["folder"]
     try:
         os.chdir(folder)
     except OSError as error:
-        problems.append(f"working folder {folder}: {error.strerror}")
+        errors.append(f"working folder {folder}: {error.strerror}")
         return
     environ = {**os.environ, **fields["env"], **fields["settings"]}
     program = fields["command"][0]
     if not shutil.which(program, path=environ.get("PATH")):
-        where = "" if "/" in program else f" on PATH={environ.get('PATH', '')}"
+        searched = "" if "/" in program else f" on PATH={environ.get('PATH', '')}"
         hint = " (--remote-python names another interpreter)" if "python" in program else ""
-        problems.append(f"there is no command {program!r}{where}{hint}")
-    problems += [
+        errors.append(f"there is no command {program!r}{searched}{hint}")
+    errors += [
         f"there is no file {name!r} (looked in {folder})"
         for name in fields["files"]
         if not os.path.isfile(name)
     ]
 
 
-def _check_network(interfaces: list[str], store: str, found: HostCheckResult) -> None:
-    """Raises HoraError when there is no such interface."""
+def _check_network(interfaces: list[str], store: str, result: HostCheckResult) -> None:
+    """Selects the local address and connects to the store. Raises HoraError without one."""
     address, port = split_endpoint(store)
-    found.address = choose_address(interfaces, address)
+    result.address = choose_address(interfaces, address)
     try:
-        socket.create_connection((address, port), _REACH_LIMIT_S, (found.address, 0)).close()
+        socket.create_connection((address, port), _CONNECT_TIMEOUT_S, (result.address, 0)).close()
     except OSError as error:
-        reason = error.strerror or f"no answer within {_REACH_LIMIT_S:g} s"
-        found.problems.append(
-            f"the store at {store} cannot be reached from {found.address}: {reason} "
-            "(a firewall? --network-interfaces chooses another network)"
+        reason = error.strerror or f"no answer within {_CONNECT_TIMEOUT_S:g} s"
+        result.errors.append(
+            f"the store at {store} cannot be reached from {result.address}: {reason} "
+            "(check the firewall, or choose another network with --network-interfaces)"
         )

@@ -1,9 +1,8 @@
-"""The ranks of several hosts: one agent on each, all checked before any rank starts."""
+"""The worker group of a multi-host job, which runs one agent on each host."""
 
 from __future__ import annotations
 
 import base64
-import itertools
 import os
 import selectors
 import signal
@@ -13,39 +12,43 @@ from typing import Any
 
 from hora.config.env_vars import get_seconds
 from hora.errors import HoraError
+from hora.launch.elastic.controller import ElasticController
 from hora.launch.elastic.discovery import Discovery
-from hora.launch.elastic.generations import Generation, Generations, soonest
-from hora.launch.elastic.host_backoff import Absences
+from hora.launch.elastic.generations import Generation
+from hora.launch.elastic.host_backoff import HostBackoff
 from hora.launch.options.hosts import Host
 from hora.launch.options.job_spec import JobSpec, MultiHostSpec
 from hora.launch.output.streams import RankOutputs
 from hora.launch.output.terminal import STDERR, Terminal
-from hora.launch.ranks.local_ranks import PeerNotice
+from hora.launch.ranks.event_loop import min_timeout
+from hora.launch.ranks.peer_failure_notifier import PeerFailureNotifier
 from hora.launch.ranks.process_tree import reap_children
-from hora.launch.ranks.signals import JOB_CONTROL, FORWARDED_SIGNALS
-from hora.launch.ranks.worker_group import CrewEvents, Rank
-from hora.launch.remote.agent_host import AgentHost, RemoteRank, Stage
+from hora.launch.ranks.signals import FORWARDED_SIGNALS, JOB_CONTROL
+from hora.launch.ranks.worker_group import Rank, WorkerGroupListener
+from hora.launch.remote.agent_host import AgentHost, Stage
 from hora.launch.remote.agent_link import AgentLink
 from hora.launch.remote.agent_protocol import SERVERS_FLAG, heartbeat_timeout
-from hora.launch.remote.function_transfer import CALL, file_chunks, result_file_name, append_chunk
+from hora.launch.remote.function_transfer import CALL, append_chunk, file_chunks, result_file_name
 from hora.launch.remote.preflight import Preflight
 from hora.launch.remote.ssh import agent_argv
 from hora.membership import launcher_protocol as protocol
 from hora.membership.detect import ELASTIC_TIMEOUT
-from hora.membership.launcher_protocol import ENDED_EARLY, RendezvousEndpoint
 
-_ENDING_LIMIT_S = 5.0  # between telling agents to kill their ranks and cutting the connections
-_NOBODY_LEFT = (
-    "no rank is left; waiting {:g} s for hosts. Their ranks go on from what state.keep_in has "
-    "written; without that, the script begins anew"
+_KILL_TIMEOUT_S = 5.0  # between the "kill" message and closing the connection
+_NO_RANK_LEFT = (
+    "no rank is left; waiting {:g} s for hosts. New ranks resume from the checkpoint of "
+    "state.keep_in, or start the script from the beginning if there is none"
 )
 
 
-class HostsCrew:
-    """A ``Crew`` that owns the agents and the store. The ranks are numbered host by host.
+class MultiHostGroup:
+    """The ``WorkerGroup`` and ``RankTransport`` that owns the agents and the store.
 
-    All processes are started before the store, which has a thread of its own.
+    Slots are numbered host by host. No rank starts until all hosts have passed their checks. The
+    initial agents are forked before the store starts, because the store has its own thread.
     """
+
+    has_only_orphans = False  # each agent terminates the orphans on its host
 
     def __init__(
         self,
@@ -53,405 +56,384 @@ class HostsCrew:
         selector: selectors.BaseSelector,
         outputs: RankOutputs,
         terminal: Terminal,
-        events: CrewEvents,
+        listener: WorkerGroupListener,
     ) -> None:
-        assert isinstance(spec.where, MultiHostSpec)
+        assert isinstance(spec.cluster, MultiHostSpec)
+        environ, elastic = {**os.environ, **spec.settings}, spec.elastic
+        self.controller = ElasticController(spec.layout, self, elastic, spec.start_timeout_s)
+        self._generations = self.controller.generations
         self._spec = spec
-        self._ssh = spec.where.ssh
+        self._ssh = spec.cluster.ssh
         self._selector = selector
         self._outputs = outputs
         self._terminal = terminal
-        self._events = events
+        self._listener = listener
         self._agents = [
-            AgentHost(host, index, spec.placement.ranks_of(index))
-            for index, host in enumerate(spec.where.hosts)
+            AgentHost(host, index, spec.layout.ranks_of(index))
+            for index, host in enumerate(spec.cluster.hosts)
         ]
-        self._heartbeat_timeout_s = heartbeat_timeout({**os.environ, **spec.settings})
+        self._heartbeat_timeout_s = heartbeat_timeout(environ)
         self._preflight = Preflight(spec, self._agents, self._heartbeat_timeout_s)
-        min_size = spec.elastic.min_size if spec.elastic else None
-        self._generations = Generations(spec.placement, self, min_size, spec.start_timeout_s)
-        self._discovery = self._discover(spec)
-        self._absences = Absences(get_seconds(ELASTIC_TIMEOUT, {**os.environ, **spec.settings}))
-        self._notice: PeerNotice | None = None  # for a group that has formed anew
+        self._discovery: Discovery | None = None
+        if elastic and elastic.script:
+            self._discovery = Discovery(elastic.script, selector, self._update_hosts, terminal.note)
+        max_failures = elastic.host_failures if elastic else None
+        self._backoff = HostBackoff(get_seconds(ELASTIC_TIMEOUT, environ), max_failures)
+        self._notifier: PeerFailureNotifier | None = None  # None without a store
         self._has_started = self._is_killing = False
 
     @property
     def ranks(self) -> Sequence[Rank]:
-        """Those that were started."""
-        found = [rank for agent in self._agents for rank in agent.ranks.values()]
-        return sorted(found, key=lambda rank: rank.rank)
+        """The started ranks, ordered by slot."""
+        ranks = [rank for agent in self._agents for rank in agent.ranks.values()]
+        return sorted(ranks, key=lambda rank: rank.slot)
 
     @property
-    def expected(self) -> Iterable[int]:
-        """All of the job's."""
+    def expected_slots(self) -> Iterable[int]:
+        """The slots with which the job starts."""
         return range(self._spec.size)
 
     @property
-    def is_gone(self) -> bool:
-        """Whether no agent is left, and none is awaited."""
-        return not self.awaits_hosts and not any(agent.is_running for agent in self._agents)
+    def is_finished(self) -> bool:
+        """Whether no agent is running or expected."""
+        return not self.is_waiting_for_hosts and not any(agent.is_running for agent in self._agents)
 
     @property
-    def has_only_leftovers(self) -> bool:
-        """Agents see to those."""
-        return False
-
-    def member(self, number: int | None) -> Rank | None:
-        """Who has this number today."""
-        return self._generations.member(number)
+    def has_checkpoint(self) -> bool:
+        """Whether a running agent holds the commit of a rank."""
+        return any(agent.has_checkpoint and agent.is_running for agent in self._agents)
 
     @property
-    def members(self) -> int:
-        """How many of today's group still run."""
-        return self._generations.members
+    def is_waiting_for_hosts(self) -> bool:
+        """Whether all members were lost with their hosts and discovery may find new ones."""
+        return self._backoff.seconds_left() is not None
 
-    @property
-    def keeps_state(self) -> bool:
-        """Whether an agent has what a rank had committed."""
-        return any(agent.keeps_state and agent.is_running for agent in self._agents)
-
-    def start_again(self, rank: int) -> None:
-        """Has the agent do it, which tells when it is done."""
-        for agent in self._agents:
-            if rank in agent.expected:
-                agent.ranks[rank] = RemoteRank(rank, 0, agent.name, is_member=False)
-                agent.send("again", rank=rank)
-
-    # --- start -----------------------------------------------------------------------------------
+    # --- startup ---------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts the agents; their answers do the rest."""
+        """Starts the agents. Their replies drive the rest of the startup."""
         for agent in self._agents:
             self._connect(agent)
-        self._show_progress()
-        self._go_on()
+        self._advance_startup()
 
     def _connect(self, agent: AgentHost) -> None:
-        options = [SERVERS_FLAG] * (self._spec.servers_on_host(agent.index) > 0)
-        words = agent_argv(agent.host, self._ssh, *options)
+        flags = [SERVERS_FLAG] * (self._spec.servers_on_host(agent.index) > 0)
+        argv = agent_argv(agent.host, self._ssh, *flags)
+        on_message = partial(self._handle_message, agent)
         try:
-            agent.link = AgentLink(
-                words, self._selector, partial(self._take, agent), self._heartbeat_timeout_s
-            )
+            agent.link = AgentLink(argv, self._selector, on_message, self._heartbeat_timeout_s)
         except OSError as error:
-            agent.fail(f"{words[0]} cannot be started: {error.strerror}")
-        agent.wait(self._ssh.hello_timeout_s)
+            agent.fail(f"{argv[0]} cannot be started: {error.strerror}")
+        agent.set_timeout(self._ssh.hello_timeout_s)
 
-    def _go_on(self) -> None:
-        """Called whenever a host has come further."""
+    def _advance_startup(self) -> None:
+        """Takes the next steps after a host has changed its stage or failed."""
         if self._is_killing:
             return
-        self._preflight.go_on()
+        self._preflight.advance()
         if self._has_started:
-            self._start_late()
+            self._start_late_hosts()
             return
-        self._show_progress()
-        if not all(agent.is_settled for agent in self._agents):
+        waiting = ", ".join(agent.name for agent in self._agents if not agent.is_checked)
+        self._terminal.live(STDERR, f"hora: waiting for {waiting} …".encode() if waiting else b"")
+        if waiting:
             return
-        problems = self._preflight.problems()
-        if not problems:
-            problems = [text for text in [self._preflight.open_store(self._terminal.note)] if text]
-        if problems:
-            self._events.cannot_start(problems)
+        if errors := self._preflight.errors() or self._preflight.open_store(self._terminal.note):
+            self._listener.on_start_failed(errors)
             self.kill()
             return
         self._has_started = True
+        self._reset_notifier(self._spec.size)
         for agent in self._agents:
             self._start_ranks(agent)
 
     def _start_ranks(self, agent: AgentHost) -> None:
         agent.stage = Stage.RUNNING
-        agent.wait(None)
-        for part in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():
-            agent.send("call", **part)
+        agent.set_timeout(None)
+        for chunk in file_chunks(self._spec.function_dir / CALL) if self._spec.function_dir else ():
+            agent.send("call", **chunk)
         agent.send("start", **self._preflight.start_fields(agent))
 
-    def _start_late(self) -> None:
-        """Of hosts that came later: those that have passed their checks."""
+    def _start_late_hosts(self) -> None:
         for agent in self._agents:
-            if agent.stage is Stage.CHECKED and not agent.problems:
+            if agent.stage is Stage.CHECKED and not agent.errors:
                 self._start_ranks(agent)
-            elif agent.is_late and agent.problems and agent.is_running:
-                self._terminal.note(f"{'; '.join(agent.problems)}; the job goes on without it")
+            elif agent.is_late and agent.errors and agent.is_running:
+                self._terminal.note(f"{'; '.join(agent.errors)}; the job continues without it")
                 agent.fail("not used")
 
-    # --- hosts that come and go ------------------------------------------------------------------
+    # --- host discovery --------------------------------------------------------------------------
 
-    def _discover(self, spec: JobSpec) -> Discovery | None:
-        if spec.elastic is None or spec.elastic.script is None:
-            return None
-        return Discovery(spec.elastic.script, self._selector, self._change_hosts, self._terminal.note)
+    @property
+    def _accepts_hosts(self) -> bool:
+        """Whether the job is at a point where discovered hosts can be added or removed."""
+        is_training = bool(self._generations.members) or self.is_waiting_for_hosts
+        return self._has_started and is_training
+
+    def _update_hosts(self, hosts: Sequence[Host]) -> None:
+        """Starts agents on new hosts, and releases the ranks of hosts that are no longer listed."""
+        if not self._accepts_hosts:
+            return
+        used = {agent.name: agent for agent in self._agents if agent.is_used}
+        listed = {host.name for host in hosts}
+        for name in used.keys() - listed:
+            self._terminal.note(f"{name} is no longer listed and will be released")
+            used[name].is_released = True
+            self._generations.release(used[name].slots)
+        max_size = self._spec.elastic.max_size if self._spec.elastic else None
+        running = {agent.name for agent in self._agents if agent.is_running}
+        self._backoff.record_discovered(listed)
+        for host in hosts:
+            if host.name in running or not self._backoff.may_start(host.name):
+                continue
+            size = sum(len(agent.slots) for agent in self._agents if agent.is_used)
+            count = host.slots if max_size is None else min(host.slots, max_size - size)
+            if count > 0:
+                self._add_host(host, count)
+
+    def _add_host(self, host: Host, count: int) -> None:
+        """Starts an agent with ``count`` unused slots, or those of a failed attempt on ``host``."""
+        attempts = [a for a in self._agents if a.name == host.name and a.stage < Stage.RUNNING]
+        if last := next((attempt for attempt in attempts if len(attempt.slots) == count), None):
+            agent = AgentHost(host, last.index, last.slots, is_late=True)
+            self._agents[agent.index] = agent
+        else:
+            first = sum(len(agent.slots) for agent in self._agents)
+            agent = AgentHost(host, len(self._agents), range(first, first + count), is_late=True)
+            self._agents.append(agent)
+            self._generations.place(agent.slots, agent.index)
+        self._connect(agent)
 
     def _stop_discovery(self) -> None:
-        """The job ends: it takes no more hosts, and waits for none."""
-        self._absences.stop_waiting()
+        self._backoff.stop_waiting()
         if self._discovery:
             self._discovery.close()
         self._discovery = None
 
-    def _give_up(self, reason: str) -> None:
+    def _stop_waiting_for_hosts(self, reason: str) -> None:
         self._stop_discovery()
-        self._events.host_lost(reason)
+        self._listener.on_host_lost(reason)
 
-    def _change_hosts(self, hosts: Sequence[Host]) -> None:
-        """Starts agents on new ones, and lets the ranks of others go."""
-        if not self._discovers:  # any more
-            return
-        used = {agent.name: agent for agent in self._agents if agent.is_used}
-        wanted = {host.name for host in hosts}
-        for name in used.keys() - wanted:
-            self._terminal.note(f"{name} is to be given back")
-            used[name].is_released = True
-            self._generations.release(used[name].expected)
-        max_size = self._spec.elastic.max_size if self._spec.elastic else None
-        aside = {agent.name for agent in self._agents if agent.is_set_aside or agent.is_running}
-        self._absences.hear_names(wanted)
-        for host in hosts:
-            if host.name in aside or not self._absences.may_try(host.name):
-                continue
-            taken = sum(len(agent.expected) for agent in self._agents if agent.is_used)
-            slots = host.slots if max_size is None else min(host.slots, max_size - taken)
-            if slots > 0:
-                self._add_host(host, slots)
+    def _exclude(self, agent: AgentHost, reason: str) -> None:
+        """Disconnects a host for the rest of the job, which terminates its ranks."""
+        self._backoff.excluded.add(agent.name)
+        if agent.link:
+            agent.link.fail(reason)
 
-    def _add_host(self, host: Host, slots: int) -> None:
-        """Its ranks get numbers that no rank has had: those of its last try, if that has failed."""
-        tries = [one for one in self._agents if one.name == host.name and one.stage < Stage.RUNNING]
-        if last := next((one for one in tries if len(one.expected) == slots), None):
-            agent = AgentHost(host, last.index, last.expected, is_late=True)
-            self._agents[agent.index] = agent
-        else:
-            first = sum(len(agent.expected) for agent in self._agents)
-            agent = AgentHost(host, len(self._agents), range(first, first + slots), is_late=True)
-            self._agents.append(agent)
-            self._generations.add_host(agent.expected)
-        self._connect(agent)
+    # --- messages from agents --------------------------------------------------------------------
 
-    def _show_progress(self) -> None:
-        """On a terminal: which hosts have yet to answer."""
-        waiting = [agent.name for agent in self._agents if not agent.is_settled]
-        text = f"hora: waiting for {', '.join(waiting)} …" if waiting else ""
-        self._terminal.live(STDERR, text.encode())
-
-    # --- what agents say -------------------------------------------------------------------------
-
-    def _take(self, agent: AgentHost, message: dict[str, Any]) -> None:
-        """Raises LookupError, TypeError or ValueError for a message without sense."""
+    def _handle_message(self, agent: AgentHost, message: dict[str, Any]) -> None:
+        """Handles one message. Raises LookupError, TypeError or ValueError if it is invalid."""
         kind = message["kind"]
         if kind in ("hello", "checked"):
-            self._preflight.take(agent, message)
-            self._go_on()
-        elif kind == "rank":
-            self._rank_started(agent, int(message["rank"]), int(message["pid"]))
-        elif kind == "out":
-            rank = agent.ranks[message["rank"]].rank
-            self._outputs.feed(rank, int(message["fd"]), base64.b64decode(message["data"]))
-        elif kind == "shut":
-            self._outputs.close(agent.ranks[message["rank"]].rank, int(message["fd"]))
-        elif kind == "exit":
-            agent.keeps_state = bool(message["keeps_state"])
-            self._ranks_ended(agent, message["ranks"])
-        elif kind == "ask":
-            self._hear(
-                agent, agent.ranks[message["rank"]], protocol.decode(message["said"].encode())
-            )
-        elif kind == "evicted":
-            agent.ranks[message["rank"]].exit_report.ended_because = str(message["why"])
-        elif kind == "result" and self._spec.function_dir:
-            rank = agent.ranks[message["rank"]].rank
-            append_chunk(self._spec.function_dir / result_file_name(rank), message)
-        elif kind == "failed":
-            agent.has_failed = True
-            self._events.cannot_start([f"{agent.name}: {message['reason']}"])
-        elif kind == "end" and self._has_started:
-            agent.stage = Stage.ENDED
-            agent.left = str(message["left"])
-        elif kind == "news":
+            self._preflight.handle_message(agent, message)
+            self._advance_startup()
+        elif kind == "started":
+            self._on_rank_started(agent, int(message["slot"]), int(message["pid"]))
+        elif kind == "start_failed":
+            agent.start_failed = True
+            self._listener.on_start_failed([f"{agent.name}: {message['reason']}"])
+        elif kind == "exited":
+            agent.has_checkpoint = bool(message["has_checkpoint"])
+            self._on_ranks_exited(agent, message["ranks"])
+        elif kind == "log":
             for line in str(message["text"]).splitlines():
                 self._terminal.note(line.removeprefix("hora: "))
-        elif kind != "alive":
+        elif kind == "cancelled":
+            agent.is_cancelled = True
+        elif kind == "done" and self._has_started:
+            agent.stage = Stage.DONE
+            agent.survivors = str(message["survivors"])
+        elif kind != "heartbeat":
+            self._handle_rank_data(agent, agent.ranks[message["slot"]], message)
+
+    def _handle_rank_data(self, agent: AgentHost, rank: Rank, data: dict[str, Any]) -> None:
+        kind = data["kind"]
+        if kind == "output":
+            self._outputs.feed(rank.slot, int(data["fd"]), base64.b64decode(data["data"]))
+        elif kind == "output_closed":
+            self._outputs.close(rank.slot, int(data["fd"]))
+        elif kind == "result" and self._spec.function_dir:
+            append_chunk(self._spec.function_dir / result_file_name(rank.slot), data)
+        elif kind == "rank_message":
+            message = protocol.decode(str(data["message"]).encode())
+            if isinstance(message, protocol.PeerUnreachable):
+                self._on_partition(agent, self._generations.process_of(message.rank))
+            self.controller.handle_message(rank, message)
+        else:
             raise ValueError(kind)
 
-    def _hear(self, agent: AgentHost, rank: RemoteRank, said: protocol.Message) -> None:
-        if isinstance(said, protocol.PeerUnreachable):
-            self._part(agent, self._generations.member(said.rank))
-        elif not rank.exit_report.hear(said):
-            self._generations.hear(rank.rank, said)
-
-    def _rank_started(self, agent: AgentHost, number: int, pid: int) -> None:
-        if number not in agent.expected:
-            raise ValueError(number)
-        is_member = number not in agent.ranks and not agent.is_late  # one of the first
-        rank = agent.ranks[number] = RemoteRank(number, pid, agent.name, is_member=is_member)
+    def _on_rank_started(self, agent: AgentHost, slot: int, pid: int) -> None:
+        if slot not in agent.slots:
+            raise ValueError(slot)
+        rank = agent.add_rank(slot, pid, is_member=slot not in agent.ranks and not agent.is_late)
         try:
-            self._outputs.add(number)
+            self._outputs.add(slot)
         except OSError as error:
-            self._events.cannot_start([f"rank {number} could not be started: {error}"])
+            self._listener.on_start_failed([f"rank {slot} could not be started: {error}"])
             return
-        self._events.rank_started(rank)
+        self._listener.on_rank_started(rank)
 
-    def _ranks_ended(self, agent: AgentHost, exits: Sequence[Sequence[int]]) -> None:
-        ended = []
-        for number, code, oom_kills in exits:
-            rank = agent.ranks[number]
-            rank.exit_code, rank.oom_kills = int(code), int(oom_kills)
-            ended.append(rank)
-        self._count_failures(agent, ended)
-        self._generations.ended(ended)
-        self._events.ranks_ended(ended)
-        if not agent.open_ranks:
-            agent.send("over")  # nobody is started again
+    def _on_ranks_exited(self, agent: AgentHost, exits: Sequence[Sequence[Any]]) -> None:
+        exited = []
+        for slot, exit_code, oom_kills, eviction_reason in exits:
+            rank = agent.ranks[slot]
+            rank.exit_code, rank.oom_kills = int(exit_code), int(oom_kills)
+            rank.exit_report.eviction_reason = str(eviction_reason)
+            exited.append(rank)
+        failed = [rank for rank in exited if rank.exit_code and not rank.sent_signal]
+        count = sum(not rank.exit_report.is_secondary for rank in failed)
+        if self._backoff.record_failures(agent.name, count):
+            total = self._backoff.failures[agent.name]
+            self._exclude(agent, f"{total} ranks have failed there (--host-failures)")
+        self._listener.on_ranks_exited(exited)
+        if not agent.unfinished_ranks:  # none was restarted
+            agent.send("shut_down")
 
-    def _count_failures(self, agent: AgentHost, ended: Sequence[Rank]) -> None:
-        """Gives up a host on which too many ranks have failed."""
-        failed = [rank for rank in ended if rank.exit_code and not rank.sent]
-        agent.failures += sum(not rank.exit_report.is_consequence for rank in failed)
-        if self._has_failed_too_often(agent):
-            agent.set_aside(f"{agent.failures} ranks have failed there (--host-failures)")
+    def _on_partition(self, agent: AgentHost, peer: Rank | None) -> None:
+        """Excludes the later of two hosts that cannot connect, whichever of them reported it."""
+        pair = [
+            host for host in self._agents if host is agent or (peer and peer.slot in host.ranks)
+        ]
+        if self._spec.elastic and len(pair) > 1:
+            self._exclude(pair[1], f"it and {pair[0].name} cannot reach each other")
 
-    def _has_failed_too_often(self, agent: AgentHost) -> bool:
-        limit = self._spec.elastic.host_failures if self._spec.elastic else None
-        failures = sum(one.failures for one in self._agents if one.name == agent.name)
-        return limit is not None and failures >= limit
+    # --- RankTransport ---------------------------------------------------------------------------
 
-    def _part(self, agent: AgentHost, other: Rank | None) -> None:
-        """Two hosts do not reach each other: gives up the later one, whoever of them says so."""
-        ends = [one for one in self._agents if one is agent or (other and other.rank in one.ranks)]
-        if self._spec.elastic and len(ends) > 1:
-            ends[1].set_aside(f"it and {ends[0].name} do not reach each other")
+    def send(self, slot: int, message: protocol.Message) -> None:
+        """Sends a message to a rank through its agent."""
+        encoded = protocol.encode(message).decode()
+        self._agent_of(slot).send("rank_message", slot=slot, message=encoded)
 
-    # --- the next group --------------------------------------------------------------------------
+    def evict(self, slot: int, reason: str) -> None:
+        """Asks the agent to kill a rank that keeps its peers waiting."""
+        self._agent_of(slot).send("evict", slot=slot, reason=reason)
 
-    def answer(self, process: int, words: protocol.Message) -> None:
-        """Has its agent say it."""
-        for agent in self._agents:
-            if process in agent.ranks:
-                agent.send("answer", rank=process, words=protocol.encode(words).decode())
+    def restart(self, slot: int) -> None:
+        """Asks the agent to start a replacement. The pid is 0 until the agent reports it."""
+        agent = self._agent_of(slot)
+        agent.add_rank(slot, 0, is_member=False)
+        agent.send("restart", slot=slot)
 
-    def give_up_on(self, process: int, why: str) -> None:
-        """Has its agent do it."""
-        for agent in self._agents:
-            if process in agent.ranks:
-                agent.send("end", rank=process, why=why)
+    def abort_rendezvous(self, peer: protocol.PeerExited) -> None:
+        """Reports an exited rank at the store, or to the only agent of a job without a store."""
+        if self._notifier:
+            self._notifier.notify(peer)
+        else:
+            self._agents[0].send("abort_rendezvous", message=protocol.encode(peer).decode())
 
-    def begin(self, generation: Generation) -> None:
-        """Has the agents tell their ranks."""
-        self._absences.stop_waiting()
-        self._events.ranks_regroup(generation.size)
-        for rank in self.ranks:
-            rank.is_member |= rank.rank in itertools.chain(*generation.hosts)
+    def start_generation(self, generation: Generation) -> None:
+        """Restarts the store with a new key and sends the generation to all agents."""
+        self._backoff.stop_waiting()
+        self._listener.on_new_generation(generation.size)
         try:
-            secret = self._preflight.renew()
+            secret = self._preflight.renew_key()
         except HoraError as error:
-            self._events.cannot_start([str(error)])
+            self._listener.on_start_failed([str(error)])
             return
+        self._reset_notifier(generation.size)
         for agent in self._agents:
             agent.send("generation", number=generation.number, hosts=generation.hosts, **secret)
-        store = self._preflight.meeting_point
-        point = RendezvousEndpoint(secret["job_id"], secret["key"], store=store)
-        if self._notice:
-            self._notice.withdraw()
-        self._notice = PeerNotice(point, generation.size, self._spec.settings)
 
-    @property
-    def _discovers(self) -> bool:
-        """Whether it matters which hosts there are."""
-        return self._has_started and (self.members > 0 or self.awaits_hosts)
+    def _reset_notifier(self, size: int) -> None:
+        if self._notifier:
+            self._notifier.cancel()
+        if endpoint := self._preflight.store_endpoint:
+            self._notifier = PeerFailureNotifier(endpoint, size, self._spec.settings)
 
-    @property
-    def awaits_hosts(self) -> bool:
-        """Whether all members were lost with their hosts, and others may come."""
-        return self._absences.seconds_left() is not None
+    def _agent_of(self, slot: int) -> AgentHost:
+        return next(agent for agent in self._agents if slot in agent.slots)
 
-    # --- events ----------------------------------------------------------------------------------
+    # --- agent exits, timers and signals ---------------------------------------------------------
 
     def reap(self) -> Sequence[Rank]:
-        """Takes note of agents that ended, as expected or not."""
+        """Reaps agents and the discovery script. Returns no ranks, because agents report those."""
         statuses = dict(reap_children()[0])
         if self._discovery:
-            self._discovery.reaped(statuses)
+            self._discovery.on_reaped(statuses)
         for agent in self._agents:
             if agent.link and agent.link.is_running and agent.link.pid in statuses:
-                agent.link.reaped(statuses[agent.link.pid])
-                self._agent_ended(agent, agent.link.problem)
+                agent.link.on_reaped(statuses[agent.link.pid])
+                for rank in agent.unfinished_ranks:
+                    rank.is_lost, rank.is_cancelled = True, agent.is_cancelled
+                if self._is_killing or agent.has_finished:
+                    self._on_host_finished(agent)
+                elif agent.stage >= Stage.RUNNING:
+                    self._on_host_lost(agent)
+                else:
+                    self._on_host_start_failed(agent, agent.link.error)
         return []
 
-    def _agent_ended(self, agent: AgentHost, problem: str) -> None:
-        for rank in agent.open_ranks:
-            rank.is_lost = True
-        if self._is_killing or agent.has_ended_in_order:
-            self._host_is_done(agent)
-            return
-        self._absences.lose(agent.name)
-        if agent.stage >= Stage.RUNNING:
-            self._host_is_lost(agent, problem)
-        elif agent.is_late or not agent.problems:
-            if not agent.problems:
-                agent.fail(problem)
-            self._go_on()
-
-    def _host_is_done(self, agent: AgentHost) -> None:
+    def _on_host_finished(self, agent: AgentHost) -> None:
         if not agent.is_released:
-            self._absences.spend(agent.name)
-        if self.awaits_hosts and agent.is_late and not any(one.is_used for one in self._agents):
-            self._give_up(f"the ranks on {agent.name} have ended before they met")
+            self._backoff.record_finished(agent.name)
+        was_last = agent.is_late and not any(other.is_used for other in self._agents)
+        if self.is_waiting_for_hosts and was_last:
+            self._stop_waiting_for_hosts(f"the ranks on {agent.name} exited before the rendezvous")
 
-    def _host_is_lost(self, agent: AgentHost, problem: str) -> None:
-        lost = agent.open_ranks
-        for number in [self._generations.number(rank.rank) for rank in lost]:
-            if self._notice and number is not None:
-                self._notice.send(number, f"on {agent.name} was lost {ENDED_EARLY}")
-        agent.failures += len(lost)
-        agent.is_set_aside |= self._has_failed_too_often(agent)
-        may_come = self._discovery is not None and self._discovers and not agent.is_set_aside
-        self._generations.ended(lost)
-        reason = f"{agent.name} is lost with ranks {', '.join(map(str, agent.expected))}: {problem}"
-        if may_come and self.members == 0:
-            self._absences.wait()
-            self._terminal.note(reason)
-            self._terminal.note(_NOBODY_LEFT.format(self._absences.timeout_s))
+    def _on_host_start_failed(self, agent: AgentHost, error: str) -> None:
+        self._backoff.record_loss(agent.name)
+        if not agent.errors:
+            agent.fail(error)
+        elif not agent.is_late:
+            return  # the startup has already handled this failure
+        self._advance_startup()
+
+    def _on_host_lost(self, agent: AgentHost) -> None:
+        self._backoff.record_loss(agent.name)
+        self._backoff.record_failures(agent.name, len(agent.unfinished_ranks))
+        may_return = self._discovery is not None and agent.name not in self._backoff.excluded
+        may_wait = may_return and self._accepts_hosts
+        self.controller.on_ranks_exited(agent.unfinished_ranks)
+        if may_wait and not self._generations.members:
+            self._backoff.start_waiting()
+            self._terminal.note(agent.describe_loss())
+            self._terminal.note(_NO_RANK_LEFT.format(self._backoff.timeout_s))
         else:
-            self._events.host_lost(reason)
+            self._listener.on_host_lost(agent.describe_loss())
 
     def seconds_left(self) -> float | None:
-        """Until the next sign of life is due, or a host's time is over."""
-        waits = [self._generations.seconds_left(), self._absences.seconds_left()]
-        if self._discovery and self._discovers:
-            waits.append(self._discovery.seconds_left())
+        """Returns the time until the next heartbeat or timeout, or None if there is none."""
+        timeouts = [self._backoff.seconds_left()]
+        if self._discovery and self._accepts_hosts:
+            timeouts.append(self._discovery.seconds_left())
         for agent in self._agents:
             if agent.link and agent.is_running:
-                waits += [agent.seconds_left(), agent.link.seconds_left()]
-        return soonest(*waits)
+                timeouts += [agent.seconds_left(), agent.link.seconds_left()]
+        return min_timeout(*timeouts)
 
     def tick(self) -> None:
-        """Keeps the connections alive, and ends the wait for hosts that do not answer."""
-        self._generations.go_on()
-        if self._absences.seconds_left() == 0:
-            timeout_s = self._absences.timeout_s
-            self._give_up(f"no host has come within {timeout_s:g} s (--elastic-timeout)")
-        if self._discovery and self._discovers:
+        """Sends heartbeats, runs discovery and handles the hosts that have timed out."""
+        if self._backoff.seconds_left() == 0:
+            self._stop_waiting_for_hosts(
+                f"timed out after {self._backoff.timeout_s:g} s waiting for hosts "
+                "(--elastic-timeout)"
+            )
+        if self._discovery and self._accepts_hosts:
             self._discovery.tick()
         for agent in self._agents:
             if agent.link is None or not agent.is_running:
                 continue
-            if agent.is_late and not agent.is_settled and not self._discovers:
-                agent.link.kill()  # the job has ended without it
-            agent.link.listen(self._outputs.is_reading or self._is_killing)
-            agent.link.tick(self._generations.wait_for(agent.expected))
+            if agent.is_late and not agent.is_checked and not self._accepts_hosts:
+                agent.link.kill()  # the job has finished without this host
+            agent.link.set_reading(self._outputs.is_reading or self._is_killing)
+            agent.link.tick(self._generations.is_waiting_for(agent.slots))
             if agent.seconds_left() == 0:
-                agent.wait(None)
+                agent.set_timeout(None)
                 if self._is_killing or self._has_started:
                     agent.link.kill()
-                elif not agent.is_settled:
-                    agent.fail(self._preflight.why_late(agent))
-                    self._go_on()
+                elif not agent.is_checked:
+                    agent.fail(self._preflight.describe_timeout(agent))
+                    self._advance_startup()
 
     def signal(self, signum: int) -> None:
-        """Passes it on; before the ranks are there, an ending signal ends the start."""
+        """Forwards a signal. Before the ranks run, a termination signal aborts the startup."""
         if signum not in (*FORWARDED_SIGNALS, *JOB_CONTROL.values()):
             self._stop_discovery()
         if self._has_started:
             for agent in self._agents:
+                # scancel also signals srun, which may kill the agent before it can report that.
+                agent.is_cancelled |= signum == signal.SIGTERM and bool(agent.host.srun)
                 agent.send("signal", number=signum)
         elif signum not in FORWARDED_SIGNALS:
             self.kill()
@@ -462,11 +444,11 @@ class HostsCrew:
         if not self._has_started:
             self.kill()
         for agent in self._agents:
-            agent.mark_sent(signal.SIGTERM)
+            agent.mark_signaled(signal.SIGTERM)
             agent.send("terminate")
 
     def kill(self) -> None:
-        """Has the agents kill every descendant; those that do not obey are cut off."""
+        """Asks the agents to kill all processes. Disconnects those that do not finish in time."""
         self._is_killing = True
         self._stop_discovery()
         self._terminal.live(STDERR, b"")
@@ -474,23 +456,23 @@ class HostsCrew:
             if agent.link is None:
                 continue
             if agent.stage >= Stage.RUNNING:
-                agent.mark_sent(signal.SIGKILL)
+                agent.mark_signaled(signal.SIGKILL)
                 agent.send("kill")
-                agent.wait(_ENDING_LIMIT_S)
+                agent.set_timeout(_KILL_TIMEOUT_S)
             else:
                 agent.link.kill()
 
-    def leftovers(self) -> str:
-        """What agents could not end, and which of them did not say."""
-        left = [f"{agent.name}: {agent.left}" for agent in self._agents if agent.left]
-        silent = [f"no answer from {agent.name}" for agent in self._agents if agent.is_running]
-        return "; ".join(left + silent)
+    def describe_survivors(self) -> str:
+        """Describes the processes that agents could not kill, and the agents that did not reply."""
+        parts = [f"{agent.name}: {agent.survivors}" for agent in self._agents if agent.survivors]
+        parts += [f"no answer from {agent.name}" for agent in self._agents if agent.is_running]
+        return "; ".join(parts)
 
     def close(self) -> None:
-        """Cuts what is left of the connections, and ends the store."""
+        """Closes the remaining connections and the store."""
         self._stop_discovery()
-        if self._notice:
-            self._notice.close()
+        if self._notifier:
+            self._notifier.cancel()
         for agent in self._agents:
             if agent.link:
                 agent.link.kill()

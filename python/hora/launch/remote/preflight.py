@@ -1,4 +1,4 @@
-"""The checks of all hosts before any rank starts: who answers, with what, and whether it fits."""
+"""The launcher's side of the checks that all hosts pass before any rank starts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hora.errors import HoraError
 from hora.launch.options.job_spec import LOGIN_TIMEOUT_S, JobSpec, MultiHostSpec
 from hora.launch.ranks.environment import forwarded_environment, terminal_variables
 from hora.launch.remote.agent_host import AgentHost, Stage
-from hora.membership.launcher_protocol import new_job_id, new_job_key
+from hora.membership.launcher_protocol import RendezvousEndpoint, new_job_id, new_job_key
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import (
@@ -22,43 +22,45 @@ from hora.membership.store import (
     LOOPBACK,
     StoreHost,
     choose_address,
-    endpoint,
-    start_store,
     configured_interfaces,
+    endpoint,
     listen_on,
     resolve,
     split_endpoint,
+    start_store,
 )
 from hora.version import __version__
 
-_CHECK_LIMIT_S = 5.0
+_CHECK_TIMEOUT_S = 5.0
 
 
 class Preflight:
-    """Owns the store.
+    """Runs the host checks, and owns the store and the job key.
 
-    Where it will be is settled as soon as one other host has answered. It opens when all checks are
-    done; until then a socket that nobody reads keeps its place, so that trying it disturbs nobody.
+    The store's address is chosen when the first remote host replies, but the store opens only after
+    all checks. Until then a placeholder socket listens there, for agents to test their connection.
     """
 
-    def __init__(self, spec: JobSpec, agents: Sequence[AgentHost], heartbeat_timeout_s: float) -> None:
-        assert isinstance(spec.where, MultiHostSpec)
+    def __init__(
+        self, spec: JobSpec, agents: Sequence[AgentHost], heartbeat_timeout_s: float
+    ) -> None:
+        assert isinstance(spec.cluster, MultiHostSpec)
         self._spec = spec
-        self._ssh = spec.where.ssh
-        self._check_limit_s = max(_CHECK_LIMIT_S, spec.where.ssh.connect_timeout_s)
+        self._ssh = spec.cluster.ssh
+        self._check_timeout_s = max(_CHECK_TIMEOUT_S, spec.cluster.ssh.connect_timeout_s)
         self._agents = agents
         self._job_id = spec.job_id
         self._key = new_job_key()
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
-        self.meeting_point = ""  # the address of the store, where there is one
-        self._probe: socket.socket | None = None
+        self._store_address = ""  # "" while there is none
+        self._placeholder: socket.socket | None = None
         self._store: StoreHost | None = None
-        self._store_problem = ""
+        self._store_error = ""
 
-    def take(self, agent: AgentHost, message: dict[str, Any]) -> None:
-        """Takes an agent's hello, or the outcome of its checks."""
+    def handle_message(self, agent: AgentHost, message: dict[str, Any]) -> None:
+        """Handles a "hello" or "checked" message."""
         if message["kind"] == "hello":
             if message["hora"] != __version__:
                 agent.fail(
@@ -66,65 +68,66 @@ class Preflight:
                     f"install the same version on all hosts (there: {message['python']})"
                 )
             agent.address = str(message["address"])
-            agent.stage = Stage.GREETED
+            agent.stage = Stage.CONNECTED
             agent.identity = str(message.get("identity", ""))
-            self._refuse_second_name(agent)
+            self._reject_duplicate_host(agent)
             return
-        agent.problems += [f"{agent.name}: {problem}" for problem in message["problems"]]
+        agent.errors += [f"{agent.name}: {error}" for error in message["errors"]]
         agent.address, agent.port = str(message["address"]), int(message["port"])
         agent.servers = [str(server) for server in message["servers"]]
         agent.stage = Stage.CHECKED
-        agent.wait(None)
+        agent.set_timeout(None)
 
-    def _refuse_second_name(self, agent: AgentHost) -> None:
-        """Ranks of one host that take themselves for those of two would use its network."""
-        there = [one for one in self._agents if one.identity and one.is_running]
-        same = [one for one in there if one.identity == agent.identity]
+    def _reject_duplicate_host(self, agent: AgentHost) -> None:
+        """Rejects a second name for one host, whose ranks would communicate over the network."""
+        identified = [other for other in self._agents if other.identity and other.is_running]
+        same = [other for other in identified if other.identity == agent.identity]
         if len(same) > 1:
             first, last = same[0], same[-1]
-            slots = sum(one.host.slots for one in same)
+            slots = sum(other.host.slots for other in same)
             last.fail(
-                f"this is the same host as {first.name}: name it once, with all that it has room "
-                f"for ({first.name}:{slots})"
+                f"this is the same host as {first.name}: name it once, with all its slots "
+                f"({first.name}:{slots})"
             )
 
-    def go_on(self) -> None:
-        """Asks agents that have answered to check their host, once it is clear where to meet."""
-        usable = [agent for agent in self._agents if not agent.problems]
-        if self._needs_store and not self.meeting_point and not self._store_problem:
+    def advance(self) -> None:
+        """Asks the connected agents to check their hosts, once the store's address is known."""
+        usable = [agent for agent in self._agents if not agent.errors]
+        if self._needs_store and not self._store_address and not self._store_error:
             others = [agent for agent in usable if not agent.host.is_local]
-            greeted = next((agent for agent in others if agent.stage >= Stage.GREETED), None)
-            if greeted is None and others:
+            connected = next((agent for agent in others if agent.stage >= Stage.CONNECTED), None)
+            if connected is None and others:
                 return
-            self._choose_meeting_point(greeted)
+            self._choose_store_address(connected)
         for agent in usable:
-            if agent.stage is Stage.GREETED:
+            if agent.stage is Stage.CONNECTED:
                 agent.stage = Stage.CHECKING
-                agent.wait(self._check_limit_s)
+                agent.set_timeout(self._check_timeout_s)
                 agent.send("check", **self._check_fields(agent))
 
-    def problems(self) -> list[str]:
-        """All that stands in the way, host by host."""
-        found = [problem for agent in self._agents for problem in agent.problems]
-        return found + [self._store_problem] * bool(self._store_problem)
+    def errors(self) -> list[str]:
+        """Returns the errors of all hosts and of the store."""
+        errors = [error for agent in self._agents for error in agent.errors]
+        return errors + [self._store_error] * bool(self._store_error)
 
-    def why_late(self, agent: AgentHost) -> str:
-        """Says what did not happen in time."""
+    def describe_timeout(self, agent: AgentHost) -> str:
+        """Describes the stage in which a host has timed out."""
         if agent.stage is Stage.CONNECTING:
             ssh = self._ssh
             return (
-                f"no answer from hora there within {ssh.hello_timeout_s:g} s (--connect-timeout "
-                f"{ssh.connect_timeout_s:g}, and {LOGIN_TIMEOUT_S:g} for the login, the shell and Python)"
+                f"no answer from hora there within {ssh.hello_timeout_s:g} s "
+                f"(--connect-timeout {ssh.connect_timeout_s:g}, and {LOGIN_TIMEOUT_S:g} for the "
+                "login, the shell and Python)"
             )
-        return f"its checks did not end within {self._check_limit_s:g} s"
+        return f"its checks timed out after {self._check_timeout_s:g} s"
 
     def start_fields(self, agent: AgentHost) -> dict[str, Any]:
-        """What an agent is told to start its ranks; with the key."""
+        """Returns the fields of the "start" message, which include the job key."""
         master = self._agents[0]
         return {
             "key": self._key,
             "job_id": self._job_id,
-            "sizes": [len(one.expected) for one in self._agents],
+            "sizes": [len(other.slots) for other in self._agents],
             "index": agent.index,
             "is_late": agent.is_late,
             "name": agent.host.address,
@@ -136,73 +139,77 @@ class Preflight:
         }
 
     def _servers(self) -> list[str]:
-        """The parameter servers that agents start, host by host in turn."""
+        """Returns the addresses of the agents' parameter servers, round-robin over the hosts."""
         rounds = itertools.zip_longest(*(agent.servers for agent in self._agents))
         return [server for servers in rounds for server in servers if server]
 
     def _servers_key(self) -> str:
-        """For the way to parameter servers; "" where there are none."""
+        """Returns the key of the parameter servers, or "" if the job has none."""
         return read_secret(Path(self._spec.settings[SECRET_FILE])).key if self._spec.servers else ""
 
-    def open_store(self, note: Callable[[str], None]) -> str:
-        """Called when all is well; returns what stands in the way after all, or ""."""
-        if not self._probe:
-            return ""
-        self._probe.close()
+    def open_store(self, note: Callable[[str], None]) -> list[str]:
+        """Replaces the placeholder, if there is one, with the store. Returns the errors."""
+        if not self._placeholder:
+            return []
+        self._placeholder.close()
         try:
-            self._store = self._host_store()
+            self._store = self._start_store()
         except HoraError as error:
-            return f"{socket.gethostname()} (this host): {error}"
+            return [f"{socket.gethostname()} (this host): {error}"]
         hosts = "1 host" if len(self._agents) == 1 else f"{len(self._agents)} hosts"
         note(f"{hosts}; the store listens on {self._store.address}")
-        return ""
+        return []
 
-    def renew(self) -> dict[str, str]:
-        """Draws another id and key, and returns them; the store, if there is one, begins anew.
+    @property
+    def store_endpoint(self) -> RendezvousEndpoint | None:
+        """The endpoint of the current generation, or None if the job has no store."""
+        if self._store is None:
+            return None
+        return RendezvousEndpoint(self._job_id, self._key, store=self._store_address)
 
-        Raises HoraError when it cannot.
-        """
+    def renew_key(self) -> dict[str, str]:
+        """Returns a new job id and key, and restarts the store with them. Raises HoraError."""
         self._job_id, self._key = new_job_id(), new_job_key()
         if self._store:
             self._store.close()
-            self._store = self._host_store()
+            self._store = self._start_store()
         return {"job_id": self._job_id, "key": self._key}
 
-    def _host_store(self) -> StoreHost:
-        address, port = split_endpoint(self.meeting_point)
+    def _start_store(self) -> StoreHost:
+        address, port = split_endpoint(self._store_address)
         return start_store(address, port, self._job_id, self._key, self._spec.settings)
 
     def close(self) -> None:
-        """Ends the store."""
-        for held in (self._probe, self._store):
-            if held:
-                held.close()
+        """Closes the store."""
+        for resource in (self._placeholder, self._store):
+            if resource:
+                resource.close()
 
     @property
     def _needs_store(self) -> bool:
         may_grow = self._spec.elastic is not None and self._spec.elastic.script is not None
         return len(self._agents) > 1 or may_grow
 
-    def _choose_meeting_point(self, other: AgentHost | None) -> None:
-        """Listens where the store will be, so that agents can try to get there."""
+    def _choose_store_address(self, other: AgentHost | None) -> None:
+        """Listens on the store's future address, so that agents can test their connection."""
         try:
-            address = self._own_address(other)
+            address = self._local_address(other)
             if other and address.startswith("fe80:"):
                 raise HoraError(
-                    f"the way to {other.name} is link-local ({address}), an address that other "
-                    "hosts cannot be told: name another network with --network-interfaces, or "
+                    f"the route to {other.name} is link-local ({address}), and other hosts cannot "
+                    "use such an address: name another network with --network-interfaces, or "
                     "start one launcher on each host (--nnodes)"
                 )
-            self._probe = listen_on(address, len(self._agents))
-            self.meeting_point = endpoint(address, self._probe.getsockname()[1])
+            self._placeholder = listen_on(address, len(self._agents))
+            self._store_address = endpoint(address, self._placeholder.getsockname()[1])
         except (HoraError, OSError) as error:
-            self._store_problem = f"{socket.gethostname()} (this host): {error}"
+            self._store_error = f"{socket.gethostname()} (this host): {error}"
 
-    def _own_address(self, other: AgentHost | None) -> str:
-        """Towards that host; None: there is none yet."""
+    def _local_address(self, other: AgentHost | None) -> str:
+        """Returns the local address on the route to ``other``, or on the default route if None."""
         if other:
-            towards = other.address or resolve(other.host.address)
-            return choose_address(self._interfaces, towards)
+            target = other.address or resolve(other.host.address)
+            return choose_address(self._interfaces, target)
         try:
             return choose_address(self._interfaces, DEFAULT_ROUTE_TARGET)
         except HoraError:
@@ -222,9 +229,9 @@ class Preflight:
             "folder": os.getcwd(),
             "env": self._env,
             "settings": dict(self._spec.settings),
-            "store": self.meeting_point,
+            "store": self._store_address,
             "interfaces": self._interfaces,
             "is_first": agent.index == 0,
             "servers": self._spec.servers_on_host(agent.index),
-            "silence_s": self._heartbeat_timeout_s,
+            "heartbeat_timeout_s": self._heartbeat_timeout_s,
         }

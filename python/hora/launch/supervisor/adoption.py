@@ -1,8 +1,9 @@
-"""``horarun --adopt``: how a launcher finds the job of one that was killed, and takes its place.
+"""``horarun --adopt``: a new launcher takes over the job of a launcher that was killed.
 
-The job listens at a *door*, a Unix socket whose name comes of the user, the folder and the ranks'
-command. The new launcher sends its stdout and stderr, and then each signal that it gets as a byte.
-The job answers ``WELCOME``, and at its end its exit code. ``parent_fd.py`` is the job's side.
+The job listens on an *adoption socket*, a Unix socket whose name is derived from the user, the
+working directory and the ranks' command. The new launcher sends its stdout and stderr, and then one
+byte for each signal that it receives. The job replies ``ACCEPTED``, and finally sends its exit
+code. ``parent_watch`` implements the job's side.
 """
 
 from __future__ import annotations
@@ -21,48 +22,48 @@ from hora.errors import UsageError
 from hora.launch.output.terminal import STDERR, STDOUT
 from hora.launch.ranks.signals import launcher_signals
 
-WELCOME = b"welcome"
-_ANSWER_LIMIT_S = 10.0
-_CREDENTIALS = struct.Struct("iII")  # process, user, group
+ACCEPTED = b"accepted"
+_REPLY_TIMEOUT_S = 10.0
+_CREDENTIALS = struct.Struct("iII")  # pid, uid, gid
 
 
 def open_adoption_socket(command: Sequence[str]) -> socket.socket | None:
-    """The door of a new job; None where such a job runs already."""
-    door = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    """Returns the listening adoption socket, or None if the same job is already running."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     try:
-        door.bind(_name(command))
+        listener.bind(_socket_name(command))
     except OSError as error:
-        door.close()
+        listener.close()
         if error.errno == errno.EADDRINUSE:
             return None
         raise
-    door.listen()
-    return door
+    listener.listen()
+    return listener
 
 
-def is_same_user(line: socket.socket) -> bool:
-    """Whether the other end is: everybody can reach a door, or take its name."""
-    peer = line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+def is_same_user(connection: socket.socket) -> bool:
+    """Returns whether the peer is this user. Any user can connect to or bind an abstract name."""
+    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return bool(_CREDENTIALS.unpack(peer)[1] == os.geteuid())
 
 
 def adopt(command: Sequence[str]) -> int:
-    """Is the launcher of the job that runs; returns its exit code. Raises UsageError."""
+    """Acts as the launcher of the running job and returns its exit code. Raises UsageError."""
 
-    def pass_on(signum: int, _: FrameType | None) -> None:
-        line.send(bytes([signum]))
+    def forward(signum: int, _: FrameType | None) -> None:
+        connection.send(bytes([signum]))
         if signum == signal.SIGTSTP:
-            os.kill(os.getpid(), signal.SIGSTOP)  # for the shell, which waits for that
+            os.kill(os.getpid(), signal.SIGSTOP)  # the shell waits for this process to stop
 
     watched = launcher_signals() - {signal.SIGCHLD}
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as line:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         signal.pthread_sigmask(signal.SIG_BLOCK, watched)
-        _knock(line, command)
+        _request_adoption(connection, command)
         for signum in watched:
-            signal.signal(signum, pass_on)
+            signal.signal(signum, forward)
         try:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, watched)
-            return int(line.recv(16))
+            return int(connection.recv(16))
         except (OSError, ValueError):
             print("hora: the process that ran the job was killed, with its ranks", file=sys.stderr)
             return 128 + signal.SIGKILL
@@ -70,21 +71,21 @@ def adopt(command: Sequence[str]) -> int:
             signal.pthread_sigmask(signal.SIG_BLOCK, watched)
 
 
-def _knock(line: socket.socket, command: Sequence[str]) -> None:
-    job = f"--adopt: the same command runs in {os.getcwd()} already"
-    line.settimeout(_ANSWER_LIMIT_S)
+def _request_adoption(connection: socket.socket, command: Sequence[str]) -> None:
+    job = f"--adopt: the same command is already running in {os.getcwd()}"
+    connection.settimeout(_REPLY_TIMEOUT_S)
     try:
-        line.connect(_name(command))
-        if not is_same_user(line):
-            raise UsageError(f"{job}, as another user claims; start it from another folder")
-        socket.send_fds(line, [b"adopt"], [STDOUT, STDERR])
-        if line.recv(len(WELCOME)) != WELCOME:
-            raise UsageError(f"{job}, and its horarun lives; leave out --adopt for a second job")
+        connection.connect(_socket_name(command))
+        if not is_same_user(connection):
+            raise UsageError(f"{job}, apparently as another user; start it from another directory")
+        socket.send_fds(connection, [b"adopt"], [STDOUT, STDERR])
+        if connection.recv(len(ACCEPTED)) != ACCEPTED:
+            raise UsageError(f"{job}, and its horarun is alive; leave out --adopt for a second job")
     except OSError as error:
         raise UsageError(f"{job}, but does not answer ({error}); try again") from None
-    line.settimeout(None)
+    connection.settimeout(None)
 
 
-def _name(command: Sequence[str]) -> str:
+def _socket_name(command: Sequence[str]) -> str:
     job = ascii([os.geteuid(), os.getcwd(), *command])
     return f"\0hora-job-{hashlib.sha256(job.encode()).hexdigest()}"

@@ -1,12 +1,11 @@
-"""The outer of the launcher's two processes: it watches the inner one and cleans up after it.
+"""The supervisor: the outer launcher process, which cleans up after the child that runs the job.
 
-The guardian is the process the user sees and signals. It holds one end of a pipe (the lifeline):
-when the guardian is killed, even by SIGKILL, the inner process reads end of file and ends the job,
-or waits for another launcher to adopt it.
+The supervisor is the process that the user sees and signals. It holds the write end of a pipe. If
+it is killed, even by SIGKILL, the child reads EOF and ends the job or waits for an adoption.
 
-When the inner process is killed, the kernel ends the ranks (parent-death signal), and the guardian,
-being the next subreaper up, adopts and ends what they leave behind. Of an elastic job it has the
-memory of the commits, and starts another inner process, whose ranks go on from there.
+If the child is killed, the kernel kills the ranks through their parent-death signal, and the
+supervisor, as the next subreaper, kills their descendants. In an elastic job it also holds the
+checkpoint memory, and starts a new child whose ranks resume from it.
 """
 
 from __future__ import annotations
@@ -21,44 +20,44 @@ from collections.abc import Callable, Collection
 from hora.launch.ranks.process_tree import become_subreaper, descendants, kill_descendants
 from hora.launch.ranks.signals import launcher_signals
 
-_CLEANUP_DEADLINE_S = 10.0
-_EXIT_SOFTWARE = 70  # sysexits.h: an error in the launcher itself
+_CLEANUP_TIMEOUT_S = 10.0
+_EXIT_SOFTWARE = 70  # EX_SOFTWARE in sysexits.h: a bug in the launcher
 _MAX_EARLY_EXITS = 3
-_EARLY_EXIT_S = 60.0  # after the start of an inner process
+_EARLY_EXIT_S = 60.0  # after the start of a child
 
 
-def run_supervised(work: Callable[[int], int], *, goes_on: bool = False) -> int:
-    """Runs ``work(lifeline_fd)`` in a child and returns its exit code, or 128 + n for a signal.
+def run_supervised(work: Callable[[int], int], *, restart: bool = False) -> int:
+    """Runs ``work(parent_fd)`` in a child and returns its exit code, or 128 + n for signal n.
 
-    ``goes_on``: after a signal it is run again, unless that happens again and again.
-
-    SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, Ctrl-Z and fg are passed on. The child is in a
-    session of its own, so that a terminal's Ctrl-C reaches it once, through here.
+    With ``restart``, a child that is killed by a signal is restarted, unless that keeps happening.
+    SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SIGTSTP and SIGCONT are forwarded. The child has its
+    own session, so that it receives a terminal's Ctrl-C only once, from the supervisor.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _open_standard_descriptors()
-    spare = frozenset(descendants(os.getpid()))  # `sleep 9 & exec horarun …`: not ours to end
+    # Children that predate the launcher, as in `sleep 9 & exec horarun ...`, must not be killed.
+    excluded = frozenset(descendants(os.getpid()))
     become_subreaper()
     watched = launcher_signals()
     signal.pthread_sigmask(signal.SIG_BLOCK, watched)
-    early_ends = 0
+    early_exits = 0
     while True:
-        began = time.monotonic()
-        lifeline_read, lifeline_write = os.pipe()
-        inner = os.fork()
-        if inner == 0:
-            os.close(lifeline_write)
-            _run_inner(work, lifeline_read)
-        os.close(lifeline_read)
-        code = _watch(inner, watched, spare)
-        os.close(lifeline_write)
-        early_ends = early_ends + 1 if time.monotonic() - began < _EARLY_EXIT_S else 1
-        if code >= 0 or not goes_on or early_ends == _MAX_EARLY_EXITS:
+        start_time = time.monotonic()
+        read_end, write_end = os.pipe()
+        child = os.fork()
+        if child == 0:
+            os.close(write_end)
+            _run_child(work, read_end)
+        os.close(read_end)
+        code = _wait_for_child(child, watched, excluded)
+        os.close(write_end)
+        early_exits = early_exits + 1 if time.monotonic() - start_time < _EARLY_EXIT_S else 1
+        if code >= 0 or not restart or early_exits == _MAX_EARLY_EXITS:
             return 128 - code if code < 0 else code
-        print("hora: the ranks start again, from their last commit", file=sys.stderr)
+        print("hora: restarting the ranks from their last commit", file=sys.stderr)
 
 
-def _run_inner(work: Callable[[int], int], parent_fd: int) -> None:
+def _run_child(work: Callable[[int], int], parent_fd: int) -> None:
     code = _EXIT_SOFTWARE
     try:
         os.setsid()
@@ -70,33 +69,35 @@ def _run_inner(work: Callable[[int], int], parent_fd: int) -> None:
         os._exit(code)
 
 
-def _watch(inner: int, watched: Collection[signal.Signals], spare: Collection[int]) -> int:
-    """Returns its exit code, or -n for a signal, when nothing of it is left."""
+def _wait_for_child(
+    child: int, watched: Collection[signal.Signals], excluded: Collection[int]
+) -> int:
+    """Returns the child's exit code, or -n for signal n, once its descendants are gone too."""
     while True:
         signum = signal.sigwait(watched)
         if signum != signal.SIGCHLD:
-            os.kill(inner, signum)  # a zombie at worst: only the wait below frees the number
+            os.kill(child, signum)  # the pid stays valid until the waitpid below
             if signum == signal.SIGTSTP:
-                os.kill(os.getpid(), signal.SIGSTOP)  # for the shell, which waits for that
+                os.kill(os.getpid(), signal.SIGSTOP)  # the shell waits for this process to stop
             continue
-        pid, status = os.waitpid(inner, os.WNOHANG)
-        if pid == inner:
+        pid, status = os.waitpid(child, os.WNOHANG)
+        if pid == child:
             break
     code = os.waitstatus_to_exitcode(status)
     if code >= 0 and code != _EXIT_SOFTWARE:
         return code
     if code < 0:
         name = signal.Signals(-code).name
-        print(f"hora: the launcher was ended by {name}; ending its ranks", file=sys.stderr)
-    left = kill_descendants(spare, _CLEANUP_DEADLINE_S)
-    if left:
-        print(f"hora: could not end processes {left}", file=sys.stderr)
+        print(f"hora: the launcher was killed by {name}; killing its ranks", file=sys.stderr)
+    survivors = kill_descendants(excluded, _CLEANUP_TIMEOUT_S)
+    if survivors:
+        print(f"hora: could not kill processes {survivors}", file=sys.stderr)
         return abs(code) + 128 * (code < 0)
     return code
 
 
 def _open_standard_descriptors() -> None:
-    """Gives 0, 1 and 2 to /dev/null where they are closed, lest a pipe of ours get the number."""
+    """Opens /dev/null on closed descriptors 0 to 2, so that no pipe gets one of these numbers."""
     while (fd := os.open(os.devnull, os.O_RDWR)) < 3:
         os.set_inheritable(fd, True)
     os.close(fd)

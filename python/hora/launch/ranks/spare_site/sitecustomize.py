@@ -1,7 +1,6 @@
-"""Python runs this while it starts a spare process: see ``hora.launch.ranks.spares``.
+"""The startup hook of a spare process; see ``hora.launch.ranks.spares``.
 
-It imports what ranks import, and waits for a place. Then Python goes on with the ranks' command, as
-in any process.
+It imports the slow modules and waits for an assignment. Python then runs the ranks' command.
 """
 
 import contextlib
@@ -14,18 +13,18 @@ import sys
 _MESSAGE_LIMIT_BYTES = 64 << 10
 
 
-def take_place() -> None:
-    """Waits until horarun gives this process the place of a rank, or ends it."""
+def wait_for_assignment() -> None:
+    """Blocks until horarun turns this process into a rank. Exits if horarun closes the channel."""
     for name in os.environ["HORA_PRELOAD"].split(","):
-        with contextlib.suppress(Exception):  # the rank will say why
+        with contextlib.suppress(Exception):  # the rank's own import will report the error
             importlib.import_module(name)
     channel = socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"]))
-    told, descriptors, _, _ = socket.recv_fds(channel, _MESSAGE_LIMIT_BYTES, 4)
-    channel.detach()  # the rank finds its next message there
-    if not told:
+    packet, descriptors, _, _ = socket.recv_fds(channel, _MESSAGE_LIMIT_BYTES, 4)
+    channel.detach()  # hora.init() reads the next message
+    if not packet:
         os._exit(0)
-    changes = json.loads(told)
-    count = len(changes["HORA_MEMORY_FD"].split(","))  # there they have other numbers
+    changes = json.loads(packet)
+    count = len(changes["HORA_MEMORY_FD"].split(","))  # these are the launcher's numbers
     memory, standard_input = descriptors[:count], descriptors[count:]
     for descriptor in standard_input:
         os.dup2(descriptor, 0)
@@ -41,8 +40,8 @@ def take_place() -> None:
 
 sys.path.remove(os.path.dirname(__file__))
 try:
-    take_place()
+    wait_for_assignment()
 except BaseException:
-    os._exit(1)  # else Python would go on, with a command that has no place
+    os._exit(1)  # otherwise Python would run the command without a rank
 del sys.modules["sitecustomize"]
-importlib.import_module("sitecustomize")  # the one that is there without this
+importlib.import_module("sitecustomize")  # the module that this one shadowed

@@ -1,0 +1,151 @@
+"""The decisions about membership, restarts and root causes, shared by horarun and Ray."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+
+from hora.errors import ErrorReason
+from hora.launch.elastic.generations import Generations, RankTransport, peer_exited
+from hora.launch.elastic.restart_policy import RestartPolicy
+from hora.launch.options.job_spec import ElasticSpec
+from hora.launch.ranks.exit_status import describe_exit
+from hora.launch.ranks.worker_group import Rank
+from hora.membership import launcher_protocol as protocol
+from hora.membership.root_cause import FailureInfo, root_cause
+from hora.membership.topology import HostLayout
+
+
+class ElasticController:
+    """Owns the generations and the restart policy, and fills in the ranks' exit reports.
+
+    The transport reports every start, message and exit, and carries out the decisions. ``elastic``
+    is None if the first failure ends the job. ``sees_all_ranks`` is False if other launchers start
+    some of the ranks; then the same ranks always rendezvous again. Main thread only; does no I/O.
+    """
+
+    def __init__(
+        self,
+        layout: HostLayout,
+        transport: RankTransport,
+        elastic: ElasticSpec | None = None,
+        timeout_s: float = 30.0,
+        *,
+        sees_all_ranks: bool = True,
+    ) -> None:
+        min_size = elastic.min_size if elastic else None
+        self.generations = Generations(layout, transport, min_size, timeout_s)
+        self._transport = transport
+        self._is_elastic = elastic is not None
+        self._sees_all_ranks = sees_all_ranks
+        self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
+
+    # --- events from the transport ---------------------------------------------------------------
+
+    def on_rank_started(self, rank: Rank) -> None:
+        """Records the start of a process."""
+        if self._policy:
+            self._policy.record_start(rank)
+
+    def handle_message(self, rank: Rank, message: protocol.Message) -> None:
+        """Handles a message from a rank. Ignores the messages that concern only the transport."""
+        report = rank.exit_report
+        match message:
+            case protocol.JoinRequest() if self._sees_all_ranks:
+                self.generations.request_join(rank.slot, message)
+            case protocol.JoinRequest():
+                self._transport.send(rank.slot, protocol.RetryRendezvous())
+            case protocol.CancelJoin():
+                self.generations.cancel_join(rank.slot)
+            case protocol.RendezvousComplete():
+                rank.has_joined = True
+            case protocol.MadeProgress():
+                report.made_progress = True
+            case protocol.Failure(exit_code):
+                report.exit_code = exit_code
+            case protocol.SecondaryFailure(ranks, reason):
+                report.is_secondary, report.ranks = True, ranks
+                with contextlib.suppress(ValueError):
+                    report.reason = ErrorReason(reason)
+
+    def on_ranks_exited(self, ranks: Iterable[Rank]) -> None:
+        """Removes processes that exited or were lost. ``generations.advance`` must follow."""
+        for rank in ranks:
+            if rank.slot in self.generations.members and (
+                rank.exit_code != 0 or not rank.has_joined
+            ):
+                self._notify_peers(rank)
+            self.generations.remove(rank)
+
+    def _notify_peers(self, rank: Rank) -> None:
+        """Reports an exited member to the peers that may wait for it in a rendezvous."""
+        event = f"({rank.full_location}) {describe_exit(rank.exit_code)}"
+        notification = peer_exited(self.generations.rank_of(rank.slot), event)
+        if not rank.sent_signal:
+            # Only the endpoint reaches the ranks of other launchers.
+            self._transport.abort_rendezvous(notification)
+        if self._is_elastic and rank.exit_code != 0 and not self.generations.has_ended:
+            # The survivors must not lose time, even if they are already connecting to each other.
+            for slot in sorted(self.generations.members - {rank.slot}):
+                self._transport.send(slot, notification)
+
+    # --- recovery --------------------------------------------------------------------------------
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the job is elastic and has survived every failure so far."""
+        return self._policy is not None
+
+    @property
+    def num_starting(self) -> int:
+        """The number of running processes that have not been members of any generation yet."""
+        return sum(rank.is_running and not rank.is_member for rank in self._transport.ranks)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether there is a member, a checkpoint or a prospect of hosts to continue from."""
+        if self.generations.members or self._transport.is_waiting_for_hosts:
+            return True
+        return bool(self._policy and self._policy.was_killed and self._transport.has_checkpoint)
+
+    @property
+    def has_enough_ranks(self) -> bool:
+        """Whether an elastic job still has, or can expect, its minimum number of ranks."""
+        size = len(self.generations.members) + self.num_starting
+        return self._policy is not None and self._policy.is_enough(size)
+
+    def restart_failed(self, failed: Iterable[Rank]) -> None:
+        """Records failures and restarts the slots for which the policy allows it."""
+        assert self._policy
+        eligible = [rank for rank in failed if self._policy.record_failure(rank)]
+        for rank in eligible if self.can_continue else ():
+            self._transport.restart(rank.slot)
+
+    def recover(self, failed: Sequence[Rank]) -> list[Rank]:
+        """Restarts failed ranks. If the job cannot continue, returns ``stop_recovery()``."""
+        self.restart_failed(failed)
+        if failed and not (self.can_continue and self.has_enough_ranks):
+            return self.stop_recovery()
+        return []
+
+    def stop_recovery(self) -> list[Rank]:
+        """Stops restarting ranks. Returns the failed members that the job did not recover from."""
+        policy, self._policy = self._policy, None
+        return policy.take_unrecovered() if policy else []
+
+    def record_reset(self) -> bool:
+        """Records the start of a generation. Returns False if it exceeds the reset limit."""
+        return self._policy is None or self._policy.record_reset()
+
+    def find_root_cause(self, failed: Sequence[Rank]) -> Rank:
+        """Returns the rank that caused the exits of ``failed``. That rank may still be running."""
+        running = [rank for rank in self._transport.ranks if rank.is_running]
+        named = {
+            self.generations.process_of(peer) for rank in failed for peer in rank.exit_report.ranks
+        }
+        self_reported = [rank for rank in running if rank.exit_report.exit_code]
+        candidates = [*failed, *self_reported, *(rank for rank in running if rank in named)]
+        return root_cause({
+            rank: FailureInfo(rank.exit_report.is_secondary, was_killed=rank.was_killed)
+            for rank in candidates
+        })  # fmt: skip
