@@ -12,10 +12,10 @@ int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const std::size_t rest = input.TakeByte();
   std::vector<float> values(input.TakeByte() % 18 * 256u + rest);
   std::vector<std::byte> encoded(input.rest().begin(), input.rest().end());
-  encoded.resize(CodedVectorBytes(compression, values.size()));
+  encoded.resize(EncodedTensorBytes(compression, values.size()));
   encoded.shrink_to_fit();
-  if (!DecodeVector(compression, encoded, values)) return 0;
-  EncodeVector(compression, values, {}, encoded.data());
-  fuzz::Require(DecodeVector(compression, encoded, values));
+  if (!DecodeTensor(compression, encoded, values)) return 0;
+  EncodeTensor(compression, values, {}, encoded.data());
+  fuzz::Require(DecodeTensor(compression, encoded, values));
   return 0;
 }

@@ -30,8 +30,7 @@ class Link {
   virtual bool NeedsAttention() const = 0;
 
   // Requests one wake-up when the neighbor next sends. Call before sleeping. A no-op for links
-  // whose
-  // neighbor rings the doorbell itself.
+  // whose neighbor rings the doorbell itself.
   virtual void Arm() {}
 
   // Returns an error once the neighbor has violated the framing. Nothing is received after that.

@@ -135,7 +135,7 @@ Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
 class GroupBuilder {
  public:
   explicit GroupBuilder(const JobGroupOptions& options)
-      : options_(options), deadline_(SteadyClock::Instance().Now() + options.timeout) {}
+      : options_(options), deadline_(Now() + options.timeout) {}
 
   Result<JobGroup> Run() {
     const Result<SocketAddress> store = SocketAddress::Parse(options_.store);
@@ -221,7 +221,7 @@ class GroupBuilder {
                           .key = options_.credentials.key,
                           .listen_fd = endpoint_.fd.get(),
                           .tunables = infos_[0].tunables,
-                          .timeout = deadline_ - SteadyClock::Instance().Now()};
+                          .timeout = deadline_ - Now()};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {
       return Error(formed.error(), "on host {}, whose first rank is {}: {}",

@@ -20,8 +20,8 @@ class NetworkThread {
   NetworkThread& operator=(const NetworkThread&) = delete;
 
   // Returns kResource if the process is out of threads or descriptors. An exception in `body`
-  // aborts
-  // the process: peers detect a dead process at once, but an unresponsive one only after a timeout.
+  // aborts the process: peers detect a dead process at once, but an unresponsive one only after a
+  // timeout.
   Status Start(const char* name, std::function<void()> body);
   void Stop();  // asks the thread to stop and joins it
 

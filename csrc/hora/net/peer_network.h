@@ -41,8 +41,7 @@ class PeerNetwork {
   Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
 
   // While Connect waits, it calls `check` about once a second on the caller's thread and returns
-  // its
-  // first error. Null removes the check. Must not be called concurrently with Connect.
+  // its first error. Null removes the check. Must not be called concurrently with Connect.
   void SetAbortCheck(std::function<Status()> check);
 
   // Calls `ready` on the network thread when `fd` is readable, until Unwatch returns. After each
@@ -51,8 +50,7 @@ class PeerNetwork {
   void Rearm(int fd);
   void Unwatch(int fd);
   // Calls `tick` on the network thread about every `period`, until a call with a null `tick`
-  // returns
-  // or the network is destroyed. `tick` must not block or call Tick.
+  // returns or the network is destroyed. `tick` must not block or call Tick.
   void Tick(Duration period, std::function<void()> tick);
 
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe.

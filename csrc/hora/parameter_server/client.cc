@@ -116,7 +116,7 @@ Status ParameterClient::Impl::Run(const PushMessage* push, std::span<SharedTenso
 
 void ParameterClient::Impl::Disconnect(Link& link) {
   link.stream.reset();
-  // a repeated disconnect
+  // Back off if the connection closes again before any reply.
   if (link.lost_at) poll(nullptr, 0, PollTimeoutMs(Now() + kReconnectDelay));
   if (!link.lost_at) link.lost_at = Now();
 }
@@ -147,8 +147,7 @@ void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
 }
 
 // Runs once per step, even if the shard is resent. A push of weight 0 is skipped because it may
-// hold
-// infinities, which would stay in the residual.
+// hold infinities, which would stay in the residual.
 void ParameterClient::Impl::EncodePush(std::uint64_t key, ShardRequest& shard) {
   if (shard.tensor->push.empty() || push_->weight == 0) return;
   const Compression& compression = shard.tensor->compression;

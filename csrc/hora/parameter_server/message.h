@@ -62,8 +62,7 @@ struct PushMessage {
 struct ShardMessage {
   std::uint64_t key = 0;
   std::uint64_t updates = 0;
-  // from the server: the number of steps of the slowest worker in the values
-  std::uint64_t slowest = 0;
+  std::uint64_t slowest = 0;  // in a reply: the slowest worker's clock (see Shard)
   std::uint32_t moments = 0;
   std::span<const float> data;  // the values, then each of the moments
 

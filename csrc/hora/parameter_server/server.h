@@ -12,8 +12,7 @@
 
 namespace hora {
 
-// Returns the default for a server at `address`: checksums on the loopback interface, TLS
-// otherwise.
+// Returns kChecksum for a server on the loopback interface, and kTls otherwise.
 inline SecurityMode DefaultSecurityMode(const SocketAddress& address) {
   return address.IsLoopback() ? SecurityMode::kChecksum : SecurityMode::kTls;
 }

@@ -37,8 +37,7 @@ struct Push {
 // Steps count from 0, and a worker's clock is the number of its next step. A repeated push is
 // applied only once. With staleness 0, the weighted mean of all pushes of a step forms one update.
 // Otherwise each push is an update, scaled by its fraction of the total weight and, with damping,
-// by
-// min(1, N / (1 + τ)), where N is the number of workers and τ is the number of updates since the
+// by min(1, N / (1 + τ)), where N is the number of workers and τ is the number of updates since the
 // worker last received the values. Not thread-safe.
 class Shard {
  public:

@@ -24,8 +24,7 @@ class WorkerGroup {
   // `config.worker` is ignored.
   explicit WorkerGroup(const JoinMessage& config);
 
-  // Describes how the settings of `joining` differ from the group's, or returns nullopt if they
-  // match.
+  // Describes how the settings of `joining` differ from the group's; nullopt if they match.
   std::optional<std::string> DescribeMismatch(const JoinMessage& joining) const;
 
   // AddPush and Release return the replies that are now due. AddPush requires a known shard and

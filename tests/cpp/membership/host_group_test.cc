@@ -401,8 +401,7 @@ TEST(HostGroup, OutOfDescriptorsIsAnError) {
   const LocalEndpoint endpoint(2);
   ForkedChild crowded([&] {
     const UniqueFd waiting = endpoint.Connect();
-    // UBSan opens a pipe at the first virtual call on a class, so make those calls before the
-    // limit.
+    // UBSan opens a pipe at the first virtual call on a class, so make those calls first.
     if (!FormHostGroup({.rank = 0, .size = 1, .tunables = endpoint.OptionsOf(0).tunables}))
       return 4;
     [[maybe_unused]] const TimePoint warm_up = SteadyClock::Instance().Now();

@@ -176,7 +176,7 @@ TEST_P(HandshakeTest, VersionMismatchNamesBothVersions) {
   EXPECT_EQ(listener.failure().code(), StatusCode::kInvalidArgument);
   EXPECT_NE(listener.failure().message().find("version 47"), std::string::npos);
   EXPECT_NE(listener.failure().message().find("version 4;"), std::string::npos);
-  // so that the peer sees the mismatch too
+  // The listener replies, so that the peer sees the mismatch too.
   EXPECT_EQ(ReceiveAll(remote.get()).size(), kHelloBytes);
 }
 
@@ -273,7 +273,7 @@ TEST_P(HandshakeTest, RejectsOtherProtocolsAtTheirFirstBytes) {
     auto [remote, own] = SocketPair();
     Handshake listener(std::move(own), Listens());
     SendAll(remote.get(), bytes);
-    // although the peer keeps the connection open
+    // The handshake fails although the peer keeps the connection open.
     ASSERT_EQ(listener.Advance(), Progress::kFailed);
     EXPECT_NE(listener.failure().message().find("does not use hora's protocol"), std::string::npos);
     EXPECT_TRUE(ReceiveAll(remote.get()).empty()) << "the listener replied";

@@ -73,8 +73,7 @@ Result<HostGroup> FormHostGroup(const HostGroupOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
   if (options.size == 1) return FormSingleRank(options);
   AllowSiblingPtrace();
-  const TimePoint deadline =
-      SteadyClock::Instance().Now() + std::clamp(options.timeout, Duration::zero(), kMaxTimeout);
+  const TimePoint deadline = Now() + std::clamp(options.timeout, Duration::zero(), kMaxTimeout);
   if (options.rank != 0) return JoinRendezvous(options, deadline);
   // accept must not block if a connection is closed between poll and accept.
   fcntl(options.listen_fd, F_SETFL, fcntl(options.listen_fd, F_GETFL) | O_NONBLOCK);

@@ -94,7 +94,7 @@ Status RendezvousClient::Connect() {
     return Error(StatusCode::kResource, "rank {}: cannot open a socket: {} (see ulimit -n)",
                  options_.rank, std::strerror(errno));
   }
-  const TimePoint refused_deadline = SteadyClock::Instance().Now() + kRefusedTimeout;
+  const TimePoint refused_deadline = Now() + kRefusedTimeout;
   for (int backoff_ms = kMinBackoffMs;;) {
     if (connect(fd_.get(), reinterpret_cast<const sockaddr*>(&address), length) == 0) break;
     // ECONNREFUSED: nothing is bound to the name. EAGAIN: the backlog is full.
@@ -105,7 +105,7 @@ Status RendezvousClient::Connect() {
                    options_.rank, options_.rendezvous, std::strerror(errno));
     }
     if (Now() >= deadline_ || !CheckCancelled().ok()) return TimeoutError();
-    if (refused && SteadyClock::Instance().Now() >= refused_deadline) {
+    if (refused && Now() >= refused_deadline) {
       return Error(
           StatusCode::kPeerFailed,
           "rank {}: no process listens at '{}': rank 0 has exited (see its output), or this "

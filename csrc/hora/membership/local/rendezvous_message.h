@@ -1,6 +1,5 @@
 // Messages of the local rendezvous. They are fixed-size structs sent as raw bytes over Unix
-// sockets;
-// a version number detects incompatible builds.
+// sockets; a version number detects incompatible builds.
 #pragma once
 
 #include <array>
@@ -60,8 +59,7 @@ struct LocalRendezvousMessage {
 bool SameKey(std::span<const std::byte, 32> a, std::span<const std::byte, 32> b);
 
 // Sends `message`, with the descriptor `passed_fd` unless it is negative. Fails instead of
-// blocking,
-// because messages are much smaller than a socket buffer.
+// blocking, because messages are much smaller than a socket buffer.
 Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd = -1);
 
 template <class Message>

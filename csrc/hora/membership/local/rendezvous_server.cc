@@ -45,7 +45,7 @@ Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
 Status RendezvousServer::Serve(TimePoint deadline) {
   while (!AllReady()) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
-    if (SteadyClock::Instance().Now() >= deadline) return TimeoutError();
+    if (Now() >= deadline) return TimeoutError();
     const bool listener_ready = Wait(deadline);
     for (const auto& connection : connections_) {
       if (Status status = Advance(*connection); !status.ok()) return status;
@@ -91,7 +91,7 @@ Status RendezvousServer::Accept() {
   auto connection = std::make_unique<Connection>();
   connection->fd = std::move(fd);
   connection->identity = identity;
-  connection->hello_deadline = SteadyClock::Instance().Now() + kHelloTimeout;
+  connection->hello_deadline = Now() + kHelloTimeout;
   connections_.push_back(std::move(connection));
   return Status::Ok();
 }
@@ -104,7 +104,7 @@ Status RendezvousServer::Advance(Connection& connection) {
                                         : std::as_writable_bytes(std::span(&connection.message, 1));
   const Progress progress = connection.reader.Read(connection.fd.get(), into);
   if (progress == Progress::kIncomplete) {
-    const bool late = SteadyClock::Instance().Now() >= connection.hello_deadline;
+    const bool late = Now() >= connection.hello_deadline;
     if (awaits_hello && late) connection.stage = Stage::kClosed;
     return Status::Ok();
   }

@@ -12,6 +12,7 @@
 namespace hora {
 namespace {
 
+namespace schema = membership::store;
 using flatbuffers::FlatBufferBuilder;
 
 constexpr std::size_t kInitialBytes = 1024;
@@ -20,25 +21,23 @@ constexpr std::int32_t kMaxStoreRanks = static_cast<std::int32_t>(kMaxSetWords *
 // Visitor that serializes the body of a message.
 struct BodyWriter {
   FlatBufferBuilder& to;
-  using Written = std::pair<membership::store::Body, flatbuffers::Offset<void>>;
+  using Written = std::pair<schema::Body, flatbuffers::Offset<void>>;
 
   Written operator()(const RendezvousRequest& from) const {
     const auto payload = to.CreateString(from.payload);
-    return {membership::store::Body::RendezvousRequest,
-            membership::store::CreateRendezvousRequest(to, from.rank, from.size, from.client,
-                                                       from.timeout_ms, payload)
+    return {schema::Body::RendezvousRequest,
+            schema::CreateRendezvousRequest(to, from.rank, from.size, from.client, from.timeout_ms,
+                                            payload)
                 .Union()};
   }
   Written operator()(const SetRequest& from) const {
     const auto key = to.CreateString(from.key);
     const auto value = to.CreateString(from.value);
-    return {membership::store::Body::SetRequest,
-            membership::store::CreateSetRequest(to, key, value).Union()};
+    return {schema::Body::SetRequest, schema::CreateSetRequest(to, key, value).Union()};
   }
   Written operator()(const GetRequest& from) const {
     const auto key = to.CreateString(from.key);
-    return {membership::store::Body::GetRequest,
-            membership::store::CreateGetRequest(to, key, from.timeout_ms).Union()};
+    return {schema::Body::GetRequest, schema::CreateGetRequest(to, key, from.timeout_ms).Union()};
   }
   Written operator()(const RendezvousReply& from) const {
     std::vector<flatbuffers::Offset<flatbuffers::String>> payloads;
@@ -49,25 +48,23 @@ struct BodyWriter {
       payloads.push_back(to.CreateString(payload));
     }
     const auto all = to.CreateVector(payloads);
-    return {membership::store::Body::RendezvousReply,
-            membership::store::CreateRendezvousReply(to, from.generation, all).Union()};
+    return {schema::Body::RendezvousReply,
+            schema::CreateRendezvousReply(to, from.generation, all).Union()};
   }
   Written operator()(const SetReply&) const {
-    return {membership::store::Body::SetReply, membership::store::CreateSetReply(to).Union()};
+    return {schema::Body::SetReply, schema::CreateSetReply(to).Union()};
   }
   Written operator()(const GetReply& from) const {
     const auto value = to.CreateString(from.value);
-    return {membership::store::Body::GetReply,
-            membership::store::CreateGetReply(to, value).Union()};
+    return {schema::Body::GetReply, schema::CreateGetReply(to, value).Union()};
   }
   Written operator()(const ErrorReply& from) const {
     const std::string_view text =
         std::string_view(from.status.message()).substr(0, kMaxMessageBytes);
     const auto message = to.CreateString(text.data(), text.size());
-    return {membership::store::Body::ErrorReply,
-            membership::store::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()),
-                                                message,
-                                                static_cast<std::uint8_t>(from.status.reason()))
+    return {schema::Body::ErrorReply,
+            schema::CreateErrorReply(to, static_cast<std::uint8_t>(from.status.code()), message,
+                                     static_cast<std::uint8_t>(from.status.reason()))
                 .Union()};
   }
 };
@@ -80,7 +77,7 @@ class Reader {
 
   const Status& status() const { return status_; }
 
-  StoreMessage Read(const membership::store::RendezvousRequest& from) {
+  StoreMessage Read(const schema::RendezvousRequest& from) {
     if (from.size() < 1 || from.size() > kMaxStoreRanks)
       Fail("size", fmt::format("is {}", from.size()));
     if (from.rank() < 0 || from.rank() >= kMaxStoreRanks) {
@@ -89,13 +86,13 @@ class Reader {
     return RendezvousRequest{from.rank(), from.size(), from.client(), from.timeout_ms(),
                              Text(*from.payload())};
   }
-  StoreMessage Read(const membership::store::SetRequest& from) {
+  StoreMessage Read(const schema::SetRequest& from) {
     return SetRequest{Text(*from.key()), Text(*from.value())};
   }
-  StoreMessage Read(const membership::store::GetRequest& from) {
+  StoreMessage Read(const schema::GetRequest& from) {
     return GetRequest{Text(*from.key()), from.timeout_ms()};
   }
-  StoreMessage Read(const membership::store::RendezvousReply& from) {
+  StoreMessage Read(const schema::RendezvousReply& from) {
     RendezvousReply to{.generation = from.generation(), .payloads = {}};
     to.payloads.reserve(from.payloads()->size());
     for (const flatbuffers::String* payload : *from.payloads()) {
@@ -104,10 +101,8 @@ class Reader {
     }
     return to;
   }
-  StoreMessage Read(const membership::store::GetReply& from) {
-    return GetReply{Text(*from.value())};
-  }
-  StoreMessage Read(const membership::store::ErrorReply& from) {
+  StoreMessage Read(const schema::GetReply& from) { return GetReply{Text(*from.value())}; }
+  StoreMessage Read(const schema::ErrorReply& from) {
     if (!IsErrorCode(from.code())) {
       Fail("code", fmt::format("is {}", from.code()));
       return ErrorReply{};
@@ -139,8 +134,8 @@ class Reader {
   Status status_;
 };
 
-Result<StoreMessage> ReadBody(Reader& reader, const membership::store::Message& message) {
-  using membership::store::Body;
+Result<StoreMessage> ReadBody(Reader& reader, const schema::Message& message) {
+  using schema::Body;
   switch (message.body_type()) {
     case Body::RendezvousRequest:
       return reader.Read(*message.body_as_RendezvousRequest());
@@ -175,8 +170,7 @@ std::size_t SizeLimit(const StoreMessage& message) {
 Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame) {
   FlatBufferBuilder builder(kInitialBytes);
   const auto [type, body] = std::visit(BodyWriter{builder}, message);
-  membership::store::FinishMessageBuffer(builder,
-                                         membership::store::CreateMessage(builder, type, body));
+  schema::FinishMessageBuffer(builder, schema::CreateMessage(builder, type, body));
   if (builder.GetSize() > SizeLimit(message)) {
     return Error(StatusCode::kResource, "a store message of {} bytes exceeds the limit of {}",
                  builder.GetSize(), SizeLimit(message));
@@ -201,13 +195,13 @@ Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame) {
   options.max_depth = 4;
   options.max_tables = 4;
   flatbuffers::Verifier verifier(bytes, frame.size(), options);
-  if (!membership::store::VerifyMessageBuffer(verifier)) {
+  if (!schema::VerifyMessageBuffer(verifier)) {
     return Fail(Error(StatusCode::kInternal,
                       "malformed store message: {} bytes are not a valid HST1 buffer",
                       frame.size()));
   }
   Reader reader(frame.size());
-  Result<StoreMessage> message = ReadBody(reader, *membership::store::GetMessage(bytes));
+  Result<StoreMessage> message = ReadBody(reader, *schema::GetMessage(bytes));
   if (!reader.status().ok()) return Fail(reader.status());
   return message;
 }

@@ -76,8 +76,7 @@ using StoreMessage = std::variant<RendezvousRequest, SetRequest, GetRequest, Ren
 Status EncodeStoreMessage(const StoreMessage& message, std::vector<std::byte>& frame);
 
 // Accepts untrusted input and allocates at most a small multiple of frame.size(). Returns
-// kInternal,
-// naming the invalid field, if the message is malformed.
+// kInternal, naming the invalid field, if the message is malformed.
 Result<StoreMessage> DecodeStoreMessage(std::span<const std::byte> frame);
 
 // Encodes `message` with its length prefix. Fails as EncodeStoreMessage does.

@@ -37,14 +37,12 @@ class RendezvousState {
   void Leave(MemberId member);  // its connection has closed
   // Fails the waiting ranks, and those that arrive within a few seconds, because of an incompatible
   // peer. Has no effect after the first completed rendezvous: the cause may be a replayed hello,
-  // which
-  // may thus keep a job from starting (as dropping packets could) but cannot end a running one.
+  // which may thus keep a job from starting (as dropping packets could) but cannot end a running
+  // one.
   Outcome FailBeforeStart(Status status, TimePoint now);
   // Fails the rendezvous with an error from an authenticated peer; `rank` is -1 if it is not a
-  // rank.
-  // The reporting rank may fix the cause and arrive again. After the first completed rendezvous,
-  // only
-  // the ranks that are currently waiting fail.
+  // rank. The reporting rank may fix the cause and arrive again. After the first completed
+  // rendezvous, only the ranks that are currently waiting fail.
   Outcome ReportError(int rank, Status status, TimePoint now);
   // Removes a member that has timed out, and returns the error to send to it.
   Status Expire(MemberId member, TimePoint now);

@@ -23,8 +23,7 @@ class StoreServer {
   const SocketAddress& address() const;
 
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe. The
-  // object
-  // must not be used or destroyed afterwards.
+  // object must not be used or destroyed afterwards.
   void CloseInForkedChild() noexcept;
 
  private:

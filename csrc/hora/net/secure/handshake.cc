@@ -304,7 +304,7 @@ Result<Channel> Handshake::Run(UniqueFd socket, const Options& options, TimePoin
     if (progress == Progress::kFailed) return Fail(handshake.failure());
     if (progress == Progress::kDone) break;
     const short events = progress == Progress::kWantsRead ? POLLIN : POLLOUT;
-    const bool late = SteadyClock::Instance().Now() >= deadline;
+    const bool late = Now() >= deadline;
     if (late || !AwaitSocket(handshake.fd(), events, deadline)) {
       return Fail(Error(StatusCode::kTimeout,
                         "{}: the handshake timed out; the peer is not a member of "

@@ -1,5 +1,4 @@
-// Records of SecurityMode::kMac: [length] [payload] [HMAC-SHA-256 of sequence number, length and
-// payload].
+// Records of kMac: [length] [payload] [HMAC-SHA-256 of sequence number, length and payload].
 #include <sys/socket.h>
 
 #include <algorithm>

@@ -74,10 +74,9 @@ bool IsReady(int fd, short events) {
   return poll(&entry, 1, 0) > 0;
 }
 
-// poll always reports POLLHUP and POLLERR too.
 bool HasClosed(int fd) {
   pollfd entry{fd, POLLRDHUP, 0};
-  return poll(&entry, 1, 0) > 0 && (entry.revents & POLLNVAL) == 0;
+  return poll(&entry, 1, 0) > 0 && (entry.revents & (POLLRDHUP | POLLHUP | POLLERR)) != 0;
 }
 
 Status WithPeerName(const std::string& peer, const Status& cause) {

@@ -177,7 +177,7 @@ Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_re
     UniqueFd fd = TryToConnect(to, deadline);
     if (fd.valid()) return fd;
     const int error = errno;
-    const Duration left = deadline - SteadyClock::Instance().Now();
+    const Duration left = deadline - Now();
     const bool retryable = IsRetryable(error) || (error == ECONNREFUSED && retry_refused);
     if (!retryable || left <= Duration::zero()) {
       return Fail(DialError(to, error));
