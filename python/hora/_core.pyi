@@ -149,6 +149,7 @@ def join_group(
     job_id: str,
     interfaces: list[str],
     timeout: float,
+    global_ranks: Sequence[int],  # by group rank; errors and logs use them
 ) -> int:
     """Starts an engine for a standalone group, like ``init``, and returns the group's id.
 

@@ -8,6 +8,7 @@
 #include <functional>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/env_table.h"
@@ -59,6 +60,12 @@ struct DeviceConfig {
   bool nccl_alone = env::kNcclAlone.default_value != 0;  // call NCCL even with a single rank
 };
 
+// Set by the caller, not by the environment, for an engine that serves a torch.distributed group.
+struct GroupConfig {
+  std::vector<int> global_ranks;  // by group rank, for errors and logs; empty if they are the same
+  bool has_own_timeout = false;   // the stall timeout is the group's, not HORA_STALL_ABORT_SECONDS
+};
+
 struct Config {
   Duration stall_warning = env::kStallWarningSeconds.default_value();   // may be kNever
   SharedTimeout stall_abort = env::kStallAbortSeconds.default_value();  // may be kNever
@@ -71,6 +78,7 @@ struct Config {
   NetworkConfig network;
   DeviceConfig device;
   AutotuneConfig autotune;
+  GroupConfig group;
 
   using Lookup = std::function<std::optional<std::string>(const char* name)>;
 

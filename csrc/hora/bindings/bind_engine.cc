@@ -73,16 +73,18 @@ Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-// Blocks until the rendezvous completes. The last argument, in seconds, overrides the configured
-// start and stall timeouts.
+// Blocks until the rendezvous completes. A standalone group passes its timeout in seconds, which
+// overrides the configured start and stall timeouts, and its global ranks.
 Engine::Owner Start(const Topology& topology, const RendezvousArgs& args,
-                    std::optional<double> timeout) {
+                    std::optional<double> timeout, std::vector<int> global_ranks = {}) {
   Result<Config> config = Config::FromEnvironment();
   if (!config) Raise(config.error());
   if (config->network.plugin_directory.empty()) {
     config->network.plugin_directory = DirectoryOfThisModule();
   }
   if (timeout) config->stall_abort = config->start_timeout = FromSeconds(*timeout);
+  if (global_ranks == RankSet::AllOf(topology.size).ranks()) global_ranks.clear();
+  config->group = {.global_ranks = std::move(global_ranks), .has_own_timeout = timeout.has_value()};
   SetLogLevel(config->log_level);
   const CancellationScope cancellation([&] { return CheckPythonSignals(args.check); });
   Result<JobGroup> group = FormGroup(topology, *config, args);
@@ -122,18 +124,21 @@ void BindGroups(py::module_& module) {
   module.def(
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
-         std::string store, std::string job_id, std::vector<std::string> interfaces,
-         double timeout) {
+         std::string store, std::string job_id, std::vector<std::string> interfaces, double timeout,
+         std::vector<int> global_ranks) {
+        if (std::ssize(global_ranks) != topology.size)
+          throw py::value_error("join_group: global_ranks needs one entry per rank");
         const RendezvousArgs args{.rendezvous = std::move(rendezvous),
                                   .key = std::move(key),
                                   .listen_fd = listen_fd,
                                   .store = std::move(store),
                                   .job_id = std::move(job_id),
                                   .interfaces = std::move(interfaces)};
-        return InstallGroup(Start(topology, args, timeout));
+        return InstallGroup(Start(topology, args, timeout, std::move(global_ranks)));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
-      py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"));
+      py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
+      py::arg("global_ranks"));
   module.def(
       "set_group_timeout",
       [](int group, double seconds) { EngineOf(group)->SetTimeout(FromSeconds(seconds)); },

@@ -61,7 +61,8 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
       config_(config),
       board_(group.board),
       network_(std::move(network)),
-      liveness_(topology.rank, std::move(group.peers), group.board),
+      liveness_(topology.rank, std::move(group.peers), group.board,
+                RankMap(config.group.global_ranks)),
       tunables_(group.tunables),
       result_memory_(std::make_shared<OutputPool>(config.data_plane.result_memory_bytes)),
       device_(std::make_shared<DeviceContext>(topology.rank, topology.local_rank,
@@ -73,7 +74,8 @@ Engine::Engine(const Topology& topology, const Config& config, HostGroup group,
   if (config.autotune.enabled && topology.rank == 0) {
     autotune_ = std::make_unique<Autotune>(config, tunables_, topology.size);
   }
-  global_ = MakeSet(0, {}, topology.rank, board_, std::move(set_topology));
+  global_ = MakeSet(0, RankMap(config.group.global_ranks), topology.rank, board_,
+                    std::move(set_topology));
   const std::lock_guard lock(sets_mutex_);
   sets_[0] = {.ranks = AllRanks(topology.size),
               .local_ranks = {},

@@ -134,7 +134,8 @@ Status JobNetwork::StartHeartbeats() {
         {rank, group_.host_names[static_cast<std::size_t>(other)], std::move(*channel)});
   }
   heartbeats_ = std::make_unique<Heartbeats>(rank_, config_.network.heartbeat, std::move(neighbors),
-                                             group_.host.board, *group_.network);
+                                             group_.host.board, *group_.network,
+                                             RankMap(config_.group.global_ranks));
   return Status::Ok();
 }
 
@@ -162,16 +163,18 @@ std::vector<int> JobNetwork::OnThisHost(const std::vector<int>& ranks) const {
 Result<std::shared_ptr<ProcessSetNetwork>> JobNetwork::Connect(int set, int rank,
                                                                const RankMap& names,
                                                                const HostLayout& layout) const {
-  auto network = ProcessSetNetwork::Connect(group_,
-                                            {.id = set,
-                                             .rank = rank,
-                                             .names = names,
-                                             .layout = layout,
-                                             .tree_fan_out = group_.host.tunables.tree_fan_out,
-                                             .config = config_.network,
-                                             .plugin = plugin_ ? &*plugin_ : nullptr,
-                                             .timeout = config_.stall_abort},
-                                            Now() + config_.start_timeout);
+  auto network =
+      ProcessSetNetwork::Connect(group_,
+                                 {.id = set,
+                                  .rank = rank,
+                                  .peer_ranks = names,
+                                  .names = set == 0 ? RankMap(config_.group.global_ranks) : names,
+                                  .layout = layout,
+                                  .tree_fan_out = group_.host.tunables.tree_fan_out,
+                                  .config = config_.network,
+                                  .plugin = plugin_ ? &*plugin_ : nullptr,
+                                  .timeout = config_.stall_abort},
+                                 Now() + config_.start_timeout);
   if (!network) return Fail(std::move(network.error()));
   return std::shared_ptr<ProcessSetNetwork>(std::move(*network));
 }

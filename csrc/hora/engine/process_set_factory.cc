@@ -59,11 +59,13 @@ ControlPlane Connect(const ProcessSetOptions& options) {
 }
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options) {
-  return {.position = TreeOf(options),
-          .cache_capacity = options.tunables.cache_capacity,
-          .stall_warning = options.config.stall_warning,
-          .stall_abort = options.config.stall_abort,
-          .names = options.names};
+  NegotiatorOptions result{.position = TreeOf(options),
+                           .cache_capacity = options.tunables.cache_capacity,
+                           .stall_warning = options.config.stall_warning,
+                           .stall_abort = options.config.stall_abort,
+                           .names = options.names};
+  if (options.config.group.has_own_timeout) result.stall_advice = "give the group a longer timeout";
+  return result;
 }
 
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,

@@ -83,7 +83,7 @@ Status ProcessSetNetwork::ConnectControl(TimePoint deadline) {
   for (const int neighbor : neighbors) {
     if (layout.host_of(neighbor) == host) continue;
     const ChannelId id{.kind = ChannelId::Kind::kControl, .process_set = options_.id};
-    Result<Channel> channel = peers_->Connect(options_.names.Of(neighbor), id, deadline);
+    Result<Channel> channel = peers_->Connect(options_.peer_ranks.Of(neighbor), id, deadline);
     if (!channel) return channel.error();
     control_.emplace_back(neighbor, std::move(*channel));
   }
@@ -118,7 +118,7 @@ Status ProcessSetNetwork::ConnectLane(Lane lane, TimePoint deadline) {
     std::optional<Channel>& end = state.channels.emplace_back();
     if (rank == options_.rank) continue;
     auto channel =
-        peers_->Connect(options_.names.Of(rank), DataChannelId(options_.id, lane), deadline);
+        peers_->Connect(options_.peer_ranks.Of(rank), DataChannelId(options_.id, lane), deadline);
     if (!channel) return channel.error();
     end = std::move(*channel);
   }
@@ -153,8 +153,16 @@ std::unique_ptr<Link> ProcessSetNetwork::TakeLink(int neighbor, std::function<vo
 Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
     int peer, TimePoint deadline, std::function<void()> wake) const {
   const ChannelId id = DataChannelId(options_.id, kP2pLane);
-  Result<Channel> channel = peers_->Connect(options_.names.Of(peer), id, deadline);
-  if (!channel) return Fail(channel.error());
+  Result<Channel> channel = peers_->Connect(options_.peer_ranks.Of(peer), id, deadline);
+  if (!channel) {
+    if (options_.names.global_ranks() == options_.peer_ranks.global_ranks())
+      return Fail(channel.error());
+    // The network knows group ranks only.
+    const int global_rank = options_.names.Of(peer);
+    return Fail(Error(channel.error(), "cannot connect to global rank {}; in group ranks: {}",
+                      global_rank, channel.error().message())
+                    .WithReason(channel.error().reason(), RankSet::Of(global_rank)));
+  }
   return std::make_unique<TcpStream>(std::move(*channel), peers_, std::move(wake));
 }
 

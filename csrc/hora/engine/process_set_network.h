@@ -23,10 +23,11 @@
 namespace hora {
 
 struct ProcessSetNetworkOptions {
-  int id = 0;    // of the set
-  int rank = 0;  // group rank
-  RankMap names;
-  HostLayout layout;  // of the set's ranks
+  int id = 0;          // of the set
+  int rank = 0;        // group rank
+  RankMap peer_ranks;  // the ranks in the job's PeerNetwork
+  RankMap names;       // the ranks that errors show; differ only in a torch.distributed subgroup
+  HostLayout layout;   // of the set's ranks
   int tree_fan_out = 8;
   NetworkConfig config;
   const Plugin* plugin = nullptr;  // null selects TCP

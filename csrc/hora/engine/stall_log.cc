@@ -28,7 +28,7 @@ std::string Describe(int process_set, const RankMap& names, const StallSummary& 
 
 }  // namespace
 
-void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
+void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
                std::span<const StallSummary> stalls) {
   for (const StallSummary& stall : stalls.first(std::min(stalls.size(), kMaxLines))) {
     Log(LogLevel::kWarning, rank, Describe(process_set, names, stall));
@@ -37,11 +37,13 @@ void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
     Log(LogLevel::kWarning, rank,
         fmt::format("{} more operations are stalled", stalls.size() - kMaxLines));
   }
-  if (!stalls.empty() && abort < kNever) {
+  if (const Duration abort = config.stall_abort; !stalls.empty() && abort < kNever) {
     Log(LogLevel::kWarning, rank,
         fmt::format("the job aborts when an operation has waited {:g} s. If a rank runs alone for "
-                    "longer, for example in an evaluation, set HORA_STALL_ABORT_SECONDS=0",
-                    std::chrono::duration<double>(abort).count()));
+                    "longer, for example in an evaluation, {}",
+                    std::chrono::duration<double>(abort).count(),
+                    config.group.has_own_timeout ? "give the group a longer timeout"
+                                                 : "set HORA_STALL_ABORT_SECONDS=0"));
   }
   const auto misses = [&](const StallSummary& one) { return names.Of(one.missing).Contains(rank); };
   if (std::ranges::none_of(stalls, misses) || !LogEnabled(LogLevel::kWarning)) return;

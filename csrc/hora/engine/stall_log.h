@@ -3,7 +3,7 @@
 
 #include <span>
 
-#include "hora/base/clock.h"
+#include "hora/base/config.h"
 #include "hora/tensor/rank_map.h"
 #include "hora/wire/control_message.h"
 
@@ -11,7 +11,7 @@ namespace hora {
 
 // Logs the stalls on global rank `rank`. Only the first few are listed, because a rank that skips a
 // step leaves hundreds. `abort` is the stall timeout.
-void LogStalls(int process_set, int rank, const RankMap& names, Duration abort,
+void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
                std::span<const StallSummary> stalls);
 
 // Sets a process-wide callback, or null, that a rank calls after warnings that list it as missing,

@@ -13,7 +13,7 @@ TEST(StallLog, NamesTheFirstFewAndCountsTheRest) {
                                              .missing = RankSet::Of(1),
                                              .waited_ms = 10'250});
   ::testing::internal::CaptureStderr();
-  LogStalls(3, 4, RankMap({4, 6}), std::chrono::seconds(300), stalls);
+  LogStalls(3, 4, RankMap({4, 6}), Config{}, stalls);
   const std::string log = ::testing::internal::GetCapturedStderr();
   EXPECT_NE(log.find("'grad.w' in process set 3 has waited 10.2 s: submitted by rank 4, missing on "
                      "rank 6"),

@@ -93,7 +93,7 @@ void P2pLane::Connect(const std::stop_token& stop) {
 }
 
 void P2pLane::TryToConnect(int peer, Duration timeout) {
-  const bool dials = names_.Of(peer) < names_.Of(rank_);
+  const bool dials = peer < rank_;
   const TimePoint deadline = SteadyClock::Instance().Now() + (dials ? kDialTimeout : timeout);
   auto stream = network_->ConnectP2p(peer, deadline, wake_);
   if (stream) mailbox_.Connect(peer, std::move(*stream));

@@ -24,8 +24,12 @@ struct Heartbeats::Connection {
 };
 
 Heartbeats::Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
-                       std::shared_ptr<Board> board, PeerNetwork& network)
-    : rank_(first_rank), timeout_(timeout), board_(std::move(board)), network_(network) {
+                       std::shared_ptr<Board> board, PeerNetwork& network, RankMap names)
+    : rank_(first_rank),
+      names_(std::move(names)),
+      timeout_(timeout),
+      board_(std::move(board)),
+      network_(network) {
   for (Neighbor& each : neighbors) {
     connections_.push_back(std::make_unique<Connection>(std::move(each)));
   }
@@ -109,10 +113,12 @@ bool Heartbeats::Handle(Connection& connection, const HeartbeatMessage& message)
 void Heartbeats::FailNeighbor(Connection& connection, const std::string& symptom) {
   connection.closed = true;
   const Neighbor& peer = connection.neighbor;
-  board_->Abort(peer.rank, Error(StatusCode::kPeerFailed,
-                                 "rank {}, the first rank of host {}, {}. Check that host and "
-                                 "the network connection to it",
-                                 peer.rank, peer.host, symptom));
+  board_->Abort(peer.rank,
+                Error(StatusCode::kPeerFailed,
+                      "rank {}, the first rank of host {}, {}. Check that host and "
+                      "the network connection to it",
+                      names_.Of(peer.rank), peer.host, symptom)
+                    .WithReason(ErrorReason::kPeerExited, RankSet::Of(names_.Of(peer.rank))));
   BroadcastAbort();
 }
 

@@ -14,6 +14,7 @@
 #include "hora/net/peer_network.h"
 #include "hora/net/secure/channel.h"
 #include "hora/shm/board.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 
@@ -34,7 +35,7 @@ class Heartbeats {
 
   // `first_rank` is the local rank's global number. `network` must outlive this object.
   Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
-             std::shared_ptr<Board> board, PeerNetwork& network);
+             std::shared_ptr<Board> board, PeerNetwork& network, RankMap names = {});
   ~Heartbeats();
 
   // Sends the board's abort status to the neighbors. Only the first call has an effect.
@@ -52,6 +53,7 @@ class Heartbeats {
   void Send(Connection& connection, const HeartbeatMessage& message);  // requires mutex_
 
   const int rank_;
+  const RankMap names_;  // global ranks, for errors
   const Duration timeout_;
   const std::shared_ptr<Board> board_;
   PeerNetwork& network_;

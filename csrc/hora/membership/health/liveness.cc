@@ -25,8 +25,9 @@ constexpr Duration kOutOfMemoryBackoff = std::chrono::milliseconds(10);
 
 }  // namespace
 
-Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board)
-    : rank_(rank), peers_(std::move(peers)), board_(std::move(board)) {
+Liveness::Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board,
+                   RankMap names)
+    : rank_(rank), names_(std::move(names)), peers_(std::move(peers)), board_(std::move(board)) {
   if (!peers_.empty()) Start();
 }
 
@@ -85,8 +86,8 @@ void Liveness::Watch(const std::stop_token& stop) try {
     }
   }
 } catch (const std::exception& failure) {
-  board_->Abort(rank_, Error(StatusCode::kResource, "rank {} cannot watch its peers: {}", rank_,
-                             failure.what()));
+  board_->Abort(rank_, Error(StatusCode::kResource, "rank {} cannot watch its peers: {}",
+                             names_.Of(rank_), failure.what()));
 }
 
 // Reads from the peer's socket. Returns false if the peer has shut down or failed. After an abort
@@ -101,7 +102,7 @@ bool Liveness::IsAlive(const PeerSocket& peer) {
         peer.rank,
         Error(StatusCode::kInternal,
               "rank {} (pid {}) sent byte {:#04x} where only a shutdown message is allowed",
-              peer.rank, peer.pid, static_cast<unsigned char>(byte)));
+              names_.Of(peer.rank), peer.pid, static_cast<unsigned char>(byte)));
     return false;
   }
   board_->Abort(
@@ -109,7 +110,8 @@ bool Liveness::IsAlive(const PeerSocket& peer) {
       Error(StatusCode::kPeerFailed,
             "rank {} (pid {}) died: its connection closed without a shutdown message; see "
             "its output for the reason",
-            peer.rank, peer.pid));
+            names_.Of(peer.rank), peer.pid)
+          .WithReason(ErrorReason::kPeerExited, RankSet::Of(names_.Of(peer.rank))));
   return false;
 }
 

@@ -8,6 +8,7 @@
 
 #include "hora/membership/local/host_group.h"
 #include "hora/shm/board.h"
+#include "hora/tensor/rank_map.h"
 
 namespace hora {
 
@@ -18,7 +19,8 @@ namespace hora {
 class Liveness {
  public:
   // Throws std::system_error if the thread cannot start; the peers then see this rank as dead.
-  Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board);
+  Liveness(int rank, std::vector<PeerSocket> peers, std::shared_ptr<Board> board,
+           RankMap names = {});
   ~Liveness();  // without SendShutdown, the peers see this rank as dead
   Liveness(const Liveness&) = delete;
   Liveness& operator=(const Liveness&) = delete;
@@ -36,6 +38,7 @@ class Liveness {
   bool IsAlive(const PeerSocket& peer);
 
   const int rank_;
+  const RankMap names_;  // global ranks, for errors
   const std::vector<PeerSocket> peers_;
   const std::shared_ptr<Board> board_;
   int stop_fd_ = -1;  // an eventfd that wakes the thread to check the stop token

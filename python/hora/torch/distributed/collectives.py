@@ -25,9 +25,8 @@ from torch._C._distributed_c10d import (
 from torch.distributed import ReduceOp as TorchOp
 
 from hora import _core
-from hora.errors import HoraError, UsageError
+from hora.errors import UsageError
 from hora.torch.distributed.communicator import Communicator, GroupSpec
-from hora.torch.distributed.error_translation import with_global_ranks
 from hora.torch.distributed.p2p import ANY_RANK, PointToPoint, monitored_barrier
 from hora.torch.distributed.reductions import (
     bitwise_function,
@@ -71,8 +70,8 @@ class Collectives:
         self._spec = spec
         self._group = self.number = number
         is_on_one_host = self._communicator is not None and self._communicator.is_on_one_host
-        self._completions = CompletionThread(spec.ranks, is_on_one_host=is_on_one_host)
-        self._p2p_completions = CompletionThread(spec.ranks)  # a recv may wait for a long time
+        self._completions = CompletionThread(spec.size, is_on_one_host=is_on_one_host)
+        self._p2p_completions = CompletionThread(spec.size)  # a recv may wait for a long time
         self._p2p = PointToPoint(spec, self._group, self._p2p_completions)
         self.models = itertools.count()  # numbers the models whose DDP hooks name their operations
         self._allgather_options = Options(_core.ALLGATHER, process_set=self._group)
@@ -133,7 +132,7 @@ class Collectives:
     def abort(self) -> None:
         """Fails the pending operations on all ranks and shuts the group down."""
         if self._communicator is not None:
-            self._communicator.abort(f"rank {self.rank()} has aborted the process group")
+            self._communicator.abort("has aborted the process group")
         self.shutdown()
 
     # --- Reductions ------------------------------------------------------------------------------
@@ -180,11 +179,9 @@ class Collectives:
             if run_inline and work is not None:
                 work.is_done_within(_BUCKET_WAIT_S)
             return work
-        try:  # a blocking call needs neither a handle nor a new Work
-            if _core.run(None, tensor, tensor, options) is None:
-                return None
-        except HoraError as error:
-            raise with_global_ranks(error, self._completions.ranks) from None
+        # A blocking call needs neither a handle nor a new Work.
+        if _core.run(None, tensor, tensor, options) is None:
+            return None
         self._sequence_number += 1
         return self._done
 

@@ -67,7 +67,10 @@ class Communicator:
         self._spec = spec
         bootstrap, rendezvous = _rendezvous(spec)
         self.number = _core.join_group(
-            _core.Topology(*bootstrap.as_tuple()), *bootstrap.rendezvous_args(), spec.timeout_s
+            _core.Topology(*bootstrap.as_tuple()),
+            *bootstrap.rendezvous_args(),
+            spec.timeout_s,
+            spec.ranks,
         )
         self.is_on_one_host = bootstrap.is_single_host
         if rendezvous is not None:
@@ -87,10 +90,10 @@ class Communicator:
             if self._rendezvous is not None:
                 self._rendezvous.close()
 
-    def abort(self, reason: str) -> None:
-        """Fails the group on all ranks with an error that quotes ``reason``."""
+    def abort(self, event: str) -> None:
+        """Fails the group on all ranks with the error "rank <global rank> <event>"."""
         if self in self._active and os.getpid() == self._pid:
-            _core.abort_group(self.number, reason)
+            _core.abort_group(self.number, f"rank {self._spec.ranks[self._spec.rank]} {event}")
 
     def __del__(self) -> None:
         """Leaves the group when the process group is garbage collected."""
@@ -134,7 +137,7 @@ def _abort_on_uncaught_exception() -> None:
         return
     for communicator in list(Communicator._active):
         with contextlib.suppress(HoraError):
-            communicator.abort(f"rank {communicator._spec.rank} ended with {describe(error)}")
+            communicator.abort(f"ended with {describe(error)}")
 
 
 def _leave_all() -> None:

@@ -37,7 +37,8 @@ class PointToPoint:
             return self._cuda.exchange(tensor, to, tag, is_send=True)
         dense = tensor if _core.can_read(tensor) else _empty_contiguous(tensor).copy_(tensor)
         handle = _core.send(dense, to, tag, self._group)
-        return self._work(handle, tensor, f"rank {to} has not received a message with tag {tag}")
+        timeout_message = f"rank {self._spec.ranks[to]} has not received a message with tag {tag}"
+        return self._work(handle, tensor, timeout_message)
 
     def receive(self, tensor: torch.Tensor, source: int, tag: int) -> Work:
         """Starts a receive. ``source`` may be ``ANY_RANK``."""
@@ -46,10 +47,10 @@ class PointToPoint:
             if source == ANY_RANK:
                 raise UsageError("recv: CUDA tensors need an explicit source; pass src=RANK")
             return self._cuda.exchange(tensor, source, tag, is_send=False)
-        sender = "any rank" if source == ANY_RANK else f"rank {source}"
-        timeout_message = f"no message with tag {tag} has arrived from {sender}"
         buffer = tensor if _core.can_read(tensor) else _empty_contiguous(tensor)
-        work = self._work(_core.receive(buffer, source, tag, self._group), tensor, timeout_message)
+        handle = _core.receive(buffer, source, tag, self._group)
+        sender = "any rank" if source == ANY_RANK else f"rank {self._spec.ranks[source]}"
+        work = self._work(handle, tensor, f"no message with tag {tag} has arrived from {sender}")
         return work if buffer is tensor else work.into(tensor, buffer)
 
     def apply_timeout(self) -> None:

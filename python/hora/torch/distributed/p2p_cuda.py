@@ -64,7 +64,7 @@ class _Pair:
         store = PrefixStore(f"messages/{low}-{high}", parent.store)
         ranks = (parent.ranks[low], parent.ranks[high])
         self._spec = GroupSpec(self._index, ranks, store, parent.timeout_s, parent.key)
-        self.completions = CompletionThread(ranks)
+        self.completions = CompletionThread(len(ranks))
         self._names: dict[tuple[int, int], Iterator[int]] = defaultdict(
             lambda: itertools.cycle(range(_NAMES_PER_TAG))
         )

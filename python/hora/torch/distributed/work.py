@@ -15,7 +15,6 @@ from torch._C._distributed_c10d import Work as TorchWork
 from torch._C._distributed_c10d import _register_work
 
 from hora.errors import HoraError, WaitTimeoutError
-from hora.torch.distributed.error_translation import with_global_ranks
 
 __all__ = ["CompletionThread", "Work", "fill", "is_in_backward"]
 
@@ -75,11 +74,8 @@ class Work(TorchWork):
         return True
 
     def _wait_and_finish(self, limit: float | None) -> None:
-        try:
-            for handle in self._handles:
-                handle.wait(limit)
-        except HoraError as error:
-            raise with_global_ranks(error, self._completions.ranks) from None
+        for handle in self._handles:
+            handle.wait(limit)
         self._completions.pending.pop(id(self), None)
         if self._finish is not None:
             with self._lock:
@@ -173,11 +169,9 @@ class Work(TorchWork):
 class CompletionThread:
     """Completes the futures of ``Work`` objects on a thread that starts on first use."""
 
-    def __init__(self, ranks: Sequence[int], *, is_on_one_host: bool = False) -> None:
-        """``ranks`` are the global ranks of the group."""
-        self.ranks = ranks
+    def __init__(self, size: int, *, is_on_one_host: bool = False) -> None:
         # On one host without a spare core, communication cannot overlap with computation.
-        self.prefers_inline = is_on_one_host and len(os.sched_getaffinity(0)) <= len(ranks)
+        self.prefers_inline = is_on_one_host and len(os.sched_getaffinity(0)) <= size
         self._tasks: queue.SimpleQueue[tuple[Work, torch.futures.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
