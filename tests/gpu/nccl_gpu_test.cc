@@ -1,6 +1,5 @@
 // Tests the real NCCL with a single rank. tests/cpp/collectives runs the same checks against the
-// fake
-// NCCL, without a GPU.
+// fake NCCL, without a GPU.
 #include <cstdlib>
 #include <thread>
 
@@ -30,7 +29,7 @@ TEST_F(NcclGpuTest, PreservesTheCallersDevice) {
   if (gpu_->device_count() < 2) GTEST_SKIP() << "there is one GPU only";
   std::thread caller([&] {  // a new thread, because the current device is per thread
     NcclSingleRank group(gpu_, nccl_);
-    ASSERT_TRUE(group.is_there());
+    ASSERT_TRUE(group.is_valid());
     Expect(gpu_->MakeCurrent(1));
     float value = 1;
     const ByteStream stream({std::as_writable_bytes(std::span(&value, 1))});

@@ -15,11 +15,10 @@ namespace hora {
 // parameter at a time, first by factors of four and then of two, and keeps a direction that helped.
 //
 // Scores are noisy, so a candidate must pass two tests. Screen: its first score must beat the
-// median
-// of the best tuning's recent scores. Duel: both are measured five times, alternately to cancel
-// drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance; Mann and Whitney, Ann.
-// Math. Stat. 18, 1947). A final check duels the best tuning against the start, which is kept if it
-// does not lose. This rank test needs no noise estimate and tolerates one outlier.
+// median of the best tuning's recent scores. Duel: both are measured five times, alternately to
+// cancel drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance; Mann and Whitney,
+// Ann. Math. Stat. 18, 1947). A final check duels the best tuning against the start, which is kept
+// if it does not lose. This rank test needs no noise estimate and tolerates one outlier.
 //
 // Performs no I/O. Not thread-safe.
 class PatternSearch {
@@ -27,8 +26,7 @@ class PatternSearch {
   enum class Phase : std::uint8_t { kStart, kScreen, kDuel, kCheck, kSettled };
 
   // Uses at most `max_samples` scores. Tries chunk sizes from `min_chunk_bytes` to `window_bytes`.
-  // A
-  // start outside that range is kept only if no other tuning is better.
+  // A start outside that range is kept only if no other tuning is better.
   PatternSearch(const Tuning& start, std::uint64_t window_bytes, std::uint64_t min_chunk_bytes,
                 int max_samples);
 

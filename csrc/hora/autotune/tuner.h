@@ -23,8 +23,7 @@ struct TunerOptions {
 };
 
 // Aggregates the engine's steps into samples and chooses the next tuning to try. Once the search
-// has
-// settled, the tuning is fixed and Step does nothing.
+// has settled, the tuning is fixed and Step does nothing.
 //
 // A sample's score is its throughput during execution, relative to the mean throughput of all steps
 // in the same power-of-two size class. Large steps are faster than small ones under any tuning, and

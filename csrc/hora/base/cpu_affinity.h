@@ -10,8 +10,7 @@ int CurrentCore();  // -1 if unknown
 
 // Migrates the calling thread to the first core in its affinity mask that is not `taken`. Returns
 // that core, or nullopt if there is none. The mask is restored afterwards, so the scheduler may
-// move
-// the thread again. Takes a few microseconds.
+// move the thread again. Takes a few microseconds.
 std::optional<int> MoveToCore(const std::function<bool(int)>& taken);
 
 }  // namespace hora

@@ -17,8 +17,7 @@ struct WaitPolicy {
   Duration yield_for = std::chrono::microseconds(100);  // then sched_yield for this long
 
   // A rank that sleeps is late for the next step, which makes its peers sleep too. Yielding for
-  // this
-  // long is faster if the core is not shared, or if the steps cross a network.
+  // this long is faster if the core is not shared, or if the steps cross a network.
   static constexpr Duration kLongYield = std::chrono::milliseconds(1);
 
   static WaitPolicy For(int ranks_on_host, int usable_cores);
@@ -53,8 +52,7 @@ class YieldBackoff {
   // Yields the core and returns true. Returns false without yielding if the caller should sleep:
   // the yield phase is over, or the last yield took so long that a compute-bound thread must share
   // this core. Every yield would give that thread a whole time slice, whereas a sleeping thread
-  // gets
-  // the core back as soon as it is woken.
+  // gets the core back as soon as it is woken.
   bool Take(TimePoint now) {
     if (now >= end_ || now - last_ > kSlowYield) return false;
     last_ = now;

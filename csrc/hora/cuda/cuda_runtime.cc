@@ -225,11 +225,10 @@ Result<std::shared_ptr<DeviceRuntime>> OpenCuda(const std::string& directory) {
   const std::filesystem::path path = std::filesystem::path(directory) / "hora_cuda.so";
   std::error_code missing;
   if (!std::filesystem::exists(path, missing)) {
-    return Fail(
-        Error(StatusCode::kResource,
-              "GPUs cannot be used: {} does not exist: hora was built without nvcc. Install "
-              "CUDA Toolkit 12.8 or newer, then reinstall hora",
-              path.string()));
+    return Fail(Error(StatusCode::kResource,
+                      "GPUs cannot be used: there is no {}: hora was built without nvcc. Install "
+                      "CUDA Toolkit 12.8 or newer, then reinstall hora",
+                      path.string()));
   }
   void* const library = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr) {

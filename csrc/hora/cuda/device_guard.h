@@ -7,8 +7,7 @@
 namespace hora {
 
 // Makes `device` current for libraries that depend on it (NCCL), and restores the previous device
-// on
-// destruction. A thread that had no device keeps this one. Switches only if the device differs,
+// on destruction. A thread that had no device keeps this one. Switches only if the device differs,
 // because a query is cheaper than a switch. Never blocks. `runtime` must outlive the guard.
 class DeviceGuard {
  public:

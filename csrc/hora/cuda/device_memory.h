@@ -111,8 +111,7 @@ class DeviceBuffer {
 
   // Returns the first `bytes` of the buffer. Growing moves the buffer without copying its contents;
   // enqueued work keeps using the old allocation. If out of memory, returns kResource and leaves
-  // the
-  // buffer unchanged.
+  // the buffer unchanged.
   Result<std::span<std::byte>> Reserve(std::size_t bytes);
   // Returns the whole current allocation.
   std::span<std::byte> whole() const { return {data_, bytes_}; }

@@ -40,9 +40,8 @@ struct DeviceProperties {
 };
 
 // One contiguous copy in a batch. `from` may equal `to` if both dtypes have the same size;
-// otherwise
-// no segment may overlap the destination of another. Any alignment works, and the copy uses 16-byte
-// vectors if both addresses are congruent modulo 16.
+// otherwise no segment may overlap the destination of another. Any alignment works, and the copy
+// uses 16-byte vectors if both addresses are congruent modulo 16.
 struct SegmentCopy {
   const std::byte* from = nullptr;
   std::byte* to = nullptr;
@@ -61,10 +60,9 @@ struct ElementCopy {
 };
 
 // Represents all devices of one kind in this process. Thread-safe; the streams and events of a
-// device
-// may be used from any thread. Only Await and allocations block. Work on a stream runs in order. An
-// error names the device and quotes the driver, and is kInternal if the device is lost. Only calls
-// that enqueue work on a stream interact with graph captures.
+// device may be used from any thread. Only Await and allocations block. Work on a stream runs in
+// order. An error names the device and quotes the driver, and is kInternal if the device is lost.
+// Only calls that enqueue work on a stream interact with graph captures.
 class DeviceRuntime {
  public:
   virtual ~DeviceRuntime() = default;

@@ -38,8 +38,8 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size);
 //
 // The members of a batch have the same absent ranks and the same parameters, except for the shape
 // and, in a broadcast, the dtype. A batch holds at most `threshold_bytes` (0 disables fusion), but
-// a
-// tensor, or a group's tensors of one dtype, is never split. Barrier, join and alltoall never fuse.
+// a tensor, or a group's tensors of one dtype, is never split. Barrier, join and alltoall never
+// fuse.
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 

@@ -83,8 +83,7 @@ std::uint32_t ByTables(std::uint32_t state, std::span<const std::byte> bytes) {
 #if defined(HORA_CRC_TARGET)
 
 // The CRC instruction has a latency of three cycles and a throughput of one per cycle. The thirds
-// of
-// a block are therefore processed in parallel, and combined with a shift table for their length.
+// of a block are therefore processed in parallel, and combined with a shift table for their length.
 constexpr std::size_t kLongThird = 4096;
 constexpr std::size_t kShortThird = 256;
 
@@ -170,8 +169,7 @@ std::uint32_t ByInstruction(std::uint32_t state, std::span<const std::byte> byte
 #endif
 
 // Folding: carry-less multiplication shifts a block, modulo the generator, onto the next block.
-// Only
-// the last block needs the CRC instruction, which makes this about three times as fast.
+// Only the last block needs the CRC instruction, which makes this about three times as fast.
 constexpr std::size_t kFoldBytes = 256;
 constexpr std::size_t kMinFoldingBytes = 4 * kFoldBytes;
 

@@ -28,11 +28,9 @@ class Timeline final : public Observer {
   Timeline& operator=(const Timeline&) = delete;
 
   // Finishes any current trace and starts a new one, overwriting `path`. Returns kResource if a
-  // file
-  // cannot be written or the writer thread cannot be started. Timestamps are microseconds since the
-  // Unix epoch, so the files of several ranks can be merged. `mark_cycles` adds an instant event
-  // for
-  // every agreement.
+  // file cannot be written or the writer thread cannot be started. Timestamps are microseconds
+  // since the Unix epoch, so the files of several ranks can be merged. `mark_cycles` adds an
+  // instant event for every agreement.
   Status Start(const std::string& path, bool mark_cycles);
   // Blocks until the file is complete. Returns kInvalidArgument if the timeline is off, and
   // kResource if a write failed.

@@ -20,8 +20,7 @@ struct WallClockAnchor {
 
 // Each rank is a process, with one track per tensor for the phases of its operations and one track
 // of batches per process set and lane. Begin and end events stay balanced even if events are
-// missing
-// because the trace started late or the queue dropped some.
+// missing because the trace started late or the queue dropped some.
 //
 // Performs no I/O. Not thread-safe. Keeps every tensor name that it has seen.
 class TimelineFormat {

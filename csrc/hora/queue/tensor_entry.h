@@ -17,8 +17,7 @@ namespace hora {
 struct TensorPair {
   TensorView input;  // data is null for barrier, join, and broadcast on non-root ranks
   // Data is null for barrier and join. Optional for allgather and alltoall: if the result fits, it
-  // is
-  // written here and their Gathered is empty.
+  // is written here and their Gathered is empty.
   TensorView output;
 };
 

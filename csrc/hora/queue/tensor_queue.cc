@@ -20,8 +20,7 @@ std::size_t BytesOf(const TensorEntry& entry) {
 }
 
 // Returns the steady clock as of the last timer interrupt. This is much cheaper than the exact
-// time,
-// and accurate enough for diagnostics.
+// time, and accurate enough for diagnostics.
 TimePoint CoarseNow() {
   timespec now{};
   clock_gettime(CLOCK_MONOTONIC_COARSE, &now);

@@ -68,11 +68,9 @@ class Board {
   static Result<std::shared_ptr<Board>> Attach(int fd, const BoardOptions& expected);
 
   // Create or attach a process set's board at the page-aligned `offset` of `host`'s segment. One
-  // rank
-  // creates the board, and the others attach afterwards. The memory is freed when the last process
-  // exits, or earlier by FreeWithin once no rank uses it. Such a board may outlive `host` and has
-  // no
-  // descriptor.
+  // rank creates the board, and the others attach afterwards. The memory is freed when the last
+  // process exits, or earlier by FreeWithin once no rank uses it. Such a board may outlive `host`
+  // and has no descriptor.
   static Result<std::shared_ptr<Board>> CreateWithin(const Board& host, std::size_t offset,
                                                      const BoardOptions& options);
   static Result<std::shared_ptr<Board>> AttachWithin(const Board& host, std::size_t offset,

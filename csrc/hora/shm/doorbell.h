@@ -29,8 +29,7 @@ class alignas(64) Doorbell {
                       (urgent && sleepers(Sleep::kIdle) != 0);
     if (!wake) return;
     // A woken thread counts as a sleeper until it is scheduled, which can take hundreds of rings,
-    // so
-    // skip repeated wakes. Record the wake afterwards, in case this rank is stopped in between.
+    // so skip repeated wakes. Record the wake afterwards, in case this rank is stopped in between.
     const std::uint64_t sleeps = sleeps_.load();
     if (sleeps == sleeps_ended_.load()) return;
     Wake();

@@ -9,8 +9,7 @@
 namespace hora {
 
 // Owns a mapping and, unless it is a part, the close-on-exec memfd behind it. A part maps a range
-// of
-// another segment's memfd. Move-only and thread-safe.
+// of another segment's memfd. Move-only and thread-safe.
 class Segment {
  public:
   // Reserves the memory up front, so that no later access raises SIGBUS. Returns kResource with the
@@ -20,9 +19,9 @@ class Segment {
   static Result<Segment> Attach(int fd);
 
   // Map a part. The caller keeps ownership of `fd` and may close it; the part's fd() is -1.
-  // `offset`
-  // must be page-aligned. CreatePart checks the available memory and grows the memfd if needed; the
-  // pages are zero and are allocated on first access. AttachPart rejects a range beyond the end.
+  // `offset` must be page-aligned. CreatePart checks the available memory and grows the memfd if
+  // needed; the pages are zero and are allocated on first access. AttachPart rejects a range beyond
+  // the end.
   static Result<Segment> CreatePart(int fd, std::size_t offset, std::size_t bytes);
   static Result<Segment> AttachPart(int fd, std::size_t offset, std::size_t bytes);
   // Returns kResource unless `bytes` of memory can be reserved at `offset`.

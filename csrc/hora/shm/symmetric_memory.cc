@@ -54,8 +54,7 @@ SymmetricMemory::~SymmetricMemory() {
 }
 
 // Prefaulting before the reservation allocates the slice on this rank's NUMA node, and in huge
-// pages
-// if the system enables them for shared memory.
+// pages if the system enables them for shared memory.
 Status SymmetricMemory::AllocateSlice() {
   const std::size_t begin = static_cast<std::size_t>(heap_->rank()) * stride_;
   Segment::Populate({first_slice() + begin, stride_});

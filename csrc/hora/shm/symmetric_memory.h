@@ -22,10 +22,8 @@ namespace hora {
 class SymmetricHeap;
 
 // One rank's mapping of a region. Ranks allocate a region collectively and release it
-// independently;
-// the last release frees the memory. A region may outlive its job. A forked child can read and
-// write
-// the region, and the child's exit does not affect it. Thread-safe.
+// independently; the last release frees the memory. A region may outlive its job. A forked child
+// can read and write the region, and the child's exit does not affect it. Thread-safe.
 class SymmetricMemory {
  public:
   ~SymmetricMemory();
@@ -35,8 +33,7 @@ class SymmetricMemory {
   std::uint64_t number() const { return number_; }  // same on all ranks; unique within the heap
   std::span<std::byte> slice() const;               // this rank's slice; initially zeros
   // Rank r's slice starts at first_slice() + r * stride(). Slices are page-aligned, so an offset
-  // has
-  // the same alignment in every slice on every rank.
+  // has the same alignment in every slice on every rank.
   std::byte* first_slice() const { return segment_.bytes().data(); }
   std::size_t stride() const { return stride_; }
 
@@ -79,13 +76,11 @@ class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
   // Checks that a region of `bytes` per rank fits. Call it before any rank allocates the region.
   Status CheckCapacity(std::size_t bytes) const;
   // Maps the next region. Every rank must call Map with the same size, then AllocateSlice. If a
-  // rank
-  // fails, all ranks release the region, but only after every rank has reported its result.
+  // rank fails, all ranks release the region, but only after every rank has reported its result.
   Result<std::shared_ptr<SymmetricMemory>> Map(std::size_t bytes);
 
   // Returns the region whose local slice contains [data, data + bytes), or null. The pointer is
-  // valid
-  // as long as that memory is in use.
+  // valid as long as that memory is in use.
   const SymmetricMemory* Find(const std::byte* data, std::size_t bytes) const;
 
  private:

@@ -29,8 +29,7 @@ class OutputPool {
   using Buffer = std::unique_ptr<std::byte[], PoolDeleter>;
 
   // Caches at most `limit_bytes` and evicts the oldest buffer first. With 0, every buffer comes
-  // from
-  // operator new.
+  // from operator new.
   explicit OutputPool(std::size_t limit_bytes);
   ~OutputPool();
   OutputPool(const OutputPool&) = delete;

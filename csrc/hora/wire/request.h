@@ -85,8 +85,7 @@ struct RequestVariant {
 };
 
 // The merged requests of a subtree for one name. More than one variant is a mismatch, which the
-// root
-// reports as an error to every rank.
+// root reports as an error to every rank.
 struct SubtreeRequest {
   std::string name;
   std::vector<RequestVariant> variants;

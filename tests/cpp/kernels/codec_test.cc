@@ -35,7 +35,7 @@ Floats RoundTrip(const Compression& compression, const Floats& values) {
   const std::size_t bytes = EncodedBytes(compression, values.size());
   std::vector<std::byte> encoded(bytes + 1, kGuard);
   Encode(compression, values, encoded.data());
-  EXPECT_EQ(encoded.decoded(), kGuard) << ToString(compression);
+  EXPECT_EQ(encoded.back(), kGuard) << ToString(compression);
   Floats decoded(values.size(), -1.0f);
   Decode(compression, encoded.data(), decoded);
   return decoded;

@@ -141,7 +141,7 @@ TEST_P(QuantizeTest, RequantizationIsIdempotent) {
 TEST_P(QuantizeTest, TinyBlocksAreZero) {
   if (dtype() == DType::kFloat16) GTEST_SKIP() << "has no numbers that small";
   std::vector<float> values(format().block * 2, -0x1.FEp-101f);
-  values.decoded() = 0x1p-100f;
+  values.back() = 0x1p-100f;
   const std::vector<std::byte> packed = Pack(Stored(values));
   EXPECT_EQ(ScaleAt(packed, 0), 0.0f);
   EXPECT_GT(ScaleAt(packed, 1), 0.0f);
@@ -193,7 +193,7 @@ TEST_P(QuantizeTest, WritesOnlyInsideTheOutput) {
   std::vector<std::byte> packed(QuantizedBytes(format(), elements) + 2, std::byte{0xAB});
   Quantize(format(), dtype(), stored.data(), packed.data() + 1, elements);  // at an odd address
   EXPECT_EQ(packed.front(), std::byte{0xAB});
-  EXPECT_EQ(packed.decoded(), std::byte{0xAB});
+  EXPECT_EQ(packed.back(), std::byte{0xAB});
   EXPECT_EQ(std::vector(packed.begin() + 1, packed.end() - 1), Pack(stored));
 }
 

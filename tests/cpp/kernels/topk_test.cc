@@ -25,7 +25,7 @@ void ExpectMatchesSort(const std::vector<float>& values, std::size_t kept) {
   constexpr std::byte kGuard{0xA5};
   std::vector<std::byte> encoded(TopKBytes(kept, values.size()) + 1, kGuard);
   EncodeTopK(kept, values, encoded.data());
-  EXPECT_EQ(encoded.decoded(), kGuard);
+  EXPECT_EQ(encoded.back(), kGuard);
   EXPECT_TRUE(DecodeTopK(kept, encoded.data(), decoded));
   EXPECT_EQ(decoded, expected) << kept << " of " << values.size();
 }

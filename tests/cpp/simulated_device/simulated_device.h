@@ -54,10 +54,8 @@ class SimulatedDevice final : public DeviceRuntime {
   void Release(DeviceStream stream);
 
   // Work on a captured stream is recorded instead of run, as in a CUDA graph. A stream that waits
-  // for
-  // an event of the capture joins it, and querying such an event from the host invalidates it.
-  // `mode`
-  // selects which other calls invalidate it.
+  // for an event of the capture joins it, and querying such an event from the host invalidates it.
+  // `mode` selects which other calls invalidate it.
   void BeginCapture(DeviceStream stream, CaptureMode mode = CaptureMode::kGlobal);
   Result<SimulatedGraph> EndCapture(DeviceStream stream);
   void Replay(const SimulatedGraph& graph, DeviceStream stream);

@@ -67,8 +67,7 @@ __device__ void StoreLane(const LaneElements<Stored>& elements, std::byte* to,
 }
 
 // Stores a lane's packed integers in little-endian order. The 2-byte scales between blocks limit
-// the
-// alignment, so the widest store is 2 bytes.
+// the alignment, so the widest store is 2 bytes.
 template <int bits>
 __device__ void StoreIntegers(std::uint64_t integers, std::byte* to, std::uint32_t count) {
   constexpr int kBytes = kLaneSize * bits / 8;

@@ -12,8 +12,7 @@ namespace hora {
 std::size_t EncodedTensorBytes(const Compression& compression, std::size_t elements);
 
 // For error feedback, `residual` has the size of `values`: it is added to the values before
-// encoding
-// and receives the new encoding error. Pass an empty span to disable error feedback.
+// encoding and receives the new encoding error. Pass an empty span to disable error feedback.
 void EncodeTensor(const Compression& compression, std::span<const float> values,
                   std::span<float> residual, std::byte* to);
 

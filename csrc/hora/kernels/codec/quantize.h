@@ -8,9 +8,8 @@
 namespace hora {
 
 // Each block of `block` elements is stored as a bfloat16 scale s, followed by one integer q of
-// `bits`
-// bits per element. 4-bit integers are packed two per byte, low half first. The last block may be
-// shorter. The format is little-endian, unpadded and needs no alignment.
+// `bits` bits per element. 4-bit integers are packed two per byte, low half first. The last block
+// may be shorter. The format is little-endian, unpadded and needs no alignment.
 struct QuantizedFormat {
   int bits;
   std::size_t block;

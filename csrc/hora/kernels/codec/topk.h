@@ -1,9 +1,8 @@
 // The top-k codec: keeps the values of largest magnitude and their indices.
 //
 // The encoding holds the values as bfloat16, then the gaps between their indices in a Rice code:
-// the
-// upper bits of a gap in unary (zeros, then a one), followed by its lower bits. The sum of the gaps
-// is bounded, so the size is fixed: 8.6 bits per index if 1% of the values is kept.
+// the upper bits of a gap in unary (zeros, then a one), followed by its lower bits. The sum of the
+// gaps is bounded, so the size is fixed: 8.6 bits per index if 1% of the values is kept.
 #pragma once
 
 #include <cstddef>

@@ -1,8 +1,7 @@
 // The tables of reduce kernels, one per instruction set. Internal to kernels/.
 //
 // Do not add inline functions. Files compiled for different CPUs include this header, and the
-// linker
-// could keep a copy that uses instructions the running CPU lacks.
+// linker could keep a copy that uses instructions the running CPU lacks.
 #pragma once
 
 #include <cstddef>

@@ -6,8 +6,7 @@
 //   HasNaN(a, b)                   whether either register of floats contains a NaN
 // The tag gives every instantiation internal linkage, so the linker cannot share code between files
 // built for different CPUs. Keep all functions inside templates over the tag, and do not call
-// inline
-// functions of other headers.
+// inline functions of other headers.
 //
 // All levels give bitwise identical results: each element is combined in source order with IEEE
 // operations, FMA contraction is off, and NaN results are canonicalized (the NaN that an addition
@@ -149,8 +148,7 @@ class ReduceKernels {
   }
 
   // Fast path for two ranks or two hosts. With constant counts, the addresses stay in registers and
-  // a
-  // block has no inner loop. Returns the number of bytes processed.
+  // a block has no inner loop. Returns the number of bytes processed.
   template <class Element, int lanes, std::size_t destinations>
   static std::size_t SumOfTwo(ReduceCall call, std::size_t end) {
     const std::byte* const from[] = {call.sources[0], call.sources[1]};

@@ -32,8 +32,7 @@ struct ReduceSpec {
 };
 
 // Reduces `count` elements of every source and writes the result to every destination. A
-// destination
-// may equal a source, but must not overlap one partially. Any alignment works. Requires
+// destination may equal a source, but must not overlap one partially. Any alignment works. Requires
 // IsReducible(dtype, op); Adasum is not supported.
 void Reduce(const ReduceSpec& spec, std::span<const std::byte* const> sources,
             std::span<std::byte* const> destinations, std::size_t count);
