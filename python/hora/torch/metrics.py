@@ -12,8 +12,9 @@ import torch
 from hora.errors import UsageError
 from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, global_process_set
-from hora.torch.operations.allreduces import Average, Sum, allreduce_, allreduce_async_, resolve_op
+from hora.torch.operations.allreduces import Average, Sum, allreduce_, allreduce_async_
 from hora.torch.operations.handle import Handle
+from hora.torch.operations.validation import resolve_op
 
 __all__ = ["DistributedLossReducer", "Metric", "MetricAverager"]
 

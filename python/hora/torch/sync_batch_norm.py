@@ -239,7 +239,7 @@ def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm
 
 
 def _rebind(value: Any, module: _BatchNorm, result: SyncBatchNorm) -> Any:
-    """Rebinds a method set on the instance ``module`` (such as an accelerate hook) to ``result``."""
+    """Rebinds a method set on ``module`` itself, such as an accelerate hook, to ``result``."""
     if isinstance(value, MethodType) and value.__self__ is module:
         name = value.__func__.__name__
         if value.__func__ is getattr(type(module), name, None):
