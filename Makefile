@@ -129,7 +129,7 @@ asan: $(SETUP) ## Run the C++ tests under AddressSanitizer and UndefinedBehavior
 asan-ci: DEVICES := Nccl|Staged|Device|Gpu
 asan-ci: build-asan-ci ## The same for the tests of hosts, of strangers and of devices only
 	ctest --preset asan \
-	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|$(DEVICES))|^engine/.*(Hosts|Strangers|$(DEVICES))'
+	  -R '^(wire|net|control|membership|cuda|parameter_server)/|^collectives/.*(Tcp|$(DEVICES))|^engine/.*(Hosts|Unauthenticated|$(DEVICES))'
 
 build-asan-ci: $(SETUP)
 	tools/configure_asan.sh
