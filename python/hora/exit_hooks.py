@@ -28,7 +28,7 @@ from hora.membership.launcher_protocol import Failure, SecondaryFailure
 from hora.membership.root_cause import classify_error
 from hora.worker_topology import current_topology
 
-__all__ = ["describe", "leave", "tell_failure", "uncaught", "watch_exit", "when_main_thread_ends"]
+__all__ = ["describe", "leave", "report_failure", "uncaught", "install_exit_hooks", "when_main_thread_ends"]
 
 _MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
 _NO_RANK = -1
@@ -48,7 +48,7 @@ _is_installed = False
 _exit: tuple[_Exit, FrameType] | None = None
 
 
-def watch_exit() -> None:
+def install_exit_hooks() -> None:
     """Records the current rank, and installs the exit hooks on the first call."""
     global _rank, _is_installed  # noqa: PLW0603
     _rank = current_topology().rank
@@ -75,7 +75,7 @@ def watch_exit() -> None:
     script.update(
         {name: recording_exit for name, value in script.items() if value is original_exit}
     )
-    when_main_thread_ends(partial(tell_failure, os.getpid()))
+    when_main_thread_ends(partial(report_failure, os.getpid()))
     atexit.register(leave, os.getpid())
 
 
@@ -106,7 +106,7 @@ def describe(error: BaseException) -> str:
     return text
 
 
-def tell_failure(owner_pid: int) -> None:
+def report_failure(owner_pid: int) -> None:
     """Reports an abnormal end of the main thread. Does nothing in a forked child."""
     if os.getpid() != owner_pid:
         return

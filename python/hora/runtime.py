@@ -31,7 +31,7 @@ except ImportError as error:
     raise ImportError(why_no_core(error)) from error
 
 # These import _core too, and would fail with a less helpful message.
-from hora.exit_hooks import watch_exit
+from hora.exit_hooks import install_exit_hooks
 from hora.process_sets import (
     ProcessSet,
     add_process_sets,
@@ -150,7 +150,7 @@ def _join(comm: Iterable[int] | Any) -> None:
     session.on_rendezvous_complete()
     forget_names()
     _reset_dynamo_if_topology_changed(topology)
-    watch_exit()
+    install_exit_hooks()
 
 
 def _is_peer_loss(error: HoraError, generation: int) -> bool:

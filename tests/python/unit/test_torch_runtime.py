@@ -79,7 +79,7 @@ def end_with(core, exit_hooks, monkeypatch):
 
     def end(error):
         monkeypatch.setattr(exit_hooks, "uncaught", lambda: error)
-        exit_hooks.tell_failure(os.getpid())
+        exit_hooks.report_failure(os.getpid())
         return core.aborted + reports
 
     return end
