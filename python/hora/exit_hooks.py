@@ -28,7 +28,14 @@ from hora.membership.launcher_protocol import Failure, SecondaryFailure
 from hora.membership.root_cause import classify_error
 from hora.worker_topology import current_topology
 
-__all__ = ["describe", "leave", "report_failure", "uncaught", "install_exit_hooks", "when_main_thread_ends"]
+__all__ = [
+    "describe_exception",
+    "install_exit_hooks",
+    "report_failure",
+    "shutdown_engine",
+    "uncaught_exception",
+    "when_main_thread_ends",
+]
 
 _MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
 _NO_RANK = -1
@@ -76,7 +83,7 @@ def install_exit_hooks() -> None:
         {name: recording_exit for name, value in script.items() if value is original_exit}
     )
     when_main_thread_ends(partial(report_failure, os.getpid()))
-    atexit.register(leave, os.getpid())
+    atexit.register(shutdown_engine, os.getpid())
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:
@@ -85,7 +92,7 @@ def when_main_thread_ends(call: Callable[[], None]) -> None:
         threading._register_atexit(call)  # type: ignore[attr-defined]
 
 
-def uncaught() -> BaseException | None:
+def uncaught_exception() -> BaseException | None:
     """Returns the exception that ended the main thread, or None. SystemExit does not count."""
     trace = getattr(sys, "last_traceback", None)  # set before any exit hook runs
     if trace is None or hasattr(sys, "ps1"):  # an interactive session survives exceptions
@@ -96,7 +103,7 @@ def uncaught() -> BaseException | None:
     return getattr(sys, "last_value", None)
 
 
-def describe(error: BaseException) -> str:
+def describe_exception(error: BaseException) -> str:
     """Returns the type and the message of an exception as one short line."""
     text = type(error).__name__
     # Even a second Ctrl-C must not prevent the report of the first error.
@@ -122,7 +129,7 @@ def report_failure(owner_pid: int) -> None:
             _core.abort(f"rank {_rank} ended with {failure.description}")
 
 
-def leave(owner_pid: int) -> None:
+def shutdown_engine(owner_pid: int) -> None:
     """Shuts the engine down. Does nothing in a forked child, which inherits the exit hooks."""
     if os.getpid() != owner_pid:
         return
@@ -133,8 +140,8 @@ def leave(owner_pid: int) -> None:
 
 
 def _abnormal_exit() -> _Exit | None:
-    if error := uncaught():
-        return _Exit(describe(error), 1, _secondary_failure(error))
+    if error := uncaught_exception():
+        return _Exit(describe_exception(error), 1, _secondary_failure(error))
     if _exit and _ended_by_exception(_exit[1]):
         return _exit[0]
     return None

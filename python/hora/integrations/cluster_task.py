@@ -12,7 +12,7 @@ from typing import Any
 
 from hora import _core, runtime
 from hora.errors import HoraError
-from hora.exit_hooks import describe
+from hora.exit_hooks import describe_exception
 from hora.launch.ranks.environment import reserve_port
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
@@ -62,7 +62,7 @@ class ClusterTask:
         except Exception as error:
             if runtime.is_initialized():  # otherwise the peers would wait for this rank
                 with contextlib.suppress(HoraError):
-                    _core.abort(f"rank {runtime.rank()} ended with {describe(error)}")
+                    _core.abort(f"rank {runtime.rank()} ended with {describe_exception(error)}")
             raise
         finally:
             runtime.shutdown()

@@ -29,7 +29,7 @@ class FailureInfo:
     is_secondary: bool = False
     reason: ErrorReason = ErrorReason.UNSPECIFIED
     ranks: tuple[int, ...] = ()
-    timed_out: bool = False  # the rank gave up waiting for its peers
+    timed_out: bool = False  # while waiting for its peers
     was_killed: bool = False  # by a signal
 
 

@@ -1,4 +1,4 @@
-"""Commands of the manual, run as its readers do: in a folder with a script that trains."""
+"""Runs the manual's commands as a reader would, in a directory with a training script."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ for step in range(400 if "HORA_AUTOTUNE" in os.environ else 1):
 assert total == [hvd.size()] * 100
 os.write(1, f"rank {{hvd.rank()}} of {{hvd.size()}}\\n".encode())
 """
-# For what takes long, or changes the machine: the same words, and these.
-_ENDINGS = {
+# Arguments to append to the commands that would be slow or would modify the machine.
+_DRY_RUN_ARGS = {
     "make ": "--dry-run",
     "pip install ": "--dry-run --no-deps --no-build-isolation --disable-pip-version-check",
     "hora test": "--dry-run",
@@ -27,7 +27,7 @@ _ENDINGS = {
 
 
 def prepare(folder: Path, page: str) -> dict[str, str]:
-    """Writes what a reader of the page has in the folder; returns the environment."""
+    """Writes the files that the page assumes into ``folder``. Returns the environment."""
     (folder / "train.py").write_text(_TRAIN)
     (folder / "jobs").mkdir(mode=0o700)
     for name, text in manual.files(page).items():
@@ -40,20 +40,22 @@ def prepare(folder: Path, page: str) -> dict[str, str]:
 
 
 def shell(command: str, folder: Path) -> list[str]:
-    """The argument vector that runs it there; ``pip`` and ``make`` in the repository."""
-    ending = next((words for begin, words in _ENDINGS.items() if command.startswith(begin)), "")
-    where = manual.ROOT if ending and "hora" not in command else folder
-    if command.startswith("torchrun"):  # its ranks import torch
+    """Returns the argv that runs ``command`` in ``folder``; pip and make run in the repository."""
+    extra_args = next(
+        (args for prefix, args in _DRY_RUN_ARGS.items() if command.startswith(prefix)), ""
+    )
+    directory = manual.ROOT if extra_args and "hora" not in command else folder
+    if command.startswith("torchrun"):  # use fewer ranks, because each one imports torch
         command = command.replace(" 4 ", " 2 ")
-    return ["bash", "-ec", f"cd {where}\n{command} {ending}"]
+    return ["bash", "-ec", f"cd {directory}\n{command} {extra_args}"]
 
 
 def check(command: str, output: str) -> None:
-    """Asserts that all ranks which the command asks for have trained together."""
+    """Asserts that all ranks that the command requests have trained together."""
     if "train.py" not in command or "hora kubernetes" in command:
         return
     found = [(int(rank), int(size)) for rank, size in re.findall(r"rank (\d+) of (\d+)", output)]
-    asked = re.search(r" (?:-np|-n|--nproc-per-node) (\d+)", command)
-    is_asked = asked and not re.search("torchrun|--nnodes", command)
-    size = int(asked[1]) if is_asked else max(1, len(found))
+    requested = re.search(r" (?:-np|-n|--nproc-per-node) (\d+)", command)
+    has_size = requested and not re.search("torchrun|--nnodes", command)
+    size = int(requested[1]) if has_size else max(1, len(found))
     assert sorted(found) == [(rank, size) for rank in range(size)], output

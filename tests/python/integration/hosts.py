@@ -3,8 +3,9 @@
     with Hosts(2, tmp_path) as hosts:
         job = hosts.run("h1", *hosts.horarun("-H", "h1:2,h2:2", "true"))
 
-The hosts are called h1, h2, … (10.77.0.1, 10.77.0.2, … on eth0, also on a loopback of their own)
-and share the file system. Everything is taken away at the end, also after a failure half-way.
+The hosts are named h1, h2, ... and have the addresses 10.77.0.1, 10.77.0.2, ... on eth0. Each has
+its own loopback interface, and all share the file system. Everything is removed at the end, even
+after a partial setup.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from types import TracebackType
 
 SSH_PORT = 2222
 _NETWORK = "10.77.0"
-# On a host: what it sends to the one with this number is lost, until its link goes down and up.
+# Run on a host, this drops its packets to the host with the given number until its link is reset.
 LOSE_WAY = f"ip neigh replace {_NETWORK}.{{}} lladdr 02:00:00:00:00:01 dev eth0 nud permanent"
 _TOOLS = ("ip", "sshd", "ssh", "ssh-keygen", "unshare")
-_READY_LIMIT_S = 20.0
-_numbers = count(1)  # of the networks that this process made
+_READY_TIMEOUT_S = 20.0
+_network_ids = count(1)  # makes this process's namespace names unique
 _ENTRY_CODE = 'hostname "$1"; shift; exec "$@"'
 
 
 def why_impossible() -> str:
-    """What is missing on this machine; "" when hosts can be made."""
+    """Returns the reason why this machine cannot create hosts, or "" if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [tool for tool in _TOOLS if not _find(tool)]
@@ -48,7 +49,7 @@ def why_impossible() -> str:
 
 
 class Hosts:
-    """Owns namespaces, daemons, keys and files; see the module's text."""
+    """A context manager that owns the namespaces, daemons, keys and files of the hosts."""
 
     def __init__(
         self,
@@ -57,12 +58,12 @@ class Hosts:
         names_resolve: bool = True,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._names_resolve = names_resolve  # as among pods they do not
-        self._environment = environment or {}  # of what ssh starts
+        self._names_resolve = names_resolve  # False imitates Kubernetes pods
+        self._environment = environment or {}  # for the commands that sshd runs
         self.names = [f"h{number}" for number in range(1, size + 1)]
         self._folder = folder
         self._stack = ExitStack()
-        self._prefix = f"hora-{os.getpid()}-{next(_numbers)}"
+        self._prefix = f"hora-{os.getpid()}-{next(_network_ids)}"
         self._switch = f"{self._prefix}-switch"
 
     def __enter__(self) -> Hosts:
@@ -91,40 +92,40 @@ class Hosts:
     # --- use -------------------------------------------------------------------------------------
 
     def address(self, name: str) -> str:
-        """The host's address on the network that all share."""
+        """Returns the host's address on the shared network."""
         return f"{_NETWORK}.{self.names.index(name) + 1}"
 
     def link_local(self, name: str) -> str:
-        """The address that eth0 gives itself (fe80::…%eth0), once all hosts can use their own."""
-        return {one: self._tried_link_local(one) for one in self.names}[name]
+        """Returns the link-local address of eth0, once no host's address is tentative."""
+        return {host: self._wait_for_link_local(host) for host in self.names}[name]
 
-    def _tried_link_local(self, name: str) -> str:
-        deadline = time.monotonic() + _READY_LIMIT_S
+    def _wait_for_link_local(self, name: str) -> str:
+        deadline = time.monotonic() + _READY_TIMEOUT_S
         while time.monotonic() < deadline:
-            words = ("-6", "-o", "addr", "show", "dev", "eth0", "scope", "link", "-tentative")
-            for line in _ip("-n", self.namespace(name), *words).splitlines():
+            argv = ("-6", "-o", "addr", "show", "dev", "eth0", "scope", "link", "-tentative")
+            for line in _ip("-n", self.namespace(name), *argv).splitlines():
                 return line.split()[3].partition("/")[0] + "%eth0"
             time.sleep(0.05)
         raise AssertionError(f"{name} has no link-local address")
 
     def namespace(self, name: str) -> str:
-        """The host's network namespace."""
+        """Returns the name of the host's network namespace."""
         return f"{self._prefix}-{name}"
 
-    def command(self, name: str, *words: str) -> list[str]:
-        """The argument vector that runs ``words`` on the host."""
+    def command(self, name: str, *argv: str) -> list[str]:
+        """Returns the argv that runs ``argv`` on the host."""
         enter = [_find("unshare"), "--uts", "sh", "-c", _ENTRY_CODE, "sh", name]
-        return [_find("ip"), "netns", "exec", self.namespace(name), *enter, *words]
+        return [_find("ip"), "netns", "exec", self.namespace(name), *enter, *argv]
 
-    def horarun(self, *words: str) -> list[str]:
-        """A launcher whose ssh uses this network's keys and port."""
+    def horarun(self, *argv: str) -> list[str]:
+        """Returns a horarun argv whose ssh uses this network's keys and port."""
         options = ["--ssh-port", str(SSH_PORT), "--ssh-identity-file", str(self._folder / "id")]
         for option in self._ssh_options():
             options += ["--ssh-option", option]
-        return [sys.executable, "-m", "hora.launch", *options, *words]
+        return [sys.executable, "-m", "hora.launch", *options, *argv]
 
     def ssh_script(self) -> Path:
-        """A program that is ssh with this network's keys and port, for other launchers."""
+        """Returns an ssh wrapper with this network's keys and port, for other launchers."""
         script = self._folder / "ssh.sh"
         options = " ".join(f"-o {option}" for option in self._ssh_options())
         script.write_text(
@@ -142,11 +143,11 @@ class Hosts:
         )
 
     def start(
-        self, name: str, words: Sequence[str], env: Mapping[str, str] | None = None
+        self, name: str, argv: Sequence[str], env: Mapping[str, str] | None = None
     ) -> subprocess.Popen[str]:
         """Starts a program on the host; its stdout and stderr are pipes."""
         return subprocess.Popen(
-            self.command(name, *words),
+            self.command(name, *argv),
             env={**os.environ, **(env or {})},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -157,12 +158,12 @@ class Hosts:
     def run(
         self,
         name: str,
-        words: Sequence[str],
+        argv: Sequence[str],
         limit_s: float = 60,
         env: Mapping[str, str] | None = None,
     ) -> tuple[int, str, str]:
-        """Runs a program on the host to its end: (exit code, stdout, stderr)."""
-        process = self.start(name, words, env)
+        """Runs a program on the host and returns (exit code, stdout, stderr)."""
+        process = self.start(name, argv, env)
         try:
             out, err = process.communicate(timeout=limit_s)
         finally:
@@ -170,16 +171,16 @@ class Hosts:
         return process.returncode, out, err
 
     def processes(self, name: str) -> list[int]:
-        """The process ids of everything that runs on the host but its sshd."""
+        """Returns the pids of all processes on the host except sshd."""
         listed = _ip("netns", "pids", self.namespace(name)).split()
         return [int(pid) for pid in listed if "sshd" not in _name_of(pid)]
 
     def set_link(self, name: str, state: str) -> None:
-        """Pulls ("down") or plugs ("up") the host's cable."""
+        """Sets the host's network link "down" or "up"."""
         _ip("-n", self.namespace(name), "link", "set", "eth0", state)
 
     def stop_sshd(self, name: str) -> None:
-        """Ends the host's sshd and all its sessions."""
+        """Kills the host's sshd and all its sessions."""
         for pid in _ip("netns", "pids", self.namespace(name)).split():
             if "sshd" in _name_of(pid):
                 _kill(int(pid))
@@ -193,30 +194,30 @@ class Hosts:
             f"HostKey {self._folder}/host_key\n"
             f"AuthorizedKeysFile {self._folder}/id.pub\nPidFile none\nUsePAM no\nStrictModes no\n"
             "PermitRootLogin prohibit-password\nPasswordAuthentication no\n"
-            # SetEnv would come before the shell's own files.
+            # The shell's startup files could override SetEnv.
             + f'ForceCommand env {variables} sh -c "$SSH_ORIGINAL_COMMAND"\n'
             * bool(variables)
         )
         Path("/run/sshd").mkdir(exist_ok=True)
-        words = self.command(name, _find("sshd"), "-D", "-e", "-f", str(config))
-        daemon = subprocess.Popen(words, stderr=subprocess.PIPE, text=True)
-        timer = threading.Timer(_READY_LIMIT_S, daemon.kill)
+        argv = self.command(name, _find("sshd"), "-D", "-e", "-f", str(config))
+        daemon = subprocess.Popen(argv, stderr=subprocess.PIPE, text=True)
+        timer = threading.Timer(_READY_TIMEOUT_S, daemon.kill)
         timer.start()
         assert daemon.stderr
-        said = ""
+        output = ""
         for line in daemon.stderr:
-            said += line
+            output += line
             if "Server listening" in line:
                 break
         timer.cancel()
-        log = threading.Thread(target=daemon.stderr.read)  # lest the pipe fill
+        log = threading.Thread(target=daemon.stderr.read)  # keeps the pipe from filling up
         log.start()
         self._stack.callback(log.join)
         self._stack.callback(daemon.wait)
         self._stack.callback(daemon.kill)
-        assert "Server listening" in said, f"sshd on {name}: {said}"
+        assert "Server listening" in output, f"sshd on {name}: {output}"
 
-    # --- making ----------------------------------------------------------------------------------
+    # --- setup -----------------------------------------------------------------------------------
 
     def _make_keys(self) -> None:
         keygen = _find("ssh-keygen")
@@ -238,7 +239,7 @@ class Hosts:
         etc.mkdir(parents=True)
         self._stack.callback(shutil.rmtree, etc)
         known = self.names if self._names_resolve else []
-        lines = ["127.0.0.1 localhost", *(f"{self.address(one)} {one}" for one in known)]
+        lines = ["127.0.0.1 localhost", *(f"{self.address(host)} {host}" for host in known)]
         (etc / "hosts").write_text("\n".join(lines) + "\n")
         (etc / "resolv.conf").write_text("")
         self._add_namespace(namespace)
@@ -254,9 +255,9 @@ def _find(tool: str) -> str:
     return shutil.which(tool, path=path) or ""
 
 
-def _ip(*words: str) -> str:
-    done = subprocess.run([_find("ip"), *words], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"ip {' '.join(words)}: {done.stderr.strip()}"
+def _ip(*argv: str) -> str:
+    done = subprocess.run([_find("ip"), *argv], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"ip {' '.join(argv)}: {done.stderr.strip()}"
     return done.stdout
 
 

@@ -204,7 +204,8 @@ def test_a_rank_goes_on_in_its_threads(tmp_path: Path, end: str) -> None:
 
 @pytest.mark.parametrize(
     ("end", "code", "said"),
-    [("raise ValueError('mine')", 1, r"rank 1 \(pid \d+\) failed with exit code 1 and is still running"),
+    [("raise ValueError('mine')", 1,
+      r"rank 1 \(pid \d+\) failed with exit code 1 and is still running"),
      ("sys.exit(75)", 75, r"rank 1 \(pid \d+\) failed with exit code 75 and is still running"),
      ("raise SystemExit(75)", 143, r"rank 1 \(pid \d+\) caused the other ranks to fail and is"),
      ("threading.Event().wait()", 143, r"rank 1 \(.*\) caused the other ranks to fail and is")],
@@ -275,7 +276,7 @@ def test_a_rank_without_its_pipe_is_told_to_all() -> None:
     told = r"rank 1 \(pid \d+ on \S+\) exited with code 3 before the rendezvous completed"
     # Who comes when rank 0 has heard it and has ended is told that.
     for rank in (0, 2):
-        assert re.search(rf"\[{rank}\] after .*({told}|rank 0 .*has ended)", output), output
+        assert re.search(rf"\[{rank}\] after .*({told}|rank 0 .*has exited)", output), output
     assert max(float(seconds) for seconds in re.findall(r"after (\S+)", output)) < 5, output
 
 

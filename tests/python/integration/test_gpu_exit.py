@@ -38,7 +38,7 @@ import hora.torch as hvd
 
 gpu = simulated_gpu.Gpu(Path(sys.argv[1]))
 hvd.init()
-atexit.unregister(departure.leave)
+atexit.unregister(departure.shutdown_engine)
 operand = simulated_gpu.GpuTensor(torch.ones(4))
 
 def gather(name):

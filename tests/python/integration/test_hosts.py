@@ -1,4 +1,4 @@
-"""horarun over network namespaces with real sshds: places, failures, and that nothing is left."""
+"""horarun over network namespaces with real sshds: topology, failures and cleanup."""
 
 from __future__ import annotations
 
@@ -20,18 +20,21 @@ if reason := why_impossible():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 60.0
-# What a start-up failure may take, from the command on; on a machine that has more to do.
-PROMPT_S = 20.0
+# The time allowed for reporting a startup failure, on a loaded machine.
+STARTUP_FAILURE_S = 20.0
 
 REPORT = """
 import json, os, socket, sys
-told = json.loads(socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"])).recv(65536))
-address, _, port = told["store"].rpartition(":")
+assignment = json.loads(socket.socket(fileno=int(os.environ["HORA_BOOTSTRAP_FD"])).recv(65536))
+address, _, port = assignment["store"].rpartition(":")
 socket.create_connection((address, int(port)), 5).close()
-print("told", json.dumps({"document": told, "env": dict(os.environ), "host": os.uname().nodename}))
+report = {"assignment": assignment, "env": dict(os.environ), "host": os.uname().nodename}
+print("report", json.dumps(report))
 """
-ALONE = "\n".join(line for line in REPORT.splitlines() if "create_connection" not in line)
-# Says where it is, has a child in a session of its own, and waits.
+REPORT_WITHOUT_STORE = "\n".join(
+    line for line in REPORT.splitlines() if "create_connection" not in line
+)
+# Starts a child in its own session, writes its pid to a file, and blocks.
 PAUSE = """
 import os, signal, subprocess, sys
 folder, rank = sys.argv[1], os.environ["RANK"]
@@ -48,8 +51,8 @@ def start(two) -> Iterator[Callable[..., subprocess.Popen[str]]]:
     """Starts horarun on h1 in the background; it is killed at the end of the test."""
     running = []
 
-    def start(*words: str) -> subprocess.Popen[str]:
-        running.append(two.start("h1", two.horarun(*words)))
+    def start(*argv: str) -> subprocess.Popen[str]:
+        running.append(two.start("h1", two.horarun(*argv)))
         return running[-1]
 
     yield start
@@ -78,27 +81,27 @@ def assert_nothing_left(hosts: Hosts) -> None:
 
 
 def reports(out: str) -> list[dict]:
-    told = [json.loads(line.split("told ", 1)[1]) for line in out.splitlines()]
-    return sorted(told, key=lambda fields: fields["document"]["rank"])
+    received = [json.loads(line.split("report ", 1)[1]) for line in out.splitlines()]
+    return sorted(received, key=lambda fields: fields["assignment"]["rank"])
 
 
-def check_places(told: list[dict], sizes: list[int]) -> None:
-    place = [(host, local) for host, size in enumerate(sizes) for local in range(size)]
-    for rank, (host, local) in enumerate(place):
-        document, env = told[rank]["document"], told[rank]["env"]
-        assert told[rank]["host"] == f"h{host + 1}"
-        assert (document["rank"], document["size"]) == (rank, len(place))
-        assert (document["local_rank"], document["local_size"]) == (local, sizes[host])
+def check_topology(received: list[dict], sizes: list[int]) -> None:
+    positions = [(host, local) for host, size in enumerate(sizes) for local in range(size)]
+    for rank, (host, local) in enumerate(positions):
+        assignment, env = received[rank]["assignment"], received[rank]["env"]
+        assert received[rank]["host"] == f"h{host + 1}"
+        assert (assignment["rank"], assignment["size"]) == (rank, len(positions))
+        assert (assignment["local_rank"], assignment["local_size"]) == (local, sizes[host])
         assert (env["GROUP_RANK"], env["LOCAL_RANK"]) == (str(host), str(local))
         assert env["MASTER_ADDR"] == "10.77.0.1"
-        assert env["MASTER_PORT"] == told[0]["env"]["MASTER_PORT"]
-        assert document["store"].startswith("10.77.0.1:")
+        assert env["MASTER_PORT"] == received[0]["env"]["MASTER_PORT"]
+        assert assignment["store"].startswith("10.77.0.1:")
 
 
-def test_two_hosts(two):
+def test_ranks_of_two_hosts_get_their_topology(two):
     code, out, err = two.run("h1", two.horarun("-H", "h1:2,h2:2", *python(REPORT)))
     assert code == 0, err
-    check_places(reports(out), [2, 2])
+    check_topology(reports(out), [2, 2])
     assert "2 hosts; the store listens on 10.77.0.1:" in err
 
 
@@ -108,8 +111,8 @@ client = hvd.parameter_client()
 client.exchange(0, 1, [("weight", ones(200_000), ones(200_000), (0, 1, 0, 0, 0, 0), [], 0)])
 print(*(server.split(":")[0] for server in os.environ["HORA_SERVERS"].split(",")))
 """
-    words = ("-H", "h1:1,h2:1", "--servers", "2", "--no-prefix", *python(f"{BARE}import os{code}"))
-    code, out, err = two.run("h1", two.horarun(*words))
+    argv = ("-H", "h1:1,h2:1", "--servers", "2", "--no-prefix", *python(f"{BARE}import os{code}"))
+    code, out, err = two.run("h1", two.horarun(*argv))
     assert code == 0, err
     assert out.splitlines() == ["10.77.0.1 10.77.0.2"] * 2
     assert_nothing_left(two)
@@ -117,23 +120,23 @@ print(*(server.split(":")[0] for server in os.environ["HORA_SERVERS"].split(",")
 
 def test_four_hosts_of_different_sizes(tmp_path):
     (tmp_path / "hosts").write_text("h1 slots=2\nh2:1 # small\nh3 slots=3\nh4\n")
-    words = ("--hostfile", str(tmp_path / "hosts"), "--network-interfaces", "none0,eth0")
+    argv = ("--hostfile", str(tmp_path / "hosts"), "--network-interfaces", "none0,eth0")
     with Hosts(4, tmp_path) as hosts:
-        code, out, err = hosts.run("h1", hosts.horarun(*words, *python(REPORT)))
+        code, out, err = hosts.run("h1", hosts.horarun(*argv, *python(REPORT)))
         assert code == 0, err
-        told = reports(out)
-        check_places(told, [2, 1, 3, 1])
-        assert told[0]["document"]["interfaces"] == ["none0", "eth0"]
+        received = reports(out)
+        check_topology(received, [2, 1, 3, 1])
+        assert received[0]["assignment"]["interfaces"] == ["none0", "eth0"]
         assert_nothing_left(hosts)
 
 
-def test_a_launcher_outside_the_job(two):
-    code, out, err = two.run("h1", two.horarun("-H", "h2:2", *python(ALONE)))
+def test_launcher_may_run_on_a_host_without_ranks(two):
+    code, out, err = two.run("h1", two.horarun("-H", "h2:2", *python(REPORT_WITHOUT_STORE)))
     assert code == 0, err
-    told = reports(out)
-    assert [fields["host"] for fields in told] == ["h2", "h2"]
-    assert told[0]["document"]["store"] == ""
-    assert told[0]["document"]["rendezvous"].startswith("hora-")
+    received = reports(out)
+    assert [fields["host"] for fields in received] == ["h2", "h2"]
+    assert received[0]["assignment"]["store"] == ""
+    assert received[0]["assignment"]["rendezvous"].startswith("hora-")
 
 
 def test_one_launcher_per_host(two, tmp_path):
@@ -145,20 +148,20 @@ def test_one_launcher_per_host(two, tmp_path):
         "--secret-file", str(secret),
     )  # fmt: skip
     jobs = [
-        two.start(name, two.horarun(*common, f"--node_rank={node}", *python(ALONE)))
+        two.start(name, two.horarun(*common, f"--node_rank={node}", *python(REPORT_WITHOUT_STORE)))
         for node, name in enumerate(two.names)
     ]
     results = [job.communicate(timeout=DEADLINE_S) for job in jobs]
     assert [job.returncode for job in jobs] == [0, 0], results
-    told = reports("".join(out for out, _ in results))
-    assert [fields["document"]["rank"] for fields in told] == [0, 1, 2, 3]
-    assert [fields["host"] for fields in told] == ["h1", "h1", "h2", "h2"]
-    assert {fields["document"]["key"] for fields in told} == {"5a" * 32}
-    assert {fields["document"]["store"] for fields in told} == {"10.77.0.1:29501"}
-    assert {fields["env"]["MASTER_PORT"] for fields in told} == {"29502"}
+    received = reports("".join(out for out, _ in results))
+    assert [fields["assignment"]["rank"] for fields in received] == [0, 1, 2, 3]
+    assert [fields["host"] for fields in received] == ["h1", "h1", "h2", "h2"]
+    assert {fields["assignment"]["key"] for fields in received} == {"5a" * 32}
+    assert {fields["assignment"]["store"] for fields in received} == {"10.77.0.1:29501"}
+    assert {fields["env"]["MASTER_PORT"] for fields in received} == {"29502"}
 
 
-def test_a_failing_rank_elsewhere_ends_all(two, start, tmp_path):
+def test_failed_remote_rank_ends_the_job(two, start, tmp_path):
     code = PAUSE.replace("signal.pause()", "signal.pause() if rank != '3' else sys.exit(9)")
     job = start("-H", "h1:2,h2:2", "--grace-period", "0.3", *python(code, str(tmp_path)))
     _, err = job.communicate(timeout=DEADLINE_S)
@@ -169,7 +172,7 @@ def test_a_failing_rank_elsewhere_ends_all(two, start, tmp_path):
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
-def test_the_end_of_the_launcher_is_the_end_of_all(two, start, tmp_path, signum):
+def test_killing_the_launcher_ends_all_processes(two, start, tmp_path, signum):
     job = start("-H", "h1:1,h2:2", "--grace-period", "0.3", *python(PAUSE, str(tmp_path)))
     wait_for_ranks(tmp_path, 3)
     job.send_signal(signum)
@@ -178,7 +181,7 @@ def test_the_end_of_the_launcher_is_the_end_of_all(two, start, tmp_path, signum)
     assert_nothing_left(two)
 
 
-def test_a_session_that_ends(two, start, tmp_path):
+def test_closed_ssh_session_is_reported_as_a_lost_host(two, start, tmp_path):
     job = start("-H", "h1:1,h2:1", "--grace-period", "0.3", *python(PAUSE, str(tmp_path)))
     wait_for_ranks(tmp_path, 2)
     two.stop_sshd("h2")
@@ -190,10 +193,17 @@ def test_a_session_that_ends(two, start, tmp_path):
     assert_nothing_left(two)
 
 
-def test_a_cable_that_is_pulled(two, start, tmp_path):
-    """Neither side is told: ssh notices here after 3 s, and the agent there after 10 s."""
-    soon = ("--ssh-option", "ServerAliveInterval=1", "--heartbeat", "1", "--grace-period", "0.3")
-    job = start("-H", "h1:1,h2:1", *soon, *python(PAUSE, str(tmp_path)))
+def test_link_failure_is_detected_on_both_sides(two, start, tmp_path):
+    """Both sides must time out: ssh after 3 s, and the remote agent after 10 s."""
+    short_timeouts = (
+        "--ssh-option",
+        "ServerAliveInterval=1",
+        "--heartbeat",
+        "1",
+        "--grace-period",
+        "0.3",
+    )
+    job = start("-H", "h1:1,h2:1", *short_timeouts, *python(PAUSE, str(tmp_path)))
     wait_for_ranks(tmp_path, 2)
     two.set_link("h2", "down")
     try:
@@ -205,46 +215,46 @@ def test_a_cable_that_is_pulled(two, start, tmp_path):
         two.set_link("h2", "up")
 
 
-# --- what keeps a job from starting ----------------------------------------------------------
+# --- startup failures ------------------------------------------------------------------------
 
 
-def fail_to_start(hosts: Hosts, *words: str) -> str:
-    """Runs a job that must not start; returns what it says."""
+def fail_to_start(hosts: Hosts, *argv: str) -> str:
+    """Runs a job that must fail to start, and returns its stderr."""
     begin = time.monotonic()
-    code, out, err = hosts.run("h1", hosts.horarun(*words))
+    code, out, err = hosts.run("h1", hosts.horarun(*argv))
     assert (code, out) == (126, ""), err
-    assert time.monotonic() - begin < PROMPT_S
+    assert time.monotonic() - begin < STARTUP_FAILURE_S
     assert "Traceback" not in err
     assert_nothing_left(hosts)
     return err
 
 
-def test_a_closed_port_and_an_unknown_host(two):
+def test_closed_port_and_unknown_host_are_reported(two):
     err = fail_to_start(two, "-H", "h1:1,h2:1,h9:1", "--ssh-port", "2223", "true")
     assert "h2: ssh exit 255: ssh: connect to host h2 port 2223: Connection refused" in err
     assert "h9: ssh exit 255: ssh: Could not resolve hostname h9" in err
 
 
-def test_an_address_where_nobody_is(two):
+def test_unreachable_address_is_reported(two):
     err = fail_to_start(two, "-H", "h1:1,10.77.0.99:1", "true")
     assert "10.77.0.99: " in err
     assert "No route to host" in err or "timed out" in err or "no answer" in err
 
 
-def test_a_key_that_is_not_accepted(two, tmp_path):
+def test_rejected_ssh_key_is_reported(two, tmp_path):
     subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", str(tmp_path / "id")], check=True)
     options = ("--ssh-identity-file", str(tmp_path / "id"))
     err = fail_to_start(two, "-H", "h1:1,h2:1", *options, "true")
     assert "h2: ssh exit 255: " in err and "Permission denied (publickey" in err
 
 
-def test_a_host_key_that_is_not_known(two):
-    first = ("--ssh-option", "HostKeyAlias=stranger")
+def test_unknown_host_key_is_reported(two):
+    first = ("--ssh-option", "HostKeyAlias=unknown")
     err = fail_to_start(two, "-H", "h1:1,h2:1", *first, "true")
-    assert "h2: ssh exit 255: Host key verification failed. (log in once by hand" in err
+    assert "h2: ssh exit 255: Host key verification failed. (log in once manually" in err
 
 
-def test_an_sshd_that_hangs(two):
+def test_hung_sshd_times_out(two):
     name = f"{two.namespace('h2')}"
     pids = subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True, check=True)
     daemons = [int(pid) for pid in pids.stdout.split()]
@@ -258,7 +268,7 @@ def test_an_sshd_that_hangs(two):
     assert "h2: ssh exit 255: " in err and "timed out" in err
 
 
-def test_no_such_interface_and_no_way_to_the_store(two):
+def test_unknown_interface_and_unreachable_store_are_reported(two):
     err = fail_to_start(two, "-H", "h1:1,h2:1", "--network-interfaces", "wlan7", "true")
     assert "h1 (this host): " in err and "wlan7" in err
     err = fail_to_start(two, "-H", "h1:1,h2:1", "--network-interfaces", "lo", "true")
@@ -266,7 +276,7 @@ def test_no_such_interface_and_no_way_to_the_store(two):
     assert "cannot be reached from 127.0.0.1: Connection refused" in err
 
 
-def test_the_secret_is_kept_and_only_the_network_is_listened_on(two, start, tmp_path):
+def test_key_stays_secret_and_only_the_job_network_is_used(two, start, tmp_path):
     code = REPORT + PAUSE
     job = start(
         "-H",
@@ -278,8 +288,8 @@ def test_the_secret_is_kept_and_only_the_network_is_listened_on(two, start, tmp_
         *python(code, str(tmp_path)),
     )
     wait_for_ranks(tmp_path, 2)
-    told = (tmp_path / "rank.0" / "stdout").read_text().split("told ", 1)[1]
-    raw = bytes.fromhex(json.loads(told)["document"]["key"])
+    received = (tmp_path / "rank.0" / "stdout").read_text().split("report ", 1)[1]
+    raw = bytes.fromhex(json.loads(received)["assignment"]["key"])
     forms = (raw, raw.hex().encode(), base64.b64encode(raw))
     for name in two.names:
         for pid in two.processes(name):

@@ -1,4 +1,4 @@
-"""Jobs over IPv6 addresses that hold on one link only (fe80::…%eth0)."""
+"""Jobs over link-local IPv6 addresses (fe80::...%eth0)."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ print("sum", hvd.allreduce_(hvd.full(1000, hvd.rank() + 1.0), name="x", op=hvd.S
 )
 
 
-def test_one_launcher_on_each_host_may_use_them(two, tmp_path):
+def test_link_local_addresses_work_with_one_launcher_per_host(two, tmp_path):
     secret = tmp_path / "secret"
     secret.touch(0o600)
     secret.write_text("7b" * 32)
     common = ("--nproc-per-node=2", "--nnodes=2", "--secret-file", str(secret))
     common = (*common, "--master-addr", two.link_local("h1"))
-    words = [
+    argv = [
         two.horarun(*common, f"--node-rank={node}", "--", sys.executable, "-c", _SUM)
         for node in range(2)
     ]
-    second = two.start("h2", words[1])
+    second = two.start("h2", argv[1])
     try:
-        code, out, err = two.run("h1", words[0], DEADLINE_S)
+        code, out, err = two.run("h1", argv[0], DEADLINE_S)
         second_out, second_err = second.communicate(timeout=DEADLINE_S)
     finally:
         second.kill()
@@ -45,8 +45,8 @@ def test_one_launcher_on_each_host_may_use_them(two, tmp_path):
     assert (out + second_out).count("sum 10.0") == 4
 
 
-def test_a_launcher_of_all_hosts_refuses_them(two):
-    words = ("-H", "h1:1,h2:1", "--network-interfaces", "fe80::/10")
-    code, _, err = two.run("h1", two.horarun(*words, "true"), DEADLINE_S)
+def test_link_local_addresses_are_rejected_with_ssh(two):
+    argv = ("-H", "h1:1,h2:1", "--network-interfaces", "fe80::/10")
+    code, _, err = two.run("h1", two.horarun(*argv, "true"), DEADLINE_S)
     assert code == 126, err
     assert re.search(r"the route to h2 is link-local \(fe80::\S+%eth0\)", err), err

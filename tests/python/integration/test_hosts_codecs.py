@@ -1,4 +1,4 @@
-"""What codecs save on the way between hosts, and that "auto" takes one where the way is slow."""
+"""The traffic that codecs save between hosts, and the choice of "auto" on a slow link."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if reason := why_impossible():
     pytest.skip(reason, allow_module_level=True)
 
 DEADLINE_S = 110
-# How many times fewer bytes leave a host.
-LEAST = {"BF16": 2, "Int8": 3.9, "Int4": 7.3, "OneBit": 25, "TopK": 45}
-HEADERS = 1.06  # of packets, and what ranks say to each other besides
+# The minimum compression ratio of each codec, measured on the network interface.
+MIN_RATIOS = {"BF16": 2, "Int8": 3.9, "Int4": 7.3, "OneBit": 25, "TopK": 45}
+OVERHEAD = 1.06  # allows for packet headers and control messages
 
 SCRIPT = f"""
 import logging, subprocess
@@ -38,7 +38,7 @@ def bytes_of(**options):
 logging.basicConfig(level="INFO")
 hvd.init()
 plain = bytes_of()
-for name in {list(LEAST)}:
+for name in {list(MIN_RATIOS)}:
     saved = plain / bytes_of(name=name, compression=getattr(hvd, name)())
     if hvd.rank() == 0:
         print(name, "saves", saved)
@@ -50,20 +50,21 @@ optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), compress
 for _ in range(2):
     (weight * torch.randn(64, 64)).sum().backward()
     optimizer.step()
-everybodys = hvd.allgather(weight.detach()[None])
-print("takes", type(optimizer.compression).__name__, torch.equal(everybodys[0], everybodys[1]))
+gathered = hvd.allgather(weight.detach()[None])
+print("takes", type(optimizer.compression).__name__, torch.equal(gathered[0], gathered[1]))
 """
 
 
 @pytest.mark.skipif(shutil.which("tc") is None, reason="iproute2 has tc")
 def test_fewer_bytes_leave_a_host(tmp_path):
     with Hosts(2, tmp_path) as network:
-        words = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", sys.executable, "-c", SCRIPT)
-        code, out, err = network.run("h1", network.horarun(*words), DEADLINE_S)
+        argv = ("-H", "h1:1,h2:1", "-x", "OMP_NUM_THREADS=1", "--", sys.executable, "-c", SCRIPT)
+        code, out, err = network.run("h1", network.horarun(*argv), DEADLINE_S)
     assert code == 0, out + err
     saved = dict(re.findall(r"(\w+) saves ([\d.]+)", out))
-    for name, least in LEAST.items():
-        assert float(saved[name]) >= least / HEADERS, name
-    taken = re.findall(r"takes (\w+) True", out)
-    assert taken in (["Int8"] * 2, ["Int4"] * 2), out
-    assert len(re.findall(f"compression='auto' is {taken[0]}: 1 MiB takes", out + err)) == 1
+    for name, min_ratio in MIN_RATIOS.items():
+        assert float(saved[name]) >= min_ratio / OVERHEAD, name
+    selected = re.findall(r"takes (\w+) True", out)
+    assert selected in (["Int8"] * 2, ["Int4"] * 2), out
+    selection = f"compression='auto' selected {selected[0]}: 1 MiB allreduce takes"
+    assert len(re.findall(selection, out + err)) == 1

@@ -25,11 +25,18 @@ def add_up(first):
 
 print(hora.run(add_up, [10], hosts="h1:1,h2:1"))
 """
-# What the caller writes into its folders for passing files, no other host sees.
-ALONE = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$TMPDIR" && exec "$@"', "sh")
+# Gives the caller a private TMPDIR that no other host can see.
+PRIVATE_TMPDIR = (
+    "unshare",
+    "--mount",
+    "sh",
+    "-c",
+    'mount -t tmpfs none "$TMPDIR" && exec "$@"',
+    "sh",
+)
 
 
-def test_function_and_results_travel(tmp_path):
+def test_function_and_results_are_transferred(tmp_path):
     for name in ("own", "bin"):
         (tmp_path / name).mkdir()
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -40,6 +47,6 @@ def test_function_and_results_travel(tmp_path):
     }  # fmt: skip
     with Hosts(2, tmp_path) as network:
         shutil.copy(network.ssh_script(), tmp_path / "bin" / "ssh")
-        words = [*ALONE, sys.executable, str(tmp_path / "program.py")]
-        code, out, err = network.run("h1", words, env=env)
+        argv = [*PRIVATE_TMPDIR, sys.executable, str(tmp_path / "program.py")]
+        code, out, err = network.run("h1", argv, env=env)
     assert (code, out) == (0, "[('h1', [21]), ('h2', [21])]\n"), err

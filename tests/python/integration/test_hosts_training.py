@@ -1,4 +1,4 @@
-"""The digits example over network namespaces: every rank ends with the same, right bits."""
+"""The digits example over network namespaces: all ranks end with identical, correct weights."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "ways"),
+    ("hosts", "backends"),
     [
         ("h1:2,h2:2", ["tcp", "tcp/auth", "gloo", "flat-tcp"]),
         ("h1:2,h2:1", ["tcp", "flat-tcp/auth"]),
@@ -37,11 +37,11 @@ def four(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     ],
     ids=["two hosts", "unequal hosts", "four hosts"],
 )
-def test_every_rank_ends_with_the_same_right_bits(four, tmp_path, hosts, ways):
+def test_all_ranks_end_with_identical_correct_weights(four, tmp_path, hosts, backends):
     if not GLOO.exists():  # Debian: libgloo-dev
-        ways = [way for way in ways if "gloo" not in way]
-    words = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--")
-    launcher = four.horarun(*words, *training_words(tmp_path, *ways))
+        backends = [backend for backend in backends if "gloo" not in backend]
+    argv = ("-H", hosts, "-x", "OMP_NUM_THREADS=1", "--")
+    launcher = four.horarun(*argv, *training_words(tmp_path, *backends))
     code, out, err = four.run("h1", launcher, DEADLINE_S)
     assert code == 0, out + err
-    check_training(tmp_path, sum(int(host.split(":")[1]) for host in hosts.split(",")), *ways)
+    check_training(tmp_path, sum(int(host.split(":")[1]) for host in hosts.split(",")), *backends)

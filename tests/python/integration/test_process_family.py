@@ -1,4 +1,4 @@
-"""Ranks that others start, stop, or wait for in vain: workers, drivers, shells."""
+"""Ranks and their relatives: worker processes, driver scripts and stopped processes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ DEADLINE_S = 60  # for a whole job
 
 
 def start(script: Path | str, ranks: int, **environ: str) -> subprocess.Popen[str]:
-    words = [script] if isinstance(script, Path) else ["-c", script]
+    argv = [script] if isinstance(script, Path) else ["-c", script]
     return subprocess.Popen(
         [
             sys.executable, "-m", "hora.launch", "-np", str(ranks), "--grace-period", "0.2", "--",
-            sys.executable, *words,
+            sys.executable, *argv,
         ],
         text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=os.environ | environ,
     )  # fmt: skip
@@ -40,7 +40,7 @@ def run(script: Path | str, ranks: int = 2) -> tuple[int, str]:
 
 @pytest.mark.parametrize("begin", ["hvd.init()", "if __name__ == '__main__': hvd.init()"])
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_a_worker_that_runs_the_script_anew_knows_its_rank(
+def test_worker_that_reimports_the_script_knows_its_rank(
     tmp_path: Path, method: str, begin: str
 ) -> None:
     script = tmp_path / "train.py"
@@ -66,8 +66,8 @@ def test_a_worker_that_runs_the_script_anew_knows_its_rank(
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_workers_follow_their_rank_from_group_to_group(tmp_path: Path, method: str) -> None:
-    """Also those that were there first, and those of a server that was."""
+def test_workers_see_the_current_generation(tmp_path: Path, method: str) -> None:
+    """This includes workers that predate ``init``, and those of an older fork server."""
     script = tmp_path / "train.py"
     script.write_text(
         f"{BARE}\nimport multiprocessing\n"
@@ -117,7 +117,7 @@ def test_a_driver_may_start_the_real_script(tmp_path: Path) -> None:
     assert "[1] rank 1 of 2" in output
 
 
-def test_a_rank_that_ends_before_init_is_told_to_the_others() -> None:
+def test_exit_before_init_is_reported_to_the_peers() -> None:
     began = time.monotonic()
     code, output = run(BARE + "import os\nif os.environ['RANK'] == '0': hvd.init()\n")
     assert code == 1, output
@@ -125,7 +125,7 @@ def test_a_rank_that_ends_before_init_is_told_to_the_others() -> None:
     assert (
         f" on {os.uname().nodename}) exited with code 0 before the rendezvous completed" in output
     )
-    assert time.monotonic() - began < 20  # and not after the start timeout of 30 s
+    assert time.monotonic() - began < 20  # well before the start timeout of 30 s
 
 
 def test_a_stopped_rank_0_is_warned_about(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_a_stopped_rank_0_is_warned_about(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
-def test_a_rank_in_a_network_namespace_of_its_own_is_told_so() -> None:
+def test_rank_in_another_network_namespace_gets_an_explanation() -> None:
     code, output = run(
         f"{BARE}\nimport ctypes, os\n"
         "new_network = 0x40000000\n"
@@ -160,4 +160,4 @@ def test_a_rank_in_a_network_namespace_of_its_own_is_told_so() -> None:
         "hvd.init()\n"
     )
     assert code != 0
-    assert "is in another network namespace, where it cannot meet the others" in output, output
+    assert "is in a different network namespace than the other ranks of its host" in output, output

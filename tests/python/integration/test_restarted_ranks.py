@@ -1,4 +1,4 @@
-"""Elastic training without horarun: somebody starts a lost rank again, as Kubernetes does."""
+"""Elastic training without horarun: an external system, such as Kubernetes, restarts ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.unhurried
 
 DEADLINE_S = 120
 
-# Adds up 1, 2, 3, … . Rank 1 is killed once, and rank 0 after it.
+# Sums 1, 2, 3, ... Rank 1 is killed once, and later rank 0.
 RANK = """
 import json, os, signal, sys
 import torch
@@ -41,15 +41,15 @@ print(json.dumps([hvd.rank(), state.done, state.total, state.sizes]))
 """
 
 
-def test_the_others_wait_for_it_in_their_processes():
+def test_survivors_wait_for_the_restarted_rank():
     with reserve_port() as port:
 
         def start(rank):
-            place = {"RANK": str(rank), "WORLD_SIZE": "2", "HORA_START_TIMEOUT_SECONDS": "100"}
-            meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port.getsockname()[1])}
+            topology = {"RANK": str(rank), "WORLD_SIZE": "2", "HORA_START_TIMEOUT_SECONDS": "100"}
+            rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port.getsockname()[1])}
             return subprocess.Popen(
                 [sys.executable, "-c", RANK],
-                env={**os.environ, **place, **meeting, "OMP_NUM_THREADS": "1"},
+                env={**os.environ, **topology, **rendezvous, "OMP_NUM_THREADS": "1"},
                 stdout=subprocess.PIPE, text=True,
             )  # fmt: skip
 
@@ -58,9 +58,9 @@ def test_the_others_wait_for_it_in_their_processes():
             for lost in (1, 0):
                 assert ranks[lost].wait(DEADLINE_S) == -signal.SIGKILL
                 ranks[lost] = start(lost)
-            said = [json.loads(rank.communicate(timeout=DEADLINE_S)[0]) for rank in ranks]
+            results = [json.loads(rank.communicate(timeout=DEADLINE_S)[0]) for rank in ranks]
         finally:
             for rank in ranks:
                 rank.kill()
                 rank.wait()
-    assert said == [[rank, 100, 5050, [2, 2, 2]] for rank in range(2)]
+    assert results == [[rank, 100, 5050, [2, 2, 2]] for rank in range(2)]

@@ -1,4 +1,4 @@
-"""Processes that wait with their imports done: whoever takes a place is as if started for it."""
+"""Spare processes: a spare that replaces a rank must behave like a newly started process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bare import BARE
 pytest.importorskip("hora._core")
 
 DEADLINE_S = 60
-# A module that leaves a file for each process that has imported it.
+# A module that creates one file for each process that imports it.
 MARK = """
 import os
 from pathlib import Path
@@ -23,7 +23,7 @@ FOLDER = Path(__file__).parent
 (FOLDER / f"imported.{os.getpid()}").touch()
 """
 
-# The first process ends its group when another one has imported ``mark``; the second one goes on.
+# The first process kills itself once a spare has imported ``mark``. Its replacement continues.
 KILLED = f"""
 import sys
 sys.path += [{str(Path(hora.__file__).parents[1])!r}, "@folder"]
@@ -58,18 +58,18 @@ def train(state):
 
 train(State())
 """
-# All that a process can see of how it was started, except for numbers that are never the same.
-FACTS = """
-chance = {"HORA_BOOTSTRAP_FD", "HORA_MEMORY_FD", "HORA_SPARES", "MASTER_PORT"}
+# Prints everything that a process can observe about its start, except values that always differ.
+PRINT_PROCESS_STATE = """
+varying = {"HORA_BOOTSTRAP_FD", "HORA_MEMORY_FD", "HORA_SPARES", "MASTER_PORT"}
 main = {name: repr(value) for name, value in globals().items() if name[:2] == "__"}
 main.pop("__builtins__")
 links = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]
 print(json.dumps({
-    "words": [sys.argv, sys.orig_argv, sys.path, str(sys.flags), os.getcwd()],
+    "argv": [sys.argv, sys.orig_argv, sys.path, str(sys.flags), os.getcwd()],
     "main": re.sub(" at 0x[0-9a-f]+", "", str(main)),
     "is main": sys.modules["__main__"].__dict__ is globals(),
     "sitecustomize": str(sys.modules.get("sitecustomize")),
-    "environ": {name: value for name, value in os.environ.items() if name not in chance},
+    "environ": {name: value for name, value in os.environ.items() if name not in varying},
     "signals": [str(signal.getsignal(number)) for number in range(1, 32)],
     "leads": [os.getsid(0) == os.getpid(), os.getpgid(0) == os.getpid()],
     "files": sorted(os.readlink(one).split(":")[0] for one in links if os.path.exists(one)),
@@ -80,15 +80,15 @@ raise RuntimeError("planned")
 """
 
 
-def horarun(folder: Path, spares: int, *words: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr of a job of one rank, that may import ``mark``."""
+def horarun(folder: Path, spares: int, *argv: str) -> tuple[int, str, str]:
+    """Runs one rank with ``mark`` importable. Returns the exit code, stdout and stderr."""
     (folder / "mark.py").write_text(MARK)
     for mark in folder.glob("imported.*"):
         mark.unlink()
     options = ("--min-np", "1", "--spares", str(spares), "--preload", "mark")
     paths = [str(folder), *filter(None, [os.environ.get("PYTHONPATH")])]
     done = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", "-np", "1", *options, *words],
+        [sys.executable, "-m", "hora.launch", "--no-prefix", "-np", "1", *options, *argv],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
         input="typed", capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
@@ -98,11 +98,15 @@ def horarun(folder: Path, spares: int, *words: str) -> tuple[int, str, str]:
 @pytest.mark.parametrize("how", ["script", "module", "text"])
 def test_a_spare_runs_the_command_as_a_new_process_does(tmp_path, how):
     program = tmp_path / "program.py"
-    program.write_text(KILLED + FACTS)
-    words = {"script": [str(program)], "module": ["-m", "program"], "text": ["-c", KILLED + FACTS]}
+    program.write_text(KILLED + PRINT_PROCESS_STATE)
+    argv = {
+        "script": [str(program)],
+        "module": ["-m", "program"],
+        "text": ["-c", KILLED + PRINT_PROCESS_STATE],
+    }
     found = []
     for spares in (0, 1):
-        code, out, err = horarun(tmp_path, spares, sys.executable, "-X", "dev", *words[how], "word")
+        code, out, err = horarun(tmp_path, spares, sys.executable, "-X", "dev", *argv[how], "word")
         assert code == 1, err
         assert f"was ready: {spares == 1}\n" in err
         traceback = err[err.index("Traceback") : err.index("planned")]
@@ -111,25 +115,25 @@ def test_a_spare_runs_the_command_as_a_new_process_does(tmp_path, how):
     assert found[0][0]["input"] == "typed"
 
 
-def test_a_spare_that_has_ended_is_not_missed(tmp_path):
-    code, _, err = horarun(tmp_path, 1, sys.executable, "-c", KILLED + FACTS, "spare")
+def test_dead_spare_is_replaced_by_a_new_process(tmp_path):
+    code, _, err = horarun(tmp_path, 1, sys.executable, "-c", KILLED + PRINT_PROCESS_STATE, "spare")
     assert code == 1, err
     assert "was ready: False\n" in err
 
 
 @pytest.mark.parametrize(
-    "words",
+    "argv",
     [
         ["sh", "-c", '"$0" -c "$1" none; exit $?'],
         ["sh", "-c", 'exec "$0" -c "$1" none'],
         [sys.executable, "-I", "-c", "import sys; exec(sys.argv[2])"],
     ],
 )
-def test_only_a_plain_python_has_spares(tmp_path, words):
-    """Any other program would run once more, without a place."""
+def test_only_a_plain_python_has_spares(tmp_path, argv):
+    """Any other program would run one extra time, without a rank."""
     text = f"open({str(tmp_path / 'starts')!r}, 'a').write('.')\n{KILLED}"
     text = text.replace("@folder", str(tmp_path)).replace(
         'os.environ["HORA_SPARES"] != "0"', "False"
     )
-    assert horarun(tmp_path, 1, *words, sys.executable, text)[0] == 0
+    assert horarun(tmp_path, 1, *argv, sys.executable, text)[0] == 0
     assert (tmp_path / "starts").read_text() == ".."

@@ -125,7 +125,7 @@ if hora.rank() in (1, 3):
     signal.pause()
 hora.allreduce(numpy.ones(1))
 """
-    options = ("-np", "4", "--stall-abort", "3", "--grace-period", "1")
+    options = ("-np", "4", "--stall-warning", "0.3", "--stall-abort", "2", "--grace-period", "1")
     got, _, err = launch(*options, *python(code))
     assert "ranks 1, 3 never submitted" in err
     first = next(line for line in err.splitlines() if line.startswith("hora: rank"))

@@ -138,7 +138,7 @@ def test_unexpected_message_is_ignored(message):
 
 
 @pytest.mark.parametrize("min_size", [None, 1], ids=["fixed size", "elastic"])
-def test_exit_before_the_rendezvous_is_reported_alike_in_all_jobs(min_size):
+def test_exit_before_the_rendezvous_is_reported_identically_in_all_jobs(min_size):
     job = FakeTransport(2, min_size=min_size)
     job.exit(1, code=-9)
     text = "rank 1 (pid 1) was killed by SIGKILL before the rendezvous completed"

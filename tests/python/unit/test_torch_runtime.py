@@ -78,7 +78,7 @@ def end_with(core, exit_hooks, monkeypatch):
     monkeypatch.setattr(exit_hooks.session, "send_to_launcher", send_to_launcher)
 
     def end(error):
-        monkeypatch.setattr(exit_hooks, "uncaught", lambda: error)
+        monkeypatch.setattr(exit_hooks, "uncaught_exception", lambda: error)
         exit_hooks.report_failure(os.getpid())
         return core.aborted + reports
 
@@ -127,7 +127,7 @@ def test_late_rank_reports_its_own_failure(end_with):
 
 
 def test_forked_child_does_not_shut_down_the_group(core, exit_hooks):
-    exit_hooks.leave(os.getpid() + 1)
+    exit_hooks.shutdown_engine(os.getpid() + 1)
     assert core.is_initialized()
 
 

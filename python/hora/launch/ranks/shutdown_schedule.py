@@ -13,7 +13,7 @@ class Step(Enum):
     REPORT_ROOT_CAUSE = "report the root cause"
     TERMINATE = "SIGTERM"
     KILL = "SIGKILL"
-    ABANDON = "give up waiting"
+    ABANDON = "stop waiting"
 
 
 class ShutdownSchedule:

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from hora import _core
 from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
-from hora.exit_hooks import describe, uncaught, when_main_thread_ends
+from hora.exit_hooks import describe_exception, uncaught_exception, when_main_thread_ends
 from hora.membership.rendezvous.rendezvous import Rendezvous
 from hora.membership.rendezvous.torch_store import TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
@@ -132,12 +132,12 @@ def _environ(spec: GroupSpec) -> Mapping[str, str]:
 
 def _abort_on_uncaught_exception() -> None:
     """Aborts all groups with the main thread's uncaught exception, if there is one."""
-    error = uncaught()
+    error = uncaught_exception()
     if error is None or isinstance(error, (PeerFailedError, ShutDownError)):
         return
     for communicator in list(Communicator._active):
         with contextlib.suppress(HoraError):
-            communicator.abort(f"ended with {describe(error)}")
+            communicator.abort(f"ended with {describe_exception(error)}")
 
 
 def _leave_all() -> None:
