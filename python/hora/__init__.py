@@ -39,8 +39,8 @@ def _check_main_interpreter() -> None:
         return
     if interpreters.get_current() != interpreters.get_main():
         raise ImportError(
-            "hora cannot be imported in a sub-interpreter: use the main interpreter, or start "
-            "another process"
+            "hora cannot be imported in a sub-interpreter: it only works in the main interpreter. "
+            "Start another process instead"
         )
 
 

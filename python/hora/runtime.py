@@ -143,7 +143,7 @@ def _join(comm: Iterable[int] | Any) -> None:
         if not _is_peer_loss(error, bootstrap.generation):
             raise
         if isinstance(error, WaitTimeoutError) and error.unreachable_rank is not None:
-            # horarun evicts one.
+            # horarun forms the next generation without one of the two ranks.
             session.send_to_launcher(PeerUnreachable(error.unreachable_rank))
         raise PeerFailedError(str(error), reason=error.reason, ranks=error.ranks) from error
     publish_topology(topology)

@@ -83,7 +83,6 @@ _OLD_PATHS = {
     ),
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
-    "hora.torch.distributed.error_translation": "torch.distributed.names",
     "hora.torch.distributed.factory": "torch.distributed.joining",
     "hora.torch.distributed.p2p": "torch.distributed.messages torch.distributed.monitored",
     "hora.torch.distributed.p2p_cuda": "torch.distributed.device_messages",

@@ -66,7 +66,7 @@ class Session:
                     launcher.current_assignment()
                 else:
                     launcher.connect(timeout)
-                # Close the old ones only now: rank 0 may host the TCPStore in which the ranks met.
+                # Close the old ones only now: rank 0 may host the TCPStore of the last rendezvous.
                 for other_key, other in list(self._launchers.items()):
                     is_finished = other.has_joined and other.has_left and other_key[0] == key[0]
                     if other is old or is_finished:

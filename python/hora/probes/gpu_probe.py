@@ -20,7 +20,7 @@ class _Error(ctypes.Structure):
     _fields_ = (("text", ctypes.c_char * 512), ("lost", ctypes.c_int32))
 
 
-class _DeviceProperties(ctypes.Structure):
+class _Properties(ctypes.Structure):
     _fields_ = (
         ("name", ctypes.c_char * 256),
         ("uuid", ctypes.c_char * 64),
@@ -39,7 +39,7 @@ class _Table(ctypes.Structure):
             ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t, ctypes.POINTER(ctypes.c_int32),
             ctypes.POINTER(_Error))),
         ("get_properties", ctypes.CFUNCTYPE(
-            ctypes.c_int, ctypes.c_int32, ctypes.POINTER(_DeviceProperties), ctypes.POINTER(_Error))),
+            ctypes.c_int, ctypes.c_int32, ctypes.POINTER(_Properties), ctypes.POINTER(_Error))),
     )  # fmt: skip
 
 
@@ -69,7 +69,7 @@ def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
         no_device = "there is no device, or none is visible"
         raise RuntimeError(error.text.decode(errors="replace") if failed else no_device)
     for device in range(count.value):
-        properties = _DeviceProperties()
+        properties = _Properties()
         if table.get_properties(device, ctypes.byref(properties), ctypes.byref(error)):
             raise RuntimeError(error.text.decode(errors="replace"))
         result["gpus"].append({

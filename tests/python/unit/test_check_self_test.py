@@ -86,6 +86,11 @@ def figures():
     return [{"kind": "figure", "rank": 0, "name": name, "value": 1.0} for name in names]
 
 
+def survivor(seconds, failed_ranks):
+    message = {"kind": "survivor", "rank": 0, "victim": 1, "text": "connection closed"}
+    return {**message, "seconds": seconds, "failed_ranks": failed_ranks}
+
+
 def states(report):
     return {verdict.part: verdict.state for verdict in report.verdicts}
 
@@ -97,7 +102,7 @@ def test_report_passes_if_all_parts_pass():
         feed(report, *done(part))
     feed(report, *figures())
     report.end_work("")
-    feed(report, {"kind": "survivor", "rank": 0, "victim": 1, "seconds": 0.1, "text": "rank 1 …"})
+    feed(report, survivor(0.1, [1]))
     report.end_failure_test("")
     assert report.passed and set(states(report).values()) == {"passed"}
     assert report.verdicts[0].detail == "2 ranks on 2 hosts"
@@ -145,15 +150,15 @@ def test_failed_start_shows_the_launcher_error():
     ("reports", "detail"),
     [
         ([], "rank 0 reported nothing"),
-        ([(0.1, "the ring broke")], "rank 0 does not name rank 1"),
-        ([(1.5, "rank 1 is gone")], "rank 0 took 1.50 s"),
+        ([(0.1, [])], "rank 0 does not name rank 1"),
+        ([(1.5, [1])], "rank 0 took 1.50 s"),
     ],
 )
 def test_survivors_must_name_the_killed_rank_in_time(reports, detail):
     report = Report()
     feed(report, *hello())
-    for seconds, text in reports:
-        feed(report, {"kind": "survivor", "rank": 0, "victim": 1, "seconds": seconds, "text": text})
+    for seconds, failed_ranks in reports:
+        feed(report, survivor(seconds, failed_ranks))
     report.end_failure_test("")
     assert report.verdicts[-1].state == "failed"
     assert detail in report.verdicts[-1].detail

@@ -6,7 +6,7 @@ As in nccl-tests, the *size* is the larger of what a rank sends and what it rece
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, Protocol
 
 import torch
@@ -147,7 +147,7 @@ class HoraLibrary:
         import hora.torch as hvd
 
         reduction = getattr(hvd, collective.reduction.capitalize())
-        name = f"bench.{collective.op}.{collective.count}.{collective.dtype}.{collective.reduction}.{in_place}"
+        name = ".".join(map(str, ("bench", *astuple(collective), in_place)))
         if in_place:
             calls: dict[str, Call] = {
                 "allreduce": lambda: hvd.allreduce_(target, name=name, op=reduction),

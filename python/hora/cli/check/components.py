@@ -57,7 +57,7 @@ def found_findings() -> list[Finding]:
     return [
         check_torch(),
         _check_openssl(),
-        _check_program("ssh", "ssh", "-V", "openssh-client", "needed to start ranks on other hosts"),
+        _check_program("ssh", "ssh", "-V", "openssh-client", "needed for multi-host jobs"),
         _check_torchrun(),
         _check_mpirun("mpirun_openmpi", "Open MPI's mpirun", "openmpi-bin",
                       ("mpirun.openmpi",), ("Open MPI", "OpenRTE")),
@@ -168,7 +168,7 @@ def _check_torchrun() -> Finding:
 def _check_mpirun(
     key: str, part: str, package: str, program_names: tuple[str, ...], signatures: tuple[str, ...]
 ) -> Finding:
-    """Finds one MPI's launcher: next to Python, under a name in ``program_names``, or as plain mpirun."""
+    """Finds one MPI's launcher: next to Python, under its own name, or as plain mpirun."""
     next_to_python = str(Path(sys.executable).with_name("mpirun"))
     for program in (next_to_python, *program_names, "mpirun"):
         path = shutil.which(program)

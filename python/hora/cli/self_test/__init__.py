@@ -187,7 +187,7 @@ def _check_installation(report: Report) -> None:
 
     failed = [finding for finding in required_findings() if finding.state == FAILED]
     if failed:
-        lines = [f"{item.part}: {item.detail} (fix: {item.advice})" for item in failed]
+        lines = [f"{each.part}: {each.detail} (fix: {each.advice})" for each in failed]
         report.add(INSTALLATION, FAILED, "; ".join(lines))
     else:
         report.add(INSTALLATION, PASSED, f"hora {hora.__version__}")
@@ -258,16 +258,13 @@ def _raise_on_signal() -> Iterator[None]:
 
     def interrupt(signum: int, frame: object) -> None:
         del frame
-        for item in _EXIT_STATUS:
-            signal.signal(item, signal.SIG_IGN)
+        for ignored in _EXIT_STATUS:
+            signal.signal(ignored, signal.SIG_IGN)
         raise _Interrupted(signum)
 
     # Under nohup, SIGHUP stays ignored.
-    handled = [
-        item
-        for item in _EXIT_STATUS
-        if item != signal.SIGHUP or signal.getsignal(item) != signal.SIG_IGN
-    ]
+    is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    handled = [signum for signum in _EXIT_STATUS if not (signum == signal.SIGHUP and is_nohup)]
     previous = {signum: signal.signal(signum, interrupt) for signum in handled}
     try:
         yield

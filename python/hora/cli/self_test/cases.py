@@ -162,7 +162,8 @@ def _reduced(case: Case, size: int) -> torch.Tensor:
 def difference(actual: torch.Tensor, reference: torch.Tensor) -> str:
     """Describes the first bitwise difference between two tensors, or returns ""."""
     if actual.dtype != reference.dtype or actual.shape != reference.shape:
-        return f"got {actual.dtype} {list(actual.shape)} instead of {reference.dtype} {list(reference.shape)}"
+        got, expected = (f"{tensor.dtype} {list(tensor.shape)}" for tensor in (actual, reference))
+        return f"got {got} instead of {expected}"
     if torch.equal(_bits(actual), _bits(reference)):
         return ""
     width = actual.dtype.itemsize

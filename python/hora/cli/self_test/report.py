@@ -64,7 +64,7 @@ class Report:
         self._started_ranks: set[int] = set()
         self._results: dict[str, _PartResults] = {part: _PartResults() for part in WORK}
         self._errors: list[tuple[bool, int, str]] = []  # (is secondary, rank, message)
-        self._survivors: dict[int, tuple[float, str, int]] = {}
+        self._survivors: dict[int, tuple[float, str, bool]] = {}  # (latency, error, is correct)
 
     @property
     def passed(self) -> bool:
@@ -90,10 +90,8 @@ class Report:
             self._results[message["part"]].texts.append(f"rank {rank}: {message['text']}")
         elif kind == "part":
             results = self._results[message["part"]]
-            results.checks[rank], results.wrong[rank] = (
-                int(message["checks"]),
-                int(message["wrong"]),
-            )
+            results.checks[rank] = int(message["checks"])
+            results.wrong[rank] = int(message["wrong"])
             results.notes = [str(note) for note in message["notes"]]
             self._decide(message["part"], results)
         elif kind == "error":
@@ -102,8 +100,8 @@ class Report:
         elif kind == "figure":
             self.figures[str(message["name"])] = float(message["value"])
         elif kind == "survivor":
-            detection = (float(message["seconds"]), message["text"], int(message["victim"]))
-            self._survivors[rank] = detection
+            is_correct = message["victim"] in message["failed_ranks"]
+            self._survivors[rank] = (float(message["seconds"]), message["text"], is_correct)
 
     def add(self, part: str, state: str, detail: str) -> None:
         """Adds a verdict."""
@@ -136,13 +134,13 @@ class Report:
 
     def end_failure_test(self, reason: str) -> None:
         """Ends the second job: passes if all survivors named the killed rank in time."""
-        failures = []
-        for rank in range(self.size - 1):
+        failures, victim = [], self.size - 1
+        for rank in range(victim):
             if rank not in self._survivors:
                 failures.append(f"rank {rank} reported nothing")
                 continue
-            seconds, text, victim = self._survivors[rank]
-            if f"rank {victim}" not in text:
+            seconds, text, is_correct = self._survivors[rank]
+            if not is_correct:
                 failures.append(f"rank {rank} does not name rank {victim}: {text or 'no error'!r}")
             elif seconds > _DETECTION_LIMIT_S:
                 failures.append(
@@ -153,12 +151,8 @@ class Report:
             self.add(FAILURE_DETECTION, FAILED, "; ".join(failures))
             return
         slowest = max(seconds for seconds, _, _ in self._survivors.values())
-        victim = self.size - 1
-        self.add(
-            FAILURE_DETECTION,
-            PASSED,
-            f"loss of rank {victim} detected within {slowest * 1e3:.0f} ms",
-        )
+        detail = f"loss of rank {victim} detected within {slowest * 1e3:.0f} ms"
+        self.add(FAILURE_DETECTION, PASSED, detail)
 
     def _decide(self, part: str, results: _PartResults) -> None:
         if len(results.checks) < self.size:

@@ -234,9 +234,10 @@ def check_failure_detection() -> None:
             hvd.allreduce_(tensor, name="self_test.death", op=hvd.Max)
             last = time.monotonic()
     except hvd.PeerFailedError as error:
-        send(kind="survivor", victim=victim, seconds=time.monotonic() - last, text=str(error))
-        return
-    send(kind="survivor", victim=victim, seconds=last - begin, text="")
+        seconds, text, failed_ranks = time.monotonic() - last, str(error), error.ranks
+    else:
+        seconds, text, failed_ranks = last - begin, "", ()
+    send(kind="survivor", victim=victim, seconds=seconds, text=text, failed_ranks=failed_ranks)
 
 
 def _format_bytes(nbytes: int) -> str:
