@@ -110,8 +110,8 @@ def _allocate(index: int, nbytes: int, stream: int) -> torch.Tensor:
     """
     with torch.cuda.device(index):
         gpu = torch.device("cuda", index)
-        engine_stream = torch.cuda.ExternalStream(stream, device=gpu)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(engine_stream):
+        external = torch.cuda.ExternalStream(stream, device=gpu)  # type: ignore[no-untyped-call]
+        with torch.cuda.stream(external):
             return torch.empty(nbytes, dtype=torch.uint8, device=gpu)
 
 
