@@ -28,7 +28,7 @@ __all__ = [
 ]
 
 
-def how_to_mend_core(error: ImportError) -> str:
+def core_import_fix(error: ImportError) -> str:
     """Returns the remedy for an ``ImportError`` of the C++ extension."""
     # The dynamic loader reports a missing library only as text.
     if any(name in str(error) for name in ("libssl", "libcrypto", "OPENSSL_")):
@@ -36,9 +36,9 @@ def how_to_mend_core(error: ImportError) -> str:
     return "build it with 'pip install .' in the source tree, for the Python that runs this script"
 
 
-def why_no_core(error: ImportError) -> str:
+def core_import_message(error: ImportError) -> str:
     """Returns a full message, with the remedy, for an ``ImportError`` of the C++ extension."""
-    return f"hora's C++ engine cannot be loaded ({error}); {how_to_mend_core(error)}"
+    return f"hora's C++ engine cannot be loaded ({error}); {core_import_fix(error)}"
 
 
 # The values are those of ErrorReason in csrc/hora/base/status.h.

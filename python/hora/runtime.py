@@ -18,7 +18,7 @@ from hora.errors import (
     ShutDownError,
     UsageError,
     WaitTimeoutError,
-    why_no_core,
+    core_import_message,
 )
 from hora.membership.detect import detect, is_elastic, session
 from hora.membership.launcher_protocol import PeerUnreachable
@@ -28,7 +28,7 @@ from hora.ops import forget_names, reset_sequence_counters
 try:
     from hora import _core
 except ImportError as error:
-    raise ImportError(why_no_core(error)) from error
+    raise ImportError(core_import_message(error)) from error
 
 # These import _core too, and would fail with a less helpful message.
 from hora.exit_hooks import install_exit_hooks

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hora.errors import HoraError, why_no_core
+from hora.errors import HoraError, core_import_message
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import LOOPBACK, endpoint, resolve, split_endpoint
@@ -53,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
             args.snapshot, args.save_every,
         )  # fmt: skip
     except ImportError as error:
-        return _fail(why_no_core(error))
+        return _fail(core_import_message(error))
     except (HoraError, ValueError) as error:
         return _fail(str(error))
     print(f"HORA_SERVERS={server.address}", flush=True)

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from hora.errors import HoraError, UsageError, why_no_core
+from hora.errors import HoraError, UsageError, core_import_message
 
 if TYPE_CHECKING:
     from hora.membership.launcher_protocol import RendezvousEndpoint
@@ -134,7 +134,7 @@ def _native(name: str) -> Any:
     try:
         return getattr(importlib.import_module("hora._core"), name)
     except ImportError as error:
-        raise UsageError(why_no_core(error)) from None
+        raise UsageError(core_import_message(error)) from None
     except AttributeError:
         raise UsageError(
             f"this installation of hora cannot run over several hosts: its core has no {name}; "

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hora.cli.environment import package_version
-from hora.errors import how_to_mend_core
+from hora.errors import core_import_fix
 from hora.probes import plugins
 from hora.probes.plugins import PLUGINS, Plugin, first_line
 
@@ -72,7 +72,7 @@ def check_core() -> Finding:
     try:
         core = importlib.import_module("hora._core")
     except ImportError as error:
-        return Finding("core", "core extension", "failed", str(error), how_to_mend_core(error))
+        return Finding("core", "core extension", "failed", str(error), core_import_fix(error))
     return Finding("core", "core extension", "ok", str(core.__file__))
 
 
