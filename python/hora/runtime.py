@@ -131,11 +131,8 @@ def _join(comm: Iterable[int] | Any) -> None:
         session.report_init_failure(message, bootstrap)  # _core.init raises the error.
     topology = bootstrap.as_tuple()
     try:
-        _core.init(
-            _core.Topology(*topology),
-            *bootstrap.rendezvous_args(),
-            check=session.raise_if_peer_lost,
-        )
+        args = bootstrap.rendezvous_args()
+        _core.init(_core.Topology(*topology), *args, check=session.raise_if_peer_lost)
     except HoraError as error:
         session.on_group_left()
         if isinstance(error, PeerFailedError) and (message := session.peer_init_error()):

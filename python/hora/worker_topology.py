@@ -22,8 +22,6 @@ from hora.errors import HoraError
 from hora.membership.launchers import horarun
 from hora.membership.processes import ancestors
 
-__all__ = ["clear_topology", "current_topology", "has_topology", "is_worker", "publish_topology"]
-
 _MEMFD_NAME = "hora-place"
 _MFD_CLOEXEC = 1
 _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no group.

@@ -8,7 +8,9 @@ from importlib import import_module
 from typing import Any
 
 
-def lazy_getattr(package: str, names_by_module: Mapping[str, Sequence[str]]) -> Callable[[str], Any]:
+def lazy_getattr(
+    package: str, names_by_module: Mapping[str, Sequence[str]]
+) -> Callable[[str], Any]:
     """Returns a module ``__getattr__`` that resolves these names and the package's submodules."""
     module_of = {name: module for module, names in names_by_module.items() for name in names}
     package_module = sys.modules[package]
@@ -23,9 +25,8 @@ def lazy_getattr(package: str, names_by_module: Mapping[str, Sequence[str]]) -> 
             except ModuleNotFoundError as error:
                 if error.name != f"{package}.{name}":
                     raise
-        raise AttributeError(
-            f"module '{package}' has no attribute '{name}'{_hint(package_module, name)}"
-        )
+        hint = _hint(package_module, name)
+        raise AttributeError(f"module '{package}' has no attribute '{name}'{hint}")
 
     return resolve
 

@@ -6,11 +6,8 @@ import sys
 import threading
 import traceback
 
-__all__ = ["of_main_thread"]
-
-_FRAMES_PER_END = (
-    6  # The script's frames are at one end of a deep stack, the blocked call at the other.
-)
+# The script's frames are at one end of a deep stack, and the blocked call is at the other.
+_FRAMES_PER_END = 6
 
 
 def of_main_thread() -> str:
@@ -19,10 +16,9 @@ def of_main_thread() -> str:
     if frame is None:
         return "other ranks are waiting for this rank, whose script has finished"
     frames = traceback.format_stack(frame)
-    if len(frames) > 2 * _FRAMES_PER_END + 1:
-        frames[_FRAMES_PER_END:-_FRAMES_PER_END] = [
-            f"  … {len(frames) - 2 * _FRAMES_PER_END} more frames\n"
-        ]
-    return (
-        "other ranks are waiting for this rank; its main thread is at:\n" + "".join(frames).rstrip()
-    )
+    if (omitted := len(frames) - 2 * _FRAMES_PER_END) > 1:
+        frames[_FRAMES_PER_END:-_FRAMES_PER_END] = [f"  … {omitted} more frames
+"]
+    stack = "".join(frames).rstrip()
+    return f"other ranks are waiting for this rank; its main thread is at:
+{stack}"

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from time import perf_counter
 
-__all__ = ["Stopwatch", "stopwatch"]
-
 
 class Stopwatch:
     """Accumulates this rank's waiting time while ``is_running``. For the main thread only.

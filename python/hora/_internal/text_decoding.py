@@ -5,8 +5,6 @@ from __future__ import annotations
 import codecs
 from pathlib import Path
 
-__all__ = ["UNKNOWN", "decode", "read_text"]
-
 UNKNOWN = "\ufffd"  # Replaces a character that cannot be decoded.
 
 # UTF-32 comes first, because its byte order mark starts with that of UTF-16.

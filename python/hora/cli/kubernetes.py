@@ -8,8 +8,6 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-__all__ = ["main"]
-
 _DESCRIPTION = """\
 Print manifests that run a command on N ranks in Kubernetes:
 

@@ -14,8 +14,6 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import read_secret
 from hora.membership.store import LOOPBACK, endpoint, resolve, split_endpoint
 
-__all__ = ["main"]
-
 _DESCRIPTION = """\
 Run a parameter server for hvd.ParameterServer(). Ranks find their servers through two variables:
 HORA_SERVERS (comma-separated addresses) and HORA_SECRET_FILE (the file with the job key).

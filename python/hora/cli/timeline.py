@@ -12,8 +12,6 @@ from typing import Any
 
 from hora._internal.text_decoding import read_text
 
-__all__ = ["main", "merge", "read_events"]
-
 Event = dict[str, Any]
 
 _MERGED_HEADER = "[ \n"  # Marks a merged file. A rank's own timeline has no space here.

@@ -29,10 +29,7 @@ class Secret:
 
     @classmethod
     def of(cls, key: bytes) -> Secret:
-        """Returns the secret for ``key``.
-
-        The id is derived from the key, so all ranks agree on it.
-        """
+        """Returns ``key`` with an id that is derived from it, and so equal on all ranks."""
         return cls(hmac.new(key, b"hora job id", hashlib.sha256).hexdigest()[:16], key.hex())
 
 
@@ -51,8 +48,8 @@ def read_secret(path: Path) -> Secret:
         if status.st_mode & 0o077:
             mode = stat.S_IMODE(status.st_mode)
             raise UsageError(
-                f"secret file {path} has mode {mode:04o}: other users can access it (chmod 600 "
-                f"{path})"
+                f"secret file {path} has mode {mode:04o}: other users can access it "
+                f"(chmod 600 {path})"
             )
         if status.st_uid not in (os.geteuid(), 0):
             raise UsageError(f"secret file {path} belongs to user {status.st_uid}, not to you")

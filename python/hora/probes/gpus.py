@@ -19,19 +19,6 @@ from pathlib import Path
 from hora.errors import ResourceError
 from hora.probes.plugins import CUDA_FILE, first_line, plugin_folder, run_probe
 
-__all__ = [
-    "BUILD_WITH_CUDA",
-    "Gpu",
-    "GpuInfo",
-    "driver_version",
-    "has_cuda_plugin",
-    "listed_gpus",
-    "nccl_libraries",
-    "nccl_text",
-    "probe_gpus",
-    "torch_cuda_version",
-]
-
 # The fix for a build without CUDA.
 BUILD_WITH_CUDA = (
     "run 'pip install .' in the source tree, with nvcc 12.8 or newer on PATH or in CUDA_HOME"

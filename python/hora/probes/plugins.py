@@ -14,18 +14,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = [
-    "CUDA_FILE",
-    "PLUGINS",
-    "Plugin",
-    "core_folder",
-    "describe",
-    "first_line",
-    "is_usable",
-    "plugin_folder",
-    "run_probe",
-]
-
 CUDA_FILE = "hora_cuda.so"
 _PROBE_TIMEOUT_S = 10.0
 _DESCRIBE = """

@@ -13,8 +13,6 @@ from typing import Any
 
 from hora.cli.bench import options as bench_options
 
-__all__ = ["HEADING", "format_row", "main"]
-
 _METRICS = f"{'time':>9} {'algbw':>7} {'busbw':>7} {'#wrong':>6}"
 _UNITS = f"{'(us)':>9} {'(GB/s)':>7} {'(GB/s)':>7} {'':>6}"
 HEADING = "\n".join(

@@ -10,14 +10,9 @@ from dataclasses import astuple, dataclass
 from typing import Any, Protocol
 
 import torch
+import torch.distributed as dist
 
-__all__ = [
-    "Collective",
-    "GlooLibrary",
-    "HoraLibrary",
-    "Library",
-    "bus_factor",
-]
+import hora.torch as hvd
 
 _IN_PLACE_OPS = ("allreduce", "broadcast")
 
@@ -121,21 +116,15 @@ class HoraLibrary:
     """hora's blocking, named collectives."""
 
     def __init__(self, zero_copy: bool = False) -> None:
-        import hora.torch as hvd
-
         self.rank, self.size = hvd.rank(), hvd.size()
         self._zero_copy = zero_copy
 
     def barrier(self) -> None:
         """Blocks until all ranks have called it."""
-        import hora.torch as hvd
-
         hvd.barrier()
 
     def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
         """Allocates a tensor, in symmetric memory for ``--zero-copy``."""
-        import hora.torch as hvd
-
         if self._zero_copy:
             return hvd.symmetric_empty(count, dtype=dtype)
         return torch.empty(count, dtype=dtype)
@@ -144,8 +133,6 @@ class HoraLibrary:
         self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
         """Returns the call. Only allreduce and broadcast have an in-place variant."""
-        import hora.torch as hvd
-
         reduction = getattr(hvd, collective.reduction.capitalize())
         name = ".".join(map(str, ("bench", *astuple(collective), in_place)))
         if in_place:
@@ -167,14 +154,10 @@ class GlooLibrary:
     """torch.distributed with Gloo. Requires an initialized default process group."""
 
     def __init__(self) -> None:
-        import torch.distributed as dist
-
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
 
     def barrier(self) -> None:
         """Blocks until all ranks have called it."""
-        import torch.distributed as dist
-
         dist.barrier()
 
     def empty(self, count: int, dtype: torch.dtype) -> torch.Tensor:
@@ -185,11 +168,8 @@ class GlooLibrary:
         self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
         """Returns the call. Allreduce and broadcast are in place only, and there is no average."""
-        import torch.distributed as dist
-
-        if in_place != collective.can_be_in_place or (
-            collective.reduces and collective.reduction == "average"
-        ):
+        is_average = collective.reduces and collective.reduction == "average"
+        if in_place != collective.can_be_in_place or is_average:
             return None
         reduction = getattr(dist.ReduceOp, collective.reduction.upper())
         calls: dict[str, Call] = {

@@ -8,16 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-__all__ = [
-    "OPERATIONS",
-    "REDUCTIONS",
-    "dtype_names",
-    "make_parser",
-    "parse_bytes",
-    "select_operations",
-    "sizes_between",
-]
-
 OPERATIONS = ("allreduce", "allgather", "broadcast", "reducescatter", "alltoall")
 REDUCTIONS = ("sum", "average", "min", "max", "product")
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}

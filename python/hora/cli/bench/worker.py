@@ -49,8 +49,8 @@ class BenchCase:
     def check(self) -> None:
         """Runs the call once and counts the wrong elements."""
         result = self._call() if self._call else None
-        results = self._target if result is None else result
-        self.wrong = self._collective.count_wrong(results, self._library.rank, self._library.size)
+        output = self._target if result is None else result
+        self.wrong = self._collective.count_wrong(output, self._library.rank, self._library.size)
         self._source.zero_()
         if self._in_place:
             self._target.zero_()

@@ -38,8 +38,6 @@ from hora.cli.check.machine import machine_findings, network_findings
 from hora.cli.environment import package_version
 from hora.probes.gpus import has_cuda_plugin, probe_gpus
 
-__all__ = ["Report", "main", "print_build", "required_findings", "run_checks"]
-
 _FORMAT = 1
 _TITLES = {
     "versions": "Versions",

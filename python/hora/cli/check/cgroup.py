@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["core_limit", "memory_limit"]
-
 _ROOT = Path("/")
 _NO_LIMIT = 1 << 60  # cgroup v1 reports "unlimited" as a value above this.
 

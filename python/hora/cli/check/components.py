@@ -17,17 +17,6 @@ from hora.errors import core_import_fix
 from hora.probes import plugins
 from hora.probes.plugins import PLUGINS, Plugin, first_line
 
-__all__ = [
-    "Finding",
-    "built_findings",
-    "check_core",
-    "check_plugin",
-    "check_torch",
-    "found_findings",
-    "plugin_files",
-    "version_findings",
-]
-
 _OLDEST_TORCH = (2, 11)
 _APT = "apt-get install"
 

@@ -8,8 +8,6 @@ from hora.cli.check.components import Finding
 from hora.config.env_vars import VARIABLES, suggest_variable
 from hora.probes.plugins import is_usable
 
-__all__ = ["setting_findings"]
-
 _NON_FATAL = ("HORA_AUTOTUNE_LOG",)  # If the file cannot be written, a job only warns.
 
 

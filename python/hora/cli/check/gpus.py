@@ -17,8 +17,6 @@ from hora.probes.gpus import (
 )
 from hora.probes.plugins import CUDA_FILE, plugin_folder
 
-__all__ = ["check_cuda_plugin", "gpu_findings"]
-
 _OLDEST_NCCL = 21800
 _BACKENDS = {
     "auto": "NCCL if all ranks are on one host and have their own GPU, otherwise staged",

@@ -18,8 +18,6 @@ from hora.cli.environment import cpu_flags
 from hora.errors import HoraError, UsageError
 from hora.membership.store import DEFAULT_ROUTE_TARGET, choose_address, configured_interfaces
 
-__all__ = ["machine_findings", "network_findings"]
-
 _PROBE_BYTES = 1 << 20
 _AVX2 = {"avx2", "fma", "f16c"}
 _AVX512 = {"avx512f", "avx512bw", "avx512vl", "avx512dq"}

@@ -38,8 +38,6 @@ from hora.errors import UsageError
 from hora.launch.cli import EXIT_USAGE, parse
 from hora.launch.options.flags import argparse_type
 
-__all__ = ["main"]
-
 _FORMAT = 1
 _SECONDS = "30"
 _MAX_DEFAULT_RANKS = 4

@@ -13,8 +13,6 @@ import torch
 
 import hora.torch as hvd
 
-__all__ = ["Case", "cases", "difference", "expected", "perform"]
-
 MAX_BYTES = 64 << 20
 _DTYPES = (
     torch.float32, torch.bfloat16, torch.int32, torch.float16, torch.float64, torch.uint8,

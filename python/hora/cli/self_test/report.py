@@ -6,17 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = [
-    "FAILED",
-    "FAILURE_DETECTION",
-    "INSTALLATION",
-    "PASSED",
-    "SKIPPED",
-    "WORK",
-    "Report",
-    "Verdict",
-]
-
 INSTALLATION, START, FAILURE_DETECTION, SPEED = "installation", "start", "a dying rank", "speed"
 # In the order in which worker.py runs them.
 WORK = (
