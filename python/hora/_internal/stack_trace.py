@@ -17,8 +17,6 @@ def of_main_thread() -> str:
         return "other ranks are waiting for this rank, whose script has finished"
     frames = traceback.format_stack(frame)
     if (omitted := len(frames) - 2 * _FRAMES_PER_END) > 1:
-        frames[_FRAMES_PER_END:-_FRAMES_PER_END] = [f"  … {omitted} more frames
-"]
+        frames[_FRAMES_PER_END:-_FRAMES_PER_END] = [f"  … {omitted} more frames\n"]
     stack = "".join(frames).rstrip()
-    return f"other ranks are waiting for this rank; its main thread is at:
-{stack}"
+    return f"other ranks are waiting for this rank; its main thread is at:\n{stack}"
