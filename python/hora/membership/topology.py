@@ -122,7 +122,8 @@ class Bootstrap(RankTopology):
         Blocks for a second or two. Unreachable ranks are skipped.
         """
         core = importlib.import_module("hora._core")  # The launcher imports this module without it.
-        core.report_init_failure(self.store, self.rendezvous, self.job_id, bytes(self.key), rank, message)
+        key = bytes(self.key)
+        core.report_init_failure(self.store, self.rendezvous, self.job_id, key, rank, message)
 
 
 def single_rank_bootstrap(launcher: str) -> Bootstrap:
