@@ -110,7 +110,7 @@ def parse_command_line(argv: Sequence[str], program: str) -> JobSpec | ExecComma
     if elastic:  # the variable also tells the ranks that the job is elastic
         settings[ELASTIC_TIMEOUT] = f"{get_seconds(ELASTIC_TIMEOUT, environ):g}"
         if elastic.min_size == layout.size and "HORA_SPARES" not in environ:
-            # otherwise all ranks wait while a replacement imports torch
+            # Without a spare, all ranks would wait while a replacement imports torch
             settings["HORA_SPARES"] = "1"
     spec = JobSpec(
         layout, command, settings, style, float(args.grace_period), args.verbose, warnings,

@@ -199,7 +199,8 @@ def check(members):
     optimizer.zero_grad()
     model(torch.full((1, 1), 10.0**slot)).sum().backward()
     optimizer.step()
-    assert model.weight.item() == -sum(10.0**member for member in members) / len(members), model.weight
+    mean = sum(10.0**member for member in members) / len(members)
+    assert model.weight.item() == -mean, model.weight
     assert numbers(torch.ones(1)) == len(members) * 10 + members.index(slot)
     last = hvd.add_process_set([len(members) - 1])
     assert (last.process_set_id, last.included()) == (1, slot == 2)

@@ -166,6 +166,15 @@ def test_elastic_job_survives_failures(slurm, tmp_path, fault, slots):
     assert ledger.check(out, slots, len(slots))[-1]["groups"][0] == 4
 
 
+def test_nodes_of_a_cancelled_job_are_not_reported_as_lost(slurm):
+    launcher = (sys.executable, "-m", "hora.launch", "--slurm", "--min-np", "2")
+    script = "if [ $RANK = 0 ]; then sleep 1; scancel $SLURM_JOB_ID; fi; exec sleep 60"
+    code, _, err = slurm.run("salloc", "-N2", "--ntasks-per-node=1", *launcher, "sh", "-c", script)
+    assert code != 0
+    assert "hora: ranks 0-1: cancelled" in err, err
+    assert "lost" not in err
+
+
 ELASTIC = ("salloc", "--no-kill", "-N2", "--ntasks-per-node=2", "-c2")
 _LAUNCHER = f"{sys.executable} -m hora.launch --slurm --min-np 2 --no-prefix"
 _NUMBERS = "sh -c 'echo $SLURM_PROCID $SLURM_LOCALID $SLURM_NTASKS $SLURM_CPUS_PER_TASK'"

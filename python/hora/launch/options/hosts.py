@@ -85,7 +85,7 @@ class HostScript:
             available = sum(host.slots for host in hosts)
             if available >= ranks:
                 return hosts
-            status = f"the hosts of {self.path} have {available} slots for at least {ranks} ranks"
+            status = f"the hosts of {self.path} have {available} of the {ranks} required slots"
             if time.monotonic() > deadline:
                 raise UsageError(f"timed out after {timeout_s:g} s (--elastic-timeout): {status}")
             if not has_printed:

@@ -54,7 +54,7 @@ class Preflight:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._interfaces = configured_interfaces({**os.environ, **spec.settings})
         self._env = {**terminal_variables(spec.size), **forwarded_environment(os.environ)}
-        self._store_address = ""  # "" while there is none
+        self._store_address = ""  # empty until it is chosen
         self._placeholder: socket.socket | None = None
         self._store: StoreHost | None = None
         self._store_error = ""
