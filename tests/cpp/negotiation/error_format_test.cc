@@ -5,14 +5,14 @@
 namespace hora {
 namespace {
 
-TEST(Wording, CutsLongTextsBetweenCharacters) {
+TEST(ErrorFormat, TruncatesAtCharacterBoundary) {
   EXPECT_EQ(Shortened("abc", 3), "abc");
   EXPECT_EQ(Shortened("abcd", 3), "abc…");
   EXPECT_EQ(Shortened("aäb", 2), "a…") << "ä has two bytes, of which one would fit";
   EXPECT_EQ(OpText(OpKind::kAllreduce, "grad.w"), "allreduce 'grad.w'");
 }
 
-TEST(Wording, CountsTheRanksThatItLeavesOut) {
+TEST(ErrorFormat, TruncatedRankListShowsTheCount) {
   EXPECT_EQ(RanksText(RankSet::Of(1)), "rank 1");
   EXPECT_EQ(RanksText(RankSet::AllOf(3)), "ranks 0-2");
   RankSet even;
@@ -22,12 +22,12 @@ TEST(Wording, CountsTheRanksThatItLeavesOut) {
   EXPECT_TRUE(text.ends_with(", … (100 ranks)")) << text;
 }
 
-TEST(Wording, NamesPlacesByTheirGlobalRanks) {
+TEST(ErrorFormat, PrintsGlobalRanks) {
   const RankMap names({4, 7});
-  RankSet places = RankSet::AllOf(2);
-  EXPECT_EQ(RanksText(places, names), "ranks 4, 7");
-  places.Add(9);  // which the set does not have
-  EXPECT_EQ(RanksText(places, names), "ranks 4, 7, 9");
+  RankSet group_ranks = RankSet::AllOf(2);
+  EXPECT_EQ(RanksText(group_ranks, names), "ranks 4, 7");
+  group_ranks.Add(9);  // not in the process set
+  EXPECT_EQ(RanksText(group_ranks, names), "ranks 4, 7, 9");
   EXPECT_EQ(ToGlobalRank(-1, names), -1);
 }
 

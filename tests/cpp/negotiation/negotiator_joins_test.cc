@@ -1,4 +1,4 @@
-// Ranks that have no more data: allreduces go on without them until all have joined.
+// Tests join: allreduces continue without the ranks that have joined until all ranks have.
 #include <gtest/gtest.h>
 
 #include "hora/negotiation/negotiator.h"
@@ -11,7 +11,7 @@ using std::chrono::seconds;
 
 Request Join() { return {.name = std::string(kJoinName), .params = {.kind = OpKind::kJoin}}; }
 
-TEST(Join, AllreducesLeaveOutWhoHasJoined) {
+TEST(Join, AllreduceExcludesJoinedRanks) {
   NegotiatorTree tree(7);
   tree.Submit(1, Join());
   tree.Submit(5, Join());
@@ -22,12 +22,12 @@ TEST(Join, AllreducesLeaveOutWhoHasJoined) {
     ASSERT_EQ(tree.outcome(rank).executed.size(), 1u) << rank;
     EXPECT_EQ(tree.outcome(rank).executed[0].absent, RankSet::Of({1, 5}));
     EXPECT_TRUE(tree.outcome(rank).executed[0].error.ok());
-    EXPECT_EQ(tree[rank].cached_count(), 0u);  // the next response will be another
+    EXPECT_EQ(tree[rank].cached_count(), 0u);  // a response with absent ranks is not cached
   }
   EXPECT_EQ(tree[1].pending_count(), 1u);
 }
 
-TEST(Join, EndsWhenAllHaveJoinedAndNamesTheLast) {
+TEST(Join, CompletesWhenAllHaveJoinedAndReturnsLastRank) {
   NegotiatorTree tree(5);
   for (const int rank : {4, 0, 1, 3, 2}) {
     tree.Submit(rank, Join());
@@ -42,7 +42,7 @@ TEST(Join, EndsWhenAllHaveJoinedAndNamesTheLast) {
     EXPECT_EQ(tree[rank].pending_count(), 0u);
     EXPECT_EQ(tree[rank].cached_count(), 0u);
   }
-  // Nobody has joined any more.
+  // The completed join no longer makes any rank absent.
   for (int rank = 0; rank < 4; ++rank) tree.Submit(rank, Allreduce("x"));
   tree.Settle();
   EXPECT_EQ(tree.outcome(0).executed.size(), 1u);
@@ -51,14 +51,14 @@ TEST(Join, EndsWhenAllHaveJoinedAndNamesTheLast) {
   EXPECT_TRUE(tree.outcome(0).executed.at(1).absent.empty());
 }
 
-TEST(Join, ARankAloneJoinsAtOnce) {
+TEST(Join, SingleRankJoinsImmediately) {
   NegotiatorTree tree(1);
   tree.Submit(0, Join());
   tree.Settle();
   EXPECT_EQ(tree.outcome(0).executed.at(0).params.root_rank, 0);
 }
 
-TEST(Join, TheCacheSurvivesAndServesAgain) {
+TEST(Join, CacheStaysValidAcrossJoins) {
   NegotiatorTree tree(3);
   for (int round = 0; round < 3; ++round) {
     tree.SubmitEverywhere(Allreduce("x"));
@@ -80,7 +80,7 @@ TEST(Join, TheCacheSurvivesAndServesAgain) {
   EXPECT_EQ(std::get<Readiness>(actions.send.at(0).message).cached, SlotSet::Of(0));
 }
 
-TEST(Join, WhatWasSubmittedBeforeIsCounted) {
+TEST(Join, SubmissionsBeforeJoinParticipate) {
   NegotiatorTree tree(7);
   tree.SubmitEverywhere(Allreduce("bit"));
   tree.Settle();
@@ -103,7 +103,7 @@ TEST(Join, WhatWasSubmittedBeforeIsCounted) {
   }
 }
 
-TEST(Join, AGroupGoesOnAsOne) {
+TEST(Join, GroupedAllreduceExcludesJoinedRanks) {
   NegotiatorTree tree(2);
   Request group = Allreduce("g");
   group.params.rest = {{DType::kFloat64, {3}}, {DType::kBFloat16, {}}};
@@ -115,7 +115,7 @@ TEST(Join, AGroupGoesOnAsOne) {
   EXPECT_EQ(response.absent, RankSet::Of(0));
 }
 
-TEST(Join, OtherKindsNameTheJoinedRanks) {
+TEST(Join, OtherOperationsFailAndListJoinedRanks) {
   NegotiatorTree tree(3, {.names = RankMap({10, 20, 30})});
   tree.Submit(0, Join());
   tree.Submit(2, Join());
@@ -130,13 +130,13 @@ TEST(Join, OtherKindsNameTheJoinedRanks) {
     EXPECT_TRUE(response.first_dims.empty());
   }
   EXPECT_EQ(tree.outcome(1).executed[0].error.message().substr(0, 80),
-            "allgather 'a': ranks 10, 30 have joined, and only an allreduce goes on without t")
-      << "or in another order";
+            "allgather 'a': ranks 10, 30 have joined, and only an allreduce can run without t")
+      << "the responses may be in a different order";
   EXPECT_EQ(tree.outcome(0).executed, tree.outcome(1).executed);
 }
 
-// As another thread of the rank may submit.
-TEST(Join, WhatASubmitterAddsLaterStillCounts) {
+// Another thread of the rank may submit after the join.
+TEST(Join, SubmissionAfterJoinParticipates) {
   NegotiatorTree tree(3);
   tree.Submit(2, Join());
   tree.Settle();
@@ -149,8 +149,8 @@ TEST(Join, WhatASubmitterAddsLaterStillCounts) {
   EXPECT_EQ(tree[2].pending_count(), 1u);
 }
 
-// Rank 2's late submission crosses a decision that leaves it out: it belongs to the next round.
-TEST(Join, ALateSubmissionThatCrossesTheDecisionWaitsForTheNext) {
+// Rank 2's late submission races with an agreement that excludes it, so it joins the next round.
+TEST(Join, LateSubmissionRacingWithAgreementWaitsForNextRound) {
   NegotiatorTree tree(4);  // 0 → 1 → 2, 0 → 3
   tree.Submit(2, Join());
   tree.Settle();
@@ -167,14 +167,14 @@ TEST(Join, ALateSubmissionThatCrossesTheDecisionWaitsForTheNext) {
   EXPECT_EQ(tree[2].pending_count(), 1u);
 }
 
-// Rank 2's late submission crosses the end of the join: now everybody must submit it.
-TEST(Join, ALateSubmissionThatCrossesTheEndIsTakenBack) {
+// Rank 2's late submission races with the end of the join, after which all ranks must submit it.
+TEST(Join, LateSubmissionRacingWithEndOfJoinNeedsAllRanks) {
   NegotiatorTree tree(4);
   for (const int rank : {1, 2, 3}) tree.Submit(rank, Join());
   tree.Settle();
   tree.Submit(0, Join());
-  tree.Take(0);                    // agreed, and on its way
-  tree.Submit(2, Allreduce("x"));  // rank 1 would pass it on without itself
+  tree.Take(0);                    // the agreement is in flight
+  tree.Submit(2, Allreduce("x"));  // rank 1 would forward it without contributing
   tree.Settle();
   ASSERT_EQ(tree.outcome(2).executed.size(), 1u);
   EXPECT_EQ(tree.outcome(2).executed[0].params.kind, OpKind::kJoin);
@@ -190,7 +190,7 @@ TEST(Join, ALateSubmissionThatCrossesTheEndIsTakenBack) {
   }
 }
 
-TEST(Join, ALeaverEndsEverybodysJoin) {
+TEST(Join, ShutdownRejectsAllPendingJoins) {
   NegotiatorTree tree(3);
   for (const int rank : {1, 2}) tree.Submit(rank, Join());
   tree.Settle();
@@ -209,14 +209,14 @@ TEST(Join, JoinedRanksAreNotMissing) {
   tree.Submit(1, Allreduce("x"));
   tree.Advance(seconds(11));
   const auto& stalled = tree.outcome(3).stalled;
-  ASSERT_EQ(stalled.size(), 2u);  // the join, and what rank 2 keeps waiting
+  ASSERT_EQ(stalled.size(), 2u);  // the join and "x", which waits for rank 2
   for (const StallSummary& summary : stalled) {
     EXPECT_EQ(summary.missing, summary.name == "x" ? RankSet::Of(2) : RankSet::Of({1, 2}));
     EXPECT_EQ(summary.submitted, summary.name == "x" ? RankSet::Of(1) : RankSet::Of({0, 3}));
   }
 }
 
-TEST(Join, WaitingWhileOthersGoOnIsNoStall) {
+TEST(Join, JoinDoesNotStallWhileOtherRanksProgress) {
   NegotiatorTree tree(3);
   tree.Submit(2, Join());
   for (int step = 0; step < 100; ++step) {
@@ -228,7 +228,7 @@ TEST(Join, WaitingWhileOthersGoOnIsNoStall) {
     EXPECT_TRUE(tree.outcome(rank).stalled.empty());
     EXPECT_TRUE(tree.outcome(rank).failure.ok());
   }
-  tree.Advance(seconds(301));  // nobody does anything any more
+  tree.Advance(seconds(301));  // no rank submits anything
   EXPECT_EQ(tree.outcome(0).failure.code(), StatusCode::kStalled);
   EXPECT_NE(tree.outcome(0).failure.message().find("ranks 0-1 never submitted join"),
             std::string::npos);

@@ -14,7 +14,7 @@ std::vector<std::string> Names(const std::vector<Response>& responses) {
   return names;
 }
 
-TEST(Negotiator, AloneAgreesAtOnce) {
+TEST(Negotiator, SingleRankAgreesImmediately) {
   NegotiatorTree tree(1);
   tree.Submit(0, Allreduce("w"));
   EXPECT_EQ(tree[0].pending_count(), 1u);
@@ -38,7 +38,7 @@ TEST(Negotiator, AgreesWhenTheLastRankHasSubmitted) {
   }
 }
 
-TEST(Negotiator, ExecutesInOneOrderWhateverTheOrderOfSubmission) {
+TEST(Negotiator, ExecutionOrderIsIndependentOfSubmissionOrder) {
   NegotiatorTree tree(3);
   for (const char* name : {"a", "b", "c"}) tree.Submit(0, Allreduce(name));
   for (const char* name : {"c", "a", "b"}) tree.Submit(1, Allreduce(name));
@@ -49,8 +49,8 @@ TEST(Negotiator, ExecutesInOneOrderWhateverTheOrderOfSubmission) {
   EXPECT_EQ(tree.outcome(2).executed, tree.outcome(0).executed);
 }
 
-// How many agreements come together is up to timing; batches must not depend on it.
-TEST(Negotiator, SaysWhereEachAgreementEnds) {
+// Timing decides how many agreements arrive together; fusion batches must not depend on that.
+TEST(Negotiator, ReportsAgreementBoundaries) {
   NegotiatorTree tree(2);
   std::vector<ControlMessage> to_child;
   NegotiatorActions actions;
@@ -74,7 +74,7 @@ TEST(Negotiator, SaysWhereEachAgreementEnds) {
   EXPECT_EQ(actions.agreement_ends[1].execute, 2u);
 }
 
-TEST(Negotiator, PartsWhatIsTooMuchForOneMessage) {
+TEST(Negotiator, SplitsBatchThatExceedsMessageLimit) {
   Negotiator root({.position = TreePosition::Of(0, 2, 2), .max_batch_bytes = 1});
   Negotiator child({.position = TreePosition::Of(1, 2, 2), .max_batch_bytes = 1});
   for (const char* name : {"a", "b"}) {
@@ -87,18 +87,18 @@ TEST(Negotiator, PartsWhatIsTooMuchForOneMessage) {
   for (auto& sent : actions.send) root.Receive(1, std::move(sent.message), TimePoint());
   root.Take(actions);
   ASSERT_EQ(actions.agreement_ends.size(), 2u);
-  EXPECT_EQ(actions.agreement_ends[0].send, 1u) << "a goes down before it is executed, b after";
+  EXPECT_EQ(actions.agreement_ends[0].send, 1u) << "a is sent before a executes, b afterwards";
   EXPECT_EQ(actions.agreement_ends[1].send, 2u);
   EXPECT_EQ(Names({*actions.execute[0], *actions.execute[1]}),
             (std::vector<std::string>{"a", "b"}));
 }
 
-// What comes with a submission comes back with its end, and a repeat shares the cached response.
-TEST(Negotiator, GivesEntriesBackAndSharesRepeats) {
+// A completion returns the submission's entry, and a repeated request shares the cached response.
+TEST(Negotiator, ReturnsEntriesAndSharesCachedResponses) {
   Negotiator negotiator({.position = TreePosition::Of(0, 1, 2)});
   NegotiatorActions actions;
-  int somewhere[3];
-  const auto entry = [&](int i) { return reinterpret_cast<TensorEntry*>(&somewhere[i]); };
+  int storage[3];
+  const auto entry = [&](int i) { return reinterpret_cast<TensorEntry*>(&storage[i]); };
   negotiator.Submit(Allreduce("a"), TimePoint(), entry(0));
   negotiator.Take(actions);
   ASSERT_EQ(actions.execute.size(), 1u);
@@ -120,7 +120,7 @@ TEST(Negotiator, GivesEntriesBackAndSharesRepeats) {
   EXPECT_EQ(actions.execute[0].response, first);
 }
 
-TEST(Negotiator, ARepeatedTensorIsOneBitInOneMessagePerEdge) {
+TEST(Negotiator, CachedTensorsAreBitsInOneMessagePerEdge) {
   NegotiatorTree tree(2);
   for (int i = 0; i < 161; ++i) tree.SubmitEverywhere(Allreduce("grad." + std::to_string(i)));
   tree.Settle();
@@ -137,12 +137,12 @@ TEST(Negotiator, ARepeatedTensorIsOneBitInOneMessagePerEdge) {
   EXPECT_FALSE(actions.send[0].urgent);
 }
 
-TEST(Negotiator, AllgatherCarriesTheRowsOfEveryRankAndNoticesNewOnes) {
+TEST(Negotiator, AllgatherTracksFirstDimensionOfEveryRank) {
   NegotiatorTree tree(5);
   for (int rank = 0; rank < 5; ++rank) tree.Submit(rank, Allgather("x", rank + 1));
   tree.Settle();
   EXPECT_EQ(tree.outcome(4).executed.at(0).first_dims, (std::vector<std::int64_t>{1, 2, 3, 4, 5}));
-  // Rank 3 changes its mind; the others send a bit, which is expanded on the way.
+  // Rank 3 changes its first dimension. The other ranks send a cache bit, which gets expanded.
   for (int rank = 0; rank < 5; ++rank) tree.Submit(rank, Allgather("x", rank == 3 ? 9 : rank + 1));
   tree.Settle();
   for (int rank = 0; rank < 5; ++rank) {
@@ -152,28 +152,29 @@ TEST(Negotiator, AllgatherCarriesTheRowsOfEveryRankAndNoticesNewOnes) {
   }
 }
 
-TEST(Negotiator, AGroupIsOneNameWithRowsOfEveryTensor) {
+TEST(Negotiator, GroupedAllgatherCarriesFirstDimensionOfEveryTensor) {
   NegotiatorTree tree(3);
-  const auto ask = [](int rank, std::int64_t second) {
+  const auto make_request = [](int rank, std::int64_t second) {
     Request group = Allgather("g", rank);
-    group.params.rest = {{DType::kInt8, {7, 2}}};  // the first dimension means nothing
+    group.params.rest = {{DType::kInt8, {7, 2}}};  // the first dimension is ignored
     group.first_dims.push_back(second);
     return group;
   };
   for (const std::int64_t last : {5, 5, 6}) {
-    for (int rank = 0; rank < 3; ++rank) tree.Submit(rank, ask(rank, rank == 2 ? last : 1));
+    for (int rank = 0; rank < 3; ++rank)
+      tree.Submit(rank, make_request(rank, rank == 2 ? last : 1));
     tree.Settle();
     const Response& response = tree.outcome(1).executed.back();
     EXPECT_EQ(response.params.rest.at(0).shape, (Shape{0, 2}));
     EXPECT_EQ(response.first_dims, (std::vector<std::int64_t>{0, 1, 1, 1, 2, last}));
   }
-  tree.Submit(2, ask(2, 6));  // the same again is a bit
+  tree.Submit(2, make_request(2, 6));  // a repeated request is a cache bit
   NegotiatorActions actions;
   tree[2].Take(actions);
   EXPECT_EQ(std::get<Readiness>(actions.send.at(0).message).cached.count(), 1);
 }
 
-TEST(Negotiator, AlltoallsOfAnyRowsAreTheSame) {
+TEST(Negotiator, AlltoallIgnoresFirstDimension) {
   NegotiatorTree tree(2);
   for (int round = 0; round < 2; ++round) {
     for (int rank = 0; rank < 2; ++rank) {
@@ -189,7 +190,7 @@ TEST(Negotiator, AlltoallsOfAnyRowsAreTheSame) {
   }
 }
 
-TEST(Negotiator, ANewTuningHoldsFromTheSameResponseOnEverywhere) {
+TEST(Negotiator, TuningAppliesAtSameResponseOnAllRanks) {
   NegotiatorTree tree(3);
   tree[0].Retune({.chunk_bytes = 1});
   tree[0].Retune({.chunk_bytes = 2});
@@ -211,7 +212,7 @@ TEST(Negotiator, ANewTuningHoldsFromTheSameResponseOnEverywhere) {
   EXPECT_THROW(tree[1].Retune({}), InvariantError);
 }
 
-TEST(Negotiator, TextsNameRanksByTheirNumberInTheJob) {
+TEST(Negotiator, ErrorsUseGlobalRanks) {
   NegotiatorTree tree(2, {.names = RankMap({4, 9})});
   tree.Submit(0, Broadcast("b", 0));
   tree.Submit(1, Broadcast("b", 1));
@@ -223,7 +224,7 @@ TEST(Negotiator, TextsNameRanksByTheirNumberInTheJob) {
   tree[1].Receive(0, Leave{9}, tree.now());
   tree.Settle();
   EXPECT_EQ(tree.outcome(1).failure.message(),
-            "rank 9 cannot follow the negotiation with rank 4: rank 9 has left");
+            "rank 9: negotiation protocol violation by rank 4: shutdown of unknown rank 9");
   NegotiatorTree other(2, {.names = RankMap({4, 9})});
   other.Submit(0, Allreduce("x"));
   other[1].Leave();
@@ -232,7 +233,7 @@ TEST(Negotiator, TextsNameRanksByTheirNumberInTheJob) {
             "rank 9 has shut down while allreduce 'x' was ");
 }
 
-TEST(Negotiator, AMismatchIsAnErrorOnEveryRankAndNothingElse) {
+TEST(Negotiator, MismatchFailsOnlyThatOperationOnEveryRank) {
   NegotiatorTree tree(4);
   for (int round = 0; round < 2; ++round) {  // uncached, then against a cached response
     for (int rank = 0; rank < 4; ++rank) {
@@ -257,7 +258,7 @@ TEST(Negotiator, AMismatchIsAnErrorOnEveryRankAndNothingElse) {
   }
 }
 
-TEST(Negotiator, AnImpossibleRequestIsRejectedWhereItIsMade) {
+TEST(Negotiator, InvalidRequestIsRejectedLocally) {
   NegotiatorTree tree(2);
   Request request = Allreduce("w");
   request.params.prescale = std::numeric_limits<double>::quiet_NaN();
@@ -269,7 +270,7 @@ TEST(Negotiator, AnImpossibleRequestIsRejectedWhereItIsMade) {
   EXPECT_EQ(tree.outcome(0).executed.size(), 1u);
 }
 
-TEST(Negotiator, LeavingRejectsWhatIsPendingAndWhatComesLater) {
+TEST(Negotiator, ShutdownRejectsPendingAndLaterSubmissions) {
   NegotiatorTree tree(7);
   for (int rank = 0; rank < 7; ++rank) {
     if (rank != 5) tree.Submit(rank, Allreduce("x"));
@@ -291,14 +292,13 @@ TEST(Negotiator, LeavingRejectsWhatIsPendingAndWhatComesLater) {
   }
 }
 
-TEST(Negotiator, WhatIsReadyWhenARankLeavesIsStillDone) {
+TEST(Negotiator, OperationRacingWithShutdownHasSameOutcomeOnAllRanks) {
   NegotiatorTree tree(3);
   tree.SubmitEverywhere(Allreduce("x"));
   tree[1].Leave();
   EXPECT_FALSE(tree[1].closed());
   tree.Settle();
-  // Rank 2's report was not there yet when the root heard of the shutdown, or it was: the same
-  // everywhere.
+  // Rank 2's report may reach the root before or after the shutdown. All ranks see the same result.
   for (int rank = 0; rank < 3; ++rank) {
     EXPECT_TRUE(tree[rank].closed());
     EXPECT_EQ(Names(tree.outcome(rank).executed), Names(tree.outcome(0).executed));
@@ -306,7 +306,7 @@ TEST(Negotiator, WhatIsReadyWhenARankLeavesIsStillDone) {
   }
 }
 
-TEST(Negotiator, AFailureReachesEveryRankOnce) {
+TEST(Negotiator, FailureReachesEveryRank) {
   NegotiatorTree tree(7);
   tree[4].Fail(Status(StatusCode::kResource, "rank 4: no memory"));
   tree.Settle();

@@ -1,4 +1,4 @@
-// N negotiators joined by queues, one event at a time: the plain world of the unit tests.
+// Test fixture: N negotiators connected by in-memory queues, run on one thread.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -15,12 +15,12 @@
 
 namespace hora {
 
-// Messages pass through the codec, in order per edge. Not delivered until Settle.
+// Messages are serialized, stay in order on each edge, and are delivered by Settle().
 class NegotiatorTree {
  public:
   struct Outcome {
     std::vector<Response> executed;
-    std::vector<std::pair<std::size_t, Tuning>> tunings;  // before which response
+    std::vector<std::pair<std::size_t, Tuning>> tunings;  // with the index of their first response
     std::vector<StallSummary> stalled;
     std::map<std::string, Status> rejected;
     Status failure;
@@ -45,24 +45,24 @@ class NegotiatorTree {
     for (int rank = 0; rank < size(); ++rank) Submit(rank, request);
   }
 
-  // Until no message is under way.
+  // Delivers messages until none is in flight.
   void Settle() {
-    bool moved = true;
-    while (moved) {
-      moved = false;
+    bool delivered = true;
+    while (delivered) {
+      delivered = false;
       for (int rank = 0; rank < size(); ++rank) Take(rank);
       for (auto& [edge, queue] : edges_) {
         while (!queue.empty()) {
           ControlMessage message = std::move(queue.front());
           queue.pop_front();
           (*this)[edge.second].Receive(edge.first, std::move(message), now_);
-          moved = true;
+          delivered = true;
         }
       }
     }
   }
 
-  // Lets time pass, with every deadline met on the way.
+  // Advances the clock, and ticks each rank at every deadline in between.
   void Advance(Duration by) {
     const TimePoint end = now_ + by;
     while (true) {
@@ -93,7 +93,7 @@ class NegotiatorTree {
     for (const auto& [first, tuning] : actions.tunings) {
       out.tunings.emplace_back(out.executed.size() + first, tuning);
     }
-    for (const ReadyOp& agreed : actions.execute) out.executed.push_back(*agreed);
+    for (const ReadyOp& op : actions.execute) out.executed.push_back(*op);
     for (auto& summary : actions.stalled) out.stalled.push_back(std::move(summary));
     for (auto& [name, status, entry] : actions.reject) out.rejected[name] = status;
     if (!actions.failure.ok()) out.failure = actions.failure;

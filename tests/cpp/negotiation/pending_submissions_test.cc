@@ -23,11 +23,11 @@ TEST(PendingSubmissions, FindsBySlotAndByName) {
   EXPECT_EQ(pending.size(), 1u);
 }
 
-TEST(PendingSubmissions, GivesTheEntryBackThatCameWithTheSubmission) {
+TEST(PendingSubmissions, ReturnsEntryOfSubmission) {
   PendingSubmissions pending;
-  int somewhere[2];
-  auto* const first = reinterpret_cast<TensorEntry*>(&somewhere[0]);
-  auto* const second = reinterpret_cast<TensorEntry*>(&somewhere[1]);
+  int storage[2];
+  auto* const first = reinterpret_cast<TensorEntry*>(&storage[0]);
+  auto* const second = reinterpret_cast<TensorEntry*>(&storage[1]);
   pending.Add("a", OpKind::kAllreduce, -1, At(1), first);
   pending.Add("b", OpKind::kAllreduce, 3, At(2), second);
   EXPECT_EQ(pending.Find("a", -1)->entry, first);
@@ -35,10 +35,10 @@ TEST(PendingSubmissions, GivesTheEntryBackThatCameWithTheSubmission) {
   EXPECT_EQ(pending.TakeSlot(3), nullptr);
   EXPECT_EQ(pending.Take("a", -1), first);
   pending.Add("a", OpKind::kAllreduce, -1, At(3));
-  EXPECT_EQ(pending.Take("a", -1), nullptr) << "its own, not that of who was there before";
+  EXPECT_EQ(pending.Take("a", -1), nullptr) << "must not return the previous submission's entry";
 }
 
-TEST(PendingSubmissions, AnEmptyNameIsANameLikeOthers) {
+TEST(PendingSubmissions, AcceptsEmptyName) {
   PendingSubmissions pending;
   pending.Add("", OpKind::kAllreduce, -1, At(1));
   pending.TakeSlot(0);
@@ -47,12 +47,12 @@ TEST(PendingSubmissions, AnEmptyNameIsANameLikeOthers) {
   EXPECT_EQ(pending.oldest(), nullptr);
 }
 
-TEST(PendingSubmissions, KeepsTheOrderOfSubmissionAndTheMark) {
+TEST(PendingSubmissions, TracksSubmissionOrderAndOldestUnreported) {
   PendingSubmissions pending;
   for (int i = 0; i < 4; ++i) pending.Add(std::to_string(i), OpKind::kAllreduce, i, At(i));
   pending.MarkReported();
   EXPECT_EQ(pending.oldest_unreported()->name, "1");
-  pending.TakeSlot(1);  // the mark moves on
+  pending.TakeSlot(1);  // removes the oldest unreported submission
   EXPECT_EQ(pending.oldest_unreported()->name, "2");
   pending.TakeSlot(0);
   EXPECT_EQ(pending.oldest()->name, "2");
@@ -66,7 +66,7 @@ TEST(PendingSubmissions, KeepsTheOrderOfSubmissionAndTheMark) {
   EXPECT_EQ(pending.Find("5", 1)->since, At(4));
 }
 
-TEST(PendingSubmissions, RenewedItIsTheNewestAndUnreported) {
+TEST(PendingSubmissions, RenewMakesSubmissionNewestAndUnreported) {
   PendingSubmissions pending;
   pending.Add("join", OpKind::kJoin, -1, At(1));
   pending.Add("x", OpKind::kAllreduce, 0, At(2));

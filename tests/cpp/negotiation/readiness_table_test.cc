@@ -7,7 +7,7 @@ namespace {
 
 constexpr std::size_t kAll = 1u << 30;
 
-// The node is rank 1; its children head the subtrees {2, 3} and {4}.
+// Returns the table of rank 1, whose children have the subtrees {2, 3} and {4}.
 ReadinessTable Table() { return ReadinessTable({{1, 2}, {2, 4}, {4, 5}}); }
 
 Response Cached() {
@@ -19,7 +19,7 @@ Response Cached() {
   return response;
 }
 
-SubtreeRequest Ask(int rank, const OpParams& params) {
+SubtreeRequest MakeRequest(int rank, const OpParams& params) {
   SubtreeRequest request;
   request.name = "w";
   request.variants.emplace_back();
@@ -28,22 +28,22 @@ SubtreeRequest Ask(int rank, const OpParams& params) {
   return request;
 }
 
-SubtreeRequest Ask(int rank, Shape shape) {
+SubtreeRequest MakeRequest(int rank, Shape shape) {
   OpParams params;
   params.shape = std::move(shape);
-  return Ask(rank, params);
+  return MakeRequest(rank, params);
 }
 
 const Response kCached = Cached();
 
-TEST(ReadinessTable, ASlotIsReadyWhenAllHaveIt) {
+TEST(ReadinessTable, SlotIsReadyWhenAllContributorsReportIt) {
   ReadinessTable table = Table();
   EXPECT_TRUE(table.AddSlots(0, RankSet::Of({1, 70})).ok());
   EXPECT_TRUE(table.AddSlots(1, RankSet::Of({1, 70})).ok());
   EXPECT_FALSE(table.has_ready());
   EXPECT_TRUE(table.AddSlot(2, 70).ok());
   EXPECT_TRUE(table.has_ready());
-  EXPECT_FALSE(table.AgreeSlots(RankSet::Of(70)));  // not told to anybody yet
+  EXPECT_FALSE(table.AgreeSlots(RankSet::Of(70)));  // not reported to the parent yet
   EXPECT_EQ(table.TakeSlots(), RankSet::Of(70));
   EXPECT_FALSE(table.has_ready());
   EXPECT_FALSE(table.AgreeSlots(RankSet::Of({1, 70})));
@@ -53,14 +53,14 @@ TEST(ReadinessTable, ASlotIsReadyWhenAllHaveIt) {
   EXPECT_EQ(table.SubmittedRanks("?", 1), RankSet::Of({1, 2, 3}));
 }
 
-TEST(ReadinessTable, ExpandingKeepsWhoHasContributed) {
+TEST(ReadinessTable, ExpandKeepsContributors) {
   ReadinessTable table = Table();
   EXPECT_TRUE(table.AddSlot(1, 5).ok());
   table.Expand(5, kCached);
   EXPECT_TRUE(table.IsExpanded(5));
   EXPECT_FALSE(table.AddRequest(1, table.Repeat(1, kCached)).ok());
   EXPECT_TRUE(table.AddRequest(2, table.Repeat(2, kCached)).ok());
-  SubtreeRequest own = Ask(1, kCached.params);
+  SubtreeRequest own = MakeRequest(1, kCached.params);
   own.variants[0].first_dims = {{1, 99}};
   EXPECT_TRUE(table.AddRequest(0, own).ok());
   EXPECT_TRUE(table.TakeSlots().empty());
@@ -74,7 +74,7 @@ TEST(ReadinessTable, ExpandingKeepsWhoHasContributed) {
   EXPECT_FALSE(table.IsExpanded(5));
 }
 
-TEST(ReadinessTable, AReadySlotExpandsToAReadyRequest) {
+TEST(ReadinessTable, ReadySlotExpandsToReadyRequest) {
   ReadinessTable table = Table();
   for (int contributor = 0; contributor < 3; ++contributor) {
     EXPECT_TRUE(table.AddSlot(contributor, 5).ok());
@@ -87,7 +87,7 @@ TEST(ReadinessTable, AReadySlotExpandsToAReadyRequest) {
   EXPECT_FALSE(table.has_ready());
 }
 
-TEST(ReadinessTable, ATakenSlotExpandsToATakenRequest) {
+TEST(ReadinessTable, TakenSlotExpandsToTakenRequest) {
   ReadinessTable table = Table();
   for (int contributor = 0; contributor < 3; ++contributor) {
     EXPECT_TRUE(table.AddSlot(contributor, 5).ok());
@@ -101,22 +101,22 @@ TEST(ReadinessTable, ATakenSlotExpandsToATakenRequest) {
   EXPECT_TRUE(table.AddRequest(0, table.Repeat(0, kCached)).ok());
 }
 
-TEST(ReadinessTable, VariantsDoNotShowTheOrderOfArrival) {
+TEST(ReadinessTable, VariantsAreIndependentOfArrivalOrder) {
   ReadinessTable forwards({{0, 1}, {1, 2}, {2, 3}});
   ReadinessTable backwards({{0, 1}, {1, 2}, {2, 3}});
   for (int rank = 0; rank < 3; ++rank) {
-    EXPECT_TRUE(forwards.AddRequest(rank, Ask(rank, Shape{rank % 2})).ok());
-    EXPECT_TRUE(backwards.AddRequest(2 - rank, Ask(2 - rank, Shape{rank % 2})).ok());
+    EXPECT_TRUE(forwards.AddRequest(rank, MakeRequest(rank, Shape{rank % 2})).ok());
+    EXPECT_TRUE(backwards.AddRequest(2 - rank, MakeRequest(2 - rank, Shape{rank % 2})).ok());
   }
   const auto requests = forwards.TakeRequests(kAll);
   EXPECT_EQ(requests, backwards.TakeRequests(kAll));
   EXPECT_EQ(requests[0].variants[0].ranks, RankSet::Of({0, 2}));
 }
 
-// The slot's name goes on to be counted by requests as long as one of them is here.
-TEST(ReadinessTable, WhatComesLateIsTheBeginningOfTheNextRound) {
+// The slot stays expanded as long as the table holds a request with its name.
+TEST(ReadinessTable, LateRequestStartsNextRound) {
   ReadinessTable table = Table();
-  SubtreeRequest join = Ask(2, OpParams{.kind = OpKind::kJoin});
+  SubtreeRequest join = MakeRequest(2, OpParams{.kind = OpKind::kJoin});
   join.name = kJoinName;
   join.variants[0].ranks.Add(3);
   table.AddJoined(2);
@@ -143,52 +143,52 @@ TEST(ReadinessTable, WhatComesLateIsTheBeginningOfTheNextRound) {
   EXPECT_FALSE(table.IsExpanded(5));
 }
 
-TEST(ReadinessTable, TheEndOfAJoinTakesBackParts) {
+TEST(ReadinessTable, EndJoinDropsPartialContributions) {
   ReadinessTable table = Table();
   table.AddJoined(3);
   table.AddJoined(4);
-  SubtreeRequest join = Ask(4, OpParams{.kind = OpKind::kJoin});
+  SubtreeRequest join = MakeRequest(4, OpParams{.kind = OpKind::kJoin});
   join.name = kJoinName;
   EXPECT_TRUE(table.AddRequest(2, join).ok());
-  EXPECT_TRUE(table.AddRequest(0, Ask(1, Shape{2})).ok());
-  EXPECT_TRUE(table.AddRequest(1, Ask(2, Shape{2})).ok());  // without rank 3
+  EXPECT_TRUE(table.AddRequest(0, MakeRequest(1, Shape{2})).ok());
+  EXPECT_TRUE(table.AddRequest(1, MakeRequest(2, Shape{2})).ok());  // without rank 3
   const auto taken = table.TakeRequests(kAll);
   ASSERT_EQ(taken.size(), 1u);
   EXPECT_EQ(taken[0].variants[0].ranks, RankSet::Of({1, 2}));
   table.EndJoin();
   EXPECT_EQ(table.SubmittedRanks("w", -1), RankSet::Of(1));
-  SubtreeRequest whole = Ask(2, Shape{2});
+  SubtreeRequest whole = MakeRequest(2, Shape{2});
   whole.variants[0].ranks.Add(3);
   EXPECT_TRUE(table.AddRequest(1, whole).ok());
-  EXPECT_TRUE(table.AddRequest(2, Ask(4, Shape{2})).ok());
+  EXPECT_TRUE(table.AddRequest(2, MakeRequest(4, Shape{2})).ok());
   EXPECT_EQ(table.TakeRequests(kAll).at(0).variants.at(0).ranks, RankSet::Of({1, 2, 3, 4}));
 }
 
-TEST(ReadinessTable, TheJoinIsTakenLast) {
+TEST(ReadinessTable, JoinIsTakenLast) {
   ReadinessTable table({{0, 1}});
   table.AddJoined(0);
-  SubtreeRequest join = Ask(0, OpParams{.kind = OpKind::kJoin});
+  SubtreeRequest join = MakeRequest(0, OpParams{.kind = OpKind::kJoin});
   join.name = kJoinName;
   EXPECT_TRUE(table.AddRequest(0, join).ok());
-  EXPECT_TRUE(table.AddRequest(0, Ask(0, Shape{1})).ok());
+  EXPECT_TRUE(table.AddRequest(0, MakeRequest(0, Shape{1})).ok());
   EXPECT_EQ(table.TakeRequests(1).at(0).name, "w");
   EXPECT_EQ(table.TakeRequests(1).at(0).name, kJoinName);
   EXPECT_FALSE(table.has_ready());
 }
 
-TEST(ReadinessTable, LargeBatchesAreTakenInPieces) {
+TEST(ReadinessTable, TakeRequestsSplitsLargeBatches) {
   ReadinessTable table({{0, 1}});
   for (int i = 0; i < 100; ++i) {
-    SubtreeRequest request = Ask(0, Shape{1});
+    SubtreeRequest request = MakeRequest(0, Shape{1});
     request.name = std::to_string(i);
     EXPECT_TRUE(table.AddRequest(0, std::move(request)).ok());
   }
   std::vector<std::string> names;
-  int pieces = 0;
-  for (; table.has_ready(); ++pieces) {
+  int batches = 0;
+  for (; table.has_ready(); ++batches) {
     for (const auto& request : table.TakeRequests(2000)) names.push_back(request.name);
   }
-  EXPECT_GT(pieces, 3);
+  EXPECT_GT(batches, 3);
   ASSERT_EQ(names.size(), 100u);
   EXPECT_EQ(names[42], "42");
 }

@@ -10,13 +10,13 @@
 namespace hora {
 namespace {
 
-SubtreeRequest Asked(const std::vector<Request>& by_rank) {
-  SubtreeRequest asked{.name = by_rank.front().name};
+SubtreeRequest MergeRequests(const std::vector<Request>& by_rank) {
+  SubtreeRequest merged{.name = by_rank.front().name};
   for (std::size_t rank = 0; rank < by_rank.size(); ++rank) {
     const Request& request = by_rank[rank];
-    auto same = asked.variants.begin();
-    while (same != asked.variants.end() && !(same->params == request.params)) ++same;
-    if (same == asked.variants.end()) same = asked.variants.insert(same, {request.params});
+    auto same = merged.variants.begin();
+    while (same != merged.variants.end() && !(same->params == request.params)) ++same;
+    if (same == merged.variants.end()) same = merged.variants.insert(same, {request.params});
     same->ranks.Add(static_cast<int>(rank));
     if (request.params.kind == OpKind::kAllgather) {
       for (const std::int64_t rows : request.first_dims) {
@@ -24,11 +24,11 @@ SubtreeRequest Asked(const std::vector<Request>& by_rank) {
       }
     }
   }
-  return asked;
+  return merged;
 }
 
 Response Decided(const std::vector<Request>& by_rank) {
-  return Decide(Asked(by_rank), static_cast<int>(by_rank.size()), {});
+  return Decide(MergeRequests(by_rank), static_cast<int>(by_rank.size()), {});
 }
 
 std::string Mismatch(const std::vector<Request>& by_rank) {
@@ -63,7 +63,7 @@ TEST(RequestValidator, AllgatherMayDifferInTheFirstDimensionOnly) {
             "rank 1: [*, 4]. Submit the same shape after the first dimension on every rank.");
 }
 
-TEST(RequestValidator, EveryAspectIsNamed) {
+TEST(RequestValidator, MismatchNamesEachComparedField) {
   const Request base = Allreduce("w");
   const auto differs = [&](const std::function<void(OpParams&)>& change) {
     return Mismatch({base, Changed(base, change)});
@@ -95,7 +95,7 @@ Request Group(std::vector<Shape> shapes) {
   return group;
 }
 
-TEST(RequestValidator, AGroupNamesTheTensorThatDiffers) {
+TEST(RequestValidator, GroupMismatchNamesTheTensor) {
   EXPECT_EQ(Mismatch({Group({{1}, {2}, {3}, {4}, {5}}), Group({{1}, {2}, {9}, {4}, {7}})}),
             "allreduce 'g' (tensor 3 of 5): ranks disagree on shape: rank 0: [3]; rank 1: [9]. "
             "Submit the same shape on every rank.");
@@ -111,49 +111,51 @@ TEST(RequestValidator, AGroupNamesTheTensorThatDiffers) {
             "every rank.");
 }
 
-TEST(RequestValidator, ARankIsNamedByItsNumberInTheJob) {
-  const SubtreeRequest asked = Asked({Broadcast("b", 0), Broadcast("b", 1), Broadcast("b", 7)});
-  EXPECT_EQ(MismatchError(asked, RankMap({2, 4, 6})).message(),
+TEST(RequestValidator, MismatchUsesGlobalRanks) {
+  const SubtreeRequest merged =
+      MergeRequests({Broadcast("b", 0), Broadcast("b", 1), Broadcast("b", 7)});
+  EXPECT_EQ(MismatchError(merged, RankMap({2, 4, 6})).message(),
             "broadcast 'b': ranks disagree on root rank: rank 2: 2; rank 4: 4; rank 6: 7. Submit "
             "the same root rank on every rank.");
 }
 
-TEST(RequestValidator, WhoDidNotAskIsAbsent) {
-  SubtreeRequest asked = Asked({Allreduce("x"), Allreduce("x"), Allreduce("x")});
-  Response response = Decide(asked, 5, {});
+TEST(RequestValidator, RanksWithoutRequestAreAbsent) {
+  SubtreeRequest merged = MergeRequests({Allreduce("x"), Allreduce("x"), Allreduce("x")});
+  Response response = Decide(merged, 5, {});
   EXPECT_TRUE(response.error.ok());
   EXPECT_EQ(response.absent.ToString(), "3-4");
-  asked.variants[0].params.kind = OpKind::kAlltoall;
-  asked.variants[0].params.shape = {0};
-  response = Decide(asked, 4, RankMap({1, 2, 3, 9}));
+  merged.variants[0].params.kind = OpKind::kAlltoall;
+  merged.variants[0].params.shape = {0};
+  response = Decide(merged, 4, RankMap({1, 2, 3, 9}));
   EXPECT_EQ(response.error.message(),
-            "alltoall 'x': rank 9 has joined, and only an allreduce goes on without it. Let every "
+            "alltoall 'x': rank 9 has joined, and only an allreduce can run without it. Let every "
             "rank submit its other operations before it joins.");
   EXPECT_EQ(response.absent, RankSet::Of(3));
 }
 
-TEST(RequestValidator, EachKindTakesWhatItCan) {
-  const auto problem = [](OpParams params) {
+TEST(RequestValidator, RejectsUnsupportedTensors) {
+  const auto error_of = [](OpParams params) {
     const Request request{.name = "t", .params = std::move(params)};
     return Decided({request, request}).error.message();
   };
-  EXPECT_EQ(problem({.kind = OpKind::kReducescatter}),
+  EXPECT_EQ(error_of({.kind = OpKind::kReducescatter}),
             "reducescatter 't': a tensor without dimensions has no rows to scatter; use allreduce");
-  EXPECT_EQ(problem({.kind = OpKind::kReducescatter, .shape = {4}, .rest = {{.shape = {}}}}),
+  EXPECT_EQ(error_of({.kind = OpKind::kReducescatter, .shape = {4}, .rest = {{.shape = {}}}}),
             "reducescatter 't' (tensor 2 of 2): a tensor without dimensions has no rows to "
             "scatter; use allreduce");
-  EXPECT_EQ(problem({.kind = OpKind::kAlltoall}),
+  EXPECT_EQ(error_of({.kind = OpKind::kAlltoall}),
             "alltoall 't': a tensor without dimensions has no rows to send; reshape it to [1]");
-  EXPECT_EQ(problem({.dtype = DType::kInt32, .reduce_op = ReduceOp::kAdasum}),
+  EXPECT_EQ(error_of({.dtype = DType::kInt32, .reduce_op = ReduceOp::kAdasum}),
             "allreduce 't': dtype int32 cannot be reduced by adasum; convert the tensor first");
-  EXPECT_EQ(problem({.dtype = DType::kBool, .reduce_op = ReduceOp::kAverage}),
+  EXPECT_EQ(error_of({.dtype = DType::kBool, .reduce_op = ReduceOp::kAverage}),
             "allreduce 't': dtype bool cannot be reduced by average; convert the tensor first");
-  EXPECT_EQ(problem({.dtype = DType::kBFloat16, .reduce_op = ReduceOp::kAdasum}), "");
-  EXPECT_EQ(problem({.kind = OpKind::kReducescatter, .reduce_op = ReduceOp::kAdasum, .shape = {4}}),
-            "reducescatter 't': there is no adasum whose result is parted");
+  EXPECT_EQ(error_of({.dtype = DType::kBFloat16, .reduce_op = ReduceOp::kAdasum}), "");
+  EXPECT_EQ(
+      error_of({.kind = OpKind::kReducescatter, .reduce_op = ReduceOp::kAdasum, .shape = {4}}),
+      "reducescatter 't': Adasum is supported by allreduce only");
 }
 
-TEST(RequestValidator, SeveralAspectsAndDifferentOperations) {
+TEST(RequestValidator, ReportsSeveralFieldsAndOperationMismatch) {
   EXPECT_EQ(Mismatch({Allreduce("w", {4}),
                       Changed(Allreduce("w", {5}), [](OpParams& p) { p.dtype = DType::kInt32; })}),
             "allreduce 'w': ranks disagree on dtype: rank 0: float32; rank 1: int32; and on shape: "
@@ -164,7 +166,7 @@ TEST(RequestValidator, SeveralAspectsAndDifferentOperations) {
       "operation on every rank.");
 }
 
-TEST(RequestValidator, TheTextIsShortForManyRanksAndValues) {
+TEST(RequestValidator, MessageLengthIsBounded) {
   std::vector<Request> by_rank;
   for (int rank = 0; rank < 1024; ++rank) {
     Request request = Allreduce(std::string(kMaxNameBytes, 'n'), {rank % 2 == 0 ? 1 : rank});
@@ -177,7 +179,7 @@ TEST(RequestValidator, TheTextIsShortForManyRanksAndValues) {
   EXPECT_NE(text.find("other values"), std::string::npos);
 }
 
-TEST(RequestValidator, WhatAllAskForMustBePossible) {
+TEST(RequestValidator, RejectsMatchingButInvalidRequests) {
   Response response = Decided({Broadcast("b", 2), Broadcast("b", 2)});
   EXPECT_EQ(response.error.code(), StatusCode::kInvalidArgument);
   EXPECT_EQ(response.error.message(), "broadcast 'b': root rank 2 is not between 0 and 1");
@@ -194,7 +196,7 @@ TEST(RequestValidator, WhatAllAskForMustBePossible) {
   EXPECT_TRUE(response.first_dims.empty());
 }
 
-TEST(RequestValidator, WhatTheWireWouldRefuseIsRefusedHere) {
+TEST(RequestValidator, CheckRequestEnforcesWireLimits) {
   EXPECT_TRUE(CheckRequest(Allreduce("w")).ok());
   EXPECT_FALSE(CheckRequest(Allreduce(std::string(kMaxNameBytes + 1, 'n'))).ok());
   EXPECT_FALSE(CheckRequest(Allreduce("w", {-1})).ok());

@@ -51,7 +51,7 @@ TEST(ResponseCache, EvictsTheLeastRecentlyUsed) {
   EXPECT_EQ(*cache.Insert(Of("f")).evicted, *Of("a"));
 }
 
-TEST(ResponseCache, ReplacingKeepsWhatOthersHold) {
+TEST(ResponseCache, ReplacingKeepsSharedResponseAlive) {
   ResponseCache cache(2);
   cache.Insert(Of("a"));
   const SharedResponse held = cache.shared(0);
@@ -60,7 +60,7 @@ TEST(ResponseCache, ReplacingKeepsWhatOthersHold) {
   EXPECT_EQ(cache.Find("a"), 0);
 }
 
-TEST(ResponseCache, FindsTheNextOfAnyOrder) {
+TEST(ResponseCache, FindNextMatchesFindInAnyOrder) {
   ResponseCache cache(3);
   for (const char* name : {"a", "b", "c"}) cache.Insert(Of(name));
   for (const std::string order : {"abc", "abc", "cab", "ba", "cxab", "xc", "abc"}) {
@@ -78,14 +78,14 @@ TEST(ResponseCache, FindsTheNextOfAnyOrder) {
   }
 }
 
-TEST(ResponseCache, CapacityZeroRemembersNothing) {
+TEST(ResponseCache, CapacityZeroDisablesCache) {
   ResponseCache cache(0);
   EXPECT_EQ(cache.Insert(Of("a")).slot, -1);
   EXPECT_EQ(cache.Find("a"), -1);
   EXPECT_EQ(cache.size(), 0u);
 }
 
-TEST(ResponseCache, AnswersOnlyTheSameQuestion) {
+TEST(ResponseCache, MatchesOnlyIdenticalRequest) {
   ResponseCache cache(2);
   Response gather = *Of("g");
   gather.params.kind = OpKind::kAllgather;
@@ -101,7 +101,7 @@ TEST(ResponseCache, AnswersOnlyTheSameQuestion) {
   EXPECT_FALSE(cache.Matches(0, request, 1));
 }
 
-TEST(ResponseCache, KnowsWhichSlotsAreInUse) {
+TEST(ResponseCache, TracksSlotsInUse) {
   ResponseCache cache(200);
   for (int i = 0; i < 130; ++i) cache.Insert(Of(std::to_string(i)));
   SlotSet slots = SlotSet::AllOf(130);
@@ -113,12 +113,12 @@ TEST(ResponseCache, KnowsWhichSlotsAreInUse) {
   EXPECT_FALSE(cache.Contains(-1));
 }
 
-TEST(SlotHistory, ABitMeansWhatTheSlotHeldWhenItWasSent) {
+TEST(SlotHistory, FindReturnsSlotContentsAtSendTime) {
   using Meaning = SlotHistory::Meaning;
   SlotHistory history;
   EXPECT_EQ(history.Find(0, 0).meaning, Meaning::kNone);
-  history.Changed(0, 1);  // "a" moves in
-  history.Changed(0, 5);  // "b" takes its place
+  history.Changed(0, 1);  // "a" is inserted
+  history.Changed(0, 5);  // "b" replaces "a"
   history.Evicted(0, 5, Of("a"));
   history.Changed(0, 8);
   history.Evicted(0, 8, Of("b"));

@@ -12,11 +12,11 @@ TEST(TreePosition, ParentsAndChildrenAgree) {
   for (const int size : {1, 2, 3, 9, 10, 64, 1000}) {
     for (const int fan_out : {1, 2, 3, 8, 1024}) {
       for (int rank = 0; rank < size; ++rank) {
-        const TreePosition own = TreePosition::Of(rank, size, fan_out);
-        EXPECT_EQ(own.is_root(), rank == 0);
-        EXPECT_LE(own.children.size(), static_cast<std::size_t>(fan_out));
+        const TreePosition position = TreePosition::Of(rank, size, fan_out);
+        EXPECT_EQ(position.is_root(), rank == 0);
+        EXPECT_LE(position.children.size(), static_cast<std::size_t>(fan_out));
         if (rank == 0) continue;
-        const TreePosition parent = TreePosition::Of(own.parent, size, fan_out);
+        const TreePosition parent = TreePosition::Of(position.parent, size, fan_out);
         EXPECT_EQ(std::count(parent.children.begin(), parent.children.end(), rank), 1);
       }
     }
@@ -26,26 +26,26 @@ TEST(TreePosition, ParentsAndChildrenAgree) {
 TEST(TreePosition, SubtreesPartitionTheRanksEvenly) {
   for (const int fan_out : {1, 2, 5}) {
     for (int rank = 0; rank < 50; ++rank) {
-      const TreePosition own = TreePosition::Of(rank, 50, fan_out);
+      const TreePosition position = TreePosition::Of(rank, 50, fan_out);
       int next = rank + 1;
-      int fewest = 50;
-      int most = 0;
-      for (const int child : own.children) {
-        const RankRange subtree = own.SubtreeOf(child);
+      int min_size = 50;
+      int max_size = 0;
+      for (const int child : position.children) {
+        const RankRange subtree = position.SubtreeOf(child);
         EXPECT_EQ(subtree.first, next);
         EXPECT_EQ(subtree, TreePosition::Of(child, 50, fan_out).subtree);
         next = subtree.end;
-        fewest = std::min(fewest, subtree.count());
-        most = std::max(most, subtree.count());
+        min_size = std::min(min_size, subtree.count());
+        max_size = std::max(max_size, subtree.count());
       }
-      EXPECT_EQ(own.subtree, (RankRange{rank, next}));
-      EXPECT_LE(most, fewest + 1);  // of none, too
+      EXPECT_EQ(position.subtree, (RankRange{rank, next}));
+      EXPECT_LE(max_size, min_size + 1);  // also holds without children
     }
     EXPECT_EQ(TreePosition::Of(0, 50, fan_out).subtree, (RankRange{0, 50}));
   }
 }
 
-TEST(TreePosition, IsAsLowAsItsFanOutAllows) {
+TEST(TreePosition, DepthIsMinimalForFanOut) {
   const auto depth = [](int rank, int size, int fan_out) {
     int hops = 0;
     while (rank != 0) {
@@ -68,36 +68,37 @@ TEST(TreePosition, IsAsLowAsItsFanOutAllows) {
   EXPECT_LE(depth(131071, 131072, 8), 6);
 }
 
-TEST(RankRange, BecomesASet) {
+TEST(RankRange, ConvertsToRankSet) {
   EXPECT_EQ((RankRange{70, 73}).ToSet().ToString(), "70-72");
   EXPECT_EQ((RankRange{0, 64}).ToSet(), RankSet::AllOf(64));
   EXPECT_TRUE((RankRange{5, 5}).ToSet().empty());
 }
 
-TEST(TreePosition, OnSeveralHostsFirstRanksLeadTheirHosts) {
+TEST(TreePosition, OnlyFirstRankOfHostHasParentOnAnotherHost) {
   for (const std::vector<int>& sizes :
        {std::vector<int>{2, 2}, {3, 1, 4, 1, 5}, std::vector<int>(9, 3), {1, 1, 1}, {6}}) {
     const HostLayout layout(sizes);
     for (const int fan_out : {1, 2, 8}) {
       for (int rank = 0; rank < layout.size(); ++rank) {
-        const TreePosition own = TreePosition::Of(rank, layout, fan_out);
-        const bool leads = layout.local_of(rank) == 0;
-        EXPECT_EQ(own.is_root(), rank == 0);
-        EXPECT_LE(own.children.size(), static_cast<std::size_t>(fan_out * (leads ? 2 : 1)));
+        const TreePosition position = TreePosition::Of(rank, layout, fan_out);
+        const bool is_host_leader = layout.local_of(rank) == 0;
+        EXPECT_EQ(position.is_root(), rank == 0);
+        EXPECT_LE(position.children.size(),
+                  static_cast<std::size_t>(fan_out * (is_host_leader ? 2 : 1)));
         if (rank != 0) {
-          const TreePosition parent = TreePosition::Of(own.parent, layout, fan_out);
+          const TreePosition parent = TreePosition::Of(position.parent, layout, fan_out);
           EXPECT_EQ(std::count(parent.children.begin(), parent.children.end(), rank), 1);
-          const bool crosses = layout.host_of(rank) != layout.host_of(own.parent);
-          EXPECT_EQ(crosses, leads);
-          EXPECT_TRUE(!crosses || layout.local_of(own.parent) == 0);
+          const bool crosses_hosts = layout.host_of(rank) != layout.host_of(position.parent);
+          EXPECT_EQ(crosses_hosts, is_host_leader);
+          EXPECT_TRUE(!crosses_hosts || layout.local_of(position.parent) == 0);
         }
         int next = rank + 1;
-        for (const int child : own.children) {
-          EXPECT_EQ(own.SubtreeOf(child), TreePosition::Of(child, layout, fan_out).subtree);
+        for (const int child : position.children) {
+          EXPECT_EQ(position.SubtreeOf(child), TreePosition::Of(child, layout, fan_out).subtree);
           EXPECT_EQ(child, next);
-          next = own.SubtreeOf(child).end;
+          next = position.SubtreeOf(child).end;
         }
-        EXPECT_EQ(own.subtree, (RankRange{rank, next}));
+        EXPECT_EQ(position.subtree, (RankRange{rank, next}));
       }
     }
   }

@@ -21,18 +21,18 @@ std::uint64_t DigestOf(const ResponseCache& cache) {
   return digest;
 }
 
-// What must come of these requests; kMismatch without text where they cannot be served.
-Response Expected(const std::vector<const Request*>& asked, bool somebody_is_absent) {
-  const Request& first = *asked.front();
+// Returns the expected response: kMismatch with an empty message if the requests conflict.
+Response Expected(const std::vector<const Request*>& requested, bool has_absent_ranks) {
+  const Request& first = *requested.front();
   Response response{.name = first.name, .params = first.params};
-  for (const Request* request : asked) {
+  for (const Request* request : requested) {
     if (!(request->params == first.params)) response.error = Status(StatusCode::kMismatch, "");
   }
-  if (somebody_is_absent && first.params.kind != OpKind::kAllreduce) {
+  if (has_absent_ranks && first.params.kind != OpKind::kAllreduce) {
     response.error = Status(StatusCode::kMismatch, "");
   }
   if (!response.error.ok()) return response;
-  for (const Request* request : asked) {
+  for (const Request* request : requested) {
     response.first_dims.insert(response.first_dims.end(), request->first_dims.begin(),
                                request->first_dims.end());
   }
@@ -41,8 +41,8 @@ Response Expected(const std::vector<const Request*>& asked, bool somebody_is_abs
 
 }  // namespace
 
-void Ledger::Violation(std::string what) {
-  if (violation_.empty()) violation_ = std::move(what);
+void Ledger::Violation(std::string message) {
+  if (violation_.empty()) violation_ = std::move(message);
 }
 
 void Ledger::Submitted(int rank, const Request& request) {
@@ -69,50 +69,51 @@ void Ledger::Executed(int rank, const Response& response) {
   }
 }
 
-// Present is who has asked; absent is who has joined, unless it had asked before.
+// A participating rank must have submitted the operation. An absent rank must have joined, and
+// must not have submitted the operation before its join.
 void Ledger::CheckParticipation(int rank, const Response& response) {
   const auto pending = of(rank).pending.find(response.name);
-  const bool asked = pending != of(rank).pending.end() && !pending->second.decided;
+  const bool requested = pending != of(rank).pending.end() && !pending->second.decided;
   if (!response.absent.Contains(rank)) {
-    if (!asked) {
+    if (!requested) {
       Violation(
-          fmt::format("'{}' counts on rank {}, which has not submitted it", response.name, rank));
+          fmt::format("'{}' includes rank {}, which has not submitted it", response.name, rank));
     }
     return;
   }
   ++absences_;
   if (of(rank).joins != joins_agreed_ + 1) {
     Violation(fmt::format("'{}' leaves out rank {}, which has not joined", response.name, rank));
-  } else if (asked && pending->second.joins <= joins_agreed_) {
+  } else if (requested && pending->second.joins <= joins_agreed_) {
     Violation(fmt::format("'{}' leaves out rank {}, which submitted it before it joined",
                           response.name, rank));
   }
 }
 
 void Ledger::CheckExpected(const Response& response) {
-  std::vector<const Request*> asked;
+  std::vector<const Request*> requested;
   for (std::size_t i = 0; i < ranks_.size(); ++i) {
     const int rank = static_cast<int>(i);
     CheckParticipation(rank, response);
     if (!violation_.empty()) return;
     if (response.absent.Contains(rank)) continue;
-    Pending& own = of(rank).pending[response.name];
-    own.decided = true;
-    asked.push_back(&own.request);
+    Pending& submission = of(rank).pending[response.name];
+    submission.decided = true;
+    requested.push_back(&submission.request);
   }
-  if (asked.empty()) return Violation(fmt::format("nobody has asked for '{}'", response.name));
-  Response expected = Expected(asked, !response.absent.empty());
+  if (requested.empty()) return Violation(fmt::format("no rank submitted '{}'", response.name));
+  Response expected = Expected(requested, !response.absent.empty());
   if (response.name == kJoinName) {
     ++joins_agreed_;
     expected.params.root_rank = last_to_join_;
   }
   if (expected.error.code() != response.error.code()) {
-    return Violation(fmt::format("'{}' ends in {} instead of {}", response.name,
+    return Violation(fmt::format("'{}' completes with {} instead of {}", response.name,
                                  response.error.ToString(), ToString(expected.error.code())));
   }
   if (!response.error.ok()) return;
   if (!(expected.params == response.params) || expected.first_dims != response.first_dims) {
-    Violation(fmt::format("'{}' has other parameters than were submitted", response.name));
+    Violation(fmt::format("'{}' differs from the submitted parameters", response.name));
   }
 }
 
@@ -123,7 +124,7 @@ void Ledger::Tuned(int rank, const Tuning& tuning) {
     tunings_.push_back(now);
   } else if (!(tunings_[index] == now)) {
     Violation(
-        fmt::format("rank {} is tuned before response {}, another rank before {} or otherwise",
+        fmt::format("tuning mismatch: rank {} is tuned before response {}, another rank before {}",
                     rank, now.index, tunings_[index].index));
   }
 }
@@ -154,16 +155,15 @@ void Ledger::Cached(int rank, std::uint64_t agreements, const ResponseCache& cac
   const std::uint64_t digest = DigestOf(cache);
   const auto [known, first] = caches_.emplace(agreements, digest);
   if (!first && known->second != digest) {
-    Violation(
-        fmt::format("rank {} has another cache than others after {} agreements", rank, agreements));
+    Violation(fmt::format("cache mismatch on rank {} after {} agreements", rank, agreements));
   }
 }
 
 void Ledger::Finish() {
   for (std::size_t rank = 0; rank < ranks_.size(); ++rank) {
     if (!ranks_[rank].pending.empty()) {
-      return Violation(fmt::format("deadlock: nothing happens any more, yet rank {} waits for '{}'",
-                                   rank, ranks_[rank].pending.begin()->first));
+      return Violation(fmt::format("deadlock: no events are left, but rank {} waits for '{}'", rank,
+                                   ranks_[rank].pending.begin()->first));
     }
     if (!ranks_[rank].failed && ranks_[rank].executed != history_.size()) {
       return Violation(fmt::format("rank {} has executed {} of {} responses", rank,

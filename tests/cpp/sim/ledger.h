@@ -1,4 +1,4 @@
-// Watches a simulated world and finds what must never happen.
+// Checks the invariants of the negotiation in a simulation.
 #pragma once
 
 #include <cstdint>
@@ -15,11 +15,13 @@
 
 namespace hora::sim {
 
-// Fed with everything that the ranks do; remembers the first violation, with the rank and the name.
-// Invariants: a submission ends exactly once; all ranks execute the same responses in the same
-// order, parted into the same agreements; a response is what the ranks that are not absent have
-// asked for; absent is who has joined, and has not asked before it joined; caches are equal at
-// equal numbers of agreements; all ranks are tuned at the same operation.
+// Records every action of every rank and keeps the first violation of these invariants:
+// - A submission completes exactly once.
+// - All ranks execute the same responses in the same order, grouped into the same agreements.
+// - A response matches the requests of the ranks that are not absent.
+// - An absent rank has joined, and did not submit the operation before it joined.
+// - Caches are equal after equal numbers of agreements.
+// - All ranks apply a tuning at the same operation.
 class Ledger {
  public:
   explicit Ledger(int size) : ranks_(static_cast<std::size_t>(size)) {}
@@ -27,13 +29,13 @@ class Ledger {
   void Submitted(int rank, const Request& request);
   void Executed(int rank, const Response& response);
   void AgreementEnded(int rank);
-  void RootHearsOfJoin(int rank) { last_to_join_ = rank; }
-  void Tuned(int rank, const Tuning& tuning);  // from what it executes next
+  void RootReceivedJoin(int rank) { last_to_join_ = rank; }
+  void Tuned(int rank, const Tuning& tuning);  // applies from the rank's next response
   void Rejected(int rank, const std::string& name, const Status& status);
-  void Failed(int rank, const Status& status);  // ends all that is pending there
+  void Failed(int rank, const Status& status);  // drops all pending submissions of the rank
   void Cached(int rank, std::uint64_t agreements, const ResponseCache& cache);
 
-  // The world has come to rest.
+  // Checks the final state, once no events are left.
   void Finish();
 
   bool IsPending(int rank, const std::string& name) const;
@@ -41,13 +43,13 @@ class Ledger {
   std::size_t absences() const { return absences_; }
   bool ok() const { return violation_.empty(); }
   const std::string& violation() const { return violation_; }
-  void Violation(std::string what);
+  void Violation(std::string message);
 
  private:
   struct Pending {
     Request request;
-    int joins = 0;         // of this rank, when it submitted
-    bool decided = false;  // by what stands in history_, which the rank has not executed yet
+    int joins = 0;         // joins that the rank had submitted before this request
+    bool decided = false;  // the response is in history_, but the rank has not executed it yet
   };
   struct PerRank {
     std::unordered_map<std::string, Pending> pending;
@@ -70,7 +72,7 @@ class Ledger {
   void CheckParticipation(int rank, const Response& response);
 
   std::vector<PerRank> ranks_;
-  std::vector<Response> history_;            // as executed by whoever was first
+  std::vector<Response> history_;            // as executed by the first rank to reach each
   std::vector<std::size_t> agreement_ends_;  // in history_
   std::vector<TunedAt> tunings_;
   int joins_agreed_ = 0;  // in history_

@@ -1,4 +1,4 @@
-// The simulation is worth as much as its checker: each kind of wrong history is found.
+// Tests that the simulation's invariant checker detects each kind of invalid history.
 #include "sim/ledger.h"
 
 #include <gtest/gtest.h>
@@ -15,17 +15,17 @@ class LedgerTest : public testing::Test {
         ledger_(2) {}
 
   std::string Name(int name) const { return workload_.NameOf(name); }
-  Request Ask(int name, int rank) const { return workload_.Ask(name, 0, rank); }
-  Response Good(int name) const {
-    Response response{.name = Name(name), .params = Ask(name, 0).params};
+  Request MakeRequest(int name, int rank) const { return workload_.MakeRequest(name, 0, rank); }
+  Response ValidResponse(int name) const {
+    Response response{.name = Name(name), .params = MakeRequest(name, 0).params};
     for (int rank = 0; rank < 2; ++rank) {
-      for (const std::int64_t rows : Ask(name, rank).first_dims)
+      for (const std::int64_t rows : MakeRequest(name, rank).first_dims)
         response.first_dims.push_back(rows);
     }
     return response;
   }
   void Submit(Ledger& ledger, int name) {
-    for (int rank = 0; rank < 2; ++rank) ledger.Submitted(rank, Ask(name, rank));
+    for (int rank = 0; rank < 2; ++rank) ledger.Submitted(rank, MakeRequest(name, rank));
   }
   void SubmitAll() {
     for (int name = 0; name < 2; ++name) Submit(ledger_, name);
@@ -35,60 +35,60 @@ class LedgerTest : public testing::Test {
   Ledger ledger_;
 };
 
-TEST_F(LedgerTest, AGoodHistoryPasses) {
+TEST_F(LedgerTest, AcceptsValidHistory) {
   SubmitAll();
   for (int rank = 0; rank < 2; ++rank) {
-    for (int name = 0; name < 2; ++name) ledger_.Executed(rank, Good(name));
+    for (int name = 0; name < 2; ++name) ledger_.Executed(rank, ValidResponse(name));
   }
   ledger_.Finish();
   EXPECT_EQ(ledger_.violation(), "");
 }
 
-TEST_F(LedgerTest, FindsADuplicatedExecution) {
+TEST_F(LedgerTest, DetectsDuplicateExecution) {
   SubmitAll();
-  ledger_.Executed(0, Good(0));
-  ledger_.Executed(0, Good(0));
-  EXPECT_EQ(ledger_.violation(), "'layer.0.weight' counts on rank 0, which has not submitted it");
+  ledger_.Executed(0, ValidResponse(0));
+  ledger_.Executed(0, ValidResponse(0));
+  EXPECT_EQ(ledger_.violation(), "'layer.0.weight' includes rank 0, which has not submitted it");
 }
 
-TEST_F(LedgerTest, FindsAnotherOrder) {
+TEST_F(LedgerTest, DetectsOrderMismatch) {
   SubmitAll();
-  ledger_.Executed(0, Good(0));
-  ledger_.Executed(1, Good(1));
+  ledger_.Executed(0, ValidResponse(0));
+  ledger_.Executed(1, ValidResponse(1));
   EXPECT_NE(ledger_.violation().find("as number 0, where another rank has"), std::string::npos);
 }
 
-TEST_F(LedgerTest, FindsWrongParametersAndMissedErrors) {
+TEST_F(LedgerTest, DetectsWrongParametersAndUnexpectedError) {
   SubmitAll();
-  Response wrong = Good(0);
+  Response wrong = ValidResponse(0);
   wrong.params.dtype = DType::kInt8;
   ledger_.Executed(0, wrong);
-  EXPECT_EQ(ledger_.violation(), "'layer.0.weight' has other parameters than were submitted");
+  EXPECT_EQ(ledger_.violation(), "'layer.0.weight' differs from the submitted parameters");
 
   Ledger second(2);
   Submit(second, 0);
-  Response failed = Good(0);
+  Response failed = ValidResponse(0);
   failed.error = Status(StatusCode::kMismatch, "?");
   second.Executed(0, failed);
   EXPECT_NE(second.violation().find("instead of"), std::string::npos);
 }
 
-TEST_F(LedgerTest, FindsDeadlocksAndLostExecutions) {
-  ledger_.Submitted(1, Ask(0, 1));
+TEST_F(LedgerTest, DetectsDeadlockAndLostExecution) {
+  ledger_.Submitted(1, MakeRequest(0, 1));
   ledger_.Finish();
   EXPECT_EQ(ledger_.violation(),
-            "deadlock: nothing happens any more, yet rank 1 waits for 'layer.0.weight'");
+            "deadlock: no events are left, but rank 1 waits for 'layer.0.weight'");
 
   Ledger second(2);
   Submit(second, 0);
-  second.Executed(0, Good(0));
+  second.Executed(0, ValidResponse(0));
   second.Rejected(1, Name(0), Status(StatusCode::kShutDown, "gone"));
   second.Finish();
   EXPECT_EQ(second.violation(), "rank 1 has executed 0 of 1 responses");
 }
 
-TEST_F(LedgerTest, FindsDoubleEndsAndDifferentCaches) {
-  ledger_.Submitted(0, Ask(0, 0));
+TEST_F(LedgerTest, DetectsDoubleCompletionAndCacheMismatch) {
+  ledger_.Submitted(0, MakeRequest(0, 0));
   ledger_.Rejected(0, Name(0), Status(StatusCode::kShutDown, "gone"));
   EXPECT_TRUE(ledger_.ok());
   ledger_.Rejected(0, Name(0), Status(StatusCode::kShutDown, "gone"));
@@ -96,49 +96,49 @@ TEST_F(LedgerTest, FindsDoubleEndsAndDifferentCaches) {
 
   Ledger second(2);
   ResponseCache cache(2);
-  cache.Insert(std::make_shared<const Response>(Good(0)));
+  cache.Insert(std::make_shared<const Response>(ValidResponse(0)));
   second.Cached(0, 1, cache);
   second.Cached(1, 1, cache);
   EXPECT_TRUE(second.ok());
-  cache.Insert(std::make_shared<const Response>(Good(1)));
+  cache.Insert(std::make_shared<const Response>(ValidResponse(1)));
   second.Cached(1, 1, cache);
-  EXPECT_EQ(second.violation(), "rank 1 has another cache than others after 1 agreements");
+  EXPECT_EQ(second.violation(), "cache mismatch on rank 1 after 1 agreements");
 }
 
-TEST_F(LedgerTest, FindsWhoIsWronglyAbsentOrPresent) {
+TEST_F(LedgerTest, DetectsWronglyAbsentOrPresentRank) {
   const Request join{.name = std::string(kJoinName), .params = {.kind = OpKind::kJoin}};
-  Response alone = Good(0);
-  alone.absent = RankSet::Of(1);
-  ledger_.Submitted(0, Ask(0, 0));
-  ledger_.Executed(0, alone);
+  Response without_rank_1 = ValidResponse(0);
+  without_rank_1.absent = RankSet::Of(1);
+  ledger_.Submitted(0, MakeRequest(0, 0));
+  ledger_.Executed(0, without_rank_1);
   EXPECT_EQ(ledger_.violation(), "'layer.0.weight' leaves out rank 1, which has not joined");
 
   Ledger second(2);
-  second.Submitted(0, Ask(0, 0));
-  second.Executed(0, Good(0));
-  EXPECT_EQ(second.violation(), "'layer.0.weight' counts on rank 1, which has not submitted it");
+  second.Submitted(0, MakeRequest(0, 0));
+  second.Executed(0, ValidResponse(0));
+  EXPECT_EQ(second.violation(), "'layer.0.weight' includes rank 1, which has not submitted it");
 
   Ledger third(2);
   Submit(third, 0);
   third.Submitted(1, join);
-  third.Executed(0, alone);
+  third.Executed(0, without_rank_1);
   EXPECT_EQ(third.violation(),
             "'layer.0.weight' leaves out rank 1, which submitted it before it joined");
 
   Ledger fourth(2);
   fourth.Submitted(1, join);
-  Submit(fourth, 0);  // rank 1 does so too late
-  fourth.Executed(0, alone);
-  fourth.Executed(1, alone);
+  Submit(fourth, 0);  // rank 1 submits after its join
+  fourth.Executed(0, without_rank_1);
+  fourth.Executed(1, without_rank_1);
   EXPECT_EQ(fourth.violation(), "");
   EXPECT_TRUE(fourth.IsPending(1, Name(0)));
 }
 
-TEST_F(LedgerTest, FindsWhoIsTunedElsewhere) {
+TEST_F(LedgerTest, DetectsTuningAtDifferentResponses) {
   SubmitAll();
   ledger_.Tuned(0, {.chunk_bytes = 1});
-  ledger_.Executed(0, Good(0));
-  ledger_.Executed(1, Good(0));
+  ledger_.Executed(0, ValidResponse(0));
+  ledger_.Executed(1, ValidResponse(0));
   ledger_.Tuned(1, {.chunk_bytes = 1});
   EXPECT_NE(ledger_.violation().find("rank 1 is tuned before response 1"), std::string::npos);
 }

@@ -25,10 +25,10 @@ Lockstep::Lockstep(int size, int fan_out, int tensors, HopCost cost)
 void Lockstep::Round() {
   largest_message_ = 0;
   for (Node& each : nodes_) each = {.depth = each.depth};
-  // A child has a larger number than its parent.
+  // A child has a higher rank than its parent.
   for (int rank = size() - 1; rank > 0; --rank) Up(rank);
   for (int rank = 0; rank < size(); ++rank) Down(rank);
-  actions_.clear();  // what is in it belongs to the last rank
+  actions_.clear();  // holds the actions of the last rank
 }
 
 void Lockstep::Up(int rank) {
@@ -53,8 +53,8 @@ void Lockstep::Down(int rank) {
   for (const auto& outgoing : actions_.send) Send(rank, outgoing, clock_us);
 }
 
-// `clock_us` is the sender's. Whoever receives is busy with earlier messages until the time that
-// stands in its node.
+// `clock_us` is the sender's clock. The receiver is busy with earlier messages until the time
+// stored in its node.
 void Lockstep::Send(int from, const NegotiatorActions::Outgoing& outgoing, double& clock_us) {
   if (Status status = Encode(outgoing.message, frame_); !status.ok()) {
     throw std::runtime_error(status.ToString());

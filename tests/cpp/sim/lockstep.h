@@ -1,4 +1,4 @@
-// A whole tree in lockstep, message by message: what a round costs each of its nodes.
+// Runs a whole control tree in lockstep to measure the cost of a round at each node.
 #pragma once
 
 #include <cstddef>
@@ -10,7 +10,7 @@
 
 namespace hora::sim {
 
-// What a message takes. A node handles one message at a time, be it to send or to receive it.
+// Cost model of one message. A node sends or receives one message at a time.
 struct HopCost {
   double latency_us = 10;
   double handling_us = 1;
@@ -21,18 +21,18 @@ struct HopCost {
   }
 };
 
-// Real negotiators for all ranks, from the last one to the first and back: a node hears its
-// children, submits every tensor, and tells its parent. A message passes through the codec and is
-// delivered at once, so that memory is the negotiators' own. One thread.
+// Runs real negotiators for all ranks on one thread, from the last rank to the root and back. A
+// node receives from its children, submits every tensor, and reports to its parent. Messages are
+// serialized and delivered immediately, so only the negotiators hold memory.
 class Lockstep {
  public:
   struct Node {
     std::uint32_t received = 0;  // messages of the last round
     std::uint32_t sent = 0;
-    std::uint64_t bytes = 0;  // of both
+    std::uint64_t bytes = 0;  // sent and received
     std::uint32_t depth = 0;
-    double ready_us = 0;    // since the submissions, its whole subtree has reported
-    double decided_us = 0;  // it knows what to do
+    double ready_us = 0;    // time from submission until the whole subtree has reported
+    double decided_us = 0;  // time from submission until the node has the agreement
   };
 
   Lockstep(int size, int fan_out, int tensors, HopCost cost = {});
@@ -43,8 +43,8 @@ class Lockstep {
   int size() const { return static_cast<int>(nodes_.size()); }
   const Node& node(int rank) const { return nodes_[static_cast<std::size_t>(rank)]; }
   int depth() const;
-  double decision_us() const;  // until the last rank knows
-  // The most that `hops` hops through nodes of this fan-out can take with such messages.
+  double decision_us() const;  // time until the last rank has the agreement
+  // Returns an upper bound on the time of `hops` hops with the last round's largest message.
   double LimitUs(int hops) const;
   void Drop(int rank) { negotiators_[static_cast<std::size_t>(rank)].reset(); }
 

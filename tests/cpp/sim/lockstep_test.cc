@@ -1,4 +1,4 @@
-// What a round costs does not grow with the number of ranks, but at the rate of the tree's depth.
+// Tests that the cost of a round grows with the depth of the tree, not with the number of ranks.
 #include "sim/lockstep.h"
 
 #include <gtest/gtest.h>
@@ -12,17 +12,17 @@
 namespace hora::sim {
 namespace {
 
-void ExpectBounded(const Lockstep& world, int fan_out, const std::string& what) {
-  const auto most = static_cast<std::uint32_t>(fan_out);
+void ExpectBounded(const Lockstep& world, int fan_out, const std::string& label) {
+  const auto max_children = static_cast<std::uint32_t>(fan_out);
   for (int rank = 0; rank < world.size(); ++rank) {
     const Lockstep::Node& node = world.node(rank);
-    EXPECT_LE(node.received, most + (rank == 0 ? 0 : 1)) << what << ", rank " << rank;
-    EXPECT_LE(node.sent, most + (rank == 0 ? 0 : 1)) << what << ", rank " << rank;
+    EXPECT_LE(node.received, max_children + (rank == 0 ? 0 : 1)) << label << ", rank " << rank;
+    EXPECT_LE(node.sent, max_children + (rank == 0 ? 0 : 1)) << label << ", rank " << rank;
   }
-  EXPECT_LE(world.decision_us(), world.LimitUs(2 * world.depth())) << what;
+  EXPECT_LE(world.decision_us(), world.LimitUs(2 * world.depth())) << label;
 }
 
-TEST(Lockstep, ANodeHandlesAMessageUpAndOneDownPerEdgeWhateverTheNumberOfRanks) {
+TEST(Lockstep, SendsOneMessagePerEdgeAndDirectionAtAnySize) {
   for (const int size : {1, 2, 9, 64, 4096}) {
     for (const int fan_out : {2, 8, 64}) {
       Lockstep world(size, fan_out, 40);
@@ -37,7 +37,7 @@ TEST(Lockstep, ANodeHandlesAMessageUpAndOneDownPerEdgeWhateverTheNumberOfRanks) 
   }
 }
 
-TEST(Lockstep, ACachedTensorIsOneBit) {
+TEST(Lockstep, CachedTensorCostsOneBit) {
   const auto bytes_per_message = [](int tensors) {
     Lockstep world(2, 2, tensors);
     world.Round();
@@ -49,7 +49,7 @@ TEST(Lockstep, ACachedTensorIsOneBit) {
   EXPECT_NEAR(bytes_per_message(64 + 3200) - few, 3200 / 8, 8);
 }
 
-TEST(Lockstep, TheTreeIsAsDeepAsItMustBe) {
+TEST(Lockstep, TreeDepthIsLogarithmic) {
   for (const int fan_out : {2, 8, 64}) {
     const Lockstep world(4096, fan_out, 1);
     EXPECT_LE(world.depth(), std::ceil(std::log(4096) / std::log(fan_out))) << fan_out;

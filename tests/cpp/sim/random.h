@@ -1,4 +1,4 @@
-// Random numbers that are the same on every machine: a failing seed must replay.
+// Portable random numbers, so that a failing seed can be replayed on any machine.
 #pragma once
 
 #include <cstdint>

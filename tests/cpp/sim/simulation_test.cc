@@ -1,4 +1,4 @@
-// Many random worlds. A failing one prints its seed; HORA_SIM_SEED=<seed> runs that one alone.
+// Randomized simulations. A failure prints its seed; HORA_SIM_SEED=<seed> replays only that seed.
 #include <gtest/gtest.h>
 
 #include <chrono>
@@ -18,7 +18,7 @@ constexpr int kWorlds = 250;
 
 constexpr int kMaxSize = 1024;
 
-// 0: not set.
+// Returns HORA_SIM_SEED, or 0 if it is not set.
 std::uint64_t ChosenSeed() {
   const char* text = std::getenv("HORA_SIM_SEED");
   return text == nullptr ? 0 : std::strtoull(text, nullptr, 10);
@@ -36,20 +36,18 @@ void RunWorlds(int count, WorldOptions (*from_seed)(std::uint64_t seed, int max_
 
 TEST(Simulation, RandomWorldsHoldTheInvariants) { RunWorlds(kWorlds, WorldOptions::FromSeed); }
 
-TEST(Simulation, EveryRankLearnsWhoIsMissingAndFailsForIt) {
+TEST(Simulation, StallReportsMissingRanksAndFailsEveryRank) {
   RunWorlds(kWorlds / 4, WorldOptions::StallFromSeed);
 }
 
-TEST(Simulation, JoinsLeaveOutWhoHasNothingMoreAndNobodyElse) {
-  RunWorlds(kWorlds, WorldOptions::JoinFromSeed);
-}
+TEST(Simulation, OnlyJoinedRanksAreAbsent) { RunWorlds(kWorlds, WorldOptions::JoinFromSeed); }
 
-TEST(Simulation, NobodyWaitsForEverWhereLinksAreFull) {
+TEST(Simulation, BoundedLinksDoNotDeadlock) {
   RunWorlds(kWorlds,
             [](std::uint64_t seed, int) { return WorldOptions::BoundedFromSeed(seed, 33); });
 }
 
-TEST(Simulation, TheSameSeedGivesTheSameWorld) {
+TEST(Simulation, SameSeedIsDeterministic) {
   const WorldOptions options = WorldOptions::FromSeed(7, 64);
   World first(options);
   World second(options);

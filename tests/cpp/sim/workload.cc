@@ -8,13 +8,13 @@
 namespace hora::sim {
 namespace {
 
-enum Purpose : std::uint64_t { kChange = 1, kDisagree, kDissenter, kOtherKind, kRows };
+enum Salt : std::uint64_t { kChange = 1, kDisagree, kDisagreeingRank, kOtherKind, kRows };
 
 bool OneIn(int chances, std::uint64_t random) {
   return chances > 0 && random % static_cast<std::uint64_t>(chances) == 0;
 }
 
-// The kinds of the names 0, 1, …; every join world needs allreduces.
+// The operation of names 0, 1, and so on. Simulations with joins need allreduces.
 constexpr std::array kKinds = {OpKind::kAllreduce, OpKind::kAllgather,    OpKind::kBroadcast,
                                OpKind::kAllreduce, OpKind::kBarrier,      OpKind::kAlltoall,
                                OpKind::kAllreduce, OpKind::kReducescatter};
@@ -24,7 +24,7 @@ Request Make(OpKind kind, int version, int more_tensors) {
                                ReduceOp::kMax};
   Request request{.params = {.kind = kind}};
   OpParams& params = request.params;
-  TensorSpec further{.dtype = DType::kFloat64, .shape = {version % 4 + 1}};
+  TensorSpec extra_tensor{.dtype = DType::kFloat64, .shape = {version % 4 + 1}};
   switch (kind) {
     case OpKind::kAllreduce:
       params.shape = {version % 3 + 1, 4};
@@ -33,7 +33,7 @@ Request Make(OpKind kind, int version, int more_tensors) {
       break;
     case OpKind::kAllgather:
       params.shape = {0, version + 1};
-      further.shape = {0};
+      extra_tensor.shape = {0};
       break;
     case OpKind::kBroadcast:
       params.shape = {version + 1};
@@ -53,7 +53,7 @@ Request Make(OpKind kind, int version, int more_tensors) {
       more_tensors = 0;
       break;
   }
-  params.rest.assign(static_cast<std::size_t>(more_tensors), further);
+  params.rest.assign(static_cast<std::size_t>(more_tensors), extra_tensor);
   return request;
 }
 
@@ -82,17 +82,17 @@ int Workload::VersionOf(int name, int round) const {
   return versions_[static_cast<std::size_t>(name)][static_cast<std::size_t>(round)];
 }
 
-bool Workload::Dissents(int name, int round, int rank) const {
+bool Workload::Disagrees(int name, int round, int rank) const {
   const std::uint64_t random = Mix(options_.seed, kDisagree, name, round);
   if (!OneIn(options_.disagree_one_in, random)) return false;
-  // Now and then everyone dissents, which is agreement.
-  return OneIn(static_cast<int>(random >> 60) + 1, Mix(random, kDissenter, rank));
+  // Sometimes all ranks make the same change, which is not a mismatch.
+  return OneIn(static_cast<int>(random >> 60) + 1, Mix(random, kDisagreeingRank, rank));
 }
 
-Request Workload::Ask(int name, int round, int rank) const {
+Request Workload::MakeRequest(int name, int round, int rank) const {
   std::size_t kind = static_cast<std::size_t>(name) % kKinds.size();
   int version = VersionOf(name, round);
-  if (Dissents(name, round, rank)) {
+  if (Disagrees(name, round, rank)) {
     const bool other_kind = OneIn(2, Mix(options_.seed, kOtherKind, name, round));
     if (other_kind) {
       kind = (kind + 1) % kKinds.size();
@@ -103,9 +103,9 @@ Request Workload::Ask(int name, int round, int rank) const {
   Request request = Make(kKinds[kind], version, (name + version) % 3);
   request.name = NameOf(name);
   if (request.params.kind == OpKind::kAllgather) {
-    // One rank in four has other rows in every round.
-    const bool fickle = OneIn(4, Mix(options_.seed, kRows, name, rank));
-    const std::uint64_t rows = Mix(options_.seed, kRows, name, rank, fickle ? round : version);
+    // One rank in four changes its first dimension in every round.
+    const bool varies = OneIn(4, Mix(options_.seed, kRows, name, rank));
+    const std::uint64_t rows = Mix(options_.seed, kRows, name, rank, varies ? round : version);
     for (std::size_t tensor = 0; tensor < request.params.tensor_count(); ++tensor) {
       request.first_dims.push_back(static_cast<std::int64_t>((rows >> tensor) % 5));
     }

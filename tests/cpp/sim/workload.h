@@ -1,4 +1,4 @@
-// What each rank asks for in each round of each name.
+// Generates the request of each rank for each round of each name.
 #pragma once
 
 #include <cstdint>
@@ -15,10 +15,10 @@ struct WorkloadOptions {
   int names = 4;
   int rounds = 4;           // of every name
   int change_one_in = 4;    // rounds in which all ranks change a name's parameters together
-  int disagree_one_in = 0;  // rounds in which some ranks ask for something else; 0: never
+  int disagree_one_in = 0;  // rounds in which some ranks submit other parameters; 0: never
 };
 
-// A pure function of its options: the checker knows what the ranks should have agreed.
+// A pure function of its options, so the checker can compute the expected responses.
 class Workload {
  public:
   explicit Workload(WorkloadOptions options);
@@ -26,13 +26,13 @@ class Workload {
   int names() const { return options_.names; }
   int rounds() const { return options_.rounds; }
   std::string NameOf(int name) const { return "layer." + std::to_string(name) + ".weight"; }
-  int IndexOf(const std::string& name) const;  // -1: not one of ours
+  int IndexOf(const std::string& name) const;  // -1 for an unknown name
 
-  Request Ask(int name, int round, int rank) const;
+  Request MakeRequest(int name, int round, int rank) const;
 
  private:
   int VersionOf(int name, int round) const;
-  bool Dissents(int name, int round, int rank) const;
+  bool Disagrees(int name, int round, int rank) const;
 
   WorkloadOptions options_;
   std::vector<std::vector<int>> versions_;  // by name and round

@@ -1,4 +1,4 @@
-// N negotiators in virtual time: everything that happens follows from one seed.
+// Deterministic discrete-event simulation of N negotiators, driven by one seed.
 #pragma once
 
 #include <cstdint>
@@ -23,17 +23,17 @@ struct WorldOptions {
   WorkloadOptions workload;
   int fan_out = 2;
   std::uint32_t cache_capacity = 4;
-  bool lockstep = false;   // a rank begins round n+1 when it has finished round n, as in training
-  int max_delay_us = 100;  // of a message; each edge draws its own
-  int max_think_us = 50;   // between two submissions of a rank
-  int absentees = 0;       // ranks that never submit the last round of the first name
-  int leavers = 0;         // ranks that shut down somewhere on the way
-  int joins = 0;           // the rounds are parted into so many epochs; each ends in a join
-  bool retunes = false;    // the root puts new values into the stream of decisions
+  bool lockstep = false;    // a rank begins round n+1 when it has finished round n, as in training
+  int max_delay_us = 100;   // of a message; each edge has its own random limit
+  int max_think_us = 50;    // between two submissions of a rank
+  int missing_ranks = 0;    // ranks that never submit the last round of the first name
+  int early_shutdowns = 0;  // ranks that shut down early
+  int joins = 0;            // number of epochs that the rounds are split into; each ends in a join
+  bool retunes = false;     // the root changes the tuning at random times
   std::size_t batch_bytes = 1u << 20;
-  // Messages that a link down the tree holds; 0: any number. Where it is bounded, ranks wait: for
-  // room below before an operation, and in the operation for one another. Meanwhile they do nothing
-  // else, as the engine's ranks.
+  // Number of messages that a link to a child holds; 0 means unbounded. With a bound, a rank blocks
+  // as in the engine: before an operation until its links have capacity, and in the operation until
+  // all ranks have reached it.
   int link_capacity = 0;
 
   static WorldOptions FromSeed(std::uint64_t seed, int max_size);
@@ -43,13 +43,13 @@ struct WorldOptions {
   std::string ToString() const;
 };
 
-// Drives the ranks until nothing happens any more. A rank is what the engine makes of a negotiator:
-// it submits, receives, and some time after either it takes its actions.
+// Runs the ranks until no events are left. Each rank drives its negotiator as the engine does: it
+// submits and receives, and takes the resulting actions after a random delay.
 class World {
  public:
   explicit World(WorldOptions options);
 
-  // The violation, or "".
+  // Returns the first violation, or "" if there is none.
   std::string Run();
   std::uint64_t events() const { return events_done_; }
   std::uint64_t messages() const { return messages_; }
@@ -57,38 +57,38 @@ class World {
 
  private:
   static constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
-  enum class What : std::uint8_t { kSubmit, kDeliver, kProgress, kTick };
+  enum class EventKind : std::uint8_t { kSubmit, kDeliver, kProgress, kTick };
   struct Event {
     std::int64_t at = 0;
-    std::uint64_t tie = 0;  // events of the same time happen in random order
-    What what = What::kSubmit;
-    int rank = 0;   // whom it happens to
-    int from = -1;  // kDeliver
+    std::uint64_t tie = 0;  // orders simultaneous events randomly
+    EventKind kind = EventKind::kSubmit;
+    int rank = 0;   // the rank that handles the event
+    int from = -1;  // the sender, for kDeliver
 
     bool operator>(const Event& other) const {
       return at != other.at ? at > other.at : tie > other.tie;
     }
   };
-  struct Program {                // what a rank still wants to do
+  struct Program {                // the remaining work of a rank
     std::vector<int> next_round;  // by name
     int round = 0;                // lockstep: of all names
     int left_to_submit = 0;       // before the end, or before this epoch's join
     int submitted = 0;
-    int leave_after = -1;  // submissions; -1: stays
+    int leave_after = -1;  // submissions before it shuts down; -1: never
     int think_us = 1;
-    bool absent = false;  // of the last round of the first name
+    bool absent = false;  // skips the last round of the first name
     int epoch = 0;
     bool joined = false;
     int late = 0;  // submissions to come after the join, as from another thread
   };
-  struct Turn {  // what a rank does with its actions
+  struct ActionBatch {  // progress of a rank through one batch of actions
     NegotiatorActions actions;
     std::size_t sent_messages = 0;
     std::size_t agreement = 0;
     std::size_t executed = 0;
-    int operations = 0;        // that it has come to, in all
-    bool waits = false;        // for others, amid its actions
-    std::vector<Event> later;  // what happened to it meanwhile
+    int operations = 0;           // total number of operations reached
+    bool blocked = false;         // waits for other ranks in the middle of the batch
+    std::vector<Event> deferred;  // events that arrived while it was blocked
   };
   struct Rank {
     std::unique_ptr<Negotiator> negotiator;
@@ -96,20 +96,20 @@ class World {
     bool progress_due = false;
     bool asleep = false;  // nothing can be submitted before something completes
     bool leaving = false;
-    bool gone = false;
+    bool exited = false;
     std::int64_t tick_at_us = kNever;
-    Turn turn;
+    ActionBatch batch;
     std::uint64_t sent = 0;
     std::vector<StallSummary> stalls;
     Status failure;
   };
   struct Edge {
-    std::deque<ControlMessage> under_way;
+    std::deque<ControlMessage> in_flight;
     std::int64_t last_arrival = 0;
     int delay_us = 1;
   };
 
-  void Schedule(What what, int rank, std::int64_t delay, int from = -1);
+  void Schedule(EventKind kind, int rank, std::int64_t delay, int from = -1);
   void Submit(int rank);
   void SubmitName(int rank, int name);
   void Join(int rank);
@@ -120,17 +120,17 @@ class World {
   void Progress(int rank);
   void Tick(int rank);
   void ScheduleTick(int rank);
-  void Act(int rank);
+  void RunActions(int rank);
   bool SendAndExecute(int rank);
   bool SendUpTo(int rank, std::size_t end);
   bool Execute(int rank, std::size_t end);
-  void GoOn();
+  void ResumeBlockedRanks();
   void Send(int from, NegotiatorActions::Outgoing& outgoing);
   void WakeSubmitter(int rank);
   void CheckTuning();
   int ChooseName(int rank);
   bool IsDue(int rank, int name);
-  int EndOfEpoch(int epoch) const;  // rounds
+  int EndOfEpoch(int epoch) const;  // in rounds
   void CheckCounts();
   void CheckStalls();
   Rank& of(int rank) { return ranks_[static_cast<std::size_t>(rank)]; }
@@ -147,7 +147,7 @@ class World {
   std::uint64_t events_done_ = 0;
   std::uint64_t messages_ = 0;
   std::uint64_t late_ = 0;
-  std::optional<Tuning> wanted_;  // of the root, and not agreed yet
+  std::optional<Tuning> requested_tuning_;  // set on the root, not agreed yet
 };
 
 }  // namespace hora::sim
