@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Let elastic jobs fail at random, and see that nothing is lost.
+"""Injects random faults into elastic jobs and checks that no work is lost.
 
-Each job has faults of one cause, drawn from its seed. Afterwards every sample must have counted
-once, and nothing of the job may be left: no file, process or port. A table says how long the other
-ranks stood still. A job that fails shows its output, and --cause and --seed run it again.
+Each job has faults of one cause, derived from its seed. Afterwards every sample must have been
+counted once, and the job must not leak a file, process or port. A table shows how long the other
+ranks paused. A failing job prints its output; --cause and --seed reproduce it.
 
-With --against torchrun, it trains once under each of both with the same kills, and compares them.
+With --against torchrun, runs the same training and kills under both launchers and compares them.
 
 Usage: tests/chaos/chaos.py [--minutes 15] [--cause ranks …] [--np 4] [--seed N]
        tests/chaos/chaos.py --against torchrun [--np 4] [--seed N]
@@ -29,61 +29,61 @@ from causes import CAUSES
 from table import Fault, markdown
 
 
-def run(cause: str, seed: int, size: int, is_shown: bool) -> list[Fault] | None:
-    """What went wrong in one job; None if the job has not outlived it."""
-    before = census.take()
+def run(cause: str, seed: int, size: int, show_output: bool) -> list[Fault] | None:
+    """Runs one job and returns its faults, or None if the job did not survive them."""
+    before = census.snapshot()
     folder = Path(tempfile.mkdtemp(prefix="hora-chaos-"))
     try:
         found = CAUSES[cause].run(seed, size, folder)
-        left = census.left_since(before, folder)
-        assert not left, f"still there: {left}"
+        leaked = census.leaked_since(before, folder)
+        assert not leaked, f"leaked: {leaked}"
     except (AssertionError, subprocess.TimeoutExpired) as error:
         if (folder / "output").exists():
             print(*(folder / "output").read_text().splitlines()[-60:], sep="\n")
         print(f"chaos: FAILED: --cause {cause} --np {size} --seed {seed}\n{error}", flush=True)
         return None
-    if is_shown:
+    if show_output:
         print((folder / "output").read_text())
     shutil.rmtree(folder)
     return found
 
 
 def main() -> int:
-    """Runs jobs until the time is over; 1 if one has failed."""
+    """Runs jobs until the time limit. Returns 1 if any job failed."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("--minutes", type=float, default=15.0)
     parser.add_argument("--cause", nargs="+", choices=CAUSES, default=list(CAUSES), dest="causes")
     parser.add_argument("--np", type=int, default=4, dest="size")
     parser.add_argument("--seed", type=int, help="run one job of each cause and show its output")
-    parser.add_argument("--against", choices=["torchrun"], help="compare both instead")
-    given = parser.parse_args()
-    if given.against:
-        rivals.compare(given.size, given.seed or 0)
+    parser.add_argument("--against", choices=["torchrun"], help="compare with this launcher")
+    args = parser.parse_args()
+    if args.against:
+        rivals.compare(args.size, args.seed or 0)
         return 0
-    if problem := census.why_impossible():
-        print(f"chaos: files and ports that jobs leave are not looked for: {problem}")
+    if reason := census.why_impossible():
+        print(f"chaos: not checking for leaked files and ports: {reason}")
     else:
-        census.move_out()
-    causes = [one for one in given.causes if not CAUSES[one].why_not]
-    for one in set(given.causes) - set(causes):
-        print(f"chaos: {one}: skipped: {CAUSES[one].why_not}")
-    first = random.SystemRandom().randrange(1 << 30) if given.seed is None else given.seed
-    ending = time.monotonic() + (60 * given.minutes if given.seed is None else 0)
+        census.enter_namespaces()
+    causes = [name for name in args.causes if not CAUSES[name].skip_reason]
+    for name in set(args.causes) - set(causes):
+        print(f"chaos: {name}: skipped: {CAUSES[name].skip_reason}")
+    first = random.SystemRandom().randrange(1 << 30) if args.seed is None else args.seed
+    deadline = time.monotonic() + (60 * args.minutes if args.seed is None else 0)
     faults: dict[str, list[Fault]] = defaultdict(list)
-    spent = dict.fromkeys(causes, 0.0)  # seconds; each cause gets as many
+    spent = dict.fromkeys(causes, 0.0)  # seconds; all causes get equal time
     count = failed = 0
-    while count < len(causes) or time.monotonic() < ending:
+    while count < len(causes) or time.monotonic() < deadline:
         cause = min(causes, key=spent.__getitem__)
-        seed = first + (count if given.seed is None else 0)
+        seed = first + (count if args.seed is None else 0)
         count += 1
         began = time.monotonic()
-        found = run(cause, seed, given.size, is_shown=given.seed is not None)
+        found = run(cause, seed, args.size, show_output=args.seed is not None)
         failed += found is None
         spent[cause] += time.monotonic() - began
         faults[cause] += found or []
         if sys.stderr.isatty():
-            print(f"\r{count} jobs, {ending - began:.0f} s left ", end="\r", file=sys.stderr)
-    verdict = f"{failed} FAILED" if failed else "no sample lost or twice, nothing left"
+            print(f"\r{count} jobs, {deadline - began:.0f} s left ", end="\r", file=sys.stderr)
+    verdict = f"{failed} FAILED" if failed else "no samples lost or duplicated, no leaks"
     print(f"chaos: {count} jobs from seed {first}: {verdict}")
     print(markdown(faults))
     return 1 if failed else 0

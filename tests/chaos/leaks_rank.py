@@ -1,6 +1,6 @@
-"""A rank of a job whose last place is killed again and again, as soon as it has committed.
+"""Worker for the memory leak scenario. The last slot is killed after its commits in every group.
 
-The first place prints by how many KiB it and the launcher have grown for each 1,000 new groups.
+Slot 0 prints by how many KiB it and the launcher grew over 1,000 groups.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ def resident_kib(pid: int) -> int:
 
 
 @run
-def train(state: ledger.State, size: int, held: list[list[int]]) -> None:
+def train(state: ledger.State, size: int, samples_kib: list[list[int]]) -> None:
     """``state.done`` counts the groups."""
     state.done += 1
     for _ in range(3):
         state.commit()
     state.committed.clear()
-    if state.plan.place == 0 and state.done >= WARM + MEASURED * len(held):
-        held.append([resident_kib(os.getpid()), resident_kib(os.getppid())])
+    if state.plan.place == 0 and state.done >= WARM + MEASURED * len(samples_kib):
+        samples_kib.append([resident_kib(os.getpid()), resident_kib(os.getppid())])
     if state.done >= WARM + MEASURED:
         return
     if state.plan.place == size - 1:

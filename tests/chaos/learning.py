@@ -1,6 +1,6 @@
-"""A rank that learns, and is killed where a file PLACE.STEP says so.
+"""Training worker that kills itself at a step if the file SLOT.STEP exists.
 
-Its last line is the SHA-256 of all that it has learnt, and its longest time between two commits.
+Its last line holds the SHA-256 of the training state and the longest time between two commits.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from itertools import pairwise
 import hora.torch as hvd
 import torch
 
-me, folder = os.environ["RANK"], sys.argv[1]
+slot, folder = os.environ["RANK"], sys.argv[1]
 torch.manual_seed(1)
 samples = torch.randn(64, 8)
 model = torch.nn.Sequential(
@@ -27,7 +27,7 @@ sampler = hvd.elastic.ElasticSampler(samples, seed=2)
 state = hvd.elastic.TorchState(
     model, optimizer, sampler=sampler, epoch=0, step=0, random=torch.get_rng_state()
 )
-own = torch.Generator()  # of loaders, which else draw a number for each pass from that of dropout
+loader_rng = torch.Generator()  # otherwise the loader would consume the RNG that dropout uses
 committed: list[float] = []
 
 
@@ -39,13 +39,13 @@ def commit() -> None:
 
 @hvd.elastic.run
 def train(state: hvd.elastic.TorchState) -> None:
-    """Four epochs; each step is committed."""
+    """Trains for four epochs and commits every step."""
     torch.set_rng_state(state.random)
     while state.epoch < 4:
-        for batch in torch.utils.data.DataLoader(samples, 4, sampler=sampler, generator=own):
-            moment = f"{folder}/{me}.{state.step}"
-            if os.path.exists(moment):
-                os.remove(moment)
+        for batch in torch.utils.data.DataLoader(samples, 4, sampler=sampler, generator=loader_rng):
+            kill_file = f"{folder}/{slot}.{state.step}"
+            if os.path.exists(kill_file):
+                os.remove(kill_file)
                 os.kill(os.getpid(), signal.SIGKILL)
             optimizer.zero_grad()
             model(batch).square().sum().backward()
@@ -59,7 +59,7 @@ def train(state: hvd.elastic.TorchState) -> None:
 
 
 train(state)
-moments = [value for one in optimizer.state_dict()["state"].values() for value in one.values()]
+moments = [value for entry in optimizer.state_dict()["state"].values() for value in entry.values()]
 digest = hashlib.sha256()
 for value in (*model.state_dict().values(), *moments, state.random):
     digest.update(torch.as_tensor(value).numpy().tobytes())

@@ -1,4 +1,4 @@
-"""The same training with the same kills, under horarun and under torchrun, side by side."""
+"""Comparison of horarun and torchrun on the same training with the same kills."""
 
 from __future__ import annotations
 
@@ -19,38 +19,38 @@ import numpy
 _RANK = str(Path(__file__).with_name("rivals_rank.py"))
 _LIMIT_S = 180.0
 _EVERY = 10  # steps between torchrun's checkpoints
-# Ranks that torchrun has started again otherwise look for each other where those before them were.
+# Without this variable, ranks that torchrun restarts read the stale addresses of earlier ranks.
 _ENVIRON = {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 
 @dataclass
 class Outcome:
-    """``problem``: why there is nothing else; a job that hangs has one, too."""
+    """Result of one job. If the job failed or hung, only ``error`` is set."""
 
-    problem: str = ""
+    error: str = ""
     took_s: float = 0.0
     pauses_s: tuple[float, ...] = ()  # from each kill to the next step
-    repeated: tuple[int, ...] = ()  # steps that were done before and again after it
-    wrong: int = 0  # samples that have not counted once in each epoch
-    kept: bool = False  # the other processes went on
+    repeated: tuple[int, ...] = ()  # steps repeated after each kill
+    wrong: int = 0  # samples that were not counted exactly once per epoch
+    kept: bool = False  # the surviving processes were not restarted
 
 
 def _horarun(size: int, folder: Path) -> list[str]:
-    words = ["-m", "hora.launch", "--no-prefix", "-np", str(size), "--min-np", "1"]
-    return [sys.executable, *words, sys.executable, _RANK, "hora", str(folder)]
+    argv = ["-m", "hora.launch", "--no-prefix", "-np", str(size), "--min-np", "1"]
+    return [sys.executable, *argv, sys.executable, _RANK, "hora", str(folder)]
 
 
 def _torchrun(size: int, folder: Path) -> list[str]:
-    words = ["--standalone", "--nproc-per-node", str(size), "--max-restarts", "20"]
-    run = [sys.executable, "-m", "torch.distributed.run", *words]
+    argv = ["--standalone", "--nproc-per-node", str(size), "--max-restarts", "20"]
+    run = [sys.executable, "-m", "torch.distributed.run", *argv]
     return [*run, _RANK, "torchrun", str(folder), str(_EVERY)]
 
 
-RIVALS: dict[str, Callable[[int, Path], list[str]]] = {"hora": _horarun, "torchrun": _torchrun}
+LAUNCHERS: dict[str, Callable[[int, Path], list[str]]] = {"hora": _horarun, "torchrun": _torchrun}
 
 
-def run(rival: str, size: int, kills: list[tuple[int, int]]) -> Outcome:
-    """``kills``: ranks, and in which step each one is killed."""
+def run(launcher: str, size: int, kills: list[tuple[int, int]]) -> Outcome:
+    """Runs one job. ``kills`` holds (rank, step) pairs."""
     from sklearn.datasets import load_digits
 
     digits = load_digits()
@@ -62,23 +62,23 @@ def run(rival: str, size: int, kills: list[tuple[int, int]]) -> Outcome:
         began = time.monotonic()
         with (folder / "output").open("w") as output:
             job = subprocess.Popen(
-                RIVALS[rival](size, folder), stdout=output, stderr=output, start_new_session=True,
+                LAUNCHERS[launcher](size, folder), stdout=output, stderr=output, start_new_session=True,
                 env={**os.environ, **_ENVIRON},
             )  # fmt: skip
             try:
                 code = job.wait(_LIMIT_S)
             except subprocess.TimeoutExpired:
-                return Outcome(f"hung: no end after {_LIMIT_S:g} s")
+                return Outcome(f"timed out after {_LIMIT_S:g} s")
             finally:
-                _end(job)
+                _stop(job)
         if code != 0:
             print((folder / "output").read_text(), file=sys.stderr)
-            return Outcome(f"ended with code {code}")
+            return Outcome(f"exited with code {code}")
         return _read(folder, time.monotonic() - began)
 
 
-def _end(job: subprocess.Popen[bytes]) -> None:
-    """Its ranks may have sessions of their own: whoever started them ends them on SIGTERM."""
+def _stop(job: subprocess.Popen[bytes]) -> None:
+    """Stops the job with SIGTERM first, since its ranks may be in other sessions."""
     if job.poll() is not None:
         return
     job.terminate()
@@ -106,10 +106,10 @@ def _read(folder: Path, took_s: float) -> Outcome:
 
 
 def compare(size: int, seed: int) -> None:
-    """Prints a column for each."""
+    """Prints a table with a column for each launcher."""
     steps = range(55, 500, 150)
     kills = list(zip(random.Random(seed).sample(range(size), size), steps, strict=False))
-    found = {rival: run(rival, size, kills) for rival in RIVALS}
+    found = {launcher: run(launcher, size, kills) for launcher in LAUNCHERS}
     rows: dict[str, Callable[[Outcome], str]] = {
         "from a kill to the next step, median": lambda one: (
             f"{statistics.median(one.pauses_s):.2f} s"
@@ -121,10 +121,10 @@ def compare(size: int, seed: int) -> None:
         "the whole training": lambda one: f"{one.took_s:.1f} s",
     }
     print(f"{size} ranks, of which {len(kills)} are killed: {kills} (seed {seed})")
-    print(f"{'':40}" + "".join(f"{rival:>16}" for rival in found))
+    print(f"{'':40}" + "".join(f"{launcher:>16}" for launcher in found))
     for name, show in rows.items():
-        cells = ("–" if one.problem else show(one) for one in found.values())
+        cells = ("–" if one.error else show(one) for one in found.values())
         print(f"{name:40}" + "".join(f"{cell:>16}" for cell in cells))
-    for rival, one in found.items():
-        if one.problem:
-            print(f"{rival}: {one.problem}")
+    for launcher, one in found.items():
+        if one.error:
+            print(f"{launcher}: {one.error}")

@@ -1,9 +1,9 @@
-"""A rank that learns digits, under horarun or torchrun, and is killed where a file says so.
+"""Digits training worker for horarun or torchrun, which kills itself if a kill file exists.
 
-The file RANK.STEP means this step, or a later one when all ranks are there. Both ways have the
-same model and take the same samples. With hora, every step is committed; with torchrun, rank 0
-writes a checkpoint every so many steps, and all ranks start again from it. Each step that is done
-is a line in the file "steps": process, number, when.
+The file RANK.STEP kills that rank at that step, or later once all ranks are back. Both launchers
+use the same model and samples. With hora, every step is committed. With torchrun, rank 0 writes a
+periodic checkpoint from which all ranks restart. Each completed step appends its pid, number and
+time to the file "steps".
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ import torch
 
 EPOCHS = 5  # or more, until all kills have happened
 BATCH = 16  # of a rank
-TOGETHER = 20  # steps of all ranks before one is killed
+STEPS_BEFORE_KILL = 20  # steps with all ranks before the next kill
 
 
 class Progress(Protocol):
-    """What outlives a failure, besides the model and the optimizer."""
+    """State that must survive a failure, besides the model and the optimizer."""
 
     epoch: int
     done: int  # samples of this epoch
     step: int
-    counts: torch.Tensor  # how often each sample has counted
-    left: int  # how many ranks know of kills to come
+    counts: torch.Tensor  # how often each sample was trained on
+    left: int  # number of ranks that see pending kill files
 
 
 class Learner:
-    """One rank's training, whoever brings the ranks together."""
+    """The launcher-independent training code of one rank."""
 
     def __init__(self, folder: Path) -> None:
         stored = numpy.load(folder / "digits.npz")
@@ -53,51 +53,55 @@ class Learner:
             self.model.parameters(), lr=0.05, momentum=0.9
         )
         self.loss = torch.nn.CrossEntropyLoss(reduction="sum")
-        self.together = 0  # steps since all ranks are there
+        self.full_steps = 0  # consecutive steps with all ranks
 
-    def step(self, at: Progress, model: torch.nn.Module, rank: int, size: int) -> torch.Tensor:
-        """Learns from the next samples; returns which ones were this rank's."""
-        order = torch.randperm(len(self.images), generator=torch.Generator().manual_seed(at.epoch))
-        mine = order[at.done : at.done + size * BATCH][rank::size]
+    def step(
+        self, progress: Progress, model: torch.nn.Module, rank: int, size: int
+    ) -> torch.Tensor:
+        """Trains on the next batch and returns a mask of this rank's samples."""
+        order = torch.randperm(
+            len(self.images), generator=torch.Generator().manual_seed(progress.epoch)
+        )
+        local = order[progress.done : progress.done + size * BATCH][rank::size]
         self.optimizer.zero_grad()
-        (self.loss(model(self.images[mine]), self.labels[mine]) / BATCH).backward()
-        self._reach(at.step, size)
+        (self.loss(model(self.images[local]), self.labels[local]) / BATCH).backward()
+        self._maybe_kill(progress.step, size)
         self.optimizer.step()
-        counted = torch.zeros(len(order) + 1, dtype=torch.int64).index_fill(0, mine, 1)
+        counted = torch.zeros(len(order) + 1, dtype=torch.int64).index_fill(0, local, 1)
         counted[-1] = any(self.folder.glob("[0-9]*.[0-9]*"))
         return counted
 
-    def count(self, at: Progress, counted: torch.Tensor, size: int) -> None:
-        """Notes a step that is done; ``counted`` is the sum over all ranks."""
-        at.counts = at.counts + counted[:-1]
-        at.left = int(counted[-1])
-        at.step += 1
-        at.done += size * BATCH
-        if at.done >= len(self.images):
-            at.epoch, at.done = at.epoch + 1, 0
-        line = f"{os.getpid()} {at.step} {time.monotonic()}\n"
+    def count(self, progress: Progress, counted: torch.Tensor, size: int) -> None:
+        """Records a completed step. ``counted`` is the sum of the masks of all ranks."""
+        progress.counts = progress.counts + counted[:-1]
+        progress.left = int(counted[-1])
+        progress.step += 1
+        progress.done += size * BATCH
+        if progress.done >= len(self.images):
+            progress.epoch, progress.done = progress.epoch + 1, 0
+        line = f"{os.getpid()} {progress.step} {time.monotonic()}\n"
         with (self.folder / "steps").open("a") as steps:
             steps.write(line)
 
-    def goes_on(self, at: Progress) -> bool:
-        """Whether there is another step."""
-        return at.done > 0 or at.epoch < EPOCHS or at.left > 0
+    def has_next_step(self, progress: Progress) -> bool:
+        """Returns whether there is another step to run."""
+        return progress.done > 0 or progress.epoch < EPOCHS or progress.left > 0
 
-    def _reach(self, step: int, size: int) -> None:
-        self.together = self.together + 1 if size == int(os.environ["WORLD_SIZE"]) else 0
-        if self.together <= TOGETHER:
+    def _maybe_kill(self, step: int, size: int) -> None:
+        self.full_steps = self.full_steps + 1 if size == int(os.environ["WORLD_SIZE"]) else 0
+        if self.full_steps <= STEPS_BEFORE_KILL:
             return
-        for moment in self.folder.glob(f"{os.environ['RANK']}.*"):
-            if int(moment.name.partition(".")[2]) > step:
+        for kill_file in self.folder.glob(f"{os.environ['RANK']}.*"):
+            if int(kill_file.name.partition(".")[2]) > step:
                 continue
-            moment.unlink()
+            kill_file.unlink()
             with (self.folder / "kills").open("a") as kills:
                 kills.write(f"{os.getpid()} {time.monotonic()}\n")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def finish(self, at: Progress) -> None:
-        """What all ranks agree on at the end."""
-        wrong = int((at.counts != at.epoch).sum())
+    def finish(self, progress: Progress) -> None:
+        """Writes the number of samples that were not counted once per epoch."""
+        wrong = int((progress.counts != progress.epoch).sum())
         (self.folder / "wrong").write_text(str(wrong))
 
 
@@ -114,9 +118,9 @@ def with_hora(learner: Learner) -> None:
 
     @hvd.elastic.run
     def train(state: Any) -> None:
-        while learner.goes_on(state):
-            mine = learner.step(state, learner.model, hvd.rank(), hvd.size())
-            learner.count(state, hvd.allreduce(mine, op=hvd.Sum), hvd.size())
+        while learner.has_next_step(state):
+            local = learner.step(state, learner.model, hvd.rank(), hvd.size())
+            learner.count(state, hvd.allreduce(local, op=hvd.Sum), hvd.size())
             state.commit()
 
     train(state)
@@ -124,36 +128,36 @@ def with_hora(learner: Learner) -> None:
 
 
 def with_torchrun(learner: Learner, every: int) -> None:
-    """Writes a checkpoint after ``every`` so many steps, and begins with the last one."""
+    """Resumes from the last checkpoint and writes a new one every ``every`` steps."""
     from torch import distributed
 
     distributed.init_process_group("gloo")
     rank, size = distributed.get_rank(), distributed.get_world_size()
     checkpoint = learner.folder / "checkpoint"
-    at: Any = type("Progress", (), {"epoch": 0, "done": 0, "step": 0, "left": 1})()
-    at.counts = torch.zeros(len(learner.images), dtype=torch.int64)
+    progress: Any = type("Progress", (), {"epoch": 0, "done": 0, "step": 0, "left": 1})()
+    progress.counts = torch.zeros(len(learner.images), dtype=torch.int64)
     if checkpoint.exists():
         stored = torch.load(checkpoint)
         learner.model.load_state_dict(stored["model"])
         learner.optimizer.load_state_dict(stored["optimizer"])
-        vars(at).update(stored["at"])
+        vars(progress).update(stored["at"])
     model = torch.nn.parallel.DistributedDataParallel(learner.model)
-    while learner.goes_on(at):
-        counted = learner.step(at, model, rank, size)
+    while learner.has_next_step(progress):
+        counted = learner.step(progress, model, rank, size)
         distributed.all_reduce(counted)
-        learner.count(at, counted, size)
-        if at.step % every == 0 and rank == 0:
-            states = {"model": learner.model.state_dict(), "at": vars(at)}
+        learner.count(progress, counted, size)
+        if progress.step % every == 0 and rank == 0:
+            states = {"model": learner.model.state_dict(), "at": vars(progress)}
             torch.save({**states, "optimizer": learner.optimizer.state_dict()}, f"{checkpoint}.new")
             os.replace(f"{checkpoint}.new", checkpoint)
-    learner.finish(at)
+    learner.finish(progress)
     distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    one = Learner(Path(sys.argv[2]))
+    learner = Learner(Path(sys.argv[2]))
     if sys.argv[1] == "hora":
-        with_hora(one)
+        with_hora(learner)
     else:
-        with_torchrun(one, int(sys.argv[3]))
+        with_torchrun(learner, int(sys.argv[3]))

@@ -1,8 +1,7 @@
-"""One long job whose ranks are struck again and again, at moments that they do not choose.
+"""One long job whose ranks receive fatal signals repeatedly, at random times.
 
-After each fault the others must name the victim, keep their processes and their commits, and take
-in another process. One rank is never struck: it must have no more descriptors and threads at the
-end than before.
+After each fault, the survivors must name the failed rank, keep their processes and commits, and
+admit a replacement. One rank is never signaled; it must not leak descriptors or threads.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ SIGNALS = {
 }
 KINDS = (*SIGNALS, "several")
 _LIMIT_S = 30.0  # for one recovery
-_STEP_S = 0.05  # a step and a recovery take about so long: a fault may come in any part of them
+_STEP_S = 0.05  # about one step plus one recovery, so a fault can hit any part of them
 
 Event = dict[str, Any]
 
 
 class Storm:
-    """Owns the job. Raises AssertionError for whatever a job must not do."""
+    """Owns the job. Raises AssertionError if the job violates an invariant."""
 
     def __init__(self, horarun: Sequence[str], size: int, seed: int, folder: Path) -> None:
         self._size, self._folder = size, folder
-        self._chance = random.Random(seed)
-        self._spared = self._chance.randrange(size)
-        self._group: dict[int, Event] = {}  # by place, what ranks said of the last whole group
+        self._rng = random.Random(seed)
+        self._spared = self._rng.randrange(size)
+        self._group: dict[int, Event] = {}  # by slot: events of the last complete group
         program = [sys.executable, str(Path(__file__).with_name("storm_rank.py")), str(folder)]
         self._log = (folder / "output").open("a", buffering=1)
         self._job = subprocess.Popen(
@@ -50,16 +49,16 @@ class Storm:
         )
 
     def run(self, count: int) -> list[Fault]:
-        """Each kind of fault, then so many more; then the job ends."""
+        """Injects each kind of fault once, then ``count`` more faults, and ends the job."""
         with self._log, self._job:
             try:
-                self._until_whole(set())
-                faults = [self._strike(kind) for kind in KINDS]
-                while self._group[self._spared]["rank"] > 0:  # which has more connections
-                    faults.append(self._strike("several"))
-                before = self._held()
-                faults += [self._strike(KINDS[n % len(KINDS)]) for n in range(count)]
-                after = self._held()
+                self._wait_for_full_group(set())
+                faults = [self._inject(kind) for kind in KINDS]
+                while self._group[self._spared]["rank"] > 0:  # rank 0 has more connections
+                    faults.append(self._inject("several"))
+                before = self._resource_usage()
+                faults += [self._inject(KINDS[n % len(KINDS)]) for n in range(count)]
+                after = self._resource_usage()
                 print(f"descriptors, threads, KiB: {before}, then {after}", file=self._log)
                 assert after[:2] == before[:2], f"descriptors, threads, KiB: {before}, {after}"
                 (self._folder / "calm").touch()
@@ -68,39 +67,43 @@ class Storm:
             finally:
                 self._job.kill()
 
-    def _held(self) -> tuple[int, int, int]:
-        """By the rank that is spared."""
+    def _resource_usage(self) -> tuple[int, int, int]:
+        """Returns the descriptors, threads and resident KiB of the spared rank."""
         rank = psutil.Process(self._group[self._spared]["pid"])
         return rank.num_fds(), rank.num_threads(), rank.memory_info().rss >> 10
 
-    def _strike(self, kind: str) -> Fault:
-        """Of "several", each is killed while the others recover from the one before."""
-        exposed = [one for place, one in sorted(self._group.items()) if place != self._spared]
-        count = min(len(exposed), self._chance.randint(2, 3)) if kind == "several" else 1
-        victims = self._chance.sample(exposed, count)
-        survivors = {one["pid"] for one in self._group.values() if one not in victims}
+    def _inject(self, kind: str) -> Fault:
+        """Injects one fault. "several" kills each victim during the previous one's recovery."""
+        exposed = [event for slot, event in sorted(self._group.items()) if slot != self._spared]
+        count = min(len(exposed), self._rng.randint(2, 3)) if kind == "several" else 1
+        victims = self._rng.sample(exposed, count)
+        survivors = {event["pid"] for event in self._group.values() if event not in victims}
         for victim in victims:
-            time.sleep(self._chance.uniform(0, _STEP_S))
-            struck = time.monotonic()
+            time.sleep(self._rng.uniform(0, _STEP_S))
+            injected_at = time.monotonic()
             os.kill(victim["pid"], SIGNALS.get(kind, signal.SIGKILL))
-            print(f"{kind} at {struck}: {victim}", file=self._log)
-        events = self._until_whole({one["pid"] for one in victims})
-        assert survivors <= {one["pid"] for one in self._group.values()}, "another rank has ended"
-        events = [one for one in events if one["pid"] in survivors]
-        errors = [one for one in events if "error" in one]
-        commits = [one for one in events if "size" in one]
+            print(f"{kind} at {injected_at}: {victim}", file=self._log)
+        events = self._wait_for_full_group({event["pid"] for event in victims})
+        assert survivors <= {event["pid"] for event in self._group.values()}, "another rank exited"
+        events = [event for event in events if event["pid"] in survivors]
+        errors = [event for event in events if "error" in event]
+        commits = [event for event in events if "size" in event]
         for error in errors:
-            own = (one for one in commits if one["pid"] == error["pid"] and one["at"] > error["at"])
-            assert next(own)["begun"] >= error["committed"], "a commit was lost"
-        standstill_s = max(one["pause"] for one in commits)
+            later = (
+                event
+                for event in commits
+                if event["pid"] == error["pid"] and event["at"] > error["at"]
+            )
+            assert next(later)["begun"] >= error["committed"], "a commit was lost"
+        pause_s = max(event["pause"] for event in commits)
         if count > 1:
-            return Fault(kind, standstill_s)
-        naming = [one for one in errors if f"rank {victims[0]['rank']}" in one["error"]]
+            return Fault(kind, pause_s)
+        naming = [event for event in errors if f"rank {victims[0]['rank']}" in event["error"]]
         assert len(naming) == len(errors) == len(survivors), (victims, errors)
-        return Fault(kind, standstill_s, max(one["at"] for one in errors) - struck)
+        return Fault(kind, pause_s, max(event["at"] for event in errors) - injected_at)
 
-    def _until_whole(self, gone: set[int]) -> list[Event]:
-        """What ranks say until all places have committed together, without these processes."""
+    def _wait_for_full_group(self, gone: set[int]) -> list[Event]:
+        """Returns the events until all slots, without the pids ``gone``, commit in one group."""
         assert self._job.stdout
         watchdog = threading.Timer(_LIMIT_S, self._job.kill)
         watchdog.start()
@@ -109,11 +112,11 @@ class Storm:
             for line in self._job.stdout:
                 self._log.write(line.decode())
                 events.append(last := json.loads(line))
-                whole = [one for one in events if one.get("size") == self._size]
-                group = [one for one in whole if one["begun"] == last.get("begun")]
-                self._group = {one["place"]: one for one in group if one["pid"] not in gone}
+                full = [event for event in events if event.get("size") == self._size]
+                group = [event for event in full if event["begun"] == last.get("begun")]
+                self._group = {event["place"]: event for event in group if event["pid"] not in gone}
                 if len(self._group) == self._size:
                     return events
         finally:
             watchdog.cancel()
-        raise AssertionError(f"the job has ended, or was not whole again in {_LIMIT_S:g} s")
+        raise AssertionError(f"the job exited or did not recover within {_LIMIT_S:g} s")

@@ -1,7 +1,7 @@
-"""A rank that is inside large operations most of the time, and checks every number of them.
+"""Worker that spends most of its time in large allreduces and checks every element.
 
-It prints a line of JSON when an operation fails, and at its second commit in each group. SIGUSR1
-makes it raise. The job ends when there is a file "calm" in the folder that it is given.
+It prints a JSON line when an operation fails and at its second commit in each group. SIGUSR1
+makes it raise. The job ends once the file "calm" exists in the given folder.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ import ledger
 from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
 
-COUNT = 1_250_000  # numbers of 8 bytes
+COUNT = 1_250_000  # int64 elements
 
 
-def say(**words: Any) -> None:
-    words |= {"place": int(os.environ["RANK"]), "pid": os.getpid(), "at": time.monotonic()}
-    os.write(1, f"{json.dumps(words)}\n".encode())
+def report(**fields: Any) -> None:
+    fields |= {"place": int(os.environ["RANK"]), "pid": os.getpid(), "at": time.monotonic()}
+    os.write(1, f"{json.dumps(fields)}\n".encode())
 
 
 def step(state: ledger.State) -> None:
-    """As in ``ledger``, with gradients of 10 MB."""
+    """Runs a step of the ``ledger`` job with 10 MB of gradients."""
     gradients = hvd.Tensor(array("q", [state.done + hvd.rank() + 1]) * COUNT)
     sums = hvd.allreduce_(gradients, "gradients").values
     assert sums == sums[:1] * COUNT, "the sums differ"
     state.total += sums[0]
     state.done += hvd.size()
-    assert state.total == state.done * (state.done + 1) // 2, "a sample was lost, or came twice"
+    assert state.total == state.done * (state.done + 1) // 2, "a sample was lost or duplicated"
 
 
 @run
@@ -49,12 +49,12 @@ def train(state: ledger.State, calm: Path) -> None:
             step(state)
             state.commit()
             if state.done == begun + 2 * hvd.size():
-                say(size=hvd.size(), rank=hvd.rank(), begun=begun, pause=state.longest_pause())
+                report(size=hvd.size(), rank=hvd.rank(), begun=begun, pause=state.longest_pause())
                 del state.committed[:-1]
     except HostsUpdatedInterrupt:
         raise
     except hvd.HoraError as error:
-        say(error=str(error), committed=state.saved[0])
+        report(error=str(error), committed=state.saved[0])
         raise
 
 

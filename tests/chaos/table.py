@@ -1,4 +1,4 @@
-"""What faults have cost, as a table."""
+"""Markdown table of recovery times."""
 
 from __future__ import annotations
 
@@ -8,25 +8,29 @@ from typing import NamedTuple
 
 
 class Fault(NamedTuple):
-    """``standstill_s``: between two commits. ``raised_s``: until all others had an error."""
+    """An injected fault.
+
+    ``pause_s`` is the longest time between two commits. ``raised_s`` is the time until all other
+    ranks had raised.
+    """
 
     kind: str
-    standstill_s: float
+    pause_s: float
     raised_s: float | None = None
 
 
 def markdown(faults: Mapping[str, Sequence[Fault]]) -> str:
-    """A row for each kind of fault of each cause."""
+    """Returns a table with a row for each cause and kind of fault."""
     rows = [
-        "| cause | fault | times | standstill, ms: median, p99, most | all have raised, ms |",
+        "| cause | fault | times | pause, ms: median, p99, max | all have raised, ms |",
         "|---|---|---|---|---|",
     ]
     for cause, found in faults.items():
         for kind in sorted({one.kind for one in found}):
             same = [one for one in found if one.kind == kind]
-            standstill = _spread([one.standstill_s for one in same])
+            pause = _spread([one.pause_s for one in same])
             raised = _spread([one.raised_s for one in same if one.raised_s is not None])
-            rows.append(f"| {cause:8} | {kind:8} | {len(same):5} | {standstill} | {raised} |")
+            rows.append(f"| {cause:8} | {kind:8} | {len(same):5} | {pause} | {raised} |")
     return "\n".join(rows)
 
 

@@ -1,4 +1,4 @@
-"""What ``make chaos`` does, at its smallest size."""
+"""Small instances of the scenarios that ``make chaos`` runs."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ pytestmark = pytest.mark.unhurried
 
 
 def skip_without(cause: str) -> None:
-    if reason := causes.CAUSES[cause].why_not:
+    if reason := causes.CAUSES[cause].skip_reason:
         pytest.skip(reason)
 
 
-@pytest.mark.parametrize("way", causes.BACKENDS)
-def test_ranks_are_struck_within_operations_and_recoveries(tmp_path, way):
-    skip_without(way)
-    faults = causes.storm(0, 4, tmp_path, way, count=3)
-    print(markdown({way: faults}))
+@pytest.mark.parametrize("transport", causes.BACKENDS)
+def test_job_survives_faults_during_operations_and_recoveries(tmp_path, transport):
+    skip_without(transport)
+    faults = causes.storm(0, 4, tmp_path, transport, count=3)
+    print(markdown({transport: faults}))
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
-# A rank connects with the store, then with its host's first rank, then with its peers.
+# A rank connects to the store, then to the first rank of its host, then to its peers.
 POINTS = [("shm", call, 1) for call in ("recvmsg", "clone3")]
 POINTS += [("tcp", "socket", 4), ("tcp", "sendmsg", 5), ("tcp", "sendmsg", 9)]
 POINTS += [("gloo", "socket", 4), ("gloo", "sendmsg", 14)]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-@pytest.mark.parametrize(("way", "call", "nth"), POINTS)
-def test_a_rank_is_killed_in_a_system_call(tmp_path, rank, way, call, nth):
+@pytest.mark.parametrize(("transport", "call", "nth"), POINTS)
+def test_job_survives_rank_killed_in_system_call(tmp_path, rank, transport, call, nth):
     skip_without("points")
-    skip_without(way)
-    causes.traced(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", way)
+    skip_without(transport)
+    causes.run_with_strace(tmp_path, 3, rank, f"{call}:signal=KILL:when={nth}", transport)
     assert "SIGKILL" in (tmp_path / "output").read_text()
 
 
 @pytest.mark.parametrize(
-    ("way", "rank", "inject", "said"),
+    ("transport", "rank", "inject", "message"),
     [
         ("tcp", 0, "socket:error=EMFILE:when=2", "Too many open files"),
         ("tcp", 2, "clone3:error=EAGAIN:when=1", "cannot start the thread"),
@@ -47,29 +47,33 @@ def test_a_rank_is_killed_in_a_system_call(tmp_path, rank, way, call, nth):
         ("shm", 2, "sendmsg:error=ENOBUFS:when=2", ""),
     ],
 )
-def test_a_call_that_fails_while_ranks_meet_ends_no_other_rank(tmp_path, way, rank, inject, said):
+def test_failed_call_in_rendezvous_affects_only_its_rank(
+    tmp_path, transport, rank, inject, message
+):
     skip_without("calls")
-    causes.traced(tmp_path, 3, rank, inject, way)
-    assert said in (tmp_path / "output").read_text()
+    causes.run_with_strace(tmp_path, 3, rank, inject, transport)
+    assert message in (tmp_path / "output").read_text()
 
 
 @pytest.mark.parametrize("failure", ["recvmsg:error=ENOMEM", "sendmsg:error=ENOBUFS"])
-def test_a_kernel_that_is_short_of_memory_breaks_no_connection(tmp_path, failure):
+def test_kernel_memory_shortage_does_not_break_connections(tmp_path, failure):
     skip_without("calls")
-    causes.traced(tmp_path, 3, 1, f"{failure}:when=2", "tcp")  # in each thread of each group
+    causes.run_with_strace(
+        tmp_path, 3, 1, f"{failure}:when=2", "tcp"
+    )  # in each thread of each group
     assert (tmp_path / "output").read_text().count('"groups": [3]') == 3
 
 
-def test_the_table_has_the_slowest_faults():
+def test_table_shows_median_p99_and_max():
     faults = [Fault("kill", ms / 1e3, 0.001) for ms in range(201)]
     assert markdown({"shm": faults}).endswith("|   201 | 100, 198, 200 | 1, 1, 1 |")
 
 
-@pytest.mark.parametrize("way", ["shm", "tcp"])
-def test_an_allocation_that_fails_ends_no_other_rank(tmp_path, way):
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_failed_allocation_affects_only_its_rank(tmp_path, transport):
     skip_without("new")
     library = causes.build_no_memory(tmp_path)
-    for nth in range(1650, 1900, 50):  # while ranks meet; earlier ones are of the import
+    for nth in range(1650, 1900, 50):  # rendezvous; earlier allocations belong to the import
         (folder := tmp_path / str(nth)).mkdir()
-        causes.within(folder, 3, 0, causes.without_memory(library, nth), way)
+        causes.run_wrapped(folder, 3, 0, causes.without_memory(library, nth), transport)
         assert "an allocation fails" in (folder / "output").read_text()

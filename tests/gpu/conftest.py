@@ -1,9 +1,9 @@
-"""Tests on a GPU; every rank runs the same ones in the same order:
+"""Fixtures for the GPU tests. Every rank runs the same tests in the same order:
 
 horarun -np 2 python -m pytest tests/gpu
 
-Where there is no GPU they are skipped. ``make test-gpu`` runs them on 1 rank over NCCL, and on 2
-and 4 ranks that share a GPU, through the host's memory.
+The tests are skipped without a GPU. ``make test-gpu`` runs them on 1 rank over NCCL, and on 2 and
+4 ranks that share a GPU, staged through host memory.
 """
 
 from __future__ import annotations
@@ -18,31 +18,29 @@ from hora.probes.gpus import has_cuda_plugin
 HERE = Path(__file__).parent
 
 
-def what_is_missing() -> str:
+def skip_reason() -> str:
     if not torch.cuda.is_available():
         return "PyTorch finds no GPU here"
     return "" if has_cuda_plugin() else "hora was built without nvcc"
 
 
 def pytest_collection_modifyitems(items):
-    own = [item for item in items if HERE in item.path.parents]
-    missing = what_is_missing()
-    for item in own:
-        if missing:
-            item.add_marker(pytest.mark.skip(reason=missing))
+    gpu_items = [item for item in items if HERE in item.path.parents]
+    reason = skip_reason()
+    for item in gpu_items:
+        if reason:
+            item.add_marker(pytest.mark.skip(reason=reason))
         elif item.get_closest_marker("ranks"):
-            item.fixturenames.insert(0, "right_ranks")
+            item.fixturenames.insert(0, "require_ranks")
 
 
 def pytest_configure(config):
-    config.addinivalue_line(
-        "markers", "ranks(least, most): needs so many ranks; most may be left out"
-    )
+    config.addinivalue_line("markers", "ranks(min, max): required number of ranks; max is optional")
 
 
 @pytest.fixture(scope="session")
 def group():
-    """``hora.torch``, initialised once for all tests, on this rank's GPU."""
+    """``hora.torch``, initialized once for all tests, on this rank's GPU."""
     os.environ.setdefault("HORA_STALL_ABORT_SECONDS", "60")
     torch.set_num_threads(1)
     import hora.torch as hvd
@@ -60,15 +58,19 @@ def hvd(group):
 
 
 @pytest.fixture(autouse=True)
-def in_step(group):
-    """Brings the ranks together after each test, and lets no test find the work of another."""
+def synchronize_after_test(group):
+    """Synchronizes the device and the ranks after each test, so that no work carries over."""
     yield
     torch.cuda.synchronize()
     group.barrier()
 
 
 @pytest.fixture
-def right_ranks(group, request):
-    least, *most = request.node.get_closest_marker("ranks").args
-    if group.size() < least or (most and group.size() > most[0]):
-        pytest.skip(f"is for {least} to {most[0]} ranks" if most else f"needs {least} ranks")
+def require_ranks(group, request):
+    min_ranks, *max_ranks = request.node.get_closest_marker("ranks").args
+    if group.size() < min_ranks or (max_ranks and group.size() > max_ranks[0]):
+        pytest.skip(
+            f"needs {min_ranks} to {max_ranks[0]} ranks"
+            if max_ranks
+            else f"needs {min_ranks} ranks"
+        )

@@ -1,4 +1,4 @@
-"""Mistakes with GPU tensors: each is explained on every rank, and the group lives on."""
+"""Usage errors with GPU tensors: every rank raises, and the group stays usable."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from hora.errors import HoraError, MismatchError, UsageError
 
 def assert_alive(hvd):
     for device in ("cpu", "cuda"):
-        one = torch.ones(3, device=device)
-        assert hvd.allreduce(one, op=hvd.Sum).tolist() == [hvd.size()] * 3
+        tensor = torch.ones(3, device=device)
+        assert hvd.allreduce(tensor, op=hvd.Sum).tolist() == [hvd.size()] * 3
 
 
 def test_results_stay_on_the_device(hvd):
-    one = torch.ones(2, 3, device="cuda")
-    for result in (hvd.allreduce(one), hvd.allgather(one), hvd.broadcast(one, 0)):
-        assert result.device == one.device
+    tensor = torch.ones(2, 3, device="cuda")
+    for result in (hvd.allreduce(tensor), hvd.allgather(tensor), hvd.broadcast(tensor, 0)):
+        assert result.device == tensor.device
 
 
-def test_choosing_again_changes_nothing_and_another_device_is_refused(hvd):
+def test_set_device_accepts_same_device_and_rejects_others(hvd):
     own = hvd.device()
     for same in (own.index, f"cuda:{own.index}", own):
         assert hvd.set_device(same) == own
@@ -32,7 +32,7 @@ def test_choosing_again_changes_nothing_and_another_device_is_refused(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_shapes_that_differ(hvd):
+def test_shape_mismatch_raises(hvd):
     for _ in range(2):
         with pytest.raises(MismatchError, match="differs"):
             hvd.allreduce(torch.ones(2 + hvd.rank(), device="cuda"), name="differs")
@@ -40,14 +40,14 @@ def test_shapes_that_differ(hvd):
 
 
 @pytest.mark.ranks(2)
-def test_devices_that_differ_between_ranks(hvd):
+def test_device_mismatch_between_ranks_raises(hvd):
     device = "cuda" if hvd.rank() == 0 else "cpu"
     with pytest.raises(MismatchError, match="mixed"):
         hvd.allreduce(torch.ones(2, device=device), name="mixed")
     assert_alive(hvd)
 
 
-def test_devices_that_differ_in_a_group(hvd):
+def test_mixed_devices_in_grouped_allreduce_raise(hvd):
     with pytest.raises(HoraError):
         hvd.grouped_allreduce([torch.ones(2, device="cuda"), torch.ones(2)])
     assert_alive(hvd)
@@ -64,18 +64,18 @@ def test_process_sets_have_their_own_lane(hvd):
     assert_alive(hvd)
 
 
-def test_the_group_can_be_left_and_joined_again(hvd):
-    for turn in range(3):
+def test_init_after_shutdown(hvd):
+    for iteration in range(3):
         handle = hvd.allreduce_async(torch.ones(1 << 20, device="cuda"), name="turn")
         handle.wait()
         hvd.shutdown()
         hvd.init()
         hvd.set_device()
-        result = hvd.allreduce(torch.tensor([float(turn)], device="cuda"), op=hvd.Sum)
-        assert result.item() == turn * hvd.size()
+        result = hvd.allreduce(torch.tensor([float(iteration)], device="cuda"), op=hvd.Sum)
+        assert result.item() == iteration * hvd.size()
 
 
-def test_objects_and_barriers_work_beside_gpu_tensors(hvd):
+def test_cpu_operations_run_while_gpu_operation_is_pending(hvd):
     handle = hvd.allreduce_async(torch.ones(1000, device="cuda"), op=hvd.Sum)
     assert hvd.broadcast_object({"root": hvd.rank()}, 0) == {"root": 0}
     hvd.barrier()

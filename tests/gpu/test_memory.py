@@ -1,4 +1,4 @@
-"""Memory in flight: tensors may be dropped at any time, and nobody gets their memory too early."""
+"""Tensors in flight may be dropped at any time, and their memory is not reused too early."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import time
 import torch
 
 ELEMENTS = 1 << 20
-LATE_CYCLES = 20_000_000
-TURNS = 30
+DELAY_CYCLES = 20_000_000
+ITERATIONS = 30
 
 
-def noise() -> None:
-    """Takes whatever PyTorch's allocator thinks is free, and spoils it."""
+def poison_free_memory() -> None:
+    """Overwrites the blocks that PyTorch's allocator considers free with NaN."""
     for _ in range(4):
         torch.full((ELEMENTS,), float("nan"), device="cuda")
 
@@ -22,41 +22,41 @@ def total(hvd) -> float:
     return float(sum(range(1, hvd.size() + 1)))
 
 
-def test_operands_that_are_dropped_after_submission(hvd):
-    for _ in range(TURNS):
-        torch.cuda._sleep(LATE_CYCLES)
+def test_input_dropped_after_submission_stays_valid(hvd):
+    for _ in range(ITERATIONS):
+        torch.cuda._sleep(DELAY_CYCLES)
         operand = torch.full((ELEMENTS,), hvd.rank() + 1.0, device="cuda")
         handle = hvd.allreduce_async(operand, op=hvd.Sum, name="dropped")
         del operand
-        noise()
+        poison_free_memory()
         result = handle.wait()
         del handle
-        noise()
+        poison_free_memory()
         assert (result == total(hvd)).all()
 
 
-def test_operands_that_are_dropped_while_another_stream_waits(hvd):
+def test_input_stays_valid_while_another_stream_waits(hvd):
     side = torch.cuda.Stream()
-    for _ in range(TURNS):
+    for _ in range(ITERATIONS):
         operand = torch.full((ELEMENTS,), hvd.rank() + 1.0, device="cuda")
-        torch.cuda._sleep(LATE_CYCLES)
+        torch.cuda._sleep(DELAY_CYCLES)
         handle = hvd.allreduce_async_(operand, op=hvd.Sum, name="elsewhere")
         del operand
         with torch.cuda.stream(side):
             kept = handle.wait().clone()
         del handle
-        noise()
+        poison_free_memory()
         side.synchronize()
         assert (kept == total(hvd)).all()
 
 
-def test_handles_that_nobody_waits_for(hvd):
-    tensors = [torch.full((ELEMENTS,), hvd.rank() + 1.0, device="cuda") for _ in range(TURNS)]
+def test_dropped_handles_complete(hvd):
+    tensors = [torch.full((ELEMENTS,), hvd.rank() + 1.0, device="cuda") for _ in range(ITERATIONS)]
     for number, tensor in enumerate(tensors):
         hvd.allreduce_async_(tensor, op=hvd.Sum, name=f"forgotten.{number}")
         if number % 2:
             tensors[number] = torch.empty(0)
-        noise()
+        poison_free_memory()
     gc.collect()
     deadline = time.monotonic() + 60
     while hvd.debug_state()["pending"]:
@@ -65,35 +65,35 @@ def test_handles_that_nobody_waits_for(hvd):
     assert all((tensor == total(hvd)).all() for tensor in tensors[::2])
 
 
-def test_results_of_a_size_that_is_known_late(hvd):
-    me, n = hvd.rank(), hvd.size()
-    for turn in range(TURNS):
-        torch.cuda._sleep(LATE_CYCLES)
-        rows = torch.full((ELEMENTS // 64 + me, 8), me + 1.0 + turn, device="cuda")
+def test_outputs_allocated_after_negotiation_are_correct(hvd):
+    own_rank, n = hvd.rank(), hvd.size()
+    for step in range(ITERATIONS):
+        torch.cuda._sleep(DELAY_CYCLES)
+        rows = torch.full((ELEMENTS // 64 + own_rank, 8), own_rank + 1.0 + step, device="cuda")
         gathered = hvd.allgather(rows, name="late")
         received, counts = hvd.alltoall(rows, splits=[len(rows)] + [0] * (n - 1), name="late.all")
         del rows
-        noise()
+        poison_free_memory()
         ends = torch.tensor([ELEMENTS // 64 + rank for rank in range(n)]).cumsum(0) - 1
-        assert gathered[ends.cuda(), 0].tolist() == [rank + 1.0 + turn for rank in range(n)]
-        assert torch.equal(received, gathered) if me == 0 else len(received) == 0
+        assert gathered[ends.cuda(), 0].tolist() == [rank + 1.0 + step for rank in range(n)]
+        assert torch.equal(received, gathered) if own_rank == 0 else len(received) == 0
         assert sum(counts.tolist()) == len(received)
 
 
 def test_memory_does_not_grow(hvd):
-    def turn() -> None:
+    def step() -> None:
         operand = torch.ones(ELEMENTS, device="cuda")
         hvd.allreduce(operand, name="grows")
         hvd.allgather(operand[:1000], name="grows.rows")
 
     for _ in range(5):
-        turn()
+        step()
     torch.cuda.synchronize()
     gc.collect()
     before = torch.cuda.memory_allocated()
-    for _ in range(TURNS):
-        turn()
+    for _ in range(ITERATIONS):
+        step()
     torch.cuda.synchronize()
-    hvd.allreduce(torch.ones(1, device="cuda"), name="grows.end")  # lets go of what is done
+    hvd.allreduce(torch.ones(1, device="cuda"), name="grows.end")  # releases completed operations
     gc.collect()
     assert torch.cuda.memory_allocated() - before <= 4 * ELEMENTS

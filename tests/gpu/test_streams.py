@@ -1,7 +1,6 @@
-"""Order by streams alone: nobody waits for the GPU, and still everything comes in its turn.
+"""Stream ordering: operations run in order although the host never waits for the GPU.
 
-Streams are made late by a kernel that only takes time, so that whatever does not wait for them
-reads what was there before.
+A sleep kernel delays a stream, so any work that does not wait for that stream reads stale data.
 """
 
 from __future__ import annotations
@@ -10,12 +9,12 @@ import pytest
 import torch
 
 ELEMENTS = 1 << 20
-LATE_CYCLES = 200_000_000  # 0.1 to 0.2 s
-VERY_LATE_CYCLES = 10 * LATE_CYCLES
+DELAY_CYCLES = 200_000_000  # 0.1 to 0.2 s
+LONG_DELAY_CYCLES = 10 * DELAY_CYCLES
 
 
-def late(cycles: int = LATE_CYCLES) -> None:
-    """What the current stream gets from now on has to wait."""
+def delay_stream(cycles: int = DELAY_CYCLES) -> None:
+    """Delays all later work on the current stream."""
     torch.cuda._sleep(cycles)
 
 
@@ -29,10 +28,10 @@ def total(hvd) -> float:
     return float(sum(range(1, hvd.size() + 1)))
 
 
-def test_operands_that_a_side_stream_writes(hvd):
+def test_operation_waits_for_input_on_side_stream(hvd):
     tensor, side = gpu_zeros(), torch.cuda.Stream()
     with torch.cuda.stream(side):
-        late()
+        delay_stream()
         tensor.fill_(hvd.rank() + 1)
         result = hvd.allreduce(tensor, op=hvd.Sum)
         in_place = hvd.allreduce_async_(tensor, op=hvd.Sum).wait()
@@ -41,24 +40,24 @@ def test_operands_that_a_side_stream_writes(hvd):
     assert sums.tolist() == [total(hvd)] * 4
 
 
-def test_results_that_another_stream_reads(hvd):
+def test_wait_orders_the_calling_stream(hvd):
     tensor, side = gpu_zeros(), torch.cuda.Stream()
-    late()
+    delay_stream()
     tensor.fill_(hvd.rank() + 1)
     handle = hvd.allreduce_async(tensor, op=hvd.Sum)
     with torch.cuda.stream(side):
-        copy = handle.wait().clone()  # side waits, by wait()
+        copy = handle.wait().clone()  # wait() makes the side stream wait
     side.synchronize()
     assert (copy == total(hvd)).all()
 
 
-def test_streams_of_several_operations(hvd):
+def test_operations_from_several_streams(hvd):
     streams = [torch.cuda.Stream() for _ in range(4)]
     tensors = [gpu_zeros() for _ in streams]
     handles = []
     for number, (stream, tensor) in enumerate(zip(streams, tensors, strict=True)):
         with torch.cuda.stream(stream):
-            late()
+            delay_stream()
             tensor.fill_((hvd.rank() + 1) * (number + 1))
             handles.append(hvd.allreduce_async_(tensor, op=hvd.Sum, name=f"several.{number}"))
     for handle in reversed(handles):
@@ -67,26 +66,26 @@ def test_streams_of_several_operations(hvd):
         assert (tensor == total(hvd) * (number + 1)).all()
 
 
-def test_every_kind_comes_after_what_was_there(hvd):
-    me, n = hvd.rank(), hvd.size()
+def test_every_collective_waits_for_earlier_kernels(hvd):
+    rank, n = hvd.rank(), hvd.size()
     rows = torch.zeros(2 * n, 1000, device="cuda")
     torch.cuda.synchronize()
-    late()
-    rows.fill_(me + 1)
-    gathered = hvd.allgather(rows[: me + 1])
+    delay_stream()
+    rows.fill_(rank + 1)
+    gathered = hvd.allgather(rows[: rank + 1])
     assert gathered[:, 0].tolist() == [float(r + 1) for r in range(n) for _ in range(r + 1)]
-    late()
-    rows.fill_(10 * (me + 1))
+    delay_stream()
+    rows.fill_(10 * (rank + 1))
     received = hvd.alltoall(rows)
     assert received[:, 0].tolist() == [10.0 * (r + 1) for r in range(n) for _ in range(2)]
-    late()
-    rows.fill_(me + 2)
+    delay_stream()
+    rows.fill_(rank + 2)
     assert (hvd.reducescatter(rows, op=hvd.Sum) == total(hvd) + n).all()
-    late()
-    rows.fill_(me)
+    delay_stream()
+    rows.fill_(rank)
     assert (hvd.broadcast(rows, n - 1) == n - 1).all()
-    late()
-    rows.fill_(me + 1)
+    delay_stream()
+    rows.fill_(rank + 1)
     a, b = hvd.grouped_allreduce([rows, rows[0]], op=hvd.Max)
     assert (a == n).all() and (b == n).all()
 
@@ -94,14 +93,14 @@ def test_every_kind_comes_after_what_was_there(hvd):
 @pytest.mark.ranks(1, 1)
 def test_waiting_does_not_block_the_host(hvd):
     tensor = gpu_zeros()
-    hvd.allreduce_(tensor, name="blocks")  # what happens at the first operation only
+    hvd.allreduce_(tensor, name="blocks")  # warm-up
     torch.cuda.synchronize()
-    late(VERY_LATE_CYCLES)
-    behind = torch.cuda.Event()
-    behind.record()
+    delay_stream(LONG_DELAY_CYCLES)
+    delay_done = torch.cuda.Event()
+    delay_done.record()
     handle = hvd.allreduce_async_(tensor, name="blocks")
     handle.wait()
-    assert not behind.query()  # wait() returned while what came before it still ran
+    assert not delay_done.query()  # wait() returned while the earlier kernel was still running
     assert not handle.poll()
     torch.cuda.synchronize()
     assert handle.poll()
@@ -113,18 +112,18 @@ def test_a_step_does_not_block_the_host(hvd):
     model = torch.nn.Linear(64, 64, device="cuda")
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
     inputs = torch.ones(8, 64, device="cuda")
-    for turn in range(2):
+    for step in range(2):
         optimizer.zero_grad()
         torch.cuda.synchronize()
-        late(VERY_LATE_CYCLES * turn)
-        behind = torch.cuda.Event()
-        behind.record()
+        delay_stream(LONG_DELAY_CYCLES * step)
+        delay_done = torch.cuda.Event()
+        delay_done.record()
         model(inputs).sum().backward()
         optimizer.step()
-        assert turn == 0 or not behind.query()
+        assert step == 0 or not delay_done.query()
 
 
-def test_the_current_device_stays(hvd):
+def test_current_device_is_unchanged(hvd):
     before = torch.cuda.current_device()
     hvd.allreduce(gpu_zeros())
     assert torch.cuda.current_device() == before == hvd.device().index

@@ -1,4 +1,4 @@
-"""Training on a GPU gives what training on the CPU gives, within rounding."""
+"""Training on a GPU matches training on the CPU, within rounding."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ BATCH = 12
 
 
 @pytest.fixture(autouse=True)
-def exact():
-    """The GPU convolves as exactly as the CPU; products of matrices are exact by default."""
+def disable_tf32():
+    """Disables TF32 in convolutions; it is off in matrix products by default."""
     with torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
         yield
 
@@ -25,7 +25,7 @@ def network() -> nn.Module:
     )  # fmt: skip
 
 
-def share(rank: int, step: int) -> tuple[torch.Tensor, torch.Tensor]:
+def batch_of(rank: int, step: int) -> tuple[torch.Tensor, torch.Tensor]:
     generator = torch.Generator().manual_seed(1000 * rank + step)
     images = torch.randn(BATCH, 3, 8, 8, generator=generator)
     return images, torch.randint(10, (BATCH,), generator=generator)
@@ -35,42 +35,42 @@ def loss_of(model: nn.Module, images: torch.Tensor, labels: torch.Tensor) -> tor
     return nn.functional.cross_entropy(model(images), labels)
 
 
-MAKERS = {
+OPTIMIZERS = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.05, momentum=0.9),
     "adam": lambda p: torch.optim.Adam(p, lr=1e-3),
 }
 
 
 def train_on_cpu(size: int, kind: str) -> nn.Module:
-    """All ranks' data in one process."""
+    """Returns a reference model trained in one process on the data of all ranks."""
     model = network()
-    optimizer = MAKERS[kind](model.parameters())
+    optimizer = OPTIMIZERS[kind](model.parameters())
     for step in range(STEPS):
         optimizer.zero_grad()
         for rank in range(size):
-            (loss_of(model, *share(rank, step)) / size).backward()
+            (loss_of(model, *batch_of(rank, step)) / size).backward()
         optimizer.step()
     return model
 
 
 def train(hvd, kind: str, **options) -> nn.Module:
     model = network().cuda()
-    inner = MAKERS[kind](model.parameters())
+    inner = OPTIMIZERS[kind](model.parameters())
     hvd.broadcast_parameters(model, 0)
     hvd.broadcast_optimizer_state(inner, 0)
     optimizer = hvd.DistributedOptimizer(inner, model.named_parameters(), **options)
     for step in range(STEPS):
         optimizer.zero_grad()
-        images, labels = share(hvd.rank(), step)
+        images, labels = batch_of(hvd.rank(), step)
         loss_of(model, images.cuda(), labels.cuda()).backward()
         optimizer.step()
     return model
 
 
 def assert_close(model: nn.Module, other: nn.Module, tolerance: float = 2e-4) -> None:
-    for ours, theirs in zip(model.parameters(), other.parameters(), strict=True):
+    for actual, expected in zip(model.parameters(), other.parameters(), strict=True):
         torch.testing.assert_close(
-            ours.detach().cpu(), theirs.detach(), rtol=tolerance, atol=tolerance
+            actual.detach().cpu(), expected.detach(), rtol=tolerance, atol=tolerance
         )
 
 
@@ -84,7 +84,7 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize("options", OPTIONS)
-@pytest.mark.parametrize("kind", MAKERS)
+@pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_training_equals_the_cpu(hvd, kind, options):
     model = train(hvd, kind, **OPTIONS[options])
     assert_close(model, train_on_cpu(hvd.size(), kind))
@@ -104,11 +104,11 @@ def test_training_on_a_side_stream(hvd):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 def test_autocast_with_a_scaler(hvd, dtype):
     model = network().cuda()
-    optimizer = hvd.DistributedOptimizer(MAKERS["sgd"](model.parameters()))
+    optimizer = hvd.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()))
     scaler = torch.amp.GradScaler("cuda", enabled=dtype is torch.float16)
     for step in range(STEPS):
         optimizer.zero_grad()
-        images, labels = (tensor.cuda() for tensor in share(hvd.rank(), step))
+        images, labels = (tensor.cuda() for tensor in batch_of(hvd.rank(), step))
         with torch.autocast("cuda", dtype):
             loss = loss_of(model, images, labels)
         scaler.scale(loss).backward()

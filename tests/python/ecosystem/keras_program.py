@@ -1,4 +1,4 @@
-"""A network of Keras that learns, on one process or on each of several ranks."""
+"""Trains a Keras model, in a single process or on each of several ranks."""
 
 import json
 import sys
@@ -17,9 +17,9 @@ def main(folder: str) -> None:
     model = keras.Sequential(layers)
     model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.05, momentum=0.9)), loss="mse")
     inputs = numpy.random.default_rng(1).normal(size=(SAMPLES, 4)).astype("float32")
-    mine = inputs[hvd.rank() :: hvd.size()]
+    shard = inputs[hvd.rank() :: hvd.size()]
     history = model.fit(
-        mine, (mine**2).sum(1, keepdims=True), BATCH // hvd.size(), epochs=3, shuffle=False,
+        shard, (shard**2).sum(1, keepdims=True), BATCH // hvd.size(), epochs=3, shuffle=False,
         verbose=0, callbacks=[
             hvd.callbacks.BroadcastGlobalVariablesCallback(0),
             hvd.callbacks.MetricAverageCallback(),

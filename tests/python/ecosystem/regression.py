@@ -1,6 +1,6 @@
-"""A small regression that every trainer solves: its ranks must find what one process finds.
+"""A small regression task for the trainer tests: two ranks must match single-process training.
 
-Each step sees all samples, so it does not matter which rank has which of them.
+Each step uses all samples, so the result does not depend on how they are split between ranks.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ STEPS = 5
 SAMPLES = 16
 RATE = 0.1
 DEADLINE_S = 300
-_TO_END_S = 10
+_GRACE_PERIOD_S = 10
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
 HORARUN = (sys.executable, "-m", "hora.launch", "-np", "2", sys.executable)
 ALONE = (sys.executable,)  # the script starts the ranks
 
 
 def needs(*packages: str) -> pytest.MarkDecorator:
-    """Leaves a file's tests out where one of its packages is absent; imports none of them."""
+    """Returns a mark that skips tests if a package is missing. Does not import the packages."""
     absent = [name for name in packages if importlib.util.find_spec(name) is None]
     return pytest.mark.skipif(bool(absent), reason=f"{', '.join(absent)} is not installed")
 
@@ -42,43 +42,43 @@ def make_model() -> nn.Module:
 
 
 def make_data() -> TensorDataset:
-    draw = torch.Generator().manual_seed(2)
-    inputs = torch.randn(SAMPLES, 4, generator=draw)
+    generator = torch.Generator().manual_seed(2)
+    inputs = torch.randn(SAMPLES, 4, generator=generator)
     return TensorDataset(inputs, inputs.square().sum(1, keepdim=True))
 
 
 def run(
-    launcher: tuple[str, ...], script: str, folder: Path, *words: str, deadline_s: int = DEADLINE_S
+    launcher: tuple[str, ...], script: str, folder: Path, *args: str, deadline_s: int = DEADLINE_S
 ) -> str:
-    """Runs the script as its users do, and returns what it prints."""
+    """Runs the script under ``launcher`` and returns its output."""
     output = folder / "output"
     with output.open("w") as file:
-        running = subprocess.Popen(
-            [*launcher, script, str(folder), *words],
+        process = subprocess.Popen(
+            [*launcher, script, str(folder), *args],
             env=os.environ | {"OMP_NUM_THREADS": "1"},
             cwd=folder, stdout=file, stderr=subprocess.STDOUT, start_new_session=True,
         )  # fmt: skip
     try:
-        running.wait(deadline_s)
+        process.wait(deadline_s)
     except subprocess.TimeoutExpired:
-        running.terminate()  # launchers end their ranks, which may be in sessions of their own
+        process.terminate()  # the launcher stops its ranks, which may be in other sessions
         with contextlib.suppress(subprocess.TimeoutExpired):
-            running.wait(_TO_END_S)
+            process.wait(_GRACE_PERIOD_S)
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(running.pid, signal.SIGKILL)
+            os.killpg(process.pid, signal.SIGKILL)
     printed = output.read_text()
-    assert running.wait() == 0, printed
+    assert process.wait() == 0, printed
     return printed
 
 
 def keep(model: nn.Module, folder: str) -> None:
-    """On each rank, after training."""
+    """Saves this rank's trained model for ``check_ranks``."""
     assert dist.get_backend() == "hora"
     torch.save(model.state_dict(), Path(folder, f"{dist.get_rank()}.pt"))
 
 
 def check_ranks(folder: Path) -> None:
-    """Two ranks have kept what one process learns from the same samples."""
+    """Asserts that both ranks saved the model that single-process training produces."""
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     inputs, targets = make_data().tensors
@@ -88,5 +88,5 @@ def check_ranks(folder: Path) -> None:
         optimizer.step()
     assert sorted(path.name for path in folder.glob("*.pt")) == ["0.pt", "1.pt"]
     for rank in range(2):
-        learnt = torch.load(folder / f"{rank}.pt")
-        torch.testing.assert_close(learnt, dict(model.state_dict()), rtol=0, atol=1e-6)
+        trained = torch.load(folder / f"{rank}.pt")
+        torch.testing.assert_close(trained, dict(model.state_dict()), rtol=0, atol=1e-6)

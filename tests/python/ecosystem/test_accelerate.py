@@ -43,7 +43,7 @@ def train(folder: str) -> None:
     accelerator.end_training()
 
 
-def test_ranks_learn_as_one_process(tmp_path):
+def test_ranks_match_single_process(tmp_path):
     run(HORARUN, __file__, tmp_path)
     check_ranks(tmp_path)
 

@@ -1,4 +1,4 @@
-"""JAX's arrays over two ranks: the tests of arrays, where JAX is installed."""
+"""Runs the array tests on two ranks and checks that their JAX cases are not skipped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keras' fit over two ranks, on each of its back ends."""
+"""Keras ``fit`` on two ranks, with each Keras backend."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ import hora.keras as hvd, keras, numpy
 hvd.init()
 model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
 model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01, momentum=0.9)), loss="mse")
-if hvd.rank() == 0:  # has loaded what it saved
+if hvd.rank() == 0:  # as if it had loaded a checkpoint
     model.optimizer.build(model.trainable_variables)
     model.optimizer.iterations.assign(7)
 callback = hvd.callbacks.BroadcastGlobalVariablesCallback(0)
@@ -68,7 +68,7 @@ assert model.optimizer.learning_rate == 0.125
 @needs("keras")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("backend", ["torch", pytest.param("jax", marks=needs("jax"))])
-def test_an_overflow_on_one_rank_makes_all_leave_out_the_step(tmp_path, monkeypatch, backend):
+def test_overflow_on_one_rank_skips_the_step_on_all(tmp_path, monkeypatch, backend):
     monkeypatch.setenv("KERAS_BACKEND", backend)
     (tmp_path / "overflow.py").write_text(OVERFLOW)
     run(HORARUN, str(tmp_path / "overflow.py"), tmp_path)
@@ -76,7 +76,7 @@ def test_an_overflow_on_one_rank_makes_all_leave_out_the_step(tmp_path, monkeypa
 
 @needs("keras")
 @pytest.mark.timeout(300)
-def test_ranks_take_the_state_that_only_one_has(tmp_path, monkeypatch):
+def test_broadcast_copies_optimizer_state_built_only_on_root(tmp_path, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "torch")
     (tmp_path / "resumed.py").write_text(RESUMED)
     run(HORARUN, str(tmp_path / "resumed.py"), tmp_path)
@@ -85,17 +85,17 @@ def test_ranks_take_the_state_that_only_one_has(tmp_path, monkeypatch):
 @needs("keras")
 @pytest.mark.timeout(900)  # five processes import a framework
 @pytest.mark.parametrize("backend", ["tensorflow", "jax", "torch"])
-def test_ranks_learn_as_one_process(tmp_path, monkeypatch, backend):
+def test_ranks_match_single_process(tmp_path, monkeypatch, backend):
     if find_spec(backend) is None:
         pytest.skip(f"{backend} is not installed")
     monkeypatch.setenv("KERAS_BACKEND", backend)
     for launcher in (ALONE, HORARUN):
         run(launcher, PROGRAM, tmp_path)
-    alone, *ranks = (
+    single, *ranks = (
         json.loads((tmp_path / f"{n}.json").read_text()) for n in ("0.1", "0.2", "1.2")
     )
-    for learnt in ranks:
-        assert learnt["weights"] == pytest.approx(alone["weights"], abs=1e-5)
-        assert learnt["loss"] == pytest.approx(alone["loss"], rel=1e-5)
+    for trained in ranks:
+        assert trained["weights"] == pytest.approx(single["weights"], abs=1e-5)
+        assert trained["loss"] == pytest.approx(single["loss"], rel=1e-5)
     (tmp_path / "plain.py").write_text(PLAIN)
-    run(ALONE, str(tmp_path / "plain.py"), tmp_path)  # what was saved needs no hora
+    run(ALONE, str(tmp_path / "plain.py"), tmp_path)  # the saved model loads without hora

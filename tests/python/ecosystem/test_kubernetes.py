@@ -1,4 +1,4 @@
-"""Manifests of `hora kubernetes`, against the schemas of Kubernetes and Kubeflow."""
+"""Validates the manifests of `hora kubernetes` against the Kubernetes and Kubeflow schemas."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import yaml
 from hora.cli.main import main
 from regression import EXAMPLES, needs
 
-WORDS = ["--image", "here/train:1", "-np", "4", "--gpus", "1", "--env", "A=1"]
+OPTIONS = ["--image", "here/train:1", "-np", "4", "--gpus", "1", "--env", "A=1"]
 VOLUME = ["--volume", "runs=/runs"]
 COMMAND = ["--", "python", "train.py"]
 
@@ -19,20 +19,20 @@ COMMAND = ["--", "python", "train.py"]
 @pytest.fixture(params=["1", "2"])
 def write(request, capsys):
     def written(kind: str) -> str:
-        words = ["--per-pod", request.param, "--kind", kind]
-        words += VOLUME if kind != "trainjob" else []
-        assert main(["kubernetes", *WORDS, *words, *COMMAND]) == 0
+        argv = ["--per-pod", request.param, "--kind", kind]
+        argv += VOLUME if kind != "trainjob" else []
+        assert main(["kubernetes", *OPTIONS, *argv, *COMMAND]) == 0
         return capsys.readouterr().out
 
     return written
 
 
 def check(path: Path) -> None:
-    words = ["-m", "kubernetes_validate", "--strict", "-k", "1.34", str(path)]
-    done = subprocess.run(
-        [sys.executable, *words], cwd=path.parent, capture_output=True, text=True, check=False
+    argv = ["-m", "kubernetes_validate", "--strict", "-k", "1.34", str(path)]
+    result = subprocess.run(
+        [sys.executable, *argv], cwd=path.parent, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @needs("kubernetes_validate")

@@ -1,4 +1,4 @@
-"""DDP on hora in a job of submitit, with PyTorch's variables as submitit sets them."""
+"""DDP on hora in a submitit job, with the environment variables that submitit sets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def submit(folder: str) -> None:
     executor.submit(train, folder).results()
 
 
-def test_ranks_learn_as_one_process(tmp_path):
+def test_ranks_match_single_process(tmp_path):
     run(ALONE, __file__, tmp_path)
     check_ranks(tmp_path)
 

@@ -1,4 +1,4 @@
-"""TensorFlow's tensors and tapes over two ranks, and programs that were written for Horovod."""
+"""TensorFlow tensors and tapes on two ranks, and programs written for Horovod."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from regression import HORARUN, needs, run
 
 pytestmark = needs("tensorflow")
 
-# Each rank has its own data and its own first weights; that they end alike takes hora.
+# Ranks have different data and initial weights, so their final weights match only through hora.
 BY_TAPE = """
 import numpy
 import tensorflow as tf
@@ -83,7 +83,7 @@ numpy.testing.assert_array_equal(model.get_weights()[0], before)
 model.train_on_batch(inputs, targets)
 assert (model.get_weights()[0] != before).all()
 """
-ALIKE = """
+CHECK_SAME_WEIGHTS = """
 for weights in model.get_weights():
     numpy.testing.assert_array_equal(*hvd.allgather(weights[None]))
 """
@@ -95,14 +95,16 @@ def test_operations_and_a_tape(tmp_path):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("keras", [2, 3])
-def test_programs_for_horovod_change_their_import(tmp_path, monkeypatch, keras):
-    program = (BY_TAPE + ALIKE + BY_FIT + ALIKE).replace("import horovod.", "import hora.")
+def test_horovod_programs_need_only_a_new_import(tmp_path, monkeypatch, keras):
+    program = (BY_TAPE + CHECK_SAME_WEIGHTS + BY_FIT + CHECK_SAME_WEIGHTS).replace(
+        "import horovod.", "import hora."
+    )
     if keras == 2:
         if find_spec("tf_keras") is None:
             pytest.skip("tf_keras is not installed")
         monkeypatch.setenv("TF_USE_LEGACY_KERAS", "1")
         program += OVERFLOW
-    else:  # what Keras 3 itself does not take any more
+    else:  # remove the usage that Keras 3 itself rejects
         program = program.replace("optimizer.variables()", "optimizer.variables")
         program = program.replace("    experimental_run_tf_function=False,\n", "")
     (tmp_path / "program.py").write_text(program)

@@ -21,7 +21,7 @@ def measure() -> None:
     print(f"rank {rank}: {mean.compute():g} of {sorted(seen.compute().tolist())}")
 
 
-def test_a_metric_is_of_all_ranks(tmp_path):
+def test_metric_covers_all_ranks(tmp_path):
     printed = run(HORARUN, __file__, tmp_path)
     for rank in range(2):
         assert f"rank {rank}: 2 of [0.0, 1.0, 2.0, 3.0, 4.0]" in printed

@@ -26,7 +26,7 @@ pytestmark = needs("transformers", "accelerate")
 
 
 class Regression(torch.nn.Module):
-    """A model as Trainer wants it: with its loss."""
+    """A model that returns its loss, as Trainer requires."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ def train(folder: str) -> None:
     keep(module.model, folder)
 
 
-def test_ranks_learn_as_one_process(tmp_path):
+def test_ranks_match_single_process(tmp_path):
     run(HORARUN, __file__, tmp_path)
     check_ranks(tmp_path)
 
@@ -62,11 +62,11 @@ def test_ranks_learn_as_one_process(tmp_path):
 def test_example(tmp_path):
     pytest.importorskip("sklearn")
     printed = run(HORARUN, str(EXAMPLES / "09_text_classifier.py"), tmp_path)
-    found, by_counting = (
-        float(re.search(rf"{words}:? +([\d.]+)", printed)[1])
-        for words in ("accuracy", "counting words")
+    accuracy, baseline = (
+        float(re.search(rf"{label}:? +([\d.]+)", printed)[1])
+        for label in ("accuracy", "counting words")
     )
-    assert found >= by_counting >= 0.6
+    assert accuracy >= baseline >= 0.6
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Fixtures for whole jobs."""
+"""Fixtures for tests that run whole jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hosts import Hosts, why_impossible
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    """Two hosts; the test is skipped where there can be none."""
+    """Two simulated hosts. Skips the test if this machine cannot create them."""
     if reason := why_impossible():
         pytest.skip(reason)
     with Hosts(2, tmp_path_factory.mktemp("two")) as hosts:

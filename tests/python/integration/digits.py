@@ -1,7 +1,7 @@
-"""The digits example as the ranks of a test run it, and what must come out of it.
+"""Runs the digits example on the ranks of a test and checks the result.
 
-Every rank runs ``training_words(folder, "tcp", "gloo")``: a training over each of these. Then
-``check_training(folder, ranks, "tcp", "gloo")`` compares what they have left in the folder.
+Every rank runs ``training_words(folder, "tcp", "gloo")``, which trains once per backend. Then
+``check_training(folder, ranks, "tcp", "gloo")`` compares the parameters saved in the folder.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "02_mnist_mlp.py"
 TOLERANCE = 1e-5
 _SETTINGS = {"epochs": 2, "batch_size": 64, "lr": 0.05, "momentum": 0.9, "seed": 1}
 
-# argv: example, folder, and over what to train, one after the other. The digits come from a file:
-# importing scikit-learn takes longer than to train.
+# argv: example, folder, backends. The data comes from a file, because importing scikit-learn takes
+# longer than the training.
 _PROGRAM = f"""
 import argparse, importlib.util, os, sys, types
 import numpy, torch
 import hora.torch as hvd
-example, folder, *ways = sys.argv[1:]
+example, folder, *configs = sys.argv[1:]
 stored = numpy.load(f"{{folder}}/digits.npz")
 made_up = types.SimpleNamespace(load_digits=lambda: types.SimpleNamespace(**stored))
 sys.modules["sklearn"] = sys.modules["sklearn.datasets"] = made_up
@@ -34,54 +34,56 @@ spec = importlib.util.spec_from_file_location("digits", example)
 digits = sys.modules["digits"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(digits)
 del sys.modules["sklearn"], sys.modules["sklearn.datasets"]
-# Optimizers ask PyTorch's compiler to leave them alone; importing it takes longer than to train.
+# Optimizers import torch._dynamo, which takes longer than the training, so stub it.
 torch._dynamo = sys.modules["torch._dynamo"] = types.SimpleNamespace(
     disable=lambda function, *_, **__: function, graph_break=lambda: None, reset=lambda: None)
 torch.set_num_threads(1)
-for way in ways:
-    os.environ["HORA_BACKEND"], _, plane = way.partition("/")
-    if plane or "tcp" in way:  # libraries have no protection of their own
+for config in configs:
+    os.environ["HORA_BACKEND"], _, plane = config.partition("/")
+    if plane or "tcp" in config:  # library backends have no security mode
         os.environ["HORA_DATA_PLANE"] = plane or "tls"
     else:
         os.environ.pop("HORA_DATA_PLANE", None)
     hvd.init()
     together = digits.train_together(argparse.Namespace(**{_SETTINGS!r}))
     parameters = [parameter.detach() for parameter in together.model.parameters()]
-    way = way.replace("/", "-")
-    torch.save(parameters, f"{{folder}}/{{way}}.{{hvd.rank()}}.pt")
+    name = config.replace("/", "-")
+    torch.save(parameters, f"{{folder}}/{{name}}.{{hvd.rank()}}.pt")
     hvd.shutdown()
 """
 
 
-def training_words(folder: Path, *ways: str) -> list[str]:
-    """The command of each rank, which leaves its parameters in ``folder``.
+def training_words(folder: Path, *configs: str) -> list[str]:
+    """Returns the command of a rank, which saves its parameters in ``folder``.
 
-    It trains once over each of the ``ways``: a backend, or backend/protection of the data.
+    The rank trains once for each of ``configs``: "BACKEND" or "BACKEND/DATA_PLANE".
     """
     from sklearn.datasets import load_digits
 
     digits = load_digits()
     numpy.savez(folder / "digits.npz", data=digits.data, target=digits.target)
-    return [sys.executable, "-c", _PROGRAM, str(EXAMPLE), str(folder), *ways]
+    return [sys.executable, "-c", _PROGRAM, str(EXAMPLE), str(folder), *configs]
 
 
-def check_training(folder: Path, ranks: int, *ways: str) -> None:
-    """Asserts that all ranks ended with the same bits, and near what one process ends with."""
-    for way in ways:
-        name = way.replace("/", "-")
-        assert len(list(folder.glob(f"{name}.*.pt"))) == ranks, way
+def check_training(folder: Path, ranks: int, *configs: str) -> None:
+    """Asserts that all ranks are bit-identical and close to single-process training."""
+    for config in configs:
+        name = config.replace("/", "-")
+        assert len(list(folder.glob(f"{name}.*.pt"))) == ranks, config
         first = torch.load(folder / f"{name}.0.pt")
         for rank in range(1, ranks):
             other = torch.load(folder / f"{name}.{rank}.pt")
-            same = [torch.equal(ours, theirs) for ours, theirs in zip(first, other, strict=True)]
-            assert all(same), f"rank {rank} over {way}"
-        for ours, theirs in zip(first, _alone(ranks), strict=True):
-            assert float((ours - theirs).abs().max()) <= TOLERANCE, way
+            same = [
+                torch.equal(actual, expected) for actual, expected in zip(first, other, strict=True)
+            ]
+            assert all(same), f"rank {rank} over {config}"
+        for actual, expected in zip(first, _reference_parameters(ranks), strict=True):
+            assert float((actual - expected).abs().max()) <= TOLERANCE, config
 
 
 @functools.cache
-def _alone(ranks: int) -> list[torch.Tensor]:
-    """What one process ends with, on the batches of so many ranks."""
+def _reference_parameters(ranks: int) -> list[torch.Tensor]:
+    """Returns the parameters of one process trained on the batches of ``ranks`` ranks."""
     spec = importlib.util.spec_from_file_location("digits_example", EXAMPLE)
     assert spec and spec.loader
     example: Any = importlib.util.module_from_spec(spec)
@@ -94,7 +96,7 @@ def _alone(ranks: int) -> list[torch.Tensor]:
 
 
 class _Size:
-    """``hora.torch`` with another size."""
+    """A proxy of ``hora.torch`` that overrides ``size()``."""
 
     def __init__(self, hvd: Any, ranks: int) -> None:
         self._hvd = hvd

@@ -1,8 +1,7 @@
-"""A job whose ranks fail as planned, and a ledger that tells whether anything was lost.
+"""An elastic job with planned faults and a checksum of its samples. Run as a script, one rank.
 
-Sample n adds n to the total, so that each one that is lost or counted twice shows. The job ends
-when all that was planned has happened, and there are ``enough`` ranks (again). As a program, this
-is one rank.
+Sample n adds n to a total, so a lost or duplicated sample changes the total. The job ends once all
+planned faults have fired and the group has its final size.
 """
 
 from __future__ import annotations
@@ -25,27 +24,27 @@ from hora.elastic import run
 from hora.errors import HostsUpdatedInterrupt
 from hora.membership import detect
 
-LEAST = 60  # samples
+MIN_SAMPLES = 60  # samples
 
 
-def program(folder: Path, enough: int, faults: Mapping[str, str]) -> list[str]:
-    """The words that start a rank. ``faults``: by "PLACE MOMENT", what happens there once."""
-    return [sys.executable, __file__, str(folder), str(enough), json.dumps(faults)]
+def program(folder: Path, final_size: int, faults: Mapping[str, str]) -> list[str]:
+    """Returns the command of a rank. ``faults`` maps "SLOT POINT" to an action that fires once."""
+    return [sys.executable, __file__, str(folder), str(final_size), json.dumps(faults)]
 
 
-def check(output: str, places: list[int], size: int) -> list[dict[str, Any]]:
-    """Those in these places have ended, with every sample counted once; what they said."""
-    said = sorted(map(json.loads, output.splitlines()), key=lambda one: one["me"])
-    assert [one["me"] for one in said] == places, said
-    for one in said:
-        assert one["done"] == said[0]["done"] >= LEAST, said
-        assert one["total"] == one["done"] * (one["done"] + 1) // 2, said
-        assert one["groups"][-1] == size, said
-    return said
+def check(output: str, slots: list[int], size: int) -> list[dict[str, Any]]:
+    """Asserts that ``slots`` finished with every sample counted once. Returns their reports."""
+    reports = sorted(map(json.loads, output.splitlines()), key=lambda one: one["me"])
+    assert [one["me"] for one in reports] == slots, reports
+    for one in reports:
+        assert one["done"] == reports[0]["done"] >= MIN_SAMPLES, reports
+        assert one["total"] == one["done"] * (one["done"] + 1) // 2, reports
+        assert one["groups"][-1] == size, reports
+    return reports
 
 
 class Plan:
-    """What is to go wrong in the place of this process."""
+    """The faults planned for the slot of this process."""
 
     def __init__(self, folder: str, faults: Mapping[str, str]) -> None:
         self.folder = folder
@@ -53,73 +52,73 @@ class Plan:
         self.faults = faults
 
     @property
-    def is_fulfilled(self) -> bool:
-        """Whether everything has happened, to any rank."""
+    def all_fired(self) -> bool:
+        """Whether the faults of all slots have fired."""
         return all(os.path.exists(self._mark(*one.split())) for one in self.faults)
 
     @property
     def is_first(self) -> bool:
-        """Whether no other process was in this place before."""
+        """Whether this is the first process in its slot."""
         return not any(name.startswith(f"{self.place}.") for name in os.listdir(self.folder))
 
     def reach(self, samples: int) -> None:
-        """Does what is planned for so many samples or fewer, in threes."""
-        moments = [one.split()[1] for one in self.faults]
-        for moment in sorted(int(one) for one in moments if one.isdigit()):
-            if moment <= samples // 3:
-                self.once(moment)
+        """Fires the faults whose point, in units of three samples, has been reached."""
+        points = [one.split()[1] for one in self.faults]
+        for point in sorted(int(one) for one in points if one.isdigit()):
+            if point <= samples // 3:
+                self.once(point)
 
-    def once(self, moment: object) -> None:
-        """Does what is planned for this moment, the first time that a process comes here."""
-        how = self.faults.get(f"{self.place} {moment}")
-        mark = self._mark(self.place, moment)
-        if how is None or os.path.exists(mark):
+    def once(self, point: object) -> None:
+        """Fires the fault planned for this point, unless it has already fired in this slot."""
+        action = self.faults.get(f"{self.place} {point}")
+        mark = self._mark(self.place, point)
+        if action is None or os.path.exists(mark):
             return
         Path(mark).touch()
-        if how in ("kill", "stop", "segv", "abrt"):
-            os.kill(os.getpid(), signal.Signals[f"SIG{how.upper()}"])
-        elif how == "exit":
+        if action in ("kill", "stop", "segv", "abrt"):
+            os.kill(os.getpid(), signal.Signals[f"SIG{action.upper()}"])
+        elif action == "exit":
             os._exit(3)
-        elif how == "raise":
+        elif action == "raise":
             raise RuntimeError("planned")
-        elif how == "limit":  # to fewer descriptors than the engine watches
+        elif action == "limit":  # to fewer descriptors than the engine watches
             resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1))
-        elif how == "hang":
+        elif action == "hang":
             time.sleep(100)
-        elif how in ("lose host", "end host"):  # its agent
-            os.kill(os.getppid(), signal.SIGKILL if how == "lose host" else signal.SIGTERM)
+        elif action in ("lose host", "end host"):  # signal the agent
+            os.kill(os.getppid(), signal.SIGKILL if action == "lose host" else signal.SIGTERM)
             time.sleep(100)
-        elif how.startswith("run "):  # a program, which may cut off this host
-            subprocess.run(shlex.split(how)[1:], check=True)
+        elif action.startswith("run "):  # a command, which may disconnect this host
+            subprocess.run(shlex.split(action)[1:], check=True)
         else:  # "hosts h1:2 h2:1"
-            Path(self.folder, "hosts").write_text("\n".join(how.split()[1:]))
+            Path(self.folder, "hosts").write_text("\n".join(action.split()[1:]))
 
-    def _mark(self, place: object, moment: object) -> str:
-        return f"{self.folder}/{place}.{moment}"
+    def _mark(self, place: object, point: object) -> str:
+        return f"{self.folder}/{place}.{point}"
 
 
 def whole(*numbers: int) -> hvd.Tensor:
-    """They stay exact, however many samples a quick machine adds up."""
+    """Returns an int64 tensor, whose sums stay exact for any number of samples."""
     return hvd.Tensor(array("q", numbers))
 
 
 def maximum(value: int) -> int:
-    """Over all ranks."""
+    """Returns the maximum of ``value`` over all ranks."""
     return hvd.allreduce_(whole(value), "maximum", hvd.Max).tolist()[0]
 
 
 class State:
-    """The samples that are done, and the sum of their numbers."""
+    """Elastic state: the number of completed samples and their checksum."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.done = self.total = 0
         self.saved = 0, 0
-        self.groups: list[int] = []  # how many ranks each one had
-        self.committed: list[float] = []  # when
+        self.groups: list[int] = []  # size of each group
+        self.committed: list[float] = []  # time of each commit
 
     def commit(self) -> None:
-        """Keeps both numbers."""
+        """Saves the state, and raises HostsUpdatedInterrupt if workers wait to join."""
         self.saved = self.done, self.total
         self.committed.append(time.monotonic())
         detect.session.report_commit()
@@ -127,16 +126,16 @@ class State:
             raise HostsUpdatedInterrupt
 
     def restore(self) -> None:
-        """Goes back to the last commit."""
+        """Rolls back to the last commit."""
         self.plan.once("restores")
         self.done, self.total = self.saved
 
     def on_reset(self) -> None:
-        """Another group has formed."""
+        """Fires the fault planned for the time after a new group has formed."""
         self.plan.once("regroups")
 
     def sync(self) -> None:
-        """Takes the numbers of the rank that has done most."""
+        """Copies the state of the rank that has completed the most samples."""
         newest = maximum(self.done)
         root = -maximum(-hvd.rank() if self.done == newest else -hvd.size())
         found = hvd.broadcast_(whole(self.done, self.total), root, "state")
@@ -144,17 +143,17 @@ class State:
         self.saved = self.done, self.total
 
     def longest_pause(self) -> float:
-        """Between two commits, in seconds."""
+        """Returns the longest time between two commits, in seconds."""
         pairs = zip(self.committed, self.committed[1:], strict=False)
         return max((later - earlier for earlier, later in pairs), default=0.0)
 
 
 @run
-def train(state: State, enough: int) -> None:
-    """Each rank takes the next sample, until the job may end."""
+def train(state: State, final_size: int) -> None:
+    """Processes one sample per rank and step until the job may end."""
     plan = state.plan
     state.groups.append(hvd.size())
-    while maximum(state.done < LEAST or not plan.is_fulfilled or hvd.size() != enough):
+    while maximum(state.done < MIN_SAMPLES or not plan.all_fired or hvd.size() != final_size):
         plan.reach(state.done)
         sample = whole(state.done + hvd.rank() + 1)
         state.total += hvd.allreduce_(sample, "sample").tolist()[0]
@@ -163,18 +162,18 @@ def train(state: State, enough: int) -> None:
 
 
 def main() -> None:
-    """One rank; its last line tells what it has seen."""
+    """Runs one rank and prints its report as a JSON line."""
     plan = Plan(sys.argv[1], json.loads(sys.argv[3]))
     plan.once("starts")
     if not plan.is_first:
         plan.once("again")
     state = State(plan)
     train(state, int(sys.argv[2]))
-    words = {
+    report = {
         "me": plan.place, "done": state.done, "total": state.total, "groups": state.groups,
         "pause": state.longest_pause(),
     }  # fmt: skip
-    os.write(1, f"{json.dumps(words)}\n".encode())
+    os.write(1, f"{json.dumps(report)}\n".encode())
 
 
 if __name__ == "__main__":

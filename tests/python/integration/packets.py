@@ -1,8 +1,8 @@
-"""What travels on a host's network: a recorder, and the streams of TCP that it saw.
+"""A packet recorder that reassembles the TCP streams of a simulated host.
 
-``python packets.py FILE BYTES_PER_STREAM`` records from eth0 of the network namespace it runs in
-until it is told to end (SIGTERM); it says "recording" when it has begun. FILE then has one line of
-JSON, ``[from, to, hex]``, for each stream and direction.
+``python packets.py FILE BYTES_PER_STREAM`` records eth0 of its network namespace until SIGTERM. It
+prints "recording" once it has started. FILE gets one JSON line, ``[from, to, hex]``, for each
+stream and direction.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 _ALL_PROTOCOLS = 3
 _SO_RCVBUFFORCE = 33
-_MOST_BYTES = 1 << 18  # of a packet; offloading makes large ones
+_MAX_PACKET_BYTES = 1 << 18  # of a packet; offloading makes large ones
 
 Endpoints = tuple[str, str]  # "10.77.0.1:4711" of sender and receiver
 
@@ -27,30 +27,30 @@ class Stream:
 
     def __init__(self, sequence: int) -> None:
         self.first = sequence
-        self.pieces: dict[int, bytes] = {}
+        self.segments: dict[int, bytes] = {}
         self.size = 0
 
     def add(self, sequence: int, payload: bytes) -> None:
         offset = (sequence - self.first) % (1 << 32)
-        if len(payload) > len(self.pieces.get(offset, b"")):
-            self.pieces[offset] = payload
+        if len(payload) > len(self.segments.get(offset, b"")):
+            self.segments[offset] = payload
             self.size += len(payload)
 
     def content(self) -> bytes:
-        """Up to the first gap."""
+        """Returns the bytes up to the first gap."""
         out = bytearray()
-        for offset in sorted(self.pieces):
+        for offset in sorted(self.segments):
             if offset > len(out):
                 break
-            out[offset:] = self.pieces[offset]
+            out[offset:] = self.segments[offset]
         return bytes(out)
 
 
 class Recorder:
-    """Puts packets into streams; of each no more than ``most`` bytes."""
+    """Sorts packets into streams and keeps about ``max_bytes`` of each."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self.streams: dict[Endpoints, Stream] = {}
 
     def add(self, frame: bytes) -> None:
@@ -68,7 +68,7 @@ class Recorder:
         if frame[tcp + 13] & 2:  # SYN counts as a byte
             self.streams[source, target] = Stream(sequence + 1)
         stream = self.streams.get((source, target))
-        if stream and payload and stream.size < self._most:
+        if stream and payload and stream.size < self._max_bytes:
             stream.add(sequence, payload)
 
     def write(self, path: Path) -> None:
@@ -78,7 +78,7 @@ class Recorder:
 
 
 def read(path: Path) -> dict[Endpoints, bytes]:
-    """What a recorder wrote."""
+    """Reads the file of a recorder."""
     lines = map(json.loads, path.read_text().splitlines())
     return {(source, target): bytes.fromhex(content) for source, target, content in lines}
 
@@ -89,12 +89,12 @@ def main() -> None:
     packets.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 128 << 20)
     packets.bind(("eth0", 0))
     packets.settimeout(0.1)
-    ends: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: ends.append(number))
+    signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     print("recording", flush=True)
-    while not ends:
+    while not signals:
         with contextlib.suppress(TimeoutError):
-            recorder.add(packets.recv(_MOST_BYTES))
+            recorder.add(packets.recv(_MAX_PACKET_BYTES))
     recorder.write(Path(sys.argv[1]))
 
 

@@ -1,4 +1,4 @@
-"""What the ranks of the schedulers' tests run: they say where they are, and add up something."""
+"""Worker for the scheduler tests: runs an allreduce and reports its topology."""
 
 from __future__ import annotations
 
@@ -10,46 +10,46 @@ from bare import BARE
 
 _RANK = f"""{BARE}
 import hashlib, json, os
-from hora.membership import detect as bootstrap
-place = bootstrap.detect(timeout=60)
+from hora.membership import detect
+bootstrap = detect.detect(timeout=60)
 hvd.init()
 total = hvd.allreduce_(hvd.full(3, hvd.rank() + 1.0), name="total", op=hvd.Sum)
 hvd.shutdown()
-hvd.init()  # the files are gone by now: it must not need them
+hvd.init()  # must not need the rendezvous files, which have been removed
 hvd.allreduce_(hvd.ones(1), name="again", op=hvd.Sum)
-said = {{
+report = {{
     "rank": hvd.rank(), "size": hvd.size(), "local": [hvd.local_rank(), hvd.local_size()],
-    "cross": [hvd.cross_rank(), hvd.cross_size()], "launcher": place.launcher,
-    "total": total.tolist(), "meeting": [place.rendezvous, place.store, place.job_id],
-    "key": hashlib.sha256(place.key).hexdigest(),
+    "cross": [hvd.cross_rank(), hvd.cross_size()], "launcher": bootstrap.launcher,
+    "total": total.tolist(), "meeting": [bootstrap.rendezvous, bootstrap.store, bootstrap.job_id],
+    "key": hashlib.sha256(bootstrap.key).hexdigest(),
 }}
 with open(os.path.join(sys.argv[1], f"said.{{hvd.rank()}}"), "w") as file:
-    json.dump(said, file)
+    json.dump(report, file)
 """
 
 
 def rank_words(folder: Path) -> list[str]:
-    """The command of each rank, which leaves a file in ``folder``."""
+    """Returns the command of a rank, which writes its report to ``folder``."""
     return [sys.executable, "-c", _RANK, str(folder)]
 
 
 def check_ranks(folder: Path, sizes: list[int], launcher: str, is_flat: bool = False) -> None:
-    """Asserts that all ranks of hosts of these sizes were there, agreed and computed right.
+    """Asserts that all ranks of hosts with these sizes reported the right topology and sum.
 
-    ``is_flat``: their backend is for all ranks, so that those of one host have a store, too.
+    ``is_flat`` means that the backend spans all ranks, so even a single host has a store.
     """
     size = sum(sizes)
-    said = [json.loads((folder / f"said.{rank}").read_text()) for rank in range(size)]
+    reports = [json.loads((folder / f"said.{rank}").read_text()) for rank in range(size)]
     assert len(list(folder.glob("said.*"))) == size
-    places = [(host, local) for host, count in enumerate(sizes) for local in range(count)]
-    for rank, (one, (host, local)) in enumerate(zip(said, places, strict=True)):
-        assert (one["rank"], one["size"], one["launcher"]) == (rank, size, launcher)
-        assert one["local"] == [local, sizes[host]]
-        with_this = [index for index, count in enumerate(sizes) if count > local]
-        assert one["cross"] == [with_this.index(host), len(with_this)]
-        assert one["total"] == [size * (size + 1) / 2] * 3
-        assert (one["meeting"], one["key"]) == (said[0]["meeting"], said[0]["key"])
-    name, store, job_id = said[0]["meeting"]
+    layout = [(host, local) for host, count in enumerate(sizes) for local in range(count)]
+    for rank, (report, (host, local)) in enumerate(zip(reports, layout, strict=True)):
+        assert (report["rank"], report["size"], report["launcher"]) == (rank, size, launcher)
+        assert report["local"] == [local, sizes[host]]
+        cross_hosts = [index for index, count in enumerate(sizes) if count > local]
+        assert report["cross"] == [cross_hosts.index(host), len(cross_hosts)]
+        assert report["total"] == [size * (size + 1) / 2] * 3
+        assert (report["meeting"], report["key"]) == (reports[0]["meeting"], reports[0]["key"])
+    name, store, job_id = reports[0]["meeting"]
     has_store = is_flat or len(sizes) > 1
     assert (bool(store), bool(name)) == (has_store, not has_store)
     assert job_id

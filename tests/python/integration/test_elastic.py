@@ -1,4 +1,4 @@
-"""Jobs that outlive ranks: nothing is lost, nothing counts twice, and others take their places."""
+"""Elastic jobs: failed ranks are replaced, and no sample is lost or counted twice."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ import ledger
 DEADLINE_S = 300
 
 
-def horarun(*words: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr."""
-    done = subprocess.run(
-        [sys.executable, "-m", "hora.launch", "--no-prefix", *words],
+def horarun(*argv: str) -> tuple[int, str, str]:
+    """Runs horarun and returns its exit code, stdout and stderr."""
+    result = subprocess.run(
+        [sys.executable, "-m", "hora.launch", "--no-prefix", *argv],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
-    return done.returncode, done.stdout, done.stderr
+    return result.returncode, result.stdout, result.stderr
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def horarun(*words: str) -> tuple[int, str, str]:
     ],
     ids=str,
 )
-def test_every_sample_counts_once_whoever_fails(tmp_path, faults):
+def test_every_sample_counts_once_despite_failures(tmp_path, faults):
     limits = ("--start-timeout", "4", "--heartbeat", "0.5")
     code, out, err = horarun(
         "-np", "3", "--min-np", "1", *limits, *ledger.program(tmp_path, 3, faults)
@@ -57,7 +57,7 @@ def test_every_sample_counts_once_whoever_fails(tmp_path, faults):
     ledger.check(out, [0, 1, 2], 3)
 
 
-def test_the_last_rank_is_killed_and_another_goes_on_from_what_it_has_left():
+def test_replacement_of_only_rank_reads_its_checkpoint_memory():
     text = f"""{BARE}
 import os, signal
 hvd.init()
@@ -65,13 +65,13 @@ memory = int(os.environ["HORA_MEMORY_FD"])
 if os.pread(memory, 5, 0) != b"state":
     os.pwrite(memory, b"state", 0)
     os.kill(os.getpid(), signal.SIGKILL)
-print("goes on")
+print("resumed")
 """
     code, out, err = horarun("-np", "1", "--min-np", "1", sys.executable, "-c", text)
-    assert (code, out) == (0, "goes on\n"), err
+    assert (code, out) == (0, "resumed\n"), err
 
 
-def test_ranks_go_on_from_their_commits_when_the_launcher_is_killed(tmp_path):
+def test_ranks_resume_from_commits_after_launcher_is_killed(tmp_path):
     text = f"""{BARE}
 import os, signal, sys, time
 from pathlib import Path
@@ -99,7 +99,7 @@ if not committed:
         assert (logs / f"rank.{rank}" / "stdout").read_text() == f"begins\nstate {rank}\n"
 
 
-def test_init_outlives_a_rank_that_is_killed_before_it(tmp_path):
+def test_init_survives_rank_killed_before_init(tmp_path):
     text = f"""{BARE}
 import ledger
 ledger.Plan(sys.argv[1], {{"1 starts": "kill"}}).once("starts")
@@ -128,12 +128,12 @@ train(hvd.elastic.TorchState())
 
 
 @pytest.mark.unhurried
-def test_process_sets_outlive_recoveries_and_these_end_where_nothing_is_committed():
+def test_process_sets_survive_recovery_and_retries_without_commit_are_limited():
     code, out, err = horarun("-np", "2", "--min-np", "2", sys.executable, "-c", _POISONED)
     assert (code, out) == (1, "a bad sample\n" * 3), err
 
 
-def test_a_script_that_does_not_go_on_ends_as_in_any_job(tmp_path):
+def test_non_elastic_script_fails_with_root_cause(tmp_path):
     text = f"""{BARE}
 import os
 hvd.init()
@@ -144,12 +144,12 @@ while True:
 """
     code, _, err = horarun("-np", "2", "--min-np", "1", sys.executable, "-c", text)
     assert code == 7, err
-    said = [line for line in err.splitlines() if line.startswith("hora: ")]
-    assert "rank 1 (pid " in said[0], err
+    message = [line for line in err.splitlines() if line.startswith("hora: ")]
+    assert "rank 1 (pid " in message[0], err
 
 
 @pytest.mark.parametrize(
-    ("hosts", "faults", "places"),
+    ("hosts", "faults", "slots"),
     [
         ("h1:2,h2:2", {"2 5": "kill"}, [0, 1, 2, 3]),
         ("h1:2,h2:2", {"0 5": "kill", "3 9": "raise"}, [0, 1, 2, 3]),
@@ -158,33 +158,33 @@ while True:
     ],
     ids=str,
 )
-def test_two_hosts(two, tmp_path, hosts, faults, places):
-    words = ledger.program(tmp_path, len(places), faults)
-    line = two.horarun("--no-prefix", "-H", hosts, "--min-np", "1", *words)
+def test_two_hosts(two, tmp_path, hosts, faults, slots):
+    argv = ledger.program(tmp_path, len(slots), faults)
+    line = two.horarun("--no-prefix", "-H", hosts, "--min-np", "1", *argv)
     code, out, err = two.run("h1", line, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
     assert code == 0, err
-    ledger.check(out, places, len(places))
+    ledger.check(out, slots, len(slots))
 
 
-def discovering(two, folder, hosts, *words):
-    """Runs a job on the hosts that the file "hosts" names; these at first."""
+def run_with_discovery(two, folder, hosts, *argv):
+    """Runs a job whose discovery script prints the file "hosts", which starts as ``hosts``."""
     (folder / "hosts").write_text(hosts)
     script = folder / "discover"
     script.write_text(f"#!/bin/sh\ncat {folder}/hosts\n")
     script.chmod(0o755)
     options = ("--min-np", "1", "--max-np", "4", "--network-interfaces", "10.0.0.0/8")
-    line = two.horarun("--no-prefix", "--host-discovery-script", str(script), *options, *words)
+    line = two.horarun("--no-prefix", "--host-discovery-script", str(script), *options, *argv)
     return two.run("h1", line, DEADLINE_S, {"OMP_NUM_THREADS": "1"})
 
 
-def test_a_lost_host_that_is_still_named_comes_back(two, tmp_path):
-    words = ledger.program(tmp_path, 3, {"2 5": "lose host"})
-    code, out, err = discovering(two, tmp_path, "h1:2\nh2:1", *words)
+def test_lost_host_rejoins_if_still_discovered(two, tmp_path):
+    argv = ledger.program(tmp_path, 3, {"2 5": "lose host"})
+    code, out, err = run_with_discovery(two, tmp_path, "h1:2\nh2:1", *argv)
     assert code == 0, err
     assert ledger.check(out, [0, 1, 3], 3)[0]["groups"] == [3, 2, 3]
 
 
-_ON_A_DISK = """
+_DISK_CHECKPOINT = """
 import os, signal, sys, time
 import hora.torch as hvd
 state = hvd.elastic.TorchState(step=0)
@@ -192,7 +192,7 @@ state.keep_in(sys.argv[1], every=5)
 @hvd.elastic.run
 def train(state):
     if state.step:
-        return print("goes on from", state.step)
+        return print("resumed from", state.step)
     for state.step in range(1, 8):
         state.commit()
     while not os.path.exists(sys.argv[1] + "/commit-5.safetensors"):
@@ -203,58 +203,60 @@ train(state)
 """
 
 
-def test_all_hosts_vanish_and_training_goes_on_from_the_disk(two, tmp_path):
-    words = sys.executable, "-c", _ON_A_DISK, str(tmp_path / "states")
-    code, out, err = discovering(two, tmp_path, "h2:1", *words)
-    assert (code, out) == (0, "goes on from 5\n"), err
+def test_training_resumes_from_disk_after_all_hosts_are_lost(two, tmp_path):
+    argv = sys.executable, "-c", _DISK_CHECKPOINT, str(tmp_path / "states")
+    code, out, err = run_with_discovery(two, tmp_path, "h2:1", *argv)
+    assert (code, out) == (0, "resumed from 5\n"), err
     assert "no rank is left" in err
 
 
-def test_hosts_that_have_vanished_are_not_awaited_for_ever(two, tmp_path):
-    words = ledger.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
-    code, _, err = discovering(two, tmp_path, "h2:1", "--elastic-timeout", "2", *words)
+def test_waiting_for_hosts_times_out(two, tmp_path):
+    argv = ledger.program(tmp_path, 1, {"0 1": "hosts", "0 5": "lose host"})
+    code, _, err = run_with_discovery(two, tmp_path, "h2:1", "--elastic-timeout", "2", *argv)
     assert code == 69, err
     assert "timed out after 2 s waiting for hosts (--elastic-timeout)" in err
 
 
-def test_a_host_that_is_told_to_end_is_lost_like_any_other(two, tmp_path):
-    words = ledger.program(tmp_path, 1, {"0 5": "end host"})
-    code, out, err = discovering(two, tmp_path, "h2:1", *words)
+def test_terminated_agent_counts_as_lost_host(two, tmp_path):
+    argv = ledger.program(tmp_path, 1, {"0 5": "end host"})
+    code, out, err = run_with_discovery(two, tmp_path, "h2:1", *argv)
     assert code == 0, err
     ledger.check(out, [1], 1)
 
 
 @pytest.mark.parametrize(
-    ("later", "said"),
+    ("later", "message"),
     [("os.kill(os.getppid(), 9)", "h2 is lost with ranks 1"), ("exit(1)", "before the rendezvous")],
 )
-def test_a_host_that_comes_back_in_vain_ends_the_job(two, tmp_path, later, said):
+def test_repeatedly_failing_host_ends_the_job(two, tmp_path, later, message):
     text = f"import os, signal; os.environ['RANK'] == '0' or {later}; os.kill(os.getppid(), 9)"
     limit = "2" if "kill" in later else "9"
-    words = "--host-failures", limit, sys.executable, "-c", f"{text}; signal.pause()"
-    code, _, err = discovering(two, tmp_path, "h2:1", *words)
+    argv = "--host-failures", limit, sys.executable, "-c", f"{text}; signal.pause()"
+    code, _, err = run_with_discovery(two, tmp_path, "h2:1", *argv)
     assert code == 69, err
-    assert said in err
+    assert message in err
 
 
-def test_ranks_come_and_go_with_the_hosts_that_a_script_names(two, tmp_path):
+def test_group_size_follows_host_discovery(two, tmp_path):
     changes = {"0 5": "hosts h1:2 h2:1", "0 regroups": "hosts h1:2"}
-    code, out, err = discovering(two, tmp_path, "h1:2", *ledger.program(tmp_path, 2, changes))
+    code, out, err = run_with_discovery(
+        two, tmp_path, "h1:2", *ledger.program(tmp_path, 2, changes)
+    )
     assert code == 0, err
     ledger.check(out, [0, 1], 2)
     assert json.loads(out.splitlines()[0])["groups"] == [2, 3, 2]
 
 
-def test_a_function_returns_what_the_ranks_that_are_left_say():
+def test_run_returns_results_of_surviving_ranks():
     def train(_):
         if os.environ["RANK"] == "1":
-            os._exit(3)  # as do those that come in its place
+            os._exit(3)  # the replacements exit too
         while runtime.size() != 1:
             bare.allreduce_(bare.ones(1), "x")
         return "done"
 
-    nothing = SimpleNamespace(sync=int, restore=int, on_reset=int)
-    assert hora.run(lambda: elastic.run(train)(nothing), np=2, min_np=1) == ["done"]
+    empty_state = SimpleNamespace(sync=int, restore=int, on_reset=int)
+    assert hora.run(lambda: elastic.run(train)(empty_state), np=2, min_np=1) == ["done"]
 
 
 def test_results_are_in_the_order_of_the_last_group(tmp_path):

@@ -1,4 +1,4 @@
-"""What elastic jobs have learnt when ranks were killed meanwhile: the same bits as without."""
+"""Elastic training with killed ranks is bit-identical to training without failures."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.unhurried
 
 DEADLINE_S = 300
 
-BOTH = """
+PREAMBLE = """
 import os, signal, sys, time
 import torch
 import hora.torch as hvd
@@ -33,8 +33,8 @@ def differing(first, second):
     return [name for name in first if not torch.equal(first[name], second[name])]
 """
 
-# Two ranks train a network with each algorithm, and then others when nobody is killed any more.
-ALGORITHMS = f"""{BOTH}
+# Two ranks train a model with each algorithm, first with kills and then without.
+ALGORITHMS = f"""{PREAMBLE}
 samples = torch.randn(64, 8, generator=torch.Generator().manual_seed(1))
 
 def outer(parameters):
@@ -92,17 +92,17 @@ hvd.init()
 os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 """
 
-# Two ranks train with Adam, and are killed while they commit: before they have copied their part of
-# the state (where "SharedSnapshot" is named), or between that and the rest.
-COMMITS = f"""{BOTH}
+# Two ranks train with Adam and are killed during a commit: before they copy their part of the state
+# ("SharedSnapshot"), or between that and the rest ("Snapshot").
+COMMITS = f"""{PREAMBLE}
 from hora.torch.elastic.shared_snapshot import SharedSnapshot
 from hora.torch.elastic.snapshot import Snapshot
 
-def dying(owner):
+def kill_before_write(owner):
     write = owner.write
-    def changed(self, *words):
+    def changed(self, *args):
         reach(f"{{owner.__name__}}.{{steps[-1]}}")
-        write(self, *words)
+        write(self, *args)
     owner.write = changed
 
 def train():
@@ -129,16 +129,16 @@ def train():
     return model.state_dict() | moments
 
 steps = [0]
-dying(SharedSnapshot)
-dying(Snapshot)
+kill_before_write(SharedSnapshot)
+kill_before_write(Snapshot)
 disturbed = train()
 hvd.shutdown()
 hvd.init()
 os.write(1, f"differing: {{differing(disturbed, train())}}\\n".encode())
 """
 
-# Four ranks become three, two, and four again. Then each learns the same alone.
-SHARDS = f"""{BOTH}
+# The group goes from four ranks to three, two and four. Then each rank repeats the training alone.
+SHARDS = f"""{PREAMBLE}
 from hora.torch.elastic import shards as module
 
 samples = torch.randn(96, 8, generator=torch.Generator().manual_seed(1))
@@ -174,7 +174,7 @@ def train(ranks):
     return model.state_dict(), state.sizes
 
 together, sizes = train(4)
-module._place = lambda: (1, 0)
+module._size_and_rank = lambda: (1, 0)
 hvd.elastic.TorchState.commit = lambda state: None
 alone, _ = train(1)
 os.write(1, f"{{sizes[:3]}} {{sizes[-1]}} differing: {{differing(together, alone)}}\\n".encode())
@@ -182,36 +182,36 @@ os.write(1, f"{{sizes[:3]}} {{sizes[-1]}} differing: {{differing(together, alone
 
 
 def run(folder, text: str, *options: str, killed: tuple[str, ...]) -> list[str]:
-    """What the ranks have printed; ``killed``: "PLACE.STEPS"."""
+    """Runs the script and returns its output lines. ``killed`` holds "SLOT.STEP" kill points."""
     script = folder / "train.py"
     script.write_text(text)
-    for moment in killed:
-        (folder / moment).touch()
-    done = subprocess.run(
+    for point in killed:
+        (folder / point).touch()
+    result = subprocess.run(
         [sys.executable, "-m", "hora.launch", "--no-prefix", *options,
          sys.executable, str(script), str(folder)],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    assert done.stderr.count("was killed by SIGKILL") == len(killed), done.stderr
-    return done.stdout.splitlines()
+    assert result.returncode == 0, result.stderr
+    assert result.stderr.count("was killed by SIGKILL") == len(killed), result.stderr
+    return result.stdout.splitlines()
 
 
-def test_every_algorithm_learns_as_if_nobody_had_been_killed(tmp_path):
-    """Also the first, after which ranks have other numbers; also all, whom commits outlive."""
+def test_every_algorithm_is_unaffected_by_kills(tmp_path):
+    """Includes killing rank 0, which renumbers the ranks, and killing all ranks at once."""
     killed = ("1.9", "0.14", "0.20", "1.20")
     found = run(tmp_path, ALGORITHMS, "-np", "2", "--min-np", "2", killed=killed)
     assert found == ["differing: []"] * 2
 
 
-def test_whoever_is_killed_while_it_commits(tmp_path):
-    """Also when the other one is, a moment later or in the same commit."""
+def test_training_is_unaffected_by_kills_during_commit(tmp_path):
+    """Includes killing both ranks in the same commit."""
     killed = ("1.SharedSnapshot.4", "0.SharedSnapshot.15", "1.Snapshot.15")
     found = run(tmp_path, COMMITS, "-np", "2", "--min-np", "2", killed=killed)
     assert found == ["differing: []"] * 2
 
 
-def test_shards_learn_the_same_whoever_computes_them(tmp_path):
+def test_shards_give_same_result_for_any_group_size(tmp_path):
     found = run(tmp_path, SHARDS, "-np", "4", "--min-np", "1", killed=("3.4", "2.6"))
     assert found == ["[4, 3, 2] 4 differing: []"] * 4

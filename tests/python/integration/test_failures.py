@@ -1,4 +1,4 @@
-"""What survivors see when a rank dies, leaves, raises or never comes: real jobs of horarun."""
+"""Errors that surviving ranks of a horarun job see when a rank dies, exits, raises or stalls."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def start(script: str, ranks: int, *options: str) -> subprocess.Popen[str]:
 
 
 def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
-    """The file's text, once it is there; fails when the job ends or the deadline passes before."""
+    """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
     deadline = time.monotonic() + DEADLINE_S
     while not path.exists():
         assert job.poll() is None, job.stdout.read() if job.stdout else ""
@@ -80,15 +80,15 @@ def run(script: str, ranks: int, *options: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize("attempt", range(16))
 def test_killed_rank_is_named_by_every_survivor(attempt: int, tmp_path: Path) -> None:
-    """kill -9 of a random rank at a random moment."""
-    chance = random.Random(attempt)
+    """Sends SIGKILL to a random rank at a random time."""
+    rng = random.Random(attempt)
     ranks = 2 + attempt % 3
-    victim = chance.randrange(ranks)
+    victim = rng.randrange(ranks)
     job = start(BARE + TRAIN_FOREVER.format(directory=str(tmp_path)), ranks)
     pids = [int(wait_for(tmp_path / f"pid.{rank}", job)) for rank in range(ranks)]
-    # What has no name there cannot be left there.
+    # Shared memory has no name in /dev/shm, so it cannot leak there.
     assert not [pid for pid in pids if "/dev/shm/" in Path(f"/proc/{pid}/maps").read_text()]
-    time.sleep(chance.random() * 0.2)  # the random moment
+    time.sleep(rng.random() * 0.2)  # the random moment
     killed_at = time.monotonic()
     os.kill(pids[victim], signal.SIGKILL)
     output, _ = job.communicate(timeout=DEADLINE_S)
@@ -122,7 +122,7 @@ def test_exception_of_one_rank_reaches_the_others() -> None:
      ("hvd.shutdown(); raise ValueError('mine')", "finally: hvd.shutdown()"),
      ("sys.exit(75)", "finally: pass"), ("sys.exit(75)", "except hvd.HoraError: sys.exit(3)")],
 )  # fmt: skip
-def test_the_rank_that_the_others_name_is_blamed(tmp_path: Path, end: str, then: str) -> None:
+def test_rank_named_by_the_others_is_the_root_cause(tmp_path: Path, end: str, then: str) -> None:
     os.mkfifo(tmp_path / "gone")
     code, output = run(
         BARE + "import atexit, os, select\n"
@@ -143,14 +143,14 @@ def test_the_rank_that_the_others_name_is_blamed(tmp_path: Path, end: str, then:
 
 
 @pytest.mark.parametrize(
-    ("end", "told"),
+    ("end", "message"),
     [("raise ValueError('no data')", "ValueError: no data"), ("sys.exit(75)", "exit code 75"),
      ("exit(75)", "exit code 75"), ("sys.exit('no data')", "exit code 1: no data"),
      ("sys.excepthook = print; raise ValueError('no data')", "ValueError: no data"),
      ("imported_exit(75)", "exit code 75")],
 )  # fmt: skip
-def test_a_failure_is_told_before_the_ranks_own_threads_end(
-    tmp_path: Path, end: str, told: str
+def test_failure_is_reported_before_user_threads_exit(
+    tmp_path: Path, end: str, message: str
 ) -> None:
     os.mkfifo(tmp_path / "told")
     code, output = run(
@@ -159,7 +159,7 @@ def test_a_failure_is_told_before_the_ranks_own_threads_end(
         "from sys import exit as imported_exit\n"
         "os.environ['HORA_STALL_ABORT_SECONDS'] = '15'\n"
         "hvd.init()\n"
-        f"told = {str(tmp_path / 'told')!r}\n"
+        f"told = {str(tmp_path / 'message')!r}\n"
         "if hvd.rank() == 1:\n"
         "    reading = ThreadPoolExecutor().submit(lambda: open(told).read())\n"
         "    threading.Thread(target=reading.result).start()\n"
@@ -169,7 +169,7 @@ def test_a_failure_is_told_before_the_ranks_own_threads_end(
         2,
     )
     assert code == (75 if "75" in end else 1)
-    assert re.search(rf"\[0\].*PeerFailedError.*rank 1.*{told}", output), output
+    assert re.search(rf"\[0\].*PeerFailedError.*rank 1.*{message}", output), output
 
 
 @pytest.mark.parametrize(
@@ -177,8 +177,8 @@ def test_a_failure_is_told_before_the_ranks_own_threads_end(
     ["sys.exit(0)", "sys.exit()", "pass", "try: sys.exit(2)\n    except SystemExit: pass",
      "note_as_a_test_runner(ValueError()); sys.exit(0)"],
 )  # fmt: skip
-def test_a_rank_goes_on_in_its_threads(tmp_path: Path, end: str) -> None:
-    """Rank 0 enters the operation only after the main thread of rank 1 has ended well."""
+def test_user_threads_can_communicate_after_main_thread_exits(tmp_path: Path, end: str) -> None:
+    """Rank 0 enters the operation only after the main thread of rank 1 has exited cleanly."""
     os.mkfifo(tmp_path / "ended")
     code, output = run(
         BARE + "import os, threading\n"
@@ -203,14 +203,14 @@ def test_a_rank_goes_on_in_its_threads(tmp_path: Path, end: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("end", "code", "said"),
+    ("end", "code", "pattern"),
     [("raise ValueError('mine')", 1,
       r"rank 1 \(pid \d+\) failed with exit code 1 and is still running"),
      ("sys.exit(75)", 75, r"rank 1 \(pid \d+\) failed with exit code 75 and is still running"),
      ("raise SystemExit(75)", 143, r"rank 1 \(pid \d+\) caused the other ranks to fail and is"),
      ("threading.Event().wait()", 143, r"rank 1 \(.*\) caused the other ranks to fail and is")],
 )  # fmt: skip
-def test_a_culprit_that_does_not_end_is_blamed(end: str, code: int, said: str) -> None:
+def test_hanging_failed_rank_is_the_root_cause(end: str, code: int, pattern: str) -> None:
     got, output = run(
         BARE + "import atexit, os, threading\n"
         "if os.environ['RANK'] == '1': atexit.register(threading.Event().wait)\n"
@@ -223,11 +223,11 @@ def test_a_culprit_that_does_not_end_is_blamed(end: str, code: int, said: str) -
         "--stall-abort=1",
     )
     assert got == code, output
-    assert re.search(f"hora: {said}", output), output
+    assert re.search(f"hora: {pattern}", output), output
     assert "hora: rank 0: exit 1; rank 1: SIGTERM from the launcher" in output
 
 
-def test_a_culprit_that_ends_late_gives_its_own_exit_code(tmp_path: Path) -> None:
+def test_root_cause_that_exits_late_sets_the_exit_code(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "noted")
     job = start(
         BARE + "import atexit, os\n"
@@ -259,8 +259,8 @@ def test_rank_that_exits_cleanly_is_named_by_those_that_need_it() -> None:
     assert re.search(r"\[0\].*ShutDownError.*rank 1", output), output
 
 
-def test_a_rank_without_its_pipe_is_told_to_all() -> None:
-    """Alone it would be a job of one; with what torchrun sets as well, it would wait in vain."""
+def test_missing_bootstrap_pipe_is_reported_to_all_ranks() -> None:
+    """Otherwise the rank would run as a single-rank job, or wait for a torchrun store."""
     code, output = run(
         BARE + "import os, time\n"
         "if os.environ['RANK'] == '1': del os.environ['HORA_BOOTSTRAP_FD']\n"
@@ -273,10 +273,10 @@ def test_a_rank_without_its_pipe_is_told_to_all() -> None:
     )
     assert code == 3
     assert re.search(r"\[1\].*HORA_BOOTSTRAP_FD is not set, although horarun", output), output
-    told = r"rank 1 \(pid \d+ on \S+\) exited with code 3 before the rendezvous completed"
-    # Who comes when rank 0 has heard it and has ended is told that.
+    message = r"rank 1 \(pid \d+ on \S+\) exited with code 3 before the rendezvous completed"
+    # A rank that arrives after rank 0 has exited with that error reports the exit of rank 0.
     for rank in (0, 2):
-        assert re.search(rf"\[{rank}\] after .*({told}|rank 0 .*has exited)", output), output
+        assert re.search(rf"\[{rank}\] after .*({message}|rank 0 .*has exited)", output), output
     assert max(float(seconds) for seconds in re.findall(r"after (\S+)", output)) < 5, output
 
 
@@ -322,7 +322,7 @@ def test_data_loader_workers_do_not_hide_a_death(tmp_path: Path) -> None:
     assert "rank 1" in (tmp_path / "error.0").read_text(), output
 
 
-def test_forked_child_is_told_that_it_cannot_use_hora() -> None:
+def test_forked_child_raises_not_initialized() -> None:
     code, output = run(
         BARE + "import os\n"
         "hvd.init()\n"
@@ -339,7 +339,7 @@ def test_forked_child_is_told_that_it_cannot_use_hora() -> None:
     assert re.search(r"child:.*forked", output), output
 
 
-def test_a_forked_child_knows_the_numbers_of_its_rank() -> None:
+def test_forked_child_keeps_the_topology() -> None:
     code, output = run(
         BARE + "import os\n"
         "assert not hvd.is_initialized()\n"
@@ -359,8 +359,8 @@ def test_a_forked_child_knows_the_numbers_of_its_rank() -> None:
     assert code == 0, output
 
 
-def test_idle_ranks_cost_nothing() -> None:
-    """At most 0.5 % of a core each over two seconds, after some work."""
+def test_idle_ranks_use_almost_no_cpu() -> None:
+    """Each rank may use 0.5 % of a core over two idle seconds that follow some work."""
     code, output = run(
         BARE + "import time\n"
         "hvd.init()\n"

@@ -1,4 +1,4 @@
-"""A rank that dies is named by its neighbours, although they meet no others."""
+"""Gossip neighbors name a rank that dies, although they run no global collective."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ except hvd.PeerFailedError as error:
 """
 
 
-def test_a_neighbour_dies(tmp_path):
-    told = tmp_path / "told"
-    words = [sys.executable, "-m", "hora.launch", "-np", "2", "--"]
+def test_dead_neighbor_is_named(tmp_path):
+    error_file = tmp_path / "error"
+    argv = [sys.executable, "-m", "hora.launch", "-np", "2", "--"]
     subprocess.run(
-        [*words, sys.executable, "-c", _PROGRAM, str(told)],
+        [*argv, sys.executable, "-c", _PROGRAM, str(error_file)],
         env=os.environ | {"OMP_NUM_THREADS": "1"},
         timeout=300,
         check=False,
     )
-    step, _, error = told.read_text().partition(": ")
-    assert step in {"step 19", "step 20"}  # the last message may still have been under way
+    step, _, error = error_file.read_text().partition(": ")
+    assert step in {"step 19", "step 20"}  # the last message may still have been in flight
     assert "rank 1" in error

@@ -1,4 +1,4 @@
-"""What threads of the engine do to Python at the end of a process; on a simulated device."""
+"""Callbacks from engine threads into Python at process exit, on a simulated GPU."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2] / "python"
 sys.path.insert(0, str(ROOT))
-import simulated_gpu  # noqa: E402 - it lies among other tests
+import simulated_gpu  # noqa: E402 - needs the path above
 
 FOLDER = simulated_gpu.plugin_folder()
 DEADLINE_S = 300
@@ -21,11 +21,11 @@ pytestmark = [
     pytest.mark.skipif(FOLDER is None, reason="no simulated hora_cuda.so (make build)"),
 ]
 
-# Nobody shuts the engine down, so its threads are there to the last.
+# The engine is never shut down, so its threads run until the process exits.
 PREAMBLE = """
 import atexit, sys, threading, time
 
-@atexit.register  # before hora is imported: it runs when hora's own exit is over
+@atexit.register  # registered before hora is imported, so it runs after hora's exit hooks
 def after_hora():
     last_of_all()
 
@@ -33,19 +33,19 @@ last_of_all = lambda: None
 import simulated_gpu, torch
 from pathlib import Path
 from hora import _core
-from hora import exit_hooks as departure
+from hora import exit_hooks
 import hora.torch as hvd
 
 gpu = simulated_gpu.Gpu(Path(sys.argv[1]))
 hvd.init()
-atexit.unregister(departure.shutdown_engine)
+atexit.unregister(exit_hooks.shutdown_engine)
 operand = simulated_gpu.GpuTensor(torch.ones(4))
 
 def gather(name):
     return _core.submit(name, operand, None, _core.Options(_core.ALLGATHER))
 """
 
-ENDS_WHILE_IT_ALLOCATES = """
+EXIT_DURING_ALLOCATION = """
 inside = threading.Event()
 ending = threading.Event()
 
@@ -68,7 +68,7 @@ assert inside.wait(30)
 atexit.register(ending.set)  # last, so it runs first
 """
 
-ALLOCATES_WHEN_ALL_IS_OVER = """
+ALLOCATE_AFTER_EXIT_HOOKS = """
 _core.set_cuda_callbacks(gpu.current, gpu.allocate, gpu.record)
 gather("first").wait()
 
@@ -87,7 +87,7 @@ def run(script):
         "HORA_PLUGIN_DIRECTORY": str(FOLDER),
         "HORA_GPU_BACKEND": "staged",
     }
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", PREAMBLE + script, str(FOLDER)],
         env=os.environ | variables,
         capture_output=True,
@@ -95,13 +95,13 @@ def run(script):
         timeout=DEADLINE_S,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
-def test_the_end_waits_for_an_allocation_that_is_under_way():
-    assert run(ENDS_WHILE_IT_ALLOCATES) == "allocated\n"
+def test_exit_waits_for_allocation_in_progress():
+    assert run(EXIT_DURING_ALLOCATION) == "allocated\n"
 
 
-def test_nobody_asks_python_for_memory_when_it_has_ended():
-    assert "Python is ending" in run(ALLOCATES_WHEN_ALL_IS_OVER)
+def test_allocation_after_exit_hooks_fails():
+    assert "Python is shutting down" in run(ALLOCATE_AFTER_EXIT_HOOKS)

@@ -1,4 +1,4 @@
-"""A running job among strangers: it stays exact and in time, and keeps its secrets."""
+"""A job under unauthenticated traffic stays correct and responsive, and does not leak its key."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RANKS = 4
 SSH_PORT = 2222
 PATTERN = b"the quick brown fox of this job jumps over the lazy network. "
 
-# Sums of small whole numbers are exact in any order. New sets make new connections meanwhile.
+# Sums of small integers are exact in any order. New process sets keep opening connections.
 CHECK = f"""{BARE}
 import os, time
 from array import array
@@ -42,12 +42,12 @@ from hora.membership import detect as bootstrap
 folder, pattern = sys.argv[1], sys.argv[2].encode()
 hvd.init()
 rank, size = hvd.rank(), hvd.size()
-def tell(what, text):
-    path = f"{{folder}}/{{what}}.{{rank}}"
+def report(kind, text):
+    path = f"{{folder}}/{{kind}}.{{rank}}"
     with open(path + ".tmp", "w", opener=lambda p, f: os.open(p, f, 0o600)) as out:
         out.write(text)
     os.rename(path + ".tmp", path)
-tell("key", bootstrap.detect(os.environ, timeout=5).key.hex())
+report("key", bootstrap.detect(os.environ, timeout=5).key.hex())
 sent = pattern * 40
 steps = wrong = 0
 slowest = 0.0
@@ -55,12 +55,12 @@ bases = [numpy.arange(n) * 7 % 1000 for n in (1, 1000, 300_000)]
 while True:
     begun = time.monotonic()
     for base in bases:
-        mine = ((base + 13 * steps) * (rank + 1)).astype("float32")
-        right = ((base + 13 * steps) * (size * (size + 1) // 2)).astype("float32")
-        summed = hvd.allreduce_(hvd.Tensor(array("f", mine.tobytes())), name=str(len(base)))
-        wrong += not numpy.array_equal(summed.values, right)
-    heard = hvd.Tensor(array("B", sent if rank == 0 else bytes(len(sent))))
-    wrong += hvd.broadcast_(heard, 0, name="pattern").values.tobytes() != sent
+        local = ((base + 13 * steps) * (rank + 1)).astype("float32")
+        expected = ((base + 13 * steps) * (size * (size + 1) // 2)).astype("float32")
+        summed = hvd.allreduce_(hvd.Tensor(array("f", local.tobytes())), name=str(len(base)))
+        wrong += not numpy.array_equal(summed.values, expected)
+    buffer = hvd.Tensor(array("B", sent if rank == 0 else bytes(len(sent))))
+    wrong += hvd.broadcast_(buffer, 0, name="pattern").values.tobytes() != sent
     if steps % 5 == 0:
         ends = _core.add_process_set([0, size - 1])
         if rank in (0, size - 1):
@@ -70,23 +70,23 @@ while True:
     steps += 1
     slowest = max(slowest, time.monotonic() - begun)
     if steps % 5 == 0:
-        tell("steps", str(steps))
+        report("steps", str(steps))
     stop = hvd.full(1, float(os.path.exists(f"{{folder}}/stop")))
     if hvd.allreduce_(stop, name="stop", op=hvd.Max).tolist()[0]:
         break
-tell("result", f"{{steps}} {{wrong}} {{slowest}}")
+report("result", f"{{steps}} {{wrong}} {{slowest}}")
 """
 
 
 @pytest.fixture
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    """The job is on h1 and h2; the stranger on h3, and on a second network with h1."""
+    """Hosts h1 and h2 run the job. The client runs on h3, which shares a second network with h1."""
     with Hosts(3, tmp_path_factory.mktemp("three")) as hosts:
-        ours, theirs = (hosts.namespace(name) for name in ("h1", "h3"))
-        ip = ["ip", "-n", ours]
-        peer = ["type", "veth", "peer", "name", "eth1", "netns", theirs]
+        job_namespace, client_namespace = (hosts.namespace(name) for name in ("h1", "h3"))
+        ip = ["ip", "-n", job_namespace]
+        peer = ["type", "veth", "peer", "name", "eth1", "netns", client_namespace]
         subprocess.run([*ip, "link", "add", "eth1", *peer], check=True)
-        for namespace, number in ((ours, 1), (theirs, 3)):
+        for namespace, number in ((job_namespace, 1), (client_namespace, 3)):
             ip = ["ip", "-n", namespace]
             subprocess.run([*ip, "addr", "add", f"10.78.0.{number}/24", "dev", "eth1"], check=True)
             subprocess.run([*ip, "link", "set", "eth1", "up"], check=True)
@@ -94,19 +94,19 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 
 class Job:
-    """A job over h1 and h2 that checks all it receives, and what h1's network saw of it."""
+    """A job on h1 and h2 that checks all received data, with a recording of h1's traffic."""
 
     def __init__(self, hosts: Hosts, folder: Path, bytes_per_stream: int, *options: str) -> None:
         self.hosts = hosts
         self.folder = folder
         self._recording = folder / "recording"
-        words = [sys.executable, packets.__file__, str(self._recording), str(bytes_per_stream)]
-        self._recorder = hosts.start("h1", words)
+        argv = [sys.executable, packets.__file__, str(self._recording), str(bytes_per_stream)]
+        self._recorder = hosts.start("h1", argv)
         assert self._recorder.stdout
         assert self._recorder.stdout.readline() == "recording\n"
-        words = ["-H", "h1:2,h2:2", "-x", "OMP_NUM_THREADS=1", *options, "--"]
-        words += [sys.executable, "-c", CHECK, str(folder), PATTERN.decode()]
-        self.process = hosts.start("h1", hosts.horarun(*words))
+        argv = ["-H", "h1:2,h2:2", "-x", "OMP_NUM_THREADS=1", *options, "--"]
+        argv += [sys.executable, "-c", CHECK, str(folder), PATTERN.decode()]
+        self.process = hosts.start("h1", hosts.horarun(*argv))
 
     def wait_for_steps(self, count: int) -> None:
         def done() -> bool:
@@ -120,7 +120,7 @@ class Job:
         return int((self.folder / "steps.0").read_text())
 
     def listeners(self) -> list[str]:
-        """Every address that the job listens on, on both hosts."""
+        """Returns every address that the job listens on, on both hosts."""
         found = []
         for name in ("h1", "h2"):
             _, text, _ = self.hosts.run(name, ["cat", "/proc/net/tcp", "/proc/net/tcp6"])
@@ -136,7 +136,7 @@ class Job:
         return found
 
     def recorded(self) -> dict[packets.Endpoints, bytes]:
-        """What was on the wire; the recording ends."""
+        """Stops the recording and returns the recorded streams."""
         if self._recorder.poll() is None:
             for pid in self.hosts.processes("h1"):
                 if packets.__file__.encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
@@ -146,7 +146,7 @@ class Job:
         return packets.read(self._recording)
 
     def finish(self) -> tuple[str, list[str]]:
-        """Ends the job in order: its output, and "steps wrong slowest" of each rank."""
+        """Stops the job cleanly. Returns its output and each rank's "steps wrong slowest" line."""
         (self.folder / "stop").touch()
         out, err = self.process.communicate(timeout=DEADLINE_S)
         assert self.process.returncode == 0, out + err
@@ -179,7 +179,7 @@ def wait_until(condition: Callable[[], object], what: str) -> None:
 
 
 def memory_kib(hosts: Hosts) -> dict[int, int]:
-    """The resident memory of every process of the job."""
+    """Returns the resident memory of every process of the job, by pid."""
     found = {}
     for pid in [*hosts.processes("h1"), *hosts.processes("h2")]:
         if size := re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{pid}/status").read_text()):
@@ -204,13 +204,15 @@ except ConnectionRefusedError:
 
 
 @pytest.mark.parametrize("options", [(), ("-x", "HORA_DATA_PLANE=auth")], ids=["tls", "auth"])
-def test_strangers_change_nothing(three, start, tmp_path, record_property, options):
+def test_unauthenticated_traffic_does_not_affect_the_job(
+    three, start, tmp_path, record_property, options
+):
     job = start(8 << 10, *options)
     job.wait_for_steps(5)
     targets = job.listeners()
     assert len(targets) >= 1 + RANKS, targets  # the store's, and each rank's
-    said = [content for (_, to), content in job.recorded().items() if to in targets]
-    hellos = [content for content in said if len(content) > stranger.HELLO_BYTES]
+    streams = [content for (_, to), content in job.recorded().items() if to in targets]
+    hellos = [content for content in streams if len(content) > stranger.HELLO_BYTES]
     assert len(hellos) >= RANKS
     plan = tmp_path / "plan"
     recorded = [content.hex() for content in sorted(hellos, key=len)[:: len(hellos) // 4 or 1]]
@@ -225,12 +227,12 @@ def test_strangers_change_nothing(three, start, tmp_path, record_property, optio
         )
     )
     before, steps = memory_kib(three), job.steps()
-    words = [sys.executable, stranger.__file__, str(plan)]
-    code, out, err = three.run("h3", words, limit_s=DEADLINE_S)
+    argv = [sys.executable, stranger.__file__, str(plan)]
+    code, out, err = three.run("h3", argv, limit_s=DEADLINE_S)
     assert code == 0, err
     attacks = json.loads(out)
     during, after = job.steps() - steps, memory_kib(three)
-    job.wait_for_steps(job.steps() + 5)  # and it goes on
+    job.wait_for_steps(job.steps() + 5)  # the job still makes progress
     output, results = job.finish()
     print(attacks, during, results, {pid: after[pid] - before[pid] for pid in before})
     record_property("attacks", attacks)
@@ -242,7 +244,7 @@ def test_strangers_change_nothing(three, start, tmp_path, record_property, optio
         assert float(slowest) < 5.0
     assert all(after[pid] - before[pid] < 200 << 10 for pid in before)
     assert "Traceback" not in output
-    assert len(output) < 100_000  # strangers do not fill the disk with log lines
+    assert len(output) < 100_000  # rejected connections do not flood the log
 
 
 def test_only_the_chosen_interface_answers(three, start):
@@ -258,12 +260,12 @@ def test_only_the_chosen_interface_answers(three, start):
     assert all(result.split()[1] == "0" for result in results)
 
 
-def forms_of(key: bytes) -> tuple[bytes, ...]:
+def encodings_of(key: bytes) -> tuple[bytes, ...]:
     return (key, key.hex().encode(), key.hex().upper().encode(), base64.b64encode(key)[:-2])
 
 
 @pytest.mark.parametrize(("plane", "backend"), [("tls", "tcp"), ("auth", "tcp"), ("tls", "gloo")])
-def test_secrets_stay_inside(three, start, tmp_path, plane, backend):
+def test_key_and_encrypted_data_do_not_leak(three, start, tmp_path, plane, backend):
     if backend == "gloo" and not gloo_built():
         pytest.skip("hora was built without Gloo (Debian: libgloo-dev)")
     logs = tmp_path / "logs"
@@ -271,16 +273,16 @@ def test_secrets_stay_inside(three, start, tmp_path, plane, backend):
     job = start(4 << 20, *settings, "-x", f"TMPDIR={tmp_path}", "--output-dir", str(logs))
     job.wait_for_steps(5)
     key = bytes.fromhex((tmp_path / "key.0").read_text())
-    forms = forms_of(key)
+    encodings = encodings_of(key)
 
     def leaks(content: bytes) -> bool:
-        return any(form in content for form in forms)
+        return any(form in content for form in encodings)
 
     for pid in filter(str.isdigit, os.listdir("/proc")):
         for file in ("cmdline", "environ"):
             try:
                 content = Path(f"/proc/{pid}/{file}").read_bytes()
-            except OSError:  # it has ended
+            except OSError:  # the process has exited
                 continue
             assert not leaks(content), f"{pid} {file}"
     wire = job.recorded()

@@ -1,4 +1,4 @@
-"""Ranks of ``torch.distributed`` that form a group again after one of them has died."""
+"""``torch.distributed`` ranks reconfigure their group after one of them dies."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import _verify_params_across_processes
 
 def run(rank, is_new):
-    def say(words):
-        os.write(1, f"{rank}{' new' * is_new}: {words}\\n".encode())  # at once
+    def say(message):
+        os.write(1, f"{rank}{' new' * is_new}: {message}\\n".encode())  # one atomic write
 
     store = dist.FileStore(sys.argv[1], 3)
-    anew = SimpleNamespace(enable_reconfigure=True)
-    dist.init_process_group("hora", store=store, rank=rank, world_size=3, pg_options=anew)
+    pg_options = SimpleNamespace(enable_reconfigure=True)
+    dist.init_process_group("hora", store=store, rank=rank, world_size=3, pg_options=pg_options)
     group = dist.group.WORLD
 
     def form(number, ranks):
@@ -62,31 +62,33 @@ def run(rank, is_new):
     dist.destroy_process_group()
 
 ranks = []
-for who in ((0, False), (1, False), (2, False), (0, True)):
+for args in ((0, False), (1, False), (2, False), (0, True)):
     ranks.append(os.fork())
     if ranks[-1] == 0:
-        run(*who)
+        run(*args)
         os._exit(0)
 print([os.waitstatus_to_exitcode(os.waitpid(rank, 0)[1]) for rank in ranks])
 """
 
 
-def test_ranks_go_on_without_one_that_was_killed_and_take_in_another(tmp_path):
-    words = [sys.executable, "-c", _RANKS, str(tmp_path / "store")]
-    done = subprocess.run(
-        words, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+def test_group_reconfigures_without_killed_rank_and_admits_replacement(tmp_path):
+    argv = [sys.executable, "-c", _RANKS, str(tmp_path / "store")]
+    result = subprocess.run(
+        argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )  # fmt: skip
-    *said, codes = done.stdout.splitlines()
-    assert codes == "[-9, 0, 0, 0]", done.stdout + done.stderr
+    *lines, codes = result.stdout.splitlines()
+    assert codes == "[-9, 0, 0, 0]", result.stdout + result.stderr
 
-    def of(who):
-        return [line.removeprefix(f"{who}: ") for line in said if line.startswith(f"{who}: ")]
+    def output_of(process):
+        return [
+            line.removeprefix(f"{process}: ") for line in lines if line.startswith(f"{process}: ")
+        ]
 
-    again = "reconfigure: the number 3 was already used; take another one"
-    for rank, place in ((1, 1), (2, 0)):
-        none_yet, first, death, *later = of(rank)
-        assert "the group has yet to form" in none_yet
+    reused_uuid = "reconfigure: uuid 3 was already used; pass a new one"
+    for rank, new_rank in ((1, 1), (2, 0)):
+        not_formed, first, death, *later = output_of(rank)
+        assert "the group has not formed yet" in not_formed
         assert first == f"{rank} of 3, 111"
         assert "rank 0 (pid " in death and "died" in death
-        assert later == [f"{place} of 2, 110", f"{rank} of 3, 111", again]
-    assert of("0 new") == ["0 of 3, 111", again]
+        assert later == [f"{new_rank} of 2, 110", f"{rank} of 3, 111", reused_uuid]
+    assert output_of("0 new") == ["0 of 3, 111", reused_uuid]

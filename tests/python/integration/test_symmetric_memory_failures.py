@@ -1,4 +1,4 @@
-"""What happens to symmetric memory when ranks die or leave: real jobs of horarun."""
+"""Symmetric memory in horarun jobs whose ranks die or shut down."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def start(script: str, ranks: int) -> subprocess.Popen[str]:
 
 
 def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
-    """The file's text, once it is there; fails when the job ends or the deadline passes before."""
+    """Returns the file's text once it exists. Fails if the job exits or the wait times out."""
     deadline = time.monotonic() + DEADLINE_S
     while not path.exists():
         assert job.poll() is None, job.stdout.read() if job.stdout else ""
@@ -81,7 +81,7 @@ def wait_for(path: Path, job: subprocess.Popen[str]) -> str:
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_a_rank_killed_while_it_reduces_in_place_is_named(ranks: int, tmp_path: Path) -> None:
+def test_rank_killed_during_in_place_reduction_is_named(ranks: int, tmp_path: Path) -> None:
     job = start(REDUCE_FOREVER.format(directory=str(tmp_path)), ranks)
     try:
         pids = [int(wait_for(tmp_path / f"pid.{rank}", job)) for rank in range(ranks)]
@@ -95,7 +95,7 @@ def test_a_rank_killed_while_it_reduces_in_place_is_named(ranks: int, tmp_path: 
             assert "rank 1" in (tmp_path / f"error.{rank}").read_text(), output
 
 
-def test_memory_outlives_its_job_as_ordinary_memory() -> None:
+def test_memory_stays_usable_after_shutdown() -> None:
     job = start(TWO_JOBS, 2)
     try:
         output, _ = job.communicate(timeout=DEADLINE_S)
