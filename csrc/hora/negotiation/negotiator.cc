@@ -104,7 +104,8 @@ void Negotiator::Submit(const Request& request, TimePoint now, TensorEntry* entr
   }
   // A request that equals a cached response is already valid and normalized.
   pending_.Add(request.name, request.params.kind, slot, now, entry);
-  if (Status status = CollectSlot(0, slot, sequence_); !status.ok()) FailOnViolation(position_.rank, status);
+  if (Status status = CollectSlot(0, slot, sequence_); !status.ok())
+    FailOnViolation(position_.rank, status);
 }
 
 void Negotiator::SubmitUncached(Request request, int slot, TimePoint now, TensorEntry* entry) {
@@ -138,7 +139,7 @@ void Negotiator::Receive(int neighbor, ControlMessage message, TimePoint now) {
   now_ = now;
   const bool from_parent = neighbor == position_.parent && !is_root();
   if (!from_parent && ContributorOf(neighbor) < 0) {
-    return FailOnViolation(neighbor, Violation("it is not a neighbour in the control tree"));
+    return FailOnViolation(neighbor, Violation("it is not a neighbor in the control tree"));
   }
   std::visit(
       [&](auto& body) {
@@ -147,9 +148,9 @@ void Negotiator::Receive(int neighbor, ControlMessage message, TimePoint now) {
                             std::is_same_v<Body, StallReport>;
         constexpr bool both = std::is_same_v<Body, hora::Leave> || std::is_same_v<Body, Abort>;
         if (!both && up == from_parent) {
-          return FailOnViolation(neighbor,
-                       Violation(up ? "a parent sent a message that only a child may send"
-                                    : "a child sent a message that only a parent may send"));
+          return FailOnViolation(
+              neighbor, Violation(up ? "a parent sent a message that only a child may send"
+                                     : "a child sent a message that only a parent may send"));
         }
         // After shutdown only an abort still matters.
         if (closed() && !std::is_same_v<Body, Abort>) return;
@@ -162,8 +163,9 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
   const int contributor = ContributorOf(child);
   std::uint64_t& seen = seen_by_[static_cast<std::size_t>(contributor)];
   if (readiness.agreements_seen < seen || readiness.agreements_seen > sequence_) {
-    return FailOnViolation(child, Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
-                                              readiness.agreements_seen, seen, sequence_)));
+    return FailOnViolation(child,
+                           Violation(fmt::format("it reports {} agreements seen; expected {} to {}",
+                                                 readiness.agreements_seen, seen, sequence_)));
   }
   seen = readiness.agreements_seen;
   Status status = CollectSlots(contributor, readiness.cached, seen);
@@ -180,7 +182,7 @@ void Negotiator::On(int child, Readiness readiness, TimePoint) {
 void Negotiator::On(int parent, Agreement agreement, TimePoint) {
   if (agreement.sequence != sequence_ + 1) {
     return FailOnViolation(parent, Violation(fmt::format("agreement {} follows agreement {}",
-                                               agreement.sequence, sequence_)));
+                                                         agreement.sequence, sequence_)));
   }
   Broadcast(agreement, false);
   if (Status status = Apply(std::move(agreement)); !status.ok()) FailOnViolation(parent, status);
@@ -189,21 +191,25 @@ void Negotiator::On(int parent, Agreement agreement, TimePoint) {
 void Negotiator::On(int neighbor, hora::Leave leave, TimePoint) {
   if (neighbor == position_.parent) {
     if (leave.rank >= position_.size) {
-      return FailOnViolation(neighbor, Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
+      return FailOnViolation(neighbor,
+                             Violation(fmt::format("shutdown of unknown rank {}", leave.rank)));
     }
     return CloseBy(leave.rank);
   }
   const auto contributor = static_cast<std::size_t>(ContributorOf(neighbor));
   if (!contributors_[contributor].Contains(leave.rank)) {
-    return FailOnViolation(neighbor, Violation(fmt::format("shutdown of rank {}, outside its subtree",
-                                                  ToGlobalRank(leave.rank, names_))));
+    return FailOnViolation(neighbor,
+                           Violation(fmt::format("shutdown of rank {}, outside its subtree",
+                                                 ToGlobalRank(leave.rank, names_))));
   }
   if (is_root()) return CloseBy(leave.rank);
   ReportReadiness();
   ToParent(leave, true);
 }
 
-void Negotiator::On(int neighbor, Abort abort, TimePoint) { PropagateAbort(std::move(abort), neighbor); }
+void Negotiator::On(int neighbor, Abort abort, TimePoint) {
+  PropagateAbort(std::move(abort), neighbor);
+}
 
 Status Negotiator::CollectSlots(int contributor, const SlotSet& slots,
                                 std::uint64_t agreements_seen) {
@@ -453,7 +459,8 @@ void Negotiator::ToParent(ControlMessage message, bool urgent) {
 
 void Negotiator::FailOnViolation(int neighbor, const Status& cause) {
   Fail(Error(StatusCode::kInternal, "rank {}: negotiation protocol violation by rank {}: {}",
-             ToGlobalRank(position_.rank, names_), ToGlobalRank(neighbor, names_), cause.message()));
+             ToGlobalRank(position_.rank, names_), ToGlobalRank(neighbor, names_),
+             cause.message()));
 }
 
 void Negotiator::PropagateAbort(Abort abort, int except) {
