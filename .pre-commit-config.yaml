@@ -1,6 +1,6 @@
-# `pre-commit install` runs these before each commit; `make check lint` runs the same programs on
-# everything. They come from the virtual environment (make setup), so versions are those of
-# pyproject.toml; shellcheck comes from the system.
+# `pre-commit install` runs these hooks before each commit; `make check lint` runs the same tools on
+# the whole tree. The tools come from the virtual environment (make setup), in the versions that
+# pyproject.toml specifies. shellcheck comes from the system.
 repos:
   - repo: local
     hooks:
@@ -32,13 +32,13 @@ repos:
         language: system
         types: [shell]
       - id: check-layers
-        name: layers of the core
+        name: check layers
         entry: python tools/check_layers.py
         language: system
         files: ^csrc/
         pass_filenames: false
       - id: check-tidy
-        name: sizes, names and habits
+        name: check sizes, names and conventions
         entry: python tools/check_tidy.py
         language: system
         pass_filenames: false

@@ -1,8 +1,8 @@
-# hora: build entry point. The libraries are the table in csrc/hora/CMakeLists.txt; the ways to
-# build are in CMakePresets.json; `make help` lists the everyday words.
+# Top-level build file. csrc/hora/CMakeLists.txt defines the libraries, CMakePresets.json the build
+# configurations, and `make help` lists the developer commands.
 cmake_minimum_required(VERSION 3.24)
 
-# One source for the version: the Python package states it, everything else reads it there.
+# The version is defined once, in the Python package.
 file(STRINGS python/hora/version.py HORA_VERSION REGEX "^__version__ = ")
 string(REGEX REPLACE ".*\"([0-9.]+).*" "\\1" HORA_VERSION "${HORA_VERSION}")
 
@@ -10,7 +10,7 @@ project(hora VERSION "${HORA_VERSION}" LANGUAGES CXX
         DESCRIPTION "Collective communication for data-parallel PyTorch")
 
 option(HORA_BUILD_PYTHON "Build the Python extension module" "${SKBUILD}")
-option(HORA_SELF_CONTAINED "Put OpenSSL and C++'s library inside the extension module" OFF)
+option(HORA_SELF_CONTAINED "Link OpenSSL and libstdc++ statically into the extension module" OFF)
 option(HORA_BUILD_TESTS "Build the C++ tests" "${PROJECT_IS_TOP_LEVEL}")
 option(HORA_BUILD_BENCHMARKS "Build the micro-benchmarks" OFF)
 option(HORA_BUILD_FUZZERS "Build the libFuzzer targets (clang only)" OFF)
@@ -27,7 +27,7 @@ add_subdirectory(csrc/hora)
 
 if(HORA_BUILD_TESTS)
   enable_testing()
-  # Tests name their file. Without the way to it, they are the same in each clone (see Compiler.cmake).
+  # Relative __FILE__ paths make test objects identical across clones, so ccache can reuse them.
   add_compile_options(
     "$<$<COMPILE_LANGUAGE:CXX>:-fmacro-prefix-map=${PROJECT_SOURCE_DIR}/=>")
   add_subdirectory(tests/cpp)

@@ -1,8 +1,7 @@
-# hora/sbom.cdx.json: the libraries that this build of the package is made with, in CycloneDX's
-# format, which scanners of vulnerabilities read.
+# Generates hora/sbom.cdx.json, the CycloneDX software bill of materials for vulnerability scanners.
 include_guard(GLOBAL)
 
-# Sets <result> to the numbers that a header of <target> defines under names like <pattern>.
+# Sets <result> to the version that the macros matching <pattern> define in a header of <target>.
 function(hora_version_in result target header pattern)
   get_target_property(folder ${target} INTERFACE_INCLUDE_DIRECTORIES)
   file(STRINGS "${folder}/${header}" numbers REGEX "^#define ${pattern} [0-9]+")
@@ -16,7 +15,7 @@ function(hora_bill_of_materials)
   if(NOT fmt)
     hora_version_in(fmt hora::fmt fmt/base.h FMT_VERSION)
   endif()
-  string(REGEX REPLACE "^([0-9]+)(..)(..)$" "\\1.\\2.\\3" fmt "${fmt}") # of 90100
+  string(REGEX REPLACE "^([0-9]+)(..)(..)$" "\\1.\\2.\\3" fmt "${fmt}") # 90100 -> 9.01.00
   string(REPLACE ".0" "." fmt "${fmt}")
   hora_version_in(expected hora::expected tl/expected.hpp "TL_EXPECTED_VERSION_[A-Z]+")
   hora_version_in(flatbuffers hora::flatbuffers flatbuffers/base.h "FLATBUFFERS_VERSION_[A-Z]+")

@@ -1,18 +1,17 @@
-# Target `checkheaders`: every header of csrc/hora compiled with nothing before it but what it
-# includes, so that none of them leans on what its includer happened to include first.
+# Target `checkheaders`: checks that every header of csrc/hora is self-contained.
 #
-# Where the sources of a folder are compiled together, a header goes into the same one as a header that
-# it includes, and after it: there it finds no more than alone, and half of the sources are enough.
+# In unity builds, a header shares a translation unit with one of the headers that it includes, and
+# comes after it. That exposes no extra declarations, and halves the number of translation units.
 include_guard(GLOBAL)
 
 file(GLOB_RECURSE hora_headers CONFIGURE_DEPENDS RELATIVE "${PROJECT_SOURCE_DIR}/csrc"
      "${PROJECT_SOURCE_DIR}/csrc/hora/*.h")
-# Python's and PyTorch's headers are not there in a C++-only build.
+# A C++-only build has no Python or PyTorch headers.
 list(FILTER hora_headers EXCLUDE REGEX "^hora/(bindings/|torch_ops/engine_call)")
-# Nor, perhaps, those of the libraries that plugins bring.
+# The headers of the plugins' libraries may be missing as well.
 list(FILTER hora_headers EXCLUDE REGEX "^hora/collectives/(gloo|mpi|nccl)/")
 
-# before_<header>: the one that it follows; each is followed by one at most.
+# before_<header> is the header that precedes it. Each header precedes at most one other.
 set(followed "")
 if(HORA_TOGETHER)
   foreach(header IN LISTS hora_headers)

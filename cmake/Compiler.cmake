@@ -1,4 +1,4 @@
-# Language level, warnings, hardening, sanitizers. Everything of ours links hora_options.
+# Language standard, warnings, hardening and sanitizers. Every hora target links hora_options.
 include_guard(GLOBAL)
 
 set(CMAKE_CXX_STANDARD 20)
@@ -13,10 +13,10 @@ if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
   set(CMAKE_BUILD_TYPE Release CACHE STRING "Build type" FORCE)
 endif()
 
-# What has to be faster says so itself: kernels, and the way of a small operation.
+# The kernels and the small-operation path raise this to -O3 in csrc/hora/CMakeLists.txt.
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
 
-# A clone compiles nothing that another one has compiled: to ccache, paths begin at the sources.
+# Make ccache use paths relative to the source tree, so that clones share cached objects.
 if(NOT CMAKE_CXX_COMPILER_LAUNCHER)
   find_program(HORA_CCACHE ccache)
   if(HORA_CCACHE)
@@ -29,7 +29,7 @@ endif()
 if(HORA_SANITIZE)
   add_compile_options("-fsanitize=${HORA_SANITIZE}" -fno-omit-frame-pointer
                       -fno-sanitize-recover=all)
-  # Their library calls dlopen for the program, and sees its RPATH, but not its RUNPATH.
+  # The sanitizer runtime intercepts dlopen and honors the program's RPATH, but not its RUNPATH.
   add_link_options("-fsanitize=${HORA_SANITIZE}" LINKER:--disable-new-dtags)
 endif()
 
@@ -39,13 +39,13 @@ target_include_directories(hora_options INTERFACE "${PROJECT_SOURCE_DIR}/csrc")
 target_compile_options(
   hora_options
   INTERFACE -Wall -Wextra -Wshadow -Wnon-virtual-dtor -fstack-protector-strong
-            # A designated initialiser that leaves a field to its default is intended.
+            # Designated initializers may leave fields at their defaults.
             -Wno-missing-field-initializers
-            # False alarms of gcc 12 on std::string concatenation (GCC PR 105651).
+            # False positives of gcc 12 on std::string concatenation (GCC PR 105651).
             $<$<CXX_COMPILER_ID:GNU>:-Wno-restrict> $<$<BOOL:${HORA_WERROR}>:-Werror>)
 target_link_options(hora_options INTERFACE LINKER:-z,relro LINKER:-z,now)
 
-# _FORTIFY_SOURCE needs optimisation and hides bugs from the sanitizers.
+# _FORTIFY_SOURCE needs optimization and hides bugs from the sanitizers.
 if(NOT HORA_SANITIZE)
   target_compile_options(
     hora_options INTERFACE
@@ -60,7 +60,7 @@ if(HORA_CLANG_TIDY)
     message(FATAL_ERROR "HORA_CLANG_TIDY is on, but no clang-tidy 15 or newer is installed; "
                         "`make tidy` installs one into .venv")
   endif()
-  # Used by hora_library() only: fetched dependencies are not ours to lint.
+  # Only hora_library() uses this, so fetched dependencies are not linted.
   set(HORA_CLANG_TIDY_COMMAND "${HORA_CLANG_TIDY_PROGRAM};--quiet"
                               "--extra-arg=-Wno-unknown-warning-option")
 endif()

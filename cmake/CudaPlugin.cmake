@@ -1,35 +1,35 @@
-# hora_cuda_plugin(): CUDA behind csrc/hora/cuda/cuda_abi.h, as hora_cuda.so beside the extension
-# module. Its runtime is inside, so that it needs a driver and nothing else. Included at file scope:
-# a language cannot be enabled in a function.
+# hora_cuda_plugin(): builds hora_cuda.so, which implements csrc/hora/cuda/cuda_abi.h. It links the
+# CUDA runtime statically and needs only a driver. Include this file at file scope, because
+# enable_language() cannot be called in a function.
 #
-#   HORA_CUDA                AUTO (build where nvcc is found), REQUIRED (or fail), OFF
+#   HORA_CUDA                AUTO (build if nvcc is found), REQUIRED (fail otherwise), OFF
 #   HORA_CUDA_ARCHITECTURES  GPUs that kernels are compiled for
 include_guard(GLOBAL)
 include(LeftOut)
 
-set(HORA_CUDA AUTO CACHE STRING "Build the CUDA plugin: AUTO (where nvcc is found), REQUIRED, OFF")
+set(HORA_CUDA AUTO CACHE STRING "Build the CUDA plugin: AUTO (if nvcc is found), REQUIRED, OFF")
 set_property(CACHE HORA_CUDA PROPERTY STRINGS AUTO REQUIRED OFF)
-# What runs at once on A100, H100 and H200, B200; what others compile at first use.
+# Machine code for A100, H100, H200 and B200, plus PTX that other GPUs compile at first use.
 set(HORA_CUDA_ARCHITECTURES "80-real;90;100" CACHE STRING "GPUs that kernels are compiled for")
-set(HORA_CUDA_REFUSED "")
+set(HORA_CUDA_SKIP_REASON "")
 if(NOT HORA_CUDA)
-  set(HORA_CUDA_REFUSED "HORA_CUDA is ${HORA_CUDA}")
-elseif(NOT HORA_CUDA MATCHES "^(AUTO|REQUIRED|ON)$") # ON: as AUTO
-  message(FATAL_ERROR "HORA_CUDA is ${HORA_CUDA}; it can be AUTO, REQUIRED or OFF")
+  set(HORA_CUDA_SKIP_REASON "HORA_CUDA is ${HORA_CUDA}")
+elseif(NOT HORA_CUDA MATCHES "^(AUTO|REQUIRED|ON)$") # ON means AUTO
+  message(FATAL_ERROR "HORA_CUDA is ${HORA_CUDA}; expected AUTO, REQUIRED or OFF")
 elseif(HORA_SANITIZE)
-  set(HORA_CUDA_REFUSED "sanitizers do not know CUDA")
+  set(HORA_CUDA_SKIP_REASON "sanitizer builds do not support CUDA")
 else()
-  if(NOT "$ENV{CUDACXX}" STREQUAL "") # a program, and the others are folders
+  if(NOT "$ENV{CUDACXX}" STREQUAL "") # CUDACXX names a program; the other variables name folders
     find_program(HORA_NVCC NAMES "$ENV{CUDACXX}")
   endif()
   find_program(HORA_NVCC nvcc HINTS ENV CUDA_HOME ENV CUDA_PATH
                PATHS /usr/local/cuda PATH_SUFFIXES bin)
   if(NOT HORA_NVCC)
-    set(HORA_CUDA_REFUSED "no nvcc (CUDA's toolkit 12.8 or newer; set CUDA_HOME)")
+    set(HORA_CUDA_SKIP_REASON "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)")
   endif()
 endif()
 
-if(NOT HORA_CUDA_REFUSED)
+if(NOT HORA_CUDA_SKIP_REASON)
   include(CheckLanguage)
   if(NOT CMAKE_CUDA_COMPILER)
     set(CMAKE_CUDA_COMPILER "${HORA_NVCC}")
@@ -37,28 +37,28 @@ if(NOT HORA_CUDA_REFUSED)
   if(NOT CMAKE_CUDA_HOST_COMPILER)
     set(CMAKE_CUDA_HOST_COMPILER "${CMAKE_CXX_COMPILER}")
   endif()
-  set(CMAKE_CUDA_ARCHITECTURES 90) # of the probes; see below
+  set(CMAKE_CUDA_ARCHITECTURES 90) # only for CMake's compiler checks
   check_language(CUDA)
   if(CMAKE_CUDA_COMPILER)
     enable_language(CUDA)
     if(CMAKE_CUDA_COMPILER_VERSION VERSION_LESS 12.8)
-      set(HORA_CUDA_REFUSED "CUDA ${CMAKE_CUDA_COMPILER_VERSION} is older than 12.8")
+      set(HORA_CUDA_SKIP_REASON "CUDA ${CMAKE_CUDA_COMPILER_VERSION} is older than 12.8")
     endif()
-    if(NOT CMAKE_CUDA20_STANDARD_COMPILE_OPTION) # CMake 3.25 does not know that nvcc knows C++20
+    if(NOT CMAKE_CUDA20_STANDARD_COMPILE_OPTION) # CMake 3.25 lacks nvcc's C++20 flag
       set(CMAKE_CUDA20_STANDARD_COMPILE_OPTION "-std=c++20")
       set(CMAKE_CUDA20_EXTENSION_COMPILE_OPTION "-std=c++20")
     endif()
   else()
-    set(HORA_CUDA_REFUSED "${HORA_NVCC} does not work with ${CMAKE_CXX_COMPILER}")
+    set(HORA_CUDA_SKIP_REASON "${HORA_NVCC} does not work with ${CMAKE_CXX_COMPILER}")
   endif()
 endif()
 
 function(hora_cuda_plugin)
-  if(HORA_CUDA_REFUSED)
+  if(HORA_CUDA_SKIP_REASON)
     if(HORA_CUDA STREQUAL "REQUIRED")
-      message(FATAL_ERROR "HORA_CUDA is REQUIRED, but: ${HORA_CUDA_REFUSED}")
+      message(FATAL_ERROR "HORA_CUDA is REQUIRED, but: ${HORA_CUDA_SKIP_REASON}")
     endif()
-    hora_leave_out("the CUDA plugin is not built: ${HORA_CUDA_REFUSED}")
+    hora_leave_out("the CUDA plugin is not built: ${HORA_CUDA_SKIP_REASON}")
     return()
   endif()
   list(JOIN HORA_CUDA_ARCHITECTURES " " architectures)
@@ -83,7 +83,7 @@ function(hora_cuda_plugin)
     PRIVATE
       "$<$<COMPILE_LANGUAGE:CXX>:-Wall;-Wextra;-Wshadow;-fstack-protector-strong>"
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CXX>>:-Werror>"
-      # Two roundings where a CPU has two; functions of the core that are constant expressions.
+      # No FMA, so that results match the CPU. Kernels may call the core's constexpr functions.
       "$<$<COMPILE_LANGUAGE:CUDA>:-fmad=false;--expt-relaxed-constexpr;--compress-mode=size>"
       "$<$<COMPILE_LANGUAGE:CUDA>:-Xcompiler=-Wall,-Wextra,-Wno-unknown-pragmas>"
       "$<$<AND:${werror},$<COMPILE_LANGUAGE:CUDA>>:-Werror=all-warnings>")

@@ -1,18 +1,18 @@
 # hora_library(<folder> [DEPENDS <folder>...]): one static library per folder of csrc/hora.
 #
-# - every .cc below the folder belongs to it (new files are noticed by the next build);
-# - a folder without sources becomes an interface library, a folder that is not there is skipped;
-# - DEPENDS names folders; tools/check_layers.py holds the same table for #include lines.
+# - The library contains every .cc file below the folder; the next build picks up new files.
+# - A folder without sources becomes an interface library. A missing folder is skipped.
+# - DEPENDS names folders. tools/check_layers.py checks #include lines against it.
 include_guard(GLOBAL)
 include(BillOfMaterials)
 
-# The sources of a folder are compiled together, so that headers are read once for all of them: a
-# build of everything takes a third of the time, one after a change longer.
+# Unity builds parse the headers once per batch of sources. A full build takes a third of the time;
+# an incremental build takes longer.
 set(together OFF)
 if(CMAKE_BUILD_TYPE STREQUAL "Release")
   set(together ON)
 endif()
-option(HORA_TOGETHER "Compile the sources of each folder together" ${together})
+option(HORA_TOGETHER "Use unity builds: compile the sources of each folder together" ${together})
 
 function(hora_compile_together target)
   set_target_properties(${target} PROPERTIES UNITY_BUILD ${HORA_TOGETHER}
@@ -47,8 +47,8 @@ function(hora_library folder)
   set_property(GLOBAL APPEND PROPERTY HORA_LIBRARIES ${target})
 endfunction()
 
-# Sources named *avx2.cc, *avx512.cc, *neon.cc get their instruction set, or leave the list
-# on an architecture that has none of it. Which variant runs is decided at run time.
+# Adds the instruction set flags to sources named *avx2.cc, *avx512.cc and *neon.cc, or removes them
+# from the list on other architectures. The variant is selected at run time.
 function(hora_simd_variants list_name)
   set(x86_avx2 -mavx2 -mfma -mf16c)
   set(x86_avx512 ${x86_avx2} -mavx512f -mavx512bw -mavx512vl -mavx512dq)
@@ -114,7 +114,7 @@ function(hora_python_module name folder)
   set(PYBIND11_FINDPYTHON ON)
   find_package(Python 3.10 REQUIRED COMPONENTS Interpreter Development.Module)
   find_package(pybind11 2.13 CONFIG REQUIRED)
-  # NO_EXTRAS: stripping happens at install, and link-time optimisation gains nothing over
+  # NO_EXTRAS: stripping happens at install, and link-time optimization gains nothing over
   # libraries that were compiled without it.
   pybind11_add_module(${name} MODULE NO_EXTRAS ${sources})
   hora_compile_together(${name})
@@ -125,14 +125,14 @@ function(hora_python_module name folder)
     endif()
   endforeach()
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL)
-  if(HORA_SELF_CONTAINED) # and nothing unused of it: that can need a newer glibc
+  if(HORA_SELF_CONTAINED) # --gc-sections drops unused parts of libstdc++ that need a newer glibc
     target_link_options(${name} PRIVATE -static-libstdc++ LINKER:--gc-sections)
   endif()
   install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
   hora_bill_of_materials()
 endfunction()
 
-# Target `hora_python`: all that the Python package ships, and nothing that tests need.
+# Target `hora_python`: builds the binaries that the Python package ships, without the tests.
 function(hora_package_target)
   add_custom_target(hora_python)
   foreach(part IN ITEMS _core _torch_ops hora_cuda_plugin hora_gloo hora_mpi_ompi hora_mpi_mpich)

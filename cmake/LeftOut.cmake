@@ -1,5 +1,5 @@
-# hora_leave_out(<what and why>): says that a part is not built, now and in <build>/left_out.txt,
-# which `make test` shows in the end: what was not built was not tested either.
+# hora_leave_out(<message>): reports that a component is not built, and records the message in
+# <build>/left_out.txt. `make test` prints that file last, to show what was not tested.
 include_guard(GLOBAL)
 file(WRITE "${PROJECT_BINARY_DIR}/left_out.txt" "")
 

@@ -1,5 +1,5 @@
-# The workers of benchmarks/peers that need hora, or nothing; those of other libraries are compiled
-# by benchmarks/peers/installation.py against what it installs.
+# The benchmarks/peers workers that need no third-party library. benchmarks/peers/installation.py
+# compiles the others against the libraries that it installs.
 include_guard(GLOBAL)
 
 foreach(name IN ITEMS hora_worker memory_worker)

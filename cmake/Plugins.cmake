@@ -1,7 +1,6 @@
 # hora_plugin(<name> <folder> INCLUDES <directory> [LIBRARIES <library>...] [DEFINITIONS ...]):
-# a collective library behind csrc/hora/collectives/plugin/plugin_abi.h, as <name>.so beside the
-# extension module. It links what it is told to and nothing else of ours: it is opened at run time,
-# when it is wanted.
+# builds <name>.so, which implements csrc/hora/collectives/plugin/plugin_abi.h with a collective
+# library. The plugin links only LIBRARIES, and is loaded on demand at run time.
 include_guard(GLOBAL)
 
 include(CudaPlugin)
@@ -22,22 +21,22 @@ function(hora_plugin name folder)
   install(TARGETS ${name} LIBRARY DESTINATION hora COMPONENT python)
 endfunction()
 
-# Gloo: of the system. (PyTorch has one inside, without headers.)
+# Uses the system's Gloo, because PyTorch ships its copy without headers.
 function(hora_gloo_plugin)
   find_path(HORA_GLOO_INCLUDE gloo/rendezvous/context.h)
   find_library(HORA_GLOO_LIBRARY gloo)
   if(NOT HORA_GLOO_INCLUDE OR NOT HORA_GLOO_LIBRARY)
-    hora_leave_out("the Gloo plugin is not built: no gloo (Debian: libgloo-dev)")
+    hora_leave_out("the Gloo plugin is not built: Gloo not found (Debian: libgloo-dev)")
     return()
   endif()
   message(STATUS "hora: Gloo plugin with ${HORA_GLOO_LIBRARY}")
   hora_plugin(hora_gloo collectives/gloo INCLUDES "${HORA_GLOO_INCLUDE}"
               LIBRARIES "${HORA_GLOO_LIBRARY}")
-  # At -O2, gcc adds up one number at a time.
+  # gcc does not vectorize the reductions at -O2.
   set_source_files_properties(collectives/gloo/reductions.cc PROPERTIES COMPILE_OPTIONS -O3)
 endfunction()
 
-# MPI: the headers of each family, wherever its packages put them; the library is chosen at run time.
+# Builds against the headers of one MPI family. The library itself is selected at run time.
 function(hora_mpi_plugin name family mark)
   string(TOUPPER "HORA_${family}_INCLUDE" variable)
   if(NOT DEFINED ${variable})
@@ -45,18 +44,18 @@ function(hora_mpi_plugin name family mark)
       if(EXISTS "${folder}/mpi.h")
         file(STRINGS "${folder}/mpi.h" found REGEX "#define ${mark} " LIMIT_COUNT 1)
         if(found)
-          set(${variable} "${folder}" CACHE PATH "Folder of the mpi.h of ${family}")
+          set(${variable} "${folder}" CACHE PATH "Folder that contains the mpi.h of ${family}")
           break()
         endif()
       endif()
     endforeach()
   endif()
   if(NOT ${variable})
-    hora_leave_out("the MPI plugin for ${family} is not built: no mpi.h (Debian: lib${family}-dev; or set ${variable})")
+    hora_leave_out("the MPI plugin for ${family} is not built: mpi.h not found (Debian: lib${family}-dev; or set ${variable})")
     return()
   endif()
   message(STATUS "hora: MPI plugin for ${family} with ${${variable}}")
-  # The C++ bindings of old would need their library.
+  # Skip the deprecated C++ bindings, which would require linking their library.
   hora_plugin(${name} collectives/mpi INCLUDES "${${variable}}"
               DEFINITIONS OMPI_SKIP_MPICXX=1 MPICH_SKIP_MPICXX=1)
 endfunction()
@@ -67,7 +66,7 @@ function(hora_plugins)
   set(lib "/usr/lib/${CMAKE_LIBRARY_ARCHITECTURE}")
   set(include "/usr/include/${CMAKE_LIBRARY_ARCHITECTURE}")
   set(environment "")
-  if(Python_EXECUTABLE) # headers that wheels have brought
+  if(Python_EXECUTABLE) # headers installed by MPI wheels
     cmake_path(SET environment NORMALIZE "${Python_EXECUTABLE}/../../include")
   endif()
   hora_mpi_plugin(hora_mpi_ompi openmpi OMPI_MAJOR_VERSION ${environment}

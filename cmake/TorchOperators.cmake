@@ -1,18 +1,18 @@
 # hora_torch_module(<name> <folder> [DEPENDS <folder>...]): PyTorch operators as hora/<name>.so.
 #
-# PyTorch's headers are looked for in the site-packages of the Python that builds, whether or not
-# that Python may import from there (pip isolates builds). Only the stable C interface is used: the
-# library asks for HORA_TORCH_TARGET and loads into any later PyTorch.
+# PyTorch's headers are taken from the site-packages of the building Python, even if pip's build
+# isolation hides them from imports. The library uses only the stable C ABI of HORA_TORCH_TARGET,
+# so it loads into any later PyTorch.
 #
 #   HORA_TORCH_OPS        AUTO (build when the headers are found), ON (or fail), OFF
 #   HORA_TORCH_DIRECTORY  the folder of PyTorch's package, with include/ and lib/
 include_guard(GLOBAL)
 
 set(HORA_TORCH_OPS AUTO CACHE STRING "Build the PyTorch operators: AUTO, ON or OFF")
-set(HORA_TORCH_DIRECTORY "" CACHE PATH "Folder of PyTorch's package; empty: look for it")
+set(HORA_TORCH_DIRECTORY "" CACHE PATH "Folder of the PyTorch package; detected if empty")
 set_property(CACHE HORA_TORCH_OPS PROPERTY STRINGS AUTO ON OFF)
 
-set(HORA_TORCH_TARGET 0x020a000000000000) # 2.10, the first with strings and lists
+set(HORA_TORCH_TARGET 0x020a000000000000) # 2.10, the first stable ABI with strings and lists
 
 # Sets <result> to the package's folder, or to "" and <why> to the reason.
 function(hora_find_torch result why)
@@ -38,8 +38,8 @@ function(hora_find_torch result why)
     set(${result} "${folder}" PARENT_SCOPE)
     return()
   endforeach()
-  list(JOIN folders " " looked)
-  set(${why} "no PyTorch in ${looked}" PARENT_SCOPE)
+  list(JOIN folders " " searched)
+  set(${why} "PyTorch not found in ${searched}" PARENT_SCOPE)
 endfunction()
 
 function(hora_torch_module name folder)
@@ -57,7 +57,7 @@ function(hora_torch_module name folder)
     message(FATAL_ERROR "HORA_TORCH_OPS is on, but: ${why}; set HORA_TORCH_DIRECTORY")
   endif()
   message(STATUS "hora: PyTorch operators for ${torch}")
-  # A folder with torch/ alone: PyTorch's own has copies of other libraries beside it, fmt among them.
+  # Expose only torch/: PyTorch's include folder also has copies of other libraries, such as fmt.
   set(include "${PROJECT_BINARY_DIR}/torch_include")
   file(MAKE_DIRECTORY "${include}")
   file(CREATE_LINK "${torch}/include/torch" "${include}/torch" SYMBOLIC)
@@ -71,7 +71,7 @@ function(hora_torch_module name folder)
   foreach(dependency IN LISTS arg_DEPENDS)
     target_link_libraries(${name} PRIVATE hora_${dependency})
   endforeach()
-  # By its name alone, which is the same in every version, the loader finds the one in the process.
+  # The soname is the same in every version, so the loader uses the library that is already loaded.
   target_link_libraries(${name} PRIVATE "${torch}/lib/libtorch_cpu.so")
   target_link_options(${name} PRIVATE LINKER:--exclude-libs,ALL LINKER:--allow-shlib-undefined
                                             LINKER:-z,defs)

@@ -1,5 +1,5 @@
-# Toolchain for aarch64 (Graviton, Grace) on another machine: Debian's cross compiler, qemu for what is
-# run, and the libraries that tools/gather_arm_packages.sh has unpacked.
+# Toolchain for cross-compiling to aarch64 (Graviton, Grace). Uses Debian's cross compiler, qemu to
+# run programs, and the libraries that tools/gather_arm_packages.sh unpacks.
 set(CMAKE_SYSTEM_NAME Linux)
 set(CMAKE_SYSTEM_PROCESSOR aarch64)
 set(CMAKE_CXX_COMPILER aarch64-linux-gnu-g++)
@@ -10,4 +10,4 @@ set(CMAKE_CROSSCOMPILING_EMULATOR qemu-aarch64-static -L "${CMAKE_FIND_ROOT_PATH
 set(CMAKE_FIND_ROOT_PATH_MODE_PROGRAM NEVER)
 set(CMAKE_FIND_ROOT_PATH_MODE_LIBRARY ONLY)
 set(CMAKE_FIND_ROOT_PATH_MODE_INCLUDE ONLY)
-set(CMAKE_FIND_ROOT_PATH_MODE_PACKAGE BOTH) # pybind11 is a Python package of this machine
+set(CMAKE_FIND_ROOT_PATH_MODE_PACKAGE BOTH) # pybind11 comes from the build machine's Python

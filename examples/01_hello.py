@@ -1,8 +1,8 @@
-"""The three operations that everything else is made of.
+"""Demonstrates the three basic collectives: allreduce, allgather and broadcast.
 
     horarun -np 2 python examples/01_hello.py
 
-Every rank runs this script; each brings its own values, and each gets the same result.
+Every rank runs this script with its own inputs, and all ranks get the same results.
 """
 
 import hora.torch as hvd
@@ -13,19 +13,19 @@ def main() -> None:
     hvd.init()
     rank, size = hvd.rank(), hvd.size()
 
-    # allreduce: one tensor per rank in, their sum (or mean, min, max, product) out.
-    mine = torch.tensor([1.0, 10.0]) * (rank + 1)
-    total = hvd.allreduce(mine, op=hvd.Sum)
-    print(f"rank {rank} of {size}: brought {mine.tolist()}, the sum is {total.tolist()}")
+    # allreduce computes the sum (or mean, min, max, product) of one tensor per rank.
+    tensor = torch.tensor([1.0, 10.0]) * (rank + 1)
+    total = hvd.allreduce(tensor, op=hvd.Sum)
+    print(f"rank {rank} of {size}: input {tensor.tolist()}, sum {total.tolist()}")
 
-    # allgather: rows of all ranks, one below the other; ranks may bring different numbers of rows.
+    # allgather concatenates the tensors of all ranks. Their first dimensions may differ.
     rows = torch.full((rank + 1, 2), rank)
-    print(f"rank {rank} of {size}: all rows are {hvd.allgather(rows).tolist()}")
+    print(f"rank {rank} of {size}: gathered {hvd.allgather(rows).tolist()}")
 
-    # broadcast: what one rank has, everyone has.
-    secret = torch.tensor([42 if rank == 0 else -1])
-    hvd.broadcast_(secret, root_rank=0)
-    print(f"rank {rank} of {size}: rank 0 says {secret.item()}")
+    # broadcast copies a tensor from the root rank to all other ranks.
+    value = torch.tensor([42 if rank == 0 else -1])
+    hvd.broadcast_(value, root_rank=0)
+    print(f"rank {rank} of {size}: received {value.item()} from rank 0")
 
 
 if __name__ == "__main__":

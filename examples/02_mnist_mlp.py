@@ -1,11 +1,11 @@
-"""Trains a small network on real handwritten digits, on any number of ranks.
+"""Trains a small MLP on handwritten digits, on any number of ranks.
 
     horarun -np 2 python examples/02_mnist_mlp.py
 
-The digits (8 x 8 pixels, 1797 of them) come with scikit-learn, so nothing is downloaded. The global
-batch stays the same however many ranks share it, and so does the result: at the end rank 0 trains
-once more alone on the same batches, and the last line compares the two. A network this small has
-little to gain in speed from a second rank; what it shows is that the result is the same.
+The dataset (1797 images of 8 x 8 pixels) ships with scikit-learn, so nothing is downloaded. The
+global batch size does not depend on the number of ranks, so the result does not either. To verify
+this, rank 0 repeats the training in a single process and compares the two models. This model is
+too small to train much faster on a second rank.
 """
 
 import argparse
@@ -24,46 +24,46 @@ SIZES = (64, 128, 64, 10)
 
 
 @dataclass
-class Outcome:
-    """How training ended."""
+class TrainingResult:
+    """The trained model and its metrics."""
 
     model: nn.Module
     loss: float  # mean of the last epoch's batches
     accuracy: float  # on the test split
-    samples_per_s: float  # over all epochs, evaluation left out
+    samples_per_s: float  # over all epochs, excluding evaluation
 
 
-def at_least_one(word: str) -> int:
-    if not word.isdecimal() or int(word) < 1:
-        raise argparse.ArgumentTypeError(f"{word!r} is not a whole number, 1 or more")
-    return int(word)
+def positive_int(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
+    return int(text)
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument(
-        "--epochs", type=at_least_one, default=10, help="passes over the data (%(default)s)"
+        "--epochs", type=positive_int, default=10, help="number of epochs (%(default)s)"
     )
     parser.add_argument(
         "--batch-size",
-        type=at_least_one,
+        type=positive_int,
         default=64,
-        help="global batch, shared by the ranks (%(default)s)",
+        help="global batch size, split across the ranks (%(default)s)",
     )
     parser.add_argument("--lr", type=float, default=0.05, help="learning rate (%(default)s)")
-    parser.add_argument("--momentum", type=float, default=0.9, help="of SGD (%(default)s)")
-    parser.add_argument("--seed", type=int, default=1, help="of weights and order (%(default)s)")
+    parser.add_argument("--momentum", type=float, default=0.9, help="SGD momentum (%(default)s)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed (%(default)s)")
     parser.add_argument(
         "--check",
         action=argparse.BooleanOptionalAction,
         default=True,
-        help="compare with one process on the same batches at the end (default)",
+        help="compare the result with single-process training (default)",
     )
     return parser.parse_args()
 
 
 def load_data() -> tuple[TensorDataset, TensorDataset]:
-    """Returns the training and the test split: pixels scaled to 0..1, and the digits."""
+    """Returns the training and test sets, with pixels scaled to [0, 1]."""
     digits = load_digits()
     pixels = torch.tensor(digits.data / 16.0, dtype=torch.float32)
     labels = torch.tensor(digits.target)
@@ -84,19 +84,19 @@ def make_model(seed: int) -> nn.Module:
     )
 
 
-def make_optimizer(model: nn.Module, arguments: argparse.Namespace) -> torch.optim.Optimizer:
-    return torch.optim.SGD(model.parameters(), lr=arguments.lr, momentum=arguments.momentum)
+def make_optimizer(model: nn.Module, args: argparse.Namespace) -> torch.optim.Optimizer:
+    return torch.optim.SGD(model.parameters(), lr=args.lr, momentum=args.momentum)
 
 
 def train_epoch(
     model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[list[torch.Tensor]]
 ) -> float:
-    """One pass; returns the mean loss of its batches. The same with one process or with many."""
-    loss_of = nn.NLLLoss()
+    """Trains for one epoch and returns the mean loss. Works with one process or many."""
+    criterion = nn.NLLLoss()
     losses = []
     for pixels, labels in batches:
         optimizer.zero_grad()
-        loss = loss_of(model(pixels), labels)
+        loss = criterion(model(pixels), labels)
         loss.backward()
         optimizer.step()
         losses.append(loss.detach())
@@ -108,49 +108,49 @@ def count_correct(model: nn.Module, data: Iterable[list[torch.Tensor]]) -> int:
     return sum(int((model(pixels).argmax(dim=1) == labels).sum()) for pixels, labels in data)
 
 
-def train_together(arguments: argparse.Namespace) -> Outcome:
+def train_together(args: argparse.Namespace) -> TrainingResult:
     """Trains on all ranks."""
     train_set, test_set = load_data()
     loader = hvd.DistributedDataLoader(
-        train_set, arguments.batch_size // hvd.size(), seed=arguments.seed, drop_last=True
+        train_set, args.batch_size // hvd.size(), seed=args.seed, drop_last=True
     )
-    # For the test every sample counts once, whether or not the ranks divide them.
-    share = hvd.DistributedSampler(test_set, shuffle=False, even=False)
-    test_loader = DataLoader(test_set, batch_size=512, sampler=share)
+    # With even=False, every test sample is evaluated exactly once, without padding.
+    test_sampler = hvd.DistributedSampler(test_set, shuffle=False, even=False)
+    test_loader = DataLoader(test_set, batch_size=512, sampler=test_sampler)
 
-    model = make_model(arguments.seed + hvd.rank())  # different on purpose, until the broadcast
+    model = make_model(args.seed + hvd.rank())  # differs between ranks until the broadcast
     optimizer = hvd.DistributedOptimizer(
-        make_optimizer(model, arguments), named_parameters=model.named_parameters()
+        make_optimizer(model, args), named_parameters=model.named_parameters()
     )
     hvd.broadcast_parameters(model, root_rank=0)
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 
-    with Report(arguments.epochs, len(loader)) as report:
+    with ProgressReporter(args.epochs, len(loader)) as report:
         seconds = 0.0
-        for epoch in range(1, arguments.epochs + 1):
+        for epoch in range(1, args.epochs + 1):
             start = time.perf_counter()
-            loss = hvd.metric_average(train_epoch(model, optimizer, report.watch(loader)))
+            loss = hvd.metric_average(train_epoch(model, optimizer, report.track(loader)))
             elapsed = time.perf_counter() - start
             seconds += elapsed
             correct = hvd.allreduce(torch.tensor(count_correct(model, test_loader)), op=hvd.Sum)
             accuracy = correct.item() / len(test_set)
             samples = len(loader) * loader.batch_size * hvd.size()
             report.epoch(epoch, loss, accuracy, samples / elapsed)
-    return Outcome(model, loss, accuracy, samples * arguments.epochs / seconds)
+    return TrainingResult(model, loss, accuracy, samples * args.epochs / seconds)
 
 
-def train_alone(arguments: argparse.Namespace) -> Outcome:
+def train_alone(args: argparse.Namespace) -> TrainingResult:
     """Trains in this process only, on the same global batches in the same order."""
     train_set, test_set = load_data()
-    batch_size = arguments.batch_size // hvd.size() * hvd.size()
+    batch_size = args.batch_size // hvd.size() * hvd.size()
     sampler = hvd.DistributedSampler(
-        train_set, num_replicas=1, rank=0, seed=arguments.seed, drop_last=True
+        train_set, num_replicas=1, rank=0, seed=args.seed, drop_last=True
     )
     batches_per_epoch = len(train_set) // hvd.size() // (batch_size // hvd.size())
-    model = make_model(arguments.seed)
-    optimizer = make_optimizer(model, arguments)
+    model = make_model(args.seed)
+    optimizer = make_optimizer(model, args)
     seconds = 0.0
-    for epoch in range(arguments.epochs):
+    for epoch in range(args.epochs):
         sampler.set_epoch(epoch)
         order = list(sampler)[: batches_per_epoch * batch_size]
         loader = DataLoader(Subset(train_set, order), batch_size=batch_size)
@@ -158,20 +158,20 @@ def train_alone(arguments: argparse.Namespace) -> Outcome:
         loss = train_epoch(model, optimizer, loader)
         seconds += time.perf_counter() - start
     accuracy = count_correct(model, DataLoader(test_set, batch_size=512)) / len(test_set)
-    return Outcome(model, loss, accuracy, len(order) * arguments.epochs / seconds)
+    return TrainingResult(model, loss, accuracy, len(order) * args.epochs / seconds)
 
 
-class Report:
-    """Says on rank 0 how training goes: with a bar on a terminal, in plain lines elsewhere."""
+class ProgressReporter:
+    """Reports progress on rank 0, with a progress bar if the output is a terminal."""
 
     def __init__(self, epochs: int, batches: int) -> None:
-        self._speaks = hvd.rank() == 0
+        self._is_rank0 = hvd.rank() == 0
         self._bar = None
-        if self._speaks:
+        if self._is_rank0:
             from rich.console import Console
             from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
-            # horarun hands lines on: it says whether they end on a terminal.
+            # horarun pipes the output, and sets HORA_TERMINAL if its own output is a terminal.
             console = Console(force_terminal="HORA_TERMINAL" in os.environ or None)
             if console.is_terminal:
                 self._bar = Progress(
@@ -180,7 +180,7 @@ class Report:
                 )  # fmt: skip
                 self._task = self._bar.add_task("training", total=epochs * batches)
 
-    def __enter__(self) -> "Report":
+    def __enter__(self) -> "ProgressReporter":
         if self._bar:
             self._bar.start()
         return self
@@ -189,7 +189,7 @@ class Report:
         if self._bar:
             self._bar.stop()
 
-    def watch(self, batches: Iterable[list[torch.Tensor]]) -> Iterator[list[torch.Tensor]]:
+    def track(self, batches: Iterable[list[torch.Tensor]]) -> Iterator[list[torch.Tensor]]:
         for batch in batches:
             yield batch
             if self._bar:
@@ -202,34 +202,34 @@ class Report:
         )
         if self._bar:
             self._bar.console.print(line, highlight=False)
-        elif self._speaks:
+        elif self._is_rank0:
             print(line, flush=True)
 
 
-def compare(together: Outcome, alone: Outcome, ranks: int) -> str:
+def compare(distributed: TrainingResult, baseline: TrainingResult, ranks: int) -> str:
     difference = max(
-        float((ours - theirs).detach().abs().max())
-        for ours, theirs in zip(together.model.parameters(), alone.model.parameters(), strict=True)
+        float((a - b).detach().abs().max())
+        for a, b in zip(distributed.model.parameters(), baseline.model.parameters(), strict=True)
     )
     return (
         f"{ranks} ranks against 1 process on the same global batches: "
-        f"loss {together.loss:.6f} / {alone.loss:.6f}, "
-        f"accuracy {together.accuracy:.2%} / {alone.accuracy:.2%}, "
+        f"loss {distributed.loss:.6f} / {baseline.loss:.6f}, "
+        f"accuracy {distributed.accuracy:.2%} / {baseline.accuracy:.2%}, "
         f"largest parameter difference {difference:.1e}, "
-        f"speed x{together.samples_per_s / alone.samples_per_s:.2f}"
+        f"speed x{distributed.samples_per_s / baseline.samples_per_s:.2f}"
     )
 
 
 def main() -> None:
-    arguments = parse_arguments()
-    torch.set_num_threads(1)  # the network is so small that threads cost more than they bring
+    args = parse_arguments()
+    torch.set_num_threads(1)  # more threads only slow down a model this small
     hvd.init()
-    if not 0 < hvd.size() <= arguments.batch_size:
-        raise SystemExit(f"--batch-size {arguments.batch_size} is less than one sample per rank")
-    together = train_together(arguments)
-    # The others are done; rank 0 has the machine for itself.
-    if arguments.check and hvd.rank() == 0:
-        print(compare(together, train_alone(arguments), hvd.size()), flush=True)
+    if not 0 < hvd.size() <= args.batch_size:
+        raise SystemExit(f"--batch-size {args.batch_size} is less than one sample per rank")
+    distributed = train_together(args)
+    # The other ranks have finished, so they do not affect the timing of the baseline.
+    if args.check and hvd.rank() == 0:
+        print(compare(distributed, train_alone(args), hvd.size()), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Trains in two groups that seldom speak to each other, as over a slow network (DiLoCo).
+"""Trains two groups of ranks that synchronize rarely, as suits a slow network (DiLoCo).
 
     horarun -H host1:2,host2:2 python examples/03_two_groups.py
     horarun -np 4 python examples/03_two_groups.py
 
-The groups are two hosts, or the halves of one. Within a group, ranks average their gradients in
-every step. Between the groups, only what was learnt in 20 steps is averaged: a twentieth of the
-bytes, for a loss that is no worse.
+Each group is one host, or half of the ranks of a single host. Within a group, the ranks average
+their gradients in every step. The groups average their parameter updates only every 20 steps, which
+sends a twentieth of the bytes and reaches the same loss.
 """
 
 import hora.torch as hvd
@@ -13,16 +13,16 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-STEPS, EVERY, BATCH, TESTED = 200, 20, 16, 450
+STEPS, SYNC_EVERY, BATCH_SIZE, TEST_SIZE = 200, 20, 16, 450
 
 
 def outer(parameters: list[torch.Tensor]) -> torch.optim.Optimizer:
-    """Steps on the mean change of all ranks, as though it were a gradient."""
+    """Returns the outer optimizer, which treats the mean parameter update as a gradient."""
     return torch.optim.SGD(parameters, lr=0.7, momentum=0.6, nesterov=True)
 
 
 def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
-    """Learns handwritten digits; returns the loss on those that it was not trained on."""
+    """Trains a digit classifier and returns its test loss."""
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
     torch.manual_seed(1)
@@ -35,29 +35,29 @@ def train(group: hvd.ProcessSet, algorithm: hvd.Strategy) -> float:
     hvd.broadcast_parameters(model, root_rank=0)
     generator = torch.Generator().manual_seed(hvd.rank())
     for _ in range(STEPS):
-        chosen = torch.randint(TESTED, len(labels), (BATCH,), generator=generator)
+        indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE,), generator=generator)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(pixels[chosen]), labels[chosen]).backward()
+        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         gradients = [parameter.grad for parameter in model.parameters()]
-        hvd.grouped_allreduce_(gradients, name="within the group", process_set=group)
+        hvd.grouped_allreduce_(gradients, name="group_gradients", process_set=group)
         optimizer.step()
-    optimizer.flush()  # all ranks have the same model
+    optimizer.flush()  # synchronizes the model across all ranks
     with torch.no_grad():
-        return nn.functional.cross_entropy(model(pixels[:TESTED]), labels[:TESTED]).item()
+        return nn.functional.cross_entropy(model(pixels[:TEST_SIZE]), labels[:TEST_SIZE]).item()
 
 
 def main() -> None:
     hvd.init()
     if hvd.size() < 2:
-        raise SystemExit("two groups need two ranks: start this with horarun -np 2, or more")
+        raise SystemExit("this example needs at least 2 ranks: run it with horarun -np 2")
     half = hvd.size() // 2
     groups = [hvd.add_process_set(range(half)), hvd.add_process_set(range(half, hvd.size()))]
     group = groups[hvd.rank() >= half]
-    seldom = train(group, hvd.LocalSGD(every=EVERY, outer=outer))
-    always = train(group, hvd.LocalSGD(every=1))
+    diloco_loss = train(group, hvd.LocalSGD(every=SYNC_EVERY, outer=outer))
+    baseline_loss = train(group, hvd.LocalSGD(every=1))
     hvd.print_rank0(
-        f"loss {seldom:.4f} with {STEPS // EVERY} exchanges between the groups, "
-        f"{always:.4f} with {STEPS}"
+        f"loss {diloco_loss:.4f} with {STEPS // SYNC_EVERY} exchanges between the groups, "
+        f"{baseline_loss:.4f} with {STEPS}"
     )
 
 

@@ -1,20 +1,20 @@
-"""Trains on ranks that have more and less data, as though one process had all of it.
+"""Trains on ranks with different amounts of data, and matches single-process training.
 
     horarun -np 2 python examples/04_uneven_data.py
 
-Every rank says how many samples are behind its gradient. Ranks that have run out of data say 0, and
-the others go on as though they were not there.
+Each rank weights its gradient by the number of samples in its batch. A rank that has run out of
+data uses weight 0, so it does not affect the average.
 """
 
 import hora.torch as hvd
 import torch
 from torch import nn
 
-BATCH, LR = 16, 0.1
+BATCH_SIZE, LR = 16, 0.1
 
 
-def samples_of(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Of rank 0 there are 200, of rank 1 half as many, of rank 2 a third, and so on."""
+def make_data(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Returns the inputs and targets of a rank: 200 // (rank + 1) samples."""
     generator = torch.Generator().manual_seed(rank)
     inputs = torch.randn(200 // (rank + 1), 4, generator=generator)
     return inputs, inputs @ torch.tensor([[1.0], [-2.0], [3.0], [0.5]]) + rank
@@ -25,13 +25,13 @@ def make_model() -> nn.Module:
     return nn.Linear(4, 1)
 
 
-def train_together(*, weighted: bool) -> nn.Module:
-    """One pass over the data of all ranks."""
+def train_distributed(*, weighted: bool) -> nn.Module:
+    """Trains for one epoch on the data of all ranks."""
     model = make_model()
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), LR))
-    inputs, targets = samples_of(hvd.rank())
-    for start in range(0, len(samples_of(0)[0]), BATCH):
-        batch = slice(start, start + BATCH)
+    inputs, targets = make_data(hvd.rank())
+    for start in range(0, len(make_data(0)[0]), BATCH_SIZE):
+        batch = slice(start, start + BATCH_SIZE)
         optimizer.zero_grad()
         if weighted:
             optimizer.set_weight(len(inputs[batch]))
@@ -41,34 +41,34 @@ def train_together(*, weighted: bool) -> nn.Module:
     return model
 
 
-def train_alone() -> nn.Module:
-    """The same in this process, on the batches of all ranks together."""
+def train_single_process() -> nn.Module:
+    """Trains for one epoch in this process, on the concatenated batches of all ranks."""
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), LR)
-    everything = [samples_of(rank) for rank in range(hvd.size())]
-    for start in range(0, len(everything[0][0]), BATCH):
-        batch = slice(start, start + BATCH)
+    datasets = [make_data(rank) for rank in range(hvd.size())]
+    for start in range(0, len(datasets[0][0]), BATCH_SIZE):
+        batch = slice(start, start + BATCH_SIZE)
         optimizer.zero_grad()
-        inputs = torch.cat([inputs[batch] for inputs, _ in everything])
-        targets = torch.cat([targets[batch] for _, targets in everything])
+        inputs = torch.cat([inputs[batch] for inputs, _ in datasets])
+        targets = torch.cat([targets[batch] for _, targets in datasets])
         nn.functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()
     return model
 
 
-def difference(model: nn.Module, other: nn.Module) -> float:
+def max_difference(model: nn.Module, other: nn.Module) -> float:
     pairs = zip(model.parameters(), other.parameters(), strict=True)
-    return max(float((ours - theirs).detach().abs().max()) for ours, theirs in pairs)
+    return max(float((a - b).detach().abs().max()) for a, b in pairs)
 
 
 def main() -> None:
     hvd.init()
-    alone = train_alone()
-    with_weights = difference(train_together(weighted=True), alone)
-    without = difference(train_together(weighted=False), alone)
+    baseline = train_single_process()
+    with_weights = max_difference(train_distributed(weighted=True), baseline)
+    without_weights = max_difference(train_distributed(weighted=False), baseline)
     hvd.print_rank0(
         f"{hvd.size()} ranks against 1 process on all samples: largest parameter difference "
-        f"{with_weights:.1e} with weights, {without:.1e} without"
+        f"{with_weights:.1e} with weights, {without_weights:.1e} without"
     )
 
 

@@ -1,10 +1,10 @@
-"""Trains over a slow line between hosts, on gradients of fewer bytes.
+"""Compresses gradients to train over a slow network.
 
-    horarun -H host1:2,host2:2 python examples/05_slow_line.py
-    horarun -np 2 --backend flat-tcp python examples/05_slow_line.py
+    horarun -H host1:2,host2:2 python examples/05_slow_network.py
+    horarun -np 2 --backend flat-tcp python examples/05_slow_network.py
 
-The first is for two hosts, the second makes each rank of this one a host of its own. Every line
-says what a codec has sent and how long it took; on a fast network it only costs time.
+The first command uses two hosts. The second treats each local rank as a separate host. The script
+prints the accuracy, traffic and time of each codec. On a fast network, compression only adds time.
 """
 
 import time
@@ -15,17 +15,17 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-STEPS, BATCH, TESTED = 150, 64, 450
+STEPS, BATCH_SIZE, TEST_SIZE = 150, 64, 450
 
 
 def sent_megabytes() -> float:
-    """What this host has sent since it was started, to itself too."""
+    """Returns the megabytes that this host has sent since boot, including loopback traffic."""
     counters = Path("/sys/class/net").glob("*/statistics/tx_bytes")
     return sum(int(counter.read_text()) for counter in counters) / 1e6
 
 
 def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -> float:
-    """Returns the share of the digits that a network recognises of those that it has not seen."""
+    """Trains a digit classifier and returns its test accuracy."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = hvd.DistributedOptimizer(
@@ -35,25 +35,27 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, codec: hvd.Codec | None) -
     )
     generator = torch.Generator().manual_seed(hvd.rank())
     for _ in range(STEPS):
-        chosen = torch.randint(TESTED, len(labels), (BATCH // hvd.size(),), generator=generator)
+        indices = torch.randint(
+            TEST_SIZE, len(labels), (BATCH_SIZE // hvd.size(),), generator=generator
+        )
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(pixels[chosen]), labels[chosen]).backward()
+        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
-    return float((model(pixels[:TESTED]).argmax(1) == labels[:TESTED]).float().mean())
+    return float((model(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean())
 
 
 def main() -> None:
     hvd.init()
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
-    # Ranks of one host have no line between them: there, codecs can only be tried.
-    inside = {"inside_hosts": hvd.cross_size() == 1}
-    for codec in (None, hvd.Int8(**inside), hvd.Int4(**inside), hvd.TopK(share=0.02, **inside)):
-        began, before = time.perf_counter(), sent_megabytes()
+    # Codecs normally apply only between hosts. On a single host, force them on to try them out.
+    options = {"inside_hosts": hvd.cross_size() == 1}
+    for codec in (None, hvd.Int8(**options), hvd.Int4(**options), hvd.TopK(share=0.02, **options)):
+        start, sent_before = time.perf_counter(), sent_megabytes()
         accuracy = train(pixels, labels, codec)
-        sent, seconds = sent_megabytes() - before, time.perf_counter() - began
-        name = type(codec).__name__ if codec else "as they are"
-        hvd.print_rank0(f"{name:12} {accuracy:.3f} right, {sent:7.2f} MB, {seconds:6.2f} s")
+        sent, seconds = sent_megabytes() - sent_before, time.perf_counter() - start
+        name = type(codec).__name__ if codec else "uncompressed"
+        hvd.print_rank0(f"{name:12} accuracy {accuracy:.3f}, {sent:7.2f} MB, {seconds:6.2f} s")
 
 
 if __name__ == "__main__":

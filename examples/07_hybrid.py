@@ -1,11 +1,11 @@
-"""Trains a network that is cut in two, on several hosts (tensor and data parallelism).
+"""Combines tensor parallelism within a host with data parallelism across hosts.
 
     horarun -H host1:2,host2:2 python examples/07_hybrid.py
     horarun -np 4 python examples/07_hybrid.py
 
-Neighbouring ranks, which share a host and its memory, have half of the network each, and add up
-what the halves say of a batch. Ranks that have the same half, one on each host, average its
-gradients: half as many bytes as those of the network. The losses are those of one process.
+Each pair of adjacent ranks, which share a host, holds one replica of the model: each rank has half
+of the hidden units, and the pair sums its outputs. Ranks that hold the same half average their
+gradients, so each rank sends half of the model. The losses match single-process training.
 """
 
 import hora.torch as hvd
@@ -13,65 +13,70 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-PARTS, WIDTH, STEPS, BATCH = 2, 128, 50, 64
+SHARDS, WIDTH, STEPS, BATCH_SIZE = 2, 128, 50, 64
 
 
-class Network(nn.Module):
-    """Two layers; or of their hidden units one part, whose output is to be added to the others'."""
+class ShardedMLP(nn.Module):
+    """One shard of a two-layer MLP. The outputs of all shards sum to the output of the model."""
 
-    def __init__(self, part: int = 0, parts: int = 1) -> None:
+    def __init__(self, shard: int = 0, shards: int = 1) -> None:
         super().__init__()
         torch.manual_seed(1)
-        whole = nn.Linear(64, WIDTH), nn.Linear(WIDTH, 10)
-        units = slice(part * WIDTH // parts, (part + 1) * WIDTH // parts)
-        self.inner = nn.Parameter(whole[0].weight[units].detach().clone())
-        self.inner_bias = nn.Parameter(whole[0].bias[units].detach().clone())
-        self.outer = nn.Parameter(whole[1].weight[:, units].detach().clone())
-        # It would be added once for each part.
-        self.outer_bias = nn.Parameter(whole[1].bias.detach().clone()) if part == 0 else None
+        layers = nn.Linear(64, WIDTH), nn.Linear(WIDTH, 10)
+        units = slice(shard * WIDTH // shards, (shard + 1) * WIDTH // shards)
+        self.weight1 = nn.Parameter(layers[0].weight[units].detach().clone())
+        self.bias1 = nn.Parameter(layers[0].bias[units].detach().clone())
+        self.weight2 = nn.Parameter(layers[1].weight[:, units].detach().clone())
+        # Only shard 0 has the output bias, because the sum must include it once.
+        self.bias2 = nn.Parameter(layers[1].bias.detach().clone()) if shard == 0 else None
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
-        hidden = nn.functional.linear(pixels, self.inner, self.inner_bias).relu()
-        return nn.functional.linear(hidden, self.outer, self.outer_bias)
+        hidden = nn.functional.linear(pixels, self.weight1, self.bias1).relu()
+        return nn.functional.linear(hidden, self.weight2, self.bias2)
 
 
 def batches() -> list[tuple[torch.Tensor, torch.Tensor]]:
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
     generator = torch.Generator().manual_seed(0)
-    chosen = torch.randint(len(labels), (STEPS, BATCH), generator=generator)
-    return [(pixels[each], labels[each]) for each in chosen]
+    indices = torch.randint(len(labels), (STEPS, BATCH_SIZE), generator=generator)
+    return [(pixels[batch], labels[batch]) for batch in indices]
 
 
-def train_together() -> tuple[list[float], int]:
-    """Returns the losses, and how many numbers each rank averages with others in a step."""
-    copies, part = hvd.size() // PARTS, hvd.rank() % PARTS
-    # Every rank makes all sets, in the same order.
-    of_copy = [hvd.add_process_set(range(PARTS * c, PARTS * (c + 1))) for c in range(copies)]
-    of_part = [hvd.add_process_set(range(p, hvd.size(), PARTS)) for p in range(PARTS)]
-    copy = hvd.rank() // PARTS
-    model = Network(part, PARTS)
+def train_distributed() -> tuple[list[float], int]:
+    """Returns the losses and the number of gradient elements that each rank averages per step."""
+    replicas, shard = hvd.size() // SHARDS, hvd.rank() % SHARDS
+    # Every rank must create all process sets, in the same order.
+    tensor_parallel_sets = [
+        hvd.add_process_set(range(SHARDS * r, SHARDS * (r + 1))) for r in range(replicas)
+    ]
+    data_parallel_sets = [hvd.add_process_set(range(p, hvd.size(), SHARDS)) for p in range(SHARDS)]
+    replica = hvd.rank() // SHARDS
+    model = ShardedMLP(shard, SHARDS)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
         model.named_parameters(),
-        process_set=of_part[part],
+        process_set=data_parallel_sets[shard],
     )
     losses = []
     for pixels, labels in batches():
         optimizer.zero_grad()
         scores = hvd.allreduce(
-            model(pixels[copy::copies]), name="scores", op=hvd.Sum, process_set=of_copy[copy]
+            model(pixels[replica::replicas]),
+            name="scores",
+            op=hvd.Sum,
+            process_set=tensor_parallel_sets[replica],
         )
-        loss = nn.functional.cross_entropy(scores, labels[copy::copies])
-        # All parts have this loss, and the gradient of a sum is that of all their losses.
-        (loss / PARTS).backward()
+        loss = nn.functional.cross_entropy(scores, labels[replica::replicas])
+        # Every shard computes this loss, and the backward pass of allreduce sums their gradients.
+        (loss / SHARDS).backward()
         optimizer.step()
         losses.append(hvd.metric_average(loss))
     return losses, sum(parameter.numel() for parameter in model.parameters())
 
 
-def train_alone() -> tuple[list[float], int]:
-    model = Network()
+def train_single_process() -> tuple[list[float], int]:
+    model = ShardedMLP()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     losses = []
     for pixels, labels in batches():
@@ -85,14 +90,14 @@ def train_alone() -> tuple[list[float], int]:
 
 def main() -> None:
     hvd.init()
-    if hvd.size() % PARTS:
-        raise SystemExit(f"{PARTS} parts need {PARTS} ranks, or a multiple: horarun -np 4")
-    losses, numbers = train_together()
-    alone, all_numbers = train_alone()
-    difference = max(abs(ours - theirs) for ours, theirs in zip(losses, alone, strict=True))
+    if hvd.size() % SHARDS:
+        raise SystemExit(f"the number of ranks must be a multiple of {SHARDS}: use horarun -np 4")
+    losses, shard_numel = train_distributed()
+    baseline, total_numel = train_single_process()
+    difference = max(abs(a - b) for a, b in zip(losses, baseline, strict=True))
     hvd.print_rank0(
         f"loss {losses[0]:.3f} to {losses[-1]:.3f}, at most {difference:.1e} from one process; "
-        f"{numbers / all_numbers:.2f} of its gradients to average"
+        f"each rank averages {shard_numel / total_numel:.2f} of the gradients"
     )
 
 

@@ -1,9 +1,9 @@
-"""Trains through a parameter server while one rank is slow: in step with it, and freely.
+"""Compares synchronous and asynchronous parameter server training when one rank is slow.
 
     horarun -np 4 --servers 1 python examples/08_straggler.py
 
-In step, all ranks wait for the slow one. Freely, nobody waits for anybody, so that the network has
-seen more digits, and recognises more of them, when the time is over.
+In synchronous training, all ranks wait for the straggler. In asynchronous training no rank waits,
+so the model sees more samples in the same time and reaches a higher accuracy.
 """
 
 import math
@@ -14,11 +14,11 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-SECONDS, PAUSE_S, BATCH, TESTED = 1.5, 0.05, 16, 450
+SECONDS, PAUSE_S, BATCH_SIZE, TEST_SIZE = 1.5, 0.05, 16, 450
 
 
 def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple[float, float]:
-    """Returns the share of new digits that are recognised then, and samples per second."""
+    """Trains for SECONDS and returns the test accuracy and the samples per second."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(
@@ -27,29 +27,29 @@ def train(pixels: torch.Tensor, labels: torch.Tensor, staleness: float) -> tuple
         algorithm=hvd.ParameterServer(staleness=staleness),
     )
     generator = torch.Generator().manual_seed(hvd.rank())
-    seen = 0
+    samples = 0
     hvd.barrier()
     end = time.monotonic() + SECONDS
     while time.monotonic() < end:
         if hvd.rank() == 0:
             time.sleep(PAUSE_S)
-        chosen = torch.randint(TESTED, len(labels), (BATCH,), generator=generator)
+        indices = torch.randint(TEST_SIZE, len(labels), (BATCH_SIZE,), generator=generator)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(pixels[chosen]), labels[chosen]).backward()
+        nn.functional.cross_entropy(model(pixels[indices]), labels[indices]).backward()
         optimizer.step()
-        seen += BATCH
-    optimizer.flush()  # all ranks have what the server has
-    right = (model(pixels[:TESTED]).argmax(1) == labels[:TESTED]).float().mean()
-    return float(right), float(hvd.allreduce(torch.tensor(seen), op=hvd.Sum)) / SECONDS
+        samples += BATCH_SIZE
+    optimizer.flush()  # every rank gets the server's current parameters
+    accuracy = (model(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean()
+    return float(accuracy), float(hvd.allreduce(torch.tensor(samples), op=hvd.Sum)) / SECONDS
 
 
 def main() -> None:
     hvd.init()
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
-    for way, staleness in {"in step": 0, "freely": math.inf}.items():
-        right, rate = train(pixels, labels, staleness)
-        hvd.print_rank0(f"{way:8} {right:.3f} right, {rate:8.1f} samples per second")
+    for mode, staleness in {"synchronous": 0, "asynchronous": math.inf}.items():
+        accuracy, rate = train(pixels, labels, staleness)
+        hvd.print_rank0(f"{mode:12} accuracy {accuracy:.3f}, {rate:8.1f} samples per second")
 
 
 if __name__ == "__main__":

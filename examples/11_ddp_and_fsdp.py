@@ -1,11 +1,11 @@
-"""Trains with PyTorch's own DDP and FSDP2 on hora, beside one process.
+"""Runs PyTorch's DDP and FSDP2 on the hora backend, and compares them with a single process.
 
     torchrun --nproc-per-node 2 examples/11_ddp_and_fsdp.py
     horarun -np 2 python examples/11_ddp_and_fsdp.py
 
-One word is hora's: init_process_group("hora"). With DDP every rank keeps the whole network; with
-FSDP2 a part of each layer, and layers are put together while they compute. Both learn what one
-process does that reads the samples of all ranks.
+The only hora-specific line is init_process_group("hora"). With DDP, every rank holds the whole
+model. With FSDP2, every rank holds a shard of each layer, and a layer is gathered while it runs.
+Both match a single process that trains on the samples of all ranks.
 """
 
 import torch
@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
-STEPS, BATCH = 50, 32  # samples of each rank
+STEPS, BATCH_SIZE = 50, 32  # the batch size is per rank
 
 
 def make_model() -> nn.Sequential:
@@ -34,17 +34,19 @@ def shard(model: nn.Sequential) -> nn.Module:
 
 
 def train(model: nn.Module, rank: int, size: int) -> list[float]:
-    """Reads every size-th sample of each batch; returns the losses."""
+    """Trains on this rank's shard of each batch and returns the losses."""
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
     generator = torch.Generator().manual_seed(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     losses = []
     for _ in range(STEPS):
-        batch = torch.randint(len(labels), (BATCH * dist.get_world_size(),), generator=generator)
-        mine = batch[rank::size]
+        batch = torch.randint(
+            len(labels), (BATCH_SIZE * dist.get_world_size(),), generator=generator
+        )
+        indices = batch[rank::size]
         optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(model(pixels[mine]), labels[mine])
+        loss = nn.functional.cross_entropy(model(pixels[indices]), labels[indices])
         loss.backward()
         optimizer.step()
         losses.append(loss.detach())
@@ -54,18 +56,18 @@ def train(model: nn.Module, rank: int, size: int) -> list[float]:
 def main() -> None:
     dist.init_process_group("hora")
     rank, size = dist.get_rank(), dist.get_world_size()
-    alone = torch.stack(train(make_model(), 0, 1))
-    for name, spread in {"DDP": DistributedDataParallel, "FSDP2": shard}.items():
-        model = spread(make_model())
+    baseline = torch.stack(train(make_model(), 0, 1))
+    for name, wrap in {"DDP": DistributedDataParallel, "FSDP2": shard}.items():
+        model = wrap(make_model())
         losses = torch.stack(train(model, rank, size))
         dist.all_reduce(losses, dist.ReduceOp.AVG)
-        kept = [one.to_local() if isinstance(one, DTensor) else one for one in model.parameters()]
-        share = sum(one.numel() for one in kept) / sum(one.numel() for one in model.parameters())
+        local = [p.to_local() if isinstance(p, DTensor) else p for p in model.parameters()]
+        fraction = sum(p.numel() for p in local) / sum(p.numel() for p in model.parameters())
         if rank == 0:
-            difference = (losses - alone).abs().max()
+            difference = (losses - baseline).abs().max()
             print(
                 f"{name:5} loss {losses[0]:.3f} to {losses[-1]:.3f}, at most {difference:.1e} "
-                f"from one process; each rank keeps {share:.2f} of the network"
+                f"from one process; each rank stores {fraction:.2f} of the model"
             )
     dist.destroy_process_group()
 

@@ -1,10 +1,10 @@
-"""Looks for a learning rate on ranks that Ray starts.
+"""Searches for a learning rate on ranks that run as Ray actors.
 
     pip install ray scikit-learn
     python examples/13_ray.py
 
-The ranks are Ray's actors, on this machine or in the cluster that RAY_ADDRESS names. They stay for
-all rates; each call makes a group of them, trains a network, and returns what every rank has found.
+The actors run on this machine or in the cluster at RAY_ADDRESS, and are reused for all trials. Each
+call of run() initializes hora on them, trains a model, and returns the result of every rank.
 """
 
 import hora.ray
@@ -14,34 +14,34 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-RANKS, EPOCHS, BATCH, TESTED = 2, 3, 32, 450
+RANKS, EPOCHS, BATCH_SIZE, TEST_SIZE = 2, 3, 32, 450
 
 
-def train(rate: float) -> float:
-    """What each rank does; returns the share of new digits that are recognised then."""
+def train(lr: float) -> float:
+    """Runs on each rank. Trains a digit classifier and returns its test accuracy."""
     hvd.init()
     digits = load_digits()
     pixels, labels = torch.tensor(digits.data / 16).float(), torch.tensor(digits.target)
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), rate, momentum=0.9), model.named_parameters()
+        torch.optim.SGD(model.parameters(), lr, momentum=0.9), model.named_parameters()
     )
-    training = TensorDataset(pixels[TESTED:], labels[TESTED:])
-    loader = hvd.DistributedDataLoader(training, BATCH // hvd.size())
+    train_set = TensorDataset(pixels[TEST_SIZE:], labels[TEST_SIZE:])
+    loader = hvd.DistributedDataLoader(train_set, BATCH_SIZE // hvd.size())
     for _ in range(EPOCHS):
         for inputs, targets in loader:
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(inputs), targets).backward()
             optimizer.step()
-    return float((model(pixels[:TESTED]).argmax(1) == labels[:TESTED]).float().mean())
+    return float((model(pixels[:TEST_SIZE]).argmax(1) == labels[:TEST_SIZE]).float().mean())
 
 
 def main() -> None:
-    with hora.ray.RayExecutor(RANKS) as ranks:
-        for rate in (0.0001, 0.001, 0.01, 0.1):
-            found = ranks.run(train, [rate])
-            print(f"learning rate {rate:6}: {found[0]:.3f} of new digits are recognised")
+    with hora.ray.RayExecutor(RANKS) as executor:
+        for lr in (0.0001, 0.001, 0.01, 0.1):
+            accuracies = executor.run(train, [lr])
+            print(f"learning rate {lr:6}: {accuracies[0]:.3f} of new digits classified correctly")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Prepares data with Spark, and trains on it in Spark's own tasks.
+"""Prepares data with Spark and trains on it in Spark tasks.
 
     pip install pyspark pyarrow scikit-learn
     python examples/14_spark.py
     spark-submit --master yarn examples/14_spark.py hdfs:///digits
 
-Spark writes the samples to a folder that all hosts see; without a name, to a temporary one of this
-host. Then as many tasks start together as there are to be ranks, and each reads its own share.
+Spark writes the samples to the given folder, which all hosts must be able to read (default: a local
+temporary folder). Then it starts one task per rank, and each rank trains on its own shard.
 """
 
 import sys
@@ -21,11 +21,11 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
-RANKS, EPOCHS, BATCH = 2, 5, 32
+RANKS, EPOCHS, BATCH_SIZE = 2, 5, 32
 
 
 def prepare(session: SparkSession, folder: str) -> None:
-    """Scales pixels to 0..1, and keeps a quarter of the digits for the test."""
+    """Scales the pixels to [0, 1] and holds out a quarter of the samples for testing."""
     digits = load_digits()
     rows = zip(digits.data.tolist(), digits.target.tolist(), strict=True)
     table = session.createDataFrame(rows, "pixels array<double>, label long")
@@ -40,14 +40,14 @@ def read(folder: str) -> TensorDataset:
 
 
 def train(folder: str) -> float:
-    """What each rank does; returns the share of new digits that are recognised then."""
+    """Runs on each rank. Trains a digit classifier and returns its test accuracy."""
     hvd.init()
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     optimizer = hvd.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), model.named_parameters()
     )
-    loader = hvd.DistributedDataLoader(read(f"{folder}/training"), BATCH // hvd.size())
+    loader = hvd.DistributedDataLoader(read(f"{folder}/training"), BATCH_SIZE // hvd.size())
     for _ in range(EPOCHS):
         for pixels, labels in loader:
             optimizer.zero_grad()
@@ -59,11 +59,11 @@ def train(folder: str) -> float:
 
 def main() -> None:
     session = SparkSession.builder.appName("digits").getOrCreate()
-    with tempfile.TemporaryDirectory() as here:
-        folder = sys.argv[1] if len(sys.argv) > 1 else here
+    with tempfile.TemporaryDirectory() as temp_dir:
+        folder = sys.argv[1] if len(sys.argv) > 1 else temp_dir
         prepare(session, folder)
-        found = hora.spark.run(train, [folder], num_proc=RANKS)
-    print(f"{RANKS} ranks: {found[0]:.3f} of new digits are recognised")
+        accuracies = hora.spark.run(train, [folder], num_proc=RANKS)
+    print(f"{RANKS} ranks: {accuracies[0]:.3f} of new digits classified correctly")
     session.stop()
 
 

@@ -1,9 +1,9 @@
 #!/bin/bash
-# Trains 02_mnist_mlp.py on two nodes. From the folder above this one, which all nodes share:
+# Trains 02_mnist_mlp.py on two nodes. Run it from the repository root, on a shared file system:
 #
 #     sbatch examples/slurm.sbatch [--epochs N …]
 #
-# The script itself runs once, on the first node. horarun becomes the srun that starts the ranks.
+# This script runs once, on the first node. horarun execs srun, which starts the ranks.
 #SBATCH --job-name=digits
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=2

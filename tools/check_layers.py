@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Check that #include lines and Python's imports follow the layers.
+"""Checks that #include lines and Python imports respect the layers.
 
-The table of csrc/hora/CMakeLists.txt is the only one: a folder may include itself, the folders in
-its DEPENDS, and what those depend on. This script adds what the table must keep itself (stages do
-not know each other, lower layers do not depend on higher ones) and who may see which outside
-library. Python's table is in python_layers.py.
+csrc/hora/CMakeLists.txt defines the C++ dependencies: a folder may include itself, its DEPENDS and
+their dependencies. This script also validates that table (no stage depends on another stage, no
+layer on a higher layer) and restricts third-party headers to certain folders. The Python table is
+in python_layers.py.
 
 Usage: tools/check_layers.py [ROOT]
 """
@@ -22,7 +22,7 @@ TABLE_LINE = re.compile(
     r"^hora_(?:library|python_module|torch_module)\((?:_\w+\s+)?(\w+)(?:\s+DEPENDS([\w\s]*))?\)"
 )
 
-# Lower layers first. Folders of one layer may use each other only below the stages.
+# Lower layers first. Folders within a layer may depend on each other, except for the stages.
 LAYERS = (
     {"base"},
     {"tensor"},
@@ -35,20 +35,20 @@ LAYERS = (
 STAGES = LAYERS[3]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
 
-# Outside headers that only some folders may see: (pattern, folders, reason).
-OUTSIDE = (
+# Third-party headers that only some folders may include: (pattern, folders, reason).
+THIRD_PARTY = (
     (r"torch/(extension|torch)\.h$", (), "it costs 12 s and 1.4 GB per file; use the stable ABI"),
-    (r"(torch|ATen|c10)/", ("torch_ops",), "the core knows TensorView only"),
+    (r"(torch|ATen|c10)/", ("torch_ops",), "the core uses TensorView only"),
     (r"(Python\.h|pybind11/)", ("bindings",), "the core is free of Python"),
     (r"(cuda\w*|nccl)\.h$", ("cuda", "collectives/nccl"), "the core is free of CUDA"),
     (r"gloo/", ("collectives/gloo",), "Gloo is a plugin"),
     (r"mpi\.h$", ("collectives/mpi",), "MPI is a plugin"),
-    (r"openssl/", ("net",), "only net speaks TLS"),
+    (r"openssl/", ("net",), "only net uses TLS"),
 )
 
 
 def read_table(root: Path) -> tuple[dict[str, set[str]], list[Problem]]:
-    """Return {folder: folders it names in DEPENDS} and what is wrong with the table itself."""
+    """Returns the DEPENDS of each folder, and the errors in the table itself."""
     table: dict[str, set[str]] = {}
     problems = []
     for number, line in enumerate((root / TABLE).read_text(encoding="utf-8").splitlines(), 1):
@@ -74,7 +74,7 @@ def read_table(root: Path) -> tuple[dict[str, set[str]], list[Problem]]:
 
 
 def may_include(table: dict[str, set[str]], folder: str) -> set[str]:
-    """Everything that `folder` reaches through the table, itself included."""
+    """Returns `folder` and its transitive dependencies."""
     reached = {folder}
     pending = [folder]
     while pending:
@@ -85,9 +85,9 @@ def may_include(table: dict[str, set[str]], folder: str) -> set[str]:
 
 
 def check_file(source: SourceFile, table: dict[str, set[str]]) -> Iterator[Problem]:
-    """Yield the include lines of one core file that break a layer."""
-    inside = source.path.relative_to("csrc/hora")
-    folder = inside.parts[0]
+    """Yields a problem for each #include of one core file that violates the layers."""
+    relative = source.path.relative_to("csrc/hora")
+    folder = relative.parts[0]
     if folder not in table:
         yield source.problem(1, f"folder {folder} is missing in {TABLE}")
         return
@@ -101,16 +101,16 @@ def check_file(source: SourceFile, table: dict[str, set[str]]) -> Iterator[Probl
             continue
         if "/" not in included and '"' in source.lines[line - 1]:
             yield source.problem(line, f'"{included}": write the path from csrc/, "hora/…"')
-        for pattern, folders, reason in OUTSIDE:
+        for pattern, folders, reason in THIRD_PARTY:
             if re.match(pattern, included) and not any(
-                inside.is_relative_to(privileged) for privileged in folders
+                relative.is_relative_to(privileged) for privileged in folders
             ):
                 yield source.problem(line, f"{folder} includes <{included}>: {reason}")
                 break
 
 
 def check(root: Path) -> tuple[int, list[Problem]]:
-    """Check every file below csrc/hora and python/hora of `root`."""
+    """Checks csrc/hora and python/hora. Returns the number of files and the problems."""
     table, problems = read_table(root)
     files = read_tree(root)
     core = [f for f in files if f.path.is_relative_to("csrc/hora")]

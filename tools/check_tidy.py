@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Check the sizes and habits that keep the tree legible.
+"""Checks size limits, names and coding conventions.
 
-Each rule is a function over one file (or over the whole tree) that yields problems; its docstring
-says why it exists. The measures are light on purpose: they read text, not a syntax tree of C++.
+Each rule is a function that yields the problems of one file or of the whole tree. The C++ rules use
+text heuristics, not a parser.
 
 Usage: tools/check_tidy.py [ROOT]
 """
@@ -30,7 +30,7 @@ FORBIDDEN_WORDS = {"util", "utils", "common", "helper", "helpers", "manager", "m
 WORD = re.compile(r"[A-Z]?[a-z0-9]+|[A-Z]+(?![a-z])")
 
 WALL_CLOCK = re.compile(r"\btime\.time(_ns)?\(|\bsystem_clock\b|\bCLOCK_REALTIME\b")
-ENDLESS_WAIT = re.compile(
+UNBOUNDED_WAIT = re.compile(
     r"\bpoll\([^;]*,\s*-1\s*\)"
     r"|\bepoll_p?wait\([^;]*,\s*-1\s*[,)]"
     r"|\bFUTEX_WAIT\w*\s*,[^,;]+,\s*(nullptr|NULL|0)\s*[,)]"
@@ -40,14 +40,14 @@ FileRule = Callable[[SourceFile], Iterator[Problem]]
 
 
 def line_length(source: SourceFile) -> Iterator[Problem]:
-    """Two files fit side by side."""
+    """Limits the line length, so that two files fit side by side."""
     for number, line in enumerate(source.lines, 1):
         if len(line) > MAX_COLUMNS:
             yield source.problem(number, f"{len(line)} columns, at most {MAX_COLUMNS}")
 
 
 def function_size(source: SourceFile) -> Iterator[Problem]:
-    """A function is read on one screen; a Python docstring does not count."""
+    """Limits a function to one screen, not counting a Python docstring."""
     if source.is_cpp:
         functions = [
             (b.name, b.first_line, b.line_count)
@@ -56,7 +56,11 @@ def function_size(source: SourceFile) -> Iterator[Problem]:
         ]
     else:
         functions = [
-            (node.name, node.lineno, (node.end_lineno or 0) - node.lineno + 1 - _docstring(node))
+            (
+                node.name,
+                node.lineno,
+                (node.end_lineno or 0) - node.lineno + 1 - _docstring_lines(node),
+            )
             for node in ast.walk(ast.parse(source.text))
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         ]
@@ -66,14 +70,14 @@ def function_size(source: SourceFile) -> Iterator[Problem]:
             yield source.problem(line, message)
 
 
-def _docstring(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+def _docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     if ast.get_docstring(node) is None:
         return 0
     return (node.body[0].end_lineno or 0) - node.body[0].lineno + 1
 
 
 def struct_size(source: SourceFile) -> Iterator[Problem]:
-    """More fields than this are several things: group them."""
+    """Limits the number of fields in a C++ struct."""
     if not source.is_cpp:
         return
     for block in find_blocks(source.code):
@@ -83,7 +87,7 @@ def struct_size(source: SourceFile) -> Iterator[Problem]:
 
 
 def names(source: SourceFile) -> Iterator[Problem]:
-    """A name says what the thing is for, which these words never do."""
+    """Rejects file and class names with generic words such as "util"."""
     defined = [(1, "file", source.path.stem)]
     pattern = r"^\s*(?:class|struct)\s+(\w+)" + ("" if source.is_cpp else r"\s*[(:]")
     for number, line in enumerate(source.code.splitlines(), 1):
@@ -94,8 +98,8 @@ def names(source: SourceFile) -> Iterator[Problem]:
             yield source.problem(number, f'{kind} {name}: "{word}" does not say what it is for')
 
 
-def header_habits(source: SourceFile) -> Iterator[Problem]:
-    """A header is guarded and leaks no names into its includers."""
+def header_conventions(source: SourceFile) -> Iterator[Problem]:
+    """Requires #pragma once in headers, and rejects using-directives there."""
     if not source.is_header:
         return
     if not re.search(r"^#pragma once$", source.text, re.MULTILINE):
@@ -106,7 +110,7 @@ def header_habits(source: SourceFile) -> Iterator[Problem]:
 
 
 def monotonic_time(source: SourceFile) -> Iterator[Problem]:
-    """The wall clock jumps; only a timeline, whose reader wants dates, may ask for it."""
+    """Rejects the wall clock, which can jump. Timelines are exempt because they record dates."""
     if "timeline" in source.path.stem:
         return
     for number, line in enumerate(source.code.splitlines(), 1):
@@ -115,10 +119,10 @@ def monotonic_time(source: SourceFile) -> Iterator[Problem]:
 
 
 def bounded_waits(source: SourceFile) -> Iterator[Problem]:
-    """Every wait has a deadline, or a lost peer hangs the job."""
+    """Rejects waits without a timeout, which hang the job when a peer is lost."""
     if not source.is_cpp:
         return
-    for match in ENDLESS_WAIT.finditer(source.code):
+    for match in UNBOUNDED_WAIT.finditer(source.code):
         line = source.code.count("\n", 0, match.start()) + 1
         yield source.problem(line, "wait without a deadline: give it a timeout")
 
@@ -128,24 +132,24 @@ FILE_RULES: tuple[FileRule, ...] = (
     function_size,
     struct_size,
     names,
-    header_habits,
+    header_conventions,
     monotonic_time,
     bounded_waits,
 )
 
 
 def dead_headers(sources: list[SourceFile]) -> Iterator[Problem]:
-    """A header that nobody includes is not part of the program."""
+    """Reports headers that no file includes."""
     included = {path for source in sources for _, path in source.includes()}
     for source in sources:
         if source.is_header and source.path.parts[0] == "csrc":
-            inside = source.path.relative_to("csrc").as_posix()
-            if inside not in included:
-                yield source.problem(1, f"nothing includes {inside}")
+            relative = source.path.relative_to("csrc").as_posix()
+            if relative not in included:
+                yield source.problem(1, f"nothing includes {relative}")
 
 
 def untested_sources(root: Path, sources: list[SourceFile]) -> Iterator[Problem]:
-    """Who changes a source finds its test by name, or in the one list of those that have none."""
+    """Requires a test of the same name, or a TESTED_ELSEWHERE entry, for C++ sources with logic."""
     listed = root / TESTED_ELSEWHERE
     lines = listed.read_text(encoding="utf-8").splitlines() if listed.exists() else []
     elsewhere = {n: line.split() for n, line in enumerate(lines, 1) if line and line[0] != "#"}
@@ -154,25 +158,25 @@ def untested_sources(root: Path, sources: list[SourceFile]) -> Iterator[Problem]
         is_core = source.path.is_relative_to("csrc/hora") and source.path.suffix == ".cc"
         if not is_core or not LOGIC.search(source.code):
             continue
-        inside = source.path.relative_to("csrc/hora")
-        folder = root / "tests/cpp" / inside.parts[0]
-        names = (inside.stem, "_".join((*inside.parts[1:-1], inside.stem)))
+        relative = source.path.relative_to("csrc/hora")
+        folder = root / "tests/cpp" / relative.parts[0]
+        names = (relative.stem, "_".join((*relative.parts[1:-1], relative.stem)))
         if any((folder / f"{name}_test.cc").exists() for name in names):
             continue
-        matching = {n for n, words in elsewhere.items() if fnmatch(inside.as_posix(), words[0])}
+        matching = {n for n, fields in elsewhere.items() if fnmatch(relative.as_posix(), fields[0])}
         used |= matching
         if not matching:
-            message = f"no {folder.relative_to(root)}/{inside.stem}_test.cc: write it"
-            yield source.problem(1, f"{message}, or say in {TESTED_ELSEWHERE} what tests this")
+            message = f"no {folder.relative_to(root)}/{relative.stem}_test.cc: write it"
+            yield source.problem(1, f"{message}, or list its test in {TESTED_ELSEWHERE}")
     for number, (pattern, test, *_) in elsewhere.items():
         if number not in used:
-            yield Problem(TESTED_ELSEWHERE, number, f"{pattern} names no source without a test")
+            yield Problem(TESTED_ELSEWHERE, number, f"{pattern} matches no untested source")
         elif not (root / "tests" / test).exists():
-            yield Problem(TESTED_ELSEWHERE, number, f"there is no tests/{test}")
+            yield Problem(TESTED_ELSEWHERE, number, f"tests/{test} does not exist")
 
 
 def readme_size(root: Path) -> Iterator[Problem]:
-    """The README is the front door; the house is in docs/."""
+    """Limits the length of the README; details belong in docs/."""
     readme = root / "README.md"
     count = len(readme.read_text(encoding="utf-8").splitlines()) if readme.exists() else 0
     if count > MAX_README_LINES:
@@ -181,7 +185,7 @@ def readme_size(root: Path) -> Iterator[Problem]:
 
 
 def folder_lists(root: Path) -> Iterator[Problem]:
-    """A newcomer looks for a folder where the core's folders are listed, above Python's."""
+    """Requires every core folder in the source listings, between csrc/hora and python/hora."""
     folders = [path.name for path in sorted((root / "csrc/hora").glob("*")) if path.is_dir()]
     for page in ("README.md", "CONTRIBUTING.md", "docs/architecture.md"):
         text = (root / page).read_text(encoding="utf-8") if (root / page).exists() else ""
@@ -192,7 +196,7 @@ def folder_lists(root: Path) -> Iterator[Problem]:
 
 
 def check(root: Path) -> tuple[int, list[Problem]]:
-    """Apply every rule to every file of `root`."""
+    """Applies every rule to `root`. Returns the number of files and the problems."""
     sources = read_tree(root)
     problems = [p for source in sources for rule in FILE_RULES for p in rule(source)]
     problems += dead_headers(sources)

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Configure build/asan: tests under AddressSanitizer and UndefinedBehaviorSanitizer, and the fuzz
-# targets, which share its libraries. They need a clang that has libFuzzer, which also compiles all
-# of it in half of gcc's time; where there is none, the tests alone are built.
+# Configures build/asan: the tests under AddressSanitizer and UndefinedBehaviorSanitizer, and the
+# fuzz
+# targets, which share their libraries. Prefers a clang with libFuzzer, which also compiles in half
+# of gcc's time. Without such a clang, only the tests are built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,7 +32,7 @@ if [ -n "$compiler" ]; then
 else
   options=(-DHORA_BUILD_FUZZERS=OFF)
 fi
-# A change of the compiler needs a new cache.
+# Changing the compiler requires a new CMake cache.
 if ! grep -qs "^CMAKE_CXX_COMPILER:[A-Z]*=${compiler:-.*/c++}$" "$build/CMakeCache.txt"; then
   rm -rf "$build/CMakeCache.txt" "$build/CMakeFiles"
 fi

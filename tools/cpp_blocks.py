@@ -1,7 +1,7 @@
-"""Finds functions and structs in C++ text by its braces: light, and right for formatted code.
+"""A heuristic that finds functions and structs in formatted C++ by matching braces.
 
-It relies on the layout that .clang-format gives: the brace that opens a body stands after a space,
-the brace of an initialiser directly after a name, and a name is on the line of its keyword.
+It relies on the layout of .clang-format: a brace that opens a body follows a space, the brace of an
+initializer directly follows a name, and a name is on the same line as its keyword.
 """
 
 import re
@@ -11,7 +11,7 @@ RECORD = re.compile(r"\b(class|struct|union)\s+(?:\[\[\w+\]\]\s*)?([\w:]+)[^()]*
 SCOPE = re.compile(r"\b(?:namespace|enum|extern)\b[^()]*$")
 FUNCTION = re.compile(r"([~\w]+|operator\W+)\s*\(")
 NOT_A_FIELD = re.compile(r"^(?:using|static|friend|typedef|template|enum|class|struct|union)\b")
-# What stands in front of a declaration without being part of it.
+# Access specifiers and alignas, which precede a declaration without being part of it.
 PREFIX = re.compile(
     r"\b(?:public|protected|private)\s*:(?!:)|\balignas\s*\([^()]*(?:\([^()]*\))?\)"
 )
@@ -26,11 +26,11 @@ class Block:
     first_line: int
     line_count: int = 0
     fields: list[str] = field(default_factory=list)
-    head: str = ""  # the text before the brace, restored when an initialiser ends
+    head: str = ""  # the text before the brace, restored when an initializer ends
 
 
 def find_blocks(code: str) -> list[Block]:
-    """Return the blocks of `code` (comments and literals already blanked), outermost first."""
+    """Returns the blocks of `code`, outermost first. Comments and literals must be blanked."""
     found: list[Block] = []
     stack: list[Block] = []
     head, line = "", 1
@@ -45,7 +45,8 @@ def find_blocks(code: str) -> list[Block]:
         elif char == "}" and stack:
             block = stack.pop()
             block.line_count = line - block.first_line + 1
-            # After an initialiser or a nested type the statement goes on: `int x{0};`, `} field;`.
+            # The statement continues after an initializer or a nested type: `int x{0};`, `}
+            # field;`.
             head = block.head + " {}" if block.kind == "inner" else ""
         elif char == ";":
             _end_statement(head, stack)
@@ -56,7 +57,7 @@ def find_blocks(code: str) -> list[Block]:
 
 
 def _without_directives(code: str) -> str:
-    """Blank preprocessor lines, which may hold unbalanced braces; keep every position."""
+    """Replaces preprocessor lines, which may hold unbalanced braces, with spaces."""
     return re.sub(
         r"^[ \t]*#(?:[^\n\\]|\\\n|\\.)*",
         lambda match: re.sub(r"[^\n]", " ", match[0]),
@@ -81,7 +82,7 @@ def _open(head: str, stack: list[Block], line: int, *, tight: bool) -> Block:
 
 
 def _end_statement(head: str, stack: list[Block]) -> None:
-    """Note the field that a `;` ends, when the statement stands directly in a struct."""
+    """Records the statement as a field if it declares one directly in a struct."""
     if not stack or stack[-1].kind != "struct":
         return
     text = " ".join(PREFIX.sub(" ", head).split())

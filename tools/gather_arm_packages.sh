@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Unpack into build/aarch64/root, once, what cmake/aarch64.cmake compiles with and qemu runs in: Debian's
-# packages for arm64, with all that they need. This machine's own packages stay as they are.
+# Unpacks Debian's arm64 packages and their dependencies into build/aarch64/root, the sysroot for
+# cmake/aarch64.cmake and qemu. Runs only once, and does not change the system's packages.
 #
 # Usage: tools/gather_arm_packages.sh
 set -euo pipefail
@@ -21,6 +21,6 @@ get update
 get install --yes --download-only --no-install-recommends "${packages[@]}"
 mkdir -p "$root"
 for package in "$downloads"/*.deb; do dpkg-deb -x "$package" "$root"; done
-# Headers that exist for each kind of processor: the compiler looks in one place.
+# Merge the architecture-specific headers, because the compiler searches only one folder.
 cp -r "$root/usr/include/aarch64-linux-gnu/." "$root/usr/include/"
 touch "$root/complete"

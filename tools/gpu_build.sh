@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Builds what run_gpu_tests.sh and run_gpu_benchmarks.sh run into build/gpu, for the GPU that is here;
-# they source this file in the root of the tree. Nothing is installed, and nothing fetched where the
-# libraries of tools/setup_system.sh are there (CMAKE_PREFIX_PATH is respected).
+# Builds the GPU tests and benchmarks in build/gpu, for this machine's GPU. run_gpu_tests.sh and
+# run_gpu_benchmarks.sh source this file from the repository root. Installs nothing, and downloads
+# nothing if the libraries of tools/setup_system.sh are installed (CMAKE_PREFIX_PATH is honored).
 #
 # Usage: tools/gpu_build.sh
 #
-#   HORA_PYTHON              the Python to take; else the first of the PATH, or in VENV, with PyTorch
-#                            for CUDA and what hora and its tests import
-#   HORA_CUDA_ARCHITECTURES  as for CMake; by default what nvidia-smi says, else all
+#   HORA_PYTHON              the Python to use; default: the first in PATH or VENV that has a CUDA
+#                            build of PyTorch and the dependencies of hora and its tests
+#   HORA_CUDA_ARCHITECTURES  the CMake option; default: the GPUs that nvidia-smi reports, or all
 
 gpu_build_needs=(torch pybind11 numpy psutil rich yaml cloudpickle typing_extensions)
 gpu_test_needs=(pytest pytest_timeout hypothesis)
 
-# What an interpreter has: "cuda", "cpu" or "none"; PyTorch's version; what is missing, as pip names it.
+# Prints "KIND|VERSION|MISSING": cuda, cpu or none; the PyTorch version; the missing pip packages.
 describe_python='
 import importlib.util, sys
 version = "Python %d.%d" % sys.version_info[:2]
@@ -39,20 +39,21 @@ has_nvidia_gpu() { nvidia-smi -L 2>/dev/null | grep -q '^GPU '; }
 
 python_candidates() {
   if [ -n "${HORA_PYTHON:-}" ]; then
-    command -v "$HORA_PYTHON" || fail "HORA_PYTHON is $HORA_PYTHON: there is no such program"
+    command -v "$HORA_PYTHON" || fail "HORA_PYTHON is $HORA_PYTHON: command not found"
   else
     type -aP python3 python | awk '!seen[$0]++'
     ! [ -x "${VENV:-.venv}/bin/python" ] || realpath -s "${VENV:-.venv}/bin/python"
   fi
 }
 
-# MODULE…: sets `python` to one that has them all. Without a GPU, PyTorch for CPUs will do.
+# MODULE...: sets `python` to an interpreter that has all modules. Without a GPU, CPU PyTorch is
+# enough.
 choose_python() {
   local candidates candidate kind version lacks for_cpu='' seen='' incomplete=''
   candidates=$(python_candidates) || exit 1
   while read -r candidate; do
     IFS='|' read -r kind version lacks < <("$candidate" -c "$describe_python" "$@" 2>/dev/null) ||
-      { kind=none version='' lacks='what it takes to start'; }
+      { kind=none version='' lacks='a working interpreter'; }
     seen+=$'\n'"  $candidate: $version${lacks:+${version:+, }lacks $lacks}"
     if [ "$kind" = cuda ] && [ -z "$lacks" ]; then
       python=$candidate
@@ -64,32 +65,33 @@ choose_python() {
     fi
   done <<<"$candidates"
   if [ -n "$incomplete" ]; then
-    fail "PyTorch for CUDA is there, but not all that hora and its tests import: $incomplete$seen"
+    fail "a CUDA build of PyTorch is installed, but dependencies are missing. Run: $incomplete$seen"
   elif has_nvidia_gpu; then
-    fail "there is a GPU, and no Python with PyTorch for CUDA; name one by HORA_PYTHON$seen"
+    fail "found a GPU, but no Python with a CUDA build of PyTorch; set HORA_PYTHON$seen"
   elif [ -z "$for_cpu" ]; then
-    fail "no Python has all that hora and its tests import; name one by HORA_PYTHON, or" \
-      "make setup installs it into ${VENV:-.venv}$seen"
+    fail "no Python has the dependencies of hora and its tests; set HORA_PYTHON, or" \
+      "run make setup to install them into ${VENV:-.venv}$seen"
   fi
   python=$for_cpu
 }
 
 has_gpu() { "$python" -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; }
 
-# "90-real" on an H100 or H200.
+# Prints the architectures of this machine's GPUs, for example "90-real" for an H100 or H200.
 own_architecture() {
   nvidia-smi --query-gpu=compute_cap --format=csv,noheader 2>/dev/null |
     sed -nE 's/^ *([0-9]+)\.([0-9]+) *$/\1\2-real/p' | sort -u | paste -sd ';' || true
 }
 
-# Fails where there is no GPU and no CUDA plugin to build, which CMake has explained; ends the script
-# where something is wrong. What an earlier build has done is not done again.
+# Builds incrementally. Returns 1 if the machine has no GPU and the CUDA plugin cannot be built
+# (CMake
+# prints the reason). Exits the script on any other error.
 build_for_gpu() {
   local targets=(_core gpu_test pack_bench hora_cuda_plugin) known options=() wanted=AUTO
   local architectures=${HORA_CUDA_ARCHITECTURES:-$(own_architecture)}
-  PATH=$PATH:$(dirname "$python") # where its own cmake and ninja are
-  command -v cmake >/dev/null || fail "there is no cmake (3.24 or newer): $python -m pip install cmake"
-  command -v c++ >/dev/null || [ -n "${CXX:-}" ] || fail "there is no C++ compiler (Debian: g++)"
+  PATH=$PATH:$(dirname "$python") # for cmake and ninja installed by pip
+  command -v cmake >/dev/null || fail "cmake (3.24 or newer) not found. Run: $python -m pip install cmake"
+  command -v c++ >/dev/null || [ -n "${CXX:-}" ] || fail "no C++ compiler found (Debian: g++)"
   if [ ! -e build/gpu/CMakeCache.txt ] && command -v ninja >/dev/null; then options=(-G Ninja); fi
   if has_nvidia_gpu; then wanted=REQUIRED; fi
   cmake -S . -B build/gpu "${options[@]}" -DCMAKE_BUILD_TYPE=Release -DHORA_BUILD_PYTHON=ON \
@@ -103,7 +105,7 @@ build_for_gpu() {
   CMAKE_BUILD_PARALLEL_LEVEL=${CMAKE_BUILD_PARALLEL_LEVEL:-$(nproc)} \
     cmake --build build/gpu --target "${targets[@]}" || exit 1
 
-  # The package as it would be installed.
+  # Assemble the package in its installed layout.
   rm -rf build/gpu/python
   mkdir -p build/gpu/python
   cp -r python/hora build/gpu/python/ || exit 1
@@ -116,7 +118,7 @@ if [ "${BASH_SOURCE[0]}" = "$0" ]; then
   cd "$(dirname "$0")/.."
   choose_python "${gpu_build_needs[@]}" "${gpu_test_needs[@]}"
   if ! build_for_gpu; then
-    echo "build-gpu: nothing to build: there is no nvcc (see cmake's output above), and no GPU"
+    echo "build-gpu: nothing to build: found neither nvcc (see cmake's output above) nor a GPU"
     exit 0
   fi
   echo "build-gpu: built into build/gpu with $python; next: make test-gpu, make bench-gpu"

@@ -1,12 +1,13 @@
-"""Run Horovod's own tests of elastic training against hora.
+"""Runs Horovod's elastic training tests against hora.
 
     git clone https://github.com/horovod/horovod
     pip install mock
     python tools/horovod_elastic_suite.py ./horovod
 
-The tests stay where they are, and those that Horovod skips run, too. They call the inside of its
-launcher: here that is a few lines around horarun. "localhost" and "127.0.0.1" are two hosts to
-them, so the second one gets processes of its own, which needs root.
+The tests run from the checkout, including those that Horovod skips. They call internals of
+Horovod's
+launcher, which this file replaces with wrappers around horarun. They treat "localhost" and
+"127.0.0.1" as two hosts, so the second runs in its own PID namespace, which needs root.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-_LIMIT_S = 300  # for a job
+_LIMIT_S = 300  # per job
 _FAILED = "Horovod detected that one or more processes exited with non-zero status"
 _TOO_MANY = "Horovod was shutdown because number of resets during elastic job exceeded limit: {}"
 _OTHER_HOST = "other@127.0.0.1"
@@ -29,7 +30,7 @@ while [ "$1" != -- ]; do shift; done
 shift 2
 exec unshare --pid --fork --kill-child --mount-proc sh -c "$*"
 """
-# What a rank runs before the test's script, which looks for messages of Horovod's driver.
+# Runs on each rank before the test script, which polls for messages from Horovod's driver.
 _RANK = """
 import runpy, sys, time
 from hora.membership import detect
@@ -47,10 +48,10 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def main() -> int:
-    """Runs both files of tests, and returns pytest's exit code."""
+    """Runs both test files and returns pytest's exit status."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("checkout", type=Path, help="a checkout of Horovod")
-    parser.add_argument("-k", default="", metavar="EXPRESSION", help="as of pytest")
+    parser.add_argument("-k", default="", metavar="EXPRESSION", help="passed to pytest")
     arguments = parser.parse_args()
     tests = arguments.checkout.resolve() / "test"
     files = [tests / "single/test_torch_elastic.py", tests / "integration/test_elastic_torch.py"]
@@ -78,51 +79,53 @@ def main() -> int:
 
 
 def pytest_configure() -> None:
-    """Puts what the tests use of Horovod's launcher where they look for it."""
-    _module("horovod.runner.common")
-    _module("horovod.runner.common.util")
-    _module("horovod.runner.common.util.config_parser", set_env_from_args=lambda *_: None)
-    _module("horovod.runner.elastic")
-    _module("horovod.runner.elastic.constants", RESET_LIMIT_EXCEEDED_MESSAGE=_TOO_MANY)
-    _module(
+    """Installs stubs for the Horovod launcher modules that the tests import."""
+    _stub_module("horovod.runner.common")
+    _stub_module("horovod.runner.common.util")
+    _stub_module("horovod.runner.common.util.config_parser", set_env_from_args=lambda *_: None)
+    _stub_module("horovod.runner.elastic")
+    _stub_module("horovod.runner.elastic.constants", RESET_LIMIT_EXCEEDED_MESSAGE=_TOO_MANY)
+    _stub_module(
         "horovod.runner.elastic.driver", ELASTIC_TIMEOUT_SECS=600, DISCOVER_HOSTS_FREQUENCY_SECS=1
     )
-    _module("horovod.runner.gloo_run", _get_min_start_hosts=None)
-    _module("horovod.runner.launch", parse_args=lambda: sys.argv[1:], _run_elastic=_run_elastic)
+    _stub_module("horovod.runner.gloo_run", _get_min_start_hosts=None)
+    _stub_module(
+        "horovod.runner.launch", parse_args=lambda: sys.argv[1:], _run_elastic=_run_elastic
+    )
 
 
 def pytest_pycollect_makeitem(name: str, obj: Any) -> None:
-    """Runs also what the class of PyTorch skips."""
+    """Removes the overrides with which the PyTorch test class skips tests."""
     if name != "ElasticTorchTests":
         return
-    run = obj._run  # one test calls an argument of it by another name
-    obj._run = lambda self, *args, np=2, **more: run(self, *args, **{"num_proc": np} | more)
+    run = obj._run  # one test passes num_proc under the name np
+    obj._run = lambda self, *args, np=2, **kwargs: run(self, *args, **{"num_proc": np} | kwargs)
     for test in [test for test in vars(obj) if test.startswith("test_")]:
         delattr(obj, test)
 
 
-def _module(name: str, **content: Any) -> None:
+def _stub_module(name: str, **content: Any) -> None:
     module = sys.modules[name] = ModuleType(name)
     vars(module).update(content, __path__=[])
     package, _, last = name.rpartition(".")
     setattr(__import__(package, fromlist=["*"]), last, module)
 
 
-def _run_elastic(words: list[str]) -> None:
+def _run_elastic(argv: list[str]) -> None:
     from horovod.runner.elastic import driver
 
-    at = words.index("python")
-    options = [word.replace("127.0.0.1", _OTHER_HOST) for word in words[:at]]
+    at = argv.index("python")
+    options = [arg.replace("127.0.0.1", _OTHER_HOST) for arg in argv[:at]]
     if "--host-discovery-script" in options:
         script = Path(options[options.index("--host-discovery-script") + 1])
         script.write_text(script.read_text().replace("127.0.0.1", _OTHER_HOST))
     else:
-        options += ["--max-np", "4"]  # to Horovod, -np is the least here
+        options += ["--max-np", "4"]  # Horovod treats -np as the minimum here
     done = subprocess.run(
         [
             *(sys.executable, "-m", "hora.launch", "--horovod", "--network-interfaces", "lo"),
             *("--elastic-timeout", str(driver.ELASTIC_TIMEOUT_SECS), "--host-failures", "1"),
-            *(*options, sys.executable, "-c", _RANK, *words[at + 1 :]),
+            *(*options, sys.executable, "-c", _RANK, *argv[at + 1 :]),
         ],
         stderr=subprocess.PIPE, text=True, timeout=_LIMIT_S, check=False,
     )  # fmt: skip

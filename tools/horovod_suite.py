@@ -1,11 +1,11 @@
-"""Run Horovod's own PyTorch tests against hora, through ``horarun --horovod``.
+"""Runs Horovod's PyTorch tests against hora, through ``horarun --horovod``.
 
     git clone https://github.com/horovod/horovod
     pip install mock packaging
     python tools/horovod_suite.py ./horovod -np 2
 
-The tests stay where they are; nothing of them is part of this repository. Prints what passed,
-failed and was skipped, with reasons, on every rank; exit code 1 when anything failed on any rank.
+The tests run from the checkout; this repository contains none of them. Prints the passed, failed
+and skipped tests of every rank, with reasons. Exits with status 1 if a test failed on any rank.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-# Newer than those tests, which try every optimizer on parameters of any shape: it takes matrices.
+# The tests try every optimizer on parameters of any shape, but Muon accepts only matrices.
 _WITHOUT_MUON = """
 import torch
 
@@ -36,7 +36,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("checkout", type=Path, help="a checkout of Horovod")
     parser.add_argument("-np", type=int, default=2, metavar="N", help="ranks (default 2)")
-    parser.add_argument("-k", default="", metavar="EXPRESSION", help="as of pytest")
+    parser.add_argument("-k", default="", metavar="EXPRESSION", help="passed to pytest")
     arguments = parser.parse_args()
     suite = arguments.checkout / "test" / "parallel" / "test_torch.py"
     if not suite.is_file():

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Build hora in build/release and install it as `pip install .` does, saying how far the compiler is.
-# Tests are built from the same folder later, so that nothing is compiled twice.
+# Builds hora in build/release and installs it like `pip install .`, showing the build progress.
+# The tests are later built in the same folder, so that nothing is compiled twice.
 #
-# Usage: tools/install.sh PYTHON [NAME=VALUE…]   options of CMake, as in cmake/
+# Usage: tools/install.sh PYTHON [NAME=VALUE...]   (NAME is a CMake option)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -16,6 +16,6 @@ for define in "$@"; do settings+=("--config-settings=cmake.define.$define"); don
 if ! "$python" -m pip install --verbose --no-build-isolation --no-deps --force-reinstall \
   "${settings[@]}" . 2>&1 | tee "$log" | "$python" tools/show_progress.py; then
   grep -E -A5 'error|Error' "$log" | head -n 60 >&2 || true
-  echo "install: failed; all that was said is in $log" >&2
+  echo "install: failed; the full output is in $log" >&2
   exit 1
 fi

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Prints which GPUs the kernels in a library are compiled for, and for which as PTX.
+"""Prints the GPU architectures for which a library contains machine code and PTX.
 
     tools/kernel_targets.py build/release/plugins/hora_cuda.so
 
-Reads what nvcc puts into a section of the library: a header, then entries, each with a header of
-its own before its (compressed) code. So it needs no part of CUDA's toolkit.
+Parses the fat binaries that nvcc embeds, so it does not need the CUDA Toolkit. A fat binary has a
+header and a list of entries; each entry has a header followed by its (compressed) code.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _PTX, _CODE = 1, 2
 
 
 class Targets(NamedTuple):
-    """Compute capabilities as 90 for 9.0: of machine code, and of PTX."""
+    """Compute capabilities (90 means 9.0) of the machine code and of the PTX."""
 
     code: frozenset[int]
     ptx: frozenset[int]
@@ -32,18 +32,18 @@ def _entries(library: bytes) -> Iterator[tuple[int, int]]:
     begin = library.find(_MAGIC)
     while 0 <= begin <= len(library) - _FAT.size:
         _, _, header, size = _FAT.unpack_from(library, begin)
-        place, end = begin + header, begin + header + size
-        while header == _FAT.size and place + _ENTRY.size <= min(end, len(library)):
-            kind, _, own, code, architecture = _ENTRY.unpack_from(library, place)
+        offset, end = begin + header, begin + header + size
+        while header == _FAT.size and offset + _ENTRY.size <= min(end, len(library)):
+            kind, _, entry_header, code, architecture = _ENTRY.unpack_from(library, offset)
             yield kind, architecture
-            if own < _ENTRY.size:
-                break  # no header that we know
-            place += own + code
+            if entry_header < _ENTRY.size:
+                break  # unknown header format
+            offset += entry_header + code
         begin = library.find(_MAGIC, begin + len(_MAGIC))
 
 
 def targets(path: Path) -> Targets:
-    """For which GPUs ``path`` has kernels; both sets are empty where it has none."""
+    """Returns the architectures of the kernels in ``path``; empty sets if it has no kernels."""
     found = set(_entries(path.read_bytes()))
     return Targets(
         frozenset(architecture for kind, architecture in found if kind == _CODE),
@@ -51,11 +51,11 @@ def targets(path: Path) -> Targets:
     )
 
 
-def main(words: list[str]) -> int:
-    if len(words) != 1:
+def main(argv: list[str]) -> int:
+    if len(argv) != 1:
         print(__doc__, file=sys.stderr)
         return 2
-    found = targets(Path(words[0]))
+    found = targets(Path(argv[0]))
     print("code:", *sorted(found.code))
     print("PTX:", *sorted(found.ptx))
     return 0

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Check style, or with --fix rewrite the sources in it: ruff, clang-format, codespell, mypy.
+# Runs ruff, clang-format, codespell and mypy. With --fix, formats the sources instead.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,13 +1,17 @@
 #!/usr/bin/env bash
-# Build a wheel for each Python into dist/, with all inside that hora needs beside Python's packages,
-# and try each in a new environment without a compiler. The core is compiled once, in build/wheels.
+# Builds a self-contained wheel for each Python into dist/, and tests each wheel in a new
+# environment
+# without a compiler. The core is compiled once, in build/wheels.
 #
-# Usage: tools/make_wheels.sh MACHINE VENV TORCH [PYTHON…]
+# Usage: tools/make_wheels.sh MACHINE VENV TORCH [PYTHON...]
 #
-# MACHINE is x86_64 or aarch64; the other one is compiled for as in cmake/aarch64.cmake. Without a PYTHON
-# it takes all that are there, 3.10 to 3.14. The operators of torch.compile are built with the PyTorch in
-# VENV. The wheel for VENV's Python trains beside TORCH; the others are tried without PyTorch, which is
-# large.
+# MACHINE is x86_64 or aarch64; cross builds use cmake/aarch64.cmake. PYTHON defaults to all
+# installed
+# versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in VENV. The
+# wheel
+# for VENV's Python is tested by training with TORCH; the others are tested without PyTorch, which
+# is
+# a large download.
 set -euo pipefail
 
 fail() {
@@ -15,7 +19,7 @@ fail() {
   exit 1
 }
 
-# NAME: the first of the PATH or of pyenv that can make environments and extension modules.
+# NAME: prints the first such Python in PATH or pyenv that has ensurepip and Python.h.
 find_python() {
   local candidate
   while read -r candidate; do
@@ -31,17 +35,17 @@ PY
   return 1
 }
 
-# NAME…: a Python for each; without names, for each version that is there.
+# NAME...: prints a Python for each name or, without names, for each installed version.
 find_pythons() {
   local name missing=()
   if [ $# -gt 0 ]; then
     for name in "$@"; do
-      find_python "$name" || fail "there is no $name, 3.10 or newer, with Python.h and ensurepip"
+      find_python "$name" || fail "$name not found (need 3.10 or newer, with Python.h and ensurepip)"
     done
     return
   fi
   for name in python3.{10..14}; do find_python "$name" || missing+=("$name"); done
-  [ ${#missing[@]} = 0 ] || echo "wheels: left out, for want of Python.h or all of it: ${missing[*]}" >&2
+  [ ${#missing[@]} = 0 ] || echo "wheels: skipped, not installed or without Python.h: ${missing[*]}" >&2
 }
 
 is_foreign() { [ "$machine" != "$(uname -m)" ]; }
@@ -54,7 +58,7 @@ install() {
     --constraint tools/pins.txt "${@:2}"
 }
 
-# PYTHON VERSION: as `pip install .` does, but for what is inside; leaves the wheel in $work/VERSION.
+# PYTHON VERSION: builds a self-contained wheel in $work/VERSION.
 build_wheel() {
   local folder=$work/$2 log=$work/$2.log environment=$work/$2/build requirements define
   local defines=(HORA_PLUGINS=OFF HORA_CUDA=OFF HORA_SELF_CONTAINED=ON) settings=() variables=()
@@ -74,26 +78,26 @@ build_wheel() {
     --no-deps --wheel-dir "$folder/plain" --config-settings=build-dir="$work/core" "${settings[@]}" \
     . >"$log" 2>&1; then
     grep -E -A5 'error|Error' "$log" | head -n 60 >&2 || true
-    fail "Python $2: not built; all that was said is in $log"
+    fail "Python $2: build failed; the full output is in $log"
   fi
-  # PyTorch's libraries are in the process that loads hora's.
+  # PyTorch's libraries are already loaded when hora's are, so they are not bundled.
   PATH=$PWD/$environment/bin:$PATH auditwheel repair --exclude 'libtorch*' --exclude 'libc10*' \
-    --wheel-dir "$folder" "$folder"/plain/*.whl >>"$log" 2>&1 || fail "no tag; see the end of $log"
+    --wheel-dir "$folder" "$folder"/plain/*.whl >>"$log" 2>&1 || fail "auditwheel failed; see the end of $log"
 }
 
-add_up='
+allreduce_script='
 import bare as hvd
 hvd.init()
 assert hvd.allreduce_(hvd.ones(1000), "ones").tolist() == [2.0] * 1000
 if hvd.rank() == 0:
-    print("2 ranks have added up 1000 numbers")'
+    print("allreduce of 1000 values on 2 ranks: OK")'
 
-# PYTHON VERSION WHEEL: installs only what needs no compiler, and runs 2 ranks.
+# PYTHON VERSION WHEEL: installs the wheel and binary dependencies only, and runs 2 ranks.
 try_wheel() {
   local environment=$work/$2/trial requirements
   rm -rf "$environment"
   "$1" -m venv "$environment"
-  mapfile -t requirements < <("$1" tools/requirements.py run | grep -v scikit)
+  mapfile -t requirements < <("$1" tools/requirements.py run)
   if is_foreign; then
     try_under_qemu "$environment" "$2" "$3" "${requirements[@]}"
   elif [ "$2" = "$(version_of "$venv/bin/python")" ]; then
@@ -102,17 +106,17 @@ try_wheel() {
   else
     install "$environment" --only-binary :all: "${requirements[@]}"
     install "$environment" --no-deps "$3"
-    PATH=$PWD/$environment/bin PYTHONPATH=tests/python/integration horarun -np 2 python -c "$add_up"
+    PATH=$PWD/$environment/bin PYTHONPATH=tests/python/integration horarun -np 2 python -c "$allreduce_script"
   fi
   rm -rf "$environment"
 }
 
-# ENVIRONMENT VERSION WHEEL REQUIREMENT…: with Debian's Python for that machine, where it has this one.
+# ENVIRONMENT VERSION WHEEL REQUIREMENT...: tests the wheel with Debian's Python of that version.
 try_under_qemu() {
   local root=$PWD/build/$machine/root packages=$1/packages platforms=()
   local python=(qemu-"$machine"-static -L "$root" "$root/usr/bin/python$2") tag
   if [ ! -x "${python[-1]}" ]; then
-    echo "wheels: not tried: Debian has no Python $2 for $machine"
+    echo "wheels: not tested: Debian has no Python $2 for $machine"
     return
   fi
   for tag in 17 28 34; do platforms+=(--platform "manylinux_2_${tag}_$machine"); done
@@ -120,7 +124,7 @@ try_under_qemu() {
   install "$1" "${platforms[@]}" "${@:4}"
   install "$1" "${platforms[@]}" --no-deps "$3"
   PYTHONPATH=python "$venv/bin/python" -m hora.launch -np 2 \
-    -x PYTHONPATH="$packages:tests/python/integration" "${python[@]}" -c "$add_up"
+    -x PYTHONPATH="$packages:tests/python/integration" "${python[@]}" -c "$allreduce_script"
 }
 
 if [ "${BASH_SOURCE[0]}" = "$0" ]; then

@@ -1,7 +1,7 @@
-"""Python's side of check_layers.py: which part of python/hora may import which, and no circles.
+"""The Python part of check_layers.py: allowed imports within python/hora, and import cycles.
 
-A part is a folder, or a module directly in hora/, or a module that TABLE names by itself. Imports
-inside functions count, since they make a circle as well; those for type checkers alone do not.
+A part is a folder, a module directly in hora/, or a module that TABLE lists. Imports inside
+functions count, because they form cycles too. Imports under TYPE_CHECKING do not.
 """
 
 import ast
@@ -14,7 +14,7 @@ PACKAGE = Path("python/hora")
 ROOT = "hora"  # the package's own __init__
 THIS_FILE = Path("tools/python_layers.py")
 
-# Lower parts first. A part may import itself, what its line names, and what those may import.
+# Lower parts first. A part may import itself, the parts on its line, and their dependencies.
 TABLE = {
     "version": "",
     "_internal": "",
@@ -82,7 +82,7 @@ TABLE = {
 
 
 class Tree:
-    """The modules of python/hora, named without "hora.", and what each imports of the others."""
+    """The modules of python/hora, named without "hora.", and their imports of each other."""
 
     def __init__(self, files: list[SourceFile]) -> None:
         self.sources = {
@@ -91,12 +91,12 @@ class Tree:
         self.imports = {name: list(self._imports(name)) for name in self.sources}
 
     def part(self, module: str) -> str:
-        """What stands for the module in TABLE."""
+        """Returns the TABLE key of a module."""
         folder = self.sources[module].path.parent.relative_to(PACKAGE)
         return module if module in TABLE or not folder.parts else ".".join(folder.parts)
 
     def _imports(self, name: str) -> Iterator[tuple[int, str]]:
-        """Yield (line number, module) of every import that is executed."""
+        """Yields the line number and module of every run-time import."""
         if self.sources[name].path.suffix == ".pyi":
             return
         pending: list[ast.AST] = [ast.parse(self.sources[name].text)]
@@ -108,16 +108,16 @@ class Tree:
             pending += ast.iter_child_nodes(node)
             named: list[str] = []
             if isinstance(node, ast.Import):
-                named = [one.name for one in node.names]
+                named = [alias.name for alias in node.names]
             elif isinstance(node, ast.ImportFrom) and node.module:
-                named = [f"{node.module}.{one.name}" for one in node.names]
-            for words in named:
-                if found := self._find(words):
+                named = [f"{node.module}.{alias.name}" for alias in node.names]
+            for dotted in named:
+                if found := self._find(dotted):
                     yield node.lineno, found
 
-    def _find(self, words: str) -> str | None:
-        """The module that "hora.errors" or "hora.errors.UsageError" is, or is of."""
-        package, _, rest = words.partition(".")
+    def _find(self, dotted: str) -> str | None:
+        """Returns the module that a dotted name refers to or is defined in; None outside hora."""
+        package, _, rest = dotted.partition(".")
         if package != ROOT:
             return None
         while rest and rest not in self.sources:
@@ -127,12 +127,12 @@ class Tree:
 
 def _name(path: Path) -> str:
     inside = path.relative_to(PACKAGE).with_suffix("")
-    words = inside.parts[:-1] if inside.name == "__init__" else inside.parts
-    return ".".join(words) or ROOT
+    dotted = inside.parts[:-1] if inside.name == "__init__" else inside.parts
+    return ".".join(dotted) or ROOT
 
 
 def check_python(files: list[SourceFile]) -> Iterator[Problem]:
-    """Yield what is wrong with TABLE, imports that it does not allow, and circles."""
+    """Yields the errors in TABLE, the imports that it does not allow, and import cycles."""
     yield from _check_table()
     tree = Tree(files)
     for name, found in tree.imports.items():
@@ -144,27 +144,29 @@ def check_python(files: list[SourceFile]) -> Iterator[Problem]:
         for line, other in sorted(found):
             if tree.part(other) not in allowed:
                 names = ", ".join(sorted(allowed - {part})) or "nothing"
-                yield source.problem(line, f"{part} imports {_shown(other)}; it may use: {names}")
+                yield source.problem(
+                    line, f"{part} imports {_full_name(other)}; it may use: {names}"
+                )
     graph = {name: {to for _, to in found} for name, found in tree.imports.items()}
-    for first, *others in map(sorted, find_circles(graph)):
-        yield tree.sources[first].problem(1, f"{first} and {', '.join(others)} form a circle")
+    for first, *others in map(sorted, find_cycles(graph)):
+        yield tree.sources[first].problem(1, f"{first} and {', '.join(others)} form a cycle")
 
 
-def _shown(module: str) -> str:
+def _full_name(module: str) -> str:
     return module if module == ROOT else f"{ROOT}.{module}"
 
 
-def find_circles(graph: dict[str, set[str]]) -> list[set[str]]:
-    """Return the groups of two or more names that all reach each other."""
-    reached = {name: _reached(graph, name) for name in graph}
-    circles = {
+def find_cycles(graph: dict[str, set[str]]) -> list[set[str]]:
+    """Returns the strongly connected components that have two or more nodes."""
+    reached = {name: _reachable(graph, name) for name in graph}
+    cycles = {
         frozenset(other for other in reached[name] if name in reached[other]) for name in graph
     }
-    return sorted((set(circle) for circle in circles if len(circle) > 1), key=sorted)
+    return sorted((set(cycle) for cycle in cycles if len(cycle) > 1), key=sorted)
 
 
 def _check_table() -> Iterator[Problem]:
-    """Yield the lines that name what stands below them: so parts can form no circle."""
+    """Yields the dependencies on later lines of TABLE, which could create a cycle."""
     above: set[str] = set()
     for part, uses in TABLE.items():
         for other in uses.split():
@@ -174,11 +176,11 @@ def _check_table() -> Iterator[Problem]:
 
 
 def _may_import(part: str) -> set[str]:
-    return _reached({name: set(uses.split()) for name, uses in TABLE.items()}, part) | {part}
+    return _reachable({name: set(uses.split()) for name, uses in TABLE.items()}, part) | {part}
 
 
-def _reached(graph: dict[str, set[str]], start: str) -> set[str]:
-    """Return all that `start` leads to; itself only through others."""
+def _reachable(graph: dict[str, set[str]], start: str) -> set[str]:
+    """Returns the nodes reachable from `start`, including `start` only if it is on a cycle."""
     found: set[str] = set()
     pending = [start]
     while pending:

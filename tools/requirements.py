@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Print what pyproject.toml requires for these purposes, a line each. PyTorch is left out.
+"""Prints the requirements in pyproject.toml for the given purposes, except PyTorch.
 
 Usage: tools/requirements.py [build] [run] [test] [docs] [ecosystem]
 """
@@ -15,14 +15,14 @@ except ModuleNotFoundError:  # Python 3.10
 
 
 def requirements(purposes: list[str]) -> list[str]:
-    """Return the requirements for these purposes, without PyTorch: that is chosen by itself."""
+    """Returns the requirements for `purposes`. PyTorch is omitted; it is installed separately."""
     path = Path(__file__).resolve().parent.parent / "pyproject.toml"
     settings = tomllib.loads(path.read_text(encoding="utf-8"))
     project = settings["project"]
     extras = project["optional-dependencies"]
     wanted = {
         "build": settings["build-system"]["requires"],
-        "run": project["dependencies"] + extras["examples"],
+        "run": project["dependencies"],
         "test": extras["dev"],
         "docs": extras["docs"],
         "ecosystem": extras["ecosystem"],

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Run the kernels' tests for aarch64 under qemu, from build/aarch64. Skipped, with the reason, where what
-# that takes cannot be had.
+# Builds the kernel tests for aarch64 in build/aarch64 and runs them under qemu. If a prerequisite
+# is
+# missing, prints the reason and succeeds.
 #
 # Usage: tools/run_arm_tests.sh
 set -euo pipefail
@@ -13,21 +14,21 @@ skip() {
 
 for program in aarch64-linux-gnu-g++ qemu-aarch64-static; do
   command -v "$program" >/dev/null ||
-    skip "there is no $program (Debian: apt-get install g++-aarch64-linux-gnu qemu-user-static)"
+    skip "$program not found (Debian: apt-get install g++-aarch64-linux-gnu qemu-user-static)"
 done
 tools/gather_arm_packages.sh || skip "apt-get has no packages for arm64"
 cmake --preset aarch64 >build/aarch64/configure.log || { cat build/aarch64/configure.log; exit 1; }
 cmake --build --preset aarch64 --target kernels_test
 
-# A share of the tests on each core; ctest would start qemu for each of them.
+# Run one shard of the tests per core. ctest would start qemu once per test.
 export GTEST_TOTAL_SHARDS=${CMAKE_BUILD_PARALLEL_LEVEL:-$(nproc)}
-shares=()
-for ((share = 0; share < GTEST_TOTAL_SHARDS; share++)); do
-  GTEST_SHARD_INDEX=$share qemu-aarch64-static -L build/aarch64/root \
-    build/aarch64/tests/cpp/kernels_test --gtest_brief=1 >"build/aarch64/share.$share.log" 2>&1 &
-  shares+=($!)
+pids=()
+for ((shard = 0; shard < GTEST_TOTAL_SHARDS; shard++)); do
+  GTEST_SHARD_INDEX=$shard qemu-aarch64-static -L build/aarch64/root \
+    build/aarch64/tests/cpp/kernels_test --gtest_brief=1 >"build/aarch64/shard.$shard.log" 2>&1 &
+  pids+=($!)
 done
-for ((share = 0; share < GTEST_TOTAL_SHARDS; share++)); do
-  wait "${shares[share]}" || { cat "build/aarch64/share.$share.log"; exit 1; }
-  grep -E '^\[(=|  PASSED)' "build/aarch64/share.$share.log"
+for ((shard = 0; shard < GTEST_TOTAL_SHARDS; shard++)); do
+  wait "${pids[shard]}" || { cat "build/aarch64/shard.$shard.log"; exit 1; }
+  grep -E '^\[(=|  PASSED)' "build/aarch64/shard.$shard.log"
 done

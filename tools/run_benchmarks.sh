@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Measures the release build beside the other libraries, all interleaved in one run, in less than
-# 20 minutes: figures, goals and pictures go to benchmarks/results/, the table to README.md.
+# Benchmarks the release build and the other libraries, interleaved in one run of under 20 minutes.
+# Writes the results, goals and plots to benchmarks/results/, and the table to README.md.
 #
 # Usage: tools/run_benchmarks.sh [options of benchmarks/peers/run.py]
 set -euo pipefail

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Build every fuzz target of tests/fuzz with clang and run each of them for some seconds, two at
-# once where there are two cores. They begin with tests/fuzz/seeds; what they learn stays in
-# build/fuzz/corpus; an input that breaks something is left in build/fuzz/findings.
+# Builds the fuzz targets of tests/fuzz with clang and runs each for SECONDS, up to two at a time.
+# The seed inputs are in tests/fuzz/seeds. The corpus is kept in build/fuzz/corpus, and failing
+# inputs are saved in build/fuzz/findings.
 #
 # Usage: tools/run_fuzzers.sh [SECONDS [TARGET...]]
 set -euo pipefail
@@ -25,7 +25,7 @@ if [ ${#targets[@]} = 0 ]; then
 fi
 cmake --build "$build" --target "${targets[@]}"
 
-# One target; its last line says what came of it.
+# TARGET: runs one fuzz target and prints its result.
 fuzz() {
   local target=$1 corpus=$fuzz/corpus/$1 seeds=tests/fuzz/seeds/$1 log=$fuzz/$1.log
   local folders=("$corpus")
@@ -35,7 +35,7 @@ fuzz() {
     -malloc_limit_mb=256 -max_len=4096 -print_final_stats=1 \
     -artifact_prefix="$fuzz/findings/$target-" "${folders[@]}" >"$log" 2>&1; then
     tail -n 60 "$log" >&2
-    echo "$target: FAILED; its input is in $fuzz/findings, all it said in $log"
+    echo "$target: FAILED; the input is in $fuzz/findings, the output in $log"
     return 1
   fi
   echo "$target: $(awk '/number_of_executed_units/ {print $2}' "$log") inputs in $seconds s," \
@@ -43,11 +43,11 @@ fuzz() {
 }
 
 echo "fuzz: ${#targets[@]} targets, $seconds s each"
-most=$(($(nproc) < 2 ? 1 : 2))
+max_running=$(($(nproc) < 2 ? 1 : 2))
 running=0
 failed=0
 for target in "${targets[@]}"; do
-  if [ "$running" = "$most" ]; then
+  if [ "$running" = "$max_running" ]; then
     wait -n || failed=1
     running=$((running - 1))
   fi

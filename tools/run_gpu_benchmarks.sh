@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Measure on a GPU, and write benchmarks/results/gpu.jsonl and gpu.md. Without a GPU it says so and
-# writes nothing.
+# Runs the GPU benchmarks and writes benchmarks/results/gpu.jsonl and gpu.md. Without a GPU, prints
+# a message and writes nothing.
 #
-# Usage: tools/run_gpu_benchmarks.sh, with tools/gpu_build.sh's variables and
+# Usage: tools/run_gpu_benchmarks.sh. Reads the variables of tools/gpu_build.sh and these:
 #
-#   PARTS    some of "pack submit step staged" only; figures of the others stay as they are
-#   LIMIT_S  stop after so many seconds, building among them, and say what is left (exit code 75)
-#   COMMIT   where the tree is no clone: the commit that is measured
-#   RESULTS  the folder of the records
+#   PARTS    a subset of "pack submit step staged"; the results of the other parts are kept
+#   LIMIT_S  time limit in seconds, including the build; lists what remains and exits with status 75
+#   COMMIT   the commit to record, if the tree is not a git clone
+#   RESULTS  the output folder
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=tools/gpu_build.sh
@@ -15,8 +15,8 @@ cd "$(dirname "$0")/.."
 
 choose_python "${gpu_build_needs[@]}"
 if ! has_gpu; then
-  if has_nvidia_gpu; then fail "there is a GPU, but $python cannot use it: torch.cuda.init() says why"; fi
-  echo "bench-gpu: there is no GPU here that PyTorch can use: nothing was measured"
+  if has_nvidia_gpu; then fail "$python cannot use this machine's GPU; torch.cuda.init() shows the reason"; fi
+  echo "bench-gpu: skipped: PyTorch found no usable GPU"
   exit 0
 fi
 if ! build_for_gpu; then

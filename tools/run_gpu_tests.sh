@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Everything that needs a GPU: kernels against the CPU; the tests of the ranks with tensors on the GPU
-# (1 rank over NCCL; 2 and 4 ranks that share it, through the host's memory); compute-sanitizer. Each
-# step is recorded as it ends, in benchmarks/results/gpu-tests.jsonl and .md, and not repeated once it
-# has passed. Where there is neither nvcc nor a GPU it says so, and succeeds: nothing was shown,
-# nothing is broken.
+# Runs the GPU tests: the kernels against their CPU versions, the multi-rank tests with GPU tensors
+# (1 rank over NCCL; 2 and 4 ranks sharing the GPU, staged through host memory) and
+# compute-sanitizer.
+# Each step is recorded in benchmarks/results/gpu-tests.jsonl and .md when it ends, and is not
+# repeated once it has passed. Without nvcc and a GPU, prints a message and succeeds.
 #
-# Usage: tools/run_gpu_tests.sh, with tools/gpu_build.sh's variables and
+# Usage: tools/run_gpu_tests.sh. Reads the variables of tools/gpu_build.sh and these:
 #
-#   PARTS    parts or steps ("cpp np1 np2 np4 sanitizer"); --list shows them
-#   LIMIT_S  stop after so many seconds, building among them; the next call goes on (exit code 75)
-#   FRESH    repeat what has passed, too
-#   RESULTS  the folder of the records
+#   PARTS    the parts or steps to run ("cpp np1 np2 np4 sanitizer"); --list shows them
+#   LIMIT_S  time limit in seconds, including the build; exits with status 75, and a rerun resumes
+#   FRESH    if set, also repeat the steps that have passed
+#   RESULTS  the output folder
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=tools/gpu_build.sh
@@ -27,10 +27,10 @@ if ! build_for_gpu; then
 fi
 "$python" -m hora.cli check | sed -n '/^Versions:/,/^This machine:/{/^This machine:/!p}'
 if ! has_gpu; then
-  if has_nvidia_gpu; then fail "there is a GPU, but PyTorch cannot use it: see the lines above"; fi
+  if has_nvidia_gpu; then fail "PyTorch cannot use this machine's GPU; see the lines above"; fi
   build/gpu/tests/gpu/gpu_test --gtest_brief=1 | tail -n 4
   "$python" -m pytest -p no:cacheprovider -q tests/gpu | tail -n 4
-  echo "test-gpu: THERE IS NO GPU HERE that PyTorch can use: what needs one was built, and not run"
+  echo "test-gpu: NO USABLE GPU: the GPU tests were built, but not run"
   exit 0
 fi
 if [ -n "${RESULTS:-}" ]; then options+=(--results "$RESULTS"); fi

@@ -1,29 +1,29 @@
 #!/usr/bin/env bash
-# Python tests against the installed package: in one process, on 1, 2 and 4 ranks, whole jobs.
-#
-# Each part says in a line how it ended; when one fails, the end of its output follows, of a
-# multi-rank run every rank's. All output is in build/test-logs.
+# Runs the Python tests against the installed package: unit tests, tests on 1, 2 and 4 ranks, and
+# whole jobs. Prints one line per part. If a part fails, also prints the end of its output, for
+# every
+# rank. The full output is in build/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-cores=$(nproc) # before OMP_NUM_THREADS, which it heeds
+cores=$(nproc) # nproc honors OMP_NUM_THREADS, so call it first
 # Test processes share few cores, and reductions must not depend on how many threads torch takes.
 export OMP_NUM_THREADS=1
-# Or each of some forty processes compiles the tests anew.
+# Otherwise each of about forty processes compiles the tests again.
 unset PYTHONDONTWRITEBYTECODE
 pytest=(python -m pytest -p no:cacheprovider)
 logs=build/test-logs
-# Which tests: all; those where the number of ranks matters; those where it matters how bytes
-# travel; the briefest part of these, where a library moves them, which C++ tests look at closely.
+# Test selections: all tests; those that depend on the number of ranks; those that depend on the
+# backend; and a brief subset for the plugin backends, which the C++ tests cover in detail.
 folder=tests/python/parallel
 # shellcheck disable=SC2034  # used by name
-everything=("$folder") counting=(-m "not any_size" "$folder")
+everything=("$folder") size_dependent=(-m "not any_size" "$folder")
 # shellcheck disable=SC2034
-travelling=(-m "not any_backend" "$folder")
+backend_dependent=(-m "not any_backend" "$folder")
 # shellcheck disable=SC2034
-brief=("$folder"/test_parallel_{operations,exchanges}.py)
+brief=("$folder"/test_parallel_{operations,gather_scatter}.py)
 
-# NAME WORD…: pytest with these words.
+# NAME ARGUMENT...: runs pytest without a launcher.
 run_here() {
   local name=$1 output=$logs/$1.log code=0
   shift
@@ -32,12 +32,12 @@ run_here() {
     report "$name" "$output"
     return
   fi
-  echo "run_python_tests: $name ended with code $code, log in $output" >&2
+  echo "run_python_tests: $name exited with status $code, log in $output" >&2
   tail -n 200 "$output" >&2
   return "$code"
 }
 
-# NAME LOG: how many tests passed in how many seconds, and why others were left out.
+# NAME LOG: prints pytest's summary line and the reasons for skipped tests.
 report() {
   local ending reasons
   ending=$(grep -E '^=+ .* in [0-9.]+s' "$2" | tr -d =)
@@ -45,8 +45,9 @@ report() {
   echo "run_python_tests: $1:$ending${reasons:+$'\n'$reasons}"
 }
 
-# NAME RANKS TESTS COMMAND…: tests on ranks that the command starts. It leaves rank N's output in
-# $logs/NAME/rank.N/stdout.
+# NAME RANKS TESTS COMMAND...: runs the tests on the ranks that COMMAND starts. COMMAND must write
+# the
+# output of rank N to $logs/NAME/rank.N/stdout.
 run_on_ranks() {
   local name=$1 ranks=$2 output=$logs/$1
   local -n tests=$3
@@ -59,7 +60,7 @@ run_on_ranks() {
     report "$name" "$output/rank.0/stdout"
     return
   fi
-  echo "run_python_tests: $name ended with code $code, logs in $output" >&2
+  echo "run_python_tests: $name exited with status $code, logs in $output" >&2
   tail -n 20 "$output/starter.log" >&2
   for ((rank = 0; rank < ranks; rank++)); do
     echo "--- end of rank $rank's output" >&2
@@ -68,16 +69,16 @@ run_on_ranks() {
   return "$code"
 }
 
-# RANKS TESTS: over shared memory.
+# RANKS TESTS: runs the tests over shared memory.
 run_over_memory() { run_on_ranks "np$1" "$1" "$2" horarun -np "$1" --output-dir "$logs/np$1"; }
 
-# BACKEND TESTS: over this one, on two ranks.
+# BACKEND TESTS: runs the tests on two ranks over BACKEND.
 run_over() {
   local name=np2-$1
   run_on_ranks "$name" 2 "$2" horarun -np 2 --backend "$1" --output-dir "$logs/$name"
 }
 
-# FAMILY TESTS OPTION…: over the MPI whose mpirun starts the ranks.
+# FAMILY TESTS OPTION...: runs the tests over MPI, on ranks started by that family's mpirun.
 run_over_mpi() {
   local family=$1 which=$2 name=np2-flat-mpi-$1
   shift 2
@@ -92,7 +93,7 @@ run_over_mpi() {
   fi
 }
 
-# mpirun mixes the ranks' output: each keeps its own.
+# mpirun interleaves the output of the ranks, so redirect each rank to its own file.
 # shellcheck disable=SC2016
 keep_output='
 mkdir -p "$0/rank.${OMPI_COMM_WORLD_RANK:-$PMI_RANK}"
@@ -107,9 +108,9 @@ export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
 mkdir -p "$logs"
 run_here unit -n "$cores" tests/python/unit
 run_here gpu tests/gpu # skipped without a GPU; make test-gpu runs them on ranks
-# A single rank needs one core, and tests of the launcher mostly wait.
-set -m # a process group, which can be ended as one
-run_over_memory 1 counting &
+# A single rank needs one core and the launcher tests mostly wait, so run both concurrently.
+set -m # start a process group, so that one kill stops all of its processes
+run_over_memory 1 size_dependent &
 set +m
 single=$!
 trap 'kill -- "-$single" 2>/dev/null || true' EXIT
@@ -117,8 +118,8 @@ run_here launch -n "$cores" --maxprocesses 12 tests/python/launch
 wait "$single"
 trap - EXIT
 run_over_memory 2 everything
-run_over_memory 4 counting
-run_over flat-tcp travelling
+run_over_memory 4 size_dependent
+run_over flat-tcp backend_dependent
 if has_plugin hora_gloo; then
   run_over flat-gloo brief
 else
@@ -126,8 +127,8 @@ else
 fi
 run_over_mpi openmpi brief --oversubscribe --bind-to none
 run_over_mpi mpich brief
-# Whole jobs: those with time limits mostly wait, so there are three at once; then come those that
-# compute, and have time. Of trainers, those that are installed.
+# Whole jobs. Tests with timing assertions mostly wait, so three run at a time; the CPU-bound tests
+# follow. Integrations are tested only if their framework is installed.
 jobs=(--dist loadfile tests/python/integration tests/python/ecosystem tests/chaos)
 run_here jobs -n 3 -m "not unhurried" "${jobs[@]}"
 run_here unhurried_jobs -n "$cores" --maxprocesses 4 --timeout 330 -m unhurried "${jobs[@]}"

@@ -1,10 +1,10 @@
-"""What compute-sanitizer found, without what is known to be somebody else's.
+"""Filters the known findings in third-party code out of compute-sanitizer's output.
 
     python tools/sanitizer_errors.py [--known tests/gpu/sanitizer_known.txt] OUTPUT…
 
-Prints the findings that remain; the exit code is 1 when there are any, or when an output is not of
-a run that came to its end. The tool's own exit code cannot tell: it counts what PyTorch and NCCL
-leave behind, too.
+Prints the remaining findings. Exits with status 1 if there are any, or if an output is incomplete.
+The exit status of compute-sanitizer itself is not usable, because it counts the leaks of PyTorch
+and NCCL too.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _LINE = re.compile(r"^=========(?: (?P<text>.*))?$")
 # Not findings: headings and counts.
 _SUMMARY = re.compile(r"^(COMPUTE-SANITIZER|(ERROR|LEAK|RACECHECK|SYNCCHECK)[ -]SUMMARY)")
 _END = re.compile(r"^(ERROR|RACECHECK|SYNCCHECK) SUMMARY")
-# A finding that names one of these on its way is hora's, whoever else it names.
+# A finding with hora in its backtrace is never treated as known.
 _OWN = re.compile(r"\bhora::|\bhora_cuda\.so|\b_(core|torch_ops)[.\w-]*\.so|\bgpu_test\b")
 
 
 @dataclass
 class Verdict:
-    """``remaining``: findings nobody else is known for; ``known``: how many are left out.
+    """The ``remaining`` findings of one run and the number of ``known`` ones that were filtered.
 
-    ``problem`` says why the output proves nothing; else it is empty.
+    ``problem`` is the reason why the output is inconclusive, or empty.
     """
 
     remaining: list[str] = field(default_factory=list)
@@ -43,13 +43,13 @@ class Verdict:
 
 
 def findings(output: str) -> list[str]:
-    """Each finding with its indented lines; what the program itself printed is left out."""
+    """Returns each finding with its indented lines, without the program's own output."""
     found: list[str] = []
     is_open = False
     for line in output.splitlines():
         match = _LINE.match(line)
         if match is None:
-            continue  # of the program, which may print in between
+            continue  # the program's own output may be interleaved
         text = (match["text"] or "").rstrip()
         if not text:
             is_open = False
@@ -64,7 +64,7 @@ def findings(output: str) -> list[str]:
 
 
 def judge(output: str, known: Iterable[re.Pattern[str]] = ()) -> Verdict:
-    """Sorts the findings of one run."""
+    """Classifies the findings of one run as known or remaining."""
     patterns, verdict = list(known), Verdict()
     for finding in findings(output):
         if not _OWN.search(finding) and any(pattern.search(finding) for pattern in patterns):
@@ -73,28 +73,28 @@ def judge(output: str, known: Iterable[re.Pattern[str]] = ()) -> Verdict:
             verdict.remaining.append(finding)
     marked = (match["text"] or "" for line in output.splitlines() if (match := _LINE.match(line)))
     if not any(_END.match(text) for text in marked):
-        verdict.problem = "compute-sanitizer printed no summary: it did not come to its end"
+        verdict.problem = "compute-sanitizer printed no summary: the run did not finish"
     return verdict
 
 
 def read_known(path: Path) -> list[re.Pattern[str]]:
-    """One regular expression in a line, searched in the whole finding; ``#`` begins a comment."""
+    """Reads one regular expression per line, to match against whole findings. Skips comments."""
     lines = (line.strip() for line in path.read_text(encoding="utf-8").splitlines())
     return [re.compile(line, re.DOTALL) for line in lines if line and not line.startswith("#")]
 
 
-def main(words: list[str] | None = None) -> int:
+def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--known", type=Path, metavar="F", help="findings that are not ours")
+    parser.add_argument("--known", type=Path, metavar="F", help="patterns of known findings")
     parser.add_argument("outputs", nargs="+", type=Path, metavar="OUTPUT")
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     known, bad = read_known(args.known) if args.known else [], False
     for path in args.outputs:
         verdict = judge(path.read_text(encoding="utf-8", errors="replace"), known)
         for text in [*verdict.remaining, *filter(None, [verdict.problem])]:
             print(f"{path}: {text}")
         if verdict.known:
-            print(f"{path}: {verdict.known} findings of others left out")
+            print(f"{path}: ignored {verdict.known} known findings in third-party code")
         bad = bad or not verdict.is_clean
     return int(bad)
 

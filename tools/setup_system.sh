@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Install the Debian packages that are missing, when that is possible: root and apt-get.
-# Otherwise say what must be there; libraries that are missing are then fetched by CMake.
+# Installs the missing Debian packages if run as root with apt-get, then checks for a C++20
+# compiler,
+# git and make. CMake fetches the libraries that are still missing.
 #
 # Usage: [HORA_SETUP_ALL=1] [HORA_SETUP_FUZZ=1] [HORA_SETUP_ARM=1] tools/setup_system.sh run|test PYTHON
 set -euo pipefail
@@ -9,30 +10,31 @@ purpose=$1 python=$2
 wanted=(g++ cmake ninja-build libfmt-dev libexpected-dev libflatbuffers-dev flatbuffers-compiler
   libssl-dev)
 if [ "$purpose" = test ]; then wanted+=(libgtest-dev libbenchmark-dev); fi
-# For the tests of several hosts on one machine, which are skipped without them. Only on request:
-# the package also starts a daemon that lets people log in.
+# For the multi-host tests on one machine, which are skipped without these packages. Opt-in, because
+# openssh-server also starts a login daemon.
 if [ -n "${HORA_SETUP_ALL:-}" ]; then wanted+=(openssh-server openssh-client iproute2 strace); fi
-# Plugins are built for those that are there; nothing needs them.
+# Optional packages. A plugin is built only if its library is installed.
 optional=()
 if [ "$purpose" = test ]; then
   optional+=(ccache libgloo-dev libopenmpi-dev openmpi-bin libmpich-dev mpich)
 fi
-# For the tests of schedulers; these, too, install daemons, which the tests start by themselves.
+# For the Slurm tests, which start the daemons themselves. Opt-in, because these install daemons
+# too.
 if [ -n "${HORA_SETUP_ALL:-}" ]; then optional+=(slurmctld slurmd slurm-client munge); fi
-# For the fuzz targets (make fuzz), and for a quick build of all that sanitizers see.
+# For the fuzz targets (make fuzz) and faster sanitizer builds.
 if [ -n "${HORA_SETUP_ALL:-}${HORA_SETUP_FUZZ:-}" ]; then
   optional+=(clang-16 libclang-rt-16-dev)
 fi
-# To compile for aarch64, and to run that (make test-arm).
+# For cross-compiling and running aarch64 code (make test-arm).
 if [ -n "${HORA_SETUP_ARM:-}" ]; then optional+=(g++-aarch64-linux-gnu qemu-user-static); fi
-# The interpreter's own packages: only when it is the system's and lacks them.
+# Debian packages the venv module and the headers of its Python separately.
 "$python" -c 'import ensurepip' 2>/dev/null || wanted+=(python3-venv)
 "$python" - <<'PY' 2>/dev/null || wanted+=(python3-dev)
 import pathlib, sysconfig
 assert (pathlib.Path(sysconfig.get_path("include")) / "Python.h").exists()
 PY
 
-# Of the packages named, those that are not installed.
+# PACKAGE...: prints the packages that are not installed.
 missing() {
   local package status
   for package in "$@"; do
@@ -41,7 +43,7 @@ missing() {
   done
 }
 
-# Older releases lack some libraries; CMake fetches those, or does without.
+# Skips packages that this release lacks; CMake fetches those libraries or builds without them.
 install_available() {
   local package available=()
   for package in "$@"; do
@@ -58,7 +60,7 @@ if command -v apt-get >/dev/null && [ "$(id -u)" = 0 ]; then
     export DEBIAN_FRONTEND=noninteractive
     if [ ${#needed[@]} -gt 0 ]; then apt-get update -qq; else apt-get update -qq || true; fi
     install_available "${needed[@]}"
-    install_available "${nice[@]}" || echo "setup: going on without ${nice[*]}"
+    install_available "${nice[@]}" || echo "setup: continuing without ${nice[*]}"
   fi
 fi
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Make the virtual environment, and install torch when there is none.
+# Creates the virtual environment and installs torch if it is missing.
 #
 # Usage: tools/setup_torch.sh PYTHON VENV TORCH_REQUIREMENT
 set -euo pipefail
@@ -29,6 +29,6 @@ fi
 
 if ! "$venv/bin/python" -c 'import torch' 2>/dev/null; then
   echo "setup: installing $torch (set TORCH=… for another)"
-  # tools/setup_python.sh imports it, which compiles what is needed of it.
+  # tools/setup_python.sh compiles the modules that are used, by importing torch.
   "$venv/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile "$torch"
 fi

@@ -1,19 +1,24 @@
-"""Says how far the build is that ninja writes about on standard input.
+"""Shows the progress of a build whose output arrives on standard input.
 
-On a terminal that is one line that counts, elsewhere one line for each tenth.
+Updates a single line on a terminal, and prints a line every 10% otherwise. Also shows the source of
+each library that CMake did not find installed.
 """
 
 import os
 import re
 import sys
 
+LIBRARY_ORIGIN = re.compile(r"-- hora: (\w+: (?:from the|unpacked from|fetched at) .*)")
+
 
 def main() -> None:
-    """Reads until the end."""
+    """Reads standard input to its end."""
     tenth = 0
     has_begun = False
     terminal = sys.stdout.isatty()
     for line in sys.stdin:
+        if origin := LIBRARY_ORIGIN.search(line):
+            print(f"install: {origin[1]}", flush=True)
         found = re.search(r"\[(\d+)/(\d+)\]", line)
         if found is None:
             continue

@@ -1,4 +1,4 @@
-"""What the checks share: the files of the tree, text without comments, one problem per line."""
+"""Source file access and problem reporting for check_layers.py and check_tidy.py."""
 
 import re
 import sys
@@ -31,27 +31,27 @@ PYTHON_COMMENT_OR_LITERAL = re.compile(
 
 @dataclass(frozen=True, order=True)
 class Problem:
-    """One broken rule, printed as ``path:line: message``."""
+    """A rule violation, printed as ``path:line: message``."""
 
     path: Path
     line: int
     message: str
 
     def __str__(self) -> str:
-        """Return the form that editors jump to."""
+        """Returns the location format that editors recognize."""
         return f"{self.path}:{self.line}: {self.message}"
 
 
 @dataclass
 class SourceFile:
-    """One file: its path relative to the root, its text, and the part of the text that is code."""
+    """A source file, with its path relative to the repository root."""
 
     path: Path
     text: str
     lines: list[str] = field(init=False)
 
     def __post_init__(self) -> None:
-        """Split the text once; every rule works on lines."""
+        """Splits the text into lines once, for all rules."""
         self.lines = self.text.splitlines()
 
     @property
@@ -64,12 +64,12 @@ class SourceFile:
 
     @cached_property
     def code(self) -> str:
-        """The text with comments and literals blanked; line breaks stay where they are."""
+        """The text with comments and literals blanked. Line numbers are preserved."""
         ignored = CPP_COMMENT_OR_LITERAL if self.is_cpp else PYTHON_COMMENT_OR_LITERAL
         return ignored.sub(_blank, self.text)
 
     def includes(self) -> Iterator[tuple[int, str]]:
-        """Yield (line number, included path) of every #include."""
+        """Yields the line number and path of every #include."""
         for number, line in enumerate(self.lines, 1):
             if match := INCLUDE.match(line):
                 yield number, match[1]
@@ -85,7 +85,7 @@ def _blank(match: re.Match[str]) -> str:
 
 
 def read_tree(root: Path) -> list[SourceFile]:
-    """Read every source file below the project's folders, in a stable order."""
+    """Reads every source file below FOLDERS, in a stable order."""
     found = []
     for folder in FOLDERS:
         for path in sorted((root / folder).rglob("*")):
@@ -96,9 +96,9 @@ def read_tree(root: Path) -> list[SourceFile]:
 
 
 def run_check(name: str, check: Callable[[Path], tuple[int, Iterable[Problem]]]) -> int:
-    """Run `check(root)` for the root in argv (default: this project); print and return the status.
+    """Runs `check` on the root in argv (default: this project) and returns the exit status.
 
-    The check returns how many files it read and the problems it found.
+    `check` returns the number of files that it read and the problems, which are printed.
     """
     root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).resolve().parent.parent
     file_count, found = check(root)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Run the tests of what stands on process groups: trainers of others, in the versions of
-# tools/pins_ecosystem.txt. They get an environment of their own, which sees that of hora.
+# Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
+# frameworks
+# are installed in a separate environment that can import the packages of VENV.
 #
 # Usage: tools/test_ecosystem.sh VENV
 set -euo pipefail

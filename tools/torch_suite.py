@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Run PyTorch's own tests of process groups on Gloo and on hora, and compare.
+"""Runs PyTorch's process group tests on Gloo and on hora, and compares the results.
 
-They are those that the torch package brings (torch.testing._internal.distributed.distributed_test)
-or, with --shared, those for any backend in a copy of PyTorch's test/distributed.
-PyTorch starts new processes for each of them; here the ranks stay, and make a new group each time.
+By default these are the tests in torch.testing._internal.distributed.distributed_test. With
+--shared, they are the backend-independent tests in a copy of PyTorch's test/distributed. PyTorch
+starts new processes for each test; this script reuses the ranks and creates a new group instead.
 
-Usage: tools/torch_suite.py [--ranks N | --shared FOLDER] [WORD…]
+Usage: tools/torch_suite.py [--ranks N | --shared FOLDER] [WORD...]
 
-With a WORD it runs only tests whose name has one of the words.
+If WORDs are given, only the tests whose names contain one of them run.
 """
 
 from __future__ import annotations
@@ -30,35 +30,35 @@ from typing import Any
 
 BACKENDS = ("gloo", "hora")
 LIMIT_S = 16  # for one test
-# They end a process, or hang, on purpose.
-LEFT_OUT = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
-# They make their model only for backends whose names they know, on whatever group there is.
+# These tests exit or hang on purpose.
+EXCLUDED = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
+# These tests build their model only for backend names that they know, but work with any group.
 ASK_FOR_GLOO = "test_accumulate_gradients_no_sync"
-# What hora does and Gloo does not, in the words of PyTorch's tests for any backend.
-MORE_ABILITIES = {"supports_gather_single": True, "supports_dropped_p2p_work": True}
+# Capability flags of the backend-independent tests that hora has and Gloo lacks.
+EXTRA_CAPABILITIES = {"supports_gather_single": True, "supports_dropped_p2p_work": True}
 PASSED, SKIPPED = "passed", "skipped"
-Test = Callable[[str], None]  # takes the name of a new file, through which the ranks may meet
+Test = Callable[[str], None]  # takes the path of a new file for the rendezvous
 
 
 def compare(ranks: int, shared: Path | None, words: list[str]) -> int:
-    """Run both, print what passes on Gloo only; the number of these."""
+    """Prints the tests that pass on Gloo but not on hora, and returns their number."""
     found = {backend: run_on(backend, ranks, shared, words) for backend in BACKENDS}
-    theirs, ours = found["gloo"], found["hora"]
-    passed = [name for name, outcome in theirs.items() if outcome == PASSED]
-    missing = [name for name in passed if ours.get(name) != PASSED]
+    gloo, hora = found["gloo"], found["hora"]
+    passed = [name for name, outcome in gloo.items() if outcome == PASSED]
+    missing = [name for name in passed if hora.get(name) != PASSED]
     for name in missing:
-        print(f"{name}: {ours.get(name, 'did not run')}")
-    more = sum(outcome == PASSED and name not in passed for name, outcome in ours.items())
+        print(f"{name}: {hora.get(name, 'did not run')}")
+    more = sum(outcome == PASSED and name not in passed for name, outcome in hora.items())
     print(
-        f"{ranks} ranks, {len(theirs)} tests: {len(passed)} pass on Gloo; of these "
+        f"{ranks} ranks, {len(gloo)} tests: {len(passed)} pass on Gloo; of these "
         f"{len(passed) - len(missing)} on hora, and {more} others"
     )
     return len(missing)
 
 
 def run_on(backend: str, ranks: int, shared: Path | None, words: list[str]) -> dict[str, str]:
-    """By name, what became of each test: "passed", or the worst that a rank says."""
-    print(f"{backend}: {ranks} ranks, some minutes", flush=True)
+    """Returns the worst outcome across the ranks for each test name."""
+    print(f"{backend}: running on {ranks} ranks, which takes a few minutes", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         for part in ("barrier", "test_dir", "init_dir"):
             Path(folder, part).mkdir()
@@ -72,31 +72,31 @@ def run_on(backend: str, ranks: int, shared: Path | None, words: list[str]) -> d
         outcomes = [json.loads(path.read_text()) for path in Path(folder).glob("outcome.*")]
         if not outcomes:
             raise SystemExit(
-                f"{Path(folder, 'log').read_text()}\n{backend}: no test has run. Does one have "
-                "such a name? PyTorch's tests also need: pip install expecttest"
+                f"{Path(folder, 'log').read_text()}\n{backend}: no test ran. Check the name "
+                "filter. PyTorch's tests also need: pip install expecttest"
             )
     return {
-        name: max((one.get(name, "did not run") for one in outcomes), key=_weight)
+        name: max((item.get(name, "did not run") for item in outcomes), key=_severity)
         for name in outcomes[0]
     }
 
 
-def _weight(outcome: str) -> int:
+def _severity(outcome: str) -> int:
     return (PASSED, SKIPPED).index(outcome) if outcome in (PASSED, SKIPPED) else 2
 
 
 def run_as_rank(folder: Path, shared: Path | None, words: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield each test's name and outcome on this rank."""
+    """Yields each test's name and outcome on this rank."""
     torch: Any = importlib.import_module("torch")
     dist: Any = importlib.import_module("torch.distributed")
     size = int(os.environ["WORLD_SIZE"])
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.TCPStore(*address, size, is_master=False)
-    signal.signal(signal.SIGALRM, _too_long)
+    signal.signal(signal.SIGALRM, _raise_timeout)
     for name, run in _tests_of_folder(shared) if shared else _tests_of_package():
         if words and not any(word in name for word in words):
             continue
-        # All begin together, whatever the last one did.
+        # A barrier through the store, which works even if the previous test broke the group.
         if store.add(f"hora-suite/{name}", 1) == size:
             store.set(f"hora-suite/{name}/all", "")
         store.wait([f"hora-suite/{name}/all"])
@@ -114,13 +114,13 @@ def run_as_rank(folder: Path, shared: Path | None, words: list[str]) -> Iterator
         yield name, outcome
         try:
             dist.destroy_process_group()
-        except Exception as error:  # of a group that never was, but has taken a number
+        except Exception as error:  # the group failed to initialize, but was counted
             print(name, error)
             dist.distributed_c10d._world.group_count = 0
 
 
 def _tests_of_package() -> Iterator[tuple[str, Test]]:
-    """Yield those of distributed_test.py, which find a group."""
+    """Yields the tests of distributed_test.py, which expect an initialized group."""
     dist: Any = importlib.import_module("torch.distributed")
     tests: Any = importlib.import_module("torch.testing._internal.distributed.distributed_test")
     kind = type("Tests", (tests.TestDistBackend, tests.DistributedTest._DistTestBase), {})
@@ -134,26 +134,26 @@ def _tests_of_package() -> Iterator[tuple[str, Test]]:
             world_size=int(os.environ["WORLD_SIZE"]),
             timeout=datetime.timedelta(seconds=LIMIT_S / 2),
         )
-        dist.barrier()  # a rank that skips the test would end the group before the other is there
+        dist.barrier()  # otherwise a rank that skips could destroy the group too early
         tests.BACKEND = "gloo" if name.startswith(ASK_FOR_GLOO) else os.environ["BACKEND"]
         _run_test(kind, name, file)
 
     for name in sorted(dir(kind)):
-        if name.startswith("test_") and not name.startswith(LEFT_OUT):
+        if name.startswith("test_") and not name.startswith(EXCLUDED):
             yield name, functools.partial(run, name)
 
 
 def _tests_of_folder(folder: Path) -> Iterator[tuple[str, Test]]:
-    """Yield those that PyTorch has for any backend, which make a group of 2 ranks themselves."""
+    """Yields the backend-independent tests, which create their own group of 2 ranks."""
     sys.path.insert(0, str(folder))
     common: Any = importlib.import_module("c10d_backend_common")
     backend = os.environ["BACKEND"]
-    (gloo,) = (one for one in common.C10D_BACKENDS if one.name == "gloo")
-    abilities = MORE_ABILITIES if backend == "hora" else {}
-    common.C10D_BACKENDS = (dataclasses.replace(gloo, name=backend, **abilities),)
+    (gloo,) = (item for item in common.C10D_BACKENDS if item.name == "gloo")
+    capabilities = EXTRA_CAPABILITIES if backend == "hora" else {}
+    common.C10D_BACKENDS = (dataclasses.replace(gloo, name=backend, **capabilities),)
 
     def run(kind: Any, name: str, file: str) -> None:
-        if hasattr(kind, "backend_str"):  # its harness would begin the group
+        if hasattr(kind, "backend_str"):  # PyTorch's harness would initialize the group
             kind._init_pg(int(os.environ["RANK"]), kind.world_size, file)
         _run_test(kind, name, file)
 
@@ -172,8 +172,8 @@ def _run_test(kind: Any, name: str, file: str) -> None:
     getattr(test, name)()
 
 
-def _too_long(*_: object) -> None:
-    raise TimeoutError(f"not done after {LIMIT_S} s")
+def _raise_timeout(*_: object) -> None:
+    raise TimeoutError(f"timed out after {LIMIT_S} s")
 
 
 def main() -> int:
@@ -182,12 +182,12 @@ def main() -> int:
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--shared", type=Path, metavar="FOLDER", help="PyTorch's test/distributed")
     parser.add_argument("--as-rank", type=Path, help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.as_rank is None:
-        return 1 if compare(given.ranks, given.shared, given.words) else 0
+    args = parser.parse_args()
+    if args.as_rank is None:
+        return 1 if compare(args.ranks, args.shared, args.words) else 0
     outcomes: dict[str, str] = {}
-    target = given.as_rank / f"outcome.{os.environ['RANK']}"
-    for name, outcome in run_as_rank(given.as_rank, given.shared, given.words):
+    target = args.as_rank / f"outcome.{os.environ['RANK']}"
+    for name, outcome in run_as_rank(args.as_rank, args.shared, args.words):
         outcomes[name] = outcome
         target.write_text(json.dumps(outcomes))
     os._exit(0)  # tests leave threads behind

@@ -1,5 +1,5 @@
-# The libraries, one line a folder, lower layers first. A folder may use only what stands in its
-# DEPENDS (and what those depend on); a stage never names another stage.
+# One library per folder, lower layers first. A folder may use only its DEPENDS and their
+# dependencies. A pipeline stage never depends on another stage.
 include(HoraLibrary)
 include(TorchOperators)
 include(Plugins)
@@ -30,7 +30,7 @@ hora_library(parameter_server DEPENDS base net)
 hora_torch_module(_torch_ops torch_ops DEPENDS base tensor)
 hora_python_module(_core bindings DEPENDS engine parameter_server torch_ops)
 
-option(HORA_PLUGINS "Build the plugins whose libraries are there" ON)
+option(HORA_PLUGINS "Build the plugins whose libraries are installed" ON)
 if(HORA_PLUGINS)
   hora_plugins()
 endif()
@@ -55,8 +55,8 @@ foreach(folder IN ITEMS wire membership)
   endif()
 endforeach()
 
-# Kernels are always optimised, also in debug and sanitizer builds, and never contract a*b+c into
-# one rounding: the scalar twin and every SIMD variant must give the same bits.
+# Kernels are optimized even in debug and sanitizer builds. They never contract a*b+c into an FMA,
+# because the scalar and all SIMD variants must give bitwise identical results.
 if(TARGET hora_kernels)
   get_target_property(hora_kernels_type hora_kernels TYPE)
   if(NOT hora_kernels_type STREQUAL "INTERFACE_LIBRARY")
@@ -64,14 +64,14 @@ if(TARGET hora_kernels)
   endif()
 endif()
 
-# A small operation passes through many short functions of these, and of Python and libc.
+# The latency of small operations is dominated by short calls within these and into Python and libc.
 foreach(target IN ITEMS hora_queue hora_negotiation hora_fusion hora_wire hora_control hora_engine _core)
   if(TARGET ${target})
     target_compile_options(${target} PRIVATE "$<$<CONFIG:Release>:-O3;-fno-plt>")
   endif()
 endforeach()
 
-# Clang takes twice the time to optimise what sanitizers see, so only what moves bytes is, and little.
+# Sanitizers double clang's optimization time, so optimize only the data path, and only with -O1.
 if(HORA_SANITIZE)
   foreach(folder IN ITEMS kernels net collectives)
     target_compile_options(hora_${folder} PRIVATE -O1)

@@ -1,15 +1,15 @@
-# One executable per folder: tests/cpp/<folder>/*.cc → <folder>_test, linked with the library of
-# the same name, so that a test builds without the stages it does not touch.
+# Builds tests/cpp/<folder>/*.cc into <folder>_test. Each executable links the library of the same
+# name, so that a test builds without the stages that it does not use.
 include(GoogleTest)
 include(LeftOut)
 
-# Folders that are not named after one library, or need more than it.
+# Folders that link other libraries than the one with their name.
 set(links_sim negotiation)
 set(links_engine engine support simulated_device)
 set(links_collectives collectives simulated_device)
 set(links_cuda cuda simulated_device)
 
-# Where CUDA's headers are, the plugin's code is tested over a fake of CUDA's runtime.
+# If the CUDA headers are installed, the plugin's code is tested against a fake CUDA runtime.
 find_path(HORA_CUDA_RUNTIME_INCLUDE cuda_runtime.h HINTS "$ENV{CUDA_HOME}/include"
           /usr/local/cuda/include)
 set(links_cuda_plugin none)
@@ -28,7 +28,7 @@ if(support_sources)
   target_include_directories(hora_support PUBLIC "${CMAKE_CURRENT_SOURCE_DIR}")
 endif()
 
-# A device of threads and host memory. What is opened at run time finds it in the executable.
+# A GPU simulated with threads and host memory. Loaded modules find it in the executable.
 file(GLOB simulated_sources CONFIGURE_DEPENDS simulated_device/*.cc)
 list(FILTER simulated_sources EXCLUDE REGEX "_plugin\\.cc$")
 add_library(hora_simulated_device STATIC ${simulated_sources})
@@ -36,14 +36,13 @@ target_link_libraries(hora_simulated_device PUBLIC hora_cuda hora_kernels)
 hora_compile_together(hora_simulated_device)
 target_include_directories(hora_simulated_device PUBLIC "${CMAKE_CURRENT_SOURCE_DIR}")
 
-# The same as hora_cuda.so, for tests of the Python package: HORA_PLUGIN_DIRECTORY names its folder.
+# The simulated GPU as hora_cuda.so. Python tests set HORA_PLUGIN_DIRECTORY to its folder.
 add_library(simulated_plugin MODULE simulated_device/simulated_plugin.cc)
 target_link_libraries(simulated_plugin PRIVATE hora_simulated_device)
 set_target_properties(simulated_plugin PROPERTIES PREFIX "" OUTPUT_NAME hora_cuda
   LIBRARY_OUTPUT_DIRECTORY "${CMAKE_CURRENT_BINARY_DIR}/simulated")
 
-# NCCL's symbols, opened by tests as the library would be; works on the simulated device's streams,
-# which are the executable's.
+# A fake NCCL that tests load like the real library. It uses the executable's simulated streams.
 add_library(fake_nccl MODULE fake_nccl/fake_nccl.cc fake_nccl/communicator.cc
                              fake_nccl/exchange.cc)
 target_link_libraries(fake_nccl PRIVATE hora_options hora_kernels)
@@ -54,10 +53,10 @@ add_library(partial_nccl MODULE fake_nccl/partial_nccl.cc)
 target_link_libraries(partial_nccl PRIVATE hora_options)
 target_include_directories(partial_nccl PRIVATE "${PROJECT_SOURCE_DIR}/csrc")
 
-# Sanitizers double the time that optimising takes.
-set(test_optimisation -O1)
+# Sanitizers double the optimization time.
+set(test_optimization -O1)
 if(HORA_SANITIZE)
-  set(test_optimisation -O0)
+  set(test_optimization -O0)
 endif()
 
 function(hora_test_folder folder)
@@ -77,8 +76,8 @@ function(hora_test_folder folder)
   target_include_directories(${folder}_test PRIVATE "${CMAKE_CURRENT_SOURCE_DIR}")
   target_link_libraries(${folder}_test PRIVATE hora_options GTest::gtest_main)
   hora_compile_together(${folder}_test)
-  # They take longer to compile than to run, and spend that time in the library.
-  target_compile_options(${folder}_test PRIVATE ${test_optimisation})
+  # Compiling the tests takes longer than running them, and most run time is spent in the library.
+  target_compile_options(${folder}_test PRIVATE ${test_optimization})
   foreach(link IN LISTS links)
     if(TARGET hora_${link})
       target_link_libraries(${folder}_test PRIVATE hora_${link})
@@ -96,11 +95,11 @@ foreach(folder IN LISTS folders)
   endif()
 endforeach()
 
-# It computes what each result should be, byte by byte.
+# This file computes the expected results byte by byte, which is too slow at -O0.
 set_source_files_properties(collectives/backend_conformance.cc
                             PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS -O1)
 
-# What replaces `new` stands alone.
+# This file replaces operator new, so it needs its own translation unit.
 set_source_files_properties(control/allocation_count.cc PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 
 if(TARGET cuda_plugin_test)
@@ -127,8 +126,8 @@ if(TARGET engine_test)
   target_compile_definitions(engine_test PRIVATE HORA_FAKE_NCCL="$<TARGET_FILE_NAME:fake_nccl>")
 endif()
 
-# NCCL's own header, to compare hora's declarations with: of the system, or of the wheel that
-# PyTorch for CUDA brings. CUDA's is included by it.
+# Tests compare hora's NCCL declarations with nccl.h, from the system or from PyTorch's NCCL wheel.
+# nccl.h includes the CUDA headers.
 if(TARGET collectives_test)
   set(nccl_hints "$ENV{NCCL_HOME}/include")
   if(Python_SITELIB)

@@ -1,4 +1,4 @@
-"""Whether CUDA is built: cmake/CudaPlugin.cmake without nvcc, and what a build has kernels for."""
+"""Tests cmake/CudaPlugin.cmake without nvcc, and the GPU architectures of a build."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ hora_cuda_plugin()
 
 
 def configure(tmp_path: Path, *options: str) -> tuple[int, str, str]:
-    """CMake's code, its output and what it says to be left out, where there is no nvcc."""
+    """Runs CMake with nvcc hidden. Returns its exit status, its output and left_out.txt."""
     if shutil.which("cmake") is None:
         pytest.skip("no cmake")
     (tmp_path / "CMakeLists.txt").write_text(PROJECT)
@@ -39,35 +39,38 @@ def configure(tmp_path: Path, *options: str) -> tuple[int, str, str]:
         cwd=tmp_path, env=environ, capture_output=True, text=True, check=False,
     )  # fmt: skip
     left_out = tmp_path / "build/left_out.txt"
-    said = left_out.read_text() if left_out.exists() else ""
-    return done.returncode, " ".join((done.stdout + done.stderr).split()), said
+    output = left_out.read_text() if left_out.exists() else ""
+    return done.returncode, " ".join((done.stdout + done.stderr).split()), output
 
 
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ((), "no nvcc (CUDA's toolkit 12.8 or newer; set CUDA_HOME)"),
-        (("-DHORA_CUDA=ON",), "no nvcc (CUDA's toolkit 12.8 or newer; set CUDA_HOME)"),
+        ((), "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)"),
+        (
+            ("-DHORA_CUDA=ON",),
+            "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)",
+        ),
         (("-DHORA_CUDA=OFF",), "HORA_CUDA is OFF"),
-        (("-DHORA_SANITIZE=address",), "sanitizers do not know CUDA"),
+        (("-DHORA_SANITIZE=address",), "sanitizer builds do not support CUDA"),
     ],
 )
-def test_a_build_without_the_plugin_says_why(tmp_path, options, why):
-    code, said, left_out = configure(tmp_path, *options)
-    assert code == 0 and f"hora: the CUDA plugin is not built: {why}" in said
-    assert left_out == f"the CUDA plugin is not built: {why}\n"
+def test_build_without_the_plugin_reports_the_reason(tmp_path, options, reason):
+    code, output, left_out = configure(tmp_path, *options)
+    assert code == 0 and f"hora: the CUDA plugin is not built: {reason}" in output
+    assert left_out == f"the CUDA plugin is not built: {reason}\n"
 
 
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        (("-DHORA_CUDA=REQUIRED",), "HORA_CUDA is REQUIRED, but: no nvcc"),
-        (("-DHORA_CUDA=perhaps",), "HORA_CUDA is perhaps; it can be AUTO, REQUIRED or OFF"),
+        (("-DHORA_CUDA=REQUIRED",), "HORA_CUDA is REQUIRED, but: nvcc not found"),
+        (("-DHORA_CUDA=perhaps",), "HORA_CUDA is perhaps; expected AUTO, REQUIRED or OFF"),
     ],
 )
-def test_a_build_that_must_have_it_fails(tmp_path, options, why):
-    code, said, _ = configure(tmp_path, *options)
-    assert code != 0 and why in said
+def test_unsatisfiable_or_invalid_hora_cuda_fails(tmp_path, options, reason):
+    code, output, _ = configure(tmp_path, *options)
+    assert code != 0 and reason in output
 
 
 def kernel_targets():
@@ -92,7 +95,7 @@ def entry(kind: int, architecture: int, code: bytes) -> bytes:
     return struct.pack("<HHIQ12xI", kind, 1, 64, len(code), architecture).ljust(64, b"\0") + code
 
 
-def test_targets_are_read_from_any_place_of_a_library(tmp_path):
+def test_targets_are_found_at_any_offset(tmp_path):
     bodies = [entry(2, 80, b"x" * 24) + entry(1, 90, b"y" * 8), entry(2, 90, b"z" * 16)]
     magic = struct.pack("<I", 0xBA55ED50)
     fat = [magic + struct.pack("<HHQ", 1, 16, len(body)) + body for body in bodies]

@@ -1,4 +1,4 @@
-"""What SECURITY.md promises of the files that are installed."""
+"""Tests the guarantees of SECURITY.md about the installed files."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def elf(library: Path, *options: str) -> str:
 
 
 @pytest.mark.parametrize("library", sorted(CORE.parent.glob("*.so")), ids=lambda one: one.name)
-def test_no_table_of_addresses_is_writable_and_no_stack_executable(library):
+def test_libraries_have_full_relro_and_no_executable_stack(library):
     found = elf(library, "--segments", "--dynamic")
     assert "GNU_RELRO" in found
     assert "BIND_NOW" in found
     assert re.search(r"GNU_STACK.* RW ", found)
 
 
-def test_the_core_checks_stacks_and_lengths():
+def test_core_has_stack_protector_and_fortify_source():
     symbols = elf(CORE, "--dyn-syms")
     assert "__stack_chk_fail" in symbols
     assert re.search(r"__\w+_chk@", symbols)

@@ -1,4 +1,4 @@
-"""tools/make_wheels.sh: which Pythons get a wheel."""
+"""Tests how tools/make_wheels.sh selects Python interpreters."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture
-def machine(tmp_path):
-    """Has these Pythons, by path: True for one that can make modules."""
+def find_pythons(tmp_path):
+    """Runs find_pythons among fake interpreters; True marks one that can build extensions."""
 
     def find(pythons: dict[str, bool], *names: str) -> tuple[int, list[str]]:
         for path, is_complete in pythons.items():
@@ -30,19 +30,21 @@ def machine(tmp_path):
     return find
 
 
-def test_without_names_it_takes_every_version_and_says_which_are_missing(machine):
-    code, said = machine({"bin/python3.9": True, "bin/python3.10": True, "bin/python3.13": True})
-    assert (code, said[:2]) == (0, ["bin/python3.10", "bin/python3.13"])
-    assert said[2].endswith("python3.11 python3.12 python3.14")
+def test_default_selects_every_version_and_reports_missing_ones(find_pythons):
+    code, output = find_pythons(
+        {"bin/python3.9": True, "bin/python3.10": True, "bin/python3.13": True}
+    )
+    assert (code, output[:2]) == (0, ["bin/python3.10", "bin/python3.13"])
+    assert output[2].endswith("python3.11 python3.12 python3.14")
 
 
-def test_a_shim_that_leads_nowhere_is_passed_over(machine):
+def test_broken_shim_is_skipped(find_pythons):
     pythons = {"bin/python3.12": False, "versions/3.12.1/bin/python3.12": True}
-    assert machine(pythons, "python3.12") == (0, ["versions/3.12.1/bin/python3.12"])
+    assert find_pythons(pythons, "python3.12") == (0, ["versions/3.12.1/bin/python3.12"])
 
 
-def test_one_that_is_named_must_be_there(machine):
-    code, said = machine({"bin/python3.12": True}, "python3.12", "python3.11")
+def test_missing_named_python_is_an_error(find_pythons):
+    code, output = find_pythons({"bin/python3.12": True}, "python3.12", "python3.11")
     assert code == 1
-    assert said[0] == "bin/python3.12"
-    assert "there is no python3.11" in said[1]
+    assert output[0] == "bin/python3.12"
+    assert "python3.11 not found" in output[1]

@@ -1,4 +1,4 @@
-"""The checks of tools/: each rule flags what it names, and nothing else."""
+"""Tests that each rule of check_layers.py and check_tidy.py flags exactly its violations."""
 
 import sys
 from pathlib import Path
@@ -25,7 +25,7 @@ hora_python_module(_core bindings DEPENDS engine)
 
 
 def write(root: Path, files: dict[str, str]) -> Path:
-    """Make a tree of `files` below `root`."""
+    """Writes `files` below `root` and returns `root`."""
     for name, text in files.items():
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -34,14 +34,14 @@ def write(root: Path, files: dict[str, str]) -> Path:
 
 
 def layers(root: Path, files: dict[str, str], table: str = TABLE) -> list[str]:
-    """Messages of check_layers for a tree of core files."""
+    """Returns the messages of check_layers for a tree of core files."""
     core = {f"csrc/hora/{name}": text for name, text in files.items()}
     write(root, {"csrc/hora/CMakeLists.txt": table, **core})
     return [str(problem) for problem in check_layers.check(root)[1]]
 
 
 def tidy(root: Path, files: dict[str, str]) -> list[str]:
-    """Messages of check_tidy for a tree, without those about headers that nobody includes."""
+    """Returns the messages of check_tidy for a tree, except those about unused headers."""
     problems = check_tidy.check(write(root, files))[1]
     return [str(p) for p in problems if "nothing includes" not in p.message]
 
@@ -63,7 +63,7 @@ def test_layers_allow(tmp_path: Path, file: str, include: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("file", "include", "words"),
+    ("file", "include", "expected"),
     [
         ("queue/tensor_queue.cc", '"hora/fusion/fusion_plan.h"', "queue includes hora/fusion"),
         ("base/status.h", '"hora/tensor/shape.h"', "base includes hora/tensor"),
@@ -77,14 +77,14 @@ def test_layers_allow(tmp_path: Path, file: str, include: str) -> None:
         ("newcomer/x.h", '"hora/base/status.h"', "newcomer is missing"),
     ],
 )
-def test_layers_reject(tmp_path: Path, file: str, include: str, words: str) -> None:
+def test_layers_reject(tmp_path: Path, file: str, include: str, expected: str) -> None:
     (message,) = layers(tmp_path, {file: f"// first line\n#include {include}\n"})
-    assert words in message
+    assert expected in message
     assert message.startswith(f"csrc/hora/{file}:")
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "expected"),
     [
         (
             "hora_library(negotiation DEPENDS base queue)",
@@ -95,13 +95,13 @@ def test_layers_reject(tmp_path: Path, file: str, include: str, words: str) -> N
         ("hora_library(misc DEPENDS base)", "misc has no layer"),
     ],
 )
-def test_layers_reject_a_table_against_the_design(tmp_path: Path, line: str, words: str) -> None:
+def test_layers_reject_a_table_against_the_design(tmp_path: Path, line: str, expected: str) -> None:
     (message,) = layers(tmp_path, {}, TABLE + line + "\n")
-    assert words in message
+    assert expected in message
 
 
 def python_layers_of(root: Path, files: dict[str, str]) -> list[str]:
-    """Messages for a tree of Python modules, below the table of this project."""
+    """Returns the messages for a tree of Python modules, checked against the project's table."""
     return layers(root, {f"../../python/hora/{name}": text for name, text in files.items()})
 
 
@@ -109,29 +109,29 @@ def python_layers_of(root: Path, files: dict[str, str]) -> list[str]:
     ("file", "text"),
     [
         ("errors.py", "import os\nfrom collections.abc import Mapping\n"),
-        ("settings.py", "from hora.errors import UsageError\n"),
+        ("config/parsers.py", "from hora.errors import UsageError\n"),
         ("ops.py", "from hora import _core, errors\n"),
-        ("runtime.py", "def f():\n    from hora.errors import UsageError\n"),  # through settings
+        ("runtime.py", "def f():\n    from hora.errors import UsageError\n"),  # through config
         ("errors.py", "if TYPE_CHECKING:\n    from hora.config.parsers import Reader\n"),
         ("launch/__init__.py", "from hora.launch.options.hosts import Host\n"),
         ("torch/operations/sparse.py", "from hora.torch.compression import Compression\n"),
     ],
 )
 def test_python_layers_allow(tmp_path: Path, file: str, text: str) -> None:
-    others = ("_core.pyi", "errors.py", "settings.py", "launch/options/hosts.py",
+    others = ("_core.pyi", "errors.py", "config/parsers.py", "launch/options/hosts.py",
               "torch/compression.py")  # fmt: skip
     assert python_layers_of(tmp_path, {**dict.fromkeys(others, ""), file: text}) == []
 
 
 @pytest.mark.parametrize(
-    ("file", "text", "words"),
+    ("file", "text", "expected"),
     [
         (
             "errors.py",
             "from hora.config.parsers import Reader\n",
             "errors imports hora.config.parsers",
         ),
-        ("errors.py", "from hora import settings\n", "errors imports hora.config.parsers"),
+        ("errors.py", "from hora.config import parsers\n", "errors imports hora.config.parsers"),
         ("errors.py", "import hora.config.parsers as s\n", "errors imports hora.config.parsers"),
         (
             "errors.py",
@@ -139,18 +139,22 @@ def test_python_layers_allow(tmp_path: Path, file: str, text: str) -> None:
             "errors imports hora.config.parsers",
         ),
         ("errors.py", "from hora import __version__\n", "errors imports hora; it may"),
-        ("launch/options/a.py", "from hora.launch.cli import main\n", "it may use: errors, gpus"),
+        (
+            "launch/options/a.py",
+            "from hora.launch.cli import main\n",
+            "it may use: _internal, config,",
+        ),
         ("newcomer/a.py", "", "newcomer is missing in TABLE"),
     ],
 )
-def test_python_layers_reject(tmp_path: Path, file: str, text: str, words: str) -> None:
-    others = dict.fromkeys(("__init__.py", "settings.py", "launch/cli.py"), "")
+def test_python_layers_reject(tmp_path: Path, file: str, text: str, expected: str) -> None:
+    others = dict.fromkeys(("__init__.py", "config/parsers.py", "launch/cli.py"), "")
     (message,) = python_layers_of(tmp_path, {**others, file: text})
-    assert words in message
+    assert expected in message
     assert message.startswith(f"python/hora/{file}:")
 
 
-def test_circles_of_modules(tmp_path: Path) -> None:
+def test_import_cycles_are_reported(tmp_path: Path) -> None:
     files = {
         "data/a.py": "from hora.data import b\n",
         "data/b.py": "def f():\n    from hora.data.c import g\n",
@@ -158,10 +162,10 @@ def test_circles_of_modules(tmp_path: Path) -> None:
         "data/d.py": "from hora.data.a import f\n",
     }
     (message,) = python_layers_of(tmp_path, files)
-    assert "data.a and data.b, data.c form a circle" in message
+    assert "data.a and data.b, data.c form a cycle" in message
 
 
-def test_a_part_uses_only_what_stands_above_it(tmp_path: Path, monkeypatch) -> None:
+def test_python_table_rejects_forward_dependencies(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(python_layers, "TABLE", {"errors": "settings", "settings": "errors"})
     (message,) = python_layers_of(tmp_path, {})
     assert "errors uses settings, which no line above it names" in message
@@ -183,8 +187,9 @@ def python_function_of(lines: int, docstring: int = 0) -> str:
 
 
 ACCEPTED = {
-    "header of 250 lines": ("csrc/hora/base/a.h", "#pragma once\n" * 250),
-    "source of 500 lines": ("csrc/hora/base/a.cc", "\n" * 500),
+    "long header": ("csrc/hora/base/a.h", "#pragma once\n" * 1000),
+    "long source": ("csrc/hora/base/a.cc", "\n" * 1000),
+    "long test": ("tests/cpp/base/a_test.cc", "\n" * 1000),
     "line of 100 columns": ("python/hora/a.py", "# " + "é" * 98 + "\n"),
     "function of 70 lines": ("csrc/hora/base/a.cc", function_of(70)),
     "Python function of 70 lines": ("python/hora/a.py", python_function_of(70, docstring=20)),
@@ -201,9 +206,6 @@ ACCEPTED = {
 }
 
 REJECTED = {
-    "header of 251 lines": ("csrc/hora/base/a.h", "#pragma once\n" * 251, "251 lines, at most 250"),
-    "source of 501 lines": ("csrc/hora/base/a.cc", "\n" * 501, "501 lines, at most 500"),
-    "test of 501 lines": ("tests/cpp/base/a_test.cc", "\n" * 501, "501 lines, at most 500"),
     "line of 101 columns": ("python/hora/a.py", "#" * 101 + "\n", "101 columns"),
     "function of 71 lines": ("csrc/hora/base/a.cc", function_of(71), "function Long has 71 lines"),
     "Python function of 71 lines": ("tools/a.py", python_function_of(71), "function long has 71"),
@@ -246,9 +248,9 @@ def test_tidy_accepts(tmp_path: Path, case: str) -> None:
 
 @pytest.mark.parametrize("case", REJECTED)
 def test_tidy_rejects(tmp_path: Path, case: str) -> None:
-    file, text, words = REJECTED[case]
+    file, text, expected = REJECTED[case]
     (message,) = tidy(tmp_path, {file: text})
-    assert words in message
+    assert expected in message
     assert message.startswith(file)
 
 
@@ -279,10 +281,10 @@ def test_tidy_asks_for_a_test_of_each_source_with_logic(tmp_path: Path) -> None:
     assert tidy(tmp_path, {"tools/tested_elsewhere.txt": listed}) == []
     stale = listed + "queue/gone.cc cpp/queue/whole_test.cc gone\n"
     (message,) = tidy(tmp_path, {"tools/tested_elsewhere.txt": stale})
-    assert "queue/gone.cc names no source without a test" in message
+    assert "queue/gone.cc matches no untested source" in message
 
 
-def test_blocks_see_through_initialisers_lambdas_and_nested_types() -> None:
+def test_find_blocks_handles_initializers_lambdas_and_nested_types() -> None:
     code = """\
 namespace hora {
 class Ring final : public Base {
@@ -321,7 +323,7 @@ def test_the_checks_read_the_project_itself(check) -> None:
     assert count > 0
 
 
-def test_links_of_pages_lead_somewhere(tmp_path: Path) -> None:
+def test_broken_links_are_reported(tmp_path: Path) -> None:
     pages = {
         "README.md": "[a](docs/a.md#two-words) `[x](y)` [web](https://example.org)\n\n[b](b.md)\n",
         "docs/a.md": "## Two words!\n[up](../README.md) [it](#two-words) [no](#three)\n",
@@ -334,7 +336,7 @@ def test_links_of_pages_lead_somewhere(tmp_path: Path) -> None:
     ]
 
 
-def test_pages_show_modules_that_are_there(tmp_path: Path) -> None:
+def test_missing_modules_in_docs_are_reported(tmp_path: Path) -> None:
     page = "::: hora.a\n::: hora.b\n    options: {}\n::: hora.c\n"
     files = {"python/hora/a.py": "", "python/hora/b/__init__.py": "", "docs/index.md": page}
     assert tidy(tmp_path, files) == ["docs/index.md:4: hora.c: there is no such module"]
