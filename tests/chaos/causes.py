@@ -147,9 +147,7 @@ def leaks(seed: int, size: int, folder: Path) -> list[Fault]:
     options = ("-np", str(size), "--min-np", str(size), "--backend", BACKENDS[transport])
     output = run_job(folder, horarun(*options, *program, str(size)), limit_s=10 * LIMIT_S)
     rank, launcher = map(int, output.split())
-    print(
-        f"chaos: 1,000 kills over {transport}: a rank grew by {rank} KiB, the launcher by {launcher}"
-    )
+    print(f"chaos: 1,000 kills over {transport}: rank grew {rank} KiB, launcher {launcher} KiB")
     assert max(rank, launcher) < 1024, "memory has leaked"
     return []
 

@@ -62,8 +62,8 @@ def run(launcher: str, size: int, kills: list[tuple[int, int]]) -> Outcome:
         began = time.monotonic()
         with (folder / "output").open("w") as output:
             job = subprocess.Popen(
-                LAUNCHERS[launcher](size, folder), stdout=output, stderr=output, start_new_session=True,
-                env={**os.environ, **_ENVIRON},
+                LAUNCHERS[launcher](size, folder), stdout=output, stderr=output,
+                start_new_session=True, env={**os.environ, **_ENVIRON},
             )  # fmt: skip
             try:
                 code = job.wait(_LIMIT_S)

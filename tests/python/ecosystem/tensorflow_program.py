@@ -70,8 +70,8 @@ def gradients():
 
 mean, indices = (n + 1) / 2, numpy.arange(2 * n)
 references = (
-    n * mean, mean * (indices <= own_rank), mean * (own_rank == n - 1), 1 + indices // 2, n * (1 + indices // 2),
-    (1 + indices) * (indices < n),
+    n * mean, mean * (indices <= own_rank), mean * (own_rank == n - 1), 1 + indices // 2,
+    n * (1 + indices // 2), (1 + indices) * (indices < n),
 )  # fmt: skip
 for results in (gradients(), tf.function(gradients)()):
     for actual, reference in zip(results, references, strict=True):
