@@ -121,9 +121,8 @@ class Gossip(Strategy):
         start_each(self._named, lambda _: self._exact, None)()
 
     def _start_round(self) -> None:
-        send, receive = resolve_topology(self.topology)(
-            *rank_in_set(self._process_set), self._rounds
-        )
+        topology = resolve_topology(self.topology)
+        send, receive = topology(*rank_in_set(self._process_set), self._rounds)
         self._mixing, values = self._flatten()
         self._exchange.start(self._rounds, send, receive, values, self.reducer.codec)
         self._rounds += 1

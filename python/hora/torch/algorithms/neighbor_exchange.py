@@ -26,7 +26,7 @@ _tags = SequenceCounter()
 class _Incoming(NamedTuple):
     source: int  # relative to the process set, like all ranks in this module
     weight: float
-    header: torch.Tensor  # the sender's round, edge weight and push-sum weight
+    header: torch.Tensor  # the sender's round, edge weight and mass
     message: torch.Tensor
     handles: list[_core.Handle]
 
@@ -35,8 +35,8 @@ class NeighborExchange:
     """Averages this rank's flattened parameters with those of its neighbors, one round at a time.
 
     Push-sum preserves the global mean when a rank sends more weight than it receives: a scalar
-    weight is mixed like the vectors, and the parameters are the vector divided by it. Local updates
-    are added to the undivided vector, so that they are not scaled by that weight.
+    mass is mixed like the vectors, and the parameters are the vector divided by it. Local updates
+    are added to the undivided vector, so that they are not scaled by the mass.
     """
 
     def __init__(self, process_set: ProcessSet) -> None:
@@ -47,16 +47,16 @@ class NeighborExchange:
 
     def reset(self) -> None:
         """Resets the state. All ranks must have the same parameters."""
-        self._send_channels: dict[int, DeltaCodec] = {}
-        self._receive_channels: dict[int, DeltaCodec] = {}
-        self._push_sum_weight = 1.0
-        self._average: torch.Tensor | None = None  # of the last round; None if the weight is 1
+        self._senders: dict[int, DeltaCodec] = {}
+        self._receivers: dict[int, DeltaCodec] = {}
+        self._mass = 1.0
+        self._average: torch.Tensor | None = None  # of the last round; None if the mass is 1
 
     def biased(self, values: torch.Tensor) -> torch.Tensor:
         """Returns the undivided push-sum vector for this rank's parameters."""
         if self._average is None:
             return values
-        return values.add(self._average, alpha=self._push_sum_weight - 1).to(values.dtype)
+        return values.add(self._average, alpha=self._mass - 1).to(values.dtype)
 
     def start(
         self,
@@ -77,10 +77,8 @@ class NeighborExchange:
         self._estimates = []
         self._outgoing = []
         for to, weight in send.items():
-            header = torch.tensor(
-                [number, weight, self._push_sum_weight], dtype=torch.float64, device="cpu"
-            )
-            channel = self._send_channels.setdefault(to, DeltaCodec(self._codec_for(codec, to)))
+            header = torch.tensor([number, weight, self._mass], dtype=torch.float64, device="cpu")
+            channel = self._senders.setdefault(to, DeltaCodec(self._codec_for(codec, to)))
             message = channel.encode(self._sent)
             for tensor in (header, message):
                 self._outgoing.append((to, _core.send(tensor, to, self._tag, set_id)))
@@ -88,9 +86,7 @@ class NeighborExchange:
         self._incoming = []
         for source, weight in receive.items():
             header = torch.empty(3, dtype=torch.float64, device="cpu")
-            channel = self._receive_channels.setdefault(
-                source, DeltaCodec(self._codec_for(codec, source))
-            )
+            channel = self._receivers.setdefault(source, DeltaCodec(self._codec_for(codec, source)))
             tensors = header, channel.buffer_for(values)
             handles = [_core.receive(tensor, source, self._tag, set_id) for tensor in tensors]
             self._incoming.append(_Incoming(source, weight, *tensors, handles))
@@ -106,11 +102,11 @@ class NeighborExchange:
         for weight, estimate in self._estimates:
             if estimate is not self._sent:
                 total.sub_(estimate, alpha=weight)
-        push_sum_weight = self._push_sum_weight * (1 - sum(weight for weight, _ in self._estimates))
+        mass = self._mass * (1 - sum(weight for weight, _ in self._estimates))
         for source, weight, header, message, handles in self._incoming:
             for handle in handles:
                 self._wait(handle, source, "to send")
-            number, sent_weight, sender_push_sum_weight = header.tolist()
+            number, sent_weight, sender_mass = header.tolist()
             if number != self._round or not math.isclose(weight, sent_weight):
                 ranks = self._process_set.ranks
                 raise MismatchError(
@@ -119,14 +115,14 @@ class NeighborExchange:
                     f"in round {self._round} and expects {weight:g}. Give all ranks the same "
                     "topology and the same number of steps"
                 )
-            total.add_(self._receive_channels[source].apply(message), alpha=weight)
-            push_sum_weight += weight * sender_push_sum_weight
+            total.add_(self._receivers[source].apply(message), alpha=weight)
+            mass += weight * sender_mass
         for to, handle in self._outgoing:
             self._wait(handle, to, "to receive")
-        if math.isclose(push_sum_weight, 1):
-            self._push_sum_weight, self._average = 1.0, None
+        if math.isclose(mass, 1):
+            self._mass, self._average = 1.0, None
             return total.sub_(self._values)
-        self._push_sum_weight, self._average = push_sum_weight, total / push_sum_weight
+        self._mass, self._average = mass, total / mass
         return self._average - self._values
 
     def _codec_for(self, codec: Codec | None, peer: int) -> Codec | None:

@@ -29,8 +29,8 @@ __all__ = [
     "ParameterDelta",
     "ServerState",
     "allreduce_max",
+    "as_float32",
     "server_addresses",
-    "to_server_tensor",
 ]
 
 _SERVERS = "HORA_SERVERS"
@@ -40,7 +40,7 @@ ServerState = dict[str, tuple[int, list[torch.Tensor]]]
 
 
 class ParameterDelta(NamedTuple):
-    """One parameter's push. ``before`` and ``push`` are results of ``to_server_tensor``."""
+    """One parameter's push. ``before`` and ``push`` are results of ``as_float32``."""
 
     parameter: torch.Tensor
     before: torch.Tensor
@@ -114,7 +114,7 @@ class ParameterClient:
 
     def read(self) -> None:
         """Replaces the parameters with the servers' current values."""
-        values = {parameter: to_server_tensor(parameter) for parameter in self._names()}
+        values = {parameter: as_float32(parameter) for parameter in self._names()}
         self._read(values, 0)
         for parameter, value in values.items():
             parameter.detach().copy_(value)
@@ -123,7 +123,7 @@ class ParameterClient:
         """Returns the servers' optimizer state, with ``moments`` tensors for each parameter."""
         if moments == 0:
             return {}
-        return self._read({p: to_server_tensor(p).clone() for p in self._names()}, moments)
+        return self._read({p: as_float32(p).clone() for p in self._names()}, moments)
 
     def _read(self, values: dict[torch.Tensor, torch.Tensor], moments: int) -> ServerState:
         names = self._names()
@@ -141,7 +141,7 @@ class ParameterClient:
         return {parameter: name for parameter, name in names.items() if parameter.requires_grad}
 
 
-def to_server_tensor(tensor: torch.Tensor) -> torch.Tensor:
+def as_float32(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the tensor as contiguous float32 on the CPU, without a copy if possible."""
     if not tensor.is_floating_point() or tensor.element_size() > 4:
         raise UsageError(f"parameter servers store float32; {tensor.dtype} would lose precision")
@@ -157,9 +157,7 @@ def allreduce_max(number: int, process_set: ProcessSet) -> int:
 
 def server_addresses(count: int | None) -> list[str]:
     """Returns the first ``count`` servers, or all if None. Raises UsageError if too few exist."""
-    found = [
-        address.strip() for address in os.environ.get(_SERVERS, "").split(",") if address.strip()
-    ]
+    found = [entry.strip() for entry in os.environ.get(_SERVERS, "").split(",") if entry.strip()]
     if len(found) < (count or 1):
         raise UsageError(
             f"ParameterServer needs {count or 1} server(s), but the job has {len(found)}. Start it "

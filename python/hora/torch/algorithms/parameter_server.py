@@ -11,11 +11,11 @@ from hora import _core
 from hora.errors import UsageError
 from hora.ops import SequenceCounter
 from hora.torch.algorithms.parameter_client import (
+    ParameterClient,
     ParameterDelta,
     ServerState,
-    ParameterClient,
     allreduce_max,
-    to_server_tensor,
+    as_float32,
     server_addresses,
 )
 from hora.torch.algorithms.server_update_rules import ADD_RULE, check_server_settings, rules_of
@@ -101,7 +101,7 @@ class ParameterServer(Strategy):
         if self.push == "grad":
             return False
         trained = [parameter for _, parameter in self.reducer.named_parameters()]
-        self._before = {parameter: to_server_tensor(parameter).clone() for parameter in trained}
+        self._before = {parameter: as_float32(parameter).clone() for parameter in trained}
         return self.reducer.weight != 0
 
     def after_step(self) -> None:
@@ -116,12 +116,15 @@ class ParameterServer(Strategy):
         self._before = {}
 
     def _deltas(self) -> list[ParameterDelta]:
-        return [ParameterDelta(p, old, to_server_tensor(p) - old, ADD_RULE) for p, old in self._before.items()]
+        before = self._before.items()
+        return [ParameterDelta(p, old, as_float32(p) - old, ADD_RULE) for p, old in before]
 
     def _gradients(self) -> list[ParameterDelta]:
         rules = rules_of(self.optimizer)
         return [
-            ParameterDelta(p, to_server_tensor(p), None if p.grad is None else to_server_tensor(p.grad), rules[p])
+            ParameterDelta(
+                p, as_float32(p), None if p.grad is None else as_float32(p.grad), rules[p]
+            )
             for _, p in self.reducer.named_parameters()
         ]
 

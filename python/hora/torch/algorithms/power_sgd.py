@@ -63,7 +63,7 @@ class PowerSGD(Strategy):
         if settings.op not in (Average, Sum):
             raise UsageError("PowerSGD requires op=Average or op=Sum")
         super().attach(optimizer, reducer, settings)
-        self._settings, self._steps = settings, 0
+        self._settings, self._op_options, self._steps = settings, settings.op_options(), 0
         self._rights: dict[str, torch.Tensor] = {}  # by parameter, the same on all ranks
         self._residuals: dict[str, torch.Tensor] = {}
 
@@ -79,9 +79,7 @@ class PowerSGD(Strategy):
         keys, weight = self.reducer.names_by_parameter, self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.
         unit_weight = None if weight is None else 1.0
-        scale = (
-            1 if weight is None else weight / mean_weight("", weight, self._settings.op_options())
-        )
+        scale = 1 if weight is None else weight / mean_weight("", weight, self._op_options)
         factored: list[_Factored] = []
         plain: list[tuple[str, torch.Tensor]] = []
         for name, parameter in self.reducer.named_parameters():
@@ -94,9 +92,8 @@ class PowerSGD(Strategy):
                 factored.append(self._factor(name, keys[parameter], parameter.grad))
             else:
                 plain.append((name, parameter.grad))
-        self.reducer.combine(
-            plain + [(f"{each.name}.left", each.left) for each in factored], unit_weight
-        )
+        lefts = [(f"{each.name}.left", each.left) for each in factored]
+        self.reducer.combine(plain + lefts, unit_weight)
         sums = [each.left.sum() for each in factored] + [gradient.sum() for _, gradient in plain]
         if not all(map(torch.isfinite, sums)):
             return False
@@ -117,9 +114,7 @@ class PowerSGD(Strategy):
         """Loads a ``state_dict``. The residuals are optional."""
         self._steps = state["steps"]
         self._rights = {name: right.clone() for name, right in state["rights"].items()}
-        self._residuals = {
-            name: residual.clone() for name, residual in state.get("errors", {}).items()
-        }
+        self._residuals = {name: value.clone() for name, value in state.get("errors", {}).items()}
 
     def _should_compress(self, parameter: torch.Tensor) -> bool:
         if parameter.dim() < 2 or parameter.numel() == 0:

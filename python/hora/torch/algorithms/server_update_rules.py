@@ -62,14 +62,8 @@ def _sgd(group: Mapping[str, Any]) -> Rule:
 def _adam(group: Mapping[str, Any]) -> Rule:
     kind = 4 if group.get("decoupled_weight_decay") else 3
     beta1, beta2 = map(float, group["betas"])
-    return (
-        kind,
-        float(group["lr"]),
-        float(group["weight_decay"]),
-        beta1,
-        beta2,
-        float(group["eps"]),
-    )
+    rate, decay, epsilon = (float(group[name]) for name in ("lr", "weight_decay", "eps"))
+    return kind, rate, decay, beta1, beta2, epsilon
 
 
 def _adamw(group: Mapping[str, Any]) -> Rule:

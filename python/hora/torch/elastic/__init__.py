@@ -103,10 +103,8 @@ class State:
             return
         digest = self._digest()
         flags = torch.tensor([detect.session.has_waiting_workers(), digest, -digest], device="cpu")
-        is_awaited, highest, lowest = allreduce_(
-            flags, op=Max, name="hora.elastic.awaited"
-        ).tolist()
-        if highest != -lowest and not self._has_diverged:
+        is_awaited, high, low = allreduce_(flags, op=Max, name="hora.elastic.awaited").tolist()
+        if high != -low and not self._has_diverged:
             self._has_diverged = True
             _warn_of_divergence(digest, self._commits)
         if is_awaited:
@@ -183,7 +181,7 @@ class TorchState(ObjectState):
     first ``TorchState`` of a process survive the death of that process.
     """
 
-    _checkpoint_memory_in_use = False
+    _memory_in_use = False
     _is_replicated = False
     _group: int
 
@@ -202,13 +200,11 @@ class TorchState(ObjectState):
             setattr(self, name, value)
         self._opaque: set[str] = set()  # the names of values that a snapshot cannot encode
         self._opaque_copies: dict[int, dict[str, Any]] = {}  # their copies, by snapshot number
-        memory = (
-            [] if TorchState._checkpoint_memory_in_use else detect.session.checkpoint_memory_fds()
-        )
+        memory = [] if TorchState._memory_in_use else detect.session.checkpoint_memory_fds()
         self._snapshot = Snapshot(*memory[:1])
-        self._shared_snapshot = SharedSnapshot(memory[1:]) if memory[1:] else None
+        self._shm = SharedSnapshot(memory[1:]) if memory[1:] else None  # shared by the host
         self._is_collective = False  # all ranks save the same commit and then synchronize
-        TorchState._checkpoint_memory_in_use = True
+        TorchState._memory_in_use = True
         self._checkpoint: DiskCheckpoint | None = None
         self._is_new = True
         self._has_local_state = False  # this rank holds a state from the previous group
@@ -284,13 +280,13 @@ class TorchState(ObjectState):
 
     def _write_shared(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
         """Writes this rank's part of the shared tensors and returns the remaining data."""
-        if self._shared_snapshot is None or not self._is_collective or runtime.local_size() == 1:
+        if self._shm is None or not self._is_collective or runtime.local_size() == 1:
             return dict(data)
         if not (addresses := self._identical_tensors()):
             return dict(data)
         key = StateKey(self._group, number, runtime.local_size())
         own, tensors = extract_tensors(data, addresses)
-        self._shared_snapshot.write(key, runtime.local_rank(), tensors)
+        self._shm.write(key, runtime.local_rank(), tensors)
         return {**own, _SHARED: tuple(key)}
 
     def _identical_tensors(self) -> set[int]:
@@ -334,10 +330,8 @@ class TorchState(ObjectState):
             key = data.pop(_SHARED, None)
             if key is None:
                 return data
-            assert self._shared_snapshot
-            complete: dict[str, Any] | None = restore_tensors(
-                data, StateKey(*key), self._shared_snapshot
-            )
+            assert self._shm
+            complete: dict[str, Any] | None = restore_tensors(data, StateKey(*key), self._shm)
             if complete is not None:
                 return complete
             self._snapshot.undo()

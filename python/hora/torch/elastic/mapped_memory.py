@@ -29,10 +29,7 @@ def copy_nontemporal(destination: torch.Tensor, tensor: torch.Tensor) -> None:
 
 
 class MappedMemory:
-    """Owns a file descriptor and maps the whole file. Not thread-safe.
-
-    Other processes may map and extend the same file.
-    """
+    """Owns and maps a file that other processes may also map and extend. Not thread-safe."""
 
     def __init__(self, fd: int, min_size: int) -> None:
         """Reserves the first ``min_size`` bytes. Existing content is kept; new bytes are zero."""

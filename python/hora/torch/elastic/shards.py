@@ -88,9 +88,7 @@ class Shards:
             for shard in self._shards:
                 first = (step * self._count + shard) * self._batch_size
                 # The last step wraps around if it has too few samples.
-                yield [
-                    order[index % len(order)] for index in range(first, first + self._batch_size)
-                ]
+                yield [order[i % len(order)] for i in range(first, first + self._batch_size)]
 
     @property
     def _steps(self) -> int:
@@ -197,9 +195,7 @@ def _size_and_rank() -> tuple[int, int]:
 def _shards_of(count: int, size: int, rank: int) -> range:
     """Returns the shards of a rank."""
     if size > count:
-        raise UsageError(
-            f"{count} shards are too few for {size} ranks. Use horarun --max-np {count}"
-        )
+        raise UsageError(f"{count} shards are too few for {size} ranks. Pass --max-np {count}")
     return range(count * rank // size, count * (rank + 1) // size)
 
 

@@ -15,7 +15,7 @@ import torch
 
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
-__all__ = ["SharedSnapshot", "StateKey", "restore_tensors", "extract_tensors"]
+__all__ = ["SharedSnapshot", "StateKey", "extract_tensors", "restore_tensors"]
 
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
 # The file starts with one entry per rank: its StateKey and the layout checksum.
@@ -95,10 +95,8 @@ def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[st
 
 def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
     """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
-    placeholders = dict(_find_placeholders(data))
-    specs = {
-        name: (getattr(torch, dtype), shape) for name, dtype, shape, _ in placeholders.values()
-    }
+    entries = dict(_find_placeholders(data))
+    specs = {name: (getattr(torch, dtype), shape) for name, dtype, shape, _ in entries.values()}
     found = snapshot.read(key, specs)
     if found is None:
         return None
@@ -108,7 +106,7 @@ def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
             return {key: restore(item) for key, item in value.items()}
         if not _is_placeholder(value):
             return value
-        name, _, _, on_gpu = placeholders[value]
+        name, _, _, on_gpu = entries[value]
         return found[name].to("cuda") if on_gpu and torch.cuda.is_available() else found[name]
 
     return restore(data)

@@ -39,10 +39,7 @@ class Snapshot:
         return self._record(self._memory.bytes[_SELECTOR])[0]
 
     def write(self, number: int, data: dict[str, Any]) -> None:
-        """Writes plain data and tensors.
-
-        Raises UsageError for other types, OSError if no memory.
-        """
+        """Writes plain data and tensors (else UsageError). Raises OSError if out of memory."""
         structure, tensors = encode(data, "the state")
         sizes = [aligned(tensor.nbytes) for tensor in tensors]
         size = aligned(len(structure)) + sum(sizes)
@@ -57,9 +54,8 @@ class Snapshot:
             copy_nontemporal(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
             position += tensor_size
         other = 1 - current
-        _RECORD.pack_into(
-            self._memory.bytes, other * _RECORD.size, number, start, len(structure), size
-        )
+        record = number, start, len(structure), size
+        _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, *record)
         self._memory.bytes[_SELECTOR] = other
         used = max(begin + length, start + size)
         if 4 * used + _TRUNCATE_MIN_BYTES < len(self._memory.bytes):  # states have become smaller
@@ -83,8 +79,6 @@ class Snapshot:
         state: dict[str, Any] = fill(data, tensors)
         return state
 
-    def _record(self, current: int) -> tuple[int, int, int, int]:
-        number, start, length, size = _RECORD.unpack_from(
-            self._memory.bytes, current * _RECORD.size
-        )
+    def _record(self, index: int) -> tuple[int, int, int, int]:
+        number, start, length, size = _RECORD.unpack_from(self._memory.bytes, index * _RECORD.size)
         return number, start, length, size

@@ -452,9 +452,9 @@ class DistributedOptimizer(WrappedOptimizer):
         loss = closure()
         if self._step_reduces:
             self._finish_reduction()
-        return (
-            averaged_loss(loss, self._reducer.weight, self.process_set) if self._is_member else loss
-        )
+        if not self._is_member:
+            return loss
+        return averaged_loss(loss, self._reducer.weight, self.process_set)
 
     def _step_with_strategy(
         self, step: Callable[[Any], Any], closure: Callable[[], Any] | None
@@ -519,10 +519,8 @@ class DistributedOptimizer(WrappedOptimizer):
         "hvd" holds the strategy's state, and "hvd_errors" this rank's error-feedback residuals.
         """
         self._sync_param_groups()
-        more = {
-            "hvd": self._strategy.state_dict(),
-            "hvd_errors": self._reducer.feedback.state_dict(),
-        }
+        feedback = self._reducer.feedback
+        more = {"hvd": self._strategy.state_dict(), "hvd_errors": feedback.state_dict()}
         return super().state_dict() | {name: state for name, state in more.items() if state}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

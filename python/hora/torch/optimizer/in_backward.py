@@ -116,9 +116,7 @@ class InBackward(Strategy):
             self._finish_bucket(self._in_flight.popleft())
 
     def _finish_bucket(self, bucket: GradientGroup) -> None:
-        parameters = [
-            parameter for parameter in self.reducer.end_group(bucket) if parameter.grad is not None
-        ]
+        parameters = [p for p in self.reducer.end_group(bucket) if p.grad is not None]
         if parameters:
             self._step_on(parameters)
         for parameter in parameters:

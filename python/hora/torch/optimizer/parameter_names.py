@@ -46,13 +46,10 @@ def names_from_pairs(
                 "named_parameters takes (name, parameter) pairs, such as model.named_parameters(), "
                 f"not {type(pair).__name__}"
             )
-    duplicates = sorted(
-        name for name, count in Counter(name for name, _ in pairs).items() if count > 1
-    )
-    if duplicates:
-        raise UsageError(
-            f"named_parameters has these names more than once: {', '.join(duplicates)}"
-        )
+    counts = Counter(name for name, _ in pairs)
+    repeated = sorted(name for name, count in counts.items() if count > 1)
+    if repeated:
+        raise UsageError(f"named_parameters has these names more than once: {', '.join(repeated)}")
     name_of = {id(parameter): name for name, parameter in pairs}
     unnamed = [tuple(p.shape) for p in parameters if id(p) not in name_of]
     if unnamed:

@@ -53,8 +53,7 @@ class Strategy:
             the option that errors name when a feature needs all gradients.
         trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
             the surviving ranks of an elastic job keep their own.
-        own: The keys of ``state_dict`` that are local to a rank. A joining rank starts without
-            them.
+        own: The rank-local keys of ``state_dict``. A joining rank starts without them.
         optimizer: The wrapped optimizer.
         reducer: Reduces tensors with the optimizer's op, compression and process set (``combine``),
             and knows the parameters' names (``named_parameters``).
@@ -93,11 +92,7 @@ class Strategy:
         """
 
     def before_step(self) -> bool:
-        """Runs when the gradients are complete, unless a closure is still to compute them.
-
-        Returns:
-            Whether to run the wrapped optimizer's step.
-        """
+        """Returns whether to run the wrapped step. Without a closure, the gradients are ready."""
         return True
 
     def after_step(self) -> None:

@@ -23,7 +23,7 @@ __all__ = ["drain_on_peer_failure", "verify_same_parameters"]
 
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
-_DIGEST_PARTS, _PART_BYTES = 4, 3
+_PARTS, _PART_BYTES = 4, 3
 
 _REMEDY = (
     "make the same optimizers from the same parameters in the same order on every rank (a Python "
@@ -60,9 +60,7 @@ def verify_same_parameters(
     the same name everywhere. Parameters with identical values, such as zero biases, can only be
     distinguished by name.
     """
-    local = sorted(
-        (f"{name} {_shape_and_dtype(parameter)}", id(parameter)) for name, parameter in parameters
-    )
+    local = sorted((f"{name} {_shape_and_dtype(p)}", id(p)) for name, p in parameters)
     texts = [text for text, _ in local]
     lists = [texts]
     for candidates in ([parameter for _, parameter in parameters], all_parameters):
@@ -90,11 +88,7 @@ def _fingerprints(parameters: Sequence[torch.Tensor]) -> dict[int, str]:
     If several parameters start with the same values, a digest of all values is appended.
     """
     fingerprints = {id(parameter): _first_values(parameter) for parameter in parameters}
-    kinds = {
-        key: (fingerprints[id(key)], key.dtype, key.shape)
-        for key in parameters
-        if fingerprints[id(key)]
-    }
+    kinds = {p: (fingerprints[id(p)], p.dtype, p.shape) for p in parameters if fingerprints[id(p)]}
     count = Counter(kinds.values())
     for parameter, kind in kinds.items():
         if count[kind] > 1:
@@ -122,30 +116,19 @@ def _are_same(
 ) -> tuple[bool, ...]:
     """Returns whether each list is the same on all ranks, ignoring ranks that called ``join()``.
 
-    One allreduce suffices: n numbers are equal if n times their sum of squares is their sum
-    squared.
+    One allreduce suffices, because n numbers xᵢ are equal if and only if n Σ xᵢ² = (Σ xᵢ)².
     """
     numbers: list[int] = []
     for texts in lists:
-        digest = blake2b(
-            "\n".join(texts).encode(), digest_size=_DIGEST_PARTS * _PART_BYTES
-        ).digest()
-        numbers += [
-            int.from_bytes(digest[start : start + _PART_BYTES], "big")
-            for start in range(0, len(digest), _PART_BYTES)
-        ]
+        digest = blake2b("\n".join(texts).encode(), digest_size=_PARTS * _PART_BYTES).digest()
+        starts = range(0, len(digest), _PART_BYTES)
+        numbers += [int.from_bytes(digest[i : i + _PART_BYTES], "big") for i in starts]
     local = [1, *numbers, *(number * number for number in numbers)]
-    total = allreduce(
-        torch.tensor(local, dtype=torch.int64, device="cpu"),
-        name=op_name,
-        op=ReduceOp.SUM,
-        process_set=process_set,
-    ).tolist()
+    tensor = torch.tensor(local, dtype=torch.int64, device="cpu")
+    total = allreduce(tensor, name=op_name, op=ReduceOp.SUM, process_set=process_set).tolist()
     ranks, sums, squares = total[0], total[1 : len(numbers) + 1], total[len(numbers) + 1 :]
     equal = [ranks * square == total * total for total, square in zip(sums, squares, strict=True)]
-    return tuple(
-        all(equal[start : start + _DIGEST_PARTS]) for start in range(0, len(equal), _DIGEST_PARTS)
-    )
+    return tuple(all(equal[i : i + _PARTS]) for i in range(0, len(equal), _PARTS))
 
 
 def _describe_difference(op_name: str, texts: list[str], process_set: ProcessSet) -> str:

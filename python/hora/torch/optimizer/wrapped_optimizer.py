@@ -51,7 +51,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         inner = self._attributes.get("_inner")
-        return type(self) if inner is None else _apparent_class(type(inner))  # type: ignore[arg-type]
+        return type(self) if inner is None else _proxy_class(type(inner))  # type: ignore[arg-type]
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
@@ -155,5 +155,5 @@ def _new(kind: type[WrappedOptimizer]) -> WrappedOptimizer:
 
 
 @cache
-def _apparent_class(inner: type[torch.optim.Optimizer]) -> type:
+def _proxy_class(inner: type[torch.optim.Optimizer]) -> type:
     return type(inner.__name__, (inner,), {"__module__": "horovod.torch.optimizer"})

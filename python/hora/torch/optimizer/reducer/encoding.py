@@ -17,7 +17,7 @@ from hora.torch.operations.codec_policy import CodecPolicy
 from hora.torch.operations.handle import Handle
 from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
-from hora.torch.optimizer.reducer.pruning_masks import UnprunedIndices, PruningMasks
+from hora.torch.optimizer.reducer.pruning_masks import PruningMasks, UnprunedIndices
 
 __all__ = ["CompressionOption", "GradientEncoding", "Restore"]
 

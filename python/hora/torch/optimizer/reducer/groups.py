@@ -9,7 +9,7 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["Groups", "resolve_groups", "group_indices"]
+__all__ = ["Groups", "group_indices", "resolve_groups"]
 
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
 

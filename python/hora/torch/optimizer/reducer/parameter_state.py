@@ -67,10 +67,8 @@ class ParameterState:
         gradient = self.parameter.grad
         if gradient is None or gradient is view:
             return
-        is_unsupported = (
-            gradient.requires_grad or gradient.layout is not torch.strided or not gradient.is_cpu
-        )
-        if not is_unsupported and gradient.dtype == view.dtype:
+        is_dense_cpu = gradient.layout is torch.strided and gradient.is_cpu
+        if is_dense_cpu and not gradient.requires_grad and gradient.dtype == view.dtype:
             with torch.no_grad():
                 self.parameter.grad = view.copy_(gradient)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-__all__ = ["UnprunedIndices", "PruningMasks"]
+__all__ = ["PruningMasks", "UnprunedIndices"]
 
 
 class UnprunedIndices(NamedTuple):

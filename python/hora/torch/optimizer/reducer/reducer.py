@@ -178,10 +178,7 @@ class GradientReducer:
             self._without_view.append(state)
 
     def replace(self, index: int, parameter: torch.Tensor) -> None:
-        """Replaces the parameter at ``index`` and keeps its name.
-
-        Pending reductions are completed first, on all ranks.
-        """
+        """Completes the pending reductions, then replaces a parameter and keeps its name."""
         state = self._states[index]
         if self.pending and self._active:
             self._submit_all()
@@ -244,9 +241,7 @@ class GradientReducer:
     def allocate_views(self) -> None:
         """Allocates the missing gradient views, if views are enabled. Collective in that case."""
         # Symmetric memory is CPU memory.
-        ready = [
-            state for state in self._without_view if state.can_train and state.parameter.is_cpu
-        ]
+        ready = [s for s in self._without_view if s.can_train and s.parameter.is_cpu]
         self._without_view = [state for state in self._without_view if not state.parameter.is_cuda]
         if self._allocate is None or not ready:
             return
@@ -293,10 +288,7 @@ class GradientReducer:
             collector.accumulates_only = before
 
     def finish(self) -> None:
-        """Blocks until all gradients are reduced. Does nothing if they already are.
-
-        Raises the first error, after all reductions have ended.
-        """
+        """Blocks until all gradients are reduced. Raises the first error once all have ended."""
         collector = self._collector
         if collector.reduced or not self._active:
             return
@@ -317,11 +309,7 @@ class GradientReducer:
     def named_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Returns the parameters that require grad, each with the name of its operation."""
         self.assign_names()
-        return [
-            (self._key(state), state.parameter)
-            for state in self._states
-            if state.parameter.requires_grad
-        ]
+        return [(self._key(s), s.parameter) for s in self._states if s.parameter.requires_grad]
 
     def combine(
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None
@@ -378,9 +366,7 @@ class GradientReducer:
 
     def end_group(self, group: GradientGroup) -> list[torch.Tensor]:
         """Blocks until a group is reduced and returns the parameters that took part."""
-        indices = [
-            state.index for state in group.states if self._collector.is_in_flight(state.index)
-        ]
+        indices = [s.index for s in group.states if self._collector.is_in_flight(s.index)]
         errors = self._complete(indices)
         if errors:
             raise errors[0]
@@ -460,9 +446,8 @@ class GradientReducer:
         try:
             gradient = state.gradient_to_reduce(self._collector.view(state.index))
             factor = self._send_policy.step_factor(self._prefix, self.weight)
-            reduction = start_one(
-                self._key(state), with_own_version_counter(gradient), state.encoding, factor
-            )
+            alias = with_own_version_counter(gradient)
+            reduction = start_one(self._key(state), alias, state.encoding, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
             self._reset()  # the group has failed, and all operations with it
             raise
@@ -494,10 +479,8 @@ class GradientReducer:
         return errors
 
     def _modified_error(self, index: int) -> UsageError:
-        state = self._states[index]
-        return modified_gradient_error(
-            state.name, state.parameter, self._hooks.get(index), self.is_shared
-        )
+        state, hook = self._states[index], self._hooks.get(index)
+        return modified_gradient_error(state.name, state.parameter, hook, self.is_shared)
 
     def _errors_to_report(self, index: int, error: HoraError) -> list[HoraError]:
         state = self._states[index]
@@ -571,9 +554,7 @@ class SendPolicy:
         self._step_factor = []
 
     def _needs_normalization(self) -> bool:
-        return any(
-            state.encoding.is_lossy or state.parameter.dtype == torch.half for state in self._states
-        )
+        return any(s.encoding.is_lossy or s.parameter.dtype == torch.half for s in self._states)
 
 
 def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:

@@ -41,10 +41,7 @@ def corrupted_gradient_error(name: str, passes: int) -> UsageError:
 def modified_gradient_error(
     name: str, parameter: torch.Tensor, hook: RemovableHandle | None, is_shared: bool
 ) -> UsageError:
-    """Returns the error for a gradient modified in flight, with its likely cause.
-
-    ``hook`` is the reducer's hook on the parameter.
-    """
+    """Returns the error for a gradient modified in flight. ``hook`` is the reducer's own."""
     return UsageError(
         f"the gradient of '{name}' was changed between backward() and step(), while it was being "
         f"reduced: {_modification_cause(parameter, hook, is_shared)}"

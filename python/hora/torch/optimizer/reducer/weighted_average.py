@@ -42,10 +42,7 @@ def start_group(
     encodings: Sequence[GradientEncoding],
     weight: float | None,
 ) -> Started:
-    """Starts the in-place reduction of dense tensors as one operation.
-
-    Each tensor has its own encoding, but all use the same codec.
-    """
+    """Starts an in-place reduction of dense tensors whose encodings share one codec."""
     if weight is not None:
         for tensor in tensors:
             multiply(tensor, weight)
@@ -124,9 +121,8 @@ def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
     and a codec's residual has the same scale in steps with different numbers of samples.
     """
     weights = _Weights(weight, op_options)
-    start_group_in_place(
-        f"{prefix}set_weight()", [weights.tensor], op_options, blocking=True
-    ).wait()
+    name = f"{prefix}set_weight()"
+    start_group_in_place(name, [weights.tensor], op_options, blocking=True).wait()
     return weights.mean(weights.tensor)
 
 
@@ -180,10 +176,7 @@ class _Weights:
             return total.div_(self.mean(averages))
 
     def mean(self, averages: torch.Tensor) -> float:
-        """Returns the mean weight, given the reduced tensor.
-
-        Raises UsageError if one is invalid.
-        """
+        """Returns the mean weight from the reduced tensor; UsageError if a weight is invalid."""
         weights: list[float] = averages.tolist()
         if min(weights) >= 0 and 0 < sum(weights) < math.inf:
             return sum(weights)
