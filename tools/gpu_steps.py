@@ -82,7 +82,7 @@ class Step:
     is_sanitized: bool = False
 
     def outputs(self, folder: Path) -> list[Path]:
-        """Returns the per-rank logs of horarun or torchrun if any exist, or else the output file."""
+        """Returns the per-rank logs of horarun or torchrun, or else the output file."""
         ranks = [*folder.glob("rank.*/stdout"), *folder.glob("**/stdout.log")]
         return sorted(ranks) or [folder / "output"]
 

@@ -161,7 +161,7 @@ def why_no_sanitizer(paths: Paths) -> str:
     return "" if code == 0 else f"compute-sanitizer exited with status {code} on one test: {log}"
 
 
-def previous_records(path: Path, machine_info: Record) -> dict[str, Record]:
+def previous_records(path: Path, info: Record) -> dict[str, Record]:
     """Returns the last record of each step for the same sources and machine."""
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
@@ -169,11 +169,7 @@ def previous_records(path: Path, machine_info: Record) -> dict[str, Record]:
         return {}
     records = [json.loads(line) for line in lines if line.strip()]
     same = ("sources", "gpu", "driver", "hora_cuda", "torch", "nccl")
-    return {
-        item["step"]: item
-        for item in records
-        if all(item.get(k) == machine_info.get(k) for k in same)
-    }
+    return {item["step"]: item for item in records if all(item.get(k) == info.get(k) for k in same)}
 
 
 def run_steps(
@@ -201,11 +197,11 @@ def run_steps(
 
 def format_report(records: Sequence[Record]) -> str:
     """Returns the Markdown report of the machine and the results."""
-    machine_info = records[0]
+    info = records[0]
     lines = [
         "# Tests on a GPU", "",
-        f"{machine_info['gpu']}, driver {machine_info['driver']}; CUDA {machine_info['cuda']}, PyTorch {machine_info['torch']}, "
-        f"NCCL {machine_info['nccl']}; {machine_info['cpu']}; commit {machine_info['commit']}: `{machine_info['command']}`", "",
+        f"{info['gpu']}, driver {info['driver']}; CUDA {info['cuda']}, PyTorch {info['torch']}, "
+        f"NCCL {info['nccl']}; {info['cpu']}; commit {info['commit']}: `{info['command']}`", "",
         "| step | result | seconds | when |", "|---|---|---|---|",
     ]  # fmt: skip
     for item in records:
@@ -227,15 +223,15 @@ def write(folder: Path, records: Sequence[Record]) -> None:
 def run_all(chosen: Sequence[Step], paths: Paths, args: argparse.Namespace) -> int:
     """Runs the steps, records each result immediately, and returns the exit status."""
     end = time.monotonic() + (args.limit or float("inf"))
-    machine_info = machine(args.command) | {"sources": sources_hash(ROOT)}
-    known = {} if args.fresh else previous_records(args.results / "gpu-tests.jsonl", machine_info)
+    info = machine(args.command) | {"sources": sources_hash(ROOT)}
+    known = {} if args.fresh else previous_records(args.results / "gpu-tests.jsonl", info)
     records: dict[str, Record] = dict(known)
     results: list[Record] = []
     for step, outcome in run_steps(chosen, paths, known, end):
         record = {"step": step.name, **outcome}
         if "when" not in outcome:
             now = datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds")
-            record |= {"when": now, "run": shlex.join(step.command), **machine_info}
+            record |= {"when": now, "run": shlex.join(step.command), **info}
         records[step.name] = record
         results.append(record)
         write(args.results, list(records.values()))

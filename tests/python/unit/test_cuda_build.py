@@ -44,7 +44,7 @@ def configure(tmp_path: Path, *options: str) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize(
-    ("options", "why"),
+    ("options", "reason"),
     [
         ((), "nvcc not found (install CUDA Toolkit 12.8 or newer, or set CUDA_HOME)"),
         (
@@ -62,7 +62,7 @@ def test_build_without_the_plugin_reports_the_reason(tmp_path, options, reason):
 
 
 @pytest.mark.parametrize(
-    ("options", "why"),
+    ("options", "reason"),
     [
         (("-DHORA_CUDA=REQUIRED",), "HORA_CUDA is REQUIRED, but: nvcc not found"),
         (("-DHORA_CUDA=perhaps",), "HORA_CUDA is perhaps; expected AUTO, REQUIRED or OFF"),
