@@ -48,9 +48,8 @@ def main() -> None:
     trainer.fit(model, DataLoader(train_set, BATCH_SIZE, shuffle=True))
     (metrics,) = trainer.test(model, DataLoader(test_set, BATCH_SIZE), verbose=False)
     if trainer.is_global_zero:
-        print(
-            f"{trainer.world_size} ranks: {metrics['accuracy']:.3f} of new digits classified correctly"
-        )
+        accuracy = metrics["accuracy"]
+        print(f"{trainer.world_size} ranks: {accuracy:.3f} of new digits classified correctly")
 
 
 if __name__ == "__main__":
