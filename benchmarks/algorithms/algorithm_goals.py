@@ -87,7 +87,7 @@ def ahead(slow: str, way: str) -> Callable[[list[Record]], float]:
         rates = {
             record["way"]: record["steps_per_s"] for record in records if record["slow"] == slow
         }
-        return float(rates[way] / rates["in step"])
+        return float(rates[way] / rates["synchronous"])
 
     return figure
 
@@ -102,9 +102,9 @@ KERNELS = ("codec_kernels.py",)
 SERVERS, OFTEN, ALWAYS = ("stragglers.py",), "a tenth of the steps", "one rank"
 
 GOALS = (
-    Goal("A2", "late steps cost less, 3 steps ahead", SERVERS, 1.3, ahead(OFTEN, "3 steps ahead")),
-    Goal("A2", "the same, each rank at its own pace", SERVERS, 1.5, ahead(OFTEN, "freely")),
-    Goal("A2", "a slow rank costs less at its own pace", SERVERS, 2.8, ahead(ALWAYS, "freely")),
+    Goal("A2", "late steps cost less, 3 steps ahead", SERVERS, 1.3, ahead(OFTEN, "staleness 3")),
+    Goal("A2", "the same, each rank at its own pace", SERVERS, 1.5, ahead(OFTEN, "asynchronous")),
+    Goal("A2", "a slow rank costs less at its own pace", SERVERS, 2.8, ahead(ALWAYS, "asynchronous")),
     Goal("A3", "a second server, each at 100 Mbit/s", ("server_links.py",), 1.7,
          ratio("1_servers_s", "2_servers_s")),
     Goal("A4", "LocalSGD waits less with overlap", OVERLAP, 10,

@@ -21,12 +21,17 @@ from ways_to_train import COMPUTING, RESULTS
 Record = dict[str, Any]
 Look = tuple[float, float, float]  # steps, megabytes, the share that is right
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "concepts"
-ALL = "every gradient"  # what each page compares with
+ALL = "allreduce"  # what each page compares with
 WAYS = {
     "compression": ("Int8", "Int4", "OneBit", "TopK 1 %", "PowerSGD"),
-    "local-sgd": ("every 4 steps", "every 16 steps", "the same, DiLoCo", "the same, Int4"),
-    "gossip": ("exp2", "ring", "one-peer exp2", "the same, Int8"),
-    "parameter-server": ("servers, in step", "3 steps ahead", "freely"),
+    "local-sgd": (
+        "every 4 steps",
+        "every 16 steps",
+        "every 16 steps, DiLoCo",
+        "every 16 steps, Int4",
+    ),
+    "gossip": ("exp2", "ring", "one-peer exp2", "one-peer exp2, Int8"),
+    "parameter-server": ("synchronous", "staleness 3", "asynchronous"),
 }
 LEARNT = 0.8
 LINES = [10 ** (1 + tenth / 10) for tenth in range(31)]  # Mbit/s

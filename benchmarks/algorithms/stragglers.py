@@ -22,7 +22,7 @@ from pathlib import Path
 
 RANKS, SERVERS = 4, 2
 STEP_S = 0.05
-STALENESS = {"in step": 0, "3 steps ahead": 3, "freely": math.inf}
+STALENESS = {"synchronous": 0, "staleness 3": 3, "asynchronous": math.inf}
 SLOW = {"a tenth of the steps": (0.1, 5), "one rank": (0, 4)}
 
 
@@ -89,7 +89,7 @@ def main() -> None:
     in_step = 0.0
     for line in ran.stdout.splitlines():
         row = json.loads(line)
-        in_step = row["steps_per_s"] if row["way"] == "in step" else in_step
+        in_step = row["steps_per_s"] if row["way"] == "synchronous" else in_step
         gain = row["steps_per_s"] / in_step
         print(f"{row['slow']:<22}{row['way']:<16}{row['steps_per_s']:8.1f}{gain:6.2f}x")
         if args.output:

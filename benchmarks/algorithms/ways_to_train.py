@@ -47,7 +47,7 @@ def ways() -> dict[str, dict[str, Any]]:
         return torch.optim.SGD(parameters, lr=0.9, momentum=0.3, nesterov=True)
 
     return {
-        "every gradient": {},
+        "allreduce": {},
         "Int8": {"compression": hvd.Int8()},
         "Int4": {"compression": hvd.Int4()},
         "OneBit": {"compression": hvd.OneBit()},
@@ -55,15 +55,18 @@ def ways() -> dict[str, dict[str, Any]]:
         "PowerSGD": {"algorithm": hvd.PowerSGD()},
         "every 4 steps": {"algorithm": hvd.LocalSGD(4)},
         "every 16 steps": {"algorithm": hvd.LocalSGD(16)},
-        "the same, DiLoCo": {"algorithm": hvd.LocalSGD(16, outer=outer)},
-        "the same, Int4": {"algorithm": hvd.LocalSGD(16), "compression": hvd.Int4()},
+        "every 16 steps, DiLoCo": {"algorithm": hvd.LocalSGD(16, outer=outer)},
+        "every 16 steps, Int4": {"algorithm": hvd.LocalSGD(16), "compression": hvd.Int4()},
         "exp2": {"algorithm": hvd.Gossip("exp2")},
         "ring": {"algorithm": hvd.Gossip("ring")},
         "one-peer exp2": {"algorithm": hvd.Gossip("one-peer exp2")},
-        "the same, Int8": {"algorithm": hvd.Gossip("one-peer exp2"), "compression": hvd.Int8()},
-        "servers, in step": {"algorithm": hvd.ParameterServer()},
-        "3 steps ahead": {"algorithm": hvd.ParameterServer(staleness=3)},
-        "freely": {"algorithm": hvd.ParameterServer(staleness=math.inf)},
+        "one-peer exp2, Int8": {
+            "algorithm": hvd.Gossip("one-peer exp2"),
+            "compression": hvd.Int8(),
+        },
+        "synchronous": {"algorithm": hvd.ParameterServer()},
+        "staleness 3": {"algorithm": hvd.ParameterServer(staleness=3)},
+        "asynchronous": {"algorithm": hvd.ParameterServer(staleness=math.inf)},
     }
 
 

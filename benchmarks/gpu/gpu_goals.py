@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from goals import Row, at_most, markdown, text
+from goals import Row, format_number, limit_row, markdown
 
 __all__ = ["launch_table", "page", "rows", "staged_table"]
 
@@ -45,7 +45,7 @@ def _packing(records: list[Record]) -> Iterator[Row]:
             continue
         ratio = own / beside
         reached = f"{100 * ratio:.1f} %" if factor < 1 else f"{ratio:.2f} ×"
-        against = f" ({text(own)} against {text(beside)} GB/s)"
+        against = f" ({format_number(own)} against {format_number(beside)} GB/s)"
         yield Row(goal, what, wanted, reached + against, ratio >= factor)
 
 
@@ -57,10 +57,10 @@ def _launch(records: list[Record]) -> Row:
         if record["section"] == "submit" and record.get("way") == LAUNCHED
     }
     what = f"submit to launch, {LAUNCHED}, 4 B, 1 rank that calls NCCL"
-    row = at_most("G3", what, LAUNCH_LIMIT_US, times.get(4), "µs")
+    row = limit_row("G3", what, LAUNCH_LIMIT_US, times.get(4), "µs")
     if row.met is None:
         return row
-    return replace(row, reached=f"{row.reached} ({times[4] / LAUNCH_LIMIT_US:.2f} × the limit)")
+    return replace(row, measured=f"{row.measured} ({times[4] / LAUNCH_LIMIT_US:.2f} × the limit)")
 
 
 def _step(records: list[Record]) -> Iterator[Row]:
@@ -78,7 +78,7 @@ def _step(records: list[Record]) -> Iterator[Row]:
             continue
         last = steps[-1]
         added = 100 * (float(last["ratio"]) - 1)
-        reached = f"{added:+.2f} % ({text(last['hora_us'])} against {text(last['plain_us'])} µs)"
+        reached = f"{added:+.2f} % ({format_number(last['hora_us'])} against {format_number(last['plain_us'])} µs)"
         yield Row("G4", what, wanted, reached, added <= STEP_LIMIT_PERCENT)
 
 
@@ -92,7 +92,7 @@ def launch_table(records: Iterable[Record]) -> str:
     lines = [f"| operation | contains |{head}", "|---|---|" + "---|" * len(sizes)]
     for way in dict.fromkeys(record["way"] for record in found):
         of_way = {record["bytes"]: record for record in found if record["way"] == way}
-        times = [text(of_way[n]["launch_us"]) if n in of_way else "–" for n in sizes]
+        times = [format_number(of_way[n]["launch_us"]) if n in of_way else "–" for n in sizes]
         contains = next(iter(of_way.values()))["contains"]
         lines.append(f"| {way} | {contains} | {' | '.join(times)} |")
     return "\n".join(lines) + "\n"
@@ -109,7 +109,7 @@ def staged_table(records: Iterable[Record]) -> str:
     lines = ["| MiB | hora, µs | gloo, µs | ratio |", "|---|---|---|---|"]
     for nbytes, by_peer in sorted(times.items()):
         own, other = by_peer.get("hora"), by_peer.get("gloo")
-        shown = ["–" if time is None else text(time) for time in (own, other)]
+        shown = ["–" if time is None else format_number(time) for time in (own, other)]
         ratio = f"{other / own:.2f} ×" if own and other else "–"
         lines.append(f"| {nbytes >> 20} | {shown[0]} | {shown[1]} | {ratio} |")
     return "\n".join(lines) + "\n"

@@ -1,8 +1,7 @@
-"""The goals, each with the figure that a run reached: pure functions of its records."""
+"""The performance goals, evaluated by pure functions of the records of a run."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,43 +14,59 @@ NATIVE = (*MPI, "oneccl")
 OTHERS = ("allgather", "broadcast", "reducescatter", "alltoall")
 PROCESS_GROUPS = ("hora-c10d", "gloo", "c10d")
 DDP_MODES = ("ddp", "gloo", "free")
+LEGEND = """\
+# Performance goals
+
+`make bench` generates this file for contributors from [peers.jsonl](peers.jsonl), whose first line
+records the machine, versions and commit. Unless a case says otherwise, it is a float32 allreduce on
+2 ranks of one host.
+
+- **Case.** "core" calls hora's C++ backend directly, without negotiation, which users cannot do.
+  "core, submit" includes negotiation. "Python" is `hvd.allreduce_` or the collective named.
+  "zero-copy" uses symmetric memory. P17 and P19 run without encryption, which is not the default.
+- **Target.** "≥ n × other" means at least n times as fast; "≤ n × other" at max_ratio n times as long.
+- **Measured.** Median speedup_row, hora's first. "p90" is the 90th percentile. "baseline" is the same
+  measurement without any communication.
+- **Status.** "missed by both" means that the baseline also misses the target on this machine. The
+  gap between the two values is hora's overhead.
+"""
 
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the table."""
+    """One row of the goals table."""
 
     goal: str  # P1 … P20
-    what: str
-    wanted: str
-    reached: str
-    met: bool | None  # None: the run did not measure it
-    is_limit_missed: bool = False  # the same ranks miss it without any communication, too
+    case: str
+    target: str
+    measured: str
+    met: bool | None  # None if not measured
+    figure: str = ""  # the headline value within ``measured``, such as "1.77 ×"
+    is_baseline_missed: bool = False  # the no-communication baseline also misses the target
 
     @property
-    def verdict(self) -> str:
-        """In a word or three."""
+    def status(self) -> str:
+        """The status text; a dash means not measured."""
         if self.met is None:
             return "–"
-        return "met" if self.met else "missed by both" if self.is_limit_missed else "missed"
+        return "met" if self.met else "missed by both" if self.is_baseline_missed else "missed"
 
-    def beside(self, limit: Row) -> Row:
-        """With the figure that the same goal reaches without any communication, if it is known."""
-        if self.met is None or limit.met is None:
+    def with_baseline(self, baseline: Row) -> Row:
+        """Returns this row with the no-communication baseline added, if both were measured."""
+        if self.met is None or baseline.met is None:
             return self
-        figure = re.split(r" \(|[;,] ", limit.reached)[0]
-        reached = f"{self.reached}; {figure} without any communication"
-        return replace(self, reached=reached, is_limit_missed=not limit.met)
+        measured = f"{self.measured}; baseline {baseline.figure}"
+        return replace(self, measured=measured, is_baseline_missed=not baseline.met)
 
 
 class Median(float):
-    """A median, with what nine of ten samples stay below."""
+    """A median time that also carries the 90th percentile."""
 
     p90: float | None = None
 
     @classmethod
     def of(cls, record: Record | None, key: str = "time_us", p90: str = "p90_us") -> Median | None:
-        """What a record says, if there is one."""
+        """Returns the median in ``record``, or None without a record."""
         if record is None:
             return None
         time = cls(record[key])
@@ -59,116 +74,124 @@ class Median(float):
         return time
 
 
-class Figures:
-    """Looks records up. The last record of a kind counts."""
+class Results:
+    """Lookup of records. The last matching record wins."""
 
     def __init__(self, records: Iterable[Record]) -> None:
         self._records = list(records)
 
-    def find(self, section: str, **what: Any) -> Record | None:
-        """The last record of the section with these fields, unless it is a refusal."""
+    def find(self, section: str, **fields: Any) -> Record | None:
+        """Returns the last record of the section with these fields that was not skipped."""
         for record in reversed(self._records):
-            wanted = record.get("section") == section and "refusal" not in record
-            if wanted and all(record.get(key) == value for key, value in what.items()):
+            is_usable = record.get("section") == section and "refusal" not in record
+            if is_usable and all(record.get(key) == value for key, value in fields.items()):
                 return record
         return None
 
     def us(
         self, peer: str, nbytes: int, mode: str = "default", ranks: int = 2, **more: Any
     ) -> float | None:
-        """Microseconds of a float32 collective, an allreduce unless ``op`` is given."""
-        what = {"op": "allreduce", "dtype": "float32", "section": "sizes"} | more
-        record = self.find(**what, peer=peer, bytes=nbytes, mode=mode, ranks=ranks)
+        """Returns the µs of a float32 collective, an allreduce unless ``op`` is given."""
+        fields = {"op": "allreduce", "dtype": "float32", "section": "sizes"} | more
+        record = self.find(**fields, peer=peer, bytes=nbytes, mode=mode, ranks=ranks)
         return Median.of(record)
 
     def burst(self, peer: str, name: str, mode: str = "default") -> float | None:
-        """Microseconds of a burst of tensors."""
+        """Returns the µs of a burst of tensors."""
         record = self.find("bursts", peer=peer, op=f"burst.{name}", mode=mode)
         return Median.of(record)
 
     def step(self, model: str, mode: str) -> float | None:
-        """Microseconds of a training step."""
+        """Returns the µs of a training step."""
         record = self.find("training", model=model, mode=mode)
         return Median.of(record)
 
     def best(
         self, peers: Iterable[str], nbytes: int, ranks: int = 2, **more: Any
     ) -> tuple[float, str] | None:
-        """The fastest of these peers, with its name."""
+        """Returns the time and name of the fastest of ``peers``."""
         times = [(self.us(peer, nbytes, ranks=ranks, **more), peer) for peer in peers]
         return min(((time, peer) for time, peer in times if time is not None), default=None)
 
 
-def text(value: float) -> str:
-    """Three digits, as 0.21, 8.4, 113 or 4,120."""
+def format_number(value: float) -> str:
+    """Formats at least three significant digits: 0.21, 8.4, 113 or 4,120."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def slowest(*medians: float) -> str:
-    """The p90 of each, where all have one."""
+def format_p90(*medians: float) -> str:
+    """Formats the 90th percentiles, or returns "" if one is missing."""
     p90s = [getattr(median, "p90", None) for median in medians]
-    return "" if None in p90s else f"; p90 {' against '.join(text(p90) for p90 in p90s if p90)}"
+    return (
+        "" if None in p90s else f"; p90 {' vs. '.join(format_number(p90) for p90 in p90s if p90)}"
+    )
 
 
-def at_most(goal: str, what: str, limit: float, value: float | None, unit: str) -> Row:
-    """A figure that must not exceed its limit."""
-    wanted = f"≤ {text(limit)} {unit}"
+def limit_row(goal: str, case: str, limit: float, value: float | None, unit: str) -> Row:
+    """Returns the row of a value that must not exceed ``limit``."""
+    target = f"≤ {format_number(limit)} {unit}"
     if value is None:
-        return Row(goal, what, wanted, "not measured", None)
-    return Row(goal, what, wanted, f"{text(value)} {unit}{slowest(value)}", value <= limit)
+        return Row(goal, case, target, "not measured", None)
+    figure = f"{format_number(value)} {unit}"
+    return Row(goal, case, target, figure + format_p90(value), value <= limit, figure)
 
 
-def within(
-    goal: str, what: str, factor: float, own: float | None, other: tuple[float, str] | None
+def time_ratio_row(
+    goal: str, case: str, factor: float, own: float | None, other: tuple[float, str] | None
 ) -> Row:
-    """A ratio, our time over the other's, that must not exceed ``factor``."""
-    wanted = f"≤ {factor:g} × {'' if other is None else other[1]}".rstrip()
+    """Returns the row of a goal that hora takes at most ``factor`` times as long as ``other``."""
+    target = f"≤ {factor:g} × {'' if other is None else other[1]}".rstrip()
     if own is None or other is None:
-        return Row(goal, what, wanted, "not measured", None)
-    both = f"{text(own)} against {text(other[0])} µs{slowest(own, other[0])}"
-    reached = f"{own / other[0]:.2f} × ({both})"
-    return Row(goal, what, wanted, reached, own <= factor * other[0])
+        return Row(goal, case, target, "not measured", None)
+    both = f"{format_number(own)} vs. {format_number(other[0])} µs{format_p90(own, other[0])}"
+    figure = f"{own / other[0]:.2f} ×"
+    return Row(goal, case, target, f"{figure} ({both})", own <= factor * other[0], figure)
 
 
-def times(
-    goal: str, what: str, factor: float, own: float | None, other: tuple[float, str] | None
+def speedup_row(
+    goal: str, case: str, factor: float, own: float | None, other: tuple[float, str] | None
 ) -> Row:
-    """A ratio, the other's time over ours, that must reach ``factor``."""
-    wanted = f"≥ {factor:g} × {'' if other is None else other[1]}".rstrip()
+    """Returns the row of a goal that hora is at least ``factor`` times as fast as ``other``."""
+    target = f"≥ {factor:g} × {'' if other is None else other[1]}".rstrip()
     if own is None or other is None:
-        return Row(goal, what, wanted, "not measured", None)
+        return Row(goal, case, target, "not measured", None)
     ratio = other[0] / own
-    reached = f"{ratio:.2f} × ({text(own)} against {text(other[0])} µs{slowest(own, other[0])})"
-    return Row(goal, what, wanted, reached, ratio >= factor)
+    figure = f"{ratio:.2f} ×"
+    measured = f"{figure} ({format_number(own)} vs. {format_number(other[0])} µs{format_p90(own, other[0])})"
+    return Row(goal, case, target, measured, ratio >= factor, figure)
 
 
 def named(value: float | None, name: str) -> tuple[float, str] | None:
     return None if value is None else (value, name)
 
 
-def small_messages(f: Figures) -> Iterator[Row]:
+def small_messages(results: Results) -> Iterator[Row]:
     """P1–P3."""
-    ordered = f.us("hora-core", 4, "ordered")
-    yield times("P1", "4 B, core, ordered", 1.5, ordered, f.best(MPI, 4))
-    python = f.us("hora", 4)
-    gloo = named(f.us("gloo", 4), "gloo")
-    yield at_most("P2", "4 B, Python, by name", 5.0, python, "µs")
-    yield times("P2", "4 B, Python", 30, python, gloo)
-    core4, python4 = f.us("hora-core", 4, "ordered", 4), f.us("hora", 4, ranks=4)
-    gloo4 = named(f.us("gloo", 4, ranks=4), "gloo")
-    yield times("P3", "4 B, core, 4 ranks", 2, core4, f.best(MPI, 4, 4))
-    yield at_most("P3", "4 B, Python, 4 ranks", 30, python4, "µs")
-    yield times("P3", "4 B, Python, 4 ranks", 15, python4, gloo4)
+    core = results.us("hora-core", 4, "submit")
+    yield speedup_row("P1", "4 B, core, submit", 1.5, core, results.best(MPI, 4))
+    python = results.us("hora", 4)
+    gloo = named(results.us("gloo", 4), "gloo")
+    yield limit_row("P2", "4 B, Python, named tensor", 5.0, python, "µs")
+    yield speedup_row("P2", "4 B, Python", 30, python, gloo)
+    core4, python4 = results.us("hora-core", 4, "submit", 4), results.us("hora", 4, ranks=4)
+    gloo4 = named(results.us("gloo", 4, ranks=4), "gloo")
+    yield speedup_row("P3", "4 B, core, submit, 4 ranks", 2, core4, results.best(MPI, 4, 4))
+    yield limit_row("P3", "4 B, Python, 4 ranks", 30, python4, "µs")
+    yield speedup_row("P3", "4 B, Python, 4 ranks", 15, python4, gloo4)
 
 
-def large_messages(f: Figures) -> Iterator[Row]:
+def large_messages(results: Results) -> Iterator[Row]:
     """P4–P7."""
-    yield times("P4", "64 KiB, core", 2, f.us("hora-core", 64 * KIB), f.best(NATIVE, 64 * KIB))
-    best = f.best(NATIVE, MIB)
-    for mode, how, factor in (("default", "copying", 1.8), ("zero", "zero-copy", 4)):
-        yield times("P5", f"1 MiB, core, {how}", factor, f.us("hora-core", MIB, mode), best)
+    yield speedup_row(
+        "P4", "64 KiB, core", 2, results.us("hora-core", 64 * KIB), results.best(NATIVE, 64 * KIB)
+    )
+    best = results.best(NATIVE, MIB)
+    for mode, label, factor in (("default", "copying", 1.8), ("zero", "zero-copy", 4)):
+        yield speedup_row(
+            "P5", f"1 MiB, core, {label}", factor, results.us("hora-core", MIB, mode), best
+        )
     large = 64 * MIB
-    for goal, ranks, what, ways in (
+    for goal, ranks, case, variants in (
         ("P6", 2, "64 MiB", (("default", "copying", 1.6, 8), ("zero", "zero-copy", 1.1, 14))),
         (
             "P7",
@@ -177,155 +200,167 @@ def large_messages(f: Figures) -> Iterator[Row]:
             (("default", "copying", 1.8, 6), ("zero", "zero-copy", 1.1, 13)),
         ),
     ):
-        limit = named(f.us("memory", large, "in_place", ranks), "the limit of memory")
-        gloo = named(f.us("gloo", large, ranks=ranks), "gloo")
-        for mode, how, most, factor in ways:
-            core, python = (f.us(peer, large, mode, ranks) for peer in ("hora-core", "hora"))
-            yield within(goal, f"{what}, core, {how}", most, core, limit)
-            row = partial(times, goal, f"{what}, Python, {how}", factor, other=gloo)
-            yield row(python).beside(row(f.us("hora", large, "local", ranks)))
+        limit = named(
+            results.us("memory", large, "in_place", ranks), "an in-place pass over memory"
+        )
+        gloo = named(results.us("gloo", large, ranks=ranks), "gloo")
+        for mode, label, max_ratio, factor in variants:
+            core, python = (results.us(peer, large, mode, ranks) for peer in ("hora-core", "hora"))
+            yield time_ratio_row(goal, f"{case}, core, {label}", max_ratio, core, limit)
+            row = partial(speedup_row, goal, f"{case}, Python, {label}", factor, other=gloo)
+            yield row(python).with_baseline(row(results.us("hora", large, "local", ranks)))
 
 
-def slow_moments(f: Figures) -> Iterator[Row]:
-    """P8: what nine of ten calls stay below, beside the median."""
+def tail_latency(results: Results) -> Iterator[Row]:
+    """P8: the 90th percentile relative to the median."""
 
-    def spread(what: str, median: float | None) -> Row:
-        return within("P8", what, 1.3, getattr(median, "p90", None), named(median, "the median"))
+    def spread(case: str, median: float | None) -> Row:
+        return time_ratio_row(
+            "P8", case, 1.3, getattr(median, "p90", None), named(median, "the median")
+        )
 
-    for section, where in (("sizes", ""), ("loaders", ", beside two loaders per rank")):
+    for section, where in (("sizes", ""), ("loaders", ", with two data loaders per rank")):
         for nbytes, size in ((MIB, "1 MiB"), (16 * MIB, "16 MiB"), (64 * MIB, "64 MiB")):
-            limit = spread("", f.us("hora", nbytes, "local", section=section))
-            for mode, how in (("default", "copying"), ("zero", "zero-copy")):
-                what = f"{size}, Python, {how}{where}, nine of ten calls"
-                yield spread(what, f.us("hora", nbytes, mode, section=section)).beside(limit)
+            limit = spread("", results.us("hora", nbytes, "local", section=section))
+            for mode, label in (("default", "copying"), ("zero", "zero-copy")):
+                case = f"{size}, Python, {label}{where}, p90"
+                yield spread(case, results.us("hora", nbytes, mode, section=section)).with_baseline(
+                    limit
+                )
 
 
-def half_precision(f: Figures) -> Iterator[Row]:
-    """P9: against float32 of as many bytes, that is, half the elements."""
+def half_precision(results: Results) -> Iterator[Row]:
+    """P9: 16-bit floats relative to float32 with the same number of bytes."""
     for nbytes, size in ((MIB, "1 MiB"), (64 * MIB, "64 MiB")):
-        single = named(f.us("hora-core", nbytes, section="dtypes"), "float32 of as many bytes")
+        single = named(results.us("hora-core", nbytes, section="dtypes"), "float32 of equal size")
         for dtype in ("bfloat16", "float16"):
-            half = f.us("hora-core", nbytes, section="dtypes", dtype=dtype)
-            yield within("P9", f"{dtype}, {size}", 1.1, half, single)
+            half = results.us("hora-core", nbytes, section="dtypes", dtype=dtype)
+            yield time_ratio_row("P9", f"{dtype}, {size}", 1.1, half, single)
 
 
-def bursts(f: Figures) -> Iterator[Row]:
+def bursts(results: Results) -> Iterator[Row]:
     """P10, P11."""
-    bucket = named(f.burst("gloo", "resnet50"), "one flat gloo bucket")
-    for mode, how, factor in (("default", "copying", 7), ("zero", "zero-copy", 12)):
+    bucket = named(results.burst("gloo", "resnet50"), "one flat gloo bucket")
+    for mode, label, factor in (("default", "copying", 7), ("zero", "zero-copy", 12)):
         row = partial(
-            times, "P10", f"161 tensors of ResNet-50, Python, {how}", factor, other=bucket
+            speedup_row, "P10", f"161 tensors of ResNet-50, Python, {label}", factor, other=bucket
         )
-        yield row(f.burst("hora", "resnet50", mode)).beside(
-            row(f.burst("hora", "resnet50", "local"))
+        yield row(results.burst("hora", "resnet50", mode)).with_baseline(
+            row(results.burst("hora", "resnet50", "local"))
         )
-    small = partial(at_most, "P11", "500 × 64 floats, Python", 700, unit="µs")
-    yield small(f.burst("hora", "500x64")).beside(small(f.burst("hora", "500x64", "local")))
+    small = partial(limit_row, "P11", "500 × 64 floats, Python", 700, unit="µs")
+    yield small(results.burst("hora", "500x64")).with_baseline(
+        small(results.burst("hora", "500x64", "local"))
+    )
 
 
-def added(model: str, percent: int, alone: float | None, step: float | None) -> Row:
-    """What a step takes beyond that of a single process."""
-    what, wanted = f"communication's share, {model}", f"≤ {percent} % of a single process's step"
+def overhead_row(model: str, percent: int, alone: float | None, step: float | None) -> Row:
+    """Returns the row of the time that a step takes beyond that of a single process."""
+    case, target = f"communication overhead, {model}", f"≤ {percent} % of a single process's step"
     if step is None or alone is None:
-        return Row("P12", what, wanted, "not measured", None)
+        return Row("P12", case, target, "not measured", None)
     more = 100 * (step / alone - 1)
-    return Row("P12", what, wanted, f"{more:+.1f} %", more <= percent)
+    figure = f"{more:+.1f} %"
+    return Row("P12", case, target, figure, more <= percent, figure)
 
 
-def training(f: Figures) -> Iterator[Row]:
-    """P12: hora is its better mode, as a user would choose it."""
+def training(results: Results) -> Iterator[Row]:
+    """P12: the faster of DistributedOptimizer with and without bucket views."""
     for model, factor, percent in (("digits", 3, 5), ("gpt", 1.7, 5), ("wide", 1.7, 8)):
-        own = min(filter(None, (f.step(model, mode) for mode in ("hora", "views"))), default=None)
-        lockstep = f.step(model, "lockstep")  # the slower of two that only compute
-        ddp = named(f.step(model, "gloo"), "DDP on gloo")
-        ratio = partial(times, "P12", f"training step, {model}", factor, other=ddp)
-        yield ratio(own).beside(ratio(lockstep))
-        share = partial(added, model, percent, f.step(model, "alone"))
-        row = share(own).beside(share(lockstep))
+        own = min(
+            filter(None, (results.step(model, mode) for mode in ("hora", "views"))), default=None
+        )
+        lockstep = results.step(
+            model, "lockstep"
+        )  # the slower of two ranks that do not communicate
+        ddp = named(results.step(model, "gloo"), "DDP on gloo")
+        ratio = partial(speedup_row, "P12", f"training step, {model}", factor, other=ddp)
+        yield ratio(own).with_baseline(ratio(lockstep))
+        share = partial(overhead_row, model, percent, results.step(model, "alone"))
+        row = share(own).with_baseline(share(lockstep))
         if own and lockstep:
             row = replace(
                 row,
-                reached=f"{row.reached}, and {100 * (own / lockstep - 1):+.1f} % on top of that",
+                measured=f"{row.measured}, and {100 * (own / lockstep - 1):+.1f} % over the baseline",
             )
         yield row
 
 
-def process_groups(f: Figures) -> Iterator[Row]:
-    """P20: torch.distributed on hora, beside the same calls on gloo.
-
-    And on a process group that does nothing: no other can be faster.
-    """
+def process_groups(results: Results) -> Iterator[Row]:
+    """P20: torch.distributed on hora relative to Gloo. The baseline is a no-op process group."""
     table = [
         (
             f"dist.all_reduce, {size}",
             factor,
-            [f.us(peer, nbytes) for peer in PROCESS_GROUPS],
+            [results.us(peer, nbytes) for peer in PROCESS_GROUPS],
             "gloo",
         )
         for nbytes, size, factor in ((4, "4 B", 10), (MIB, "1 MiB", 5))
     ]
     table += [
-        (f"step of DDP, {model}", factor, [f.step(model, m) for m in DDP_MODES], "DDP on gloo")
+        (f"DDP step, {model}", factor, [results.step(model, m) for m in DDP_MODES], "DDP on gloo")
         for model, factor in (("digits", 2), ("gpt", 1.2))
     ]
-    for what, factor, (own, gloo, nothing), name in table:
-        row = partial(times, "P20", what, factor, other=named(gloo, name))
-        yield row(own).beside(row(nothing))
+    for case, factor, (own, gloo, no_op), name in table:
+        row = partial(speedup_row, "P20", case, factor, other=named(gloo, name))
+        yield row(own).with_baseline(row(no_op))
     for model in ("digits", "gpt", "wide"):
-        other = named(f.step(model, "fsdp-gloo"), "FSDP2 on gloo")
-        yield times("P20", f"step of FSDP2, {model}", 1, f.step(model, "fsdp"), other)
+        other = named(results.step(model, "fsdp-gloo"), "FSDP2 on gloo")
+        yield speedup_row("P20", f"FSDP2 step, {model}", 1, results.step(model, "fsdp"), other)
 
 
-def footprint(f: Figures) -> Iterator[Row]:
+def footprint(results: Results) -> Iterator[Row]:
     """P13, P15."""
-    idle, start = f.find("idle") or {}, f.find("startup")
-    yield at_most("P13", "idle process", 0.1, idle.get("cpu_percent"), "% of a core")
-    yield at_most("P13", "memory beyond import torch", 20, idle.get("extra_MiB"), "MiB")
-    yield at_most(
+    idle, start = results.find("idle") or {}, results.find("startup")
+    yield limit_row("P13", "idle process", 0.1, idle.get("cpu_percent"), "% of a core")
+    yield limit_row("P13", "memory beyond import torch", 20, idle.get("extra_MiB"), "MiB")
+    yield limit_row(
         "P15", "init of 4 local ranks", 60, Median.of(start, "init_ms", "init_p90_ms"), "ms"
     )
     imported = Median.of(start, "import_hora_ms", "import_hora_p90_ms")
-    yield at_most("P15", "import beyond import torch", 30, imported, "ms")
+    yield limit_row("P15", "import beyond import torch", 30, imported, "ms")
 
 
-def negotiation(f: Figures) -> Iterator[Row]:
+def negotiation(results: Results) -> Iterator[Row]:
     """P14."""
-    round_ = Median.of(f.find("negotiation", what="round"))
-    yield at_most("P14", "161 cached tensors negotiated", 20, round_, "µs")
-    root = f.find("negotiation", what="coordinator")
-    what, wanted = "simulated root, 131,072 ranks", "≤ 2 × fan-out messages, ≤ the latency's limit"
+    round_ = Median.of(results.find("negotiation", case="round"))
+    yield limit_row("P14", "161 cached tensors negotiated", 20, round_, "µs")
+    root = results.find("negotiation", case="coordinator")
+    case, target = "simulated root, 131,072 ranks", "≤ 2 × fan-out messages, ≤ the modeled bound"
     if root is None:
-        yield Row("P14", what, wanted, "not measured", None)
+        yield Row("P14", case, target, "not measured", None)
         return
     messages = root["steady_root_received"] + root["steady_root_sent"]
-    reached = (
-        f"{messages} messages at fan-out {root['fan_out']}, {text(root['steady_decision_us'])} of "
-        f"{text(root['steady_limit_us'])} µs"
+    measured = (
+        f"{messages} messages at fan-out {root['fan_out']}, {format_number(root['steady_decision_us'])} of "
+        f"{format_number(root['steady_limit_us'])} µs"
     )
     met = messages <= 2 * root["fan_out"] and root["steady_decision_us"] <= root["steady_limit_us"]
-    yield Row("P14", what, wanted, reached, met)
+    yield Row("P14", case, target, measured, met)
 
 
-def other_collectives(f: Figures) -> Iterator[Row]:
+def other_collectives(results: Results) -> Iterator[Row]:
     """P16."""
     for op in OTHERS:
         for nbytes, size in ((MIB, "1 MiB"), (64 * MIB, "64 MiB")):
             where: dict[str, Any] = {"section": "others", "op": op}
-            own = f.us("hora-core", nbytes, **where)
-            yield times("P16", f"{op}, {size}, core", 1.2, own, f.best(MPI, nbytes, **where))
-            gloo = named(f.us("gloo", nbytes, **where), "gloo")
-            python = f.us("hora", nbytes, **where)
-            yield times("P16", f"{op}, {size}, Python", 4, python, gloo)
+            own = results.us("hora-core", nbytes, **where)
+            yield speedup_row(
+                "P16", f"{op}, {size}, core", 1.2, own, results.best(MPI, nbytes, **where)
+            )
+            gloo = named(results.us("gloo", nbytes, **where), "gloo")
+            python = results.us("hora", nbytes, **where)
+            yield speedup_row("P16", f"{op}, {size}, Python", 4, python, gloo)
 
 
-def two_hosts(f: Figures) -> Iterator[Row]:
+def two_hosts(results: Results) -> Iterator[Row]:
     """P17–P19: two ranks on each of two hosts, from Python.
 
-    gloo is the better of its two, bound to the host's cores and unbound, at each size.
+    Gloo's time is the better of the runs with and without CPU binding, at each size.
     """
 
     def us(peer: str, nbytes: int) -> float | None:
-        return f.us(peer, nbytes, section="hosts", ranks=4)
+        return results.us(peer, nbytes, section="hosts", ranks=4)
 
     sizes = (
         (4, "4 B", 20),
@@ -334,39 +369,41 @@ def two_hosts(f: Figures) -> Iterator[Row]:
         (64 * MIB, "64 MiB", 2.2),
     )
     for nbytes, size, factor in sizes:
-        gloo = f.best(("gloo-bound", "gloo-unbound"), nbytes, section="hosts", ranks=4)
-        yield times("P17", f"two hosts, {size}", factor, us("hora-auth", nbytes), gloo)
+        gloo = results.best(("gloo-bound", "gloo-unbound"), nbytes, section="hosts", ranks=4)
+        yield speedup_row("P17", f"two hosts, {size}", factor, us("hora-auth", nbytes), gloo)
     large = 16 * MIB
     flat = named(us("hora-flat", large), "hora's flat ring")
-    what = "two hosts, 16 MiB, beside the flat ring"
-    yield times("P17", what, 1.6, us("hora-auth", large), flat)
-    link = f.find("links", peer="hora-auth", bytes=large)
+    case = "two hosts, 16 MiB, vs. the flat ring"
+    yield speedup_row("P17", case, 1.6, us("hora-auth", large), flat)
+    link = results.find("links", peer="hora-auth", bytes=large)
     ratio = None if link is None else link["sent_bytes"] / link["least_bytes"]
-    yield at_most("P17", "bytes on each host's link, 16 MiB", 1.05, ratio, "× the least")
+    yield limit_row("P17", "bytes on each host's link, 16 MiB", 1.05, ratio, "× the minimum")
     for mbit_per_s in (1000, 100):
-        slow = f.find("slow links", peer="hora-auth", mbit_per_s=mbit_per_s)
-        what, wanted = f"share of a line of {mbit_per_s:,} Mbit/s", "≥ 0.9"
+        slow = results.find("slow links", peer="hora-auth", mbit_per_s=mbit_per_s)
+        case, target = f"link utilization at {mbit_per_s:,} Mbit/s", "≥ 0.9"
         share = None if slow is None else slow["share"]
-        reached = "not measured" if share is None else f"{share:.2f}"
-        yield Row("P17", what, wanted, reached, None if share is None else share >= 0.9)
+        measured = "not measured" if share is None else f"{share:.2f}"
+        yield Row("P17", case, target, measured, None if share is None else share >= 0.9)
     for nbytes, size, _ in sizes:
         other = named(us("hora-auth", nbytes), "authenticated")
-        what = f"two hosts, {size}, TLS beside authenticated"
-        yield times("P18", what, 0.6, us("hora-tls", nbytes), other)
-    # MPI's other way to be run flat is without hora.
-    for library, over, flat_ones in (
+        case = f"two hosts, {size}, TLS vs. authenticated"
+        yield speedup_row("P18", case, 0.6, us("hora-tls", nbytes), other)
+    # Open MPI without hora also counts as a flat variant.
+    for library, over, flat_peers in (
         ("gloo", "hora-over-gloo", ("hora-flat-gloo",)),
         ("Open MPI", "hora-over-mpi", ("hora-flat-mpi", "openmpi")),
     ):
         for nbytes, size in ((16 * MIB, "16 MiB"), (64 * MIB, "64 MiB")):
-            best = f.best(flat_ones, nbytes, section="hosts", ranks=4)
-            yield times("P19", f"between hosts by {library}, {size}", 1.8, us(over, nbytes), best)
+            best = results.best(flat_peers, nbytes, section="hosts", ranks=4)
+            yield speedup_row(
+                "P19", f"between hosts over {library}, {size}", 1.8, us(over, nbytes), best
+            )
 
 
-PARTS: tuple[Callable[[Figures], Iterator[Row]], ...] = (
+GOAL_GROUPS: tuple[Callable[[Results], Iterator[Row]], ...] = (
     small_messages,
     large_messages,
-    slow_moments,
+    tail_latency,
     half_precision,
     bursts,
     training,
@@ -379,16 +416,21 @@ PARTS: tuple[Callable[[Figures], Iterator[Row]], ...] = (
 
 
 def table(records: Iterable[Record]) -> list[Row]:
-    """All rows, in the order of the goals."""
-    figures = Figures(records)
-    rows = [row for part in PARTS for row in part(figures)]
+    """Returns all rows, ordered by goal."""
+    results = Results(records)
+    rows = [row for group in GOAL_GROUPS for row in group(results)]
     return sorted(rows, key=lambda row: int(row.goal[1:]))
 
 
 def markdown(rows: Iterable[Row]) -> str:
-    """The table as a page shows it."""
-    lines = ["| goal | what | wanted | reached | |", "|---|---|---|---|---|"]
+    """Returns the rows as a Markdown table."""
+    lines = ["| Goal | Case | Target | Measured | Status |", "|---|---|---|---|---|"]
     for row in rows:
-        verdict = f"**{row.verdict}**" if row.met is False else row.verdict
-        lines.append(f"| {row.goal} | {row.what} | {row.wanted} | {row.reached} | {verdict} |")
+        status = f"**{row.status}**" if row.met is False else row.status
+        lines.append(f"| {row.goal} | {row.case} | {row.target} | {row.measured} | {status} |")
     return "\n".join(lines) + "\n"
+
+
+def page(rows: Iterable[Row]) -> str:
+    """Returns the text of goals.md: the legend and the table."""
+    return f"{LEGEND}\n{markdown(rows)}"

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import hosts
 from driver import RunningPeer
-from goals import KIB, MIB, text
+from goals import KIB, MIB, format_number
 from installation import Installation
 from peers import all_peers
 from protocol import Burst, Case
@@ -35,12 +35,12 @@ SECONDS = 3
 KINDS = {
     "loaders": r"^pt_data_worker",
     "waiting": r"^swapper|Await|ExchangeLines|ProcessSet::(Wait|HasWork)|NeedsAttention",
-    "switching": r"sched|task_switch|futex|wake_up|pick_|_entity|update_curr",
-    "copies": r"memmove|memcpy|CopyPastCaches|ForOthersSlices|_copy_(to|from)_iter|rep_movs",
-    "sums": r"ReduceKernels|Reduction|gloo_plugin.*Apply",
+    "scheduling": r"sched|task_switch|futex|wake_up|pick_|_entity|update_curr",
+    "copies": r"memmove|memcpy|NonTemporal|ForEachPeerSlice|_copy_(to|from)_iter|rep_movs",
+    "reduction": r"ReduceKernels|Reduction|gloo_plugin.*Apply",
     "checksums": r"ByInstruction|::Fold",
     "encryption": r";lib(crypto|ssl)",
-    "fresh pages": r"\[k\].*(_fault|clear_page|post_alloc_hook|folio|_pages?\b|pte)",
+    "page faults": r"\[k\].*(_fault|clear_page|post_alloc_hook|folio|_pages?\b|pte)",
     "other kernel": r";\[kernel",
     "Python": r";(lib)?python",
     "PyTorch": r";lib(torch|c10)",
@@ -67,7 +67,7 @@ def order_of(nbytes: int, op: str = "allreduce", **how: str) -> str:
 def subjects() -> Iterator[Subject]:
     """Those of one peer follow each other."""
     for goal, what, order in (
-        ("P1", "4 B", Case("allreduce", 4, mode="ordered").order(5, 100_000, False)),
+        ("P1", "4 B", Case("allreduce", 4, mode="submit").order(5, 100_000, False)),
         ("P4", "64 KiB", order_of(64 * KIB)),
         ("P5", "1 MiB", order_of(MIB)),
         ("P5", "1 MiB, zero-copy", order_of(MIB, mode="zero")),
@@ -88,7 +88,7 @@ def subjects() -> Iterator[Subject]:
         ("P12", "step, wide", "train wide 20"),
         ("P16", "broadcast, 64 MiB", order_of(64 * MIB, "broadcast")),
         ("P16", "alltoall, 64 MiB", order_of(64 * MIB, "alltoall")),
-        ("P8", "1 MiB, beside loaders", Case("allreduce", MIB).order(200, 1, False)),
+        ("P8", "1 MiB, with data loaders", Case("allreduce", MIB).order(200, 1, False)),
     ):
         yield Subject(goal, what, "hora", 2, order)
     yield Subject("P3", "4 B, 4 ranks", "hora", 4, order_of(4))
@@ -121,7 +121,9 @@ def profile(peer: RunningPeer, subject: Subject) -> str:
                 times += peer.ask(subject.order).times_us
         report = ["perf", "report", "-i", "data", "-q", "-t", ";", "-F", "sample,comm,dso,sym"]
         found = shares(subprocess.check_output(report, cwd=folder, text=True))
-    return f"| {subject.goal} | {subject.what} | {text(statistics.median(times))} | {found} |"
+    return (
+        f"| {subject.goal} | {subject.what} | {format_number(statistics.median(times))} | {found} |"
+    )
 
 
 def rows(chosen: Sequence[Subject]) -> Iterator[str]:
@@ -157,7 +159,7 @@ def main() -> None:
         parser.error(reason)
     chosen = [one for one in subjects() if one.goal in args.goals or not args.goals]
     lines = sorted(rows(chosen), key=lambda row: int(row.split()[1][1:]))
-    table = "\n".join(["| goal | what | µs | % of all cores' time |", "|---|---|---|---|", *lines])
+    table = "\n".join(["| Goal | Case | µs | % of CPU time |", "|---|---|---|---|", *lines])
     print(table)
     if args.output:
         args.output.write_text(f"{table}\n", encoding="utf-8")

@@ -4,7 +4,7 @@
     python benchmarks/peers/run.py --section sizes --ranks 2 --sizes 64K,1M
     python benchmarks/peers/run.py --section others --peers hora-core,openmpi --ops broadcast
 
-Figures go to the terminal and, as JSON lines, to --output; goals.md and pictures beside it.
+Figures go to the terminal and, as JSON lines, to --output; goals.md is written next to it.
 """
 
 from __future__ import annotations
@@ -19,12 +19,11 @@ from typing import Any
 
 import hosts
 import once
-import pictures
 import programs
 import report
 import sections
 from driver import PeerError, RunningPeer
-from goals import markdown, table
+from goals import page, table
 from installation import WHEELS, Installation
 from peers import all_peers
 from protocol import parse_bytes
@@ -170,14 +169,13 @@ def run_alone(args: argparse.Namespace, screen: Screen) -> Iterator[dict[str, An
 
 
 def publish(records: list[dict[str, Any]], args: argparse.Namespace, console: Console) -> None:
-    """Tables on the terminal; files, and beside them pictures, when --output is given."""
+    """Prints the tables and, with --output, writes the records and goals.md."""
     show(records, console)
     rows = table(records)
     show_goals(rows, console)
     if args.output:
         report.write_jsonl(args.output, records)
-        args.output.with_name("goals.md").write_text(markdown(rows), encoding="utf-8")
-        pictures.main([str(args.output), str(args.output.parent)])
+        args.output.with_name("goals.md").write_text(page(rows), encoding="utf-8")
 
 
 def main(argv: list[str] | None = None) -> int:

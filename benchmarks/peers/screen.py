@@ -91,11 +91,11 @@ def show(records: Iterable[dict[str, Any]], console: Console) -> None:
 def show_goals(rows: Iterable[Row], console: Console) -> None:
     """The goals that this run can speak of."""
     table = Table(title="goals")
-    for name in ("goal", "what", "wanted", "reached", ""):
+    for name in ("goal", "case", "target", "measured", "status"):
         table.add_column(name)
     for row in rows:
         if row.met is not None:
-            verdict = f"[{'green' if row.met else 'red'}]{row.verdict}"
-            table.add_row(row.goal, row.what, row.wanted, row.reached, verdict)
+            status = f"[{'green' if row.met else 'red'}]{row.status}"
+            table.add_row(row.goal, row.case, row.target, row.measured, status)
     if table.row_count:
         console.print(table)

@@ -22,7 +22,7 @@ LOADERS = 2  # processes of each rank
 OPS = ("allgather", "broadcast", "reducescatter", "alltoall")
 # Modes beyond "default" that a worker may know; one that it does not know refuses, and is left out.
 EXTRA_MODES: dict[str, dict[str, tuple[str, ...]]] = {
-    "hora-core": {"allreduce": ("ordered", "zero")},
+    "hora-core": {"allreduce": ("submit", "zero")},
     "hora": {"allreduce": ("zero",)},
 }
 LOCAL = "local"  # hora's ranks without any communication: what the machine allows

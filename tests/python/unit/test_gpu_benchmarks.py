@@ -39,7 +39,7 @@ def module(name):
 
 
 def reached(records):
-    return {row.goal: (row.reached, row.met) for row in module("gpu_goals").rows(records)}
+    return {row.goal: (row.measured, row.met) for row in module("gpu_goals").rows(records)}
 
 
 def program(path: Path, text: str, code: int = 0) -> str:
@@ -88,15 +88,15 @@ def test_a_step_may_take_one_percent_more(ratio, shown, met):
     records = [{"section": "step", "ratio": ratio, "hora_us": 30100.0, "plain_us": 30000.0,
                 "nccl_called": called} for called in (False, True)]  # fmt: skip
     found = [row for row in module("gpu_goals").rows(records) if row.goal == "G4"]
-    assert [(row.reached, row.met) for row in found] == [
+    assert [(row.measured, row.met) for row in found] == [
         (f"{shown} (30,100 against 30,000 µs)", met)
     ] * 2
-    assert [row.what.rpartition(": ")[2] for row in found] == [
+    assert [row.case.rpartition(": ")[2] for row in found] == [
         "gradients packed, averaged by NCCL, unpacked",
         "agreement and events, the gradients where they are",
     ]
     (missing, _) = [row for row in module("gpu_goals").rows(records[:1]) if row.goal == "G4"]
-    assert missing.reached == "not measured"
+    assert missing.measured == "not measured"
 
 
 class Recorder:

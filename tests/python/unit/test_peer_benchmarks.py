@@ -78,15 +78,15 @@ def test_the_network_of_a_burst_is_resnet50():
 def test_goals_are_met_missed_or_open():
     goals = module("goals")
     records = [
-        sized("hora-core", 4, 0.2, "ordered"),
+        sized("hora-core", 4, 0.2, "submit"),
         sized("openmpi", 4, 0.3),
         sized("mpich", 4, 0.1),
         sized("hora", 4, 6.0),
     ]
-    rows = {(row.goal, row.what): row for row in goals.table(records)}
-    assert rows["P1", "4 B, core, ordered"].met is False
-    assert rows["P1", "4 B, core, ordered"].reached == "0.50 × (0.2 against 0.1 µs)"
-    assert rows["P2", "4 B, Python, by name"].met is False
+    rows = {(row.goal, row.case): row for row in goals.table(records)}
+    assert rows["P1", "4 B, core, submit"].met is False
+    assert rows["P1", "4 B, core, submit"].measured == "0.50 × (0.2 vs. 0.1 µs)"
+    assert rows["P2", "4 B, Python, named tensor"].met is False
     assert rows["P4", "64 KiB, core"].met is None
     assert "**missed**" in goals.markdown(rows.values())
     assert {row.goal for row in rows.values()} == {f"P{n}" for n in range(1, 21)}
@@ -102,8 +102,8 @@ def test_a_row_says_whether_the_goal_is_missed_without_communication_too(own, lo
         sized("hora", 1 << 20, 100.0, "local", p90_us=local),
     ]
     (row,) = (row for row in module("goals").table(records) if row.met is not None)
-    assert row.verdict == verdict
-    assert row.reached.endswith(f"100 µs); {local / 100:.2f} × without any communication")
+    assert row.status == verdict
+    assert row.measured.endswith(f"100 µs); baseline {local / 100:.2f} ×")
 
 
 def test_training_is_held_against_one_process_and_against_two_that_only_compute():
@@ -111,11 +111,9 @@ def test_training_is_held_against_one_process_and_against_two_that_only_compute(
     step = {"section": "training", "model": "gpt"}
     records = [step | {"mode": m, "time_us": us, "p90_us": 2 * us} for m, us in times.items()]
     ratio, share = (row for row in module("goals").table(records) if row.met is not None)
-    assert ratio.reached == (
-        "2.00 × (1,155 against 2,310 µs; p90 2,310 against 4,620); 2.10 × without any communication"
-    )
-    assert share.reached == "+15.5 %; +10.0 % without any communication, and +5.0 % on top of that"
-    assert (ratio.verdict, share.verdict) == ("met", "missed by both")
+    assert ratio.measured == ("2.00 × (1,155 vs. 2,310 µs; p90 2,310 vs. 4,620); baseline 2.10 ×")
+    assert share.measured == "+15.5 %; baseline +10.0 %, and +5.0 % over the baseline"
+    assert (ratio.status, share.status) == ("met", "missed by both")
 
 
 def test_goals_of_two_hosts_are_of_gloos_better_side():
@@ -138,15 +136,15 @@ def test_goals_of_two_hosts_are_of_gloos_better_side():
         },
         {"section": "slow links", "peer": "hora-auth", "mbit_per_s": 100, "share": 0.89},
     ]
-    rows = {row.what: row for row in goals.table(records)}
+    rows = {row.case: row for row in goals.table(records)}
     assert rows["two hosts, 4 B"].met is False
-    assert "18.00 ×" in rows["two hosts, 4 B"].reached
-    assert rows["two hosts, 4 B"].wanted == "≥ 20 × gloo-unbound"
-    assert rows["two hosts, 16 MiB, beside the flat ring"].met
-    assert rows["two hosts, 16 MiB, TLS beside authenticated"].met is False
+    assert "18.00 ×" in rows["two hosts, 4 B"].measured
+    assert rows["two hosts, 4 B"].target == "≥ 20 × gloo-unbound"
+    assert rows["two hosts, 16 MiB, vs. the flat ring"].met
+    assert rows["two hosts, 16 MiB, TLS vs. authenticated"].met is False
     assert rows["bytes on each host's link, 16 MiB"].met
-    assert rows["share of a line of 100 Mbit/s"].met is False
-    assert rows["share of a line of 1,000 Mbit/s"].met is None
+    assert rows["link utilization at 100 Mbit/s"].met is False
+    assert rows["link utilization at 1,000 Mbit/s"].met is None
 
 
 def test_a_library_between_hosts_is_held_against_its_best_flat_way():
@@ -159,11 +157,11 @@ def test_a_library_between_hosts_is_held_against_its_best_flat_way():
         sized("hora-flat-mpi", mib16, 19_000.0, **over_hosts),
         sized("openmpi", mib16, 17_000.0, **over_hosts),
     ]
-    rows = {row.what: row for row in module("goals").table(records)}
-    assert rows["between hosts by gloo, 16 MiB"].met
-    assert rows["between hosts by Open MPI, 16 MiB"].met is False
-    assert rows["between hosts by Open MPI, 16 MiB"].wanted == "≥ 1.8 × openmpi"
-    assert rows["between hosts by gloo, 64 MiB"].met is None
+    rows = {row.case: row for row in module("goals").table(records)}
+    assert rows["between hosts over gloo, 16 MiB"].met
+    assert rows["between hosts over Open MPI, 16 MiB"].met is False
+    assert rows["between hosts over Open MPI, 16 MiB"].target == "≥ 1.8 × openmpi"
+    assert rows["between hosts over gloo, 64 MiB"].met is None
 
 
 def test_mpi_moves_data_for_those_that_mpirun_starts(tmp_path):
@@ -191,36 +189,42 @@ def test_hosts_share_the_cores_out():
 
 
 def test_the_last_figure_counts_and_refusals_do_not():
-    figures = module("goals").Figures(
+    figures = module("goals").Results(
         [sized("gloo", 4, 9.0), sized("gloo", 4, 8.0), sized("gloo", 4, None, refusal="gone")]
     )
     assert figures.us("gloo", 4) == 8.0
 
 
-def test_distance_to_the_limit_of_memory():
-    pictures = module("pictures")
-    limit = sized("memory", 1 << 20, 20.0, "in_place")
-    times = pictures.curves([sized("gloo", 1 << 20, 80.0), limit], 2, "time_us")
-    assert pictures.to_limit(times) == {"gloo": [(1 << 20, 4.0)]}
-
-
-def test_the_headlines_are_of_two_ranks():
-    records = [sized("hora", 4, 6.0), sized("gloo", 4, 300.0), sized("mpich", 4, 0.5)]
-    records += [sized("openmpi", 4, 0.4), sized("hora-core", 4, 9.0, ranks=4)]
-    lines = module("readme_table").headlines(records).splitlines()
+def test_headlines_compare_calls_on_two_ranks_with_gloo():
+    records = [sized("hora", 4, 6.0), sized("gloo", 4, 300.0), sized("hora-c10d", 4, 9.0, ranks=4)]
+    step = {"section": "training", "model": "gpt"}
+    records += [step | {"mode": "ddp", "time_us": 2000}, step | {"mode": "gloo", "time_us": 3000}]
+    lines = module("readme_table").headlines(module("goals").Results(records)).splitlines()
     assert lines[2:] == [
-        "| 4 B | 6 µs | 300 µs | – | 0.4 µs |",
-        "| 1 MiB | – | – | – | – |",
-        "| 64 MiB | – | – | – | – |",
+        "| `hvd.allreduce_`, 4 B | 6 µs | 300 µs | 50× |",
+        "| `dist.all_reduce`, 4 B | – | 300 µs | – |",
+        "| `dist.all_reduce`, 1 MiB | – | – | – |",
+        "| `dist.all_reduce`, 64 MiB | – | – | – |",
+        "| DDP step, small MLP | – | – | – |",
+        "| DDP step, small GPT | 2 ms | 3 ms | 1.50× |",
     ]
 
 
-def test_the_table_goes_between_its_comments():
+def test_table_is_written_between_its_markers():
     table = module("readme_table")
-    page = f"above\n{table.BEGIN}\nold\n{table.END}\nbelow\n"
-    assert table.replaced(page, "new") == f"above\n{table.BEGIN}\n\nnew\n\n{table.END}\nbelow\n"
+    begin = table.BEGIN.format("results")
+    page = f"above\n{begin}\nold\n{table.END}\nbelow\n"
+    expected = f"above\n{begin}\n\nnew\n\n{table.END}\nbelow\n"
+    assert table.replace_block(page, "results", "new") == expected
     with pytest.raises(ValueError, match="the page"):
-        table.replaced("nothing", "new")
+        table.replace_block(page, "method", "new")
+
+
+@pytest.mark.skipif(not RECORDED.exists(), reason=f"no run of make bench is recorded in {RECORDED}")
+def test_goals_page_matches_the_stored_results():
+    goals = module("goals")
+    expected = goals.page(goals.table(module("report").read_jsonl(RECORDED)))
+    assert RECORDED.with_name("goals.md").read_text(encoding="utf-8") == expected
 
 
 @pytest.mark.skipif(not RECORDED.exists(), reason=f"no run of make bench is recorded in {RECORDED}")
