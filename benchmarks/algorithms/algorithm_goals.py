@@ -104,7 +104,7 @@ SERVERS, OFTEN, ALWAYS = ("stragglers.py",), "a tenth of the steps", "one rank"
 GOALS = (
     Goal("A2", "late steps cost less, 3 steps ahead", SERVERS, 1.3, ahead(OFTEN, "staleness 3")),
     Goal("A2", "the same, each rank at its own pace", SERVERS, 1.5, ahead(OFTEN, "asynchronous")),
-    Goal("A2", "a slow rank costs less at its own pace", SERVERS, 2.8, ahead(ALWAYS, "asynchronous")),
+    Goal("A2", "one slow rank, asynchronous", SERVERS, 2.8, ahead(ALWAYS, "asynchronous")),
     Goal("A3", "a second server, each at 100 Mbit/s", ("server_links.py",), 1.7,
          ratio("1_servers_s", "2_servers_s")),
     Goal("A4", "LocalSGD waits less with overlap", OVERLAP, 10,

@@ -78,7 +78,8 @@ def _step(records: list[Record]) -> Iterator[Row]:
             continue
         last = steps[-1]
         added = 100 * (float(last["ratio"]) - 1)
-        reached = f"{added:+.2f} % ({format_number(last['hora_us'])} against {format_number(last['plain_us'])} µs)"
+        own, plain = format_number(last["hora_us"]), format_number(last["plain_us"])
+        reached = f"{added:+.2f} % ({own} against {plain} µs)"
         yield Row("G4", what, wanted, reached, added <= STEP_LIMIT_PERCENT)
 
 

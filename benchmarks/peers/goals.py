@@ -24,8 +24,8 @@ records the machine, versions and commit. Unless a case says otherwise, it is a 
 - **Case.** "core" calls hora's C++ backend directly, without negotiation, which users cannot do.
   "core, submit" includes negotiation. "Python" is `hvd.allreduce_` or the collective named.
   "zero-copy" uses symmetric memory. P17 and P19 run without encryption, which is not the default.
-- **Target.** "≥ n × other" means at least n times as fast; "≤ n × other" at max_ratio n times as long.
-- **Measured.** Median speedup_row, hora's first. "p90" is the 90th percentile. "baseline" is the same
+- **Target.** "≥ n × other" means at least n times as fast; "≤ n × other" at most n times as long.
+- **Measured.** Median times, hora's first. "p90" is the 90th percentile. "baseline" is the same
   measurement without any communication.
 - **Status.** "missed by both" means that the baseline also misses the target on this machine. The
   gap between the two values is hora's overhead.
@@ -157,8 +157,8 @@ def speedup_row(
         return Row(goal, case, target, "not measured", None)
     ratio = other[0] / own
     figure = f"{ratio:.2f} ×"
-    measured = f"{figure} ({format_number(own)} vs. {format_number(other[0])} µs{format_p90(own, other[0])})"
-    return Row(goal, case, target, measured, ratio >= factor, figure)
+    both = f"{format_number(own)} vs. {format_number(other[0])} µs{format_p90(own, other[0])}"
+    return Row(goal, case, target, f"{figure} ({both})", ratio >= factor, figure)
 
 
 def named(value: float | None, name: str) -> tuple[float, str] | None:
@@ -279,9 +279,10 @@ def training(results: Results) -> Iterator[Row]:
         share = partial(overhead_row, model, percent, results.step(model, "alone"))
         row = share(own).with_baseline(share(lockstep))
         if own and lockstep:
+            extra = 100 * (own / lockstep - 1)
             row = replace(
                 row,
-                measured=f"{row.measured}, and {100 * (own / lockstep - 1):+.1f} % over the baseline",
+                measured=f"{row.measured}, and {extra:+.1f} % over the baseline",
             )
         yield row
 
@@ -332,7 +333,8 @@ def negotiation(results: Results) -> Iterator[Row]:
         return
     messages = root["steady_root_received"] + root["steady_root_sent"]
     measured = (
-        f"{messages} messages at fan-out {root['fan_out']}, {format_number(root['steady_decision_us'])} of "
+        f"{messages} messages at fan-out {root['fan_out']}, "
+        f"{format_number(root['steady_decision_us'])} of "
         f"{format_number(root['steady_limit_us'])} µs"
     )
     met = messages <= 2 * root["fan_out"] and root["steady_decision_us"] <= root["steady_limit_us"]

@@ -156,8 +156,8 @@ def method(results: Results) -> str:
     if release := RELEASES.get(machine["commit"]):
         commit += f" (the code of release `{release}`)"
     return (
-        f"`make bench` measured the allreduce and training-step tables on {machine['when'][:10]} at "
-        f"commit {commit}, on {machine['cores']} cores of an {machine['cpu']} with PyTorch "
+        f"`make bench` measured the allreduce and training-step tables on {machine['when'][:10]} "
+        f"at commit {commit}, on {machine['cores']} cores of an {machine['cpu']} with PyTorch "
         f"{machine['torch']} and Python {machine['python']}."
     )
 
