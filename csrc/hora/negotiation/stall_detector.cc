@@ -20,10 +20,12 @@ std::uint32_t Milliseconds(Duration waited) {
 
 }  // namespace
 
-Duration StallLimits::warning() const { return std::min(warning_, abort()); }
+// The root needs two probes between the first report and the abort. If they ended later, a waiting
+// rank would time out first and report the root as unresponsive.
+Duration StallLimits::warning() const { return std::min(warning_, abort() - 2 * grace()); }
 Duration StallLimits::abort() const { return std::min<Duration>(abort_, kLongest); }
 Duration StallLimits::grace() const {
-  return std::min<Duration>(warning() / 4, std::chrono::milliseconds(250));
+  return std::min<Duration>(std::min(warning_, abort()) / 4, std::chrono::milliseconds(250));
 }
 
 std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report, TimePoint now) {

@@ -22,9 +22,9 @@ class StallLimits {
   StallLimits(Duration warning, SharedTimeout abort)
       : warning_(warning), abort_(std::move(abort)) {}
 
-  Duration warning() const;  // at most abort()
+  Duration warning() const;  // at most abort() - 2 * grace()
   Duration abort() const;
-  Duration grace() const;  // time to reply to a probe: min(warning / 4, 250 ms)
+  Duration grace() const;  // time to reply to a probe: at most 250 ms
 
  private:
   Duration warning_;

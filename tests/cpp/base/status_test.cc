@@ -29,13 +29,13 @@ TEST(Status, CarriesCodeAndMessage) {
   EXPECT_NE(status, Status(StatusCode::kStalled, status.message()));
 }
 
-TEST(Status, NumbersAreThoseOfTheWire) {
+TEST(Status, CodeValuesMatchTheWireFormat) {
   EXPECT_EQ(static_cast<int>(StatusCode::kOk), 0);
   EXPECT_EQ(static_cast<int>(StatusCode::kMismatch), 2);
   EXPECT_EQ(static_cast<int>(StatusCode::kInternal), 9);
 }
 
-TEST(Status, EveryCodeHasItsName) {
+TEST(Status, EveryCodeHasAName) {
   std::set<std::string_view> names;
   for (int code = 0; code <= 9; ++code) names.insert(ToString(static_cast<StatusCode>(code)));
   EXPECT_EQ(names.size(), 10u);
@@ -43,7 +43,7 @@ TEST(Status, EveryCodeHasItsName) {
   EXPECT_EQ(ToString(static_cast<StatusCode>(200)), "UNKNOWN");
 }
 
-TEST(Result, HoldsAValueOrTheReasonWhyNot) {
+TEST(Result, HoldsAValueOrAnError) {
   const Result<int> value = 3;
   ASSERT_TRUE(value.has_value());
   EXPECT_EQ(*value, 3);
@@ -52,7 +52,7 @@ TEST(Result, HoldsAValueOrTheReasonWhyNot) {
   EXPECT_EQ(failure.error().code(), StatusCode::kResource);
 }
 
-TEST(Check, ThrowsAndNamesThePlace) {
+TEST(Check, ThrowsWithTheSourceLocation) {
   Check(true, "holds");
   try {
     Check(false, "a handle completes once");
@@ -64,7 +64,7 @@ TEST(Check, ThrowsAndNamesThePlace) {
   }
 }
 
-TEST(Clock, ManualTimeMovesOnlyWhenTold) {
+TEST(Clock, ManualClockMovesOnlyOnAdvance) {
   ManualClock clock;
   const TimePoint start = clock.Now();
   EXPECT_EQ(clock.Now(), start);
@@ -72,7 +72,7 @@ TEST(Clock, ManualTimeMovesOnlyWhenTold) {
   EXPECT_EQ(clock.Now() - start, std::chrono::seconds(3));
 }
 
-TEST(Clock, SteadyTimeNeverGoesBack) {
+TEST(Clock, SteadyClockIsMonotonic) {
   const Clock& clock = SteadyClock::Instance();
   const TimePoint start = clock.Now();
   EXPECT_GE(clock.Now(), start);

@@ -45,6 +45,21 @@ TEST(Stall, EveryRankLearnsWhoIsMissingOnce) {
   }
 }
 
+TEST(Stall, AbortListsAllMissingRanksForAnyWarningTime) {
+  for (const Duration warning : {seconds(1), seconds(5), seconds(10)}) {
+    NegotiatorTree tree(4, Limits(warning, /*abort=*/seconds(5)));
+    for (const int rank : {0, 2}) tree.Submit(rank, Allreduce("x"));
+    tree.Advance(milliseconds(4999));
+    EXPECT_TRUE(tree.outcome(0).failure.ok());
+    tree.Advance(seconds(1));
+    for (int rank = 0; rank < 4; ++rank) {
+      const Status& failure = tree.outcome(rank).failure;
+      EXPECT_EQ(failure.reason(), ErrorReason::kNeverSubmitted) << failure.ToString();
+      EXPECT_EQ(failure.ranks(), RankSet::Of({1, 3}));
+    }
+  }
+}
+
 TEST(Stall, AsksOnlyOnceWhoHasTheName) {
   NegotiatorTree tree(15, Limits());
   for (int rank = 0; rank < 14; ++rank) tree.Submit(rank, Allreduce("x"));
