@@ -41,10 +41,11 @@ std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpLis
                                             const std::vector<SocketAddress>& addresses) {
   const TimePoint deadline = SteadyClock::Instance().Now() + std::chrono::seconds(20);
   std::vector<std::optional<Channel>> channels(static_cast<std::size_t>(setup.ranks));
-  Handshake::Options options{.role = Handshake::Role::kDialer,
-                             .security_mode = setup.security_mode,
-                             .credentials = {.job_id = "bench"},
-                             .self = {.rank = rank, .channel_id = {.kind = ChannelId::Kind::kData}}};
+  Handshake::Options options{
+      .role = Handshake::Role::kDialer,
+      .security_mode = setup.security_mode,
+      .credentials = {.job_id = "bench"},
+      .self = {.rank = rank, .channel_id = {.kind = ChannelId::Kind::kData}}};
   for (std::size_t peer = 0; peer < static_cast<std::size_t>(rank); ++peer) {
     UniqueFd socket = OrExit(Dial(addresses[peer], deadline));
     channels[peer] = OrExit(Handshake::Run(std::move(socket), options, deadline));

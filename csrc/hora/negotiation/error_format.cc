@@ -38,7 +38,8 @@ std::string RanksText(const RankSet& ranks) {
 std::string RanksText(const RankSet& group_ranks, const RankMap& names) {
   if (names.is_global()) return RanksText(group_ranks);
   RankSet global_ranks;
-  for (const int group_rank : group_ranks.ranks()) global_ranks.Add(ToGlobalRank(group_rank, names));
+  for (const int group_rank : group_ranks.ranks())
+    global_ranks.Add(ToGlobalRank(group_rank, names));
   return RanksText(global_ranks);
 }
 

@@ -180,11 +180,11 @@ class Negotiator {
   std::vector<StallReport> stall_reports_;  // not yet sent to the parent
   TimePoint next_reminder_ = TimePoint::max();
   TimePoint root_replied_at_ = TimePoint::min();  // last stall probe or summary from the root
-  std::uint64_t sequence_ = 0;                  // agreements applied
-  std::uint64_t join_ended_at_ = 0;             // sequence number of the last join
-  int last_joined_ = -1;                        // root: the rank that joined last
-  std::optional<Tuning> next_tuning_;           // root: for the next agreement
-  TimePoint now_{};                             // time of the last event
+  std::uint64_t sequence_ = 0;                    // agreements applied
+  std::uint64_t join_ended_at_ = 0;               // sequence number of the last join
+  int last_joined_ = -1;                          // root: the rank that joined last
+  std::optional<Tuning> next_tuning_;             // root: for the next agreement
+  TimePoint now_{};                               // time of the last event
   int closed_by_ = -1;
   Status failure_;
   NegotiatorActions actions_;

@@ -12,9 +12,10 @@ void Negotiator::On(int child, StallReport report, TimePoint now) {
   RankSet outside = report.ranks;
   outside.Remove(contributors_[static_cast<std::size_t>(ContributorOf(child))].ToSet());
   if (!outside.empty()) {
-    return FailOnViolation(child, Status(StatusCode::kInternal,
-                               fmt::format("stall report for {} and {}, outside its subtree",
-                                           Quoted(report.name), RanksText(outside, names_))));
+    return FailOnViolation(child,
+                           Status(StatusCode::kInternal,
+                                  fmt::format("stall report for {} and {}, outside its subtree",
+                                              Quoted(report.name), RanksText(outside, names_))));
   }
   HandleStallReport(std::move(report), now);
 }
@@ -96,12 +97,13 @@ TimePoint Negotiator::NextDeadline() const {
 void Negotiator::ReportStall(const PendingSubmissions::Record& record, std::uint32_t probe,
                              TimePoint now) {
   const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - record.since);
-  HandleStallReport({.name = record.name,
-             .kind = record.kind,
-             .ranks = RankSet::Of(position_.rank),
-             .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
-             .probe = probe},
-            now);
+  HandleStallReport(
+      {.name = record.name,
+       .kind = record.kind,
+       .ranks = RankSet::Of(position_.rank),
+       .waited_ms = static_cast<std::uint32_t>(std::max<std::int64_t>(waited.count(), 0)),
+       .probe = probe},
+      now);
 }
 
 void Negotiator::HandleStallReport(StallReport report, TimePoint now) {

@@ -1,8 +1,8 @@
 // Tests NcclBackend over the fake NCCL: conformance, stream order and device memory.
 #include <thread>
 
-#include "collectives/nccl_single_rank.h"
 #include "collectives/nccl_ranks.h"
+#include "collectives/nccl_single_rank.h"
 
 namespace hora {
 namespace {

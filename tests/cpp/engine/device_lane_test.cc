@@ -15,9 +15,9 @@ namespace {
 using std::chrono::seconds;
 using testing::DeviceJob;
 using testing::FakeNccl;
-using testing::UserStream;
 using testing::RankContext;
 using testing::RunUntilFailure;
+using testing::UserStream;
 
 std::span<std::byte> BytesOf(std::vector<float>& values) {
   return std::as_writable_bytes(std::span(values));

@@ -210,10 +210,7 @@ GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
   const Status current = DeviceGuard(*runtime, *index).status();  // NCCL will need this too
   if (!properties || !stream || !current.ok()) {
-    caps.error = (!properties ? properties.error()
-                    : !stream   ? stream.error()
-                                : current)
-                       .message();
+    caps.error = (!properties ? properties.error() : !stream ? stream.error() : current).message();
     return caps;
   }
   caps.uuid = properties->uuid;
@@ -287,9 +284,9 @@ Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
   opening.selection = {.backend = GpuBackend::kStaged, .fallback_reason = *failed};
   if (options_.config.backend == "nccl") {
     unusable_reason_ = Error(StatusCode::kResource,
-                     "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
-                     "HORA_GPU_BACKEND=auto to stage through host memory instead",
-                     *failed);
+                             "HORA_GPU_BACKEND=nccl is set, but NCCL failed to initialize: {}. Set "
+                             "HORA_GPU_BACKEND=auto to stage through host memory instead",
+                             *failed);
   }
   return Status::Ok();
 }

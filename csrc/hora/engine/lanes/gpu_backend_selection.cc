@@ -127,7 +127,8 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
   if (requested == "staged") return GpuBackendSelection{};
   std::string fallback_reason = WhyNcclIsUnusable(all_caps, names);
   if (requested == "nccl") {
-    if (fallback_reason.empty()) return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+    if (fallback_reason.empty())
+      return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
     return Fail(Error(StatusCode::kResource,
                       "HORA_GPU_BACKEND=nccl is set, but NCCL cannot be used: {}. Set "
                       "HORA_GPU_BACKEND=auto to stage through host memory instead",
@@ -144,7 +145,8 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
         layout.hosts());
   }
   if (!fallback_reason.empty()) {
-    return GpuBackendSelection{.backend = GpuBackend::kStaged, .fallback_reason = std::move(fallback_reason)};
+    return GpuBackendSelection{.backend = GpuBackend::kStaged,
+                               .fallback_reason = std::move(fallback_reason)};
   }
   return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
 }
