@@ -43,7 +43,7 @@ Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
 }
 
 Status RendezvousServer::Serve(TimePoint deadline) {
-  while (!AllReady()) {
+  while (!AllRanksReady()) {
     if (Status status = CheckCancelled(); !status.ok()) return status;
     if (Now() >= deadline) return TimeoutError();
     const bool listener_ready = Wait(deadline);
@@ -221,7 +221,7 @@ void RendezvousServer::FailAll(const Status& cause) {
   connections_.clear();
 }
 
-bool RendezvousServer::AllReady() const {
+bool RendezvousServer::AllRanksReady() const {
   const auto is_ready = [](const auto& c) { return c->stage == Stage::kReady; };
   const auto has_left = [&](const auto& c) { return is_ready(c) && HasClosed(c->fd.get()); };
   return std::count_if(connections_.begin(), connections_.end(), is_ready) == options_.size - 1 &&

@@ -52,7 +52,7 @@ class RendezvousServer {
   void SendWelcome(Connection& connection);
   void DropClosed();
   void FailAll(const Status& cause);
-  bool AllReady() const;
+  bool AllRanksReady() const;
   Status TimeoutError() const;
   HostGroup Complete();
 
