@@ -9,8 +9,6 @@ import contextlib
 import importlib
 from typing import Any
 
-__all__ = ["register"]
-
 NAME = "hora"
 
 

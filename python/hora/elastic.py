@@ -54,8 +54,7 @@ def run(
 
     The wrapper synchronizes the state to the last commit and calls ``func``. It forms a new group
     and calls ``func`` again when a rank fails, or when ``state.commit()`` finds a process waiting
-    to
-    join. Errors that are not caused by a lost rank propagate.
+    to join. Errors that are not caused by a lost rank propagate.
 
     Args:
         func: The training function. Its first argument is a ``State``.

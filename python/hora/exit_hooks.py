@@ -28,15 +28,6 @@ from hora.membership.launcher_protocol import Failure, SecondaryFailure
 from hora.membership.root_cause import classify_error
 from hora.worker_topology import current_topology
 
-__all__ = [
-    "describe_exception",
-    "install_exit_hooks",
-    "report_failure",
-    "shutdown_engine",
-    "uncaught_exception",
-    "when_main_thread_ends",
-]
-
 _MESSAGE_LIMIT = 300  # characters of an exception's message that are sent to the peers
 _NO_RANK = -1
 

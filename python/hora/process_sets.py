@@ -134,13 +134,10 @@ _registered: dict[int, _Registration] = {}
 
 
 def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
-    """Registers a process set and returns it.
+    """Registers a ``ProcessSet``, or a new set of the given global ranks, and returns the set.
 
     Every rank, member or not, must add and remove the same sets in the same order. The call blocks
     until all ranks have made it. The job can continue after either error below.
-
-    Args:
-        process_set: A ``ProcessSet``, or the global ranks of the members.
 
     Raises:
         MismatchError: The ranks passed different sets. Raised on every rank; lists each rank's set.

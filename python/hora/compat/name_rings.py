@@ -16,8 +16,6 @@ from hora.errors import HoraError
 if TYPE_CHECKING:
     from hora._core import Handle
 
-__all__ = ["NameRing", "NameRings", "forget_names"]
-
 
 class NameRing:
     """Generates the names ``"<kind>.noname.<n mod 256>"``, which match operations by their order.

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-__all__ = ["COUNTERPARTS", "WITHOUT_COUNTERPART"]
-
 # Maps a name without its HOROVOD_ prefix. env_vars.horovod_parser converts the value.
 COUNTERPARTS: Mapping[str, str] = {
     "FUSION_THRESHOLD": "HORA_FUSION_THRESHOLD_BYTES",

@@ -12,8 +12,6 @@ from pathlib import Path
 
 from hora.errors import UsageError
 
-__all__ = ["marks_cycles", "rank_path", "timeline_path"]
-
 # Converts user input to its canonical form. Raises ValueError with a message for the user.
 ValueParser = Callable[[str], str]
 

@@ -10,8 +10,6 @@ from typing import Any
 
 from hora.errors import UsageError
 
-__all__ = ["AsyncDataLoaderMixin", "BaseDataLoader", "read_ahead"]
-
 _logger = logging.getLogger("hora.data")
 _END = object()
 

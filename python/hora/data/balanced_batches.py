@@ -19,8 +19,6 @@ from hora.data.sampler import DistributedSampler
 from hora.ops import SequenceCounter
 from hora.torch.operations.gather_scatter import allgather
 
-__all__ = ["BalancedBatches", "split_proportionally"]
-
 _REBALANCE_INTERVAL = 20  # steps
 _MEASURED_STEPS = 5  # steps, at the start of each interval
 

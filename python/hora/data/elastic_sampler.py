@@ -8,8 +8,6 @@ from typing import Any
 from hora import runtime
 from hora.data.sampler import DistributedSampler
 
-__all__ = ["ElasticSampler"]
-
 
 class ElasticSampler(DistributedSampler):
     """A ``DistributedSampler`` that redistributes the remaining samples over the current ranks.

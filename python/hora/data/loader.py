@@ -14,8 +14,6 @@ from hora.data.balanced_batches import BalancedBatches
 from hora.data.sampler import DistributedSampler
 from hora.errors import UsageError
 
-__all__ = ["DistributedDataLoader"]
-
 T_co = TypeVar("T_co", covariant=True)
 
 

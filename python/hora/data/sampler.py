@@ -12,8 +12,6 @@ from hora import runtime
 from hora.data.weighted_sampling import WeightedDraw, per_sample_tensor, stratified_order
 from hora.errors import UsageError
 
-__all__ = ["DistributedSampler"]
-
 
 class DistributedSampler(Sampler[int]):
     """A sampler that yields this rank's shard of the dataset in each epoch.

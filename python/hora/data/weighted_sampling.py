@@ -12,8 +12,6 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["WeightedDraw", "per_sample_tensor", "stratified_order"]
-
 # Step of a low-discrepancy sequence on the unit circle. Every n-th element is also evenly spread,
 # for n up to 16 and common rank counts up to 1024; this was the best of 1500 candidates. The golden
 # ratio is unsuitable, because 8 steps of it nearly return to the start.

@@ -22,8 +22,6 @@ from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
 from hora.membership.topology import HostLayout
 
-__all__ = ["ClusterTask", "RendezvousHost", "assign_ranks_by_host"]
-
 
 @dataclass(frozen=True)
 class ClusterTask:

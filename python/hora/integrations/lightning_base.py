@@ -11,8 +11,6 @@ from typing import Any
 
 import torch
 
-__all__ = ["LaunchedEnvironment", "LaunchedStrategy"]
-
 
 class LaunchedEnvironment:
     """A mixin for ``TorchElasticEnvironment``."""

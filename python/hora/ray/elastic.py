@@ -35,8 +35,6 @@ from hora.membership.store import StoreHost, endpoint
 from hora.membership.topology import HostLayout, RankTopology
 from hora.ray.resources import wait_for_resources
 
-__all__ = ["ElasticWorkers"]
-
 _EXTRA_ACTORS_TIMEOUT_S = 30.0  # after the minimum number of actors has started
 _ELASTIC_TIMEOUT_S = "600"
 _ROOT_CAUSE_TIMEOUT_S = 5.0

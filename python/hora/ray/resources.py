@@ -8,8 +8,6 @@ from typing import Any
 
 import ray
 
-__all__ = ["wait_for_resources"]
-
 _WARNING_DELAY_S = 5.0
 _logger = logging.getLogger("hora.ray")
 

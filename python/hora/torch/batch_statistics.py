@@ -18,8 +18,6 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.operations.gather_scatter import allgather
 
-__all__ = ["sync_normalize"]
-
 
 def sync_normalize(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, int]:
     """Applies ``_SyncNormalize`` and returns (output, mean, variance, count)."""

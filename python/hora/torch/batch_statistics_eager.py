@@ -12,8 +12,6 @@ import torch
 
 from hora.torch import batch_statistics
 
-__all__ = ["sync_normalize"]
-
 _disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
 # Tracing the function would require gradients for the collectives inside it.
 sync_normalize = _disable(batch_statistics.sync_normalize)

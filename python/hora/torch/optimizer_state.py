@@ -11,8 +11,6 @@ from hora.torch.objects import broadcast_plain
 from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
 
-__all__ = ["has_rank_local_state", "load_optimizer_state", "resume_optimizer"]
-
 
 def has_rank_local_state(optimizer: object) -> bool:
     """Returns whether parameters, optimizer state or residuals differ between the ranks."""

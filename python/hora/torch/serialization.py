@@ -16,8 +16,6 @@ import torch
 from hora.errors import UsageError
 from hora.torch.operations.tensors import MOVABLE, check_tensor
 
-__all__ = ["TensorSpec", "check_plain_types", "decode", "encode", "fill"]
-
 _SCALARS = (bool, int, float, str, type(None))
 _EXACT = (*_SCALARS, dict, OrderedDict, Counter, list, tuple)
 

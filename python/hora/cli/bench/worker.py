@@ -16,13 +16,7 @@ from typing import Any
 import torch
 
 import hora.torch as hvd
-from hora.cli.bench.collectives import (
-    Collective,
-    GlooLibrary,
-    HoraLibrary,
-    Library,
-    bus_factor,
-)
+from hora.cli.bench.collectives import Collective, GlooLibrary, HoraLibrary, Library, bus_factor
 
 ROUNDS = 5  # The libraries are interleaved in each round.
 

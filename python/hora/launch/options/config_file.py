@@ -34,10 +34,7 @@ _SECTIONS: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "params": ("--", _PARAMS),
     "autotune": ("--autotune-", _AUTOTUNE),
     "timeline": ("--timeline-", ("filename", "mark_cycles")),
-    "stall_check": (
-        "--stall-check-",
-        ("enabled", "warning_time_seconds", "shutdown_time_seconds"),
-    ),
+    "stall_check": ("--stall-check-", ("enabled", "warning_time_seconds", "shutdown_time_seconds")),
     "library_options": ("--", _LIBRARY),
     "logging": ("--log-", ("level", "with_timestamp", "hide_timestamp")),
 }

@@ -11,8 +11,6 @@ from hora.config.parsers import int_in_range
 from hora.errors import UsageError
 from hora.probes.gpus import listed_gpus
 
-__all__ = ["MAX_GPUS", "VARIABLE", "gpu_environments", "visible_gpus"]
-
 VARIABLE = "HORA_GPUS_PER_RANK"
 MAX_GPUS = 64
 _VISIBLE = "CUDA_VISIBLE_DEVICES"

@@ -12,8 +12,6 @@ from hora.keras import optimizer as keras_3
 from hora.ops import Average
 from hora.tensorflow.tape import reduce_gradients
 
-__all__ = ["DistributedOptimizer", "load_model"]
-
 
 def DistributedOptimizer(
     optimizer: Any,

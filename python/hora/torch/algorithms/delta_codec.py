@@ -8,8 +8,6 @@ from hora import _core
 from hora.codecs import BF16, FP16, Codec, Int4, Int8
 from hora.errors import UsageError
 
-__all__ = ["DeltaCodec", "check_delta_codec"]
-
 
 def check_delta_codec(compression: object) -> None:
     """Raises UsageError unless the codec is precise enough for the deltas to converge to zero."""

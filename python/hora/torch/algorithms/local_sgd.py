@@ -24,13 +24,11 @@ class LocalSGD(Strategy):
     """Averages the ranks' parameters every ``every`` steps and sends nothing in between.
 
     The ranks' updates since the last exchange are averaged (with weights, after ``set_weight``),
-    and
-    all continue from the same parameters. With an ``outer`` optimizer this is DiLoCo: the mean
+    and all continue from the same parameters. With an ``outer`` optimizer this is DiLoCo: the mean
     update is its gradient. The wrapped optimizer's state, such as momentum, stays local.
 
     All ranks must start from the same parameters (``broadcast_parameters``). Call ``flush()``
-    before
-    evaluating or saving the model. Needs memory for one copy of the parameters (two with
+    before evaluating or saving the model. Needs memory for one copy of the parameters (two with
     ``overlap``) and for the outer optimizer's state.
 
     Args:

@@ -17,8 +17,6 @@ from hora.ops import SequenceCounter
 from hora.process_sets import ProcessSet, id_of
 from hora.torch.algorithms.delta_codec import DeltaCodec
 
-__all__ = ["NeighborExchange"]
-
 # Gives each optimizer a message tag. All ranks make their first exchanges in the same order.
 _tags = SequenceCounter()
 

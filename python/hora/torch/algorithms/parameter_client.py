@@ -24,15 +24,6 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = [
-    "ParameterClient",
-    "ParameterDelta",
-    "ServerState",
-    "allreduce_max",
-    "as_float32",
-    "server_addresses",
-]
-
 _SERVERS = "HORA_SERVERS"
 
 # The server-side optimizer state by parameter name: the update count and the moments.

@@ -23,8 +23,6 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
-__all__ = ["ParameterServer"]
-
 _groups = SequenceCounter()  # only its reset_count is used, to detect a new group of ranks
 
 

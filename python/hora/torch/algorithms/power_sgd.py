@@ -14,8 +14,6 @@ from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.reducer.weighted_average import mean_weight, multiply
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
-__all__ = ["PowerSGD"]
-
 
 class _Factored(NamedTuple):
     """A gradient whose mean over the ranks is approximated by left · rightᵀ."""

@@ -13,8 +13,6 @@ from hora.ops import ReduceOp
 from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.strategy import refuse_gradient_options
 
-__all__ = ["ADD_RULE", "Rule", "check_server_settings", "rules_of"]
-
 Rule = tuple[int, float, float, float, float, float]  # see _core.ParameterClient
 
 ADD_RULE: Rule = (0, 1.0, 0.0, 0.0, 0.0, 0.0)  # adds the push to the parameter

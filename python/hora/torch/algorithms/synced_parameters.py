@@ -13,8 +13,6 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.allreduces import allreduce_
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["Exchange", "MakeOptimizer", "SyncedParameters"]
-
 MakeOptimizer = Callable[[Iterable[torch.Tensor]], torch.optim.Optimizer]
 
 

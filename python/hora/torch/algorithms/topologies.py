@@ -6,8 +6,6 @@ from collections.abc import Callable, Collection, Mapping
 
 from hora.errors import UsageError
 
-__all__ = ["Topology", "resolve_topology"]
-
 # Maps (rank in the set, size, round) to the ranks to send to and to receive from, each with the
 # weight of the sender's parameters at the receiver. A rank keeps the weight that it does not send.
 Topology = Callable[[int, int, int], tuple[Mapping[int, float], Mapping[int, float]]]

@@ -7,8 +7,6 @@ from hora.torch.optimizer.distributed_optimizer import DistributedOptimizer
 from hora.torch.optimizer.in_backward import InBackward
 from hora.torch.optimizer.strategy import Strategy
 
-__all__ = ["AdasumOptimizer", "InBackwardOptimizer"]
-
 
 class _MatchesByStrategy(type):
     """Makes ``isinstance`` accept every optimizer that uses the class's strategy."""

@@ -9,8 +9,6 @@ from typing import Any
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec
 
-__all__ = ["backend_class"]
-
 
 @functools.cache
 def backend_class(base: Any) -> Callable[[GroupSpec], Collectives]:

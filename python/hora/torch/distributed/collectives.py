@@ -46,8 +46,6 @@ from hora.torch.operations.submission import (
     start_in_place,
 )
 
-__all__ = ["Collectives"]
-
 Tensors = list[torch.Tensor]
 _BUCKET_WAIT_S = 0.02  # how long backward waits for a bucket before it continues
 

@@ -20,8 +20,6 @@ from hora.membership.rendezvous.rendezvous import Rendezvous
 from hora.membership.rendezvous.torch_store import TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
 
-__all__ = ["Communicator", "GroupSpec", "derive_key"]
-
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
 
 

@@ -18,8 +18,6 @@ from hora.torch.distributed.reductions import reduction_options
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.codec_policy import CodecPolicy, LossScale
 
-__all__ = ["compress_gradients"]
-
 
 def compress_gradients(
     model: DistributedDataParallel,

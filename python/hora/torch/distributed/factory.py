@@ -16,8 +16,6 @@ from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 from hora.torch.distributed.torch_patches import patch_torch_distributed
 
-__all__ = ["join"]
-
 
 def join(options: Any, more: Any = None) -> Collectives:
     """Creates a process group. Blocks until all of its ranks have joined.

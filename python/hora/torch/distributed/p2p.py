@@ -14,8 +14,6 @@ from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.p2p_cuda import CudaPointToPoint
 from hora.torch.distributed.work import CompletionThread, Work
 
-__all__ = ["ANY_RANK", "PointToPoint", "monitored_barrier"]
-
 ANY_RANK = -1
 _BARRIER_TAG = -(2**31)  # reserved for monitored_barrier
 

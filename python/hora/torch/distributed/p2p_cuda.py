@@ -22,8 +22,6 @@ from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.work import CompletionThread, Work
 from hora.torch.operations.submission import Options, start_in_place
 
-__all__ = ["CudaPointToPoint"]
-
 # Names repeat so that they hit the response cache. This limits the messages in flight per tag.
 _NAMES_PER_TAG = 1024
 

@@ -14,8 +14,6 @@ from hora.errors import UsageError
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec
 
-__all__ = ["HoraProcessGroup"]
-
 # Typed as Any because the base methods have overloads that only C++ and old scripts use.
 _Base: Any = ProcessGroup
 

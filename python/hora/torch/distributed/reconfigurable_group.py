@@ -18,8 +18,6 @@ from hora.torch.distributed.communicator import GroupSpec, derive_key
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.work import Work
 
-__all__ = ["ReconfigurableProcessGroup"]
-
 _NO_GROUP = 2**31 - 1  # an ID that no engine group has
 
 

@@ -14,8 +14,6 @@ from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.torch.operations.validation import Options
 
-__all__ = ["bitwise_function", "fast_path_options", "op_of", "reduction_options"]
-
 _OPS = {
     TorchOp.SUM: ReduceOp.SUM,
     TorchOp.AVG: ReduceOp.AVERAGE,

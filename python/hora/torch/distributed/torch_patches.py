@@ -12,8 +12,6 @@ from torch.distributed import distributed_c10d
 
 from hora.torch.distributed.process_group import HoraProcessGroup
 
-__all__ = ["patch_torch_distributed"]
-
 
 def _hora_group(group: Any) -> HoraProcessGroup | None:
     """Returns ``group`` (the world if None) if it is a hora group, else None."""

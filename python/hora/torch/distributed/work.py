@@ -16,8 +16,6 @@ from torch._C._distributed_c10d import _register_work
 
 from hora.errors import HoraError, WaitTimeoutError
 
-__all__ = ["CompletionThread", "Work", "fill", "is_in_backward"]
-
 _NO_TIMEOUT = timedelta(0)
 _INLINE_WAIT_S = 0.0003
 _MAX_INLINE_NUMEL = 1 << 15

@@ -21,8 +21,6 @@ import torch
 from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["DiskCheckpoint"]
-
 _CHECKPOINTS_KEPT = 2
 _DTYPES = {
     torch.bool: "BOOL", torch.uint8: "U8", torch.int8: "I8", torch.int16: "I16",

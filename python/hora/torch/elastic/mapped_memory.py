@@ -9,8 +9,6 @@ import torch
 
 from hora import _core
 
-__all__ = ["MappedMemory", "aligned", "copy_nontemporal"]
-
 _ALIGNMENT = 64
 _NONTEMPORAL_MIN_BYTES = 1 << 16
 

@@ -12,8 +12,6 @@ from hora.torch.objects import allgather_object
 from hora.torch.operations.gather_scatter import alltoall
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["adopt_replicas", "match_state_to_rank", "replicate_state"]
-
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 

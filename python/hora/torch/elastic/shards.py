@@ -41,8 +41,8 @@ class Shards:
                 state.commit()
 
     Use a plain PyTorch optimizer: ``.grad`` already holds the mean over all shards. A
-    ``TorchState``
-    saves the shards like a sampler, so an interrupted epoch resumes at the same step.
+    ``TorchState`` saves the shards like a sampler, so an interrupted epoch resumes at the same
+    step.
 
     Args:
         model: The model to train. Its batch norm statistics are averaged over the shards.

@@ -15,8 +15,6 @@ import torch
 
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 
-__all__ = ["SharedSnapshot", "StateKey", "extract_tensors", "restore_tensors"]
-
 _PLACEHOLDER = "\0hora: with the host's copies"  # no user string starts like this
 # The file starts with one entry per rank: its StateKey and the layout checksum.
 _ENTRY = struct.Struct("=QQQQ")

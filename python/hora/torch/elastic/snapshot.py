@@ -13,8 +13,6 @@ from typing import Any
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
 from hora.torch.serialization import decode, encode, fill
 
-__all__ = ["Snapshot"]
-
 # The file starts with two records and a byte that selects the current one. That byte is written
 # last, so a process that is killed during a write leaves the previous state intact.
 _RECORD = struct.Struct("=QQQQ")  # number, offset, bytes of the structure, total bytes

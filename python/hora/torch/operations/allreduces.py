@@ -75,7 +75,7 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
     *,
     priority: int = 0,
 ) -> torch.Tensor:
-    """Reduces ``tensor`` over the ranks of the process set in place.
+    """Reduces ``tensor`` over the ranks of the process set in place, and returns it.
 
     Args:
         tensor: The input and output. A sparse COO tensor is reduced as by
@@ -90,9 +90,6 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
         priority: Operations that become ready together run in descending priority. A positive
             priority also preempts large operations in flight. Must be equal on all ranks. Ignored
             under ``torch.compile``.
-
-    Returns:
-        ``tensor``.
     """
     if is_dynamo_compiling():
         with torch.no_grad():

@@ -15,8 +15,6 @@ from hora.ops import ReduceOp
 from hora.torch.operations.submission import start_in_place
 from hora.torch.operations.validation import ALLREDUCE, Options, with_codec
 
-__all__ = ["fastest_codec"]
-
 _logger = logging.getLogger("hora.torch")
 
 _CODECS = Int8(), Int4()  # most accurate first

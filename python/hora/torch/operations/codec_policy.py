@@ -11,8 +11,6 @@ from hora import _core
 from hora.codecs import Codec
 from hora.torch.operations.validation import Options, with_codec
 
-__all__ = ["CodecPolicy", "LossScale", "scale_residuals"]
-
 
 class CodecPolicy:
     """Compresses the gradients that the codec accepts, after its warm-up. Not thread-safe.

@@ -19,8 +19,6 @@ from hora import _core
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 
-__all__ = ["unavailable_reason"]
-
 _LIBRARY = Path(_core.__file__).with_name("_torch_ops.so")
 _LINEAR = (ReduceOp.AVERAGE, ReduceOp.SUM)
 _REDUCE_ARGS = "str name, int op, float prescale, float postscale, int process_set"

@@ -20,7 +20,7 @@ def device() -> torch.device:
 
 
 def set_device(device: int | str | torch.device | None = None) -> torch.device:
-    """Selects this rank's GPU for hora and makes it PyTorch's current device.
+    """Selects this rank's GPU for hora, makes it PyTorch's current device, and returns it.
 
     Call this after ``init()`` and before allocating GPU memory. A rank uses one GPU; an operation
     on a CUDA tensor also selects it. Selecting the CPU, or the same GPU again, does nothing.
@@ -28,9 +28,6 @@ def set_device(device: int | str | torch.device | None = None) -> torch.device:
     Args:
         device: An index, a string such as ``"cuda:1"``, or a ``torch.device``. Defaults to
             ``hvd.device()``.
-
-    Returns:
-        The selected device.
 
     Raises:
         UsageError: The process has no such GPU, or a different GPU is already selected.

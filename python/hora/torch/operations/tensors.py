@@ -11,14 +11,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from hora.errors import UsageError
 
-__all__ = [
-    "MOVABLE",
-    "PLAIN_TYPES",
-    "REDUCIBLE",
-    "check_tensor",
-    "dense",
-    "may_overlap",
-]
+__all__ = ["MOVABLE", "PLAIN_TYPES", "REDUCIBLE", "check_tensor", "dense", "may_overlap"]
 
 
 def _dtypes(*names: str) -> frozenset[torch.dtype]:

@@ -10,8 +10,6 @@ from hora.torch.optimizer.optimizer_settings import OptimizerSettings
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 
-__all__ = ["Adasum"]
-
 
 class Adasum(Strategy):
     """The strategy behind ``DistributedOptimizer(..., op=Adasum)``, for any number of ranks.

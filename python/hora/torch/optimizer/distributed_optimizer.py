@@ -394,16 +394,13 @@ class DistributedOptimizer(WrappedOptimizer):
         return self._reducer.accumulating_only()
 
     def step(self, closure: Callable[[], Any] | None = None, *more: Any, **options: Any) -> Any:
-        """Waits for the reduced gradients and runs the wrapped optimizer's step.
+        """Waits for the reduced gradients and returns the result of the wrapped optimizer's step.
 
         Args:
             closure: Recomputes the loss. The gradients are reduced and the loss is averaged after
                 each call, so that optimizers such as LBFGS make the same decisions on all ranks.
             *more: Passed to the wrapped optimizer's ``step``.
             **options: Passed to the wrapped optimizer's ``step``.
-
-        Returns:
-            The result of the wrapped optimizer's ``step``.
         """
         if closure is not None:
             self._require_gradients("step(closure)")

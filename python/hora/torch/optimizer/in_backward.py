@@ -16,8 +16,6 @@ from hora.torch.optimizer.reducer.parameter_state import GradientGroup
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 from hora.torch.optimizer.strategy import Strategy
 
-__all__ = ["InBackward"]
-
 _BUCKET_BYTES = 4 << 20  # amortizes the cost of an operation, yet is small relative to a model
 
 

@@ -14,8 +14,6 @@ from hora.torch.compression import Compression
 from hora.torch.operations.validation import ALLREDUCE, Options
 from hora.torch.optimizer.reducer.encoding import CompressionOption, GradientEncoding
 
-__all__ = ["OptimizerSettings", "checked_passes"]
-
 
 class OptimizerSettings(NamedTuple):
     """The constructor's options. They are pickled as a tuple, so new fields go at the end."""

@@ -9,8 +9,6 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["default_names", "names_from_pairs", "parameters_of"]
-
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Returns all parameters in the order of ``param_groups``."""

@@ -19,8 +19,6 @@ from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.gather_scatter import allgather
 from hora.torch.optimizer.reducer.reducer import GradientReducer
 
-__all__ = ["drain_on_peer_failure", "verify_same_parameters"]
-
 _MAX_FINGERPRINTS = 1 << 17  # with more parameters, comparing values would take seconds
 # A digest is split into integers so small that the sum of their squares fits in 64 bits.
 _PARTS, _PART_BYTES = 4, 3

@@ -18,9 +18,6 @@ import torch
 from hora.errors import UsageError
 from hora.torch.optimizer.parameter_names import parameters_of
 
-__all__ = ["WrappedOptimizer"]
-
-
 # Attributes that GradScaler sets on an optimizer for one step; see DistributedOptimizer.
 _GRAD_SCALER_ATTRIBUTES = frozenset({"found_inf", "grad_scale"})
 

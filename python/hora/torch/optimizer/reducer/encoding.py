@@ -19,8 +19,6 @@ from hora.torch.operations.sparse import start_sparse
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.optimizer.reducer.pruning_masks import PruningMasks, UnprunedIndices
 
-__all__ = ["CompressionOption", "GradientEncoding", "Restore"]
-
 # The type of the ``compression`` argument.
 CompressionOption = type[Compressor] | Codec | Mapping[str, Codec | None] | Literal["auto"] | None
 

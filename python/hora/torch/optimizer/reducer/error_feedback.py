@@ -16,8 +16,6 @@ from hora.process_sets import ProcessSet, id_of
 from hora.torch.operations.allreduces import allreduce
 from hora.torch.operations.codec_policy import LossScale, scale_residuals
 
-__all__ = ["ErrorFeedback"]
-
 _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and its optimizer
 
 

@@ -9,8 +9,6 @@ import torch
 
 from hora.errors import UsageError
 
-__all__ = ["Groups", "group_indices", "resolve_groups"]
-
 Groups = int | Sequence[Sequence[torch.Tensor]] | None
 
 

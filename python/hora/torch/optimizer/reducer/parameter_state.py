@@ -10,8 +10,6 @@ from torch.nn.parameter import is_lazy
 from hora.errors import UsageError
 from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
-__all__ = ["GradientGroup", "ParameterState", "with_own_version_counter"]
-
 
 class ParameterState:
     """One parameter. The C++ collector tracks its gradient's progress under ``index``."""

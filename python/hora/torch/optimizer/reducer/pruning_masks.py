@@ -8,8 +8,6 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-__all__ = ["PruningMasks", "UnprunedIndices"]
-
 
 class UnprunedIndices(NamedTuple):
     """The elements of a parameter that are not pruned."""

@@ -45,8 +45,6 @@ from hora.torch.optimizer.reducer.weighted_average import (
     start_one,
 )
 
-__all__ = ["GradientReducer"]
-
 # Receives the name and parameter of a ready gradient, on one of autograd's threads.
 Listener = Callable[[str, torch.Tensor], None]
 

@@ -10,8 +10,6 @@ from torch.utils.hooks import RemovableHandle
 
 from hora.errors import UsageError
 
-__all__ = ["corrupted_gradient_error", "extra_backward_error", "modified_gradient_error"]
-
 _SHARED_CAUSE = (
     "it belongs to two distributed optimizers, and every backward pass feeds both. Use one "
     "optimizer with two parameter groups, or delete the first before creating the second"

@@ -21,17 +21,6 @@ from hora.torch.operations.handle import Handle, wait_all
 from hora.torch.operations.submission import Options, start_group_in_place
 from hora.torch.optimizer.reducer.encoding import GradientEncoding, Restore
 
-__all__ = [
-    "Started",
-    "add_mismatch_hint",
-    "averaged_loss",
-    "mean_weight",
-    "multiply",
-    "start_each",
-    "start_group",
-    "start_one",
-]
-
 # An operation in flight, and the function that decodes each of its tensors afterwards.
 Started = tuple[Handle[Any], list[Restore | None]]
 
