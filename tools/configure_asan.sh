@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Configures build/asan: the tests under AddressSanitizer and UndefinedBehaviorSanitizer, and the
-# fuzz
-# targets, which share their libraries. Prefers a clang with libFuzzer, which also compiles in half
-# of gcc's time. Without such a clang, only the tests are built.
+# fuzz targets, which share their libraries. Prefers a clang with libFuzzer, which also compiles in
+# half of gcc's time. Without such a clang, only the tests are built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -45,8 +45,8 @@ def find_blocks(code: str) -> list[Block]:
         elif char == "}" and stack:
             block = stack.pop()
             block.line_count = line - block.first_line + 1
-            # The statement continues after an initializer or a nested type: `int x{0};`, `}
-            # field;`.
+            # The statement continues after an initializer or a nested type, as in
+            # `int x{0};` or `} field;`.
             head = block.head + " {}" if block.kind == "inner" else ""
         elif char == ";":
             _end_statement(head, stack)

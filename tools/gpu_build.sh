@@ -84,8 +84,7 @@ own_architecture() {
 }
 
 # Builds incrementally. Returns 1 if the machine has no GPU and the CUDA plugin cannot be built
-# (CMake
-# prints the reason). Exits the script on any other error.
+# (CMake prints the reason). Exits the script on any other error.
 build_for_gpu() {
   local targets=(_core gpu_test pack_bench hora_cuda_plugin) known options=() wanted=AUTO
   local architectures=${HORA_CUDA_ARCHITECTURES:-$(own_architecture)}

@@ -1,17 +1,13 @@
 #!/usr/bin/env bash
 # Builds a self-contained wheel for each Python into dist/, and tests each wheel in a new
-# environment
-# without a compiler. The core is compiled once, in build/wheels.
+# environment without a compiler. The core is compiled once, in build/wheels.
 #
 # Usage: tools/make_wheels.sh MACHINE VENV TORCH [PYTHON...]
 #
 # MACHINE is x86_64 or aarch64; cross builds use cmake/aarch64.cmake. PYTHON defaults to all
-# installed
-# versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in VENV. The
-# wheel
-# for VENV's Python is tested by training with TORCH; the others are tested without PyTorch, which
-# is
-# a large download.
+# installed versions from 3.10 to 3.14. The torch.compile operators are built with the PyTorch in
+# VENV. The wheel for VENV's Python is tested by training with TORCH; the others are tested without
+# PyTorch, which is a large download.
 set -euo pipefail
 
 fail() {

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Builds the kernel tests for aarch64 in build/aarch64 and runs them under qemu. If a prerequisite
-# is
-# missing, prints the reason and succeeds.
+# is missing, prints the reason and succeeds.
 #
 # Usage: tools/run_arm_tests.sh
 set -euo pipefail

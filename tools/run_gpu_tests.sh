@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs the GPU tests: the kernels against their CPU versions, the multi-rank tests with GPU tensors
 # (1 rank over NCCL; 2 and 4 ranks sharing the GPU, staged through host memory) and
-# compute-sanitizer.
-# Each step is recorded in benchmarks/results/gpu-tests.jsonl and .md when it ends, and is not
-# repeated once it has passed. Without nvcc and a GPU, prints a message and succeeds.
+# compute-sanitizer. Each step is recorded in benchmarks/results/gpu-tests.jsonl and .md when it
+# ends, and is not repeated once it has passed. Without nvcc and a GPU, prints a message and
+# succeeds.
 #
 # Usage: tools/run_gpu_tests.sh. Reads the variables of tools/gpu_build.sh and these:
 #

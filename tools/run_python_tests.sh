@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # Runs the Python tests against the installed package: unit tests, tests on 1, 2 and 4 ranks, and
 # whole jobs. Prints one line per part. If a part fails, also prints the end of its output, for
-# every
-# rank. The full output is in build/test-logs.
+# every rank. The full output is in build/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -46,8 +45,7 @@ report() {
 }
 
 # NAME RANKS TESTS COMMAND...: runs the tests on the ranks that COMMAND starts. COMMAND must write
-# the
-# output of rank N to $logs/NAME/rank.N/stdout.
+# the output of rank N to $logs/NAME/rank.N/stdout.
 run_on_ranks() {
   local name=$1 ranks=$2 output=$logs/$1
   local -n tests=$3

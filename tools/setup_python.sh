@@ -20,8 +20,7 @@ fi
 command -v ninja >/dev/null || pip ninja
 
 # Install the versions in tools/pins.txt, so that new releases cannot break the build. That file
-# also
-# pins the MPI packages, which are installed separately below.
+# also pins the MPI packages, which are installed separately below.
 if [ "$purpose" = run ]; then
   echo "setup: installing build and runtime dependencies"
   mapfile -t requirements < <("$venv/bin/python" tools/requirements.py build run)

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Installs the missing Debian packages if run as root with apt-get, then checks for a C++20
-# compiler,
-# git and make. CMake fetches the libraries that are still missing.
+# compiler, git and make. CMake fetches the libraries that are still missing.
 #
 # Usage: [HORA_SETUP_ALL=1] [HORA_SETUP_FUZZ=1] [HORA_SETUP_ARM=1] tools/setup_system.sh run|test PYTHON
 set -euo pipefail

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Runs the integration tests with the third-party frameworks of tools/pins_ecosystem.txt. The
-# frameworks
-# are installed in a separate environment that can import the packages of VENV.
+# frameworks are installed in a separate environment that can import the packages of VENV.
 #
 # Usage: tools/test_ecosystem.sh VENV
 set -euo pipefail

@@ -17,8 +17,8 @@ namespace hora {
 // Scores are noisy, so a candidate must pass two tests. Screen: its first score must beat the
 // median of the best tuning's recent scores. Duel: both are measured five times, alternately to
 // cancel drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance; Mann and Whitney,
-// Ann. Math. Stat. 18, 1947). A final check duels the best tuning against the start, which is kept
-// if it does not lose. This rank test needs no noise estimate and tolerates one outlier.
+// Ann. Math. Stat. 18, 1947). This test needs no noise estimate and tolerates one outlier. A final
+// duel compares the best tuning with the initial tuning, which is kept unless it loses.
 //
 // Performs no I/O. Not thread-safe.
 class PatternSearch {
@@ -26,15 +26,15 @@ class PatternSearch {
   enum class Phase : std::uint8_t { kStart, kScreen, kDuel, kCheck, kSettled };
 
   // Uses at most `max_samples` scores. Tries chunk sizes from `min_chunk_bytes` to `window_bytes`.
-  // A start outside that range is kept only if no other tuning is better.
+  // If `start` is outside that range, it is kept only if no other tuning is better.
   PatternSearch(const Tuning& start, std::uint64_t window_bytes, std::uint64_t min_chunk_bytes,
                 int max_samples);
 
-  const Tuning& next() const { return next_; }  // to measure next; the best once settled
+  const Tuning& next() const { return next_; }  // the tuning to measure; best() once settled
   Phase phase() const { return phase_; }        // purpose of the next measurement
   bool settled() const { return phase_ == Phase::kSettled; }
   const Tuning& best() const { return best_; }
-  double best_score() const;  // median of its recent scores; 0 if there is none
+  double best_score() const;  // median of the best tuning's recent scores; 0 if there is none
 
   void ReportScore(double score);  // the score of next()
 
@@ -44,7 +44,7 @@ class PatternSearch {
 
   void TryNextCandidate();
   bool FindCandidate();
-  void Advance();  // to the next direction, parameter or step
+  void Advance();  // moves to the next direction, parameter or step size
   void Duel(double score);
   void Accept();
   void CheckAgainstStart();
@@ -57,7 +57,7 @@ class PatternSearch {
 
   Phase phase_ = Phase::kStart;
   Tuning best_;
-  Tuning candidate_;  // the start during the final check
+  Tuning candidate_;  // equals start_ during the final check
   Tuning next_;
   std::set<std::array<std::uint64_t, kParameters>> tried_;
 
@@ -67,7 +67,7 @@ class PatternSearch {
 
   std::size_t parameter_ = 0;
   int direction_ = 1;
-  std::size_t step_ = 2;      // on the grid
+  std::size_t step_ = 2;      // step size in grid points
   std::size_t failures_ = 0;  // consecutive failed directions at this step size
 };
 

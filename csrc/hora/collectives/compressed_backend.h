@@ -15,8 +15,8 @@ namespace hora {
 // decode the same bits, including the owner of the slice.
 //
 // With error feedback, the encoding error is stored in call.residuals, in units of the result, and
-// added to the next call. Whichever rank owns a slice, the residuals of all ranks sum to the amount
-// not yet delivered. A result with an Inf or NaN, which optimizers skip, leaves them unchanged.
+// added to the next call. The residuals of all ranks sum to the total error, regardless of which
+// rank owns a slice. They stay unchanged if the result has an Inf or NaN, which optimizers skip.
 //
 // Owns the wrapped backend and forwards all other calls to it, including allreduces with absent
 // ranks. Threading, blocking and failure behavior are those of the wrapped backend.

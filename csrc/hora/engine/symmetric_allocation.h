@@ -15,11 +15,10 @@
 
 namespace hora {
 
-// Shares the set and the host's board. Thread-safe; calls are serialized.
+// Shares ownership of the process set and the host's board. Thread-safe; calls are serialized.
 class SymmetricAllocator {
  public:
-  // The memory is allocated in the file of the board `host`. `timeout` bounds waits for other
-  // ranks.
+  // Allocates in the shared-memory file of `host`. `timeout` limits each wait for other ranks.
   SymmetricAllocator(std::shared_ptr<Board> host, std::shared_ptr<ProcessSet> set, Duration timeout)
       : host_(std::move(host)), set_(std::move(set)), timeout_(timeout) {}
 

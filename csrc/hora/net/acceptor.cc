@@ -23,7 +23,8 @@ constexpr std::size_t kMaxPending = 1024;
 constexpr std::uint64_t kListenerId = 0;
 constexpr std::size_t kHelloSecurityModeAt = 12;  // see hello.h
 constexpr Duration kPauseWithoutDescriptors = std::chrono::milliseconds(100);
-// At the bound, silent or slow connections are evicted after these times. Members send at once.
+// When too many handshakes are pending, silent or slow connections are evicted after these times.
+// Members of the job send their hello immediately.
 constexpr Duration kEvictSilentAfter = std::chrono::milliseconds(100);
 constexpr Duration kEvictSlowAfter = std::chrono::seconds(1);
 constexpr Duration kPauseWhenFull = std::chrono::milliseconds(10);

@@ -12,9 +12,9 @@
 
 namespace hora {
 
-// One rank's view of the cores that the ranks have recorded on the board. With `lane`, the table
-// describes the threads that execute that lane; without, the threads that wait for handles. The
-// entries are hints and may be stale. Borrows the board. Thread-safe.
+// One rank's view of the cores that the ranks have recorded on the board. If `lane` is set, the
+// table describes the threads that execute that lane. Otherwise it describes the threads that wait
+// for handles. The entries are hints and may be stale. Borrows the board. Thread-safe.
 class CoreTable {
  public:
   CoreTable(const Board& board, int self, std::optional<Lane> lane = std::nullopt)
@@ -26,7 +26,7 @@ class CoreTable {
     own_entry_.store(core + 1, std::memory_order_relaxed);
   }
 
-  // Returns whether another rank, or another rank in [first, last), has recorded `core`.
+  // Returns whether another rank has recorded `core`. The overload checks only ranks [first, last).
   bool IsTaken(int core) const { return IsTaken(core, 0, board_.size()); }
   bool IsTaken(int core, int first, int last) const;
 

@@ -1,3 +1,4 @@
+// Deserializes and validates control messages.
 #include <cmath>
 #include <cstdint>
 #include <string_view>

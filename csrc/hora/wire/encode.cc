@@ -1,3 +1,4 @@
+// Serializes control messages.
 #include <span>
 #include <string_view>
 #include <utility>

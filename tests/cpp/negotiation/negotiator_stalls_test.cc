@@ -13,7 +13,7 @@ NegotiatorOptions Limits(Duration warning = seconds(10), Duration abort = second
   return {.stall_warning = warning, .stall_abort = abort};
 }
 
-TEST(Stall, NothingToWaitForWithoutSubmissions) {
+TEST(Stall, HasNoDeadlineWithoutPendingSubmissions) {
   NegotiatorTree tree(3, Limits());
   for (int rank = 0; rank < 3; ++rank) EXPECT_EQ(tree[rank].NextDeadline(), TimePoint::max());
   tree.SubmitEverywhere(Allreduce("x"));
@@ -22,7 +22,7 @@ TEST(Stall, NothingToWaitForWithoutSubmissions) {
   for (int rank = 0; rank < 3; ++rank) EXPECT_EQ(tree[rank].NextDeadline(), TimePoint::max());
 }
 
-TEST(Stall, EveryRankLearnsWhoIsMissingOnce) {
+TEST(Stall, EveryRankReceivesOneSummaryOfTheMissingRanks) {
   NegotiatorTree tree(7, Limits());
   for (const int rank : {0, 1, 3, 5}) tree.Submit(rank, Allgather("x", 1));
   tree.Advance(seconds(100));
@@ -60,18 +60,19 @@ TEST(Stall, AbortListsAllMissingRanksForAnyWarningTime) {
   }
 }
 
-TEST(Stall, AsksOnlyOnceWhoHasTheName) {
+TEST(Stall, RootProbesOncePerStalledName) {
   NegotiatorTree tree(15, Limits());
   for (int rank = 0; rank < 14; ++rank) tree.Submit(rank, Allreduce("x"));
   tree.Settle();
   for (int rank = 0; rank < 15; ++rank) tree.outcome(rank).messages_sent = 0;
   tree.Advance(seconds(11));
-  // Down: a probe and a summary to each child. Up: a report, merged on the way, and an answer.
+  // A rank sends a probe and a summary to each child, and merged reports and a probe reply to its
+  // parent.
   EXPECT_EQ(tree.outcome(0).messages_sent, 4);
   for (int rank = 1; rank < 7; ++rank) EXPECT_LE(tree.outcome(rank).messages_sent, 4 + 4 + 2);
 }
 
-TEST(Stall, AMissingRootIsNamedToo) {
+TEST(Stall, RootIsReportedAsMissing) {
   NegotiatorTree tree(3, Limits());
   tree.Submit(1, Allreduce("x"));
   tree.Submit(2, Allreduce("x"));
@@ -81,7 +82,7 @@ TEST(Stall, AMissingRootIsNamedToo) {
   EXPECT_EQ(tree.outcome(0).stalled[0].submitted, RankSet::Of({1, 2}));
 }
 
-TEST(Stall, WhatBecomesReadyWithinTheGraceIsNotReported) {
+TEST(Stall, OperationReadyWithinTheGracePeriodIsNotReported) {
   NegotiatorTree tree(3, Limits());
   tree.Submit(1, Allreduce("x"));
   tree.Advance(seconds(10) + milliseconds(100));
@@ -93,8 +94,9 @@ TEST(Stall, WhatBecomesReadyWithinTheGraceIsNotReported) {
   EXPECT_EQ(tree.outcome(0).executed.size(), 1u);
 }
 
-// A report that crosses the agreement on its name speaks of a round that is over.
-TEST(Stall, ALateReportIsNoFalseAlarm) {
+// A stall report that arrives after its operation was agreed must not count against the next
+// operation with the same name.
+TEST(Stall, StaleReportCausesNoWarning) {
   NegotiatorTree tree(2, Limits());
   tree.Submit(1, Allreduce("x"));
   tree.Settle();
@@ -104,17 +106,17 @@ TEST(Stall, ALateReportIsNoFalseAlarm) {
   ASSERT_EQ(late.send.size(), 1u);
   tree.Submit(0, Allreduce("x"));
   tree.Settle();
-  tree.Submit(1, Allreduce("x"));  // the next round, which has only just begun
+  tree.Submit(1, Allreduce("x"));  // a new operation with the same name
   tree.Settle();
   tree[0].Receive(1, late.send[0].message, tree.now());
   tree.Advance(seconds(5));
   EXPECT_TRUE(tree.outcome(0).stalled.empty());
-  tree.Advance(seconds(6));  // now it does wait for long
+  tree.Advance(seconds(6));  // the new operation exceeds the warning time
   ASSERT_EQ(tree.outcome(0).stalled.size(), 1u);
   EXPECT_EQ(tree.outcome(0).stalled[0].missing, RankSet::Of(0));
 }
 
-TEST(Stall, AfterTheAbortTimeAllRanksFailAndSayWhy) {
+TEST(Stall, AllRanksFailWithTheCauseAfterTheAbortTimeout) {
   NegotiatorTree tree(3, Limits());
   tree.Submit(0, Allreduce("x"));
   tree.Submit(1, Allreduce("x"));
@@ -131,7 +133,7 @@ TEST(Stall, AfterTheAbortTimeAllRanksFailAndSayWhy) {
   }
 }
 
-TEST(Stall, TheAbortKnowsWhoCameAfterTheWarning) {
+TEST(Stall, AbortAccountsForRanksThatSubmittedAfterTheWarning) {
   NegotiatorTree tree(5, Limits(seconds(1), seconds(20)));
   tree.Submit(0, Allreduce("x"));
   tree.Advance(seconds(5));
@@ -142,7 +144,7 @@ TEST(Stall, TheAbortKnowsWhoCameAfterTheWarning) {
             "rank 4 never submitted allreduce 'x', for which ranks 0-3 have w");
 }
 
-TEST(Stall, ASilentRootIsWarnedOfByTheOthers) {
+TEST(Stall, RankWarnsOnceIfTheRootIsUnresponsive) {
   NegotiatorTree tree(2, Limits());
   NegotiatorActions actions;
   const TimePoint start;
@@ -158,7 +160,7 @@ TEST(Stall, ASilentRootIsWarnedOfByTheOthers) {
   EXPECT_EQ(actions.stalled[0].waited_ms, 11'000u);
 }
 
-TEST(Stall, WithoutAnAnswerFromTheRootARankGivesUpByItself) {
+TEST(Stall, RankAbortsIfTheRootIsUnresponsive) {
   NegotiatorTree tree(2, Limits());
   NegotiatorActions actions;
   const TimePoint start;
@@ -175,7 +177,7 @@ TEST(Stall, WithoutAnAnswerFromTheRootARankGivesUpByItself) {
   EXPECT_TRUE(std::holds_alternative<Abort>(actions.send[0].message));
 }
 
-TEST(Stall, TextsNameRanksByTheirNumberAndSummariesByTheirPlace) {
+TEST(Stall, ErrorsUseGlobalRanksAndSummariesUseGroupRanks) {
   NegotiatorOptions options = Limits();
   options.names = RankMap({3, 5, 8});
   NegotiatorTree tree(3, options);
@@ -187,14 +189,14 @@ TEST(Stall, TextsNameRanksByTheirNumberAndSummariesByTheirPlace) {
             "ranks 3, 8 never submitted allreduce 'x', for which rank 5 has wai");
 }
 
-TEST(Stall, AnAbortTimeBelowTheWarningTimeStillAborts) {
+TEST(Stall, AbortsIfTheAbortTimeoutIsBelowTheWarningTime) {
   NegotiatorTree tree(2, Limits(seconds(10), seconds(2)));
   tree.Submit(0, Allreduce("x"));
   tree.Advance(seconds(4));
   EXPECT_EQ(tree.outcome(1).failure.code(), StatusCode::kStalled);
 }
 
-TEST(Stall, NeverIsAPossibleAbortTime) {
+TEST(Stall, InfiniteAbortTimeoutOnlyWarns) {
   NegotiatorTree tree(2, Limits(seconds(1), Duration::max()));
   tree.Submit(0, Allreduce("x"));
   tree.Advance(std::chrono::hours(1));

@@ -1,4 +1,4 @@
-"""What ``make bench-algorithms`` makes of what its scripts measure."""
+"""The goals and the result table of ``make bench-algorithms``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def goals(monkeypatch):
     return algorithm_goals
 
 
-def test_every_goal_names_a_script_that_is_there(goals):
+def test_script_of_every_goal_exists(goals):
     for goal in goals.GOALS:
         assert (FOLDER / goal.run[0]).is_file()
 
 
-def test_a_table_of_what_holds(goals, monkeypatch, capsys, tmp_path):
+def test_table_reports_met_missed_and_unmeasured_goals(goals, monkeypatch, capsys, tmp_path):
     script = tmp_path / "measure.py"
     script.write_text(
         "import pathlib, sys\n"

@@ -1,4 +1,4 @@
-"""benchmarks/gpu: what programs print, the goals, the page; no GPU is needed."""
+"""benchmarks/gpu: output parsing, goals and the results page. No GPU is needed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _on_path(monkeypatch):
     monkeypatch.syspath_prepend(str(GPU))
     before = set(sys.modules)
     yield
-    for name in set(sys.modules) - before:  # their names are short: leave them to others
+    for name in set(sys.modules) - before:  # their short names could collide in other tests
         if str(GPU.parent) in str(getattr(sys.modules[name], "__file__", "")):
             del sys.modules[name]
 
@@ -48,7 +48,7 @@ def program(path: Path, text: str, code: int = 0) -> str:
     return str(path)
 
 
-def test_lines_of_json_become_records():
+def test_json_lines_are_parsed_into_records():
     found = module("run").records_of("pack", f"hello\n{PACK}{{broken\n")
     assert [one.get("GB/s") for one in found] == [None, 4000.0, 3400.0]
     assert {one["section"] for one in found} == {"pack"}
@@ -57,7 +57,7 @@ def test_lines_of_json_become_records():
 @pytest.mark.parametrize(
     ("own", "per_tensor", "met"), [(3400, 1000, (True, True)), (3100, 1100, (False, False))]
 )
-def test_packing_against_both_limits(own, per_tensor, met):
+def test_packing_is_checked_against_both_goals(own, per_tensor, met):
     records = module("run").records_of("pack", PACK.replace("3400.0", str(own)))
     records.append({"section": "pack", "way": "one copy_ per tensor", "GB/s": per_tensor})
     found = reached(records)
@@ -71,7 +71,7 @@ SCALED = "scaled average in place"
 
 
 @pytest.mark.parametrize(("us", "met"), [(14.2, True), (15.3, False)])
-def test_the_launch_counts_for_the_smallest_tensor_with_work_of_nccl_and_hora(us, met):
+def test_launch_latency_goal_uses_the_smallest_scaled_average(us, met):
     records = [{"section": "submit", "way": SCALED, "bytes": 4, "launch_us": us},
                {"section": "submit", "way": SCALED, "bytes": 1 << 20, "launch_us": 99.0},
                {"section": "submit", "way": "sum in place", "bytes": 4, "launch_us": 1.0},
@@ -84,7 +84,7 @@ def test_the_launch_counts_for_the_smallest_tensor_with_work_of_nccl_and_hora(us
     ("ratio", "shown", "met"), [(1.0042, "+0.42 %", True), (0.999, "-0.10 %", True),
                                 (1.0101, "+1.01 %", False)]
 )  # fmt: skip
-def test_a_step_may_take_one_percent_more(ratio, shown, met):
+def test_step_goal_allows_one_percent_overhead(ratio, shown, met):
     records = [{"section": "step", "ratio": ratio, "hora_us": 30100.0, "plain_us": 30000.0,
                 "nccl_called": called} for called in (False, True)]  # fmt: skip
     found = [row for row in module("gpu_goals").rows(records) if row.goal == "G4"]
@@ -100,7 +100,7 @@ def test_a_step_may_take_one_percent_more(ratio, shown, met):
 
 
 class Recorder:
-    """Takes every call as hora.torch would, and remembers it."""
+    """A fake hora.torch that records every call."""
 
     Sum, Average = 1, 2
 
@@ -111,7 +111,7 @@ class Recorder:
         return lambda tensor, **options: self.calls.append((name, options))
 
 
-def test_ways_do_what_they_are_called():
+def test_each_variant_calls_the_operation_in_its_name():
     ways, hvd = module("ways"), Recorder()
     for way in ways.WAYS:
         way.start(hvd, None)
@@ -124,7 +124,7 @@ def test_ways_do_what_they_are_called():
     assert module("gpu_goals").LAUNCHED in {way.name for way in ways.WAYS}
 
 
-def test_a_way_is_summed_up_with_what_it_contains():
+def test_variant_summary_has_timings_and_description():
     ways = module("ways")
     record = ways.summary(ways.WAYS[0], 4, [1000] * 9, [2000, 3000, 9000] * 3)
     assert record.pop("contains") == ways.WAYS[0].contains
@@ -132,21 +132,21 @@ def test_a_way_is_summed_up_with_what_it_contains():
                       "launch_p90_us": 9.0}  # fmt: skip
 
 
-def test_nothing_is_measured_where_one_rank_calls_no_nccl():
+def test_single_rank_calls_nccl_only_if_enabled():
     ways = module("ways")
     assert ways.is_nccl_called({"HORA_NCCL_ALONE": "1"})
     assert not ways.is_nccl_called({"HORA_NCCL_ALONE": "0"})
     assert not ways.is_nccl_called({})
 
 
-def test_what_was_not_measured_is_neither_met_nor_missed():
+def test_unmeasured_goal_is_neither_met_nor_missed():
     refused = [{"section": name, "refusal": "no"} for name in ("pack", "submit", "step", "staged")]
     for records in ([], refused):
         assert set(reached(records).values()) == {("not measured", None)}
         assert module("gpu_goals").staged_table(records) == ""
 
 
-def test_the_page_names_machine_goals_sizes_and_refusals():
+def test_page_lists_machine_goals_sizes_and_failures():
     records = [
         MACHINE,
         {"section": "staged", "peer": "hora", "bytes": 1 << 20, "time_us": 400.0},
@@ -172,7 +172,7 @@ def test_the_page_names_machine_goals_sizes_and_refusals():
     assert "Not measured: step: code 1: out of memory" in page
 
 
-def test_a_part_that_fails_leaves_what_it_measured_and_the_reason(tmp_path):
+def test_failed_part_keeps_its_records_and_the_reason(tmp_path):
     run = module("run")
     found = run.run_part("pack", [program(tmp_path / "p", PACK, 3)])
     assert len(found) == 4 and found[-1]["refusal"].startswith("code 3: ")
@@ -206,7 +206,7 @@ def test_a_run_writes_records_and_page(tmp_path, monkeypatch, capsys, refuses):
     assert len((results / "gpu.jsonl").read_text().splitlines()) == 4 + refuses
 
 
-def test_parts_are_measured_apart_and_every_figure_says_where(tmp_path, monkeypatch):
+def test_parts_run_separately_and_each_record_identifies_its_machine(tmp_path, monkeypatch):
     run = module("run")
     monkeypatch.setattr(run, "has_gpu", lambda: True)
     here = dict(MACHINE)
@@ -230,13 +230,13 @@ def test_parts_are_measured_apart_and_every_figure_says_where(tmp_path, monkeypa
         assert {"gpu", "driver", "cuda", "torch", "nccl", "commit", "when"} <= one.keys()
     page = (tmp_path / "gpu.md").read_text()
     assert "85.0 %" in page and "12 µs (0.80 × the limit)" in page
-    here["commit"] = "def5678"  # figures of another commit are no longer this one's
+    here["commit"] = "def5678"  # records of another commit are discarded
     assert {one["section"] for one in measured("--parts", "submit")} == {"machine", "submit"}
     with pytest.raises(SystemExit):
         measured("--parts", "pack moon")
 
 
-def test_when_the_time_is_up_it_says_what_is_left(tmp_path, monkeypatch, capsys):
+def test_time_limit_prints_the_remaining_parts(tmp_path, monkeypatch, capsys):
     run = module("run")
     monkeypatch.setattr(run, "has_gpu", lambda: True)
     monkeypatch.setattr(run, "machine", lambda command: MACHINE | {"command": command})
@@ -250,7 +250,7 @@ def test_when_the_time_is_up_it_says_what_is_left(tmp_path, monkeypatch, capsys)
     assert "85.0 %" in (tmp_path / "gpu.md").read_text()
 
 
-def test_every_program_is_there():
+def test_every_benchmark_script_exists():
     for section, words in module("run").parts("/build/pack_bench"):
         scripts = [word for word in words if word.endswith(".py")]
         assert section in ("pack", "submit", "step", "staged")

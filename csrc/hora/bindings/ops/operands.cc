@@ -54,7 +54,7 @@ py::object NewOutput(py::handle input, const Shape& shape, OpKind kind, const Pr
   return py::reinterpret_steal<py::object>(made);
 }
 
-// Returns false if a tensor is unusable as it is. Allocates a None output if the kind has one.
+// Allocates the output if needed. Returns false if a tensor needs conversion or is invalid.
 bool ReadPair(py::handle input, py::object& output, const ProcessSet& set, const OpParams& params,
               TensorView& input_memory, TensorView& output_memory) {
   if (!input.is_none() &&

@@ -18,7 +18,7 @@ struct Operands {
 };
 
 // Reads the tensors into `entry`, whose kind and reduce op must be set. Allocates the output if it
-// is None and the kind has one. Returns nullopt if the engine cannot use a tensor as it is.
+// is None and the operation needs one. Returns nullopt if a tensor needs conversion or is invalid.
 std::optional<Operands> ReadOperands(pybind11::handle input, pybind11::handle output,
                                      const ProcessSet& set, TensorEntry& entry);
 // Like ReadOperands, for lists of tensors. Raises TypeError if the lists do not match.

@@ -18,12 +18,12 @@ namespace hora::bindings {
 
 struct SubmitArgs {
   const Options& options;
-  // The tensor or tuple of tensors whose class is asked for the current CUDA stream. If it is null,
-  // torch.Tensor is asked.
+  // A tensor or tuple of tensors. Its class provides the current CUDA stream; if it is null,
+  // torch.Tensor does.
   pybind11::handle operand;
   bool has_input = true;           // if false, the output defines dtype, device and shape
   bool will_wait = false;          // see ProcessSet::Submit
-  std::string_view auto_name_tag;  // if not empty, an AutoName with this tag names the operation
+  std::string_view auto_name_tag;  // if not empty, the name is generated from this tag
   std::optional<ProfilerRange>* range = nullptr;  // if not null, opened while the profiler records
 };
 

@@ -1,3 +1,4 @@
+// The allgather and broadcast of HierarchicalBackend.
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 

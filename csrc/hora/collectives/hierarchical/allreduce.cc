@@ -1,3 +1,4 @@
+// The allreduce algorithms of HierarchicalBackend.
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/single_rank.h"

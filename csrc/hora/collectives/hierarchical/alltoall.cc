@@ -1,3 +1,4 @@
+// The alltoall of HierarchicalBackend.
 #include <algorithm>
 
 #include "hora/collectives/hierarchical/hierarchical_backend.h"

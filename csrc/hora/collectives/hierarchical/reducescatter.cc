@@ -1,3 +1,4 @@
+// The reducescatter algorithms of HierarchicalBackend.
 #include <algorithm>
 #include <numeric>
 

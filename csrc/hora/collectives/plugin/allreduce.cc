@@ -1,3 +1,4 @@
+// Allreduce through a plugin library (Gloo or MPI).
 #include <cstring>
 
 #include "hora/collectives/byte_stream_ops.h"

@@ -1,3 +1,4 @@
+// Finds and loads a plugin library (Gloo or MPI).
 #include <dlfcn.h>
 
 #include <cstdlib>

@@ -1,3 +1,4 @@
+// Reducescatter through a plugin library (Gloo or MPI).
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/plugin/plugin_communicator.h"

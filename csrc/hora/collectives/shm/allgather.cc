@@ -1,3 +1,4 @@
+// Allgather over shared memory.
 #include <algorithm>
 #include <numeric>
 #include <span>
@@ -20,8 +21,8 @@ class Allgather {
                       kNonTemporalMinBytes),
         first_step_(windows.Begin("allgather", longest_.count)) {}
 
-  // Every rank publishes `copied` at every step, even with no data left, because that releases the
-  // steps that it has read. Step k + 1 is copied in only after step k - 1 has been read.
+  // Every rank advances its `copied` flag at every step, even with no data left, which releases the
+  // windows that it has read. Step k + 1 is copied in only after step k - 1 has been read.
   Status Run() {
     Status status;
     if (longest_.count > 0) status = CopyIn(0);

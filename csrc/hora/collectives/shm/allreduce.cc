@@ -1,3 +1,4 @@
+// Allreduce over shared memory.
 #include <span>
 #include <vector>
 

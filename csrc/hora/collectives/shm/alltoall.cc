@@ -1,3 +1,4 @@
+// Alltoall over shared memory.
 #include <algorithm>
 #include <numeric>
 #include <span>

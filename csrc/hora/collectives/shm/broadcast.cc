@@ -1,3 +1,4 @@
+// Broadcast over shared memory.
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/shm/algorithms.h"

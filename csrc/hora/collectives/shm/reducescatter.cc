@@ -1,3 +1,4 @@
+// Reducescatter over shared memory.
 #include <algorithm>
 
 #include "hora/base/int_math.h"

@@ -1,3 +1,4 @@
+// Allreduce algorithms over TCP. The ring algorithm is in ring_allreduce.cc.
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"
 #include "hora/collectives/single_rank.h"

@@ -1,3 +1,4 @@
+// Pipelined ring allreduce over TCP.
 #include <array>
 
 #include "hora/collectives/byte_stream_ops.h"
@@ -8,8 +9,8 @@
 namespace hora {
 namespace {
 
-// Slice s starts at rank s, and each following rank adds its operand. The sum is complete at rank s
-// - 1 and then circles the ring once more. Slices are split into chunks, and each chunk is
+// Slice s starts at rank s, and each following rank adds its operand. The sum is complete at
+// rank s - 1 and then circles the ring once more. Slices are split into chunks, and each chunk is
 // forwarded as soon as it is reduced, which keeps all links busy.
 class RingAllreduce {
  public:

@@ -60,7 +60,7 @@ std::optional<BulkLane::Work> BulkLane::Next() {
 
 Status BulkLane::Run(const std::function<bool()>& should_stop,
                      const std::function<void()>& notify) {
-  // Recheck after unlocking: a thread that adds work wakes no runner while one is active.
+  // Recheck after unlocking: adding work wakes no thread while another thread runs the lane.
   while (needs_runner() && !should_stop()) {
     const std::unique_lock lock = TryLock();
     if (!lock.owns_lock()) break;
@@ -91,7 +91,7 @@ Status BulkLane::Execute(Work& work) {
   if (work.tuning) executor_->Retune(*work.tuning);
   if (work.symmetric != nullptr) executor_->EnableSymmetricMemory(work.symmetric);
   if (work.agreed.empty()) return Status::Ok();
-  // The time to enqueue on a stream is meaningless for tuning.
+  // GPU operations are not timed: this would only measure enqueuing them on a stream.
   const auto is_on_device = [](const ReadyOp& each) { return IsOnDevice(each->params); };
   const bool timed = timed_ && std::ranges::none_of(work.agreed, is_on_device);
   const TimePoint began = timed ? Now() : TimePoint{};

@@ -12,7 +12,7 @@
 
 namespace hora {
 
-// How data is protected after the handshake. In every mode both ends prove the job key.
+// How data is protected after the handshake. Every mode authenticates both ends.
 enum class SecurityMode : std::uint8_t {
   kTls = 1,       // TLS 1.3 with a pre-shared key: encrypted and authenticated
   kMac = 2,       // numbered records with HMAC-SHA-256: authenticated, not encrypted
