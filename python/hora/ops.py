@@ -94,7 +94,7 @@ def forget_names(process_set: int | None = None) -> None:
 
     All ranks must call this at the same point, for example after ``init()`` or ``join()``.
     """
-    # If the name rings of release 0.1 are loaded, their function resets them and the engine.
+    # If hora.compat.name_rings is loaded, its forget_names resets both its names and the engine's.
     rings = sys.modules.get("hora.compat.name_rings")
     getattr(rings, "forget_names", _core.forget_names)(process_set)
 

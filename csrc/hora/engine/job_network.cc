@@ -14,7 +14,7 @@ namespace {
 // The first byte of a rank's rendezvous payload.
 constexpr char kOkPrefix = '=', kErrorPrefix = '!';
 
-// Returns the plugin's file name, which identifies a library family, a newline, and the library.
+// Returns "FILE\nDESCRIPTION". The plugin's file name identifies the library family.
 std::string PluginId(const Plugin& plugin) {
   return plugin.path.filename().string() + '\n' + plugin.description;
 }

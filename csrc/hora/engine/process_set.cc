@@ -259,7 +259,7 @@ void ProcessSet::RunBulk(const std::function<bool()>& should_stop) {
   if (sleeps && NeedsDeviceWatch()) bell().Wake();
 }
 
-// Keeps a large collective from delaying the negotiation or the CPU time of small ones.
+// Keeps a large collective from delaying negotiation or taking CPU time from small collectives.
 Status ProcessSet::YieldToUrgent() {
   if (HasWork()) TryProgress();
   if (urgent_waiters_.load() != 0) YieldCore();

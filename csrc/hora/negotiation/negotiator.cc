@@ -288,7 +288,7 @@ Status Negotiator::CollectSubtree(int contributor, SubtreeRequest request,
   if (joins && !unannounced.empty()) {
     return Violation(fmt::format("no join was announced for {}", RanksText(unannounced, names_)));
   }
-  // The child has not yet received the end of the join. It withdraws this request when it does.
+  // The child will withdraw this request when it receives the end of the join.
   if (outdated) return Status::Ok();
   return CollectRequest(contributor, std::move(request));
 }

@@ -98,7 +98,7 @@ class Variable(NamedTuple):
 
 
 def normalized_env(environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the canonical value of each variable that differs from it, or "" for an empty one.
+    """Returns the canonical value of each variable that is not canonical ("" if it is empty).
 
     Invalid values are left out; ``first_invalid_variable`` reports them.
     """

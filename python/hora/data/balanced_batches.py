@@ -28,7 +28,7 @@ _groups = SequenceCounter()  # only its reset count is used, to detect a new gro
 
 @dataclass
 class _Pass:
-    """State of one pass, kept separate so that peeking at a batch does not affect other passes."""
+    """The state of one iterator, so that peeking at a batch does not affect other iterators."""
 
     next_speeds: tuple[int, Sequence[float]]  # (first batch that they apply to, speed by rank)
     sizes: deque[int]  # of the local batches that the training loop has not received yet

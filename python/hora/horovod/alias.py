@@ -102,7 +102,7 @@ class _View(ModuleType):
         return sorted({*super().__dir__(), *self.__all__})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Pickle by name, as cloudpickle does for modules: functions for horovod.run() refer to one.
+        # Pickle by name, like a real module: functions passed to horovod.run() may refer to it.
         return importlib.import_module, (self.__name__,)
 
 

@@ -15,7 +15,7 @@ _logger = logging.getLogger("hora.ray")
 def wait_for_resources(
     refs: Sequence[Any], count: int, per_rank: Mapping[str, float], ranks: int, strategy: str
 ) -> None:
-    """Blocks until ``count`` of ``refs`` are ready. After 5 s, logs what ``ranks`` ranks need."""
+    """Blocks until ``count`` of ``refs`` are ready. After 5 s, logs the required resources."""
     if len(ray.wait(list(refs), num_returns=count, timeout=_WARNING_DELAY_S)[0]) == count:
         return
     total, free = ray.cluster_resources(), ray.available_resources()

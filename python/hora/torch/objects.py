@@ -51,7 +51,7 @@ def broadcast_object(
     Args:
         obj: The object to send. Ignored on all ranks but the root.
         root_rank: The sender's global rank.
-        name: Matches this call with those of the other ranks. By default, call order does.
+        name: Identifies this call across ranks. By default, calls are matched by their order.
         process_set: The ranks that take part.
         allow_pickle: Must be equal on all ranks. Defaults to True unless ``HORA_NO_PICKLE=1``. If
             False, only None, numbers, strings, lists, tuples, dicts and tensors are accepted, and

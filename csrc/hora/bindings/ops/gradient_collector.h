@@ -61,8 +61,8 @@ class GradientCollector {
   // Blocks until all operations submitted by this class are done, and makes the current CUDA stream
   // wait for them. Propagates exceptions from signal handlers.
   void Wait();
-  // Runs Submit, Wait and Forget, and sets `reduced`. Returns false if a gradient needs the caller,
-  // which then calls those three itself; no gradient is submitted twice.
+  // Runs Submit, Wait and Forget, and sets `reduced`. Returns false if the caller must handle a
+  // gradient; the caller then calls the three methods itself. No gradient is submitted twice.
   bool ReduceAll();
   // Returns (index, error) for each failed reduction, and (index, None) for each gradient that was
   // modified or replaced while in flight.

@@ -25,8 +25,8 @@ bool ReadTensor(pybind11::handle tensor, TensorView& view, bool is_new = false);
 std::span<std::byte> HostBytesOf(pybind11::handle tensor, DType dtype);
 std::span<float> FloatsOf(pybind11::handle tensor);  // the same for kFloat32
 
-// Registers PyTorch's tensor classes, whose views may negate or conjugate the stored values. Their
-// subclasses may interpret memory in any way, so ReadTensor rejects them.
+// Registers PyTorch's tensor classes. ReadTensor checks their instances for negative and conjugate
+// views, and rejects subclasses, which may interpret memory in any way.
 void SetTensorTypes(pybind11::handle types);
 
 // DLPack's current_work_stream function, which gets the calling thread's stream. Null if the

@@ -1,4 +1,4 @@
-// The allreduce algorithms of HierarchicalBackend.
+// The allreduce algorithms of HierarchicalBackend. hierarchical_backend.h defines "column".
 #include "hora/collectives/hierarchical/hierarchical_backend.h"
 #include "hora/collectives/hierarchical/partition.h"
 #include "hora/collectives/single_rank.h"
@@ -6,10 +6,10 @@
 namespace hora {
 namespace {
 
-// Fits one inline cache line per rank, so the algorithm with fewer steps is always faster.
+// Up to this size, an operand fits in one cache line and SmallAllreduce is always faster.
 constexpr std::uint64_t kInlineBytes = 56;
 
-// Chunk size per column that stays in the cache from the local reduction to the local allgather.
+// A chunk of this size per column stays cached from the local reduction to the local allgather.
 constexpr std::uint64_t kCachedChunkBytes = 512u << 10;
 
 // With more than two hosts or with a codec, chunk boundaries affect the bits of the result.

@@ -14,7 +14,8 @@ namespace hora {
 // crosses between hosts once, and each column stages only its own part. Exact reductions, absent
 // ranks, reducescatter, alltoall and Adasum use `whole`. The choice depends only on agreed values.
 //
-// Owns `inside` and `across`, and borrows `whole`. Threading, blocking and failure follow theirs.
+// Owns `inside` and `across`, and borrows `whole`. Threading, blocking and failure behavior are
+// those of these backends.
 class DeviceHierarchy final : public CollectiveBackend {
  public:
   // All three backends take device memory. `inside` (NCCL) spans this host by local rank and only

@@ -98,7 +98,7 @@ Status NcclBackend::Execute(CollectiveCall& call) {
   if (status.ok()) return status;
   // Abort, or the peers would wait for an operation that this rank never enqueued.
   Abort(status);
-  // The arguments have been validated, so one that NCCL rejects is not the user's error.
+  // hora has validated the arguments, so an invalid-argument error from NCCL is an internal error.
   if (status.code() != StatusCode::kInvalidArgument) return status;
   return Status(StatusCode::kInternal, status.message());
 }

@@ -41,8 +41,7 @@ bool IsLost(cudaError_t code) {
 
 // While any thread captures a graph, allocations, queries and waits fail on all threads and
 // invalidate the capture. The plugin's calls are unrelated to the capture, so they use relaxed
-// mode.
-// Calls that only enqueue work or create an object need no guard.
+// mode. Calls that only enqueue work or create an object need no guard.
 class RelaxedCaptureGuard {
  public:
   RelaxedCaptureGuard() { cudaThreadExchangeStreamCaptureMode(&mode_); }
@@ -147,7 +146,7 @@ int CreateStream(std::int32_t device, std::int32_t urgent, void** stream, hora_c
   if (code == cudaSuccess) code = cudaDeviceGetStreamPriorityRange(&least, &greatest);
   cudaStream_t created = nullptr;
   if (code == cudaSuccess) {
-    // Default priority is 0, which need not be the least.
+    // Non-urgent streams get CUDA's default priority, 0, which may be higher than `least`.
     code = cudaStreamCreateWithPriority(&created, cudaStreamNonBlocking, urgent ? greatest : 0);
   }
   *stream = created;

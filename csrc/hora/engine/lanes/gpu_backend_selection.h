@@ -12,7 +12,7 @@
 
 namespace hora {
 
-// The description of its GPU that each rank sends to the others.
+// One rank's GPU capabilities, which that rank sends to all other ranks.
 struct GpuCapabilities {
   std::string requested;   // HORA_GPU_BACKEND: auto, nccl or staged
   std::string uuid;        // of the GPU or MIG instance

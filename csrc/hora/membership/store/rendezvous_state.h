@@ -36,9 +36,8 @@ class RendezvousState {
                                 const std::string& address, TimePoint now);
   void Leave(MemberId member);  // its connection has closed
   // Fails the waiting ranks, and those that arrive within a few seconds, because of an incompatible
-  // peer. Has no effect after the first completed rendezvous: the cause may be a replayed hello,
-  // which may thus keep a job from starting (as dropping packets could) but cannot end a running
-  // one.
+  // peer. Has no effect after the first completed rendezvous, because the cause may be a replayed
+  // hello. A replay can thus keep a job from starting, as dropped packets can, but cannot end it.
   Outcome FailBeforeStart(Status status, TimePoint now);
   // Fails the rendezvous with an error from an authenticated peer; `rank` is -1 if it is not a
   // rank. The reporting rank may fix the cause and arrive again. After the first completed

@@ -22,7 +22,7 @@ class Tracebacks:
         self._continuations: dict[tuple[bytes, ...], list[bytes]] = {}
 
     def is_new(self, rank: int, lines: tuple[bytes, ...]) -> bool:
-        """Records a traceback. Returns False if it is this rank's first copy of another rank's."""
+        """Records a traceback. Returns False if other ranks, but not ``rank``, have printed it."""
         if lines not in self._ranks and len(self._ranks) == _MAX_TRACEBACKS:
             return True
         ranks = self._ranks.setdefault(lines, [])

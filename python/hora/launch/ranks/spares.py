@@ -1,7 +1,7 @@
 """Spares: idle processes that have already imported torch and can replace a failed rank.
 
-A spare runs the ranks' own command, so nothing has to imitate Python's startup. Only the
-``sitecustomize`` module, which Python imports before it runs the command, is hora's: it imports
+A spare runs the ranks' own command, so nothing has to imitate Python's startup. hora only adds
+a ``sitecustomize`` module, which Python imports before it runs the command. That module imports
 torch and waits for an assignment. A rank that is not Python, or that a wrapper started, gets no
 spare and is replaced by a new process.
 """
@@ -36,7 +36,7 @@ class SparePool:
         self._idle: list[Spare] = []
 
     def fill(self, rank: RankProcess, message: protocol.PreloadModules) -> None:
-        """Starts the missing spares, unless a wrapper stands between ``rank`` and the sender."""
+        """Starts the missing spares, unless ``rank`` runs its script through a wrapper."""
         if message.pid != rank.pid or _argv_of(rank.pid) != list(self._command):
             return
         modules = ",".join(filter(None, [message.modules, self._env.get(_PRELOAD, "")]))

@@ -30,7 +30,7 @@ def file_chunks(file: Path) -> Iterator[dict[str, Any]]:
 
 
 def append_chunk(file: Path, chunk: Mapping[str, Any]) -> None:
-    """Appends a chunk. The file gets its name with the last one. Raises ValueError if invalid."""
+    """Appends a chunk; the last chunk moves the data to ``file``. Raises ValueError if invalid."""
     unfinished = file.with_name(f"partial.{file.name}")
     data = base64.b64decode(chunk["data"])
     with unfinished.open("ab") as content:

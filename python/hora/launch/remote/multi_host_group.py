@@ -347,7 +347,7 @@ class MultiHostGroup:
     # --- agent exits, timers and signals ---------------------------------------------------------
 
     def reap(self) -> Sequence[Rank]:
-        """Reaps agents and the discovery script. Returns no ranks, because agents report those."""
+        """Reaps agents and the discovery script. Returns no ranks: the agents report rank exits."""
         statuses = dict(reap_children()[0])
         if self._discovery:
             self._discovery.on_reaped(statuses)

@@ -116,7 +116,7 @@ class BootstrapStore(ABC):
 
 @dataclass(frozen=True)
 class HostEntry:
-    """A host, as its first rank describes it. Under the key RANKS, every rank adds one."""
+    """A host, as its first rank describes it. Under the key RANKS, there is one entry per rank."""
 
     rank: int
     size: int

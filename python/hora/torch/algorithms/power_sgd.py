@@ -72,7 +72,7 @@ class PowerSGD(Strategy):
             self._residuals.pop(self.reducer.names[index], None)
 
     def before_step(self) -> bool:
-        """Reduces the gradients in place. Skips the step if one is not finite on any rank."""
+        """Reduces the gradients in place. Skips the step if any rank has a non-finite gradient."""
         self._steps += 1
         keys, weight = self.reducer.names_by_parameter, self.reducer.weight
         # Only new gradients are weighted; residuals count equally in every step.

@@ -110,7 +110,7 @@ class Shards:
         torch.manual_seed(Random(repr(key)).getrandbits(63))
 
     def complete(self) -> bool:
-        """Collects one shard's gradients. Returns True when ``.grad`` holds those of the step."""
+        """Collects one shard's gradients. Returns True once ``.grad`` covers the whole step."""
         _insert(self._sums, self._shards[self._done], self._take_gradients())
         self._done += 1
         is_complete = self._done == len(self._shards)

@@ -81,7 +81,7 @@ def allreduce_(  # noqa: PLR0917 - Horovod's signature
         tensor: The input and output. A sparse COO tensor is reduced as by
             ``sparse_allreduce_async``.
         average: Deprecated. True means ``op=Average`` and False means ``op=Sum``.
-        name: Matches this call with those of the other ranks. By default, call order does.
+        name: Identifies this call across ranks. By default, calls are matched by their order.
         op: ``Average`` (the default), ``Sum``, ``Min``, ``Max``, ``Product``, or, for
             floating-point tensors, ``Adasum``. Integer averages are truncated toward zero.
         prescale_factor: Multiplies the inputs. Scaled integers are truncated toward zero.
