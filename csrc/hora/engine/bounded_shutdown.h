@@ -9,7 +9,7 @@
 
 namespace hora {
 
-// Retries `shut_down`, which blocks for a few seconds when it fails, and returns true on success.
+// Calls `shut_down` until it succeeds, then returns true. A failed call blocks for a few seconds.
 // After `timeout`, logs an error about `what` and returns false. The caller must then leak the
 // object, because a thread still uses it.
 bool ShutdownWithTimeout(const std::function<Status()>& shut_down, int rank, std::string_view what,

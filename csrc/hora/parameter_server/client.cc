@@ -22,7 +22,7 @@ namespace hora {
 namespace {
 
 constexpr Duration kInterruptCheckInterval = std::chrono::seconds(1);
-// At the timeout, a server sends an error that names the late workers. Allow this long for it.
+// Extra time after the timeout to receive the server's error, which names the late workers.
 constexpr Duration kReplyGracePeriod = std::chrono::seconds(5);
 // Retry a first handshake only briefly: a server with another key closes it every time.
 constexpr Duration kFirstHandshakeRetry = std::chrono::seconds(2);
@@ -337,7 +337,7 @@ void ParameterClient::Impl::Pause() {
       const Result<bool> flushed = link.stream->Flush();
       if (!flushed) status = flushed.error();
     }
-    // Disconnect instead: the server waits only briefly for a disconnected worker.
+    // If the pause was not sent, disconnect: the server then waits only briefly for this worker.
     if (!status.ok() || link.stream->is_sending()) link.stream.reset();
   }
 }

@@ -69,7 +69,8 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   void MarkDestroyed();  // the last teardown thread to exit then signals completion
   void ExitTeardownThread();
 
-  // Released after teardown. Used by teardown threads, or under the call lock while get() is set.
+  // These two fields are released after teardown. Only teardown threads use them, or a thread that
+  // holds the call lock while get() is not null.
   std::shared_ptr<const NcclLibrary> library_;
   std::function<void()> set_device_;
 

@@ -29,7 +29,7 @@ def validate_slurm_options(args: argparse.Namespace) -> None:
 
 
 def slurm_program(name: str, environ: Mapping[str, str]) -> str:
-    """Returns the path of a Slurm program. Raises UsageError without it or an allocation."""
+    """Returns a Slurm program's path. Raises UsageError if not found or not in an allocation."""
     if "SLURM_JOB_ID" not in environ:
         raise UsageError(
             "--slurm needs an allocation (SLURM_JOB_ID is not set): run horarun in a script of "
@@ -41,7 +41,7 @@ def slurm_program(name: str, environ: Mapping[str, str]) -> str:
 
 
 def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple[Host, ...]:
-    """Returns the live nodes. Each gets its own step, so it can fail alone. Raises UsageError."""
+    """Returns the live nodes, which run as independent Slurm job steps. Raises UsageError."""
     srun = slurm_program("srun", environ)
     one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
     if "SLURM_LABELIO" in environ or {"-l", "--label"} & set(options):

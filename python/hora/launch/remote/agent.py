@@ -284,7 +284,7 @@ class Agent:
         )
 
     def _on_rank_started(self, rank: RankProcess) -> None:
-        self._pipes.finish_rank(rank.slot)  # the pipes of the process that it replaces
+        self._pipes.finish_rank(rank.slot)  # the pipes of the replaced process
         self._send("started", slot=rank.slot, pid=rank.pid)
         self._pipes.add(rank.slot, *rank.take_pipes())
 
@@ -328,7 +328,7 @@ class Agent:
             self._pipes.drain(rank.slot)
             for chunk in self._function.take_result(rank.slot) if self._function else ():
                 self._send("result", slot=rank.slot, **chunk)
-        if self._cancel_signal:  # the launcher would restart a reported failure on this host
+        if self._cancel_signal:  # report no failures, or the launcher would restart ranks here
             exited = [rank for rank in exited if rank.exit_code == 0]
         if exited:
             oom_kills = count_oom_kills() - self._oom_kills_at_start

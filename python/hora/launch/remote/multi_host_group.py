@@ -192,7 +192,7 @@ class MultiHostGroup:
                 self._add_host(host, count)
 
     def _add_host(self, host: Host, count: int) -> None:
-        """Starts an agent with ``count`` unused slots, or those of a failed attempt on ``host``."""
+        """Starts an agent with ``count`` slots. Reuses the slots of a failed start on ``host``."""
         attempts = [a for a in self._agents if a.name == host.name and a.stage < Stage.RUNNING]
         if last := next((attempt for attempt in attempts if len(attempt.slots) == count), None):
             agent = AgentHost(host, last.index, last.slots, is_late=True)
@@ -291,7 +291,7 @@ class MultiHostGroup:
             agent.send("shut_down")
 
     def _on_partition(self, agent: AgentHost, peer: Rank | None) -> None:
-        """Excludes the later of two hosts that cannot connect, whichever of them reported it."""
+        """Handles two hosts that cannot reach each other by excluding the higher-indexed host."""
         pair = [
             host for host in self._agents if host is agent or (peer and peer.slot in host.ranks)
         ]

@@ -71,7 +71,7 @@ class Collectives:
         self._completions = CompletionThread(spec.size, is_on_one_host=is_on_one_host)
         self._p2p_completions = CompletionThread(spec.size)  # a recv may wait for a long time
         self._p2p = PointToPoint(spec, self._group, self._p2p_completions)
-        self.models = itertools.count()  # numbers the models whose DDP hooks name their operations
+        self.models = itertools.count()  # model numbers for the operation names of DDP hooks
         self._allgather_options = Options(_core.ALLGATHER, process_set=self._group)
         self._fast_options = fast_path_options(self._group)
         self._done = Work(self._completions, [], [])
@@ -454,7 +454,7 @@ class Collectives:
 
 
 def _is_blocking(opts: Any) -> bool:
-    """Returns whether the caller waits next, so that its own thread can run the operation."""
+    """Returns whether the call is synchronous, so that the caller's thread can run it."""
     return not getattr(opts, "asyncOp", True)
 
 
