@@ -1,7 +1,7 @@
-"""Installs the other libraries, each in a virtual environment of its own, and their workers.
+"""Installs the third-party peers and compiles their workers.
 
-Their wheels put files of the same names in the same places, hence one environment each. What cannot
-be installed is left out, with the reason.
+Each peer gets its own virtual environment, because the wheels contain conflicting files. A peer
+that fails to install is skipped, and the reason is recorded.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ DEFAULT_ROOT = Path(__file__).resolve().parents[2] / "build" / "peers"
 
 @dataclass(frozen=True)
 class Wheel:
-    """What to install for a peer and how its worker is compiled."""
+    """The pip requirement of a peer and the compiler options of its worker."""
 
     requirement: str
     worker: str
@@ -42,54 +42,54 @@ WHEELS = {
 
 @dataclass
 class Installation:
-    """The peers' environments under ``folder``. Not for use by several processes at once."""
+    """The peers' virtual environments under ``folder``. Not safe for concurrent processes."""
 
     folder: Path = DEFAULT_ROOT
-    reasons: dict[str, str] = field(default_factory=dict)  # why a peer is left out
+    reasons: dict[str, str] = field(default_factory=dict)  # skipped peer -> error
     versions: dict[str, str] = field(default_factory=dict)
 
     def root(self, name: str) -> Path:
-        """The environment of a peer."""
+        """Returns the directory of the peer's virtual environment."""
         return self.folder / name
 
     def worker(self, name: str) -> Path:
-        """Its compiled worker."""
+        """Returns the path of the peer's compiled worker."""
         return self.root(name) / "worker"
 
     def has(self, name: str) -> bool:
-        """Whether it can take part."""
+        """Returns whether the peer is installed and its worker is compiled."""
         return name in self.versions
 
-    def prepare(self, names: list[str], say: Callable[[str], None]) -> None:
-        """Installs and compiles what is missing; a failure is recorded in ``reasons``."""
+    def prepare(self, names: list[str], log: Callable[[str], None]) -> None:
+        """Installs and compiles the named peers if needed. Records failures in ``reasons``."""
         for name in names:
             try:
-                self._install(name, say)
-                self._compile(name, say)
+                self._install(name, log)
+                self._compile(name, log)
                 self.versions[name] = self._version(name)
             except (OSError, subprocess.SubprocessError) as error:
                 detail = getattr(error, "stderr", None) or str(error)
                 self.reasons[name] = detail.strip().splitlines()[-1][:300]
-                say(f"{name} is left out: {self.reasons[name]}")
+                log(f"skipping {name}: {self.reasons[name]}")
 
-    def _install(self, name: str, say: Callable[[str], None]) -> None:
+    def _install(self, name: str, log: Callable[[str], None]) -> None:
         root = self.root(name)
         if (root / ".installed").exists():
             return
-        say(f"installing {WHEELS[name].requirement} for comparison …")
+        log(f"installing {WHEELS[name].requirement} for comparison …")
         _run(sys.executable, "-m", "venv", str(root))
         pip = (str(root / "bin" / "python"), "-m", "pip", "--disable-pip-version-check")
         _run(*pip, "install", "--quiet", WHEELS[name].requirement)
         (root / ".installed").touch()
 
-    def _compile(self, name: str, say: Callable[[str], None]) -> None:
+    def _compile(self, name: str, log: Callable[[str], None]) -> None:
         wheel, root = WHEELS[name], self.root(name)
         sources = [WORKERS / name for name in (wheel.worker, "worker.h", "values.h")]
         digest = hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()
         stamp = root / ".worker"
         if stamp.exists() and stamp.read_text() == digest:
             return
-        say(f"compiling the worker for {name} …")
+        log(f"compiling the worker for {name} …")
         library = root / "lib"
         _run(
             *("g++", "-O2", "-std=c++20", str(sources[0]), "-o", str(self.worker(name))),
@@ -106,5 +106,5 @@ class Installation:
 
 
 def _run(*command: str) -> str:
-    done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=900)
-    return done.stdout
+    result = subprocess.run(command, check=True, capture_output=True, text=True, timeout=900)
+    return result.stdout

@@ -1,4 +1,4 @@
-"""Peers take turns: one order each, round after round, so that noise is everybody's."""
+"""Interleaved measurement: each round times every peer once, so noise affects all peers alike."""
 
 from __future__ import annotations
 
@@ -8,147 +8,147 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from driver import PeerError, RunningPeer
-from protocol import Answer, Burst, Case, bus_factor
+from protocol import Burst, Case, Reply, bus_factor
 
-# Enough time per turn that the clock and the scheduler do not matter, little enough that a whole
-# comparison takes minutes.
-TURN_S = 0.06
+# Target duration of one peer's measurement in a round. It is long enough to hide clock and
+# scheduler noise, and short enough that a full comparison takes minutes.
+ROUND_S = 0.06
 MAX_SAMPLES = 40
-# Ranks leave the barrier before a sample up to 50 µs apart, so short calls are timed many at once.
+# Ranks exit the barrier up to 50 µs apart, so a sample times many short calls together.
 SHORT_US, SAMPLE_US = 90.0, 1000.0
 
 
 def p90(times: Sequence[float]) -> float:
-    """Nine of ten samples took less: the slowest moments decide about a step of all ranks."""
+    """Returns the 90th percentile. Tail latency matters because ranks wait for the slowest."""
     return sorted(times)[len(times) * 9 // 10]
 
 
 @dataclass(frozen=True)
-class Entrant:
-    """What one peer is asked to do."""
+class Participant:
+    """A running peer and the workload that it is measured on."""
 
     peer: RunningPeer
     work: Case | Burst
 
     @property
     def name(self) -> str:
-        """Of the peer."""
+        """The peer's name."""
         return self.peer.peer.name
 
 
 @dataclass
-class Tally:
-    """What one entrant has reached so far."""
+class Measurements:
+    """The accumulated results of one participant."""
 
     medians_us: list[float] = field(default_factory=list)  # one per round
     all_us: list[float] = field(default_factory=list)
     wrong: int = 0
-    refusal: str = ""
+    error: str = ""
 
-    def add(self, answer: Answer) -> None:
-        """Counts one turn in."""
-        self.medians_us.append(statistics.median(answer.times_us))
-        self.all_us += answer.times_us
-        self.wrong += answer.wrong
+    def add(self, reply: Reply) -> None:
+        """Adds the samples of one round."""
+        self.medians_us.append(statistics.median(reply.times_us))
+        self.all_us += reply.times_us
+        self.wrong += reply.wrong
 
     @property
     def median_us(self) -> float:
-        """Over the rounds."""
+        """The median of the per-round medians."""
         return statistics.median(self.medians_us)
 
     @property
     def p90_us(self) -> float:
-        """Of all samples."""
+        """The 90th percentile of all samples."""
         return p90(self.all_us)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How often to call in one turn."""
+    """The number of samples per round and of calls per sample."""
 
     samples: int
     calls: int
 
     @classmethod
-    def for_time(cls, call_us: float, turn_s: float = TURN_S) -> Plan:
-        """For calls that take about ``call_us``."""
+    def for_time(cls, call_us: float, round_s: float = ROUND_S) -> Plan:
+        """Returns a plan that takes about ``round_s`` if one call takes ``call_us``."""
         call_us = max(call_us, 0.05)
         calls = min(200, round(SAMPLE_US / call_us)) if call_us < SHORT_US else 1
-        samples = int(turn_s * 1e6 / (calls * call_us))
+        samples = int(round_s * 1e6 / (calls * call_us))
         return cls(max(3, min(MAX_SAMPLES, samples)), calls)
 
 
 def interleave(
-    entrants: Sequence[Entrant], rounds: int, advance: Callable[[], None] = lambda: None
-) -> dict[Entrant, Tally]:
-    """Asks every entrant by turns, ``rounds`` times; a turn before these checks and finds plans.
+    participants: Sequence[Participant], rounds: int, advance: Callable[[], None] = lambda: None
+) -> dict[Participant, Measurements]:
+    """Measures every participant once per round, after a calibration round that checks results.
 
-    An entrant that refuses or breaks is left out of later rounds; its tally says why. ``advance``
-    is called after every round, the first included.
+    A participant that fails or does not support its workload is skipped in later rounds, and its
+    ``error`` is set. ``advance`` is called after every round, including the calibration round.
     """
-    tallies = {entrant: Tally() for entrant in entrants}
-    plans: dict[Entrant, Plan] = {}
-    for turn in range(rounds + 1):
-        for entrant, tally in tallies.items():
-            if tally.refusal:
+    results = {participant: Measurements() for participant in participants}
+    plans: dict[Participant, Plan] = {}
+    for round_index in range(rounds + 1):
+        for participant, result in results.items():
+            if result.error:
                 continue
             try:
-                if turn == 0:
-                    plans[entrant] = _first_turn(entrant, tally)
+                if round_index == 0:
+                    plans[participant] = _calibrate(participant, result)
                 else:
-                    plan = plans[entrant]
-                    order = entrant.work.order(plan.samples, plan.calls, False)
-                    _count(tally, entrant.peer.ask(order))
+                    plan = plans[participant]
+                    request = participant.work.request(plan.samples, plan.calls, False)
+                    _add_reply(result, participant.peer.send(request))
             except PeerError as error:
-                tally.refusal = str(error)
+                result.error = str(error)
         advance()
-    return tallies
+    return results
 
 
-def _count(tally: Tally, answer: Answer) -> None:
-    tally.refusal = answer.refusal
-    if not answer.refusal:
-        tally.add(answer)
+def _add_reply(result: Measurements, reply: Reply) -> None:
+    result.error = reply.error
+    if not reply.error:
+        result.add(reply)
 
 
-def _first_turn(entrant: Entrant, tally: Tally) -> Plan:
-    """Checks, and finds out how often to call; what is short is called often to be warm by then."""
+def _calibrate(participant: Participant, result: Measurements) -> Plan:
+    """Checks the result and returns a plan. Short calls are repeated to warm them up."""
     plan = Plan(2, 1)
-    for guess in (plan, Plan(3, 20)):
-        check = guess is plan and entrant.name != "memory"
-        answer = entrant.peer.ask(entrant.work.order(guess.samples, guess.calls, check))
-        tally.refusal = answer.refusal
-        if answer.refusal:
+    for trial in (plan, Plan(3, 20)):
+        check = trial is plan and participant.name != "memory"
+        reply = participant.peer.send(participant.work.request(trial.samples, trial.calls, check))
+        result.error = reply.error
+        if reply.error:
             return plan
-        tally.wrong += answer.wrong
-        shortest = min(answer.times_us)
+        result.wrong += reply.wrong
+        shortest = min(reply.times_us)
         if shortest > 1000:
             break
     return Plan.for_time(shortest)
 
 
-def record(entrant: Entrant, tally: Tally) -> dict[str, Any]:
-    """The columns of nccl-tests, and what tells this record from others; times in µs."""
-    work, ranks = entrant.work, entrant.peer.ranks
+def make_record(participant: Participant, result: Measurements) -> dict[str, Any]:
+    """Returns the JSONL record: identifying keys and the nccl-tests columns. Times are in µs."""
+    work, ranks = participant.work, participant.peer.ranks
     op = work.op if isinstance(work, Case) else f"burst.{work.name}"
-    what: dict[str, Any] = {
-        "peer": entrant.name,
+    keys: dict[str, Any] = {
+        "peer": participant.name,
         "mode": work.mode,
         "ranks": ranks,
         "op": op,
         "dtype": work.dtype if isinstance(work, Case) else "float32",
         "bytes": work.nbytes,
     }
-    if tally.refusal:
-        return what | {"refusal": tally.refusal}
-    algbw = work.nbytes / tally.median_us / 1e3
-    factor = 1.0 if entrant.name == "memory" else bus_factor(op.partition(".")[0], ranks)
-    return what | {
-        "time_us": round(tally.median_us, 4),
-        "min_us": round(min(tally.all_us), 4),
-        "p90_us": round(tally.p90_us, 4),
-        "rounds_us": [round(time, 4) for time in tally.medians_us],
+    if result.error:
+        return keys | {"refusal": result.error}
+    algbw = work.nbytes / result.median_us / 1e3
+    factor = 1.0 if participant.name == "memory" else bus_factor(op.partition(".")[0], ranks)
+    return keys | {
+        "time_us": round(result.median_us, 4),
+        "min_us": round(min(result.all_us), 4),
+        "p90_us": round(result.p90_us, 4),
+        "rounds_us": [round(time, 4) for time in result.medians_us],
         "algbw_GBps": round(algbw, 5),
         "busbw_GBps": round(algbw * factor, 5),
-        "wrong": tally.wrong,
+        "wrong": result.wrong,
     }

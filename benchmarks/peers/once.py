@@ -1,4 +1,4 @@
-"""What is measured on processes of their own: idling (P13), starting and importing (P15)."""
+"""Sections that start their own processes: idle cost (P13), startup and import time (P15)."""
 
 from __future__ import annotations
 
@@ -37,51 +37,51 @@ print(int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE
 """
 
 
-def _python(program: str) -> list[float]:
-    done = subprocess.run(
+def _run_python(program: str) -> list[float]:
+    result = subprocess.run(
         [sys.executable, "-c", program], check=True, capture_output=True, text=True, timeout=120
     )
-    return [float(word) for word in done.stdout.split()]
+    return [float(value) for value in result.stdout.split()]
 
 
 def _cpu_seconds(pid: int) -> float:
-    """Of a process with all its threads, from user and system."""
+    """Returns the user and system CPU time of all threads of the process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def idle(progress: Progress) -> Iterator[dict[str, Any]]:
-    """The CPU time that an initialised process uses when nothing happens, and its memory."""
+    """Measures the CPU and memory use of an initialized, idle process."""
     progress("an idle process")
-    (plain,) = _python(RESIDENT_PROGRAM)
+    (baseline,) = _run_python(RESIDENT_PROGRAM)
     progress("")
     with RunningPeer(python_peer("hora"), 2) as peer:
-        peer.ask("run allreduce float32 4 default 1 10 1")
-        pid, resident, _ = peer.ask("facts").facts
+        peer.send("run allreduce float32 4 default 1 10 1")
+        pid, resident, _ = peer.send("facts").stats
         before = _cpu_seconds(int(pid))
-        time.sleep(IDLE_S)  # what is measured is that nothing happens meanwhile
+        time.sleep(IDLE_S)
         used = _cpu_seconds(int(pid)) - before
     progress("")
     yield {
         "section": "idle",
         "ranks": 2,
         "cpu_percent": 100 * used / IDLE_S,
-        "extra_MiB": (resident - plain) / (1 << 20),
+        "extra_MiB": (resident - baseline) / (1 << 20),
     }
 
 
 def startup(progress: Progress) -> Iterator[dict[str, Any]]:
-    """``hvd.init()`` of 4 local ranks after imports, and what importing adds to torch's."""
+    """Measures ``hvd.init()`` on 4 local ranks and the import time that hora adds to torch's."""
     progress("starting 4 ranks")
     inits = []
     for _ in range(STARTS):
         with RunningPeer(python_peer("hora"), 4) as peer:
-            inits.append(1e3 * peer.ask("facts").facts[2])
+            inits.append(1e3 * peer.send("facts").stats[2])
         progress("")
     progress("importing")
     imports = []
     for _ in range(IMPORTS):
-        imports.append([1e3 * seconds for seconds in _python(IMPORT_PROGRAM)])
+        imports.append([1e3 * seconds for seconds in _run_python(IMPORT_PROGRAM)])
         progress("")
     yield {
         "section": "startup",

@@ -1,4 +1,4 @@
-"""Who takes part, and how each is started with its best sane settings."""
+"""The single-host peers and the tuned launch configuration of each."""
 
 from __future__ import annotations
 
@@ -15,51 +15,53 @@ MPI = ("openmpi", "mpich", "intelmpi")
 
 
 def usable_cores() -> int:
-    """Cores that this process may run on."""
+    """Returns the number of cores that this process may run on."""
     return len(os.sched_getaffinity(0))
 
 
 def _native(name: str, installed: Installation, ranks: int) -> Peer:
-    """Ranks sit on cores of their own; where cores are too few, libraries are told to yield."""
+    """Returns a native peer. Its ranks are pinned to cores, or yield if oversubscribed."""
     root = installed.root(name)
-    crowded = ranks > usable_cores()
+    oversubscribed = ranks > usable_cores()
     worker = str(installed.worker(name))
     libraries = {"LD_LIBRARY_PATH": str(root / "lib")}
     binding: tuple[str, ...] = ()
-    own: dict[str, str] = {}
+    tuning: dict[str, str] = {}
     if name == "openmpi":
-        binding = ("--bind-to", "none", "--oversubscribe") if crowded else ("--bind-to", "core")
-        own = {
+        binding = (
+            ("--bind-to", "none", "--oversubscribe") if oversubscribed else ("--bind-to", "core")
+        )
+        tuning = {
             "OMPI_MCA_btl": "self,sm",
             "OMPI_MCA_pml": "ob1",
-            "OMPI_MCA_mpi_yield_when_idle": "1" if crowded else "0",
+            "OMPI_MCA_mpi_yield_when_idle": "1" if oversubscribed else "0",
             "OMPI_ALLOW_RUN_AS_ROOT": "1",
             "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
             "PRTE_ALLOW_RUN_AS_ROOT": "1",
             "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         }
     elif name == "mpich":
-        binding = () if crowded else ("-bind-to", "core")
-        # Its shared memory spins without ever yielding: milliseconds for a byte. Its network path
-        # does yield.
-        own = {"MPIR_CVAR_NOLOCAL": "1"} if crowded else {}
+        binding = () if oversubscribed else ("-bind-to", "core")
+        # MPICH's shared-memory path spins without yielding, so one byte takes milliseconds when
+        # oversubscribed. Its network path yields.
+        tuning = {"MPIR_CVAR_NOLOCAL": "1"} if oversubscribed else {}
     else:
-        own = {
+        tuning = {
             "I_MPI_ROOT": str(root),
             "I_MPI_FABRICS": "shm",
-            "I_MPI_PIN": "0" if crowded else "1",
-            "I_MPI_THREAD_YIELD": "2" if crowded else "0",
+            "I_MPI_PIN": "0" if oversubscribed else "1",
+            "I_MPI_THREAD_YIELD": "2" if oversubscribed else "0",
             "FI_PROVIDER_PATH": str(root / "lib"),
         }
     if name == "oneccl":
-        # The caller drives the operation itself: a worker thread would take the other rank's core.
-        # With too few cores anyway, a worker that yields is what comes to an end.
-        own |= {"CCL_WORKER_OFFLOAD": "0", "CCL_ROOT": str(root)}
-        if crowded:
-            own |= {"CCL_WORKER_OFFLOAD": "1", "CCL_YIELD": "sched_yield", "CCL_SPIN_COUNT": "1"}
+        # The calling thread runs the operation, because a worker thread would take another rank's
+        # core. When oversubscribed, operations complete only with a worker thread that yields.
+        tuning |= {"CCL_WORKER_OFFLOAD": "0", "CCL_ROOT": str(root)}
+        if oversubscribed:
+            tuning |= {"CCL_WORKER_OFFLOAD": "1", "CCL_YIELD": "sched_yield", "CCL_SPIN_COUNT": "1"}
     launcher = str(root / "bin" / ("mpiexec.hydra" if name != "openmpi" else "mpiexec"))
     return Peer(
-        name, (launcher, *binding, "-n", "{ranks}", worker, "{folder}"), {**libraries, **own}
+        name, (launcher, *binding, "-n", "{ranks}", worker, "{folder}"), {**libraries, **tuning}
     )
 
 
@@ -72,14 +74,14 @@ def python_peer(name: str) -> Peer:
     if name == "hora":
         launch = (sys.executable, "-m", "hora.launch", "-np", "{ranks}", "--no-prefix", "--")
         return Peer(name, (*launch, *worker), in_python=True)
-    places = {"RANK": "{rank}", "WORLD_SIZE": "{ranks}", "GLOO_SOCKET_IFNAME": "lo"}
-    return Peer(name, worker, places, per_rank=True, in_python=True)
+    rank_env = {"RANK": "{rank}", "WORLD_SIZE": "{ranks}", "GLOO_SOCKET_IFNAME": "lo"}
+    return Peer(name, worker, rank_env, per_rank=True, in_python=True)
 
 
 def all_peers(installed: Installation, programs: Path, ranks: int) -> list[Peer]:
-    """Every peer that is installed, hora first and the memory limit last.
+    """Returns all installed peers, hora first and the memory bandwidth baseline last.
 
-    ``programs`` is the folder with hora_worker and memory_worker.
+    ``programs`` is the directory that contains hora_worker and memory_worker.
     """
     peers = [_hora_core(programs / "hora_worker")]
     peers += [python_peer(name) for name in ("hora", "hora-c10d", "gloo", "c10d")]

@@ -1,4 +1,4 @@
-"""The orders that workers take and the answers that they give, a line each (workers/worker.h)."""
+"""The line-based request and reply protocol of the workers. See workers/worker.h."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ UNITS = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 
 class ProtocolError(ValueError):
-    """A line that is no answer."""
+    """A worker sent a malformed reply."""
 
 
 def parse_bytes(text: str) -> int:
-    """``64M`` → 67108864. Raises ``ValueError``."""
+    """Parses a size such as ``64M``. Raises ``ValueError`` if it is invalid."""
     match = re.fullmatch(r"(\d+)\s*([KMG]?)(i?B)?", text.strip(), re.IGNORECASE)
     if match is None:
-        raise ValueError(f"{text!r} is no size: write 4, 64K, 1M or 2G")
+        raise ValueError(f"invalid size {text!r}. Use a value such as 4, 64K, 1M or 2G")
     return int(match[1]) * UNITS.get(match[2].upper(), 1)
 
 
 def format_bytes(count: int) -> str:
-    """67108864 → ``64 MiB``."""
+    """Formats a byte count, for example 67108864 as ``64 MiB``."""
     for unit, letter in ((1 << 30, "Gi"), (1 << 20, "Mi"), (1 << 10, "Ki")):
         if count >= unit and count % unit == 0:
             return f"{count // unit} {letter}B"
@@ -30,77 +30,77 @@ def format_bytes(count: int) -> str:
 
 @dataclass(frozen=True)
 class Case:
-    """What is measured: one collective of one size."""
+    """A workload that consists of one collective of one size."""
 
     op: str
     nbytes: int
     dtype: str = "float32"
     mode: str = "default"
 
-    def order(self, samples: int, calls: int, check: bool) -> str:
-        """The line that asks every rank of a peer for it."""
-        what = f"{self.op} {self.dtype} {self.nbytes} {self.mode}"
-        return f"run {what} {samples} {calls} {int(check)}"
+    def request(self, samples: int, calls: int, check: bool) -> str:
+        """Returns the request line for this workload."""
+        args = f"{self.op} {self.dtype} {self.nbytes} {self.mode}"
+        return f"run {args} {samples} {calls} {int(check)}"
 
 
 @dataclass(frozen=True)
 class Burst:
-    """Many float32 allreduces that are submitted together; only the Python workers know it."""
+    """A workload of many float32 allreduces submitted together. Python workers only."""
 
     name: str
-    elements: tuple[int, ...]  # of each tensor
+    elements: tuple[int, ...]  # element count of each tensor
     mode: str = "default"
 
     @property
     def nbytes(self) -> int:
-        """Of all tensors together."""
+        """The total size of all tensors."""
         return 4 * sum(self.elements)
 
-    def order(self, samples: int, calls: int, check: bool) -> str:
-        """The line; a burst is always checked, and is long enough to be timed by itself."""
+    def request(self, samples: int, calls: int, check: bool) -> str:
+        """Returns the request line. A burst is always checked and runs once per sample."""
         return f"burst {','.join(map(str, self.elements))} {self.mode} {samples}"
 
 
 @dataclass
-class Answer:
-    """What one rank, or all of them together, replied."""
+class Reply:
+    """The reply of one rank, or the merged replies of all ranks."""
 
-    wrong: int = 0
+    wrong: int = 0  # number of incorrect elements
     times_us: list[float] = field(default_factory=list)  # per call, one for each sample
-    refusal: str = ""  # why this cannot be done, in which case there are no times
-    facts: list[float] = field(default_factory=list)
+    error: str = ""  # set if the request failed or is unsupported; times_us is then empty
+    stats: list[float] = field(default_factory=list)  # values of a "ready" or "facts" reply
 
 
-def parse_answer(line: str) -> Answer:
-    """One rank's line. Raises ``ProtocolError``."""
+def parse_reply(line: str) -> Reply:
+    """Parses one rank's reply line. Raises ``ProtocolError`` if it is malformed."""
     kind, _, rest = line.strip().partition(" ")
     if kind in ("unsupported", "error"):
-        return Answer(refusal=rest or kind)
+        return Reply(error=rest or kind)
     try:
         if kind == "ok":
             wrong, *times = rest.split()
-            return Answer(wrong=int(wrong), times_us=[float(time) for time in times])
+            return Reply(wrong=int(wrong), times_us=[float(time) for time in times])
         if kind in ("ready", "facts"):
-            return Answer(facts=[float(word) for word in rest.split()])
+            return Reply(stats=[float(value) for value in rest.split()])
     except ValueError as error:
-        raise ProtocolError(f"not an answer: {line!r}") from error
-    raise ProtocolError(f"not an answer: {line!r}")
+        raise ProtocolError(f"invalid reply: {line!r}") from error
+    raise ProtocolError(f"invalid reply: {line!r}")
 
 
-def merge(answers: list[Answer]) -> Answer:
-    """A collective is over when its slowest rank is: the largest time of each sample.
+def merge(replies: list[Reply]) -> Reply:
+    """Merges the replies of all ranks, or returns the first reply that has an error.
 
-    Wrong elements of all ranks add up; one refusal refuses. Facts are rank 0's.
+    Each sample takes the time of its slowest rank. ``wrong`` is summed, and ``stats`` is rank 0's.
     """
-    for answer in answers:
-        if answer.refusal:
-            return answer
-    times = [max(sample) for sample in zip(*(a.times_us for a in answers), strict=True)]
-    return Answer(sum(a.wrong for a in answers), times, "", answers[0].facts)
+    for reply in replies:
+        if reply.error:
+            return reply
+    times = [max(sample) for sample in zip(*(r.times_us for r in replies), strict=True)]
+    return Reply(sum(r.wrong for r in replies), times, "", replies[0].stats)
 
 
 def bus_factor(op: str, ranks: int) -> float:
-    """What turns algbw into busbw, the load of a wire (nccl-tests, doc/PERFORMANCE.md)."""
+    """Returns the ratio of bus bandwidth to algorithm bandwidth (nccl-tests PERFORMANCE.md)."""
     if op in ("allreduce", "burst"):
         return 2 * (ranks - 1) / ranks
     if op == "broadcast":

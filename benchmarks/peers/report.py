@@ -1,4 +1,4 @@
-"""What every benchmark writes beside its figures: the machine, the versions, the commit."""
+"""JSONL result files and their metadata: machine, versions and commit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LATEST = RESULTS / "peers.jsonl"
 
 
 def cpu_model() -> str:
-    """The processor's name as the kernel gives it."""
+    """Returns the CPU model name from /proc/cpuinfo, or else the architecture."""
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
@@ -24,9 +24,9 @@ def cpu_model() -> str:
 
 
 def commit() -> str:
-    """The checked-out commit, with ``+`` when the tree has changes; else "unknown".
+    """Returns the checked-out commit, or "unknown" if git fails.
 
-    Results that were written before are none.
+    ``+`` is appended if tracked files outside the results directory are modified.
     """
     here = Path(__file__).parent
     try:
@@ -48,7 +48,7 @@ def commit() -> str:
 
 
 def context() -> dict[str, Any]:
-    """Machine, versions and commit: the first record of a run."""
+    """Returns the first record of a run: machine, versions and commit."""
     import hora
     import torch
     from hora import _core
@@ -68,7 +68,7 @@ def context() -> dict[str, Any]:
 
 
 def write_jsonl(path: Path, records: Iterable[dict[str, Any]]) -> None:
-    """One line per record; what the file held before is gone."""
+    """Writes one line per record, overwriting the file."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", encoding="utf-8") as out:
         for record in records:
@@ -76,5 +76,5 @@ def write_jsonl(path: Path, records: Iterable[dict[str, Any]]) -> None:
 
 
 def read_jsonl(path: Path) -> list[dict[str, Any]]:
-    """All records. Raises ``OSError`` and ``ValueError``."""
+    """Returns all records of the file. Raises ``OSError`` or ``ValueError``."""
     return [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines() if line]

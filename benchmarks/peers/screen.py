@@ -1,4 +1,4 @@
-"""What a run shows: progress while it goes on, tables at the end."""
+"""Terminal output of a run: the progress bar and the result tables."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rich.table import Table
 
 
 class Screen:
-    """A progress line with an estimate of the time left. ``steps`` is a guess of all notes."""
+    """A progress bar with the estimated remaining time. ``steps`` is the expected step count."""
 
     def __init__(self, console: Console, steps: int) -> None:
         self._progress = Progress(
@@ -36,38 +36,38 @@ class Screen:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         value: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self._progress.stop()
 
-    def note(self, what: str) -> None:
-        """Names what goes on; an empty text is one step done."""
-        if what:
-            self._progress.update(self._task, description=what)
+    def update(self, description: str) -> None:
+        """Sets the description, or advances the bar by one step if ``description`` is empty."""
+        if description:
+            self._progress.update(self._task, description=description)
         else:
             self._progress.advance(self._task)
 
-    def say(self, line: str) -> None:
-        """A line that stays."""
+    def log(self, line: str) -> None:
+        """Prints a permanent line above the progress bar."""
         self._console.print(line, markup=False)
 
 
 def label(record: dict[str, Any]) -> str:
-    """Peer and mode."""
+    """Returns the row label: the peer name, followed by the mode unless it is the default."""
     mode = record["mode"]
     return str(record["peer"]) + ("" if mode == "default" else f" {mode}")
 
 
 def show(records: Iterable[dict[str, Any]], console: Console) -> None:
-    """A table per section and number of ranks: a line per peer, a column per operation, µs."""
+    """Prints one table per section, world size and operation: peers by message size, in µs."""
     groups: dict[tuple[str, int, str], list[dict[str, Any]]] = {}
     for record in records:
         if record["section"] == "machine":
             console.print(f"{record['cores']} cores of {record['cpu']}", markup=False)
-            for what, chosen in record["chosen"].items():
-                console.print(f"  {what}: {chosen}", markup=False)
+            for feature, choice in record["chosen"].items():
+                console.print(f"  {feature}: {choice}", markup=False)
         if "op" in record and "time_us" in record:
             groups.setdefault((record["section"], record["ranks"], record["op"]), []).append(record)
     for (section, ranks, op), group in groups.items():
@@ -84,12 +84,12 @@ def show(records: Iterable[dict[str, Any]], console: Console) -> None:
             cells = lines.setdefault(label(record), {})
             cells[record["bytes"], record["dtype"]] = text + ("!" if record["wrong"] else "")
         for name, cells in lines.items():
-            table.add_row(name, *(cells.get(what, "") for what in columns))
+            table.add_row(name, *(cells.get(column, "") for column in columns))
         console.print(table)
 
 
 def show_goals(rows: Iterable[Row], console: Console) -> None:
-    """The goals that this run can speak of."""
+    """Prints the goals that this run measured."""
     table = Table(title="goals")
     for name in ("goal", "case", "target", "measured", "status"):
         table.add_column(name)

@@ -1,4 +1,4 @@
-"""What is measured, part by part: which peers do what. Each part yields records (JSONL lines)."""
+"""The benchmark sections. Each one selects peers and workloads and yields JSONL records."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from driver import PeerError, RunningPeer
 from hosts import HOSTS, Cable
-from measuring import Entrant, interleave, record
+from measuring import Participant, interleave, make_record
 from protocol import Burst, Case, format_bytes
 
 Record = dict[str, Any]
@@ -18,38 +18,38 @@ KIB, MIB = 1 << 10, 1 << 20
 SIZES = (4, 64, KIB, 4 * KIB, 16 * KIB, 64 * KIB, 256 * KIB, MIB, 4 * MIB, 16 * MIB, 64 * MIB)
 HOSTS_SIZES = (4, KIB, 64 * KIB, MIB, 16 * MIB, 64 * MIB)
 SLOW_LINKS = (1000, 100)  # Mbit/s
-LOADERS = 2  # processes of each rank
+LOADERS = 2  # DataLoader worker processes per rank
 OPS = ("allgather", "broadcast", "reducescatter", "alltoall")
-# Modes beyond "default" that a worker may know; one that it does not know refuses, and is left out.
+# Modes to measure in addition to "default". A mode that the worker rejects is skipped.
 EXTRA_MODES: dict[str, dict[str, tuple[str, ...]]] = {
     "hora-core": {"allreduce": ("submit", "zero")},
     "hora": {"allreduce": ("zero",)},
 }
-LOCAL = "local"  # hora's ranks without any communication: what the machine allows
+LOCAL = "local"  # baseline mode: hora's ranks touch the data without communicating
 MEMORY_MODES = ("read", "write", "copy", "in_place")
 
 
 @dataclass
 class Bench:
-    """The running peers of one number of ranks, and how thoroughly they are measured."""
+    """The running peers for one world size, and the measurement settings."""
 
     running: list[RunningPeer]
     rounds: int = 5
     sizes: tuple[int, ...] = SIZES
     ops: tuple[str, ...] = OPS
-    progress: Progress = lambda what: None
-    refused: set[tuple[str, str, str]] = field(default_factory=set)  # peer, op, mode
+    progress: Progress = lambda label: None
+    rejected: set[tuple[str, str, str]] = field(default_factory=set)  # peer, op, mode
 
     @property
     def ranks(self) -> int:
-        """Of every peer."""
+        """The world size, which is the same for every peer."""
         return self.running[0].ranks
 
-    def entrants(self, op: str, nbytes: int, dtype: str = "float32") -> list[Entrant]:
-        """Everybody in every mode that has not been refused before."""
+    def participants(self, op: str, nbytes: int, dtype: str = "float32") -> list[Participant]:
+        """Returns a participant for each usable peer and each mode that it has not rejected."""
         found = []
         for peer in self.running:
-            if peer.broken:
+            if peer.error:
                 continue
             name = peer.peer.name
             modes: tuple[str, ...] = ("default", *EXTRA_MODES.get(name, {}).get(op, ()))
@@ -58,66 +58,70 @@ class Bench:
             if name == "memory":
                 modes = MEMORY_MODES if op == "allreduce" and nbytes >= 64 * KIB else ()
             found += [
-                Entrant(peer, Case(op, nbytes, dtype, mode))
+                Participant(peer, Case(op, nbytes, dtype, mode))
                 for mode in modes
-                if (name, op, mode) not in self.refused
+                if (name, op, mode) not in self.rejected
             ]
         return found
 
-    def measure(self, section: str, entrants: list[Entrant], what: str) -> Iterator[Record]:
-        """One record per entrant."""
-        self.progress(f"{what}, {self.ranks} ranks")
-        for entrant, tally in interleave(entrants, self.rounds, lambda: self.progress("")).items():
-            work = entrant.work
-            if tally.refusal and isinstance(work, Case) and work.mode != "default":
-                self.refused.add((entrant.name, work.op, work.mode))
+    def measure(
+        self, section: str, participants: list[Participant], label: str
+    ) -> Iterator[Record]:
+        """Yields one record per participant, except for non-default modes that fail."""
+        self.progress(f"{label}, {self.ranks} ranks")
+        for participant, result in interleave(
+            participants, self.rounds, lambda: self.progress("")
+        ).items():
+            work = participant.work
+            if result.error and isinstance(work, Case) and work.mode != "default":
+                self.rejected.add((participant.name, work.op, work.mode))
                 continue
-            yield {"section": section} | record(entrant, tally)
+            yield {"section": section} | make_record(participant, result)
 
 
 def sizes(bench: Bench) -> Iterator[Record]:
-    """Allreduce of every size, float32 (P1–P8)."""
+    """Measures float32 allreduce at every size (P1–P8)."""
     for nbytes in bench.sizes:
-        entrants = bench.entrants("allreduce", nbytes)
-        yield from bench.measure("sizes", entrants, f"allreduce of {format_bytes(nbytes)}")
+        participants = bench.participants("allreduce", nbytes)
+        yield from bench.measure("sizes", participants, f"allreduce of {format_bytes(nbytes)}")
 
 
 def dtypes(bench: Bench) -> Iterator[Record]:
-    """Halves beside singles of the same bytes (P9)."""
+    """Compares 16-bit floats with float32 at the same size in bytes (P9)."""
     for nbytes in (MIB, 64 * MIB):
-        entrants = [
-            Entrant(peer, Case("allreduce", nbytes, dtype))
+        participants = [
+            Participant(peer, Case("allreduce", nbytes, dtype))
             for dtype in ("float32", "bfloat16", "float16")
             for peer in bench.running
             if peer.peer.name in ("hora-core", "oneccl", "gloo")
         ]
-        yield from bench.measure("dtypes", entrants, f"16-bit floats, {format_bytes(nbytes)}")
+        yield from bench.measure("dtypes", participants, f"16-bit floats, {format_bytes(nbytes)}")
 
 
 def loaders(bench: Bench) -> Iterator[Record]:
-    """Large reductions of ranks that also read data, by processes of their own (P8)."""
+    """Measures large allreduces while DataLoader workers compete for the cores (P8)."""
     readers = [peer for peer in bench.running if peer.peer.name in ("hora", "gloo")]
     for peer in readers:
-        peer.ask(f"loaders {LOADERS}")
+        peer.send(f"loaders {LOADERS}")
     for nbytes in (MIB, 16 * MIB, 64 * MIB):
-        entrants = [one for one in bench.entrants("allreduce", nbytes) if one.peer in readers]
-        yield from bench.measure("loaders", entrants, f"beside loaders, {format_bytes(nbytes)}")
+        participants = [p for p in bench.participants("allreduce", nbytes) if p.peer in readers]
+        yield from bench.measure("loaders", participants, f"with loaders, {format_bytes(nbytes)}")
     for peer in readers:
-        if not peer.broken:
-            peer.ask("loaders 0")
+        if not peer.error:
+            peer.send("loaders 0")
 
 
 def others(bench: Bench) -> Iterator[Record]:
-    """The other collectives at 1 and 64 MiB (P16)."""
+    """Measures the other collectives at 1 and 64 MiB (P16)."""
     for op in bench.ops:
         for nbytes in (MIB, 64 * MIB):
             yield from bench.measure(
-                "others", bench.entrants(op, nbytes), f"{op} of {format_bytes(nbytes)}"
+                "others", bench.participants(op, nbytes), f"{op} of {format_bytes(nbytes)}"
             )
 
 
 def bursts(bench: Bench) -> Iterator[Record]:
-    """Many tensors at once, as a backward pass submits them (P10, P11)."""
+    """Measures many tensors submitted at once, as in a backward pass (P10, P11)."""
     network, small = resnet50(), (64,) * 500
     works = {
         "hora": [Burst("resnet50", network, mode) for mode in ("default", "zero", LOCAL)],
@@ -128,18 +132,18 @@ def bursts(bench: Bench) -> Iterator[Record]:
         "gloo": [Burst("500x64", small, "each")],
     }
     many = {"hora": [Burst("161x1", (1,) * 161)]}
-    for what, table in (("ResNet-50", works), ("500 × 64", tiny), ("161 × 1", many)):
-        entrants = [
-            Entrant(peer, work)
+    for label, table in (("ResNet-50", works), ("500 × 64", tiny), ("161 × 1", many)):
+        participants = [
+            Participant(peer, work)
             for peer in bench.running
             for work in table.get(peer.peer.name, ())
-            if (peer.peer.name, "burst", work.mode) not in bench.refused
+            if (peer.peer.name, "burst", work.mode) not in bench.rejected
         ]
-        yield from bench.measure("bursts", entrants, f"burst {what}")
+        yield from bench.measure("bursts", participants, f"burst {label}")
 
 
 def resnet50() -> tuple[int, ...]:
-    """Elements of ResNet-50's 161 parameters, in the order in which gradients become ready."""
+    """Returns the element counts of ResNet-50's 161 parameters, in backward order."""
     shapes = [64 * 3 * 49, 64, 64]
     width_in = 64
     for width, blocks in ((64, 3), (128, 4), (256, 6), (512, 3)):
@@ -153,56 +157,58 @@ def resnet50() -> tuple[int, ...]:
     return tuple(reversed(shapes))
 
 
-def hosts(bench: Bench, cable: Cable, chosen: tuple[int, ...] = HOSTS_SIZES) -> Iterator[Record]:
-    """Allreduce over two hosts of two ranks each: time, bytes on the link, slow links (P17–P19)."""
-    for nbytes in chosen:
-        entrants = [
-            Entrant(peer, Case("allreduce", nbytes)) for peer in bench.running if not peer.broken
+def hosts(
+    bench: Bench, cable: Cable, message_sizes: tuple[int, ...] = HOSTS_SIZES
+) -> Iterator[Record]:
+    """Measures allreduce on 2 hosts of 2 ranks: time, bytes sent and slow links (P17–P19)."""
+    for nbytes in message_sizes:
+        participants = [
+            Participant(peer, Case("allreduce", nbytes)) for peer in bench.running if not peer.error
         ]
-        yield from bench.measure("hosts", entrants, f"two hosts, {format_bytes(nbytes)}")
-    for nbytes in (size for size in (MIB, 16 * MIB) if size in chosen):
+        yield from bench.measure("hosts", participants, f"two hosts, {format_bytes(nbytes)}")
+    for nbytes in (size for size in (MIB, 16 * MIB) if size in message_sizes):
         for peer in bench.running:
             yield from _link_bytes(peer, nbytes, cable)
-    for mbit_per_s in SLOW_LINKS if 16 * MIB in chosen else ():
+    for mbit_per_s in SLOW_LINKS if 16 * MIB in message_sizes else ():
         with cable.limited(mbit_per_s):
-            entrants = [
-                Entrant(peer, Case("allreduce", 16 * MIB))
+            participants = [
+                Participant(peer, Case("allreduce", 16 * MIB))
                 for peer in bench.running
-                if peer.peer.name in ("hora-auth", "hora-tls", "gloo-unbound") and not peer.broken
+                if peer.peer.name in ("hora-auth", "hora-tls", "gloo-unbound") and not peer.error
             ]
             bench.progress(f"two hosts, {mbit_per_s} Mbit/s")
-            for entrant in entrants:
-                yield from _on_slow_link(entrant, mbit_per_s)
+            for participant in participants:
+                yield from _on_slow_link(participant, mbit_per_s)
     bench.progress("")
 
 
 def _link_bytes(peer: RunningPeer, nbytes: int, cable: Cable) -> Iterator[Record]:
-    """What the busier host sends for one call, beside the least that it can be."""
+    """Yields the bytes per call that the busier host sends, and the theoretical minimum."""
     calls = 4
-    if peer.broken:
+    if peer.error:
         return
     try:
-        # One sample more is timed to be warm, and not told of.
+        # The worker runs one unreported warmup sample, so 3 samples send the data of 4.
         before = cable.sent_bytes()
-        answer = peer.ask(Case("allreduce", nbytes).order(3, calls, False))
+        reply = peer.send(Case("allreduce", nbytes).request(3, calls, False))
     except PeerError:
         return
     after = cable.sent_bytes()
     sent = max(b - a for a, b in zip(before, after, strict=True)) / (4 * calls)
-    if not answer.refusal:
-        least = 2 * (HOSTS - 1) / HOSTS * nbytes
-        what = {"section": "links", "peer": peer.peer.name, "bytes": nbytes}
-        yield what | {"sent_bytes": round(sent), "least_bytes": round(least)}
+    if not reply.error:
+        minimum = 2 * (HOSTS - 1) / HOSTS * nbytes
+        keys = {"section": "links", "peer": peer.peer.name, "bytes": nbytes}
+        yield keys | {"sent_bytes": round(sent), "least_bytes": round(minimum)}
 
 
-def _on_slow_link(entrant: Entrant, mbit_per_s: int) -> Iterator[Record]:
+def _on_slow_link(participant: Participant, mbit_per_s: int) -> Iterator[Record]:
     try:
-        answer = entrant.peer.ask(entrant.work.order(2, 1, False), timeout=60)
+        reply = participant.peer.send(participant.work.request(2, 1, False), timeout=60)
     except PeerError:
         return
-    if answer.refusal:
+    if reply.error:
         return
-    time_us = min(answer.times_us)
-    share = 8 * entrant.work.nbytes / time_us / mbit_per_s
-    what = {"section": "slow links", "peer": entrant.name, "mbit_per_s": mbit_per_s}
-    yield what | {"bytes": entrant.work.nbytes, "us": round(time_us), "share": round(share, 4)}
+    time_us = min(reply.times_us)
+    share = 8 * participant.work.nbytes / time_us / mbit_per_s
+    keys = {"section": "slow links", "peer": participant.name, "mbit_per_s": mbit_per_s}
+    yield keys | {"bytes": participant.work.nbytes, "us": round(time_us), "share": round(share, 4)}

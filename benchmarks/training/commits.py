@@ -1,10 +1,10 @@
-"""What ``state.commit()`` after each step costs, as a share of the step.
+"""Measures the cost of ``state.commit()`` as a fraction of the step time.
 
     python benchmarks/training/commits.py -np 2
 
-An elastic job trains 2.5 million parameters with Adam, so that its state has 30 MB. Every second
-step is committed. What a commit costs is its own time, and what the step after it takes longer than
-others; both are medians over rank 0's steps. With --directory, states are written to a disk, too.
+An elastic job trains 2.5 million parameters with Adam (30 MB of state) and commits every second
+step. The benchmark reports the commit time and the slowdown of the step after a commit, both as
+medians on rank 0. With --directory, the state is also written to disk.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("-np", "--num-proc", type=int, default=2, help="ranks (%(default)s)")
-    parser.add_argument("--steps", type=int, default=100, help="(%(default)s)")
-    parser.add_argument("--batch", type=int, default=384, help="sets a step's time (%(default)s)")
-    parser.add_argument("--directory", help="also write every tenth commit there")
+    parser.add_argument("--steps", type=int, default=100, help="training steps (%(default)s)")
+    parser.add_argument("--batch", type=int, default=384, help="batch size (%(default)s)")
+    parser.add_argument("--directory", help="also write every tenth commit to this directory")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
-def work(args: argparse.Namespace) -> None:
-    """What every rank runs."""
+def run_worker(args: argparse.Namespace) -> None:
+    """Runs the benchmark on one rank."""
     import hora.torch as hvd
 
     torch.manual_seed(0)
-    wide = [layer for _ in range(10) for layer in (torch.nn.Linear(500, 500), torch.nn.ReLU())]
-    model = torch.nn.Sequential(*wide)
+    layers = [layer for _ in range(10) for layer in (torch.nn.Linear(500, 500), torch.nn.ReLU())]
+    model = torch.nn.Sequential(*layers)
     optimizer = hvd.DistributedOptimizer(
         torch.optim.Adam(model.parameters()), model.named_parameters()
     )
@@ -45,7 +45,7 @@ def work(args: argparse.Namespace) -> None:
         state.keep_in(args.directory, every=10)
     inputs = torch.randn(args.batch, 500)
     commits: list[float] = []
-    steps: dict[bool, list[float]] = {True: [], False: []}  # by whether a commit came before
+    steps: dict[bool, list[float]] = {True: [], False: []}  # key: the step follows a commit
 
     @hvd.elastic.run
     def train(state: hvd.elastic.TorchState) -> None:
@@ -64,15 +64,17 @@ def work(args: argparse.Namespace) -> None:
     train(state)
     if hvd.rank() == 0:
         commit = statistics.median(commits[1:])
-        after, usual = (statistics.median(steps[committed][2:]) for committed in (True, False))
-        print(f"step {usual * 1e3:.1f} ms, commit {commit * 1e3:.2f} ms ({commit / usual:.2%})")
-        print(f"the step after a commit: {(after / usual - 1):+.2%}", flush=True)
+        after, baseline = (statistics.median(steps[committed][2:]) for committed in (True, False))
+        print(
+            f"step {baseline * 1e3:.1f} ms, commit {commit * 1e3:.2f} ms ({commit / baseline:.2%})"
+        )
+        print(f"the step after a commit: {(after / baseline - 1):+.2%}", flush=True)
 
 
 def main() -> int:
     args = parse_arguments()
     if args.worker:
-        work(args)
+        run_worker(args)
         return 0
     return start_workers(args.num_proc, "--min-np", str(args.num_proc))
 

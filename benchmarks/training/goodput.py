@@ -1,10 +1,10 @@
-"""The share of its time in which an elastic job trains, while ranks are killed one after the other.
+"""Measures the goodput of an elastic job whose ranks are killed one at a time.
 
     python benchmarks/training/goodput.py -np 4 --every 15
 
-All ranks are needed, so the others wait for the spare that takes a place. A step sleeps for 100 ms,
-as a host does while its GPU computes; then 10 MB of gradients travel, and 30 MB are committed.
-Goodput is the number of steps times their median time, over the whole time.
+The job requires all ranks, so the survivors wait for a spare to replace the killed rank. A step
+sleeps for 100 ms to simulate GPU compute, reduces 10 MB of gradients and commits 30 MB of state.
+Goodput is the number of steps times the median step time, divided by the total time.
 """
 
 from __future__ import annotations
@@ -25,14 +25,16 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("-np", "--num-proc", type=int, default=4, help="ranks (%(default)s)")
-    parser.add_argument("--every", type=float, default=15, help="seconds (%(default)s)")
-    parser.add_argument("--kills", type=int, default=4, help="(%(default)s)")
+    parser.add_argument(
+        "--every", type=float, default=15, help="seconds between kills (%(default)s)"
+    )
+    parser.add_argument("--kills", type=int, default=4, help="number of kills (%(default)s)")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
-def work(args: argparse.Namespace) -> None:
-    """What every rank runs."""
+def run_worker(args: argparse.Namespace) -> None:
+    """Runs the benchmark on one rank."""
     import hora.torch as hvd
     import torch
 
@@ -44,7 +46,7 @@ def work(args: argparse.Namespace) -> None:
     @hvd.elastic.run
     def train(state: hvd.elastic.TorchState) -> None:
         periods = 0.0
-        while periods < args.kills + 1:  # the first one only warms up
+        while periods < args.kills + 1:  # the first period is the warmup
             time.sleep(0.1)
             optimizer.zero_grad()
             model(torch.randn(4, 500)).square().mean().backward()
@@ -60,17 +62,17 @@ def work(args: argparse.Namespace) -> None:
     train(state)
     begin = state.ends[0] + args.every
     steps = [end - before for before, end in pairwise(state.ends) if end >= begin]
-    usual = statistics.median(steps)
+    median = statistics.median(steps)
     hvd.print_rank0(
-        f"{state.kills} kills, {len(steps)} steps of {usual:.3f} s, the longest {max(steps):.2f} s:"
-        f" goodput {len(steps) * usual / sum(steps):.1%}"
+        f"{state.kills} kills, {len(steps)} steps of {median:.3f} s, longest {max(steps):.2f} s:"
+        f" goodput {len(steps) * median / sum(steps):.1%}"
     )
 
 
 def main() -> int:
     args = parse_arguments()
     if args.worker:
-        work(args)
+        run_worker(args)
         return 0
     return start_workers(args.num_proc, "--min-np", str(args.num_proc))
 

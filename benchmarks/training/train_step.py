@@ -1,24 +1,23 @@
-"""What a training step costs on several ranks, and what of it is communication.
+"""Measures the time of a training step on several ranks, and its communication overhead.
 
     python benchmarks/training/train_step.py -np 2 --model digits
 
-By turns, on the same ranks in one run, so that a noisy machine is noisy for all:
+The modes are interleaved on the same ranks in one run, so noise affects all modes alike:
 
-    alone     rank 0 trains, the other ranks sleep: the step of one process
-    apart     all ranks train, none communicates: they share caches and memory, nothing else
+    alone     rank 0 trains while the other ranks sleep (single-process baseline)
+    apart     all ranks train without communication, sharing only caches and memory bandwidth
     hora      DistributedOptimizer
     views     DistributedOptimizer(gradient_as_bucket_view=True)
     gloo      DistributedDataParallel on torch.distributed's gloo
-    ddp       the same on hora
-    free      the same without any communication, each step with the time of its slowest rank
+    ddp       DistributedDataParallel on hora
+    free      DistributedDataParallel without communication; a step takes its slowest rank's time
     fsdp      fully_shard on hora; fsdp-gloo: on gloo
 
-Every process computes the same local batch in all of them. Times are the median over turns of rank
-0's mean time per step in a turn; nine of ten single steps stay below ``p90``.
-``lockstep`` is made of ``apart``: each step counted with the time
-of its slowest rank, which is what ranks that wait for each other pay when communication is free.
-``added`` is what a step costs beyond ``alone``, ``beside`` beyond ``apart``, ``beyond`` beyond
-``lockstep``; ``gloo``: how many times as long DDP takes on gloo.
+Every rank computes the same local batch in all modes. A time is the median over rounds (--turns)
+of rank 0's mean step time, and ``p90`` is the 90th percentile of single steps. ``lockstep`` is
+``apart`` with each step taking its slowest rank's time, which is the cost of synchronous training
+with free communication. The columns ``added``, ``beside`` and ``beyond`` give the overhead over
+``alone``, ``apart`` and ``lockstep``. The column ``gloo`` gives the speedup over DDP on gloo.
 """
 
 from __future__ import annotations
@@ -46,11 +45,11 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("-np", "--num-proc", type=int, default=2, help="ranks (%(default)s)")
-    parser.add_argument("--model", choices=WORKLOADS, default="digits", help="(%(default)s)")
-    parser.add_argument("--modes", default=",".join(MODES), help="those to compare (%(default)s)")
-    parser.add_argument("--turns", type=int, default=30, help="of each mode (%(default)s)")
+    parser.add_argument("--model", choices=WORKLOADS, default="digits", help="model (%(default)s)")
+    parser.add_argument("--modes", default=",".join(MODES), help="modes to compare (%(default)s)")
+    parser.add_argument("--turns", type=int, default=30, help="rounds per mode (%(default)s)")
     parser.add_argument(
-        "--seconds", type=float, default=0.1, help="of one turn, roughly (%(default)s)"
+        "--seconds", type=float, default=0.1, help="approximate time of one round (%(default)s)"
     )
     parser.add_argument("--output", type=Path, help="JSONL to append to")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
@@ -64,7 +63,7 @@ def plain_step(workload: Workload) -> Step:
 def training_step(workload: Workload, model: Any, optimizer: torch.optim.Optimizer) -> Step:
     def step() -> None:
         optimizer.zero_grad()
-        workload.loss_of(model).backward()
+        workload.loss_fn(model).backward()
         optimizer.step()
 
     return step
@@ -80,14 +79,14 @@ def hora_step(workload: Workload, **options: Any) -> Step:
     return training_step(workload, model, optimizer)
 
 
-def as_it_is(bucket: Any) -> torch.futures.Future[torch.Tensor]:
-    """For a communication hook that is done at once."""
-    done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-    done.set_result(bucket.buffer())
-    return done
+def completed_future(bucket: Any) -> torch.futures.Future[torch.Tensor]:
+    """Returns a completed future with the unreduced bucket, for a no-op communication hook."""
+    future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+    future.set_result(bucket.buffer())
+    return future
 
 
-def group_on(backend: str) -> Any:
+def new_group(backend: str) -> Any:
     import torch.distributed as dist
 
     if not dist.is_initialized():
@@ -99,7 +98,7 @@ def fsdp_step(workload: Workload, backend: str) -> Step:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import fully_shard
 
-    fully_shard(workload.model, mesh=DeviceMesh.from_group(group_on(backend), "cpu"))
+    fully_shard(workload.model, mesh=DeviceMesh.from_group(new_group(backend), "cpu"))
     return plain_step(workload)
 
 
@@ -107,15 +106,15 @@ def ddp_step(workload: Workload, backend: str, communicates: bool = True) -> Ste
     from torch.nn.parallel import DistributedDataParallel
 
     model = DistributedDataParallel(
-        workload.model, process_group=group_on(backend), gradient_as_bucket_view=True
+        workload.model, process_group=new_group(backend), gradient_as_bucket_view=True
     )
     if not communicates:
-        model.register_comm_hook(None, lambda _, bucket: as_it_is(bucket))
+        model.register_comm_hook(None, lambda _, bucket: completed_future(bucket))
     return training_step(workload, model, workload.make_optimizer(workload.model))
 
 
 def steps_by_mode(make: Callable[[], Workload], modes: list[str]) -> dict[str, Step]:
-    """A model and an optimizer of its own for each mode."""
+    """Returns a step function for each mode, each with its own model and optimizer."""
     makers: dict[str, Callable[[], Step]] = {
         "alone": lambda: plain_step(make()),
         "apart": lambda: plain_step(make()),
@@ -131,36 +130,36 @@ def steps_by_mode(make: Callable[[], Workload], modes: list[str]) -> dict[str, S
 
 
 def step_times(step: Step, steps: int) -> torch.Tensor:
-    """Seconds of each step."""
-    marks = [time.perf_counter()]
+    """Runs ``steps`` steps and returns the time of each in seconds."""
+    timestamps = [time.perf_counter()]
     for _ in range(steps):
         step()
-        marks.append(time.perf_counter())
-    return torch.tensor(marks, dtype=torch.float64).diff()
+        timestamps.append(time.perf_counter())
+    return torch.tensor(timestamps, dtype=torch.float64).diff()
 
 
-def measure(steps_of: dict[str, Step], turns: int, seconds: float) -> dict[str, list[torch.Tensor]]:
-    """Seconds of rank 0's steps, for each turn of each mode."""
+def measure(step_fns: dict[str, Step], turns: int, seconds: float) -> dict[str, list[torch.Tensor]]:
+    """Returns this rank's step times in seconds, for each round of each mode."""
     import hora.torch as hvd
 
     count = {}
-    for mode, step in steps_of.items():  # warms up, and agrees on the number of steps
+    for mode, step in step_fns.items():  # warm up and choose a common step count
         step_times(step, 10)
         longest = hvd.allreduce(step_times(step, 10).mean(), op=hvd.Max).item()
         count[mode] = max(2, int(seconds / longest))
-    taken: dict[str, list[torch.Tensor]] = {mode: [] for mode in (*steps_of, "lockstep")}
+    samples: dict[str, list[torch.Tensor]] = {mode: [] for mode in (*step_fns, "lockstep")}
     for _ in range(turns):
-        for mode, step in steps_of.items():
+        for mode, step in step_fns.items():
             hvd.barrier()
             if mode == "alone" and hvd.rank() != 0:
                 continue
-            times = step_times(step, 1 + count[mode])[1:]  # the first one fills the caches
+            times = step_times(step, 1 + count[mode])[1:]  # the first step warms the caches
             if mode == "free":
                 times = hvd.allreduce(times, op=hvd.Max)
-            taken[mode].append(times)
+            samples[mode].append(times)
             if mode == "apart":
-                taken["lockstep"].append(hvd.allreduce(times, op=hvd.Max))
-    return {mode: times for mode, times in taken.items() if times}
+                samples["lockstep"].append(hvd.allreduce(times, op=hvd.Max))
+    return {mode: times for mode, times in samples.items() if times}
 
 
 def print_table(
@@ -181,28 +180,30 @@ def print_table(
 def records(
     args: argparse.Namespace, ranks: int, median: dict[str, float], p90: dict[str, float]
 ) -> list[str]:
-    """One line of JSON for each mode."""
-    equal = {"benchmark": "train_step", "model": args.model, "ranks": ranks}
+    """Returns one JSON line per mode."""
+    keys = {"benchmark": "train_step", "model": args.model, "ranks": ranks}
     return [
         json.dumps(
-            equal | {"mode": mode, "time_us": seconds * 1e6, "p90_us": p90[mode] * 1e6},
+            keys | {"mode": mode, "time_us": seconds * 1e6, "p90_us": p90[mode] * 1e6},
             sort_keys=True,
         )
         for mode, seconds in median.items()
     ]
 
 
-def work(args: argparse.Namespace) -> None:
-    """What every rank runs."""
+def run_worker(args: argparse.Namespace) -> None:
+    """Runs the benchmark on one rank."""
     import hora.torch as hvd
 
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
     hvd.init()
-    steps_of = steps_by_mode(WORKLOADS[args.model], args.modes.split(","))
-    taken = measure(steps_of, args.turns, args.seconds)
+    step_fns = steps_by_mode(WORKLOADS[args.model], args.modes.split(","))
+    samples = measure(step_fns, args.turns, args.seconds)
     if hvd.rank() == 0:
-        median = {mode: statistics.median(t.mean().item() for t in taken[mode]) for mode in taken}
-        p90 = {mode: torch.cat(times).quantile(0.9).item() for mode, times in taken.items()}
+        median = {
+            mode: statistics.median(t.mean().item() for t in samples[mode]) for mode in samples
+        }
+        p90 = {mode: torch.cat(times).quantile(0.9).item() for mode, times in samples.items()}
         print_table(WORKLOADS[args.model](), hvd.size(), median, p90)
         if args.output:
             with args.output.open("a") as out:
@@ -213,7 +214,7 @@ def work(args: argparse.Namespace) -> None:
 def main() -> int:
     args = parse_arguments()
     if args.worker:
-        work(args)
+        run_worker(args)
         return 0
     return start_workers(args.num_proc)
 

@@ -1,4 +1,4 @@
-// Worker over any MPI: Open MPI, MPICH, Intel MPI. Compiled against each one's own mpi.h.
+// Benchmark worker for Open MPI, MPICH and Intel MPI. Compiled once against each mpi.h.
 #include <mpi.h>
 
 #include "worker.h"
@@ -16,11 +16,11 @@ class Mpi final : public Library {
   int size() const override { return size_; }
   void Barrier() override { MPI_Barrier(MPI_COMM_WORLD); }
 
-  void Prepare(Case& what) override {
-    if (what.type != Type::kFloat32) throw Unsupported("16-bit floats are no MPI types");
-    if (what.mode != "default") throw Unsupported("mode " + what.mode);
-    case_ = what;
-    part_ = static_cast<int>(what.count) / size_;
+  void Prepare(Case& test_case) override {
+    if (test_case.type != Type::kFloat32) throw Unsupported("MPI has no 16-bit float types");
+    if (test_case.mode != "default") throw Unsupported("mode " + test_case.mode);
+    case_ = test_case;
+    part_ = static_cast<int>(test_case.count) / size_;
   }
 
   void Run() override {

@@ -1,4 +1,4 @@
-// Worker over oneCCL's CPU interface. The address of the key-value store goes through a file.
+// Benchmark worker for oneCCL's CPU API. Rank 0 publishes the key-value store address in a file.
 #include <oneapi/ccl.hpp>
 
 #include <chrono>
@@ -12,7 +12,7 @@ namespace {
 
 using Address = ccl::kvs::address_type;
 
-ccl::shared_ptr_class<ccl::kvs> Meet(const std::string& folder, int rank) {
+ccl::shared_ptr_class<ccl::kvs> Rendezvous(const std::string& folder, int rank) {
   const std::string path = folder + "/kvs";
   if (rank == 0) {
     auto store = ccl::create_main_kvs();
@@ -27,26 +27,28 @@ ccl::shared_ptr_class<ccl::kvs> Meet(const std::string& folder, int rank) {
     if (file.read(address.data(), address.size())) return ccl::create_kvs(address);
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
-  throw std::runtime_error("rank 0 wrote no address");
+  throw std::runtime_error("rendezvous: timed out waiting for rank 0 to write " + path);
 }
 
 class OneCcl final : public Library {
  public:
   OneCcl(int rank, int size, const std::string& folder)
-      : rank_(rank), size_(size), comm_(ccl::create_communicator(size, rank, Meet(folder, rank))) {}
+      : rank_(rank),
+        size_(size),
+        comm_(ccl::create_communicator(size, rank, Rendezvous(folder, rank))) {}
 
   int rank() const override { return rank_; }
   int size() const override { return size_; }
   void Barrier() override { ccl::barrier(comm_).wait(); }
 
-  void Prepare(Case& what) override {
-    if (what.mode != "default") throw Unsupported("mode " + what.mode);
-    case_ = what;
-    part_ = what.count / static_cast<std::size_t>(size_);
+  void Prepare(Case& test_case) override {
+    if (test_case.mode != "default") throw Unsupported("mode " + test_case.mode);
+    case_ = test_case;
+    part_ = test_case.count / static_cast<std::size_t>(size_);
     parts_.assign(static_cast<std::size_t>(size_), part_);
-    type_ = what.type == Type::kFloat32   ? ccl::datatype::float32
-            : what.type == Type::kFloat16 ? ccl::datatype::float16
-                                          : ccl::datatype::bfloat16;
+    type_ = test_case.type == Type::kFloat32   ? ccl::datatype::float32
+            : test_case.type == Type::kFloat16 ? ccl::datatype::float16
+                                               : ccl::datatype::bfloat16;
   }
 
   void Run() override {
@@ -81,7 +83,7 @@ class OneCcl final : public Library {
   ccl::datatype type_ = ccl::datatype::float32;
 };
 
-// Hydra tells each process its place.
+// Reads an integer variable, such as the rank and size that the Hydra launcher sets.
 int FromEnvironment(const char* name) {
   const char* value = std::getenv(name);
   if (value == nullptr) throw std::runtime_error(std::string(name) + " is not set");

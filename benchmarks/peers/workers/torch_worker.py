@@ -1,15 +1,15 @@
-"""Worker over hora's Python interface, or over a backend of torch.distributed. See worker.h.
+"""Benchmark worker for hora's Python API or a torch.distributed backend. See worker.h.
 
     torch_worker.py {hora,hora-c10d,gloo,c10d} FOLDER
 
-``c10d`` is a process group that does nothing: what torch.distributed itself takes for a call.
+``c10d`` is a no-op process group, which measures the per-call overhead of torch.distributed.
 
-Orders beyond those of the native workers:
-    burst ELEMENTS,… MODE SAMPLES   named tensors submitted asynchronously, then waited for
-    facts                           answers "facts PID RSS INIT_SECONDS"
-    train MODEL SAMPLES             steps of benchmarks/training with hora's optimizer
-    loaders COUNT                   takes a batch from a DataLoader with so many worker processes
-                                    before each sample from now on
+Requests in addition to those of the native workers:
+    burst ELEMENTS,… MODE SAMPLES   submits named tensors asynchronously, then waits for them
+    facts                           replies "facts PID RSS INIT_SECONDS"
+    train MODEL SAMPLES             runs steps of benchmarks/training with hora's optimizer
+    loaders COUNT                   fetches a batch from a DataLoader with COUNT worker processes
+                                    before each subsequent sample
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ IN_PLACE = ("allreduce", "broadcast")
 
 
 class UnsupportedError(Exception):
-    """This library has no such thing."""
+    """The library does not support the request."""
 
 
-def await_imports(folder: Path) -> None:
-    """Of all ranks, which would else count as time of ``init``."""
+def wait_for_imports(folder: Path) -> None:
+    """Waits until all ranks have finished importing, so that ``init`` is timed without imports."""
     (folder / f"imported.{os.getpid()}").touch()
     while len(list(folder.glob("imported.*"))) < len(list(folder.glob("in.*"))):
         time.sleep(0.002)
 
 
 class Hora:
-    """By name, negotiated, blocking. Mode ``zero``: tensors in symmetric memory.
+    """Named, negotiated, blocking hora operations. Mode ``zero`` uses symmetric memory.
 
-    Mode ``local``: no communication; PyTorch negates each tensor in place, which reads and writes
-    it once, as any reduction must.
+    Mode ``local`` does not communicate. It negates each tensor in place, which reads and writes
+    the tensor once, the minimum for any reduction.
     """
 
     has_results = True
@@ -53,7 +53,7 @@ class Hora:
     def __init__(self, folder: Path) -> None:
         import hora.torch as hvd
 
-        await_imports(folder)
+        wait_for_imports(folder)
         begin = time.perf_counter()
         hvd.init()
         self.init_s = time.perf_counter() - begin
@@ -62,7 +62,7 @@ class Hora:
         self._memory: dict[tuple[int, torch.dtype], torch.Tensor] = {}
 
     def empty(self, count: int, dtype: torch.dtype, mode: str) -> torch.Tensor:
-        """Memory for one operand; symmetric memory is kept for the next order of this size."""
+        """Allocates an operand. Symmetric memory is cached for the next request of this size."""
         if mode in ("default", "local"):
             return torch.empty(count, dtype=dtype)
         if mode != "zero" or not hasattr(self.hvd, "symmetric_empty"):
@@ -76,9 +76,9 @@ class Hora:
         self.hvd.barrier()
 
     def earliest(self, times: list[float]) -> list[float]:
-        """Over the ranks, which have the clock of one machine."""
-        own = torch.tensor(times, dtype=torch.float64)
-        return list(self.hvd.allreduce(own, op=self.hvd.Min).tolist())
+        """Returns the elementwise minimum over the ranks, which share one machine's clock."""
+        local = torch.tensor(times, dtype=torch.float64)
+        return list(self.hvd.allreduce(local, op=self.hvd.Min).tolist())
 
     def call(self, op: str, source: torch.Tensor, target: torch.Tensor) -> Call:
         hvd, name = self.hvd, f"bench.{op}.{source.numel()}.{source.dtype}"
@@ -91,7 +91,7 @@ class Hora:
         }[op]
 
     def burst(self, tensors: list[torch.Tensor]) -> None:
-        """One named operation per tensor, as gradient hooks submit them."""
+        """Submits one named allreduce per tensor, as gradient hooks do, and waits for all."""
         hvd = self.hvd
         names = self._names(len(tensors))
         pairs = zip(tensors, names, strict=True)
@@ -103,12 +103,12 @@ class Hora:
     def _names(self, count: int) -> list[str]:
         return [f"burst.{count}.{i}" for i in range(count)]
 
-    def finish(self) -> None:
+    def shutdown(self) -> None:
         self.hvd.shutdown()
 
 
 class ProcessGroup:
-    """torch.distributed. A burst is one flat bucket, or with mode ``each`` a call per tensor."""
+    """A torch.distributed backend. A burst is one flat bucket, except in mode ``each``."""
 
     batches: Iterator[Any] = itertools.repeat(None)
 
@@ -151,7 +151,7 @@ class ProcessGroup:
         for work in [self.dist.all_reduce(tensor, async_op=True) for tensor in tensors]:
             work.wait()
 
-    def finish(self) -> None:
+    def shutdown(self) -> None:
         self.dist.destroy_process_group()
 
 
@@ -159,27 +159,29 @@ Library = Hora | ProcessGroup
 
 
 def value_at(rank: int, count: int, dtype: torch.dtype) -> torch.Tensor:
-    """What ``rank`` brings: worker.h's ValueAt."""
+    """Returns the input of ``rank``. Matches ValueAt in values.h."""
     return (torch.arange(count) % 7 + rank + 1).to(dtype)
 
 
 def expected(library: Library, op: str, count: int, dtype: torch.dtype) -> torch.Tensor:
     ranks = range(library.size)
     part = count // library.size
-    mine = slice(library.rank * part, (library.rank + 1) * part)
+    local_slice = slice(library.rank * part, (library.rank + 1) * part)
     if op == "broadcast":
         return value_at(0, count, dtype)
     if op == "allgather":
         return torch.cat([value_at(rank, part, dtype) for rank in ranks])
     if op == "alltoall":
-        return torch.cat([value_at(rank, count, dtype)[mine] for rank in ranks])
+        return torch.cat([value_at(rank, count, dtype)[local_slice] for rank in ranks])
     total = sum(value_at(rank, count, torch.float32) for rank in ranks)
     assert isinstance(total, torch.Tensor)
-    return (total if op == "allreduce" else total[mine]).to(dtype)
+    return (total if op == "allreduce" else total[local_slice]).to(dtype)
 
 
-def timed(library: Library, call: Call, samples: int, calls: int, mode: str = "") -> list[float]:
-    """Microseconds per call of each sample; the first sample warms up and is left out."""
+def time_samples(
+    library: Library, call: Call, samples: int, calls: int, mode: str = ""
+) -> list[float]:
+    """Returns the microseconds per call of each sample, excluding one warmup sample."""
     begins, ends = [], []
     for _ in range(samples + 1):
         next(library.batches)
@@ -189,12 +191,12 @@ def timed(library: Library, call: Call, samples: int, calls: int, mode: str = ""
             call()
         ends.append(time.perf_counter())
     if mode == "local" and isinstance(library, Hora):
-        begins = library.earliest(begins)  # the first rank of a collective waits for the last
+        begins = library.earliest(begins)  # a collective would wait for the last rank
     return [(end - begin) * 1e6 / calls for begin, end in zip(begins, ends, strict=True)][1:]
 
 
-def run(library: Library, words: list[str]) -> str:
-    op, dtype_name, nbytes, mode, samples, calls, check = words
+def run(library: Library, args: list[str]) -> str:
+    op, dtype_name, nbytes, mode, samples, calls, check = args
     dtype: torch.dtype = getattr(torch, dtype_name)
     count = int(nbytes) // dtype.itemsize
     if op not in IN_PLACE:
@@ -211,10 +213,10 @@ def run(library: Library, words: list[str]) -> str:
     if check == "1" and library.has_results and mode != "local":
         source.copy_(value_at(library.rank, source.numel(), dtype))
         result = call()
-        found = result if isinstance(result, torch.Tensor) else target
-        wrong = int((found != expected(library, op, count, dtype)).sum())
+        actual = result if isinstance(result, torch.Tensor) else target
+        wrong = int((actual != expected(library, op, count, dtype)).sum())
     source.zero_()
-    times = timed(library, call, int(samples), int(calls), mode)
+    times = time_samples(library, call, int(samples), int(calls), mode)
     return f"ok {wrong} " + " ".join(f"{time:.3f}" for time in times)
 
 
@@ -223,9 +225,9 @@ def negate_each(tensors: list[torch.Tensor]) -> None:
         tensor.neg_()
 
 
-def burst(library: Library, words: list[str]) -> str:
-    """``burst ELEMENTS,… MODE SAMPLES``: float32 tensors of these sizes."""
-    shape, mode, samples = words
+def burst(library: Library, args: list[str]) -> str:
+    """Handles ``burst ELEMENTS,… MODE SAMPLES`` with float32 tensors of the given sizes."""
+    shape, mode, samples = args
     sizes = [int(elements) for elements in shape.split(",")]
     offsets = [0]
     for size in sizes:
@@ -246,12 +248,12 @@ def burst(library: Library, words: list[str]) -> str:
     for tensor in tensors:
         tensor.zero_()
     work = negate_each if mode == "local" else library.burst
-    times = timed(library, lambda: work(tensors), int(samples), 1, mode)
+    times = time_samples(library, lambda: work(tensors), int(samples), 1, mode)
     return f"ok {wrong} " + " ".join(f"{time:.3f}" for time in times)
 
 
 @functools.cache
-def step_of(model: str) -> Call:
+def make_step(model: str) -> Call:
     sys.path.append(str(Path(__file__).parents[2] / "training"))
     from models import WORKLOADS
     from train_step import hora_step
@@ -259,49 +261,49 @@ def step_of(model: str) -> Call:
     return hora_step(WORKLOADS[model]())
 
 
-def train(library: Library, words: list[str]) -> str:
-    """``train MODEL SAMPLES``."""
-    times = timed(library, step_of(words[0]), 1, int(words[1]))
+def train(library: Library, args: list[str]) -> str:
+    """Handles ``train MODEL SAMPLES``."""
+    times = time_samples(library, make_step(args[0]), 1, int(args[1]))
     return f"ok 0 {times[0]:.3f}"
 
 
-class Pictures(torch.utils.data.Dataset[torch.Tensor]):
-    """Small ones, without an end; each costs what cropping and turning it costs."""
+class ImageDataset(torch.utils.data.Dataset[torch.Tensor]):
+    """A practically infinite dataset of small images, each of which is cropped and flipped."""
 
     def __len__(self) -> int:
         return 1 << 40
 
     def __getitem__(self, index: int) -> torch.Tensor:
-        picture = torch.full((3, 64, 64), float(index % 7))
-        return picture[:, 4:60, 4:60].flip(2).contiguous()
+        image = torch.full((3, 64, 64), float(index % 7))
+        return image[:, 4:60, 4:60].flip(2).contiguous()
 
 
-def load(library: Library, workers: int) -> str:
-    """``loaders COUNT``; 0 ends them."""
+def set_loaders(library: Library, workers: int) -> str:
+    """Handles ``loaders COUNT``. A count of 0 stops the loader processes."""
     library.batches = itertools.repeat(None)
     if workers:
-        loader = torch.utils.data.DataLoader(Pictures(), batch_size=16, num_workers=workers)
+        loader = torch.utils.data.DataLoader(ImageDataset(), batch_size=16, num_workers=workers)
         library.batches = iter(loader)
     return "ok 0"
 
 
-def facts(library: Library) -> str:
-    """Process id, resident bytes, and how long the library's init took in seconds."""
+def process_stats(library: Library) -> str:
+    """Returns the process ID, the resident bytes and the library's init time in seconds."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return f"facts {os.getpid()} {pages * os.sysconf('SC_PAGE_SIZE')} {library.init_s}"
 
 
-def answer(library: Library, line: str) -> str:
-    verb, *words = line.split()
+def handle_request(library: Library, line: str) -> str:
+    verb, *args = line.split()
     try:
         if measure := {"run": run, "burst": burst, "train": train}.get(verb):
-            return measure(library, words)
+            return measure(library, args)
         if verb == "loaders":
-            return load(library, int(words[0]))
-        return facts(library)
+            return set_loaders(library, int(args[0]))
+        return process_stats(library)
     except UnsupportedError as error:
         return f"unsupported {error}"
-    except Exception as error:  # the driver decides what a failure means
+    except Exception as error:  # reported to the driver, which handles the failure
         return "error " + " ".join(str(error).split())
 
 
@@ -311,15 +313,15 @@ def main() -> int:
     backend = "fake" if kind == "c10d" else kind.removesuffix("-c10d")
     library: Library = Hora(folder) if kind == "hora" else ProcessGroup(folder, backend)
     with (
-        (folder / f"in.{library.rank}").open() as orders,
-        (folder / f"out.{library.rank}").open("w", buffering=1) as answers,
+        (folder / f"in.{library.rank}").open() as requests,
+        (folder / f"out.{library.rank}").open("w", buffering=1) as replies,
     ):
-        answers.write(f"ready {library.size}\n")
-        for line in orders:
+        replies.write(f"ready {library.size}\n")
+        for line in requests:
             if line.startswith("quit"):
                 break
-            answers.write(answer(library, line) + "\n")
-    library.finish()
+            replies.write(handle_request(library, line) + "\n")
+    library.shutdown()
     return 0
 
 

@@ -1,4 +1,4 @@
-// What is measured, the values that ranks bring to it, and those that must come out.
+// Benchmark cases, their input values and their expected results.
 #pragma once
 
 #include <cstddef>
@@ -11,12 +11,12 @@ namespace peers {
 enum class Op { kAllreduce, kAllgather, kBroadcast, kReducescatter, kAlltoall };
 enum class Type { kFloat32, kFloat16, kBFloat16 };
 
-// A collective of one size, with the memory it works on; broadcasts and allreduces are in place.
+// A collective of one size and its buffers. Broadcast and allreduce run in place.
 struct Case {
   Op op = Op::kAllreduce;
   Type type = Type::kFloat32;
   std::string mode;
-  std::size_t count = 0;  // elements of the larger side
+  std::size_t count = 0;  // elements in the larger of input and output
   std::byte* input = nullptr;
   std::byte* output = nullptr;
 
@@ -24,10 +24,10 @@ struct Case {
   std::size_t bytes() const { return count * element_bytes(); }
 };
 
-// The value that `rank` brings at `index`: small, so that sums are exact in every type.
+// Returns the input of `rank` at `index`. Values are small, so sums are exact in every type.
 inline int ValueAt(int rank, std::size_t index) { return rank + 1 + static_cast<int>(index % 7); }
 
-// Bits of a small integer (0 … 255) as a 16-bit float.
+// Returns the bits of an integer in [0, 255] as a 16-bit float.
 inline std::uint16_t HalfBits(int value, Type type) {
   if (type == Type::kBFloat16) {
     const float single = static_cast<float>(value);
@@ -44,7 +44,7 @@ inline std::uint16_t HalfBits(int value, Type type) {
 
 class Values {
  public:
-  Values(const Case& what, int rank, int size) : case_(what), rank_(rank), size_(size) {}
+  Values(const Case& test_case, int rank, int size) : case_(test_case), rank_(rank), size_(size) {}
 
   void Fill() const {
     const bool split = case_.op == Op::kAllgather;  // each rank sends a part
@@ -60,7 +60,7 @@ class Values {
     return wrong;
   }
 
-  // Zeros for the timed calls: their sums neither grow nor become denormal.
+  // Zeroes the buffers for the timed calls, so that repeated sums neither grow nor become denormal.
   void Clear() const {
     std::memset(case_.input, 0, case_.bytes());
     std::memset(case_.output, 0, case_.bytes());
@@ -68,18 +68,18 @@ class Values {
 
  private:
   int Expected(std::size_t i, std::size_t part) const {
-    const std::size_t own = static_cast<std::size_t>(rank_) * part;
+    const std::size_t offset = static_cast<std::size_t>(rank_) * part;
     switch (case_.op) {
       case Op::kAllreduce:
         return Sum(i);
       case Op::kReducescatter:
-        return Sum(own + i);
+        return Sum(offset + i);
       case Op::kBroadcast:
         return ValueAt(0, i);
       case Op::kAllgather:
         return ValueAt(static_cast<int>(i / part), i % part);
       case Op::kAlltoall:
-        return ValueAt(static_cast<int>(i / part), own + i % part);
+        return ValueAt(static_cast<int>(i / part), offset + i % part);
     }
     return 0;
   }
