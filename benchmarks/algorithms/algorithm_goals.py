@@ -1,12 +1,11 @@
-"""What algorithms and codecs are to reach, and whether they do here.
+"""Performance goals of the algorithms and codecs, checked on this machine.
 
-    python benchmarks/algorithms/algorithm_goals.py           # everything
-    python benchmarks/algorithms/algorithm_goals.py A4 S2     # these
-    python benchmarks/algorithms/algorithm_goals.py --brief   # whether it runs at all
+    python benchmarks/algorithms/algorithm_goals.py           # all goals
+    python benchmarks/algorithms/algorithm_goals.py A4 S2     # selected rows
+    python benchmarks/algorithms/algorithm_goals.py --brief   # smoke test
 
-A figure is a ratio, or a speed, that must be at least as large as the goal. It comes from a script
-of this folder that appends its records to a file as JSON lines, ``--output``. To add one, write
-down in ``GOALS`` what is wanted of it.
+Each goal is a lower bound on a ratio or a throughput. A script in this directory measures it and
+appends JSON lines to the file given by ``--output``. To add a goal, add an entry to ``GOALS``.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ HERE = Path(__file__).resolve().parent
 
 @dataclass(frozen=True)
 class Goal:
-    """One line of the table: a figure of the records of ``run``, and the least that it may be."""
+    """A lower bound, ``minimum``, on a metric computed from the records of ``run``."""
 
     row: str
-    what: str
-    run: tuple[str, ...]  # a script of this folder, and its words
-    wanted: float
-    figure: Callable[[list[Record]], float]
+    description: str
+    run: tuple[str, ...]  # a script in this directory and its arguments
+    minimum: float
+    metric: Callable[[list[Record]], float]
 
 
-# How to see soon whether a script runs.
+# Extra arguments for --brief, by script.
 BRIEF = {
     "slow_links.py": ("--turns", "1", "--steps", "1"),
     "exchanges.py": ("--turns", "1"),
@@ -45,90 +44,90 @@ BRIEF = {
 }
 
 
-def faster(way: str, than: str) -> Callable[[list[Record]], float]:
-    """How many times as fast a step is, of the ways of slow_links.py."""
+def speedup(variant: str, baseline: str) -> Callable[[list[Record]], float]:
+    """Returns a metric: the step speedup of ``variant`` over ``baseline`` in slow_links.py."""
 
-    def figure(records: list[Record]) -> float:
+    def metric(records: list[Record]) -> float:
         ms = {record["way"]: record["ms"] for record in records}
-        return float(ms[than] / ms[way])
+        return float(ms[baseline] / ms[variant])
 
-    return figure
+    return metric
 
 
-def fewer_bytes(way: str, than: str) -> Callable[[list[Record]], float]:
-    """How many times fewer a host sends for a step, of the ways of slow_links.py."""
+def traffic_reduction(variant: str, baseline: str) -> Callable[[list[Record]], float]:
+    """Returns a metric: bytes per step of ``baseline`` over ``variant`` in slow_links.py."""
 
-    def figure(records: list[Record]) -> float:
+    def metric(records: list[Record]) -> float:
         sent = {record["way"]: record["megabytes"] for record in records}
-        return float(sent[than] / sent[way])
+        return float(sent[baseline] / sent[variant])
 
-    return figure
-
-
-def beside_the_fastest(way: str, *ways: str) -> Callable[[list[Record]], float]:
-    """How fast a step is beside that of the best of several ways."""
-    return lambda records: min(faster(way, other)(records) for other in ways)
+    return metric
 
 
-def ratio(one: str, other: str) -> Callable[[list[Record]], float]:
-    """Of two fields of a single record."""
-    return lambda records: float(records[-1][one] / max(records[-1][other], 1e-9))
+def speedup_over_best(variant: str, *baselines: str) -> Callable[[list[Record]], float]:
+    """Returns a metric: the speed of ``variant`` relative to the fastest of ``baselines``."""
+    return lambda records: min(speedup(variant, other)(records) for other in baselines)
+
+
+def ratio(numerator: str, denominator: str) -> Callable[[list[Record]], float]:
+    """Returns a metric: the ratio of two fields of the last record."""
+    return lambda records: float(records[-1][numerator] / max(records[-1][denominator], 1e-9))
 
 
 def field(name: str) -> Callable[[list[Record]], float]:
-    """Of a single record."""
+    """Returns a metric: one field of the last record."""
     return lambda records: float(records[-1][name])
 
 
-def ahead(slow: str, way: str) -> Callable[[list[Record]], float]:
-    """How many times as many steps ranks take as in step with each other, of stragglers.py."""
+def gain(slow: str, variant: str) -> Callable[[list[Record]], float]:
+    """Returns a metric: the step rate relative to synchronous training in stragglers.py."""
 
-    def figure(records: list[Record]) -> float:
+    def metric(records: list[Record]) -> float:
         rates = {
             record["way"]: record["steps_per_s"] for record in records if record["slow"] == slow
         }
-        return float(rates[way] / rates["synchronous"])
+        return float(rates[variant] / rates["synchronous"])
 
-    return figure
+    return metric
 
 
-DDP, HALVES = "DDP on gloo", "DDP on gloo, fp16 hook"
+DDP, DDP_FP16 = "DDP on gloo", "DDP on gloo, fp16 hook"
 SLOW, FAST = (("slow_links.py", "--mbit", mbit) for mbit in ("100", "1000"))
 OVERLAP = ("exchanges.py", "overlap", "--mbit", "100")
-AUTO = beside_the_fastest("hora auto", "hora", "hora Int8", "hora Int4")
-LANES, GOSSIP, ALLREDUCE = (("exchanges.py", what) for what in ("lanes", "gossip", "allreduce"))
+AUTO = speedup_over_best("hora auto", "hora", "hora Int8", "hora Int4")
+LANES, GOSSIP, ALLREDUCE = (("exchanges.py", case) for case in ("lanes", "gossip", "allreduce"))
 KERNELS = ("codec_kernels.py",)
 
 SERVERS, OFTEN, ALWAYS = ("stragglers.py",), "a tenth of the steps", "one rank"
 
 GOALS = (
-    Goal("A2", "late steps cost less, 3 steps ahead", SERVERS, 1.3, ahead(OFTEN, "staleness 3")),
-    Goal("A2", "the same, each rank at its own pace", SERVERS, 1.5, ahead(OFTEN, "asynchronous")),
-    Goal("A2", "one slow rank, asynchronous", SERVERS, 2.8, ahead(ALWAYS, "asynchronous")),
-    Goal("A3", "a second server, each at 100 Mbit/s", ("server_links.py",), 1.7,
+    Goal("A2", "10% slow steps: staleness 3 vs. sync", SERVERS, 1.3, gain(OFTEN, "staleness 3")),
+    Goal("A2", "10% slow steps: async vs. sync", SERVERS, 1.5, gain(OFTEN, "asynchronous")),
+    Goal("A2", "one slow rank: async vs. sync", SERVERS, 2.8, gain(ALWAYS, "asynchronous")),
+    Goal("A3", "two servers vs. one, 100 Mbit/s each", ("server_links.py",), 1.7,
          ratio("1_servers_s", "2_servers_s")),
-    Goal("A4", "LocalSGD waits less with overlap", OVERLAP, 10,
+    Goal("A4", "LocalSGD wait time reduction with overlap", OVERLAP, 10,
          ratio("waited_s", "waited_with_overlap_s")),
-    Goal("A5", "4 KiB done before the 64 MiB beside it", LANES, 10, ratio("both_s", "small_s")),
-    Goal("A5", "64 MiB as fast with 4 KiB beside it", LANES, 0.95, ratio("alone_s", "both_s")),
-    Goal("A6", "gossip sends less than an allreduce", GOSSIP, 1.49,
+    Goal("A5", "4 KiB vs. concurrent 64 MiB allreduce", LANES, 10, ratio("both_s", "small_s")),
+    Goal("A5", "64 MiB with vs. without concurrent 4 KiB", LANES, 0.95, ratio("alone_s", "both_s")),
+    Goal("A6", "traffic reduction: gossip vs. allreduce", GOSSIP, 1.49,
          ratio("allreduce_megabytes", "gossip_megabytes")),
-    Goal("A6", "a pause lasts longer than others wait", GOSSIP, 2, ratio("pause_s", "other_s")),
-    Goal("B2", "a host sends less than with DDP", SLOW, 1.49, fewer_bytes("hora", DDP)),
-    Goal("S1", "step at 100 Mbit/s, beside DDP", SLOW, 0.97, faster("hora", DDP)),
-    Goal("S1", "the same with Int8", SLOW, 3.4, faster("hora Int8", DDP)),
-    Goal("S1", "the same with Int4", SLOW, 5.5, faster("hora Int4", DDP)),
-    Goal("S1", "the same with TopK 1 %", SLOW, 11, faster("hora TopK 1 %", DDP)),
-    Goal("S1", "the same with PowerSGD", SLOW, 12, faster("hora PowerSGD", DDP)),
-    Goal("S2", "32 MiB at 1 Gbit/s with Int8", ALLREDUCE, 2.8, ratio("none_s", "int8_s")),
-    Goal("S2", "32 MiB at 1 Gbit/s with Int4", ALLREDUCE, 4, ratio("none_s", "int4_s")),
-    Goal("S2", "step at 1 Gbit/s with Int8, beside DDP", FAST, 1.5, faster("hora Int8", DDP)),
-    Goal("S2", "the same, beside DDP in 16 bits", FAST, 1, faster("hora Int8", HALVES)),
-    Goal("S3", '"auto" at 100 Mbit/s, beside the best', SLOW, 0.97, AUTO),
-    Goal("S3", "the same at 1 Gbit/s", FAST, 0.97, AUTO),
-    Goal("S4", "GB/s into Int8, with feedback", KERNELS, 6, field("Encoding/int8_with_feedback")),
-    Goal("S4", "GB/s out of Int8, added up", KERNELS, 20, field("DecodingAndAdding/int8")),
-    Goal("S4", "GB/s into TopK 1 %", KERNELS, 5, field("Encoding/topk")),
+    Goal("A6", "gossip: pause / wait of a non-neighbor", GOSSIP, 2, ratio("pause_s", "other_s")),
+    Goal("B2", "traffic reduction per host vs. DDP", SLOW, 1.49, traffic_reduction("hora", DDP)),
+    Goal("S1", "100 Mbit/s step: uncompressed vs. DDP", SLOW, 0.97, speedup("hora", DDP)),
+    Goal("S1", "100 Mbit/s step: Int8 vs. DDP", SLOW, 3.4, speedup("hora Int8", DDP)),
+    Goal("S1", "100 Mbit/s step: Int4 vs. DDP", SLOW, 5.5, speedup("hora Int4", DDP)),
+    Goal("S1", "100 Mbit/s step: TopK 1% vs. DDP", SLOW, 11, speedup("hora TopK 1 %", DDP)),
+    Goal("S1", "100 Mbit/s step: PowerSGD vs. DDP", SLOW, 12, speedup("hora PowerSGD", DDP)),
+    Goal("S2", "32 MiB at 1 Gbit/s: Int8 vs. float32", ALLREDUCE, 2.8, ratio("none_s", "int8_s")),
+    Goal("S2", "32 MiB at 1 Gbit/s: Int4 vs. float32", ALLREDUCE, 4, ratio("none_s", "int4_s")),
+    Goal("S2", "1 Gbit/s step: Int8 vs. DDP", FAST, 1.5, speedup("hora Int8", DDP)),
+    Goal("S2", "1 Gbit/s step: Int8 vs. DDP with fp16", FAST, 1, speedup("hora Int8", DDP_FP16)),
+    Goal("S3", '100 Mbit/s step: "auto" vs. best codec', SLOW, 0.97, AUTO),
+    Goal("S3", '1 Gbit/s step: "auto" vs. best codec', FAST, 0.97, AUTO),
+    Goal("S4", "Int8 encode + feedback, GB/s", KERNELS, 6, field("Encoding/int8_with_feedback")),
+    Goal("S4", "Int8 decode + add, GB/s", KERNELS, 20, field("DecodingAndAdding/int8")),
+    Goal("S4", "TopK 1% encode, GB/s", KERNELS, 5, field("Encoding/topk")),
 )  # fmt: skip
 
 
@@ -137,19 +136,19 @@ def parse_arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     rows = sorted({goal.row for goal in GOALS})
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"of {', '.join(rows)}")
-    parser.add_argument("--brief", action="store_true", help="one turn of each, for no figures")
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"any of {', '.join(rows)}")
+    parser.add_argument("--brief", action="store_true", help="smoke test: one round of each script")
     args = parser.parse_args()
     if unknown := set(args.rows) - set(rows):
-        parser.error(f"no row {', '.join(sorted(unknown))}; there are {', '.join(rows)}")
+        parser.error(f"unknown row {', '.join(sorted(unknown))}; valid rows: {', '.join(rows)}")
     return args
 
 
-def records_of(run: Sequence[str], brief: bool) -> list[Record]:
-    """Runs the script; nothing where it fails, which it has explained then."""
-    script, *words = run
+def run_script(run: Sequence[str], brief: bool) -> list[Record]:
+    """Runs a script and returns its records. A script that fails prints its own error."""
+    script, *argv = run
     with tempfile.NamedTemporaryFile("r", suffix=".jsonl") as output:
-        command = [sys.executable, str(HERE / script), *words, "--output", output.name]
+        command = [sys.executable, str(HERE / script), *argv, "--output", output.name]
         command += BRIEF.get(script, ()) if brief else ()
         subprocess.run(command, stdout=subprocess.DEVNULL, check=False)
         return [json.loads(line) for line in output]
@@ -158,17 +157,17 @@ def records_of(run: Sequence[str], brief: bool) -> list[Record]:
 def main() -> int:
     args = parse_arguments()
     goals = [goal for goal in GOALS if not args.rows or goal.row in args.rows]
-    known: dict[tuple[str, ...], list[Record]] = {}
+    results: dict[tuple[str, ...], list[Record]] = {}
     missed = 0
-    print(f"{'':4}{'':44}{'goal':>7}{'here':>8}")
+    print(f"{'':4}{'':44}{'goal':>7}{'actual':>8}")
     for goal in goals:
-        if goal.run not in known:
-            known[goal.run] = records_of(goal.run, args.brief)
-        figure = goal.figure(known[goal.run]) if known[goal.run] else None
-        says = "not measured" if figure is None else "holds" if figure >= goal.wanted else "missed"
-        missed += says != "holds"
-        here = "" if figure is None else f"{figure:.2f}"
-        print(f"{goal.row:4}{goal.what:44}{goal.wanted:7g}{here:>8}  {says}", flush=True)
+        if goal.run not in results:
+            results[goal.run] = run_script(goal.run, args.brief)
+        value = goal.metric(results[goal.run]) if results[goal.run] else None
+        status = "not measured" if value is None else "met" if value >= goal.minimum else "missed"
+        missed += status != "met"
+        shown = "" if value is None else f"{value:.2f}"
+        print(f"{goal.row:4}{goal.description:44}{goal.minimum:7g}{shown:>8}  {status}", flush=True)
     return 1 if missed and not args.brief else 0
 
 

@@ -1,4 +1,4 @@
-"""How many GB of floats a thread encodes and decodes in a second: medians of codec_bench.
+"""Single-thread encode and decode throughput in GB/s of floats: the medians of codec_bench.
 
 python benchmarks/algorithms/codec_kernels.py
 """
@@ -18,13 +18,13 @@ OPTIONS = "format=json", "min_time=0.1", "repetitions=9", "enable_random_interle
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--output", type=Path, help="JSONL to append to")
+    parser.add_argument("--output", type=Path, help="JSONL file to append to")
     args = parser.parse_args()
     if not PROGRAM.exists():
-        raise SystemExit(f"there is no {PROGRAM}: make bench-algorithms ROWS=S4 builds it")
-    said = subprocess.check_output([PROGRAM, *(f"--benchmark_{one}" for one in OPTIONS)])
-    medians = [one for one in json.loads(said)["benchmarks"] if one["name"].endswith("_median")]
-    report({one["run_name"]: one["bytes_per_second"] / 1e9 for one in medians}, args.output)
+        raise SystemExit(f"{PROGRAM} not found. Build it with: make bench-algorithms ROWS=S4")
+    stdout = subprocess.check_output([PROGRAM, *(f"--benchmark_{option}" for option in OPTIONS)])
+    medians = [run for run in json.loads(stdout)["benchmarks"] if run["name"].endswith("_median")]
+    report({run["run_name"]: run["bytes_per_second"] / 1e9 for run in medians}, args.output)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""What ranks wait for, and what they send, beyond a plain step.
+"""Wait times and network traffic of individual communication patterns.
 
     python benchmarks/algorithms/exchanges.py overlap --mbit 100
 
-overlap: how long LocalSGD waits for an exchange, with and without steps that go on meanwhile.
-lanes: an allreduce of 4 KiB while one of 64 MiB is under way.
-gossip: the bytes that a rank sends for a round, beside an allreduce; who waits for a rank that
-pauses. allreduce: 32 MiB with codecs.
+overlap: time that LocalSGD waits for a synchronization, with and without overlapped steps.
+lanes: a 4 KiB allreduce while a 64 MiB allreduce is in flight.
+gossip: bytes sent per rank and round, compared with allreduce, and the effect of a paused rank.
+allreduce: a 32 MiB allreduce with each codec.
 """
 
 from __future__ import annotations
@@ -28,81 +28,81 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("what", choices=WAYS)
-    parser.add_argument("--mbit", type=int, default=1000, help="of the line (%(default)s)")
-    parser.add_argument("--turns", type=int, default=5, help="(%(default)s)")
-    parser.add_argument("--output", type=Path, help="JSONL to append to")
+    parser.add_argument("case", choices=CASES)
+    parser.add_argument("--mbit", type=int, default=1000, help="link bandwidth (%(default)s)")
+    parser.add_argument("--turns", type=int, default=5, help="timed rounds (%(default)s)")
+    parser.add_argument("--output", type=Path, help="JSONL file to append to")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
-def seconds(call: Callable[[], object]) -> float:
-    began = time.perf_counter()
+def time_call(call: Callable[[], object]) -> float:
+    start = time.perf_counter()
     call()
-    return time.perf_counter() - began
+    return time.perf_counter() - start
 
 
-def in_turns(calls: dict[str, Callable[[], object]], turns: int) -> dict[str, float]:
-    """The median time of each, after one turn to warm up."""
+def median_times(calls: dict[str, Callable[[], object]], rounds: int) -> dict[str, float]:
+    """Returns the median time of each call over interleaved rounds, after one warm-up round."""
     import hora.torch as hvd
 
     times: dict[str, list[float]] = {name: [] for name in calls}
-    for _ in range(turns + 1):
+    for _ in range(rounds + 1):
         for name, call in calls.items():
             hvd.barrier()
-            times[name].append(seconds(call))
-    return {name: statistics.median(all_of_it[1:]) for name, all_of_it in times.items()}
+            times[name].append(time_call(call))
+    return {name: statistics.median(samples[1:]) for name, samples in times.items()}
 
 
-def overlap(turns: int) -> Record:
-    """A step takes 50 ms, which a rank sleeps, as a host does while its GPU computes."""
+def overlap(rounds: int) -> Record:
+    """Measures LocalSGD wait times. Each step sleeps for 50 ms to simulate GPU compute."""
     import hora.torch as hvd
     import torch
 
-    every, going_on = 32, 24
+    every, overlap_steps = 32, 24
     waited = {}
-    for steps in (0, going_on):
+    for steps in (0, overlap_steps):
         weight = torch.nn.Parameter(torch.zeros(PARAMETERS))
         sgd = torch.optim.SGD([weight], lr=0.01)
         optimizer = hvd.DistributedOptimizer(sgd, algorithm=hvd.LocalSGD(every, overlap=steps))
         weight.grad = torch.ones_like(weight)
         times = []
-        for _ in range(every * turns + going_on):
+        for _ in range(every * rounds + overlap_steps):
             time.sleep(0.05)
-            times.append(seconds(optimizer.step))
+            times.append(time_call(optimizer.step))
         begin, end = times[every - 1 :: every], times[every + steps - 1 :: every]
-        exchanges = begin[:turns] + (end[:turns] if steps else [])
-        waited[steps] = (sum(exchanges) - len(exchanges) * statistics.median(times)) / turns
-    return {"waited_s": waited[0], "waited_with_overlap_s": waited[going_on]}
+        exchanges = begin[:rounds] + (end[:rounds] if steps else [])
+        waited[steps] = (sum(exchanges) - len(exchanges) * statistics.median(times)) / rounds
+    return {"waited_s": waited[0], "waited_with_overlap_s": waited[overlap_steps]}
 
 
-def lanes(turns: int) -> Record:
+def lanes(rounds: int) -> Record:
     import hora.torch as hvd
     import torch
 
     large, small = torch.ones(16 * MIB), torch.ones(1024)
-    beside: list[float] = []
+    small_times: list[float] = []
 
     def both() -> None:
         handle = hvd.allreduce_async_(large, name="large")
-        time.sleep(0.1)  # it is under way
-        beside.append(seconds(lambda: hvd.allreduce_(small, name="small")))
+        time.sleep(0.1)  # let the large allreduce start
+        small_times.append(time_call(lambda: hvd.allreduce_(small, name="small")))
         hvd.synchronize(handle)
 
     alone = lambda: hvd.allreduce_(large, name="large")  # noqa: E731 - one line, as it is timed
-    times = in_turns({"alone": alone, "both": both}, turns)
+    times = median_times({"alone": alone, "both": both}, rounds)
     return {f"{name}_s": time for name, time in times.items()} | {
-        "small_s": statistics.median(beside[1:])
+        "small_s": statistics.median(small_times[1:])
     }
 
 
 def sent_bytes() -> int:
-    """By this host, to itself too."""
+    """Returns the bytes that this host has sent on all interfaces, including loopback."""
     counters = Path("/sys/class/net").glob("*/statistics/tx_bytes")
     return sum(int(counter.read_text()) for counter in counters)
 
 
-def gossip(turns: int) -> Record:
+def gossip(rounds: int) -> Record:
     import hora.torch as hvd
     import torch
 
@@ -113,24 +113,24 @@ def gossip(turns: int) -> Record:
         sgd = torch.optim.SGD([weight], lr=0.01)
         optimizer = hvd.DistributedOptimizer(sgd, algorithm=algorithm)
         counts = []
-        for _ in range(2 * turns + 2):
+        for _ in range(2 * rounds + 2):
             weight.grad = torch.ones_like(weight)
             hvd.barrier()
             before = sent_bytes()
             optimizer.step()
             hvd.barrier()
             counts.append(sent_bytes() - before)
-        # In every other round of gossip, each rank sends to one of the other host: all is seen.
+        # In every second gossip round all ranks send to the other host, so all bytes are counted.
         sent[f"{name}_megabytes"] = max(counts[2:]) / two_hosts.RANKS_PER_HOST / 1e6
         if algorithm is not None:
             if hvd.rank() == hvd.size() - 1:
                 time.sleep(pause_s)
-            times = hvd.allgather(torch.tensor([seconds(optimizer.step)]))
-    # The last rank sends to the first, and receives from the one before it; rank 1 is neither.
+            times = hvd.allgather(torch.tensor([time_call(optimizer.step)]))
+    # The last rank sends to rank 0 and receives from its predecessor; rank 1 is not a neighbor.
     return sent | {"pause_s": pause_s, "neighbour_s": times[0].item(), "other_s": times[1].item()}
 
 
-def allreduce(turns: int) -> Record:
+def allreduce(rounds: int) -> Record:
     import hora.torch as hvd
     import torch
 
@@ -146,36 +146,35 @@ def allreduce(turns: int) -> Record:
         name: lambda name=name, codec=codec: hvd.allreduce(values, name=name, compression=codec)
         for name, codec in codecs.items()
     }
-    times = in_turns(calls, turns)
+    times = median_times(calls, rounds)
     return {"bytes": nbytes} | {f"{name}_s": time for name, time in times.items()}
 
 
-WAYS = {way.__name__: way for way in (overlap, lanes, gossip, allreduce)}
+CASES = {case.__name__: case for case in (overlap, lanes, gossip, allreduce)}
 
 
-def work(args: argparse.Namespace) -> None:
-    """What every rank runs."""
+def run_worker(args: argparse.Namespace) -> None:
     import hora.torch as hvd
     import torch
 
     torch.set_num_threads(1)
     hvd.init()
-    record = WAYS[args.what](args.turns)
+    record = CASES[args.case](args.turns)
     if hvd.rank() == 0:
-        print(json.dumps({"benchmark": args.what} | record), flush=True)
+        print(json.dumps({"benchmark": args.case} | record), flush=True)
     hvd.shutdown()
 
 
 def main() -> None:
     args = parse_arguments()
     if args.worker:
-        return work(args)
-    words = (args.what, "--worker", "--turns", str(args.turns))
+        return run_worker(args)
+    argv = (args.case, "--worker", "--turns", str(args.turns))
     if reason := two_hosts.why_impossible():
-        raise SystemExit(f"no hosts can be made here: {reason}")
-    # For gossip each rank is a host of its own, so that all that it sends is seen.
-    backend = "flat-tcp" if args.what == "gossip" else "tcp"
-    report(two_hosts.run(__file__, words, args.mbit, backend)[-1], args.output)
+        raise SystemExit(f"cannot create network namespaces: {reason}")
+    # Gossip uses flat-tcp, so that traffic between ranks of one host is counted too.
+    backend = "flat-tcp" if args.case == "gossip" else "tcp"
+    report(two_hosts.run(__file__, argv, args.mbit, backend)[-1], args.output)
     return None
 
 

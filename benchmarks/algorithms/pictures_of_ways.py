@@ -1,9 +1,9 @@
-"""Draws what ways_to_train.py has measured: a picture for the page of each algorithm.
+"""Plots of the results of ways_to_train.py, one for the page of each algorithm.
 
-python benchmarks/algorithms/pictures_of_ways.py [RESULTS.jsonl] [FOLDER]
+    python benchmarks/algorithms/pictures_of_ways.py [RESULTS.jsonl] [FOLDER]
 
-On the left is what was learnt from so many bytes, on the right how long it takes to learn as much
-as LEARNT where lines are slow or fast: as long as the steps compute, and as their bytes travel.
+The left panel shows test accuracy against bytes sent. The right panel shows the time to reach
+TARGET_ACCURACY against link bandwidth, estimated as compute time plus transfer time.
 """
 
 from __future__ import annotations
@@ -16,87 +16,89 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ways_to_train import COMPUTING, RESULTS
+from ways_to_train import COMPUTE_ONLY, RESULTS
 
 Record = dict[str, Any]
-Look = tuple[float, float, float]  # steps, megabytes, the share that is right
+Point = tuple[float, float, float]  # steps, megabytes, accuracy
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "concepts"
-ALL = "allreduce"  # what each page compares with
-WAYS = {
-    "compression": ("Int8", "Int4", "OneBit", "TopK 1 %", "PowerSGD"),
-    "local-sgd": (
-        "every 4 steps",
-        "every 16 steps",
-        "every 16 steps, DiLoCo",
-        "every 16 steps, Int4",
-    ),
-    "gossip": ("exp2", "ring", "one-peer exp2", "one-peer exp2, Int8"),
-    "parameter-server": ("synchronous", "staleness 3", "asynchronous"),
+BASELINE = "allreduce"
+# For each page, the variants to plot and their legend labels.
+VARIANTS = {
+    "compression": {"Int8": "Int8", "Int4": "Int4", "PowerSGD": "PowerSGD", "TopK 1 %": "TopK 1%"},
+    "local-sgd": {way: way for way in ("every 4 steps", "every 16 steps", "every 16 steps, Int4")},
+    "gossip": {way: way for way in ("exp2", "one-peer exp2", "one-peer exp2, Int8")},
+    "parameter-server": {way: way for way in ("synchronous", "staleness 3", "asynchronous")},
 }
-LEARNT = 0.8
-LINES = [10 ** (1 + tenth / 10) for tenth in range(31)]  # Mbit/s
-COLOURS = "#7f7f7f", "#1f77b4", "#ff7f0e", "#2ca02c", "#d62728", "#9467bd"
+TARGET_ACCURACY = 0.8
+BANDWIDTHS = [10 ** (1 + tenth / 10) for tenth in range(31)]  # Mbit/s
+COLORS = "#0072b2", "#e69f00", "#009e73", "#cc79a7"
 
 
-def looks_at(records: list[Record], way: str) -> list[Look]:
-    """The means of all trainings."""
-    rows = [record for record in records if record["way"] == way]
-    looks = []
+def mean_curve(records: list[Record], variant: str) -> list[Point]:
+    """Returns the learning curve of ``variant``, averaged over the seeds."""
+    rows = [record for record in records if record["way"] == variant]
+    curve = []
     for steps in sorted({row["steps"] for row in rows}):
         same = [row for row in rows if row["steps"] == steps]
         means = (fmean(row[field] for row in same) for field in ("megabytes", "right"))
-        looks.append((steps, *means))
-    return looks
+        curve.append((steps, *means))
+    return curve
 
 
-def when_learnt(looks: list[Look]) -> tuple[float, float]:
-    """After how many steps and megabytes, as if all grew evenly between two looks."""
-    for before, after in pairwise([(0.0, 0.0, 0.0), *looks]):
-        if after[2] >= LEARNT:
-            share = (LEARNT - before[2]) / (after[2] - before[2])
-            steps, megabytes = (before[i] + share * (after[i] - before[i]) for i in (0, 1))
+def cost_to_target(curve: list[Point]) -> tuple[float, float]:
+    """Interpolates the steps and megabytes at TARGET_ACCURACY; NaN if it is never reached."""
+    for before, after in pairwise([(0.0, 0.0, 0.0), *curve]):
+        if after[2] >= TARGET_ACCURACY:
+            fraction = (TARGET_ACCURACY - before[2]) / (after[2] - before[2])
+            steps, megabytes = (before[i] + fraction * (after[i] - before[i]) for i in (0, 1))
             return steps, megabytes
     return math.nan, math.nan
 
 
-def draw(records: list[Record], ways: tuple[str, ...], target: Path) -> None:
-    """The format is that of the suffix. Needs matplotlib."""
+def draw(records: list[Record], labels: dict[str, str], target: Path) -> None:
+    """Writes one plot in the format given by the suffix of ``target``. Requires matplotlib."""
     from matplotlib import rc_context
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    computing = next(record["seconds"] for record in records if record["way"] == COMPUTING)
-    figure = Figure(figsize=(9, 4), layout="constrained")
+    step_s = next(record["seconds"] for record in records if record["way"] == COMPUTE_ONLY)
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
     FigureCanvasAgg(figure)
-    learning, lasting = figure.subplots(1, 2)
-    for way, colour in zip((ALL, *ways), COLOURS, strict=False):
-        looks = looks_at(records, way)
-        _, sent, right = zip(*looks, strict=True)
-        learning.plot(sent, right, ".-", color=colour, label=way)
-        steps, megabytes = when_learnt(looks)
-        seconds = [steps * computing + 8 * megabytes / mbit for mbit in LINES]
-        lasting.plot(LINES, seconds, color=colour)
-    learning.set(xscale="log", xlabel="MB that a host has sent", ylabel="new digits recognised")
-    lasting.set(xscale="log", yscale="log", xlabel="Mbit/s between the hosts")
-    lasting.set_ylabel(f"seconds until {LEARNT:.0%} are recognised")
-    learning.yaxis.set_major_formatter("{x:.0%}")
-    for axis in (learning.xaxis, lasting.xaxis, lasting.yaxis):
+    left, right = figure.subplots(1, 2)
+    styles = {BASELINE: {"color": "gray", "linestyle": "--", "label": "allreduce (baseline)"}}
+    for (variant, label), color in zip(labels.items(), COLORS, strict=False):
+        styles[variant] = {"color": color, "label": label}
+    for variant, style in styles.items():
+        curve = mean_curve(records, variant)
+        _, sent, accuracy = zip(*curve, strict=True)
+        left.plot(sent, accuracy, marker=".", **style)
+        steps, megabytes = cost_to_target(curve)
+        seconds = [steps * step_s + 8 * megabytes / mbit for mbit in BANDWIDTHS]
+        right.plot(BANDWIDTHS, seconds, **style)
+    left.set(xscale="log", xlabel="data sent per host (MB)", ylabel="test accuracy")
+    right.set(xscale="log", yscale="log", xlabel="link bandwidth (Mbit/s)")
+    right.set_ylabel(f"estimated time to {TARGET_ACCURACY:.0%} accuracy (s)")
+    left.yaxis.set_major_formatter("{x:.0%}")
+    for axis in (left.xaxis, right.xaxis, right.yaxis):
         axis.set_major_formatter("{x:,g}")
-    for axes in (learning, lasting):
+    if left.get_xlim()[1] < 100 * left.get_xlim()[0]:  # too few decades to label the axis
+        left.xaxis.get_major_locator().set_params(subs=(1, 2, 5))
+    for axes in (left, right):
         axes.minorticks_off()
         axes.grid(alpha=0.3)
-    figure.legend(loc="outside upper center", ncols=1 + len(ways), frameon=False)
-    # Text as text makes a file ten times as small; no date, so that equal figures are equal files.
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(handles=left.lines, loc="outside upper center", ncols=len(styles), frameon=False)
+    # Text instead of glyph paths keeps the file small. A fixed salt and date make it reproducible.
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": target.stem}):
         figure.savefig(target, metadata={"Date": None} if target.suffix == ".svg" else None)
 
 
-def main(words: list[str]) -> None:
-    source = Path(words[0]) if words else RESULTS
-    folder = Path(words[1]) if len(words) > 1 else PAGES
+def main(argv: list[str]) -> None:
+    source = Path(argv[0]) if argv else RESULTS
+    folder = Path(argv[1]) if len(argv) > 1 else PAGES
     records = [json.loads(line) for line in source.read_text().splitlines()]
-    for page, ways in WAYS.items():
-        draw(records, ways, folder / f"{page}.svg")
+    for page, labels in VARIANTS.items():
+        draw(records, labels, folder / f"{page}.svg")
 
 
 if __name__ == "__main__":

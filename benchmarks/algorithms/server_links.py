@@ -1,9 +1,9 @@
-"""Whether a second parameter server doubles what ranks can push and take, where lines are slow.
+"""Speedup from a second parameter server on slow links.
 
     python benchmarks/algorithms/server_links.py
 
-Two ranks of one host train by servers on another. Each server has a line of its own. A step pushes
-all gradients and takes all parameters; nothing else takes time. Needs root.
+Two ranks on one host train with servers on another host. Each server has its own link. A step
+pushes all gradients and pulls all parameters, without any computation. Requires root.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from two_hosts import Cable, Record, parameter_servers, report, why_impossible
 
 RANKS, SERVERS = 2, 2
 TENSORS, ELEMENTS = 128, 16_384
-LIMIT_S = 600
+TIMEOUT_S = 600
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--mbit", type=int, default=100, help="of each line (%(default)s)")
-    parser.add_argument("--turns", type=int, default=7, help="(%(default)s)")
-    parser.add_argument("--output", type=Path, help="JSONL to append to")
+    parser.add_argument("--mbit", type=int, default=100, help="bandwidth per link (%(default)s)")
+    parser.add_argument("--turns", type=int, default=7, help="timed steps (%(default)s)")
+    parser.add_argument("--output", type=Path, help="JSONL file to append to")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
 def step_seconds(servers: int, turns: int) -> float:
-    """The median, after one to warm up."""
+    """Returns the median step time, after one warm-up step."""
     import hora.torch as hvd
     import torch
 
@@ -49,14 +49,13 @@ def step_seconds(servers: int, turns: int) -> float:
     times = []
     for _ in range(turns + 1):
         hvd.barrier()
-        began = time.perf_counter()
+        start = time.perf_counter()
         optimizer.step()
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start)
     return statistics.median(times[1:])
 
 
-def work(turns: int) -> None:
-    """What every rank runs."""
+def run_worker(turns: int) -> None:
     import hora.torch as hvd
 
     hvd.init()
@@ -66,28 +65,28 @@ def work(turns: int) -> None:
 
 
 def measure(mbit: int, turns: int) -> Record:
-    """Starts servers and ranks; what the ranks have found."""
+    """Runs the servers and ranks and returns the step times."""
     with ExitStack() as stack:
         cable = stack.enter_context(Cable(lines=SERVERS))
         stack.enter_context(cable.limited(mbit))
-        places = [(1, line) for line in range(SERVERS)]
-        variables = stack.enter_context(parameter_servers(cable, places))
+        endpoints = [(1, link) for link in range(SERVERS)]
+        variables = stack.enter_context(parameter_servers(cable, endpoints))
         launch = (sys.executable, "-m", "hora.launch", "-np", str(RANKS), "--no-prefix", "--")
-        words = (sys.executable, __file__, "--worker", "--turns", str(turns))
+        argv = (sys.executable, __file__, "--worker", "--turns", str(turns))
         environment = os.environ | variables | {"OMP_NUM_THREADS": "1"}
-        ran = subprocess.run(
-            [*cable.enter("0"), *launch, *words],
-            env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=LIMIT_S,
+        result = subprocess.run(
+            [*cable.enter("0"), *launch, *argv],
+            env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=TIMEOUT_S,
         )  # fmt: skip
-    return json.loads(ran.stdout)
+    return json.loads(result.stdout)
 
 
 def main() -> None:
     args = parse_arguments()
     if args.worker:
-        return work(args.turns)
+        return run_worker(args.turns)
     if reason := why_impossible():
-        raise SystemExit(f"no hosts can be made here: {reason}")
+        raise SystemExit(f"cannot create network namespaces: {reason}")
     record = {"benchmark": "server links", "mbit": args.mbit} | measure(args.mbit, args.turns)
     report(record, args.output)
     return None

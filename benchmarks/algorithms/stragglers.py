@@ -1,11 +1,10 @@
-"""How much slow ranks cost, by how far others may be ahead of them.
+"""Parameter server throughput with stragglers, by staleness bound.
 
     python benchmarks/algorithms/stragglers.py
 
-Four ranks train through two parameter servers. A step takes each of them 50 ms, which it sleeps,
-as a host does while its GPU computes. Either a tenth of all steps take five times as long, or all
-steps of one rank take four times as long. A row has the steps of all ranks in a second, and how
-many times as many they are as where all go in step.
+Four ranks train with two parameter servers. Each step sleeps for 50 ms to simulate GPU compute.
+Either 10% of all steps take five times as long, or every step of one rank takes four times as
+long. Each row shows the total steps per second and the speedup over synchronous training.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seconds", type=float, default=5, help="of each way (%(default)s)")
-    parser.add_argument("--output", type=Path, help="JSONL to append to")
+    parser.add_argument("--seconds", type=float, default=5, help="time per variant (%(default)s)")
+    parser.add_argument("--output", type=Path, help="JSONL file to append to")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
-def steps_per_second(staleness: float, share: float, factor: float, seconds: float) -> float:
-    """Trains for so long; of all ranks."""
+def steps_per_second(staleness: float, probability: float, factor: float, seconds: float) -> float:
+    """Trains for ``seconds`` and returns the step rate summed over all ranks."""
     import hora.torch as hvd
     import torch
 
@@ -45,13 +44,13 @@ def steps_per_second(staleness: float, share: float, factor: float, seconds: flo
     sgd = torch.optim.SGD([weight], lr=0.01)
     algorithm = hvd.ParameterServer(staleness=staleness)
     optimizer = hvd.DistributedOptimizer(sgd, algorithm=algorithm)
-    slow = random.Random(hvd.rank())
+    rng = random.Random(hvd.rank())
     weight.grad = torch.ones_like(weight)
     optimizer.step()  # connects
     hvd.barrier()
     end, steps = time.monotonic() + seconds, 0
     while time.monotonic() < end:
-        is_late = slow.random() < share if share else hvd.rank() == 0
+        is_late = rng.random() < probability if probability else hvd.rank() == 0
         time.sleep(STEP_S * (factor if is_late else 1))
         optimizer.step()
         steps += 1
@@ -59,38 +58,39 @@ def steps_per_second(staleness: float, share: float, factor: float, seconds: flo
     return hvd.allreduce(torch.tensor([steps]), op=hvd.Sum).item() / seconds
 
 
-def work(args: argparse.Namespace) -> None:
-    """What every rank runs."""
+def run_worker(args: argparse.Namespace) -> None:
     import hora.torch as hvd
 
     hvd.init()
-    for what, (share, factor) in SLOW.items():
-        for way, staleness in STALENESS.items():
-            rate = steps_per_second(staleness, share, factor, args.seconds)
+    for scenario, (probability, factor) in SLOW.items():
+        for variant, staleness in STALENESS.items():
+            rate = steps_per_second(staleness, probability, factor, args.seconds)
             if hvd.rank() == 0:
-                print(json.dumps({"slow": what, "way": way, "steps_per_s": rate}), flush=True)
+                print(
+                    json.dumps({"slow": scenario, "way": variant, "steps_per_s": rate}), flush=True
+                )
     hvd.shutdown()
 
 
 def main() -> None:
     args = parse_arguments()
     if args.worker:
-        work(args)
+        run_worker(args)
         return
     launch = (sys.executable, "-m", "hora.launch", "-np", str(RANKS), "--servers", str(SERVERS))
     launch += ("--no-prefix", "--", sys.executable, __file__, "--worker")
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    ran = subprocess.run(
+    result = subprocess.run(
         [*launch, "--seconds", str(args.seconds)],
         env=environment, stdout=subprocess.PIPE, text=True, check=True,
         timeout=120 + 2 * len(SLOW) * len(STALENESS) * args.seconds,
     )  # fmt: skip
-    print(f"{'slow':<22}{'ranks go':<16}{'steps/s':>8}{'gain':>7}")
-    in_step = 0.0
-    for line in ran.stdout.splitlines():
+    print(f"{'slow':<22}{'mode':<16}{'steps/s':>8}{'gain':>7}")
+    sync_rate = 0.0
+    for line in result.stdout.splitlines():
         row = json.loads(line)
-        in_step = row["steps_per_s"] if row["way"] == "synchronous" else in_step
-        gain = row["steps_per_s"] / in_step
+        sync_rate = row["steps_per_s"] if row["way"] == "synchronous" else sync_rate
+        gain = row["steps_per_s"] / sync_rate
         print(f"{row['slow']:<22}{row['way']:<16}{row['steps_per_s']:8.1f}{gain:6.2f}x")
         if args.output:
             with args.output.open("a") as file:

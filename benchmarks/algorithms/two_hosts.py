@@ -1,8 +1,8 @@
-"""A job of two ranks on each of two hosts: network namespaces with a cable between them.
+"""A job on two simulated hosts (network namespaces joined by a link) with two ranks each.
 
     for record in run(__file__, ["--worker"], mbit=100): ...
 
-It needs root, see ``why_impossible``. The hosts are those of ../peers/hosts.py.
+Requires root. ../peers/hosts.py creates the hosts.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ __all__ = [
 Record = dict[str, Any]
 RANKS_PER_HOST = 2
 PORT = 29_750
-LIMIT_S = 900
+TIMEOUT_S = 900
 
 
 def report(record: Record, output: Path | None) -> None:
-    """Prints it as a line of JSON, and appends that to the file."""
+    """Prints ``record`` as a JSON line and appends it to ``output``, if given."""
     line = json.dumps(record)
     print(line)
     if output:
@@ -41,16 +41,18 @@ def report(record: Record, output: Path | None) -> None:
 
 
 @contextmanager
-def parameter_servers(cable: Cable, places: Sequence[tuple[int, int]]) -> Iterator[dict[str, str]]:
-    """One on each of these hosts and lines; yields the variables by which ranks find them."""
-    addresses = [f"{cable.address(host, line)}:{PORT + 2}" for host, line in places]
+def parameter_servers(
+    cable: Cable, endpoints: Sequence[tuple[int, int]]
+) -> Iterator[dict[str, str]]:
+    """Starts a server on each (host, link) and yields the environment variables for the ranks."""
+    addresses = [f"{cable.address(host, link)}:{PORT + 2}" for host, link in endpoints]
     variables = {"HORA_SECRET_FILE": str(cable.folder / "secret"), "HORA_DATA_PLANE": "auth"}
     servers = []
     try:
-        for (host, _), address in zip(places, addresses, strict=True):
+        for (host, _), address in zip(endpoints, addresses, strict=True):
             command = (sys.executable, "-m", "hora.cli", "server", "--listen", address)
-            words = [*cable.enter(str(host)), *command]
-            server = subprocess.Popen(words, stdout=subprocess.DEVNULL, env=os.environ | variables)
+            argv = [*cable.enter(str(host)), *command]
+            server = subprocess.Popen(argv, stdout=subprocess.DEVNULL, env=os.environ | variables)
             servers.append(server)
         yield variables | {"HORA_SERVERS": ",".join(addresses)}
     finally:
@@ -61,21 +63,21 @@ def parameter_servers(cable: Cable, places: Sequence[tuple[int, int]]) -> Iterat
 
 def run(
     script: str,
-    words: Sequence[str],
+    argv: Sequence[str],
     mbit: int,
     backend: str = "tcp",
     *,
     has_servers: bool = False,
 ) -> list[Record]:
-    """Runs a Python script on all ranks over a line as slow as this; what rank 0 prints as JSON.
+    """Runs ``script`` on all ranks at ``mbit`` Mbit/s and returns the JSON lines of rank 0.
 
-    With ``has_servers``, ranks can train by parameter servers.
+    ``has_servers`` also starts one parameter server per host.
     """
     with ExitStack() as stack:
         cable = stack.enter_context(Cable())
         stack.enter_context(cable.limited(mbit))
-        places = [(host, 0) for host in range(HOSTS)] if has_servers else []
-        servers = stack.enter_context(parameter_servers(cable, places)) if places else {}
+        endpoints = [(host, 0) for host in range(HOSTS)] if has_servers else []
+        servers = stack.enter_context(parameter_servers(cable, endpoints)) if endpoints else {}
         launchers: list[subprocess.Popen[str]] = []
         try:
             for host in range(HOSTS):
@@ -84,17 +86,17 @@ def run(
                 launch += ("--master-addr", cable.address(0), "--master-port", str(PORT))
                 launch += ("--secret-file", str(cable.folder / "secret"), "--no-prefix")
                 launch += ("--backend", backend, "--data-plane", "auth")
-                command = [*cable.enter(str(host)), *launch, "--", sys.executable, script, *words]
+                command = [*cable.enter(str(host)), *launch, "--", sys.executable, script, *argv]
                 environment = os.environ | {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"}
                 environment |= servers
                 environment |= {"MASTER_ADDR": cable.address(0), "MASTER_PORT": str(PORT + 1)}
                 pipe = subprocess.PIPE if host == 0 else None
                 launchers.append(subprocess.Popen(command, stdout=pipe, env=environment, text=True))
-            output, _ = launchers[0].communicate(timeout=LIMIT_S)
-            if any(launcher.wait(timeout=LIMIT_S) for launcher in launchers):
-                raise SystemExit("the job has failed")
+            output, _ = launchers[0].communicate(timeout=TIMEOUT_S)
+            if any(launcher.wait(timeout=TIMEOUT_S) for launcher in launchers):
+                raise SystemExit("benchmark job failed: a launcher exited with a nonzero status")
         finally:
             for launcher in launchers:
-                launcher.terminate()  # which ends its ranks; does nothing once it has ended
+                launcher.terminate()  # also stops its ranks; no effect after it has exited
                 launcher.wait()
     return [json.loads(line) for line in output.splitlines() if line.startswith("{")]

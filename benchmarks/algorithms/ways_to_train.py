@@ -1,11 +1,11 @@
-"""What a training sends and learns by each algorithm and codec.
+"""Test accuracy and bytes sent for each training algorithm and codec.
 
     python benchmarks/algorithms/ways_to_train.py
 
-Two hosts of two ranks each (see two_hosts.py, which needs root) train a network of 85 thousand
-parameters on handwritten digits. A row says which share of new digits it recognises after so many
-steps, and how much a host has sent by then; the first one, how long a rank computes for a step.
-pictures_of_ways.py draws them.
+Two hosts with two ranks each (see two_hosts.py; requires root) train a network of 85,000
+parameters on handwritten digits. The first record holds the compute time of one step. Every other
+record holds the test accuracy and the bytes sent per host after a number of steps.
+pictures_of_ways.py plots the records.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ import two_hosts
 from two_hosts import Record
 
 RESULTS = Path(__file__).resolve().parents[1] / "results" / "ways_to_train.jsonl"
-MBIT = 1000  # per second; changes nothing but how long it takes
-LOOKS = 16, 32, 64, 128  # after so many steps; LocalSGD has just exchanged
-BATCH, TESTED = 32, 450
-COMPUTING = "a step of one rank"
+MBIT = 1000  # Mbit/s; affects only the duration of the benchmark
+EVAL_STEPS = 16, 32, 64, 128  # LocalSGD synchronizes at each of these steps
+BATCH, TEST_SAMPLES = 32, 450
+COMPUTE_ONLY = "a step of one rank"
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--trainings", type=int, default=3, help="of each way (%(default)s)")
+    parser.add_argument("--trainings", type=int, default=3, help="seeds per variant (%(default)s)")
     parser.add_argument("--output", type=Path, default=RESULTS, help="JSONL (%(default)s)")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
-def ways() -> dict[str, dict[str, Any]]:
-    """Arguments for ``DistributedOptimizer``, by what the pictures call them."""
+def variants() -> dict[str, dict[str, Any]]:
+    """Returns the ``DistributedOptimizer`` arguments of each variant."""
     import hora.torch as hvd
     import torch
 
@@ -71,9 +71,9 @@ def ways() -> dict[str, dict[str, Any]]:
 
 
 class Training:
-    """One of this rank; with the others unless it is to be ``alone``."""
+    """One training run on this rank; ``local`` disables communication."""
 
-    def __init__(self, options: dict[str, Any], seed: int, alone: bool = False) -> None:
+    def __init__(self, options: dict[str, Any], seed: int, local: bool = False) -> None:
         import hora.torch as hvd
         import torch
         from sklearn.datasets import load_digits
@@ -87,7 +87,7 @@ class Training:
             *(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
         )
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
-        if not alone:
+        if not local:
             self.optimizer = hvd.DistributedOptimizer(
                 self.optimizer, self.model.named_parameters(), **options
             )
@@ -95,7 +95,7 @@ class Training:
         self.steps = 0
 
     def run(self, until: int) -> None:
-        """Trains to this step; returns when all ranks have."""
+        """Trains up to step ``until`` and waits for all ranks."""
         import hora.torch as hvd
 
         for _ in range(until - self.steps):
@@ -106,14 +106,14 @@ class Training:
     def step(self) -> None:
         import torch
 
-        chosen = torch.randint(TESTED, len(self.labels), (BATCH,), generator=self.samples)
+        indices = torch.randint(TEST_SAMPLES, len(self.labels), (BATCH,), generator=self.samples)
         self.optimizer.zero_grad()
-        scores = self.model(self.pixels[chosen])
-        torch.nn.functional.cross_entropy(scores, self.labels[chosen]).backward()
+        scores = self.model(self.pixels[indices])
+        torch.nn.functional.cross_entropy(scores, self.labels[indices]).backward()
         self.optimizer.step()
 
-    def share_right(self) -> float:
-        """Of new digits, by the mean of the ranks' networks."""
+    def test_accuracy(self) -> float:
+        """Returns the test accuracy of the model averaged over all ranks."""
         import hora.torch as hvd
         import torch
 
@@ -121,61 +121,60 @@ class Training:
             name: hvd.allreduce(parameter.detach(), name=name)
             for name, parameter in self.model.named_parameters()
         }
-        found = torch.func.functional_call(self.model, means, self.pixels[:TESTED])
-        return float((found.argmax(1) == self.labels[:TESTED]).float().mean())
+        logits = torch.func.functional_call(self.model, means, self.pixels[:TEST_SAMPLES])
+        return float((logits.argmax(1) == self.labels[:TEST_SAMPLES]).float().mean())
 
 
 def sent_megabytes() -> float:
-    """By a host, on average, since it was there."""
+    """Returns the megabytes sent since the hosts were created, averaged over the hosts."""
     import hora.torch as hvd
 
     counter = Path("/sys/class/net/eth0/statistics/tx_bytes")
     return float(hvd.metric_average(int(counter.read_text()) / 1e6))
 
 
-def computing_seconds() -> float:
-    """Of the fastest step: in others, the processor may have had more to do."""
-    training, times = Training({}, seed=0, alone=True), []
+def compute_seconds() -> float:
+    """Returns the minimum step time, which is least affected by other load on the CPU."""
+    training, times = Training({}, seed=0, local=True), []
     for _ in range(500):
-        began = time.perf_counter()
+        start = time.perf_counter()
         training.step()
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - start)
     return min(times)
 
 
-def learn(options: dict[str, Any], seed: int) -> Iterator[Record]:
-    """After each number of steps in LOOKS: what was sent so far, and the share that is right."""
+def learning_curve(options: dict[str, Any], seed: int) -> Iterator[Record]:
+    """Yields the cumulative bytes sent and the test accuracy at each of EVAL_STEPS."""
     training, megabytes = Training(options, seed), 0.0
-    for steps in LOOKS:
+    for steps in EVAL_STEPS:
         before = sent_megabytes()
         training.run(steps)
         megabytes += sent_megabytes() - before
-        yield {"steps": steps, "megabytes": megabytes, "right": training.share_right()}
+        yield {"steps": steps, "megabytes": megabytes, "right": training.test_accuracy()}
 
 
-def work(trainings: int) -> None:
-    """What every rank runs."""
+def run_worker(trainings: int) -> None:
     import hora.torch as hvd
     import torch
 
     torch.set_num_threads(1)
     hvd.init()
-    hvd.print_rank0(json.dumps({"way": COMPUTING, "seconds": computing_seconds()}))
-    for way, options in ways().items():
+    hvd.print_rank0(json.dumps({"way": COMPUTE_ONLY, "seconds": compute_seconds()}))
+    for variant, options in variants().items():
         for seed in range(trainings):
-            for row in learn(options, seed):
-                hvd.print_rank0(json.dumps({"way": way} | row))
+            for row in learning_curve(options, seed):
+                hvd.print_rank0(json.dumps({"way": variant} | row))
     hvd.shutdown()
 
 
 def main() -> None:
     args = parse_arguments()
     if args.worker:
-        return work(args.trainings)
+        return run_worker(args.trainings)
     if reason := two_hosts.why_impossible():
-        raise SystemExit(f"no hosts can be made here: {reason}")
-    words = ("--worker", "--trainings", str(args.trainings))
-    rows = two_hosts.run(__file__, words, MBIT, has_servers=True)
+        raise SystemExit(f"cannot create network namespaces: {reason}")
+    argv = ("--worker", "--trainings", str(args.trainings))
+    rows = two_hosts.run(__file__, argv, MBIT, has_servers=True)
     lines = (json.dumps({"benchmark": "ways_to_train"} | row) + "\n" for row in rows)
     args.output.write_text("".join(lines))
     return None

@@ -1,9 +1,9 @@
-"""Gradients of ResNet-50 into one buffer and out again, with one ``copy_`` of PyTorch per tensor.
+"""Baseline for packing and unpacking ResNet-50 gradients: one PyTorch ``copy_`` per tensor.
 
     python benchmarks/gpu/pack.py
 
-hora's own way, one launch for all, is measured by pack_bench (tests/gpu), against what the device
-copies at all. Bytes count as read and as written. Prints one line of JSON.
+pack_bench (tests/gpu) measures hora's single-launch kernel and the device's copy bandwidth.
+Throughput counts both bytes read and bytes written. Prints one JSON line.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ ROUNDS, CALLS, WARMUP = 11, 20, 2
 def main() -> None:
     parameters = [p.detach().cuda() for p in resnet50().parameters()]
     flat = torch.empty(sum(p.numel() for p in parameters), device="cuda")
-    places = [
-        place.view(p.shape)
-        for place, p in zip(flat.split([p.numel() for p in parameters]), parameters, strict=True)
+    views = [
+        view.view(p.shape)
+        for view, p in zip(flat.split([p.numel() for p in parameters]), parameters, strict=True)
     ]
 
-    def there_and_back() -> None:
-        for place, parameter in zip(places, parameters, strict=True):
-            place.copy_(parameter)
-        for place, parameter in zip(places, parameters, strict=True):
-            parameter.copy_(place)
+    def pack_and_unpack() -> None:
+        for view, parameter in zip(views, parameters, strict=True):
+            view.copy_(parameter)
+        for view, parameter in zip(views, parameters, strict=True):
+            parameter.copy_(view)
 
     begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
     times_us = []
-    for turn in range(-WARMUP, ROUNDS):
+    for round_index in range(-WARMUP, ROUNDS):
         begin.record()
         for _ in range(CALLS):
-            there_and_back()
+            pack_and_unpack()
         end.record()
         end.synchronize()
-        if turn >= 0:
+        if round_index >= 0:
             times_us.append(begin.elapsed_time(end) * 1e3 / CALLS)
     time_us, nbytes = statistics.median(times_us), 4 * flat.numel() * flat.element_size()
     print(json.dumps({

@@ -1,4 +1,4 @@
-"""ResNet-50, whose 161 tensors of 64 to 2.4 million numbers are what everybody reduces."""
+"""ResNet-50, the standard allreduce workload: 161 tensors of 64 to 2.4 million elements."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import OrderedDict
 import torch
 from torch import nn
 
-_STAGES = ((3, 64, 1), (4, 128, 2), (6, 256, 2), (3, 512, 2))  # blocks, width, stride of the first
+_STAGES = ((3, 64, 1), (4, 128, 2), (6, 256, 2), (3, 512, 2))  # blocks, width, first stride
 
 
 def _convolution(channels: int, out: int, size: int, stride: int = 1) -> nn.Sequential:
@@ -17,25 +17,25 @@ def _convolution(channels: int, out: int, size: int, stride: int = 1) -> nn.Sequ
 
 
 class Bottleneck(nn.Module):
-    """1×1, 3×3 and 1×1 convolutions beside a short cut."""
+    """1×1, 3×3 and 1×1 convolutions with a residual connection."""
 
     def __init__(self, channels: int, width: int, stride: int) -> None:
         super().__init__()
         out = 4 * width
-        self.reduce = _convolution(channels, width, 1)
-        self.spread = _convolution(width, width, 3, stride)
-        self.widen = _convolution(width, out, 1)
+        self.conv1 = _convolution(channels, width, 1)
+        self.conv2 = _convolution(width, width, 3, stride)
+        self.conv3 = _convolution(width, out, 1)
         is_same = channels == out and stride == 1
-        self.short_cut = nn.Identity() if is_same else _convolution(channels, out, 1, stride)
+        self.shortcut = nn.Identity() if is_same else _convolution(channels, out, 1, stride)
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """``images``: [batch, channels, height, width]; four times ``width`` channels result."""
-        inner = self.spread(self.reduce(images).relu()).relu()
-        return (self.widen(inner) + self.short_cut(images)).relu()
+        """Takes an NCHW tensor and returns one with ``4 * width`` channels."""
+        inner = self.conv2(self.conv1(images).relu()).relu()
+        return (self.conv3(inner) + self.shortcut(images)).relu()
 
 
 def resnet50(classes: int = 1000) -> nn.Sequential:
-    """25.6 million parameters in 161 tensors; [batch, 3, 224, 224] to [batch, classes]."""
+    """Returns the model (25.6 million parameters): [batch, 3, 224, 224] -> [batch, classes]."""
     layers: list[tuple[str, nn.Module]] = [
         ("stem", _convolution(3, 64, 7, 2)),
         ("relu", nn.ReLU(inplace=True)),
@@ -44,8 +44,8 @@ def resnet50(classes: int = 1000) -> nn.Sequential:
     channels = 64
     for stage, (blocks, width, stride) in enumerate(_STAGES):
         for block in range(blocks):
-            one = Bottleneck(channels, width, stride if block == 0 else 1)
-            layers.append((f"stage{stage}_{block}", one))
+            bottleneck = Bottleneck(channels, width, stride if block == 0 else 1)
+            layers.append((f"stage{stage}_{block}", bottleneck))
             channels = 4 * width
     layers += [
         ("mean", nn.AdaptiveAvgPool2d(1)),

@@ -1,13 +1,12 @@
-"""Measures hora on a GPU, in five minutes: packing, launching, a training step, host staging.
+"""GPU benchmarks (about five minutes): packing, launch latency, training step, host staging.
 
     python benchmarks/gpu/run.py --pack-bench build/gpu/tests/gpu/pack_bench
 
-Writes benchmarks/results/gpu.jsonl and gpu.md after each part, and prints the latter in the end.
-Each record has the GPU, the versions, the commit and the command. With ``--parts`` only some are
-measured, with ``--limit`` those for which there is time; the figures of the others stay, where they
-are of this commit on this machine. Without a GPU it says so and writes nothing. The exit code is 1
-when a part could not be measured, 75 when the time was up before; a goal that is missed is not an
-error. `make bench-gpu` builds what this needs.
+Writes benchmarks/results/gpu.jsonl and gpu.md after each part and prints gpu.md at the end. Each
+record includes the GPU, versions, commit and command. ``--parts`` and ``--limit`` restrict the run;
+earlier results of the other parts are kept if they are from the same commit and machine. Without a
+GPU, nothing is written. The exit status is 1 if a part failed and 75 if the time limit was reached;
+a missed goal is not an error. `make bench-gpu` builds the prerequisites.
 """
 
 from __future__ import annotations
@@ -30,45 +29,45 @@ import gpu_goals  # noqa: E402
 import report  # noqa: E402
 
 Record = dict[str, Any]
-LIMIT_S = 240
-TIME_IS_UP = 75
+TIMEOUT_S = 240
+EXIT_TIME_LIMIT = 75
 SECTIONS = ("pack", "submit", "step", "staged")
-# Figures are of the same kind where these are the same.
-SAME = ("gpu", "driver", "cuda", "torch", "nccl", "commit")
-STAMP = (*SAME, "command", "when")
+# Records are comparable if these keys match.
+MATCH_KEYS = ("gpu", "driver", "cuda", "torch", "nccl", "commit")
+STAMP_KEYS = (*MATCH_KEYS, "command", "when")
 
 
-def records_of(section: str, output: str) -> list[Record]:
-    """What a program printed: one record for each line that is a JSON object."""
-    found = []
+def parse_records(section: str, output: str) -> list[Record]:
+    """Returns one record for each line of ``output`` that is a JSON object."""
+    records = []
     for line in output.splitlines():
         if line.startswith("{"):
             try:
-                found.append({"section": section, **json.loads(line)})
+                records.append({"section": section, **json.loads(line)})
             except ValueError:
                 continue
-    return found
+    return records
 
 
-def run_part(section: str, words: Sequence[str], limit_s: float = LIMIT_S) -> list[Record]:
-    """Runs one program; its records, or one with the reason why there are none."""
-    print(f"bench-gpu: {shlex.join(words)}", file=sys.stderr, flush=True)
+def run_part(section: str, argv: Sequence[str], timeout_s: float = TIMEOUT_S) -> list[Record]:
+    """Runs one program and returns its records. On failure, adds a record with the error."""
+    print(f"bench-gpu: {shlex.join(argv)}", file=sys.stderr, flush=True)
     try:
         done = subprocess.run(
-            words, capture_output=True, text=True, timeout=limit_s, stdin=subprocess.DEVNULL,
+            argv, capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL,
             check=False,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired) as error:
         return [{"section": section, "refusal": str(error)}]
-    found = records_of(section, done.stdout)
-    if done.returncode or not found:
-        last = (done.stderr.strip() or done.stdout.strip() or "it printed nothing").splitlines()
-        found.append({"section": section, "refusal": f"code {done.returncode}: {last[-1][:300]}"})
-    return found
+    records = parse_records(section, done.stdout)
+    if done.returncode or not records:
+        last = (done.stderr.strip() or done.stdout.strip() or "no output").splitlines()
+        records.append({"section": section, "refusal": f"code {done.returncode}: {last[-1][:300]}"})
+    return records
 
 
 def machine(command: str) -> Record:
-    """GPU, driver and versions: the first record."""
+    """Returns the first record, which describes the GPU, driver and versions."""
     import torch
     from hora.probes import gpus
 
@@ -88,22 +87,22 @@ def machine(command: str) -> Record:
 
 
 def parts(pack_bench: str) -> Iterator[tuple[str, list[str]]]:
-    """Every program with the section that its records belong to."""
+    """Yields the section and command line of each benchmark program."""
     python = sys.executable
     launch = [python, "-m", "hora.launch", "--no-prefix"]
     over_nccl = [*launch, "-np", "1", "--gpu-backend", "nccl", python]
-    calling_it = ["env", "HORA_NCCL_ALONE=1", *over_nccl]
+    forcing_nccl = ["env", "HORA_NCCL_ALONE=1", *over_nccl]
     yield "pack", [pack_bench]
     yield "pack", [python, str(HERE / "pack.py")]
-    yield "submit", [*calling_it, str(HERE / "submit.py")]
+    yield "submit", [*forcing_nccl, str(HERE / "submit.py")]
     yield "step", [*over_nccl, str(HERE / "step.py")]
-    yield "step", [*calling_it, str(HERE / "step.py")]
+    yield "step", [*forcing_nccl, str(HERE / "step.py")]
     staged = [*launch, "-np", "2", "--gpu-backend", "staged", python]
     yield "staged", [*staged, str(HERE / "staged.py")]
 
 
-def kept(path: Path, here: Record) -> list[Record]:
-    """Figures of an earlier run of this commit on this machine."""
+def load_previous(path: Path, context: Record) -> list[Record]:
+    """Returns the stored records that are from the same commit and machine."""
     try:
         earlier = report.read_jsonl(path)
     except (OSError, ValueError):
@@ -111,12 +110,13 @@ def kept(path: Path, here: Record) -> list[Record]:
     return [
         record
         for record in earlier
-        if record["section"] != "machine" and all(record.get(name) == here[name] for name in SAME)
+        if record["section"] != "machine"
+        and all(record.get(name) == context[name] for name in MATCH_KEYS)
     ]
 
 
 def write(folder: Path, records: list[Record]) -> str:
-    """Both files; the page."""
+    """Writes gpu.jsonl and gpu.md and returns the text of gpu.md."""
     report.write_jsonl(folder / "gpu.jsonl", records)
     page = gpu_goals.page(records)
     (folder / "gpu.md").write_text(page, encoding="utf-8")
@@ -124,7 +124,7 @@ def write(folder: Path, records: list[Record]) -> str:
 
 
 def has_gpu() -> bool:
-    """Whether PyTorch finds one."""
+    """Returns whether PyTorch is installed and can use a GPU."""
     try:
         import torch
     except ImportError:
@@ -132,43 +132,43 @@ def has_gpu() -> bool:
     return torch.cuda.is_available()
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--pack-bench", required=True, metavar="F", help="the built program")
-    parser.add_argument("--command", default="make bench-gpu", help="how this was started")
+    parser.add_argument("--pack-bench", required=True, metavar="F", help="path of pack_bench")
+    parser.add_argument("--command", default="make bench-gpu", help="command line to record")
     parser.add_argument("--output", type=Path, default=report.RESULTS, metavar="D",
-                        help="folder of gpu.jsonl and gpu.md (%(default)s)")  # fmt: skip
-    parser.add_argument("--parts", default=" ".join(SECTIONS), help="what to measure (%(default)s)")
-    parser.add_argument("--limit", type=float, default=0, metavar="S", help="stop after so long")
-    args = parser.parse_args(words)
+                        help="directory for gpu.jsonl and gpu.md (%(default)s)")  # fmt: skip
+    parser.add_argument("--parts", default=" ".join(SECTIONS), help="parts to run (%(default)s)")
+    parser.add_argument("--limit", type=float, default=0, metavar="S", help="time limit in seconds")
+    args = parser.parse_args(argv)
     chosen = args.parts.split()
     if unknown := sorted(set(chosen) - set(SECTIONS)):
-        parser.error(f"--parts: {', '.join(unknown)}: there are {', '.join(SECTIONS)}")
+        parser.error(f"--parts: unknown {', '.join(unknown)}; valid parts: {', '.join(SECTIONS)}")
     if not has_gpu():
-        print("bench-gpu: there is no GPU here that PyTorch can use: nothing was measured")
+        print("bench-gpu: PyTorch found no usable GPU; nothing was measured")
         return 0
-    here = machine(args.command)
-    stamp = {name: here[name] for name in STAMP}
-    records = [here, *kept(args.output / "gpu.jsonl", here)]
+    context = machine(args.command)
+    stamp = {name: context[name] for name in STAMP_KEYS}
+    records = [context, *load_previous(args.output / "gpu.jsonl", context)]
     end = time.monotonic() + (args.limit or float("inf"))
-    begun, left = set(), []
+    started, skipped = set(), []
     for section, program in parts(args.pack_bench):
         if section not in chosen:
             continue
-        left_s = end - time.monotonic()
-        if left_s < 1:
-            left.append(section)
+        remaining_s = end - time.monotonic()
+        if remaining_s < 1:
+            skipped.append(section)
             continue
-        if section not in begun:  # its figures replace those of before
-            begun.add(section)
-            records = [one for one in records if one["section"] != section]
-        records += [one | stamp for one in run_part(section, program, min(left_s, LIMIT_S))]
+        if section not in started:  # new results replace the stored ones
+            started.add(section)
+            records = [r for r in records if r["section"] != section]
+        records += [r | stamp for r in run_part(section, program, min(remaining_s, TIMEOUT_S))]
         write(args.output, records)
     print(write(args.output, records))
-    if left:
-        rest = " ".join(dict.fromkeys(left))
-        print(f'bench-gpu: the time was up; go on with: make bench-gpu PARTS="{rest}"')
-        return TIME_IS_UP
+    if skipped:
+        rest = " ".join(dict.fromkeys(skipped))
+        print(f'bench-gpu: time limit reached; continue with: make bench-gpu PARTS="{rest}"')
+        return EXIT_TIME_LIMIT
     return int(any("refusal" in record for record in records))
 
 

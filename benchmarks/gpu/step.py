@@ -1,14 +1,13 @@
-"""A training step of ResNet-50 with DistributedOptimizer at 1 rank, by turns with plain PyTorch.
+"""ResNet-50 training step with DistributedOptimizer on one rank, compared with plain PyTorch.
 
     HORA_NCCL_ALONE=1 horarun -np 1 --gpu-backend nccl python benchmarks/gpu/step.py
 
-With HORA_NCCL_ALONE=1 gradients are packed, averaged by NCCL and unpacked, as on several ranks but
-for what goes between them; without it a single rank does none of that.
+With HORA_NCCL_ALONE=1, gradients are packed, averaged by NCCL and unpacked as in a multi-rank job,
+but nothing is transferred. Without it, a single rank skips all three stages.
 
-Two networks that start alike, in bfloat16 autocast and channels_last, on the same images; one turn
-is some steps of one, then of the other, so that a GPU that grows warm is warm for both. Every
-second pair of turns begins with the other one. Prints one line of JSON: medians in µs per step, and
-the ratio of each pair, and what the figure contains.
+Two identically initialized models train on the same images with bfloat16 autocast and
+channels_last. Each round times both, in alternating order, so that GPU temperature affects them
+equally. Prints one JSON line with the configuration, the median µs per step and each round's ratio.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from torch import nn
 
 
 class Training:
-    """One network with its optimizer; ``seconds_per_step`` waits for the GPU in the end."""
+    """A model and its optimizer. ``seconds_per_step`` includes a final GPU synchronization."""
 
     def __init__(self, model: nn.Module, optimizer: Any, batch: int) -> None:
         self._model, self._optimizer = model, optimizer
@@ -55,32 +54,32 @@ def sgd(model: nn.Module) -> torch.optim.Optimizer:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--turns", type=int, default=24, help="pairs of turns (%(default)s)")
-    parser.add_argument("--steps", type=int, default=10, help="of one turn (%(default)s)")
-    parser.add_argument("--batch", type=int, default=64, help="(%(default)s)")
+    parser.add_argument("--turns", type=int, default=24, help="timed rounds (%(default)s)")
+    parser.add_argument("--steps", type=int, default=10, help="steps per round (%(default)s)")
+    parser.add_argument("--batch", type=int, default=64, help="batch size (%(default)s)")
     args = parser.parse_args()
     hvd.init()
     hvd.set_device(0)
     torch.backends.cudnn.benchmark = True
     torch.manual_seed(0)
     model = resnet50().cuda().to(memory_format=torch.channels_last)
-    twin = copy.deepcopy(model)
-    distributed = hvd.DistributedOptimizer(sgd(twin), twin.named_parameters())
-    both = {
+    clone = copy.deepcopy(model)
+    distributed = hvd.DistributedOptimizer(sgd(clone), clone.named_parameters())
+    trainings = {
         "plain": Training(model, sgd(model), args.batch),
-        "hora": Training(twin, distributed, args.batch),
+        "hora": Training(clone, distributed, args.batch),
     }
-    times: dict[str, list[float]] = {name: [] for name in both}
-    for turn in range(-2, args.turns):
-        for name in sorted(both, reverse=turn % 2 == 0):
-            seconds = both[name].seconds_per_step(args.steps)
-            if turn >= 0:
+    times: dict[str, list[float]] = {name: [] for name in trainings}
+    for round_index in range(-2, args.turns):
+        for name in sorted(trainings, reverse=round_index % 2 == 0):
+            seconds = trainings[name].seconds_per_step(args.steps)
+            if round_index >= 0:
                 times[name].append(seconds)
     ratios = [own / plain for own, plain in zip(times["hora"], times["plain"], strict=True)]
     print(json.dumps({
         "nccl_called": ways.is_nccl_called(),
         "model": "resnet50", "batch": args.batch, "turns": args.turns, "steps": args.steps,
-        **{f"{name}_us": round(statistics.median(taken) * 1e6, 1) for name, taken in times.items()},
+        **{f"{name}_us": round(statistics.median(runs) * 1e6, 1) for name, runs in times.items()},
         "ratio": round(statistics.median(ratios), 5),
         "ratios": [round(ratio, 5) for ratio in ratios],
     }))  # fmt: skip

@@ -1,11 +1,10 @@
-"""How long the host is busy with one operation on a GPU tensor, at 1 rank over NCCL.
+"""Host-side latency of one operation on a GPU tensor, on one rank with NCCL.
 
     HORA_NCCL_ALONE=1 horarun -np 1 --gpu-backend nccl python benchmarks/gpu/submit.py
 
-From the call to where the work is on the GPU's stream, which is when ``wait`` returns: it makes the
-current stream wait, not the host. The GPU is idle at each call, so that no queue is in the way.
-Prints one line of JSON per operation of ways.py and size, which says what its figure contains:
-medians in µs.
+Measures from the call until the work is enqueued on the stream. ``wait`` returns at that point,
+because it blocks the current stream and not the host. The GPU is idle before each call. Prints one
+JSON line per size and operation in ways.py, with the medians in µs and the work that they include.
 """
 
 from __future__ import annotations
@@ -23,32 +22,32 @@ SAMPLES, WARMUP = 1000, 100
 SIZES = (4, 1 << 20, 64 << 20)
 
 
-def measure(way: ways.Way, nbytes: int) -> dict[str, Any]:
+def measure(operation: ways.Operation, nbytes: int) -> dict[str, Any]:
     tensor = torch.ones(nbytes // 4, device="cuda")
     submitted, launched = [], []
     for sample in range(-WARMUP, SAMPLES):
         torch.cuda.synchronize()
         begin = time.perf_counter_ns()
-        handle = way.start(hvd, tensor)
-        between = time.perf_counter_ns()
+        handle = operation.start(hvd, tensor)
+        after_submit = time.perf_counter_ns()
         handle.wait()
         end = time.perf_counter_ns()
         if sample >= 0:
-            submitted.append(between - begin)
+            submitted.append(after_submit - begin)
             launched.append(end - begin)
     if not torch.equal(tensor.abs(), torch.ones_like(tensor)):
-        raise RuntimeError(f"{way.name} of {nbytes} bytes: the tensor has wrong numbers")
-    return ways.summary(way, nbytes, submitted, launched)
+        raise RuntimeError(f"{operation.name} of {nbytes} bytes: incorrect result")
+    return ways.summary(operation, nbytes, submitted, launched)
 
 
 def main() -> None:
     if not ways.is_nccl_called():
-        sys.exit(f"submit: without {ways.ALONE}=1 a single rank calls no NCCL: nothing to measure")
+        sys.exit(f"submit: a single rank does not call NCCL by default. Set {ways.FORCE_NCCL}=1")
     hvd.init()
     hvd.set_device(0)
-    for way in ways.WAYS:
+    for operation in ways.OPERATIONS:
         for nbytes in SIZES:
-            print(json.dumps(measure(way, nbytes)), flush=True)
+            print(json.dumps(measure(operation, nbytes)), flush=True)
     hvd.shutdown()
 
 

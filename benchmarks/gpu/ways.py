@@ -1,9 +1,8 @@
-"""Operations whose launch is measured at one rank, each with what it contains.
+"""Operations whose launch latency is measured on one rank.
 
-A group of one has nothing to do by itself: with ``HORA_NCCL_ALONE=1`` NCCL is called all the same,
-and does what it does for one rank, which differs from operation to operation. At one rank NCCL
-starts no thread and no kernel that talks to others, but for what is sent and received: what
-several ranks take is shown by none of these.
+A single rank normally skips NCCL; ``HORA_NCCL_ALONE=1`` forces the call. The work that NCCL then
+does depends on the operation. Except for send and receive, it starts no proxy thread and no
+communication kernel, so these measurements do not predict multi-rank latency.
 """
 
 from __future__ import annotations
@@ -14,60 +13,60 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["ALONE", "WAYS", "Way", "is_nccl_called", "summary"]
+__all__ = ["FORCE_NCCL", "OPERATIONS", "Operation", "is_nccl_called", "summary"]
 
-ALONE = "HORA_NCCL_ALONE"
+FORCE_NCCL = "HORA_NCCL_ALONE"
 NAME = "launch"
 
 
 @dataclass(frozen=True)
-class Way:
-    """``start(hvd, tensor)`` submits one operation and returns its handle."""
+class Operation:
+    """An operation to time. ``start(hvd, tensor)`` submits it and returns its handle."""
 
     name: str
     contains: str
     start: Callable[[Any, Any], Any]
 
 
-WAYS = (
-    Way(
+OPERATIONS = (
+    Operation(
         "sum in place",
-        "the agreement, the events, a call of NCCL that puts nothing on the stream",
+        "negotiation, events, an NCCL call that enqueues nothing",
         lambda hvd, tensor: hvd.allreduce_async_(tensor, name=NAME, op=hvd.Sum),
     ),
-    Way(
+    Operation(
         "sum out of place",
-        "the agreement, the events, a result of PyTorch's allocator, NCCL's copy into it",
+        "negotiation, events, output allocation by PyTorch, NCCL's copy to the output",
         lambda hvd, tensor: hvd.allreduce_async(tensor, name=NAME, op=hvd.Sum),
     ),
-    Way(
+    Operation(
         "scaled average in place",
-        "the agreement, the events, hora's kernel that scales and NCCL's that averages",
+        "negotiation, events, hora's scale kernel, NCCL's average kernel",
         lambda hvd, tensor: hvd.allreduce_async_(
             tensor, name=NAME, op=hvd.Average, prescale_factor=-1.0
         ),
     ),
-    Way(
+    Operation(
         "alltoall",
-        "the agreement, the exchange of splits, a result of PyTorch's allocator, NCCL's send and "
-        "receive with the thread that it starts for them",
+        "negotiation, split exchange, output allocation by PyTorch, NCCL's send and receive "
+        "with their proxy thread",
         lambda hvd, tensor: hvd.alltoall_async(tensor, name=NAME),
     ),
 )
 
 
 def is_nccl_called(environ: Mapping[str, str] = os.environ) -> bool:
-    """Whether NCCL is called by one rank, too."""
-    return environ.get(ALONE) == "1"
+    """Returns whether a single rank calls NCCL."""
+    return environ.get(FORCE_NCCL) == "1"
 
 
 def summary(
-    way: Way, nbytes: int, submitted_ns: Sequence[int], launched_ns: Sequence[int]
+    operation: Operation, nbytes: int, submitted_ns: Sequence[int], launched_ns: Sequence[int]
 ) -> dict[str, Any]:
-    """The record of one way and size: medians in µs, and the launch's 90th percentile."""
+    """Returns the record for one operation and size: medians and p90 launch latency in µs."""
     return {
-        "way": way.name,
-        "contains": way.contains,
+        "way": operation.name,
+        "contains": operation.contains,
         "bytes": nbytes,
         "submit_us": round(statistics.median(submitted_ns) / 1e3, 2),
         "launch_us": round(statistics.median(launched_ns) / 1e3, 2),

@@ -1,5 +1,5 @@
-// A step's worth of small named tensors through two whole engines, from the first submission to the
-// last handle: what negotiating costs where data hardly matters.
+// Negotiation cost of one training step: a burst of small named tensors through two engines, timed
+// from the first submission until the last handle completes.
 #include <benchmark/benchmark.h>
 
 #include <memory>
@@ -26,26 +26,26 @@ class Rank {
               std::vector<float>(static_cast<std::size_t>(elements))) {
     const Topology topology{.rank = rank, .size = kRanks, .local_rank = rank, .local_size = kRanks};
     auto engine = Engine::Start(topology, {}, std::move(group));
-    Check(engine.has_value(), "an engine starts");
+    Check(engine.has_value(), "the engine starts");
     engine_ = std::move(*engine);
     for (std::int64_t i = 0; i < tensors; ++i) {
       names_.push_back("model.layers." + std::to_string(i) + ".weight.grad");
     }
   }
 
-  // False when the other rank has left. `all_wait`: as blocking callers submit, who wake nobody.
+  // Returns false if the peer has shut down. `all_wait` submits like a blocking call: no wakeup.
   bool Burst(bool all_wait) {
     ProcessSet& set = engine_->global();
     handles_.clear();
     for (std::size_t i = 0; i < names_.size(); ++i) {
       handles_.push_back(std::make_shared<Handle>(names_[i]));
-      if (!set.Submit(EntryOf(i), all_wait).ok()) return false;
+      if (!set.Submit(MakeEntry(i), all_wait).ok()) return false;
     }
     const TimePoint submitted = SteadyClock::Instance().Now();
     const TimePoint deadline = submitted + std::chrono::seconds(30);
     for (const auto& handle : handles_) {
       while (!handle->done()) {
-        Check(set.Wait(*handle, deadline) != WakeReason::kDeadline, "a burst ends");
+        Check(set.Wait(*handle, deadline) != WakeReason::kDeadline, "the burst does not time out");
       }
       if (!handle->status().ok()) return false;
     }
@@ -53,11 +53,11 @@ class Rank {
     return true;
   }
 
-  // From the last submission to the last handle: negotiating and executing, over all bursts.
+  // Total time of all bursts from the last submission until the last handle completes.
   double waited_us() const { return std::chrono::duration<double, std::micro>(waited_).count(); }
 
  private:
-  TensorEntry EntryOf(std::size_t i) {
+  TensorEntry MakeEntry(std::size_t i) {
     const Shape shape{static_cast<std::int64_t>(data_[i].size())};
     TensorEntry entry;
     entry.request.name = names_[i];
@@ -78,8 +78,8 @@ class Rank {
   Engine::Owner engine_;
 };
 
-// Arguments: tensors, elements of each, whether nobody is woken. Rank 0 is timed; rank 1, a thread,
-// does the same for as long as there is somebody to do it with.
+// Arguments: tensor count, elements per tensor, all_wait. Rank 0 is timed; rank 1 runs on another
+// thread until rank 0 shuts down.
 void Burst(benchmark::State& state) {
   auto groups = MakeThreadGroup(kRanks, TunablesOf({}));
   auto first = std::make_unique<Rank>(0, std::move(groups[0]), state.range(0), state.range(1));

@@ -1,5 +1,5 @@
-// Speed of the codecs on one thread, over the 8 MiB of a network's gradients.
-// bytes_per_second counts the floats, once.
+// Single-thread codec throughput on 8 MiB of gradients.
+// bytes_per_second counts the uncompressed floats once.
 #include <benchmark/benchmark.h>
 
 #include <array>
@@ -15,33 +15,36 @@ namespace {
 constexpr std::size_t kElements = 2u << 20;
 
 struct Gradient {
-  explicit Gradient(Codec codec) : how{.codec = codec, .share = codec == Codec::kTopK ? 0.01f : 0} {
+  explicit Gradient(Codec codec)
+      : compression{.codec = codec, .share = codec == Codec::kTopK ? 0.01f : 0} {
     std::mt19937 random(1);
     std::normal_distribution<float> normal;
     for (float& value : values) value = normal(random);
-    EncodeTensor(how, values, {}, coded.data());
+    EncodeTensor(compression, values, {}, encoded.data());
   }
 
-  Compression how;
+  Compression compression;
   std::vector<float> values = std::vector<float>(kElements);
-  std::vector<std::byte> coded = std::vector<std::byte>(EncodedTensorBytes(how, kElements));
+  std::vector<std::byte> encoded =
+      std::vector<std::byte>(EncodedTensorBytes(compression, kElements));
 };
 
 void Encoding(benchmark::State& state, Codec codec, bool feedback) {
   Gradient gradient(codec);
-  std::vector<float> lost(feedback ? kElements : 0);
-  for (auto _ : state) EncodeTensor(gradient.how, gradient.values, lost, gradient.coded.data());
+  std::vector<float> residual(feedback ? kElements : 0);
+  for (auto _ : state)
+    EncodeTensor(gradient.compression, gradient.values, residual, gradient.encoded.data());
   state.SetBytesProcessed(state.iterations() * std::int64_t{kElements * sizeof(float)});
 }
 
-// As the owner of a slice adds up what has come: the sum of a chunk stays in the cache.
+// Accumulates chunk by chunk, like the owner of a slice, so that the sum stays in the cache.
 void DecodingAndAdding(benchmark::State& state, Codec codec) {
   const Gradient gradient(codec);
-  const std::size_t step = EncodedBytes(gradient.how, kChunkElements);
+  const std::size_t step = EncodedBytes(gradient.compression, kChunkElements);
   std::array<float, kChunkElements> decoded{}, sum{};
   for (auto _ : state) {
-    for (std::size_t at = 0; at < gradient.coded.size(); at += step) {
-      Decode(gradient.how, &gradient.coded[at], decoded);
+    for (std::size_t offset = 0; offset < gradient.encoded.size(); offset += step) {
+      Decode(gradient.compression, &gradient.encoded[offset], decoded);
       Add(decoded, sum);
     }
   }

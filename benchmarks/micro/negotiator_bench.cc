@@ -1,4 +1,4 @@
-// What agreeing costs: the negotiator and the codec, without links and threads.
+// Cost of negotiation and message serialization, without links or threads.
 #include <benchmark/benchmark.h>
 
 #include <string>
@@ -11,7 +11,7 @@
 namespace hora {
 namespace {
 
-// Two ranks whose messages pass through bytes, as they do on a link.
+// Two ranks that serialize their messages as they would on a link.
 class Pair {
  public:
   explicit Pair(int names)
@@ -24,7 +24,7 @@ class Pair {
     Round();
   }
 
-  // Every name once: two messages in all.
+  // Negotiates every name once, using two messages in total.
   void Round() {
     for (const Request& request : requests_) {
       root_.Submit(request, TimePoint());
@@ -55,7 +55,7 @@ class Pair {
   std::vector<std::byte> frame_;
 };
 
-// Both ranks and both messages; items are names.
+// Includes the work of both ranks. One item is one tensor name.
 void CachedRound(benchmark::State& state) {
   Pair pair(static_cast<int>(state.range(0)));
   for ([[maybe_unused]] auto step : state) pair.Round();

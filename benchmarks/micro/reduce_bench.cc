@@ -1,5 +1,5 @@
-// Speed of Reduce() as an all-reduce calls it: every rank's buffer is source and destination.
-// bytes_per_second counts what is read plus what is written, 2 · ranks · bytes per call.
+// Throughput of Reduce() as allreduce calls it: every rank's buffer is source and destination.
+// bytes_per_second counts reads plus writes: 2 * ranks * bytes per call.
 #include <benchmark/benchmark.h>
 
 #include <cstddef>
@@ -15,8 +15,8 @@ namespace {
 
 constexpr std::size_t kAlignment = 4096;
 
-// One buffer per rank, page-aligned as in shared memory. Zeros: a sum that stays what it is,
-// however often it is taken in place.
+// One buffer per rank, page-aligned as in shared memory. The buffers hold zeros, so repeated
+// in-place sums do not overflow.
 class RankBuffers {
  public:
   RankBuffers(int ranks, std::size_t bytes)
@@ -76,7 +76,7 @@ void RegisterAll() {
     Register(level, {.dtype = DType::kComplex64}, 2, 64u << 10);
   }
   SetCpuLevel(DetectedCpuLevel());
-  // The same code on every level.
+  // The float8 kernels are the same at every CPU level.
   for (const DType dtype : {DType::kFloat8E4M3FN, DType::kFloat8E5M2}) {
     Register(CpuLevel::kScalar, {.dtype = dtype}, 2, 64u << 10);
   }

@@ -1,10 +1,10 @@
-// Time of a collective between the ranks of one host, without negotiation: processes over one
-// board, pinned to cores; allreduces are sums, in place unless "apart". Rates in GB/s, as
-// nccl-tests defines them, but for an allgather, whose bytes are those of one rank.
+// Latency of shared-memory collectives, without negotiation. The ranks are processes pinned to
+// cores. Allreduce sums in place; "apart" sums out of place. Bandwidths are in GB/s as defined by
+// nccl-tests, except that allgather counts the bytes of one rank.
 //
 // usage: shm_allreduce_bench [ranks=2] [window_kib=256] [max_mib=64]
-// [op=allreduce|apart|adasum|broadcast|allgather|alltoall|reducescatter] [chunk_kib=0: the default]
-// [dtype=float32]
+//            [op=allreduce|apart|adasum|broadcast|allgather|alltoall|reducescatter]
+//            [chunk_kib=0 (default size)] [dtype=float32]
 
 #include <sched.h>
 #include <sys/mman.h>
@@ -48,14 +48,14 @@ Setup WithOp(Setup setup, const std::string& name) {
   }
   for (int kind = 0; kind < kOpKindCount; ++kind) {
     setup.kind = static_cast<OpKind>(kind);
-    const bool moves = setup.kind != OpKind::kBarrier && setup.kind != OpKind::kJoin;
-    if (moves && name == ToString(setup.kind)) return setup;
+    const bool has_data = setup.kind != OpKind::kBarrier && setup.kind != OpKind::kJoin;
+    if (has_data && name == ToString(setup.kind)) return setup;
   }
   std::fprintf(stderr, "unknown op '%s'\n", name.c_str());
   std::exit(2);
 }
 
-DType DTypeOf(const std::string& name) {
+DType ParseDType(const std::string& name) {
   for (int dtype = 0; dtype < kDTypeCount; ++dtype) {
     if (name == ToString(static_cast<DType>(dtype))) return static_cast<DType>(dtype);
   }
@@ -63,7 +63,7 @@ DType DTypeOf(const std::string& name) {
   std::exit(2);
 }
 
-// Ranks on cores of their own where there are enough of them.
+// Gives each rank its own core if there are enough cores.
 void PinTo(int rank) {
   cpu_set_t cores;
   CPU_ZERO(&cores);
@@ -71,8 +71,8 @@ void PinTo(int rank) {
   sched_setaffinity(0, sizeof(cores), &cores);
 }
 
-// Whole elements for each of `ranks`.
-std::span<std::byte> PartOf(std::span<std::byte> memory, int rank, int ranks) {
+// Returns the shard of `memory` for `rank`, split at element boundaries.
+std::span<std::byte> Shard(std::span<std::byte> memory, int rank, int ranks) {
   const std::size_t elements = memory.size() / sizeof(float);
   const auto cut = [&](int r) {
     return elements * static_cast<std::size_t>(r) / static_cast<std::size_t>(ranks) * sizeof(float);
@@ -80,24 +80,24 @@ std::span<std::byte> PartOf(std::span<std::byte> memory, int rank, int ranks) {
   return memory.subspan(cut(rank), cut(rank + 1) - cut(rank));
 }
 
-// Fills in what a rank sends to, or receives from, each of the others.
+// Fills in the per-peer inputs and outputs of an alltoall or reducescatter.
 void Scatter(const Setup& setup, int rank, std::span<std::byte> memory,
              std::span<std::byte> gathered, CollectiveCall& call) {
   const bool all_to_all = setup.kind == OpKind::kAlltoall;
   for (int r = 0; r < setup.ranks; ++r) {
-    call.inputs.push_back(ByteStream({PartOf(memory, r, setup.ranks)}));
-    const std::size_t own_bytes = PartOf(memory, rank, setup.ranks).size();
+    call.inputs.push_back(ByteStream({Shard(memory, r, setup.ranks)}));
+    const std::size_t own_bytes = Shard(memory, rank, setup.ranks).size();
     const auto from = gathered.subspan(static_cast<std::size_t>(r) * own_bytes, own_bytes);
     if (all_to_all || r == rank) call.outputs.push_back(ByteStream({from}));
     for (int d = 0; all_to_all && d < setup.ranks; ++d) {
-      call.bytes_per_rank.push_back(PartOf(memory, d, setup.ranks).size());
+      call.bytes_per_rank.push_back(Shard(memory, d, setup.ranks).size());
     }
     if (!all_to_all) call.bytes_per_rank.push_back(call.inputs.back().size());
   }
 }
 
-CollectiveCall CallOf(const Setup& setup, int rank, std::span<std::byte> memory,
-                      std::span<std::byte> gathered) {
+CollectiveCall MakeCall(const Setup& setup, int rank, std::span<std::byte> memory,
+                        std::span<std::byte> gathered) {
   CollectiveCall call;
   call.params.kind = setup.kind;
   call.params.reduce_op = setup.reduce_op;
@@ -124,7 +124,7 @@ CollectiveCall CallOf(const Setup& setup, int rank, std::span<std::byte> memory,
   return call;
 }
 
-// Microseconds per call; several calls per sample where one is shorter than the clock is exact.
+// Returns sorted microseconds per call. Short calls are batched to exceed the clock resolution.
 std::vector<double> Measure(ShmBackend& backend, int rank, CollectiveCall& call,
                             std::size_t bytes) {
   const bool adasum = call.params.reduce_op == ReduceOp::kAdasum;
@@ -147,7 +147,7 @@ std::vector<double> Measure(ShmBackend& backend, int rank, CollectiveCall& call,
   return times;
 }
 
-// What each byte means in traffic between ranks.
+// Returns the ratio of bus bandwidth to algorithm bandwidth.
 double BusFactor(const Setup& setup) {
   const double others = static_cast<double>(setup.ranks - 1) / setup.ranks;
   switch (setup.kind) {
@@ -167,14 +167,14 @@ void RunRank(const Setup& setup, std::shared_ptr<Board> board, int rank) {
   ShmBackend backend(std::move(board), {.rank = rank, .wait = wait});
   backend.Retune({.chunk_bytes = setup.chunk_bytes, .small_allreduce_bytes = kDefaultSmallBytes});
   const int copies = setup.kind == OpKind::kAllgather ? setup.ranks : 1;
-  // Parts of ranks are rounded to elements, so they may sum up to a little more.
+  // Shards are rounded to whole elements, so their total can slightly exceed max_bytes.
   std::vector<std::byte> memory(setup.max_bytes), gathered(setup.max_bytes * copies + kKiB);
   if (rank == 0) {
     std::printf("%12s %12s %12s %10s %10s\n", "bytes", "median us", "min us", "algbw", "busbw");
   }
   for (const std::size_t bytes : kSizes) {
     if (bytes > setup.max_bytes) break;
-    CollectiveCall call = CallOf(setup, rank, {memory.data(), bytes}, gathered);
+    CollectiveCall call = MakeCall(setup, rank, {memory.data(), bytes}, gathered);
     const std::vector<double> times = Measure(backend, rank, call, bytes);
     if (rank != 0) continue;
     const double median = times[times.size() / 2], rate = static_cast<double>(bytes) / median / 1e3;
@@ -185,15 +185,13 @@ void RunRank(const Setup& setup, std::shared_ptr<Board> board, int rank) {
 }
 
 int Main(int argc, char** argv) {
-  const auto number = [&](int i, int otherwise) {
-    return argc > i ? std::atoi(argv[i]) : otherwise;
-  };
+  const auto number = [&](int i, int fallback) { return argc > i ? std::atoi(argv[i]) : fallback; };
   Setup setup;
   setup.ranks = number(1, 2);
   setup.window_bytes = static_cast<std::size_t>(number(2, 256)) << 10;
   setup.max_bytes = static_cast<std::size_t>(number(3, 64)) << 20;
   setup.chunk_bytes = static_cast<std::uint64_t>(number(5, 0)) << 10;
-  setup.dtype = DTypeOf(argc > 6 ? argv[6] : "float32");
+  setup.dtype = ParseDType(argc > 6 ? argv[6] : "float32");
   setup = WithOp(setup, argc > 4 ? argv[4] : "allreduce");
 
   auto board = Board::Create({.size = setup.ranks, .window_bytes = setup.window_bytes});

@@ -1,7 +1,7 @@
-// Time of an allreduce between hosts, without negotiation: processes, a rank each, over TCP on the
-// loopback interface, in-place sums of floats. Rates in GB/s, as nccl-tests defines them.
+// Latency of an in-place float sum allreduce over loopback TCP, without negotiation. Each rank is a
+// process. Bandwidths are in GB/s as defined by nccl-tests.
 //
-// usage: tcp_allreduce_bench [ranks=2] [protection=auth|tls] [max_mib=64]
+// usage: tcp_allreduce_bench [ranks=2] [security_mode=auth|tls] [max_mib=64]
 
 #include <sched.h>
 #include <sys/wait.h>
@@ -36,7 +36,7 @@ T OrExit(Result<T> result) {
   std::exit(1);
 }
 
-// A channel to each rank below, by dialling it, and to each above, as it dials.
+// Connects to every lower rank and accepts a connection from every higher rank.
 std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpListener& listener,
                                             const std::vector<SocketAddress>& addresses) {
   const TimePoint deadline = SteadyClock::Instance().Now() + std::chrono::seconds(20);
@@ -61,7 +61,7 @@ std::vector<std::optional<Channel>> Connect(const Setup& setup, int rank, TcpLis
   return channels;
 }
 
-// Microseconds per call.
+// Returns sorted microseconds per call.
 std::vector<double> Measure(TcpBackend& backend, CollectiveCall& call, std::size_t bytes) {
   const int samples = bytes <= kMiB ? 400 : bytes <= 16 * kMiB ? 60 : 20;
   std::vector<double> times;

@@ -1,4 +1,4 @@
-# The negotiation of large jobs, simulated with the real state machine of every rank.
+# Simulates negotiation in large jobs, using the real state machine for every rank.
 add_executable(coordinator coordinator.cc live_bytes.cc
                            "${PROJECT_SOURCE_DIR}/tests/cpp/sim/lockstep.cc")
 target_include_directories(coordinator PRIVATE "${PROJECT_SOURCE_DIR}/tests/cpp"

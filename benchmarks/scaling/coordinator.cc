@@ -1,10 +1,9 @@
-// What it costs the root, and how long it takes, to agree among very many ranks: real negotiators
-// for all of them in one process, no network; see tests/cpp/sim/lockstep.h for how time is counted.
+// Root load and latency of negotiation in very large jobs. Runs the real negotiators of all ranks
+// in one process, without a network. See tests/cpp/sim/lockstep.h for the time model.
 //
 //   coordinator [--max-ranks=131072] [--latency-us=10] [--handling-us=1] [--bytes-per-us=10000]
 //
-// JSON lines on standard output, one for each number of ranks and fan-out, progress on standard
-// error.
+// Prints one JSON line per rank count and fan-out to stdout, and progress to stderr.
 #include <algorithm>
 #include <charconv>
 #include <chrono>
@@ -22,10 +21,9 @@ namespace {
 
 constexpr int kRanks[] = {2, 8, 32, 128, 512, 2048, 8192, 32768, 131072};
 constexpr int kFanOuts[] = {2, 4, 8, 16, 32, 64};
-// All names of a job are in all negotiators, which share this machine's memory; the more ranks, the
-// fewer of them fit.
+// Limits ranks * tensors: every negotiator stores every name, and all of them share one process.
 constexpr std::int64_t kRankTensors = 1 << 20;
-constexpr std::int64_t kMostTensors = 161;
+constexpr std::int64_t kMaxTensors = 161;
 
 struct Options {
   int max_ranks = 131072;
@@ -36,14 +34,14 @@ double Seconds() {
   return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
 
-// Frees the negotiators one by one to see what each of them held.
 struct Memory {
   std::size_t root = 0;
-  std::size_t most = 0;
+  std::size_t max = 0;
   std::size_t last = 0;  // a leaf
-  std::size_t all = 0;
+  std::size_t total = 0;
 };
 
+// Frees the negotiators one at a time to measure the memory of each.
 Memory Measure(sim::Lockstep& world) {
   Memory memory;
   for (int rank = 0; rank < world.size(); ++rank) {
@@ -51,13 +49,13 @@ Memory Measure(sim::Lockstep& world) {
     world.Drop(rank);
     memory.last = before - LiveBytes();
     if (rank == 0) memory.root = memory.last;
-    memory.most = std::max(memory.most, memory.last);
-    memory.all += memory.last;
+    memory.max = std::max(memory.max, memory.last);
+    memory.total += memory.last;
   }
   return memory;
 }
 
-std::string RoundText(std::string_view round, const sim::Lockstep& world) {
+std::string FormatRound(std::string_view round, const sim::Lockstep& world) {
   const sim::Lockstep::Node& root = world.node(0);
   return fmt::format(
       "\"{0}_root_received\": {1}, \"{0}_root_sent\": {2}, \"{0}_root_bytes\": {3}, "
@@ -67,17 +65,17 @@ std::string RoundText(std::string_view round, const sim::Lockstep& world) {
 }
 
 void Run(int ranks, int fan_out, const Options& options) {
-  const double began = Seconds();
+  const double start = Seconds();
   const auto tensors =
-      static_cast<int>(std::clamp<std::int64_t>(kRankTensors / ranks / 8, 1, kMostTensors));
+      static_cast<int>(std::clamp<std::int64_t>(kRankTensors / ranks / 8, 1, kMaxTensors));
   sim::Lockstep world(ranks, fan_out, tensors, options.cost);
   world.Round();
-  const std::string first = RoundText("first", world);
-  world.Round();  // builds up what the steady state keeps
+  const std::string first = FormatRound("first", world);
+  world.Round();  // warms up the steady-state caches
   const double before = Seconds();
   world.Round();
   const double seconds = Seconds() - before;
-  const std::string steady = RoundText("steady", world);
+  const std::string steady = FormatRound("steady", world);
   const int depth = world.depth();
   const Memory memory = Measure(world);
   fmt::print(
@@ -86,12 +84,12 @@ void Run(int ranks, int fan_out, const Options& options) {
       "\"leaf_rank_bytes\": {}, \"most_rank_bytes\": {}, "
       "\"steady_ns_per_rank_and_tensor\": {:.1f}, "
       "\"latency_us\": {}, \"handling_us\": {}, \"bytes_per_us\": {}}}\n",
-      ranks, fan_out, tensors, depth, first, steady, memory.all / static_cast<std::size_t>(ranks),
-      memory.root, memory.last, memory.most, seconds * 1e9 / ranks / tensors,
+      ranks, fan_out, tensors, depth, first, steady, memory.total / static_cast<std::size_t>(ranks),
+      memory.root, memory.last, memory.max, seconds * 1e9 / ranks / tensors,
       options.cost.latency_us, options.cost.handling_us, options.cost.bytes_per_us);
   std::fflush(stdout);
   fmt::print(stderr, "\r\033[K{} ranks, fan-out {}, {} tensors: {:.1f} s", ranks, fan_out, tensors,
-             Seconds() - began);
+             Seconds() - start);
 }
 
 template <class T>
@@ -110,7 +108,7 @@ int Main(std::span<char*> arguments) {
                        Parse(argument, "--handling-us=", options.cost.handling_us) ||
                        Parse(argument, "--bytes-per-us=", options.cost.bytes_per_us);
     if (known) continue;
-    fmt::print(stderr, "coordinator: what is '{}'? See the top of its source.\n", argument);
+    fmt::print(stderr, "coordinator: invalid argument '{}'. See coordinator.cc.\n", argument);
     return 2;
   }
   for (const int ranks : kRanks) {

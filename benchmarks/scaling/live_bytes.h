@@ -1,11 +1,11 @@
-// How much memory the program holds. Replaces the global operators new and delete.
+// Heap usage tracking. Replaces the global operators new and delete.
 #pragma once
 
 #include <cstddef>
 
 namespace hora {
 
-// As the allocator counts it, with its rounding up.
+// Returns the bytes currently allocated, including the allocator's rounding.
 std::size_t LiveBytes();
 
 }  // namespace hora

@@ -1,6 +1,6 @@
-"""Draws what the simulated coordinator costs: ``plot_coordinator.py [in.jsonl] [out.svg]``.
+"""Plot of the simulated negotiation cost: ``plot_coordinator.py [in.jsonl] [out.svg]``.
 
-Needs matplotlib. The last record of each number of ranks and fan-out counts.
+Requires matplotlib. Uses the last record for each combination of rank count and fan-out.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results" / "coordinator.jsonl"
-PICTURE = ROOT / "docs" / "concepts" / "coordinator.svg"
+PLOT = ROOT / "docs" / "concepts" / "coordinator.svg"
+COLORS = {2: "#0072b2", 8: "#e69f00", 32: "#009e73"}  # by fan-out; other fan-outs are not plotted
 
 Record = dict[str, Any]
 Curves = dict[int, list[Record]]
 
 
 def read(path: Path) -> Curves:
-    """Records by fan-out, each list in ascending order of ranks.
+    """Returns the records by fan-out, each list sorted by rank count.
 
     Raises:
-        SystemExit: there is no record of the coordinator in ``path``.
+        SystemExit: ``path`` contains no coordinator records.
     """
     latest: dict[tuple[int, int], Record] = {}
     for line in path.read_text().splitlines():
@@ -31,80 +32,52 @@ def read(path: Path) -> Curves:
         if record.get("benchmark") == "coordinator":
             latest[record["fan_out"], record["ranks"]] = record
     if not latest:
-        raise SystemExit(f"{path} holds no record of the coordinator; run the benchmark first")
+        raise SystemExit(f"no coordinator records in {path}. Run the benchmark first")
     curves: Curves = defaultdict(list)
     for (fan_out, _), record in sorted(latest.items()):
         curves[fan_out].append(record)
     return curves
 
 
-def ranks_by_tensors(curves: Curves) -> Curves:
-    """Records of any fan-out by number of tensors, each list in ascending order of ranks."""
-    groups: Curves = defaultdict(list)
-    for records in curves.values():
-        for record in records:
-            groups[record["tensors"]].append(record)
-    return {
-        tensors: sorted(group, key=lambda record: int(record["ranks"]))
-        for tensors, group in groups.items()
-    }
-
-
 def draw(curves: Curves, path: Path) -> None:
-    """Writes the picture: messages at the root, time to decide (µs), memory (KiB)."""
-    import matplotlib
+    """Plots messages at the root, negotiation latency and memory against the number of ranks."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
 
-    matplotlib.use("svg")
-    # The same picture from the same records.
-    matplotlib.rcParams["svg.hashsalt"] = "hora"
-    from matplotlib import pyplot
-
-    figure, (messages, time, memory) = pyplot.subplots(1, 3, figsize=(13, 4))
-    for index, (fan_out, records) in enumerate(curves.items()):
+    figure = Figure(figsize=(11, 3.6), layout="constrained")
+    messages, latency, memory = figure.subplots(1, 3)
+    # Larger jobs are simulated with fewer tensors, and memory grows with the number of tensors.
+    # The memory panel therefore shows only the runs that have the same number of tensors.
+    tensors = max(record["tensors"] for records in curves.values() for record in records)
+    for fan_out in sorted(COLORS.keys() & curves.keys()):
+        records = curves[fan_out]
+        style = {"color": COLORS[fan_out], "marker": ".", "label": f"fan-out {fan_out}"}
         ranks = [record["ranks"] for record in records]
-        color = f"C{index}"
-        handled = [
-            record["steady_root_received"] + record["steady_root_sent"] for record in records
-        ]
-        messages.plot(ranks, handled, "o-", color=color, label=f"fan-out {fan_out}", markersize=3)
-        decided = [record["steady_decision_us"] for record in records]
-        time.plot(ranks, decided, "o-", color=color, markersize=3)
-        limit = [record["steady_limit_us"] for record in records]
-        time.plot(ranks, limit, ":", color=color, linewidth=1)
-        counts = [record["tensors"] for record in records]
-        kib = [record["leaf_rank_bytes"] / 1024 for record in records]
-        memory.plot(counts, kib, "o", color=color, markersize=3)
-    for tensors, of_ranks in ranks_by_tensors(curves).items():
-        highest = max(record["leaf_rank_bytes"] for record in of_ranks) / 1024
-        text = f"{of_ranks[-1]['ranks']:,} ranks"
-        if of_ranks[0]["ranks"] != of_ranks[-1]["ranks"]:
-            text = f"{of_ranks[0]['ranks']:,} to {text}"
-        above = {"xytext": (0, 6), "textcoords": "offset points", "ha": "center", "fontsize": 8}
-        memory.annotate(text, (tensors, highest), **above)
-    messages.set_title("messages at the root in a cached round")
-    messages.set_yscale("log", base=2)
-    time.set_title("µs until the last rank knows (dotted: limit)")
-    time.set_ylim(bottom=0)
-    memory.set_title("KiB at a leaf")
-    memory.set_xlabel("tensors")
-    memory.set_xscale("log", base=2)
-    memory.set_yscale("log", base=2)
-    memory.set_xlim(0.4, 500)
-    memory.set_ylim(2, 256)
-    memory.grid(alpha=0.3)
-    for axes in (messages, time):
-        axes.set_xscale("log", base=2)
-        axes.set_xlabel("ranks")
+        counts = [record["steady_root_received"] + record["steady_root_sent"] for record in records]
+        messages.plot(ranks, counts, **style)
+        latency.plot(ranks, [record["steady_decision_us"] for record in records], **style)
+        kib = {r["ranks"]: r["most_rank_bytes"] / 1024 for r in records if r["tensors"] == tensors}
+        memory.plot(list(kib), list(kib.values()), **style)
+    messages.set(title="Messages at the root", ylabel="messages per cached round")
+    latency.set(title="Negotiation latency (simulated)", ylabel="latency of a cached round (µs)")
+    memory.set(title=f"Memory with {tensors} tensors", ylabel="maximum memory per rank (KiB)")
+    for axes in (messages, latency, memory):
+        axes.set(xscale="log", xlabel="ranks", ylim=(0, 1.1 * axes.dataLim.ymax))
+        axes.xaxis.set_major_formatter("{x:,g}")
+        axes.minorticks_off()
         axes.grid(alpha=0.3)
-    figure.legend(loc="lower center", ncol=len(curves), frameon=False)
-    figure.tight_layout(rect=(0, 0.07, 1, 1))
-    figure.savefig(path, metadata={"Date": None})
+        axes.spines[["top", "right"]].set_visible(False)
+    for axes, stride in ((messages, 2), (latency, 2), (memory, 1)):
+        axes.set_xticks(axes.lines[0].get_xdata()[::stride])
+    figure.legend(handles=messages.lines, loc="outside lower center", ncols=3, frameon=False)
+    # Text instead of glyph paths keeps the file small. A fixed salt and date make it reproducible.
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "hora"}):
+        figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
 
 
 def main() -> None:
-    """Reads the results and draws them."""
     results = Path(sys.argv[1]) if len(sys.argv) > 1 else RESULTS
-    draw(read(results), Path(sys.argv[2]) if len(sys.argv) > 2 else PICTURE)
+    draw(read(results), Path(sys.argv[2]) if len(sys.argv) > 2 else PLOT)
 
 
 if __name__ == "__main__":

@@ -42,11 +42,11 @@ def test_table_reports_met_missed_and_unmeasured_goals(goals, monkeypatch, capsy
     monkeypatch.setattr(sys, "argv", ["algorithm_goals.py"])
     assert goals.main() == 1
     _, three, four, broken = capsys.readouterr().out.splitlines()
-    assert three.split()[-3:] == ["3", "3.00", "holds"]
+    assert three.split()[-3:] == ["3", "3.00", "met"]
     assert four.split()[-3:] == ["4", "3.00", "missed"]
     assert broken.endswith("not measured")
 
     monkeypatch.setattr(sys, "argv", ["algorithm_goals.py", "X3"])
     with pytest.raises(SystemExit):
         goals.main()
-    assert "no row X3; there are X1, X2" in capsys.readouterr().err
+    assert "unknown row X3; valid rows: X1, X2" in capsys.readouterr().err
