@@ -60,7 +60,8 @@ def main() -> None:
                 print(json.dumps({
                     "peer": name, "ranks": hvd.size(), "bytes": nbytes,
                     "time_us": round(statistics.median(samples) * 1e6, 1),
-                    "GB/s": round(nbytes / statistics.median(samples) / 1e9, 2), "wrong": wrong[name],
+                    "GB/s": round(nbytes / statistics.median(samples) / 1e9, 2),
+                    "wrong": wrong[name],
                 }), flush=True)  # fmt: skip
     dist.destroy_process_group()
     hvd.shutdown()
