@@ -3,8 +3,8 @@ site_name: hora
 site_description: Collective communication for data-parallel PyTorch
 theme:
   name: material
-  font: false # those of the reader's machine: nothing is loaded from elsewhere
-  features: [content.code.copy, navigation.top]
+  font: false # Use system fonts, so that the site makes no external requests.
+  features: [content.code.copy, navigation.top, navigation.tabs, navigation.footer]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -21,43 +21,55 @@ hooks: [tools/site_sources.py, tools/site_search.py]
 markdown_extensions: [pymdownx.highlight, pymdownx.superfences, toc: { permalink: true }]
 plugins:
   - search:
-      # \u200b stands between Chinese words, where jieba has found them.
+      # jieba inserts \u200b between Chinese words.
       separator: '[\s\u200b\u3000\-、。，．？！；：（）]+'
   - mkdocstrings:
       handlers:
         python:
           paths: [python]
-          options: { show_root_heading: true, show_source: false, members_order: source }
+          options:
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+            filters: ["!^_"]
 nav:
-  - Home: index.md
-  - Quickstart:
-      - From one process: guides/training.md
-      - From DDP, FSDP: guides/torch-distributed.md
-      - From Horovod: guides/migrating-from-horovod.md
-  - Guides:
+  - Get started:
+      - Home: index.md
+      - Installation: installation.md
+      - Quickstart: quickstart.md
+      - DDP and FSDP: guides/torch-distributed.md
+      - Migrating from Horovod: guides/migrating-from-horovod.md
       - Examples: guides/examples.md
-      - Running: guides/running.md
-      - Several hosts: guides/several-hosts.md
-      - torchrun, Slurm, Kubernetes, Ray, Spark: guides/schedulers.md
-      - Training that outlives ranks: guides/elastic.md
-      - GPUs: guides/gpus.md
-      - NumPy, JAX, TensorFlow, Keras: guides/frameworks.md
-      - Seeing what a job does: guides/diagnosis.md
-      - What an error means: guides/troubleshooting.md
-      - Benchmarks: guides/benchmarks.md
-  - Training in parallel:
+      - FAQ: faq.md
+  - Guides:
+      - guides/training.md
+      - guides/running.md
+      - guides/several-hosts.md
+      - guides/schedulers.md
+      - guides/elastic.md
+      - guides/gpus.md
+      - guides/inference.md
+      - guides/frameworks.md
+      - guides/diagnosis.md
+      - guides/troubleshooting.md
+  - Benchmarks: guides/benchmarks.md
+  - Concepts:
       - Data parallelism: concepts/data-parallelism.md
       - Model parallelism: concepts/model-parallelism.md
       - Hybrid parallelism: concepts/hybrid-parallelism.md
-      - Ring all-reduce: concepts/ring-allreduce.md
-      - Hierarchical all-reduce: concepts/hierarchical.md
+      - Ring allreduce: concepts/ring-allreduce.md
+      - Hierarchical allreduce: concepts/hierarchical.md
       - Mixed precision: concepts/mixed-precision.md
       - Imbalanced data: concepts/imbalanced-data.md
       - Compression: concepts/compression.md
       - Local SGD and DiLoCo: concepts/local-sgd.md
       - Gossip: concepts/gossip.md
       - Parameter servers: concepts/parameter-server.md
-  - Inside hora:
+  - Internals:
       - Architecture: architecture.md
       - Negotiation: concepts/negotiation.md
       - Fusion: concepts/fusion.md
@@ -66,12 +78,23 @@ nav:
       - Threading: concepts/threading.md
       - Security: concepts/security.md
       - Gloo and MPI: concepts/plugins.md
-      - GPUs: concepts/gpus.md
+      - GPU internals: concepts/gpus.md
       - Host staging: concepts/host-staging.md
+  - Reference:
+      - Overview: reference.md
+      - reference/optimizer.md
+      - reference/runtime.md
+      - reference/operations.md
+      - reference/data.md
+      - reference/elastic.md
+      - reference/frameworks.md
+      - reference/launch.md
+      - reference/errors.md
+      - Environment variables: variables.md
   - 中文:
       - 快速开始: zh/quickstart.md
-      - 从 DDP、FSDP 开始: zh/torch-distributed.md
-      - 从 Horovod 开始: zh/migrating-from-horovod.md
+      - torch.distributed 后端（DDP、FSDP）: zh/torch-distributed.md
+      - 从 Horovod 迁移: zh/migrating-from-horovod.md
       - 数据并行: zh/data-parallelism.md
       - 模型并行: zh/model-parallelism.md
       - 混合并行: zh/hybrid-parallelism.md
@@ -79,6 +102,3 @@ nav:
       - 分层 all-reduce: zh/hierarchical.md
       - 混合精度: zh/mixed-precision.md
       - 不均衡的数据: zh/imbalanced-data.md
-  - Reference:
-      - Functions: reference.md
-      - Variables: variables.md

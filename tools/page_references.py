@@ -1,4 +1,4 @@
-"""What pages refer to is there, and every page of the manual is linked from another one."""
+"""Checks the links and API references of the Markdown pages."""
 
 import re
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ HEADING = re.compile(r"^#+ +(.*?)\s*$", re.MULTILINE)
 
 
 def check_links(root: Path) -> Iterator[Problem]:
-    """Relative links name what is in the tree; a page that nobody links to is never read."""
+    """Reports broken relative links, and pages in docs/ that no other page links to."""
     linked = {(root / "docs/index.md").resolve()}
     pages = sorted(path for pattern in PAGES for path in root.glob(pattern))
     for page in pages:
@@ -33,18 +33,27 @@ def check_links(root: Path) -> Iterator[Problem]:
 
 
 def shown_modules(root: Path) -> Iterator[Problem]:
-    """The site shows the docstrings of modules that are there."""
-    for page in root.glob("docs/*.md"):
+    """Reports `:::` directives that name neither a module nor an identifier in one."""
+    for page in root.glob("docs/**/*.md"):
         for line, text in enumerate(page.read_text(encoding="utf-8").splitlines(), 1):
-            module = root / "python" / text.removeprefix("::: ").replace(".", "/")
-            if text.startswith("::: ") and not (
-                module.is_dir() or module.with_suffix(".py").exists()
-            ):
+            if text.startswith("::: ") and not _exists(root, text.removeprefix("::: ")):
                 yield Problem(page.relative_to(root), line, f"{text[4:]}: there is no such module")
 
 
+def _exists(root: Path, dotted_name: str) -> bool:
+    """Returns whether the name is a module, or occurs in the source of its parent module."""
+    path = root / "python" / dotted_name.replace(".", "/")
+    if path.is_dir() or path.with_suffix(".py").exists():
+        return True
+    parents = (path.parent.with_suffix(".py"), path.parent / "__init__.py")
+    return any(
+        parent.exists() and re.search(rf"\b{path.name}\b", parent.read_text(encoding="utf-8"))
+        for parent in parents
+    )
+
+
 def _relative_links(page: Path) -> Iterator[tuple[int, str]]:
-    """Each with its line; what stands in code is none."""
+    """Yields the line number and target of each relative link outside code."""
     text = CODE.sub(_blank, page.read_text(encoding="utf-8"))
     for match in LINK.finditer(text):
         if not re.match(r"[a-z]+:", match[1]):
@@ -53,12 +62,12 @@ def _relative_links(page: Path) -> Iterator[tuple[int, str]]:
 
 @cache
 def _anchors(page: Path) -> set[str]:
-    """What GitHub calls the headings of a page."""
+    """Returns the anchors that GitHub generates for the headings of a page."""
     text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.M | re.DOTALL)
     titles = (re.sub(r"[^\w\- ]", "", title.lower()) for title in HEADING.findall(text))
     return {title.replace(" ", "-") for title in titles}
 
 
 def _blank(match: re.Match[str]) -> str:
-    """Only the line breaks, so that lines keep their numbers."""
+    """Returns only the line breaks of the match, to preserve line numbers."""
     return "\n" * match[0].count("\n")

@@ -1,7 +1,6 @@
-"""For `make docs`: readers find a Chinese word, which has no space around it, by the site's search.
+"""MkDocs hook that verifies the search index for Chinese text.
 
-jieba, where it is installed, has the search plugin mark where words end. mkdocs calls the function
-by its name, when the site is there.
+Chinese has no spaces between words, so the search plugin needs jieba to segment it.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ from typing import Any
 import jieba
 from mkdocs.exceptions import PluginError
 
-_LONGEST = 8  # of words; sentences have more characters
+_LONGEST = 8  # characters in a word; a longer token is an unsegmented sentence
 
 jieba.setLogLevel(logging.WARNING)
 
 
 def on_post_build(config: Any, **_: Any) -> None:
-    """Ends the build where the search takes sentences for words, or has no Chinese text at all."""
+    """Fails the build if the index has no Chinese text or has unsegmented sentences."""
     index = json.loads(Path(config.site_dir, "search/search_index.json").read_text("utf-8"))
     text = " ".join(section["text"] for section in index["docs"])
     words = re.split(index["config"]["separator"], text)
     longest = max(words, key=_chinese_characters)
     if not 0 < _chinese_characters(longest) <= _LONGEST:
-        raise PluginError(f"the search finds no Chinese words: it takes {longest!r} for one")
+        raise PluginError(f"search index: no Chinese words; longest token: {longest!r}")
 
 
 def _chinese_characters(word: str) -> int:

@@ -1,8 +1,4 @@
-"""For `make docs`: pages of the site link to sources of the repository, so it shows these as well.
-
-mkdocs calls the functions by their names. A link out of docs/ becomes one to a
-page that is made here of the file, or of the names in the folder.
-"""
+"""MkDocs hooks that add a page for each file or directory outside docs/ that the manual links to."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ _LANGUAGES = {".cc": "cpp", ".h": "cpp", ".py": "python", ".cmake": "cmake", ".m
 
 
 def _source(page: str, link: str) -> str:
-    """The path in the repository to which the page links; "" where that is in docs/."""
+    """Returns the repository path of the link's target, or "" if the target is in docs/."""
     path = posixpath.normpath(posixpath.join("docs", posixpath.dirname(page), link))
     return "" if path.startswith("docs/") else path
 
@@ -32,7 +28,7 @@ def _sources(files: Files) -> Iterator[str]:
                 yield source
 
 
-def _shown(source: str) -> str:
+def _render(source: str) -> str:
     path = _ROOT / source
     if path.is_dir():
         return "".join(f"- {each.name}\n" for each in sorted(path.iterdir()))
@@ -40,22 +36,22 @@ def _shown(source: str) -> str:
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Adds the sources' pages. A link to a file that is not there ends the build."""
+    """Adds the source pages. A link to a missing file fails the build."""
     for source in sorted(set(_sources(files))):
         head = f"---\nsearch: {{exclude: true}}\nhide: [toc]\n---\n# {source}\n\n"
-        content = head + _shown(source)
+        content = head + _render(source)
         files.append(File.generated(config, f"sources/{source}.md", content=content))
     return files
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Leads the page's links there."""
+    """Redirects links that leave docs/ to the source pages."""
     here = page.file.src_uri
 
-    def lead(match: re.Match[str]) -> str:
+    def redirect(match: re.Match[str]) -> str:
         source = _source(here, match[1])
         if not source or here.startswith("sources/"):
             return match[0]
         return posixpath.relpath(f"sources/{source}.md", posixpath.dirname(here))
 
-    return _LINK.sub(lead, markdown)
+    return _LINK.sub(redirect, markdown)

@@ -1,4 +1,4 @@
-"""The code blocks of the manual (docs/ and the README), by what it takes to run them."""
+"""The code blocks of the manual (docs/ and the README), grouped by their requirements."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).parents[2]
-# Python that two ranks of an ordinary job cannot run, by words in it; and what does.
+# Maps a substring of a Python block to what the block needs beyond an ordinary two-rank job.
 _NEEDS = {
     "hora.tensorflow": "framework",
     "hora.keras": "framework",
@@ -22,8 +22,8 @@ _NEEDS = {
     "sys.exit": "job",
     "with Hosts": "job",
 }
-# Of commands: what has to be there, by a pattern; where there is none, this machine will do.
-_PLACES = {
+# Maps a command pattern to the environment it needs. Other commands run on the local host.
+_ENVIRONMENTS = {
     r"hora bench(?! plot)|benchmarks/": "benchmark",
     r"\b(srun|salloc)\b|--slurm": "slurm",
     r"\b(mpirun|mpi)\b": "mpi",
@@ -33,7 +33,7 @@ _PLACES = {
 
 @dataclass(frozen=True)
 class Block:
-    """What a page shows between two lines of backticks, and the language that it names."""
+    """A code block of a page."""
 
     page: str
     line: int
@@ -45,11 +45,11 @@ class Block:
 
     @property
     def needs(self) -> str:
-        """What Python runs in: "" is two ranks."""
-        return next((what for words, what in _NEEDS.items() if words in self.text), "")
+        """The requirement of a Python block; "" means an ordinary two-rank job."""
+        return next((need for marker, need in _NEEDS.items() if marker in self.text), "")
 
     def run(self, names: dict[str, object], text: str = "") -> None:
-        """Executes the block, or what has been made of it. Tracebacks have the page's lines."""
+        """Executes the block, or ``text`` if given. Tracebacks show the page's line numbers."""
         program = "\n" * self.line + (text or self.text)
         exec(compile(program, str(ROOT / self.page), "exec"), names)
 
@@ -57,14 +57,14 @@ class Block:
 def _read(path: Path) -> list[Block]:
     page, found = str(path.relative_to(ROOT)), []
     for token in MarkdownIt().parse(path.read_text()):
-        if token.type in ("fence", "code_block"):  # the second is indented, and has no language
+        if token.type in ("fence", "code_block"):  # a code_block is indented and has no language
             assert token.map
             found.append(Block(page, token.map[0] + 1, token.info, token.content))
     return found
 
 
-def _of_change(block: Block, sign: str) -> Block:
-    """Of a "diff" the lines before ("-") or after ("+") the change: Python or a command."""
+def _diff_side(block: Block, sign: str) -> Block:
+    """Returns the old ("-") or new ("+") side of a diff, as a Python or console block."""
     lines = [line[1:] for line in block.text.splitlines() if line[0] in (" ", sign)]
     try:
         ast.parse("\n".join(lines))
@@ -79,22 +79,21 @@ ALL = [
     for block in _read(path)
 ]
 _CHANGES = [block for block in ALL if block.language == "diff"]
-# What people who follow the manual run.
-BLOCKS = [_of_change(block, "+") if block in _CHANGES else block for block in ALL]
-# What they have run before.
-BEFORE = [_of_change(block, "-") for block in _CHANGES]
+# All blocks, with each diff replaced by its new side.
+BLOCKS = [_diff_side(block, "+") if block in _CHANGES else block for block in ALL]
+# The old side of each diff.
+BEFORE = [_diff_side(block, "-") for block in _CHANGES]
 
 
 def python(needs: str = "") -> list[Block]:
-    """The examples in Python that need this."""
+    """Returns the Python blocks with the given requirement."""
     return [block for block in BLOCKS if block.language == "python" and block.needs == needs]
 
 
-def commands(place: str) -> dict[str, list[str]]:
-    """By page, the commands that run in this place, in their order.
+def commands(env: str) -> dict[str, list[str]]:
+    """Returns the commands that need the given environment, by page and without duplicates.
 
-    None comes twice, however many pages have it. What leads to hosts goes with the commands for
-    these: a block is one way to do a thing.
+    Local commands in a block with multi-host commands are setup steps, and count as "hosts".
     """
     seen: set[str] = set()
     found: dict[str, list[str]] = {}
@@ -102,20 +101,20 @@ def commands(place: str) -> dict[str, list[str]]:
         if block.language != "console":
             continue
         lines = [line.removeprefix("$ ") for line in block.text.splitlines() if line]
-        places = [_place(line) for line in lines]
-        for line, own in zip(lines, places, strict=True):
+        envs = [_env(line) for line in lines]
+        for line, own in zip(lines, envs, strict=True):
             command = re.sub(r"\s+#.*", "", line)
-            if place == (own or ("hosts" if "hosts" in places else "")) and command not in seen:
+            if env == (own or ("hosts" if "hosts" in envs else "")) and command not in seen:
                 seen.add(command)
                 found.setdefault(block.page, []).append(command)
     return found
 
 
-def _place(command: str) -> str:
-    return next((place for words, place in _PLACES.items() if re.search(words, command)), "")
+def _env(command: str) -> str:
+    return next((env for regex, env in _ENVIRONMENTS.items() if re.search(regex, command)), "")
 
 
 def files(page: str) -> dict[str, str]:
-    """What a page tells its readers to write into files: the first line has the name."""
+    """Returns the configuration files that a page shows, by the name in their first line."""
     blocks = [one for one in BLOCKS if one.page == page and one.language in ("ini", "yaml")]
     return {one.text.split()[1]: one.text for one in blocks}

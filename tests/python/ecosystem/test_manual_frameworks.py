@@ -8,7 +8,7 @@ import manual
 import pytest
 from regression import ALONE, HORARUN, needs, run
 
-# Before an example: a cluster of this machine, and a function for four ranks.
+# Prepended to an example: a training function and a local cluster.
 _TRAIN = """
 import os
 import sys
@@ -49,10 +49,10 @@ builder.getOrCreate()
 @pytest.mark.timeout(300)
 @needs("tensorflow", "keras")
 def test_frameworks(tmp_path):
-    """All in the same processes: importing TensorFlow takes longest."""
+    """Runs all examples in one job, because importing TensorFlow is slow."""
     program = "\n".join(block.text for block in manual.python("framework"))
-    promise = "assert [float(one) for one in gradients[0]] == [0.5, 0.5]\n"
-    (tmp_path / "program.py").write_text(program + promise)
+    assertion = "assert [float(one) for one in gradients[0]] == [0.5, 0.5]\n"
+    (tmp_path / "program.py").write_text(program + assertion)
     run(HORARUN, str(tmp_path / "program.py"), tmp_path)
 
 
@@ -63,7 +63,7 @@ def test_clusters(block, tmp_path):
     pytest.importorskip(package)
     if package == "pyspark" and shutil.which("java") is None:
         pytest.skip("Java is not installed")
-    promise = "assert results == [1e-3 * rank for rank in range(4)]\n"
-    program = _TRAIN + CLUSTERS[package] + block.text + promise
+    assertion = "assert results == [1e-3 * rank for rank in range(4)]\n"
+    program = _TRAIN + CLUSTERS[package] + block.text + assertion
     (tmp_path / "program.py").write_text(program)
     run(ALONE, str(tmp_path / "program.py"), tmp_path, deadline_s=280)

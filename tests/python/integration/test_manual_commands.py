@@ -1,4 +1,4 @@
-"""The manual's commands for one machine, and its Python that starts jobs by itself."""
+"""Runs the manual's single-host commands and the Python examples that launch jobs."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ pytestmark = pytest.mark.unhurried
 COMMANDS = manual.commands("")
 
 
-def run(words, folder, env):
+def run(argv, folder, env):
     done = subprocess.run(
-        words, cwd=folder, env={**os.environ, **env}, stdin=subprocess.DEVNULL,
+        argv, cwd=folder, env={**os.environ, **env}, stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S,
         check=False,
     )  # fmt: skip
-    assert done.returncode == 0, f"{words}\n{done.stdout}"
+    assert done.returncode == 0, f"{argv}\n{done.stdout}"
     return done.stdout
 
 
@@ -37,10 +37,10 @@ def test_commands(page, tmp_path):
 
 
 def write_programs(folder):
-    """What readers have beside their script."""
+    """Writes the executables that the manual's commands assume."""
     programs = {
         "hosts.sh": "echo localhost slots=2",
-        # There is no cluster here; ecosystem/test_kubernetes.py holds manifests against schemas.
+        # There is no cluster here; ecosystem/test_kubernetes.py validates the manifests.
         "bin/kubectl": "python -c 'import sys, yaml; list(yaml.safe_load_all(sys.stdin))'",
     }
     (folder / "bin").mkdir()
@@ -49,22 +49,25 @@ def write_programs(folder):
         (folder / name).chmod(0o755)
 
 
-# Before and after a fragment, the rest of a program.
+# The code before and after each fragment that makes it a complete program.
 JOBS = {
     "sys.exit": (f"import sys\n{BARE}", 'os.write(1, f"{hvd.rank()} of {hvd.size()}\\n".encode())'),
     "hora.run(": ("def train(rate):\n    return rate\n", "print(results)"),
 }
-SAID = {"sys.exit": ["0 of 3", "1 of 3", "2 of 3"], "hora.run(": ["[0.001, 0.001, 0.001, 0.001]"]}
+EXPECTED_OUTPUT = {
+    "sys.exit": ["0 of 3", "1 of 3", "2 of 3"],
+    "hora.run(": ["[0.001, 0.001, 0.001, 0.001]"],
+}
 
 
 @pytest.mark.parametrize(
     "block", [one for one in manual.python("job") if "Hosts" not in one.text], ids=str
 )
 def test_jobs(block, tmp_path):
-    (words,) = [words for words in JOBS if words in block.text]
-    before, after = JOBS[words]
+    (marker,) = [marker for marker in JOBS if marker in block.text]
+    before, after = JOBS[marker]
     (tmp_path / "job.py").write_text(f"import os\n{before}\n{block.text}\n{after}\n")
     starts_ranks = "hora.run(" in block.text
     launcher = "python" if starts_ranks else "horarun --no-prefix -np 4"
     out = run(["bash", "-c", f"{launcher} job.py"], tmp_path, prepare(tmp_path, block.page))
-    assert sorted(line for line in out.splitlines() if line) == SAID[words]
+    assert sorted(line for line in out.splitlines() if line) == EXPECTED_OUTPUT[marker]

@@ -1,4 +1,4 @@
-"""The manual's commands for several hosts, with ssh and with Open MPI, and its Python for them."""
+"""Runs the manual's multi-host examples over ssh and Open MPI."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 100
 pytestmark = pytest.mark.unhurried
 PROGRAMS = Path(sys.executable).parent
 OVER_HOSTS, OVER_MPI = manual.commands("hosts"), manual.commands("mpi")
-# What a person would have in a file of Open MPI's.
+# Settings that a user would keep in Open MPI's configuration file.
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
     "OMPI_MCA_rmaps_base_oversubscribe": "1", "OMPI_MCA_hwloc_base_binding_policy": "none",
@@ -29,62 +29,62 @@ OPEN_MPI = {
 
 
 @pytest.fixture(scope="module")
-def meeting(tmp_path_factory):
-    """What all hosts have in their environment: the way to Python, a folder for ranks to meet."""
+def host_env(tmp_path_factory):
+    """Returns the environment of all hosts: PATH and the rendezvous directory."""
     path = f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}"
     return {"PATH": path, "HORA_RENDEZVOUS_DIR": str(tmp_path_factory.mktemp("jobs"))}
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory, meeting):
-    with hosts.Hosts(2, tmp_path_factory.mktemp("two"), environment=meeting) as running:
+def two_hosts(tmp_path_factory, host_env):
+    with hosts.Hosts(2, tmp_path_factory.mktemp("two"), environment=host_env) as running:
         yield running
 
 
 @pytest.fixture
-def follow(two, meeting, tmp_path):
+def run_page(two_hosts, host_env, tmp_path):
     """Runs a page's commands in turn, with an ssh and an mpirun that need no options."""
     (tmp_path / "bin").mkdir()
-    shutil.copy(two.ssh_script(), tmp_path / "bin" / "ssh")
+    shutil.copy(two_hosts.ssh_script(), tmp_path / "bin" / "ssh")
     (tmp_path / "bin" / "mpirun").write_text('#!/bin/sh\nexec mpirun.openmpi "$@"\n')
     (tmp_path / "bin" / "mpirun").chmod(0o755)
 
-    def follow(page, commands, **variables):
-        env = {**prepare(tmp_path, page), **meeting, "HOME": str(tmp_path), **variables}
+    def run_page(page, commands, **variables):
+        env = {**prepare(tmp_path, page), **host_env, "HOME": str(tmp_path), **variables}
         env["PATH"] = f"{tmp_path / 'bin'}{os.pathsep}{env['PATH']}"
         jobs = []
         for command in commands:
             host = "h2" if "--node-rank 1" in command else "h1"
-            jobs.append(two.start(host, shell(command, tmp_path), env))
-            if "--node-rank 0" in command:  # it waits for the next one
+            jobs.append(two_hosts.start(host, shell(command, tmp_path), env))
+            if "--node-rank 0" in command:  # waits for the next command
                 continue
-            said = "".join("".join(job.communicate(timeout=DEADLINE_S)) for job in jobs)
-            assert {job.returncode for job in jobs} == {0}, f"{command}\n{said}"
-            check(command, said)
+            output = "".join("".join(job.communicate(timeout=DEADLINE_S)) for job in jobs)
+            assert {job.returncode for job in jobs} == {0}, f"{command}\n{output}"
+            check(command, output)
             jobs.clear()
 
-    return follow
+    return run_page
 
 
 @pytest.mark.parametrize("page", OVER_HOSTS)
-def test_commands(follow, page):
-    follow(page, OVER_HOSTS[page])
+def test_commands(run_page, page):
+    run_page(page, OVER_HOSTS[page])
 
 
 @pytest.mark.parametrize("page", OVER_MPI)
-def test_commands_of_mpi(follow, page):
+def test_mpi_commands(run_page, page):
     if not shutil.which("mpirun.openmpi"):
         pytest.skip("mpirun.openmpi missing (apt-get install openmpi-bin)")
     if not Path(core.__file__).with_name("hora_mpi_ompi.so").exists():
         pytest.skip("hora_mpi_ompi.so is not built (Debian: libopenmpi-dev)")
-    follow(page, OVER_MPI[page], **OPEN_MPI)
+    run_page(page, OVER_MPI[page], **OPEN_MPI)
 
 
 @pytest.mark.parametrize(
     "block", [one for one in manual.python("job") if "Hosts" in one.text], ids=str
 )
 def test_python(block, tmp_path, monkeypatch, capsys):
-    """Hosts of its own, in a folder that is there."""
+    """The example creates its own hosts, in a temporary directory."""
     prepare(tmp_path, block.page)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "hosts").mkdir()

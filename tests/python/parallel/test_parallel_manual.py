@@ -1,4 +1,4 @@
-"""The manual's examples in Python, each in a scene of its own, do what the manual says."""
+"""Runs each Python example of the manual in a fresh environment and checks its result."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch.distributed as dist
 from example_env import ExampleEnv
 from torch.nn.parallel import DistributedDataParallel
 
-CPU = pytest.mark.cpu_only("the manual's data lie there")
+CPU = pytest.mark.cpu_only("the manual's tensors are on the CPU")
 
 
 NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.any_backend
 
 
 def example(block):
-    """With the marks that say where it runs."""
+    """Returns the block as a test parameter, marked with its device and number of ranks."""
     needs_four = "add_process_set([0, 1])" in block.text or "ring_allreduce" in block.text
     ranks = pytest.mark.ranks(4) if needs_four else pytest.mark.ranks(2)
     where = NEEDS_GPU if block.needs == "gpu" else CPU
@@ -30,33 +30,33 @@ def example(block):
 
 
 @pytest.fixture
-def play(hvd, servers, tmp_path, monkeypatch):
-    """Runs a block where nothing is left of any other, and returns its scene."""
+def run_block(hvd, servers, tmp_path, monkeypatch):
+    """Returns a function that runs a block in a new group and returns its ExampleEnv."""
     monkeypatch.chdir(tmp_path)
 
     def join(backend):
-        # Not by MASTER_PORT, where the store of an earlier block may still be.
+        # Use a file store, because an earlier block's store may still hold MASTER_PORT.
         folder = hvd.broadcast_object(str(tmp_path), 0)
         where = {"rank": hvd.rank(), "world_size": hvd.size()}
         dist.init_process_group(backend, init_method=f"file://{folder}/store", **where)
 
-    def play(block):
+    def run_block(block):
         hvd.shutdown()
         hvd.init()
         with torch.device("cpu"):
-            scene = ExampleEnv(hvd, block.text, tmp_path)
+            env = ExampleEnv(hvd, block.text, tmp_path)
         if block.needs == "gpu":
-            scene.move_to_gpu()
+            env.move_to_gpu()
         text = re.sub(r"^( *)\.\.\.", r"\1train_step()", block.text, flags=re.MULTILINE)
         if "DistributedDataParallel" in text or "ring_allreduce" in text:
             join("hora")
-        scene.names["dist"] = SimpleNamespace(**{**vars(dist), "init_process_group": join})
-        block.run(scene.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
+        env.names["dist"] = SimpleNamespace(**{**vars(dist), "init_process_group": join})
+        block.run(env.names, text.replace("/data/", f"{tmp_path}/").replace("< 90", "< 2"))
         if text.strip() in ('dist.init_process_group("hora")', 'dist.init_process_group("gloo")'):
-            scene.names["model"] = DistributedDataParallel(scene.names["model"])
-        return scene
+            env.names["model"] = DistributedDataParallel(env.names["model"])
+        return env
 
-    yield play
+    yield run_block
     if dist.is_initialized():
         dist.destroy_process_group()
 
@@ -64,37 +64,39 @@ def play(hvd, servers, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "block", [example(block) for needs in ("", "gpu") for block in manual.python(needs)]
 )
-def test_example(hvd, play, block):
+def test_example(hvd, run_block, block):
     if "_reconfigure" in block.text and not hasattr(dist, "_reconfigure"):
         pytest.skip("needs PyTorch 2.14")
-    names = (scene := play(block)).names
-    for words, holds in PROMISES.items():
-        if words in block.text:
-            assert holds(names), words
-    if "mesh" in block.text or "PipelineStage" in block.text:
+    names = (env := run_block(block)).names
+    for marker, holds in EXPECTATIONS.items():
+        if marker in block.text:
+            assert holds(names), marker
+    if "inference_mode" in block.text:
+        torch.testing.assert_close(names["outputs"] + 0, names["original"](names["inputs"]))
+    elif "mesh" in block.text or "PipelineStage" in block.text:
         check_as_one_process(names)
     elif "optimizer" in block.text and "remove_process_set" not in block.text:
-        check_training(hvd, scene, block.text)
+        check_training(hvd, env, block.text)
 
 
-def check_training(hvd, scene, text):
-    """Ranks with different data have the same parameters after a step, or after flush()."""
-    optimizer = scene.names["optimizer"]
+def check_training(hvd, env, text):
+    """Asserts that ranks with different data have equal parameters after a step and flush()."""
+    optimizer = env.names["optimizer"]
     if "backward()" in text and "step()" not in text:
         optimizer.step()
-    before = scene.parameters()
-    if not any(words in text for words in ("Shards", "parts", "graph")):  # these have done so
-        scene.train_step()
-        assert not torch.equal(scene.parameters(), before)
+    before = env.parameters()
+    if not any(marker in text for marker in ("Shards", "parts", "graph")):  # already stepped
+        env.train_step()
+        assert not torch.equal(env.parameters(), before)
     if hasattr(optimizer, "flush"):
         optimizer.flush()
-    everyone = hvd.allgather(scene.parameters()[None])
+    everyone = hvd.allgather(env.parameters()[None])
     other = 2 if "parts" in text else 1  # has the same half of the model, or is in rank 0's set
     assert torch.equal(everyone[0], everyone[other])
 
 
 def check_as_one_process(names):
-    """The ranks' parts have learnt what the whole model does."""
+    """Asserts that the sharded model matches the unsharded model after one step."""
     whole, part = names["original"], names.get("part")
     names["loss_of"](whole(names["inputs"]), names["targets"]).backward()
     torch.optim.SGD(whole.parameters(), lr=0.1).step()
@@ -107,13 +109,13 @@ def check_as_one_process(names):
 
 
 def every_class(names):
-    """Each batch of all ranks has each class as often as the data set, to within a few samples."""
+    """Returns whether a batch has the class frequencies of the dataset, within two samples."""
     batch = next(iter(names["loader"]))[1]
     return (torch.bincount(batch) - len(batch) / 3).abs().max() <= 2
 
 
-# What the text says of a block, by words in the block.
-PROMISES = {
+# Maps a substring of a block to a check of the result that the manual describes.
+EXPECTATIONS = {
     "stratify=labels": every_class,
     "ring_allreduce": lambda names: names["values"][-1] == sum(range(1, names["hvd"].size() + 1)),
     "total = ": lambda names: torch.equal(
@@ -140,5 +142,5 @@ PROMISES = {
 @pytest.mark.parametrize(
     "block", [block for block in manual.BEFORE if "horovod" not in block.text], ids=str
 )
-def test_before_a_change(play, block):
-    play(block).train_step()
+def test_old_side_of_diff_trains(run_block, block):
+    run_block(block).train_step()
