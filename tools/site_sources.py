@@ -1,4 +1,4 @@
-"""MkDocs hooks that add a page for each file or directory outside docs/ that the manual links to."""
+"""MkDocs hooks that add a page for each linked file or directory outside docs/."""
 
 from __future__ import annotations
 
