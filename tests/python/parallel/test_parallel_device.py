@@ -44,7 +44,7 @@ def test_missing_cuda_plugin_is_reported(hvd, tmp_path, monkeypatch):
     hvd.shutdown()
     hvd.init()
     try:
-        with pytest.raises(ResourceError, match=r"hora_cuda\.so does not exist: .* without nvcc"):
+        with pytest.raises(ResourceError, match=r"there is no .*hora_cuda\.so: .* without nvcc"):
             _core.choose_device(0)
         with pytest.raises(ResourceError, match=r"allreduce 'none': .*Install CUDA"):
             start(_core.ALLREDUCE, "none", GpuTensor(torch.ones(2)))
