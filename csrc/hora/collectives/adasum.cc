@@ -117,7 +117,7 @@ class Adasum {
     call.outputs.push_back(ByteStream({adasum::StoredAtEnd<Element>(vectors_.back())}));
   }
 
-  // Computes one tree level: vectors 2i and 2i + 1 become vector i. An unpaired last one is kept.
+  // Computes one tree level: vectors 2i and 2i + 1 become vector i. An unpaired vector is kept.
   Status CombinePairs() {
     const std::size_t pairs = vectors_.size() / 2;
     std::vector<Dots> dots(pairs * tensors_.size());

@@ -7,8 +7,8 @@
 
 namespace hora {
 
-// Runs an allreduce with ReduceOp::kAdasum on top of the other collectives of `backend`. `call` is
-// as for Execute, and `rank` is this rank's group rank. Blocks and fails like Execute.
+// Runs an allreduce with ReduceOp::kAdasum on top of the other collectives of `backend`. `rank` is
+// this rank's group rank. Uses `call`, blocks and fails like CollectiveBackend::Execute.
 //
 // Two gradients a and b of one tensor combine to (1 - a·b / 2|a|²) a + (1 - a·b / 2|b|²) b; a term
 // with zero norm has weight 1. Any number of ranks combine pairwise in a binary tree in rank order;

@@ -1,4 +1,4 @@
-// The data-plane interface: a backend transfers and reduces the bytes of an agreed batch.
+// The data-plane interface: a backend transfers and reduces the bytes of a negotiated batch.
 #pragma once
 
 #include <cstdint>
@@ -33,7 +33,7 @@ struct CollectiveCall {
   // are ignored and may be omitted.
   RankSet absent;
   int divisor = 1;  // for ReduceOp::kAverage
-  // Whether the batch has several tensors, which may be adjacent on some ranks. Equal on all ranks.
+  // Whether the batch has several tensors, even if adjacent in memory. Equal on all ranks.
   bool fused = false;
   // Compressed allreduce with error feedback: one float per element, which the compressing backend
   // reads and updates. Otherwise empty.
@@ -57,7 +57,7 @@ class CollectiveBackend {
   virtual std::string_view name() const = 0;
   virtual bool Supports(const OpParams& params) const = 0;
 
-  // Applies `tuning` from the next call on. Must be equal on all ranks.
+  // Applies `tuning` from the next call on. All ranks must pass the same values.
   virtual void Retune(const Tuning& tuning) = 0;
 
   // Runs one batch. All ranks must execute the same batches in the same order, from one thread at a

@@ -17,8 +17,8 @@ namespace {
 // Elements per step. Bounds the scratch memory for any batch size.
 constexpr std::uint64_t kStepElements = 4u << 20;
 
-// Top-k selects different elements on each rank. The sum keeps proportionally more, or most would
-// wait many steps in the residuals. Beyond this number of ranks, the selections mostly overlap.
+// Ranks select different top-k elements, so the sum keeps k per rank, or the residuals would delay
+// most elements by many steps. Beyond this number of ranks, the selections mostly overlap.
 constexpr int kMaxTopKFactor = 4;
 
 Compression CompressionForSum(Compression compression, int ranks) {
@@ -29,7 +29,7 @@ Compression CompressionForSum(Compression compression, int ranks) {
 
 }  // namespace
 
-// Runs one call: in steps, with one slice per rank, in chunks that do not cross a tensor boundary.
+// Runs one call in steps. A step has one slice per rank; a slice has chunks, each within a tensor.
 class CompressedBackend::Exchange {
  public:
   Exchange(CollectiveBackend& backend, int rank, Memory& memory, CollectiveCall& call)
@@ -109,7 +109,7 @@ class CompressedBackend::Exchange {
     EnsureCapacity(memory_.results, at.sums);
   }
 
-  // Returns the contiguous prefix of the range. It ends at a tensor boundary, as on all ranks.
+  // Returns the range, cut off at the next tensor boundary. All ranks cut at the same element.
   Chunk ChunkAt(std::uint64_t at, std::uint64_t count) {
     const std::size_t begin = at * element_bytes_;
     const std::span input = call_.inputs[0].FirstSegment(begin, count * element_bytes_);
@@ -240,8 +240,8 @@ class CompressedBackend::Exchange {
   const int rank_;
   Memory& memory_;
   CollectiveCall& call_;
-  const Compression operand_compression_;  // for operands
-  const Compression sum_compression_;      // for sums
+  const Compression operand_compression_;
+  const Compression sum_compression_;
   const DType dtype_;
   const std::size_t element_bytes_;
   const float factor_;

@@ -16,7 +16,7 @@ namespace hora {
 //
 // With error feedback, the encoding error is stored in call.residuals, in units of the result, and
 // added to the next call. The residuals of all ranks sum to the total error, regardless of which
-// rank owns a slice. They stay unchanged if the result has an Inf or NaN, which optimizers skip.
+// rank owns a slice. An Inf or NaN result leaves them unchanged, as optimizers skip that step.
 //
 // Owns the wrapped backend and forwards all other calls to it, including allreduces with absent
 // ranks. Threading, blocking and failure behavior are those of the wrapped backend.

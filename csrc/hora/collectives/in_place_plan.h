@@ -9,7 +9,7 @@
 
 namespace hora {
 
-// A range at the same offset in every rank's slice. Rank r's copy starts at first + r · stride.
+// A range at the same offset in each rank's symmetric memory. Rank r's copy starts at of(r).
 struct SymmetricRange {
   std::byte* first = nullptr;
   std::size_t stride = 0;

@@ -1,4 +1,4 @@
-// Collectives in a group of one rank, which reduce to local scaling and copying.
+// Collectives in a group of one rank, which only scale and copy locally.
 #pragma once
 
 #include "hora/collectives/collective_backend.h"
@@ -10,7 +10,6 @@ namespace hora {
 ReduceSpec SpecOf(const CollectiveCall& call);
 // Reduces a single operand, that is, scales or copies it.
 void ReduceSingleRank(ByteStream& input, ByteStream& output, const ReduceSpec& spec);
-// Executes `call` in a group of one rank.
 void RunSingleRank(CollectiveCall& call);
 
 }  // namespace hora

@@ -10,9 +10,9 @@
 
 namespace hora {
 
-// Runs allreduce, allgather and broadcast hierarchically, like HierarchicalBackend: each byte
-// crosses between hosts once, and each column stages only its own part. Exact reductions, absent
-// ranks, reducescatter, alltoall and Adasum use `whole`. The choice depends only on agreed values.
+// Runs allreduce, allgather and broadcast like HierarchicalBackend, which defines "column". Each
+// byte crosses between hosts once, and a column stages only its own part. Exact reductions, absent
+// ranks, reducescatter, alltoall and Adasum use `whole`. All ranks make the same choice.
 //
 // Owns `inside` and `across`, and borrows `whole`. Threading, blocking and failure behavior are
 // those of these backends.
@@ -33,7 +33,7 @@ class DeviceHierarchy final : public CollectiveBackend {
   bool RunsHierarchically(const CollectiveCall& call) const;
 
   const bool is_multi_host_;
-  CollectiveBackend& inside_;  // owned by layers_
+  CollectiveBackend& inside_;  // owned by hierarchical_
   HierarchicalBackend hierarchical_;
   CollectiveBackend& whole_;
 };

@@ -19,9 +19,9 @@ namespace hora {
 // locally, exchanged by column 0 and broadcast locally. The other operations also have three stages
 // and send no byte between two hosts twice. Large messages are chunked to bound scratch memory.
 //
-// Floating-point results are sums of per-host sums, each rounded to the dtype. Where that loses too
-// much (averaged or scaled integers, 8-bit floats, products and scaled min/max of 16-bit floats)
-// and with absent ranks, an exact reduction exchanges the operands and reduces them in rank order.
+// Floating-point results are sums of per-host sums, each rounded to the dtype. An exact reduction
+// instead exchanges the operands and reduces them in rank order. It is used with absent ranks, for
+// averaged or scaled integers, for 8-bit floats, and for 16-bit float products and scaled min/max.
 //
 // If both backends accept device memory, so do allgather, broadcast and inexact allreduce. The
 // other operations access the bytes on the CPU.

@@ -99,7 +99,7 @@ inline void DistributeScaling(const CollectiveCall& call, CollectiveCall& inside
   }
 }
 
-// Returns whether per-host results must not be used. See HierarchicalBackend.
+// Returns whether `call` needs an exact reduction, as defined at HierarchicalBackend.
 bool NeedsExactReduction(const CollectiveCall& call);
 
 // The concatenation of the blocks of one host's ranks, and each block's byte range within it.

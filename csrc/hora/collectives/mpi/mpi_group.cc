@@ -62,7 +62,7 @@ int TagOf(const char* name) {
   return static_cast<int>(hash % kTagBound);
 }
 
-// A barrier through the store, which has a timeout. Creating a communicator has none.
+// A barrier through the store. Unlike the creation of a communicator, this barrier can time out.
 void StoreBarrier(const hora_plugin_group& group) {
   hora_plugin_error error{};
   const auto require = [&](int code) {
@@ -226,7 +226,7 @@ void MpiGroup::Allgather(const void* input, void* output, const std::uint64_t* b
   });
 }
 
-// Splits the transfer by its own size only, so that both ends post matching requests.
+// The split into requests depends only on `bytes`, so both ends post matching requests.
 void MpiGroup::Transfer(std::byte* data, std::uint64_t bytes, int peer, bool receives,
                         std::vector<MPI_Request>& requests) {
   while (bytes > 0) {

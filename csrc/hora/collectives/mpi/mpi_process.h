@@ -30,8 +30,8 @@ using Step = std::function<bool()>;
 // MPI may report an operation as complete while outgoing data still waits for the next MPI call.
 // The thread therefore calls into MPI periodically while any group exists.
 //
-// If hora initialized MPI, it finalizes MPI at exit and waits at most ten seconds. It skips this
-// after a failure, because MPI_Finalize would wait for dead peers.
+// If hora initialized MPI, hora calls MPI_Finalize at exit, with a timeout of ten seconds. The call
+// is skipped after a failure, because it would wait for dead peers.
 class MpiProcess {
  public:
   // Starts MPI on first use. Throws if MPI cannot be used.

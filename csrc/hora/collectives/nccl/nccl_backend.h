@@ -23,9 +23,9 @@ struct NcclBackendOptions {
 // stream must poll Check. Destroy the backend only after the streams have finished, or after Abort.
 //
 // Reduces float16, bfloat16, float32 and float64 (scaled only in sums and averages); 8-, 32- and
-// 64-bit integers without scaling or averaging, which need exact sums; bool; complex64/128 (sum and
-// average); and 8-bit floats (sum) if NCCL and the device support them. Transfers any dtype. Does
-// not run Adasum. Absent ranks contribute the identity element. NaN in min and max follows NCCL.
+// 64-bit integers (neither scaled nor averaged); bool; complex64/128 (sum and average); and 8-bit
+// floats (sum) if NCCL and the device support them. Transfers any dtype. Does not run Adasum.
+// Absent ranks contribute the identity element. NCCL determines how min and max treat NaN.
 class NcclBackend final : public CollectiveBackend {
  public:
   NcclBackend(std::shared_ptr<DeviceRuntime> runtime, int device,

@@ -32,8 +32,8 @@ struct NcclCommunicatorOptions {
 
 // Owns a non-blocking NCCL communicator, so every wait has a deadline and ends promptly when the
 // group is aborted. Check, Abort and releasing a registration are thread-safe; other methods need
-// external synchronization. A failure is visible to all callers immediately. It starts an
-// asynchronous abort, which only Shutdown waits for.
+// external synchronization. A failure is visible to all callers immediately and starts an
+// asynchronous abort. Only Shutdown waits for that abort.
 class NcclCommunicator {
  public:
   // Collective. `exchange_id` distributes the unique ID, or rank 0's error. Returns kTimeout after
@@ -54,8 +54,8 @@ class NcclCommunicator {
   using Start = std::function<nccl::Result(const nccl::Api&, nccl::Comm)>;
   Status Enqueue(std::string_view op_name, const Start& start);
 
-  // Returns an asynchronous error from options.abort_reason or from NCCL, which is skipped while
-  // another thread calls it. An error aborts the communicator to unblock streams. Non-blocking.
+  // Returns the error from options.abort_reason or NCCL, if any, and then aborts the communicator
+  // to unblock streams. Does not block: NCCL is not queried while another thread is calling it.
   Status Check();
   void Abort(const Status& cause);
 
@@ -66,12 +66,12 @@ class NcclCommunicator {
   void BeginShutdown();
   void AwaitShutdown(TimePoint until);
   bool Shutdown(TimePoint deadline);
-  // Runs all phases, waiting options.shutdown_timeout twice (at most options.timeout at first).
+  // Runs all phases. options.shutdown_timeout limits each wait; options.timeout also the first.
   bool Shutdown();
 
   // Registers `memory` with NCCL for the lifetime of the returned object. Returns null, on all
   // ranks, if registration is unsupported or disabled. Returns kResource if this buffer cannot be
-  // registered; a rank may continue without it only if all ranks do.
+  // registered; a rank may then use the unregistered buffer only if all ranks do the same.
   Result<std::shared_ptr<void>> Register(std::byte* memory, std::size_t bytes);
 
   // Collective. Returns a communicator of the ranks with the same `color` (≥ 0), ordered by

@@ -50,7 +50,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
     pending_split_ = std::move(init_state);
   }
 
-  // Closes the handle and starts an abort, unless it is already destroyed. Keeps the first cause.
+  // Closes the handle and aborts the communicator, if it still exists. Keeps the first cause.
   void BeginAbort(const Status& cause);
   Status failure() const;  // OK unless aborted
   bool is_aborted() const { return aborted_.load() != 0; }
@@ -69,8 +69,8 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   void MarkDestroyed();  // the last teardown thread to exit then signals completion
   void ExitTeardownThread();
 
-  // These two fields are released after teardown. Only teardown threads use them, or a thread that
-  // holds the call lock while get() is not null.
+  // These two fields are released after teardown. A thread may use them only if it is a teardown
+  // thread, or if it holds the call lock and get() is not null.
   std::shared_ptr<const NcclLibrary> library_;
   std::function<void()> set_device_;
 

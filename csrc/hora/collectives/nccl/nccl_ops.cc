@@ -320,7 +320,7 @@ Status NcclOps::Broadcast() {
 
 Status NcclOps::Alltoall() {
   if (TotalOf(call_.bytes_per_rank) == 0) return Status::Ok();
-  // This rank's own part is copied, except in a group of one, which is meant to exercise NCCL.
+  // This rank copies its own part, except in a group of one, where the purpose is to test NCCL.
   const std::size_t self = call_.size == 1
                                ? call_.inputs.size()
                                : static_cast<std::size_t>(communicator_->options().rank);

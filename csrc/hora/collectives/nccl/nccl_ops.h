@@ -13,17 +13,17 @@
 
 namespace hora {
 
-// Device scratch memory, as two buffers. The shared buffer serves calls in which all ranks use
-// scratch memory; it is allocated by NCCL, if supported, and registered with the communicator. The
-// local buffer serves a rank whose own tensor layout needs it, and is not registered: NCCL may hang
-// unless all or none of the ranks pass registered memory. For the same reason, failing to allocate
-// or register is fatal. The communicator must be shut down first. Not thread-safe.
+// Two device scratch buffers. The shared buffer serves calls in which all ranks use scratch memory;
+// it is allocated by NCCL, if supported, and registered. The local buffer serves a rank whose own
+// tensor layout requires a copy. It is not registered, because NCCL may hang if only some ranks
+// pass registered memory. For the same reason, a failure to allocate or register is fatal. Shut
+// down the communicator before destroying this object. Not thread-safe.
 class NcclFusionMemory {
  public:
   NcclFusionMemory(const std::shared_ptr<DeviceRuntime>& runtime, int device,
                    NcclCommunicator& communicator, const ReclaimMemory& reclaim_memory);
 
-  // Returns `bytes` bytes of the shared buffer if all ranks request it in this call, else of the
+  // Returns `bytes` bytes of the shared buffer if `shared` (equal on all ranks), otherwise of the
   // local buffer. The device must be current. Does not disturb graph captures. Returns kResource,
   // with the rank and the cause, on failure; the caller must then abort the group.
   Result<std::byte*> Reserve(std::size_t bytes, bool shared);
@@ -36,9 +36,9 @@ class NcclFusionMemory {
   std::vector<std::shared_ptr<void>> registrations_;  // streams may still use earlier buffers
 };
 
-// Enqueues one validated call on call.stream. The NCCL functions called, and whether they get
-// registered memory, depend only on agreed values. A fused batch always uses the shared buffer. A
-// single tensor is passed directly or, if this rank's layout prevents that, via the local buffer.
+// Enqueues one validated call on call.stream. All ranks call the same NCCL functions, and all or
+// none pass registered memory. A fused batch always uses the shared buffer. A single tensor is
+// passed directly or, if this rank's layout prevents that, through the local buffer.
 class NcclOps {
  public:
   NcclOps(DeviceRuntime& runtime, NcclCommunicator* communicator, NcclFusionMemory& memory,

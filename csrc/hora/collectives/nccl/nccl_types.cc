@@ -45,7 +45,7 @@ std::optional<nccl::DataType> TypeOf(DType dtype) {
   }
 }
 
-// For bool, logical or is max and logical and is min.
+// For bool, logical OR maps to max, and logical AND maps to min.
 nccl::RedOp OpOf(DType dtype, ReduceOp op) {
   const bool is_bool = dtype == DType::kBool;
   switch (op) {

@@ -13,7 +13,6 @@
 
 namespace hora {
 
-// The NCCL type and op of a reduction.
 struct NcclReduction {
   nccl::DataType type = nccl::DataType::kFloat32;
   nccl::RedOp op = nccl::RedOp::kSum;

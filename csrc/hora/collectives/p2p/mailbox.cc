@@ -56,7 +56,7 @@ void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Don
   }
 }
 
-// Matches the receive with the oldest fitting unexpected message. Returns false if there is none.
+// Matches `posted` with the oldest unexpected message of its source and tag; false if none exists.
 bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   int from = kAnyRank;
   std::deque<UnexpectedMessage>::iterator first;

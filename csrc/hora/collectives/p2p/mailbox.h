@@ -31,11 +31,11 @@ class Mailbox {
 
   Mailbox(int rank, int size, RankMap names);
 
-  // Call once per peer. Operations with that peer are queued until then.
+  // Call once per peer. Operations with a peer are queued until that peer is connected.
   void Connect(int peer, std::unique_ptr<MessageStream> stream);
   bool is_connected(int peer) const { return At(peer).is_connected.load(); }
 
-  // The buffer must stay valid until `done` is called. Both transfer what they can immediately.
+  // The buffer must stay valid until `done` is called. Both methods start the transfer at once.
   void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done);
   void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done);
 

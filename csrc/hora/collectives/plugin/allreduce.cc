@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-// Up to this total operand size, one allgather and a full reduction on every rank beat two rounds.
+// Up to this total operand size, allgathering all operands is faster than reducing in slices.
 constexpr std::uint64_t kGatherBytes = 64u << 10;
 
 // NaN payloads may differ between ranks that added in different orders. max(x, x) leaves numbers
@@ -21,9 +21,9 @@ void CanonicalizeNans(DType dtype, std::span<std::byte> bytes) {
   Reduce({.dtype = dtype, .op = ReduceOp::kMax}, twice, {&values, 1}, bytes.size() / SizeOf(dtype));
 }
 
-// Runs one chunk at a time. If the library supports the dtype and op, it reduces, and hora scales
-// before and after. Otherwise the library only transfers the operands, and hora's kernels reduce
-// them in rank order: one slice per rank, or the whole chunk on every rank if it is small.
+// Runs one chunk at a time. If the library supports the dtype and op, the library reduces and hora
+// applies the scale factors. Otherwise the library only transfers the operands, and hora's kernels
+// reduce them in rank order: each rank reduces one slice, or the whole chunk if the chunk is small.
 class ChunkedAllreduce {
  public:
   ChunkedAllreduce(PluginCommunicator& group, PluginStaging staging, CollectiveCall& call)

@@ -15,8 +15,8 @@ class PluginLinks {
   hora_plugin_links functions();  // valid for this object's lifetime; usable after Connect
   void Connect(std::vector<std::optional<Channel>> channels, TcpBackendOptions options);
 
-  // Call before and after each operation. Afterwards, the remaining data is flushed. A link error
-  // replaces `library_status`, because the library does not know why a link failed.
+  // Call these before and after each operation. EndOperation flushes the remaining data. It returns
+  // a link's error in place of `library_status`, as the library does not know why a link failed.
   void BeginOperation(std::string_view op_name);
   Status EndOperation(const Status& library_status);
 

@@ -31,8 +31,8 @@ Status ShmBroadcast(StagingWindows& windows, CollectiveCall& call);
 
 // Runs an allreduce that has an InPlacePlan. If all ranks have the same nonzero digest, the plan's
 // ranges are reduced in place and the other tensors through the windows. Otherwise the whole batch
-// uses the windows. plan.done reports which, and is equal on all ranks. Blocks and fails like the
-// other algorithms, and yields to urgent work between chunks.
+// uses the windows. plan.done, equal on all ranks, is true in the first case. Blocks and fails like
+// the other algorithms, and yields to urgent work between chunks.
 Status ShmAllreduceInPlace(StagingWindows& windows, ReduceState& state, CollectiveCall& call);
 
 }  // namespace hora

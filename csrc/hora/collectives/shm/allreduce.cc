@@ -96,8 +96,8 @@ class Allreduce {
   }
 
   // Rank r reduces slice r of every chunk and writes the result over the operands in all windows,
-  // so each cache line moves between only two cores. It reads its own operand from the input and
-  // writes its own result to the output, bypassing the window.
+  // so each cache line moves between only two cores. The rank reads its own operand from the input
+  // and writes its own result to the output, bypassing the window.
   //
   // Chunk k + 1 is copied in before chunk k is reduced, and chunk k - 1 is copied out afterwards,
   // so a rank that lags by less than one chunk delays no peer. Copying in step k + 1 follows
@@ -158,7 +158,7 @@ class Allreduce {
     return Status::Ok();
   }
 
-  // An output that does not alias the input is uncached, and memcpy fills its lines without a read.
+  // An out-of-place output is uncached; plain memcpy fills its cache lines without reading them.
   bool InPlaceAt(std::size_t offset) {
     return input_ != nullptr &&
            input_->FirstSegment(offset, 1).data() == output_.FirstSegment(offset, 1).data();
@@ -182,7 +182,7 @@ class Allreduce {
     }
   }
 
-  // Returns the present ranks' operands at `offset` in the windows. Non-null `own` replaces ours.
+  // Returns the present ranks' operands at `offset` in the windows; for this rank, `own` if set.
   std::span<const std::byte* const> Operands(std::uint64_t step, std::size_t offset,
                                              const std::byte* own) {
     std::size_t count = 0;

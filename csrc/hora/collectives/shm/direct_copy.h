@@ -16,12 +16,12 @@
 
 namespace hora {
 
-// A window copies each byte twice. If the kernel lets processes read each other's memory, ranks
-// only publish the addresses of their inputs, read from each other, and wait until all are done.
+// A transfer through a window copies each byte twice. If the kernel permits it, the ranks instead
+// publish the addresses of their inputs, read each other's memory, and wait until all are done.
 //
-// Permission is detected by trying. If a read fails on any rank, all ranks learn of it at the end
-// of the call and use the windows from then on. Before its first read from a peer, a rank verifies
-// a random token that only the right process holds.
+// Permission is not checked in advance. If a read fails on any rank, all ranks learn of the failure
+// at the end of the call and use the windows from then on. Before its first read from a peer, a
+// rank verifies the peer's process ID by reading a random token from that process.
 //
 // Not thread-safe. Blocks and fails like the other algorithms, and yields to urgent work between
 // chunks. A failing call may return while peers still read this rank's memory; they never write it.
@@ -35,7 +35,7 @@ class DirectCopy {
   DirectCopy(const DirectCopy&) = delete;
   DirectCopy& operator=(const DirectCopy&) = delete;
 
-  // Returns whether to try Run. The result is equal on all ranks if `bytes` is.
+  // Returns whether to try Run. All ranks get the same result for the same `bytes`.
   bool IsFor(std::uint64_t bytes) const {
     return enabled_ && bytes >= min_bytes_ && bytes <= kMaxBytes;
   }

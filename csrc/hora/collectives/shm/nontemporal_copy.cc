@@ -56,7 +56,7 @@ std::size_t StreamSequential(std::byte* to, const std::byte* from, std::size_t c
 }
 
 // Each copy reads the previous copy's uncached output, so it reads from memory as real copies do.
-// Interleaving must win clearly, because it is several times slower where it loses.
+// Interleaving is chosen only if clearly faster, because on some CPUs it is several times slower.
 LineOrder MeasureFasterOrder() {
   constexpr std::size_t kBytes = 4u << 20;
   constexpr int kRounds = 7;

@@ -44,8 +44,8 @@ class Reducescatter {
   }
 
  private:
-  // Every rank copies in at every step, even if it is not a destination. It copies in step k + 1
-  // after reducing step k - 1, its only access to the peers' windows. So `copied` releases them.
+  // Every rank, destination or not, copies in at every step. A rank copies in step k + 1 only after
+  // it has reduced step k - 1, so publishing `copied` releases the peers' windows of step k - 1.
   Status RunRound(int first_rank, int last_rank) {
     Partition(first_rank, last_rank);
     first_step_ = windows_.Begin("reducescatter", steps_);

@@ -20,7 +20,7 @@ constexpr int kSpinPolls = 64;
 
 inline void PrefetchForWriting(const std::byte* line) {
 #if defined(__x86_64__)
-  // The builtin emits a read prefetch unless the target has PREFETCHW. Older CPUs ignore this one.
+  // The builtin emits a read prefetch unless the target has PREFETCHW, a no-op on older CPUs.
   asm volatile("prefetchw %0" ::"m"(*line));
 #else
   __builtin_prefetch(line, 1);
@@ -166,7 +166,7 @@ Status StagingWindows::AwaitPeers(std::string_view phase, std::uint64_t step, in
     CpuRelax();
     if (all_ready()) return Status::Ok();
   }
-  // Spinning implies a core for each rank. Do not wait on the core that a lagging rank needs.
+  // Ranks spin only if each has its own core. Move off this core if a lagging rank is using it.
   if (options_.wait.spins > 0 && cores_.IsTaken(CurrentCore(), next, last)) cores_.MoveToFreeCore();
   const TimePoint deadline = SteadyClock::Instance().Now() + Duration(options_.timeout);
   Status status;

@@ -21,8 +21,8 @@ namespace hora {
 // Payload size of an inline cache line.
 inline constexpr std::size_t kLineBytes = sizeof(InlineLine::payload);
 
-// Threshold for DirectCopy, applied to the largest sender. Below it, two synchronizations and a
-// system call cost more than a second copy. On AMD processors they do at every size.
+// DirectCopy is used if some rank sends at least this many bytes. Below that, and always on AMD
+// processors, its two synchronizations and system call cost more than a second copy.
 inline constexpr std::uint64_t kDirectCopyBytes = 64u << 10;
 std::uint64_t DefaultDirectCopyBytes();
 
@@ -34,7 +34,6 @@ struct ShmLaneOptions {
   SharedTimeout timeout = std::chrono::seconds(300);  // for each wait within a collective
   RankMap names;                                      // global ranks of the board, for errors
   PreemptionHooks preemption;                         // may be empty
-  // Minimum transfer size for DirectCopy.
   std::uint64_t direct_copy_bytes = DefaultDirectCopyBytes();
 };
 
@@ -57,8 +56,8 @@ struct ShmLaneOptions {
 // requires all ranks to have released t - 3. Both depend only on earlier steps.
 //
 // Each rank also has two inline cache lines for tiny operations, which have their own counter and
-// are used alternately. A rank that posts line i has read all lines i - 1, so all ranks have read
-// line i - 2.
+// are used alternately. A rank starts exchange i only after all ranks have posted exchange i - 1,
+// so all ranks have finished reading exchange i - 2, whose line is overwritten.
 //
 // Not thread-safe. Await*, Acquire and ExchangeLines each block for at most `timeout`. They fail
 // with the abort reason, or with kStalled and the lagging ranks.
@@ -71,13 +70,12 @@ class StagingWindows {
   int self() const { return options_.rank; }
   int size() const { return static_cast<int>(peers_.size()); }
   std::size_t window_bytes() const { return window_bytes_; }  // a multiple of 64
-  // Bytes to use of a window per step; a multiple of 64. All ranks must set the same value, between
+  // Bytes of a window used per step; a multiple of 64. All ranks must set the same value, between
   // collectives. 0 selects DefaultChunkBytes(); other values are rounded and clamped to fit.
   std::size_t chunk_bytes() const { return chunk_bytes_; }
   void set_chunk_bytes(std::uint64_t bytes);
-  // Returns the whole window for two ranks. With more ranks the chunk is smaller, so that the
-  // windows in use fit into a core's cache. If ranks share cores, each step costs a context switch,
-  // so the whole window is used again.
+  // Returns the window size if there are two ranks, or if ranks share cores (each step then costs a
+  // context switch). Otherwise returns less, so that the windows in use fit into a core's cache.
   std::size_t DefaultChunkBytes() const;
 
   // Reserves `steps` steps for a new collective and returns the first. `op_name` is for errors.

@@ -131,7 +131,6 @@ class StagedBackend::State {
     return transfers_.EndOperation(call.stream);
   }
 
-  // Returns whether this rank has an operand.
   bool Contributes(const CollectiveCall& call) const {
     if (call.params.kind == OpKind::kBroadcast) return call.params.root_rank == options_.rank;
     return !call.absent.Contains(options_.rank);

@@ -22,13 +22,13 @@ struct StagingOptions {
   PreemptionHooks preemption;                    // may be empty
 };
 
-// Used where NCCL is missing or unusable, for example if ranks share a GPU. An inner host backend
-// runs the collective, including scaling and averaging. The caller owns and tunes that backend, may
-// use it between operations, and must keep it alive. Supports the same operations, plus Adasum.
+// Used where NCCL is missing or unusable, for example if ranks share a GPU. The host backend
+// `inner` runs the collective, including scaling and averaging. The caller owns and tunes `inner`,
+// may use it between calls, and must keep it alive. Supports Adasum and all that `inner` supports.
 //
 // Allreduce and broadcast are pipelined: chunk i + 1 is copied to the host while chunk i is
 // processed and chunk i - 1 is copied back. Each chunk is one call of the inner backend, so the
-// boundaries depend only on agreed sizes. Other operations are staged whole.
+// boundaries depend only on sizes that are equal on all ranks. Other operations are staged whole.
 //
 // Not thread-safe. Copies run on two internal streams, ordered within call.stream. Execute returns
 // once the last copy to the device is enqueued. It waits for the device to copy this rank's operand

@@ -18,7 +18,7 @@ namespace hora {
 
 // Bytes that are staged, or forwarded to the next rank, at a time.
 inline constexpr std::size_t kTcpChunkBytes = 256u << 10;
-// Up to this total over all ranks, one round with more bytes is faster than two with fewer.
+// Up to this size, summed over all ranks, algorithms minimize rounds instead of bytes sent.
 inline constexpr std::uint64_t kTcpSmallBytes = 64u << 10;
 // From this group size on, a ring has fewer connections to serve than a direct exchange.
 inline constexpr int kTcpRingMinRanks = 5;

@@ -32,7 +32,7 @@ bool AllowsRing(const ReduceSpec& spec) {
   }
 }
 
-// Every rank reduces all operands. For two ranks or small messages.
+// Every rank reduces all operands. Used for two ranks and for small messages.
 class GatheredAllreduce {
  public:
   GatheredAllreduce(TcpExchange& exchange, TcpStaging& staging, CollectiveCall& call)
@@ -142,7 +142,7 @@ class GatheredAllreduce {
   const std::span<std::byte> operands_;  // indexed by slot, then by rank
 };
 
-// With more ranks, one message per peer takes longer than a few rounds of recursive doubling.
+// Above this group size, recursive doubling is faster than sending one message per peer.
 constexpr int kManyRanks = 8;
 
 }  // namespace

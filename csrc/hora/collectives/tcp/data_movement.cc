@@ -61,7 +61,7 @@ Status BroadcastByTree(TcpExchange& exchange, CollectiveCall& call) {
   const int root = call.params.root_rank;
   const int position = (exchange.rank() - root + size) % size;  // position in the binomial tree
   const std::uint64_t bytes = call.bytes_per_rank[0];
-  // A rank that has the data sends it to the rank `distance` after it, halving the distance.
+  // A rank that has the data sends it to the rank `distance` after itself, then halves `distance`.
   int distance = 1;
   while (distance < size && (position & distance) == 0) distance *= 2;
   if (position != 0) {

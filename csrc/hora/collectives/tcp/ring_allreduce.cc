@@ -46,7 +46,7 @@ class RingAllreduce {
   static constexpr std::uint64_t kPostedReceives = 4;  // receives posted in advance
   static constexpr std::uint64_t kSlots = 8;           // the other slots hold sends in flight
 
-  // Returns the slice that this rank sends after `step` steps, having just received it.
+  // Returns the slice that this rank sends in `step`: its own in step 0, then the last received.
   std::uint64_t SliceAt(std::uint64_t step) const {
     const auto size = static_cast<std::uint64_t>(exchange_.size());
     return (static_cast<std::uint64_t>(exchange_.rank()) + 2 * size - step) % size;
@@ -132,8 +132,8 @@ class RingAllreduce {
 
   TcpExchange& exchange_;
   CollectiveCall& call_;
-  const ReduceSpec final_spec_;    // for the final addition
-  const ReduceSpec partial_spec_;  // for partial sums
+  const ReduceSpec final_spec_;
+  const ReduceSpec partial_spec_;
   const std::uint64_t slice_bytes_;
   const std::uint64_t chunks_;  // per slice
   const std::span<std::byte> sums_;

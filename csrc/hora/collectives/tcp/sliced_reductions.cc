@@ -9,7 +9,7 @@
 namespace hora {
 namespace {
 
-// Staging memory for the peers' operands, summed over both slots.
+// Staging memory for the peers' operands, in total for the two steps in flight.
 constexpr std::size_t kStagingBytes = 4u << 20;
 constexpr std::size_t kMinSliceBytes = 4u << 10;
 
