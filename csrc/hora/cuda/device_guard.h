@@ -6,9 +6,9 @@
 
 namespace hora {
 
-// Makes `device` current for libraries that depend on it (NCCL), and restores the previous device
-// on destruction. A thread that had no device keeps this one. Switches only if the device differs,
-// because a query is cheaper than a switch. Never blocks. `runtime` must outlive the guard.
+// Makes `device` current for libraries that use the current device (NCCL). The destructor restores
+// the previous device, if the thread had one. Switches only if the device differs, because a query
+// is cheaper than a switch. Never blocks. `runtime` must outlive the guard.
 class DeviceGuard {
  public:
   DeviceGuard(DeviceRuntime& runtime, int device);

@@ -94,9 +94,9 @@ struct DeviceMemorySource {
 using ReclaimMemory = std::function<void()>;
 
 // A device buffer that only grows. Not thread-safe. Never waits for the device: freeing would
-// synchronize all streams, so outgrown allocations are kept until destruction. The size doubles, so
-// they total at most the current size. When memory is short, the buffer grows to exactly the
-// requested size, and calls the optional `reclaim_memory` before it fails.
+// synchronize all streams, so old allocations are kept until destruction. Growing doubles the size,
+// so the old allocations total at most the current size. When memory is short, the buffer grows to
+// exactly the requested size, and calls the optional `reclaim_memory` before reporting failure.
 class DeviceBuffer {
  public:
   DeviceBuffer(DeviceMemorySource source, int device, ReclaimMemory reclaim_memory = {})

@@ -23,9 +23,9 @@ struct DeviceEvent {
   friend bool operator==(const DeviceEvent&, const DeviceEvent&) = default;
 };
 
-// Mirrors cudaStreamCaptureMode. Unsafe calls, such as allocations and event queries, fail and
-// invalidate a graph capture if they conflict with it. A thread's mode, kGlobal by default, selects
-// the captures that they conflict with.
+// Mirrors cudaStreamCaptureMode. An unsafe call, such as an allocation or an event query, fails
+// during a conflicting graph capture and invalidates that capture. The calling thread's mode,
+// kGlobal by default, selects which captures conflict.
 enum class CaptureMode : std::int32_t {
   kGlobal = 0,       // this thread's captures, and other threads' global-mode captures
   kThreadLocal = 1,  // only this thread's captures
@@ -48,9 +48,9 @@ struct SegmentCopy {
   std::uint64_t elements = 0;
 };
 
-// The transformation of each copied element. Without a cast, it equals a single-source reduction
-// (kernels/reduce/reduce.h) with this prescale and divisor; if both are 1, any dtype is copied
-// bytewise. A cast, among float16, bfloat16, float32 and float64, yields
+// The transformation of each copied element. Without a cast, the result is that of a single-source
+// reduction (kernels/reduce/reduce.h) with prescale = `scale`; if scale and divisor are 1, any
+// dtype is copied bytewise. A cast, among float16, bfloat16, float32 and float64, yields
 // cast(from * scale / divisor), computed in fp32, or in fp64 if either dtype is float64.
 struct ElementCopy {
   DType from = DType::kFloat32;

@@ -3,14 +3,14 @@
 
 namespace hora {
 
-// A CUDA call creates a context, hundreds of megabytes, on the thread's current device, which is
-// device 0 by default in every process. Every plugin call therefore selects its device first. A
-// thread that had no context keeps the device; otherwise the previous context is restored.
+// A CUDA call creates a context (hundreds of megabytes) on the thread's current device, which is
+// device 0 by default in every process. Every plugin call therefore selects its device first. The
+// destructor restores the thread's previous context, if there was one.
 class ContextGuard {
  public:
   static ContextGuard Of(int device) { return {device, nullptr}; }
-  // Kernels launch only on their stream's device. A process uses one device, so the default stream
-  // is that of the first device requested, regardless of the caller's current device.
+  // Selects the stream's device, which a kernel launch requires. A process uses one device, so the
+  // default stream maps to the first device requested, regardless of the caller's current device.
   static ContextGuard OfStream(void* stream) {
     return stream == nullptr ? ContextGuard(DefaultDevice(), nullptr) : ContextGuard(-1, stream);
   }

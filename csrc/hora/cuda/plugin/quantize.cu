@@ -23,7 +23,7 @@ constexpr float kLargest<BFloat16Element> = 0x1.FEp127f;
 
 constexpr int kLaneSize = static_cast<int>(kElementsPerLane);
 
-// Loops over a lane's elements have a constant count, so that they stay in registers.
+// Loops over a lane's elements have a constant trip count, so the elements stay in registers.
 template <class Stored>
 struct LaneElements {
   Stored at[kLaneSize];

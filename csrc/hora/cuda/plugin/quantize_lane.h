@@ -11,7 +11,7 @@ namespace hora {
 
 inline constexpr std::uint32_t kElementsPerLane = 8;
 
-// One lane's elements and where its block is stored, see kernels/codec/quantize.h.
+// One lane's elements and the offsets of their encoding. See kernels/codec/quantize.h.
 struct QuantizeLane {
   std::uint64_t first;    // index of the first element
   std::uint32_t count;    // 8, or fewer at the end of the tensor
