@@ -17,8 +17,7 @@ struct Float8Format {
   bool signed_zero;       // if false, the bit pattern of -0 is the only NaN
 };
 
-// "fn" formats have no infinity, and "uz" formats no negative zero. Overflow matches PyTorch's
-// casts.
+// "fn" formats have no infinity, and "uz" formats no -0. Overflow matches PyTorch's casts.
 inline constexpr Float8Format kE4M3FN{3, 7, 0x7E, 0x7E, 0x7F, true};
 inline constexpr Float8Format kE4M3FNUZ{3, 8, 0x7F, 0x80, 0x80, false};
 inline constexpr Float8Format kE5M2{2, 15, 0x7B, 0x7C, 0x7F, true};

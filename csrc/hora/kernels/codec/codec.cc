@@ -69,8 +69,8 @@ HORA_TARGET_CLONES void PutSigns(std::span<const float> block, std::byte* __rest
   to[whole] = static_cast<std::byte>(signs);
 }
 
-// The mean magnitude minimizes the error of one step, but shrinks the block's norm, so with error
-// feedback the residual accumulates. The root mean square preserves the norm and is used then.
+// Returns the mean magnitude, which minimizes the error of one step. With error feedback, returns
+// the root mean square, because the mean would shrink the block's norm and let the residual grow.
 HORA_TARGET_CLONES float MagnitudeOfSigns(std::span<const float> block, bool feedback) {
   constexpr std::size_t kSums = 16;  // independent accumulators, for vectorization
   std::array<double, kSums> sums{};

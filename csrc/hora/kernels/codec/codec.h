@@ -15,8 +15,8 @@ inline constexpr std::size_t kChunkElements = 4096;
 // Returns the encoded size of a chunk, which never depends on the values.
 std::size_t EncodedBytes(const Compression& compression, std::size_t elements);
 
-// The 16-bit codecs and kTopK preserve infinities and NaNs. With the other codecs, a block that has
-// one decodes as NaNs, and a block of values below 2^-100 as zeros. Neither function allocates.
+// The 16-bit codecs and kTopK preserve Inf and NaN. With other codecs, a block with an Inf or NaN
+// decodes as NaNs, and a block of values below 2^-100 as zeros. Encode and Decode do not allocate.
 void Encode(const Compression& compression, std::span<const float> chunk, std::byte* to);
 // Returns false if the input is malformed.
 bool Decode(const Compression& compression, const std::byte* from, std::span<float> chunk);
@@ -24,7 +24,7 @@ bool Decode(const Compression& compression, const std::byte* from, std::span<flo
 // Returns whether an encoded chunk has no infinities or NaNs, without decoding it.
 bool IsFinite(const Compression& compression, const std::byte* from, std::size_t elements);
 
-// Convert a compressible dtype to floats multiplied by `factor`, and back (to nearest even).
+// Convert a compressible dtype to floats times `factor`, and back, rounding to nearest even.
 void LoadFloats(DType dtype, const std::byte* from, float factor, std::span<float> to);
 void StoreFloats(DType dtype, std::span<const float> from, std::byte* to);
 

@@ -48,7 +48,7 @@ std::size_t PayloadBytes(const QuantizedFormat& format, std::size_t elements) {
   return format.bits == 8 ? elements : (elements + 1) / 2;
 }
 
-// `known` is the block length as a compile-time constant, which speeds up the short loops, or 0.
+// `known` is the block length, or 0 if unknown at compile time. A constant speeds up the loops.
 template <class Element, int bits, std::size_t known>
 HORA_TARGET_CLONES void QuantizeBlock(const std::byte* __restrict from, std::byte* __restrict to,
                                       std::size_t elements) {
@@ -138,7 +138,7 @@ Kernels KernelsOf(const QuantizedFormat& format, DType dtype, std::size_t elemen
   Check((format.bits == 8 || format.bits == 4) && format.block > 0 && format.block % 2 == 0 &&
             format.block <= kLargestBlock,
         "a quantized block must have 8 or 4 bits and an even length of at most 256");
-  // 0: the last is shorter
+  // `block` is 0 if the last block is shorter than the others.
   const std::size_t block = elements % format.block == 0 ? format.block : 0;
   switch (dtype) {
     case DType::kFloat32:

@@ -1,5 +1,4 @@
-// The scalar arithmetic of quantize.h. The functions are constexpr so that GPU kernels can use
-// them.
+// The scalar arithmetic of quantize.h, as constexpr functions that GPU kernels can also call.
 #pragma once
 
 #include <bit>
@@ -10,7 +9,7 @@ namespace hora {
 
 inline constexpr std::uint16_t kQuantizedNan = 0x7FC0;  // a bfloat16 NaN
 
-// Returns the bits of |x|. They order finite values by magnitude, below infinity and NaN.
+// Returns the bits of |x|. As integers, they sort by magnitude, with infinity and NaN last.
 constexpr std::uint32_t MagnitudeBits(float x) {
   return std::bit_cast<std::uint32_t>(x) & 0x7FFFFFFFu;
 }

@@ -68,7 +68,7 @@ using Magnitude = std::int32_t;
 Magnitude MagnitudeOf(float value) { return static_cast<Magnitude>(MagnitudeBits(value)); }
 
 // Returns a threshold that exactly `kept` magnitudes reach or, with ties, the `kept`th largest.
-// Counting once per bit is faster than sorting, because it has no mispredicted branches.
+// One counting pass per threshold bit is faster than sorting, which mispredicts branches.
 HORA_TARGET_CLONES Magnitude Threshold(std::span<const Magnitude> all, std::size_t kept) {
   Magnitude found = 0;
   for (Magnitude bit = 1 << 30; bit != 0; bit >>= 1) {

@@ -59,7 +59,7 @@ class ReduceKernels {
              &Kernel<Element, Combine::kMax>, &Kernel<Element, Combine::kProduct>}};
   }
 
-  // Sums and products have the same bits signed and unsigned, and unsigned ones may overflow.
+  // Signed sums and products have the same bits as unsigned ones, whose overflow is well defined.
   template <class T>
   static constexpr ReduceRow IntegerRow() {
     using Unsigned = std::make_unsigned_t<T>;
@@ -76,7 +76,7 @@ class ReduceKernels {
       if constexpr (!std::is_floating_point_v<Value>) return ordered;
       return a != a ? a : ordered;  // if `b` is NaN, `ordered` is already `b`
     } else if constexpr (std::is_same_v<Register, std::uint16_t>) {
-      // Promotion would make it a product of ints, which may overflow.
+      // Integer promotion would multiply signed ints, which may overflow.
       return static_cast<Register>(combine == Combine::kSum ? 1u * a + b : 1u * a * b);
     } else {
       return static_cast<Register>(combine == Combine::kSum ? a + b : a * b);
@@ -173,7 +173,7 @@ class ReduceKernels {
 
   template <class Element, Combine combine>
   static void Kernel(const ReduceCall& shared_call) {
-    const ReduceCall call = shared_call;  // no store can alias it: it stays in registers
+    const ReduceCall call = shared_call;  // a copy, so that stores cannot alias it
     constexpr std::size_t kBytes = sizeof(typename Element::Stored);
     constexpr int kLanes = Simd::kVectorBytes == 0 ? 1 : Simd::kVectorBytes / kBytes;
     constexpr std::size_t kGroup = kLanes * kBytes;
@@ -195,7 +195,7 @@ class ReduceKernels {
     }
   }
 
-  // Per block: enough independent additions to hide their latency, few enough to stay in registers.
+  // Registers per block: enough additions to hide their latency, but few enough to avoid spills.
   static constexpr int kGroups = 3;
 };
 

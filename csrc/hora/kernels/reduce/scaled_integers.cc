@@ -30,7 +30,7 @@ T Scaled(From x, double factor) {
   return static_cast<T>(product);
 }
 
-// Sums are exact, so that a mean is right whenever it fits; products wrap around at T.
+// Sums are exact, so a mean is correct whenever it fits in T. Products wrap around in T.
 template <class T>
 Wide<T> Combined(Combine combine, Wide<T> a, T b) {
   switch (combine) {
