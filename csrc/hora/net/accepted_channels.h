@@ -1,4 +1,4 @@
-// Holds the channels that peers have opened until the local rank asks for them.
+// Holds the channels that peers have opened until this rank asks for them.
 #pragma once
 
 #include <condition_variable>
@@ -21,7 +21,7 @@ class AcceptedChannels {
   static constexpr std::size_t kCapacity = 4096;
 
   bool HasCapacity();
-  // Replaces an earlier channel with the same key, which the peer has abandoned to retry.
+  // Replaces an earlier channel with the same peer and id; the peer abandoned that one to retry.
   void Put(int peer, const ChannelId& channel_id, Channel channel);
   // Waits for the channel. Returns nullopt at the deadline or after Close. Discards a channel that
   // the peer has already closed.

@@ -180,7 +180,7 @@ void Acceptor::Advance(std::uint64_t id, std::vector<AcceptedConnection>& comple
   PendingConnection& connection = found->second;
   char first = 0;
   if (!connection.has_sent && recv(connection.fd, &first, 1, MSG_PEEK) == 0) {
-    // Launchers and schedulers probe ports this way, so it is not logged.
+    // Not logged: launchers and schedulers probe ports by connecting and closing at once.
     return Reject(
         found,
         found->second.MakeError(StatusCode::kPeerFailed, "connection closed before the hello"),

@@ -27,9 +27,9 @@ struct AcceptedConnection {
 };
 
 // Owns the listener and the pending (not yet authenticated) connections, each of which times out
-// after kHandshakeTimeout. Their number is bounded. At the bound, a new connection evicts one that
-// is silent or slow, or else waits in the kernel's backlog, so that neither outsiders nor other
-// members can lock a member out. Not thread-safe. No call blocks, and only std::bad_alloc is
+// after kHandshakeTimeout. The number of pending connections is limited. At the limit, a new
+// connection evicts a silent or slow one, or else waits in the kernel's backlog, so that no other
+// process can lock a job member out. Not thread-safe. No call blocks, and only std::bad_alloc is
 // thrown. CloseInForkedChild is async-signal-safe.
 class Acceptor {
  public:
@@ -52,12 +52,12 @@ class Acceptor {
 
   // Sets the generation that is sent to connections accepted from now on.
   void set_generation(std::uint64_t generation) { generation_ = generation; }
-  // Sizes the bound on pending connections. Until this is called, the bound is generous.
+  // Derives the limit on pending connections from the job size. Until then, a default applies.
   void SetJobSize(int members);
   // Returns a suffix for timeout errors that describes the rejected connections, or "" if none.
   std::string RejectionSummary() const;
-  // Returns the error, if since the last call a hello had a valid tag but another version or
-  // security mode. Retrying cannot fix that. The hello may have been replayed.
+  // Returns an error if, since the last call, a hello had a valid tag (see hello.h) but a different
+  // version or security mode. Retrying cannot fix that. The hello may have been replayed.
   std::optional<Status> TakeIncompatiblePeerError() {
     return std::exchange(incompatible_peer_, std::nullopt);
   }
@@ -73,7 +73,7 @@ class Acceptor {
     std::string address;
     int fd = -1;
     bool wants_write = false;  // epoll waits for EPOLLOUT instead of EPOLLIN
-    bool has_sent = false;
+    bool has_sent = false;     // the peer has sent data
 
     TimePoint deadline() const { return since + kHandshakeTimeout; }
     Status MakeError(StatusCode code, const char* text) const {

@@ -11,10 +11,10 @@
 
 namespace hora {
 
-// Connects with `dial`, whose errors are not retried, and runs the handshake. Blocks. If the peer
-// closes the connection during the handshake, retries for `retry_for`: the peer may be at capacity
-// or restarting, but one with another key closes every time. If the handshake times out, retries
-// until the deadline, because the peer may be busy with many ranks. Requires options.peer_name.
+// Connects with `dial` and runs the handshake. Blocks. Requires options.peer_name. Errors of `dial`
+// are not retried. If the peer closes the connection during the handshake, retries only for
+// `retry_for`: the peer may be at capacity or restarting, but may also have a different key. If the
+// handshake times out, retries until the deadline, because the peer may be busy with many ranks.
 Result<Channel> ConnectAuthenticated(const std::function<Result<UniqueFd>()>& dial,
                                      const Handshake::Options& options, TimePoint deadline,
                                      Duration retry_for = std::chrono::seconds(2));

@@ -25,7 +25,7 @@ class FrameServer {
     PeerInfo info;
   };
 
-  // The protocol of a server. No method but OnStop may block for long.
+  // Implements a server's protocol. Only OnStop may block for a long time.
   class Handler {
    public:
     virtual ~Handler() = default;
@@ -39,7 +39,7 @@ class FrameServer {
     // OnPoll is called after every poll, and no later than NextDeadline().
     virtual TimePoint NextDeadline() const = 0;
     virtual void OnPoll(TimePoint now) = 0;
-    // The last call, made while the connections are still open.
+    // Called last, while the connections are still open.
     virtual void OnStop() = 0;
   };
 
@@ -61,8 +61,8 @@ class FrameServer {
   Acceptor& acceptor() { return *acceptor_; }
   const Client& client(ClientId id) const { return clients_.at(id); }
 
-  // Send requires that the client's stream is idle. SendQueued sends Handler::NextFrame until the
-  // socket is full, and resumes by itself. After a failure, the next poll closes the connection.
+  // Send requires an idle stream. SendQueued sends frames from Handler::NextFrame until the socket
+  // is full, and resumes automatically. After a failure, the next poll closes the connection.
   void Send(ClientId id, Frame frame);
   void SendQueued(ClientId id);
 
@@ -76,7 +76,7 @@ class FrameServer {
   void Add(AcceptedConnection accepted);
   void Serve(ClientId id);
   Status Flush(ClientId id, FrameStream& stream);
-  // `logged` is `cause`, starting with the client's address.
+  // `logged` is `cause` prefixed with the client's address.
   void Close(ClientId id, const Status& cause, const Status& logged);
 
   const std::unique_ptr<Acceptor> acceptor_;

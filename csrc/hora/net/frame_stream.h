@@ -21,7 +21,7 @@ using Frame = std::shared_ptr<const std::vector<std::byte>>;
 Frame MakeFrame(std::vector<std::byte> length_and_message);
 
 // Owns the channel. Not thread-safe. No call blocks. Errors are permanent: kPeerFailed if the
-// connection is closed, kInternal if the peer announces more than `max_bytes`.
+// connection is closed, kInternal if a received length prefix exceeds `max_bytes`.
 class FrameStream {
  public:
   FrameStream(Channel channel, std::size_t max_bytes);

@@ -33,9 +33,9 @@ class FrameReader {
   FrameReader(std::size_t max_bytes, std::string error_prefix)
       : max_bytes_(max_bytes), error_prefix_(std::move(error_prefix)) {}
 
-  // Returns true once message() is complete. `read` fills a prefix of the span that it is given and
-  // returns its length, or 0 if no data is available. A length above `max_bytes` sets `status` to
-  // kInternal, in this and all later calls.
+  // Returns true once message() is complete. `read(span)` must read into the span and return the
+  // number of bytes read, or 0 if no data is available. A length prefix above `max_bytes` sets
+  // `status` to kInternal, in this and all later calls.
   template <class Read>
   bool Next(const Read& read, Status& status) {
     if (!Fill(read, prefix_, prefix_received_)) return false;

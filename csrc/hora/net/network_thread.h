@@ -1,4 +1,4 @@
-// A named thread for poll loops that blocks all signals and can be woken.
+// A named thread that runs a poll loop. The thread blocks all signals and can be woken.
 #pragma once
 
 #include <atomic>
@@ -10,8 +10,8 @@
 
 namespace hora {
 
-// Owns the thread and an eventfd. Wake and stopping are thread-safe; only the owner may call Start
-// and Stop. The thread's body must check stopping() whenever wake_fd() is readable.
+// Owns the thread and an eventfd. Wake() and stopping() are thread-safe; only the owner may call
+// Start and Stop. The thread's body must check stopping() whenever wake_fd() is readable.
 class NetworkThread {
  public:
   NetworkThread() = default;
@@ -20,8 +20,8 @@ class NetworkThread {
   NetworkThread& operator=(const NetworkThread&) = delete;
 
   // Returns kResource if the process is out of threads or descriptors. An exception in `body`
-  // aborts the process: peers detect a dead process at once, but an unresponsive one only after a
-  // timeout.
+  // aborts the process, because peers detect a dead process at once but an unresponsive process
+  // only after a timeout.
   Status Start(const char* name, std::function<void()> body);
   void Stop();  // asks the thread to stop and joins it
 

@@ -66,7 +66,6 @@ bool IsRankToRank(const ChannelId& channel_id) {
          channel_id.kind == ChannelId::Kind::kData;
 }
 
-// Reads the listener's first byte on a new channel.
 Result<AcceptReply> AwaitAcceptReply(Channel& channel, TimePoint deadline) {
   std::array<std::byte, 1> bytes{};
   for (;;) {
@@ -107,14 +106,14 @@ class PeerNetwork::Loop {
     std::vector<SocketAddress> addresses;
   };
 
-  // Run on the network thread.
+  // These methods run on the network thread.
   void Run();
   TimePoint TickIfDue();
   void Register(AcceptedConnection accepted);
   void PollAcceptor();
   AcceptReply CheckAdmission(const AcceptedConnection& accepted, const Group& group);
 
-  // Run on the caller's thread. Errors of DialPeer and TryToDial start with the peer's address.
+  // These run on the caller's thread. DialPeer and TryToDial prefix errors with the peer's address.
   Result<Channel> AwaitAccepted(int peer, const ChannelId& channel_id, TimePoint deadline);
   Result<Channel> DialPeer(int peer, const ChannelId& channel_id, const Group& group,
                            TimePoint deadline);

@@ -40,8 +40,8 @@ class PeerNetwork {
   // name the peer, its address and the reason.
   Result<Channel> Connect(int peer, const ChannelId& channel_id, TimePoint deadline);
 
-  // While Connect waits, it calls `check` about once a second on the caller's thread and returns
-  // its first error. Null removes the check. Must not be called concurrently with Connect.
+  // Makes a waiting Connect call `check` about once a second, on the caller's thread, and fail if
+  // `check` fails. Null removes the check. Must not be called concurrently with Connect.
   void SetAbortCheck(std::function<Status()> check);
 
   // Calls `ready` on the network thread when `fd` is readable, until Unwatch returns. After each
@@ -49,8 +49,8 @@ class PeerNetwork {
   void Watch(int fd, std::function<void()> ready);
   void Rearm(int fd);
   void Unwatch(int fd);
-  // Calls `tick` on the network thread about every `period`, until a call with a null `tick`
-  // returns or the network is destroyed. `tick` must not block or call Tick.
+  // Calls `tick` on the network thread about every `period`, until Tick(period, nullptr) returns or
+  // the network is destroyed. `tick` must not block or call Tick.
   void Tick(Duration period, std::function<void()> tick);
 
   // Closes the descriptors that a forked child shares with its parent. Async-signal-safe.

@@ -13,11 +13,11 @@ namespace hora {
 
 inline constexpr std::size_t kMaxStoreKeyBytes = 256;
 inline constexpr std::size_t kMaxStoreValueBytes = 64u << 10;
-// Setting this key fails the rendezvous, with the value as the error message. Before the first
-// successful rendezvous, ranks that arrive soon afterwards fail too, until the rank that set the
-// key arrives itself. After it, only the ranks that are currently waiting fail.
+// Setting this key fails the rendezvous, with the value as the error message. If no rendezvous has
+// succeeded yet, ranks that arrive soon afterwards fail too, until the rank that set the key
+// arrives itself. Otherwise only the ranks that are currently waiting fail.
 inline constexpr std::string_view kErrorKey = "hora/problem";
-// Like kErrorKey, for a rank that exited (ErrorReason::kPeerExited) instead of failing to init.
+// Like kErrorKey, but reports that a rank exited (ErrorReason::kPeerExited), not that init failed.
 inline constexpr std::string_view kPeerExitKey = "hora/peer_exit";
 
 struct RendezvousResult {

@@ -20,7 +20,7 @@ enum class SecurityMode : std::uint8_t {
 };
 
 // Created by Handshake. Owns the socket. One thread may write while another reads. No call blocks.
-// A closed connection, a modified record and a protocol error are kPeerFailed, and permanent.
+// A closed connection, a modified record or a protocol error causes a permanent kPeerFailed error.
 class Channel {
  public:
   class Records;  // the record layer of one SecurityMode

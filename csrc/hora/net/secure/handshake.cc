@@ -29,9 +29,9 @@ Role Opposite(Role role) { return role == Role::kDialer ? Role::kListener : Role
 
 }  // namespace
 
-// The dialer sends its hello, the listener its hello, the dialer its proof, the listener its proof.
+// The messages are, in order: dialer's hello, listener's hello, dialer's proof, listener's proof.
 // A proof is a PeerInfo followed by an HMAC of the transcript and that PeerInfo. With TLS, which
-// authenticates by itself, the proof is the PeerInfo alone.
+// already authenticates both ends, the proof is the PeerInfo alone.
 class Handshake::State {
  public:
   State(UniqueFd socket, const Options& options)
@@ -173,7 +173,7 @@ Result<bool> Handshake::State::Receive(std::size_t bytes) {
     }
     if (*got == 0) return false;
     inbox_.Add(*got);
-    // Reject another protocol at its first bytes: its client may never send a hello's worth.
+    // Reject other protocols at their first bytes: such a client may never send kHelloBytes bytes.
     if (step_ == Step::kHello && !MayBeHello(inbox_.held())) {
       return Fail(Status(StatusCode::kPeerFailed, "the peer does not use hora's protocol"));
     }

@@ -41,11 +41,11 @@ struct PeerInfo {
   ChannelId channel_id;
 };
 
-// Each end first sends a fixed-size hello (see hello.h). Nothing is read before the hello, and no
-// length from the peer is trusted before the peer has proved the key. With kTls, the ends then run
-// TLS 1.3 with an external pre-shared key derived from the job key. Otherwise each end sends an
-// HMAC-SHA-256 of both hellos, its role and the PeerInfo, and the key for each direction is derived
-// from the transcript (HKDF, RFC 5869). Both ends must request the same security mode.
+// Each end first sends a fixed-size hello (see hello.h) and reads nothing before the peer's hello.
+// Received lengths are untrusted until the peer has proved that it has the job key. With kTls, the
+// ends then run TLS 1.3 with an external pre-shared key derived from the job key. Otherwise each
+// end sends an HMAC-SHA-256 of both hellos, its role and the PeerInfo, and derives one key per
+// direction from the transcript (HKDF, RFC 5869). Both ends must request the same security mode.
 //
 // Owns the socket until Take. Not thread-safe. Only Run blocks.
 class Handshake {
@@ -67,10 +67,10 @@ class Handshake {
 
   Progress Advance();
   int fd() const;
-  // Valid after kFailed. kInvalidArgument: the peer belongs to this job but has another version or
-  // security mode, so retrying is useless. kPeerFailed: it is not a member, or has disconnected.
+  // Valid after kFailed. kInvalidArgument: the peer is in this job but has a different version or
+  // security mode, so retrying is useless. kPeerFailed: the peer is not in the job or disconnected.
   const Status& failure() const;
-  bool is_authenticated() const;  // the peer has proved the key
+  bool is_authenticated() const;  // the peer has proved that it has the key
   const PeerInfo& peer() const;   // after kDone
   Channel Take();                 // after kDone, once
 

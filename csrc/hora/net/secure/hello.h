@@ -16,8 +16,8 @@ namespace hora {
 
 // [magic 8] [version 4] [security mode 1] [role 1] [job id length 1] [0] [job id 64] [nonce 32]
 // [tag 16]. Magic, version and tag have the same offsets in every version, so that members of a job
-// can report a version mismatch. The tag is an HMAC of the rest and rejects peers without the key
-// early. It does not authenticate the peer, because a hello can be replayed.
+// can report a version mismatch. The tag is an HMAC of the other fields, used to reject peers
+// without the key early. The tag does not authenticate the peer, because a hello can be replayed.
 inline constexpr std::size_t kHelloBytes = 128;
 inline constexpr std::size_t kMaxJobIdBytes = 64;
 using HelloBytes = std::array<std::byte, kHelloBytes>;

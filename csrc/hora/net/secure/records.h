@@ -10,7 +10,7 @@
 
 namespace hora {
 
-// The methods have the contracts of the Channel methods, but their errors do not name the peer.
+// Each method behaves like the Channel method of the same name, but errors do not name the peer.
 // One thread may write while another reads. Buffers have a fixed size, so a received length never
 // causes an allocation.
 class Channel::Records {

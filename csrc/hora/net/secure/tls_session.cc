@@ -12,7 +12,7 @@
 namespace hora {
 namespace {
 
-constexpr std::string_view kIdentity = "hora";  // the key itself depends on the job and both nonces
+constexpr std::string_view kIdentity = "hora";  // a fixed name for the pre-shared key
 constexpr std::size_t kTlsPayload = 16u << 10;
 constexpr std::size_t kMaxRecordBytes = kTlsPayload + 512;  // a record plus a key update
 constexpr std::size_t kTlsBufferBytes = 8 * kMaxRecordBytes;
@@ -126,7 +126,7 @@ struct TlsSession::Callbacks {
     return context.release();
   }
 
-  // Shared by all sessions and never freed, because threads may use them until the process exits.
+  // Returns the context that all sessions share. It is never freed: threads may use it until exit.
   static SSL_CTX* Context() {
     static SSL_CTX* const context = MakeContext();
     return context;

@@ -13,9 +13,9 @@
 
 namespace hora {
 
-// Runs the TLS handshake on one thread, then serves as the record layer of a Channel. A mutex lets
-// a writing and a reading thread share the OpenSSL state; it is never held during a wait. A
-// completed handshake proves the key at both ends, because no certificates are configured.
+// Runs the TLS handshake on one thread, then serves as a Channel's record layer. A mutex, never
+// held during a wait, lets a writing and a reading thread share the OpenSSL state. No certificates
+// are configured, so a completed handshake proves that both ends have the key.
 class TlsSession final : public Channel::Records {
  public:
   static Result<std::unique_ptr<TlsSession>> Open(Handshake::Role role, SecretKey key);
@@ -44,7 +44,7 @@ class TlsSession final : public Channel::Records {
   FixedBuffer out_ HORA_GUARDED_BY(mutex_);    // encrypted records not yet sent
   int fd_ HORA_GUARDED_BY(mutex_) = -1;        // the socket of the current call
   Status read_error_ HORA_GUARDED_BY(mutex_);  // from the socket
-  // The socket had no data, and OpenSSL has not buffered a complete record.
+  // True if the socket had no data and OpenSSL has not buffered a complete record.
   bool drained_ HORA_GUARDED_BY(mutex_) = true;
   std::uint64_t records_ HORA_GUARDED_BY(mutex_) = 0;  // written with the current key
 };

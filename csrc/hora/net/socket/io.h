@@ -12,9 +12,9 @@
 
 namespace hora {
 
-// Return the number of bytes transferred, or 0 if the call would block. End of stream and all
-// errors are kPeerFailed and do not name the peer. Never raise SIGPIPE. The buffers must hold at
-// least one byte.
+// These functions return the number of bytes transferred, or 0 if the call would block, and never
+// raise SIGPIPE. End of stream and all errors are kPeerFailed and do not name the peer. The buffers
+// must hold at least one byte.
 Result<std::size_t> SendSome(int fd, std::span<const iovec> buffers);
 Result<std::size_t> ReceiveSome(int fd, std::span<const iovec> buffers);
 Result<std::size_t> SendSome(int fd, std::span<const std::byte> bytes);
@@ -33,8 +33,8 @@ bool HasClosed(int fd);
 
 // Prefixes the message of `cause` with the peer's address: "10.0.0.1:4000: connection closed ...".
 //
-// Every error of Dial, Handshake, Channel and FrameStream starts with this prefix. Code above them
-// therefore calls WithPeerName only for errors that it creates, and the address appears once.
+// Every error of Dial, Handshake, Channel and FrameStream already starts with this prefix. So that
+// the address appears only once, their callers use WithPeerName only for errors that they create.
 Status WithPeerName(const std::string& peer, const Status& cause);
 
 }  // namespace hora

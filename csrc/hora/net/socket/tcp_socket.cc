@@ -48,7 +48,7 @@ bool IsConnectedToItself(int fd) {
   return own && other && *own == *other;
 }
 
-// Makes one attempt. On failure sets errno, to ETIMEDOUT if the deadline has passed.
+// Tries to connect once. On failure, sets errno (ETIMEDOUT if the deadline has passed).
 UniqueFd TryToConnect(const SocketAddress& to, TimePoint deadline) {
   UniqueFd fd = OpenSocket(to.family());
   if (!fd.valid()) return {};

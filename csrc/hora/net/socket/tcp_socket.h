@@ -13,7 +13,7 @@ namespace hora {
 class TcpListener {
  public:
   // Binds `address`; port 0 selects a free port. Returns kInvalidArgument for a wildcard address,
-  // and kResource otherwise. If the port is in use, the error names the process that owns it.
+  // and kResource for any other failure. If the port is in use, the error names its owner.
   static Result<TcpListener> Open(const SocketAddress& address);
 
   const SocketAddress& address() const { return address_; }  // with the bound port
@@ -29,8 +29,8 @@ class TcpListener {
   SocketAddress address_;
 };
 
-// Connects to `to`, blocking until the deadline at most. Retries while the host is unreachable
-// and, if `retry_refused`, while the connection is refused because the peer may not listen yet.
+// Connects to `to`, blocking until the deadline at most. Retries while the host is unreachable. If
+// `retry_refused`, also retries a refused connection, because the peer may not be listening yet.
 // Errors start with the address and give the reason of the last attempt.
 Result<UniqueFd> Dial(const SocketAddress& to, TimePoint deadline, bool retry_refused = true);
 
