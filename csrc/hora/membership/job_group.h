@@ -48,9 +48,9 @@ struct JobGroup {
 
 // Performs the rendezvous at the store, forms this host's group and opens the peer network. Blocks
 // until all ranks have arrived or the timeout expires. May be retried after a failure. Errors name
-// the ranks involved: kTimeout; kMismatch for different versions, backends or security modes, or
-// ranks not numbered host by host; kInvalidArgument if the backend lacks the requested security
-// mode; and the errors of FormHostGroup.
+// the ranks involved. They are kTimeout; kMismatch if versions, backends or security modes differ,
+// or the ranks of a host are not consecutive; kInvalidArgument if the backend lacks the requested
+// security mode; and the errors of FormHostGroup.
 Result<JobGroup> FormJobGroup(const JobGroupOptions& options);
 
 }  // namespace hora

@@ -15,13 +15,13 @@ struct HeartbeatMessage {
 
   Kind kind = Kind::kHeartbeat;
   std::array<std::uint8_t, 3> reserved{};
-  std::int32_t origin = -1;  // kAbort only, like `error`
+  std::int32_t origin = -1;  // the rank that aborted; set only for kAbort, as is `error`
   StatusRecord error;
 
   // Truncates the text of `cause` to StatusRecord::kMaxTextBytes.
   static HeartbeatMessage Abort(int origin, const Status& cause);
 
-  Status Check() const;  // kInternal, with a message "sent ...", if the fields are invalid
+  Status Check() const;  // returns kInternal ("sent ...") if a field is invalid
   Status cause() const;  // requires a kAbort message that passed Check
 };
 static_assert(sizeof(HeartbeatMessage) == 784);

@@ -18,10 +18,10 @@
 
 namespace hora {
 
-// Runs on the first rank of each host and connects it to its neighbors in the tree of hosts. Sends
-// several heartbeats per `timeout`. If a neighbor is silent for longer, or disconnects without a
-// shutdown message, aborts the board with a kPeerFailed error that names it. An abort of one board
-// is forwarded to all hosts with its original cause.
+// Connects the first rank of each host to its neighbors in the tree of hosts, and sends several
+// heartbeats per `timeout`. If a neighbor is silent for longer than `timeout`, or disconnects
+// without a shutdown message, aborts the board with a kPeerFailed error that names the neighbor. An
+// abort of one board is forwarded to all hosts with its original cause.
 //
 // Runs on the network thread, which never takes the GIL. BroadcastAbort and SendShutdown are
 // thread-safe and do not block.
@@ -33,7 +33,7 @@ class Heartbeats {
     Channel channel;
   };
 
-  // `first_rank` is the local rank's global number. `network` must outlive this object.
+  // `first_rank` is the caller's global rank. `network` must outlive this object.
   Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
              std::shared_ptr<Board> board, PeerNetwork& network, RankMap names = {});
   ~Heartbeats();

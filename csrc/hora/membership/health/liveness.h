@@ -14,7 +14,7 @@ namespace hora {
 
 // Owns the peer sockets and one thread, which never takes the GIL. If a peer's socket closes
 // without a shutdown message, aborts the board within milliseconds with a kPeerFailed error naming
-// the rank and its pid. A failure of the thread also aborts the board, since the group could hang.
+// the rank and its pid. If the thread fails, it also aborts the board, or the group could hang.
 class Liveness {
  public:
   // Throws std::system_error if the thread cannot start; the peers then see this rank as dead.

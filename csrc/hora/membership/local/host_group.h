@@ -26,7 +26,7 @@ struct HostGroupOptions {
   Duration timeout = std::chrono::seconds(30);
 };
 
-// A connection to another local rank. End of file without a shutdown message means that it died.
+// A connection to another local rank. End of file without a shutdown message means the rank died.
 struct PeerSocket {
   int rank = -1;
   int pid = 0;
@@ -41,13 +41,13 @@ struct HostGroup {
 
 // Blocks until all ranks have attached the board or the timeout expires. Errors name missing ranks
 // ("have 0, 1, 3; missing 2"), duplicate ranks, and version or job mismatches. May be retried after
-// a failure; closed connections from an earlier attempt are dropped. Nothing is parsed before the
-// fixed-size hello has proved the key, and all ranks must run as the same user. The board's
-// generation increases with every group that rank 0 forms.
+// a failure; closed connections from an earlier attempt are dropped. Nothing from a peer is parsed
+// until its fixed-size hello has shown the correct key. All ranks must run as the same user. The
+// board's generation increases with every group that rank 0 forms.
 Result<HostGroup> FormHostGroup(const HostGroupOptions& options);
 
-// Makes a pending rendezvous fail with `error` on all ranks. For a process that cannot join. Waits
-// for rank 0 until the deadline at most.
+// Called by a process that cannot join, to fail a pending rendezvous with `error` on all ranks.
+// Waits for rank 0 until the deadline at most.
 Status PublishErrorToHostGroup(const std::string& rendezvous, const JobKey& key,
                                const Status& error, TimePoint deadline);
 

@@ -22,7 +22,7 @@ namespace {
 
 constexpr int kMinBackoffMs = 1;
 constexpr int kMaxBackoffMs = 20;
-// The launcher listens before it starts the ranks, so a lasting refusal means that rank 0 exited.
+// The launcher listens before it starts the ranks, so refusals for this long mean rank 0 exited.
 constexpr Duration kRefusedTimeout = std::chrono::seconds(1);
 
 class RendezvousClient {
@@ -61,7 +61,7 @@ Result<HostGroup> RendezvousClient::Join() {
     return Fail(std::move(board.error()));
   }
   LocalRendezvousMessage go;
-  // If sending fails, rank 0 has disconnected, and Receive may still return its reason.
+  // If sending fails, rank 0 has disconnected, but Receive may still return rank 0's error.
   [[maybe_unused]] const Status sent =
       SendMessage(fd_.get(), LocalRendezvousMessage{.kind = LocalMessageKind::kReady});
   Status status = Receive(go);

@@ -41,7 +41,7 @@ enum class LocalMessageKind : std::uint32_t {
   kError = 4,    // either direction: the rendezvous failed with `error`
 };
 
-// Every message after the hello.
+// The format of every message after the hello.
 struct LocalRendezvousMessage {
   LocalMessageKind kind = LocalMessageKind::kError;
   std::uint32_t reserved = 0;

@@ -138,7 +138,7 @@ Status RendezvousServer::HandleHello(Connection& connection) {
   if (!has_key) ++rejected_;
   const bool is_error_reporter =
       hello.version == kRendezvousVersion && hello.rank == Hello::kNoRank;
-  if (has_key && is_error_reporter) {  // it does not wait for a reply
+  if (has_key && is_error_reporter) {  // a reporter may disconnect right after sending
     connection.stage = Stage::kErrorReporter;
     return Status::Ok();
   }
@@ -147,7 +147,7 @@ Status RendezvousServer::HandleHello(Connection& connection) {
     connection.stage = Stage::kClosed;
     return Status::Ok();
   }
-  connection.stage = Stage::kWelcomed;  // so that FailAll sends it the error
+  connection.stage = Stage::kWelcomed;  // so that FailAll sends the error to this peer too
   connection.rank = hello.rank;
   if (connection.identity.pid == 0) connection.identity.pid = hello.pid;
   if (Status status = CheckAdmission(connection); !status.ok()) return status;

@@ -16,10 +16,10 @@
 namespace hora {
 
 // Owns the accepted connections and the board until the group is complete. Call Form once, on one
-// thread. Connections whose hello has not proved the key are limited in number and time, and can
-// neither fail nor delay the group. An authenticated peer with another size or version, or with a
-// duplicate rank, fails the group at once on all ranks, since waiting cannot fix that. So does an
-// error reporter: a peer that has the key but no rank, and sends an error.
+// thread. Connections that have not yet sent the key are limited in number and lifetime, and can
+// neither fail nor delay the group. An authenticated peer with a different size or version, or with
+// a duplicate rank, fails the group at once on all ranks, since waiting cannot fix that. The group
+// also fails if an error reporter (a peer that has the key but no rank) sends an error.
 class RendezvousServer {
  public:
   RendezvousServer(const HostGroupOptions& options, std::uint64_t generation);

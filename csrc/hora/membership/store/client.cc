@@ -27,9 +27,9 @@ namespace hora {
 namespace {
 
 constexpr Duration kSetTimeout = std::chrono::seconds(30);
-// The store replies at the deadline, naming the missing ranks. The client allows this much longer.
+// The store replies at the deadline, naming the missing ranks. The client waits this much longer.
 constexpr Duration kReplyGracePeriod = std::chrono::seconds(1);
-// Launchers may be started by hand, one by one. A rank warns if it waits longer for the store.
+// Launchers may be started by hand, one by one. A rank warns after waiting this long for the store.
 constexpr Duration kWarnAfter = std::chrono::seconds(2);
 
 // Returns the timeout field of a request, rounded down so that it never exceeds the deadline.
@@ -82,7 +82,7 @@ class StoreClient final : public Store {
   std::mutex mutex_;
   std::condition_variable idle_;
   bool busy_ HORA_GUARDED_BY(mutex_) = false;
-  // Used only by the thread that set busy_.
+  // Only the thread that set busy_ uses the following members.
   bool has_warned_ = false;
   std::optional<StoreStream> stream_;
 };
@@ -179,7 +179,7 @@ Result<Reply> StoreClient::Call(const std::string& what, TimePoint deadline, Mak
   Result<StoreMessage> reply =
       status.ok() ? RoundTrip(request(RequestTimeoutMs(deadline)), deadline + kReplyGracePeriod)
                   : Fail(std::move(status));
-  // A late reply would be taken for that of the next request. Closing also leaves the rendezvous.
+  // Close, or a late reply would answer the next request. Closing also leaves the rendezvous.
   if (!reply) stream_.reset();
   {
     const std::lock_guard lock(mutex_);

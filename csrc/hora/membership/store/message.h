@@ -20,7 +20,7 @@ namespace hora {
 inline constexpr std::size_t kMaxStoreRequestBytes = 80u << 10;
 inline constexpr std::size_t kMaxStoreReplyBytes = 64u << 20;
 
-// Requests. A client has at most one outstanding.
+// Requests. A client has at most one outstanding request.
 struct RendezvousRequest {
   std::int32_t rank = 0;
   std::int32_t size = 1;

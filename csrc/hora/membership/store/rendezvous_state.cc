@@ -8,7 +8,7 @@ namespace hora {
 namespace {
 
 constexpr Duration kFailureRetention = std::chrono::seconds(5);
-// Longer, so that ranks that start slowly also learn why another rank will never arrive.
+// Reported errors are kept longer, so that slow-starting ranks learn why a rank will never arrive.
 constexpr Duration kReportRetention = std::chrono::seconds(60);
 constexpr std::size_t kMaxDescribedRanks = 4;  // per error message
 

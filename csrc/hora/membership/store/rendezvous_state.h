@@ -34,13 +34,13 @@ class RendezvousState {
   // replaces the earlier member, which gets no reply.
   std::optional<Outcome> Arrive(MemberId member, RendezvousRequest request,
                                 const std::string& address, TimePoint now);
-  void Leave(MemberId member);  // its connection has closed
-  // Fails the waiting ranks, and those that arrive within a few seconds, because of an incompatible
-  // peer. Has no effect after the first completed rendezvous, because the cause may be a replayed
-  // hello. A replay can thus keep a job from starting, as dropped packets can, but cannot end it.
+  void Leave(MemberId member);  // call when the member's connection closes
+  // Reports an incompatible peer to the waiting ranks and to those that arrive within a few
+  // seconds. Has no effect once a rendezvous has completed, because the peer's hello may be a
+  // replay. A replay can thus keep a job from starting, as packet loss can, but cannot end the job.
   Outcome FailBeforeStart(Status status, TimePoint now);
-  // Fails the rendezvous with an error from an authenticated peer; `rank` is -1 if it is not a
-  // rank. The reporting rank may fix the cause and arrive again. After the first completed
+  // Fails the rendezvous with an error from an authenticated peer; `rank` is -1 if the peer is not
+  // a rank. The reporting rank may fix the cause and arrive again. After the first completed
   // rendezvous, only the ranks that are currently waiting fail.
   Outcome ReportError(int rank, Status status, TimePoint now);
   // Removes a member that has timed out, and returns the error to send to it.
@@ -57,7 +57,7 @@ class RendezvousState {
     std::string address;
     TimePoint since;
   };
-  // A recent failure. Ranks that arrive before `until` get it once; a notified rank may start over.
+  // A recent failure, sent once to each rank that arrives before `until`. The rank may then retry.
   struct Failure {
     Status status;
     RankSet notified;

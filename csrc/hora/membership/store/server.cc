@@ -136,7 +136,7 @@ Status StoreServer::Impl::Handle(ClientId id, RendezvousRequest request) {
                  "rendezvous payload of rank {} too large: {} bytes (at most {})", request.rank,
                  request.payload.size(), kMaxStoreValueBytes);
   }
-  // An earlier connection of this rank may be closed without having been served yet.
+  // An earlier connection of this rank may have closed without the server noticing yet.
   const std::optional<ClientId> earlier = rendezvous_.WaitingAs(request.rank);
   if (earlier && HasClosed(server_.client(*earlier).stream.fd())) rendezvous_.Leave(*earlier);
   pending_[id] = {.deadline = ReplyDeadline(request.timeout_ms)};
@@ -190,7 +190,7 @@ Status StoreServer::Impl::Handle(ClientId id, GetRequest request) {
   return Status::Ok();
 }
 
-// The first request of a later attempt discards all state of the current one.
+// The first request of a later attempt discards all state of the current attempt.
 Status StoreServer::Impl::EnterAttempt(std::uint64_t attempt) {
   if (attempt == attempt_) return Status::Ok();
   const Status stale =
