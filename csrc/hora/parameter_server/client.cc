@@ -24,7 +24,7 @@ namespace {
 constexpr Duration kInterruptCheckInterval = std::chrono::seconds(1);
 // Extra time after the timeout to receive the server's error, which names the late workers.
 constexpr Duration kReplyGracePeriod = std::chrono::seconds(5);
-// Retry a first handshake only briefly: a server with another key closes it every time.
+// Retry the first handshake only briefly: a server with a different key always rejects it.
 constexpr Duration kFirstHandshakeRetry = std::chrono::seconds(2);
 constexpr Duration kReconnectDelay = std::chrono::milliseconds(50);
 constexpr Duration kPauseTimeout = std::chrono::seconds(1);
@@ -146,8 +146,8 @@ void ParameterClient::Impl::AssignShards(std::span<SharedTensor> tensors) {
   for (Link& link : links_) link.unanswered = link.shards.size();
 }
 
-// Runs once per step, even if the shard is resent. A push of weight 0 is skipped because it may
-// hold infinities, which would stay in the residual.
+// Compresses a push once per step, even if the push is resent. A push of weight 0 is skipped
+// because it may hold infinities, which would stay in the residual.
 void ParameterClient::Impl::EncodePush(std::uint64_t key, ShardRequest& shard) {
   if (shard.tensor->push.empty() || push_->weight == 0) return;
   const Compression& compression = shard.tensor->compression;

@@ -19,17 +19,17 @@ namespace hora {
 
 // A worker's view of one parameter. The caller owns the memory.
 struct SharedTensor {
-  std::uint64_t name = 0;         // HashOf the parameter's name; equal on all workers
-  std::span<float> values{};      // seeds a server that lacks the shard; receives the result
-  std::span<const float> push{};  // the gradient or delta; empty means zeros
-  UpdateRule rule{};              // how the server applies the push
-  Compression compression{};      // how the push is encoded
+  std::uint64_t name = 0;                   // HashOf the parameter's name; equal on all workers
+  std::span<float> values{};                // initializes missing shards; receives the result
+  std::span<const float> push{};            // the gradient or delta; empty means zeros
+  UpdateRule rule{};                        // how the server applies the push
+  Compression compression{};                // how the push is encoded
   std::vector<std::span<float>> moments{};  // each as long as `values`; may be empty
   std::uint64_t updates = 0;                // number of updates in `values` and `moments`
 };
 
-// Owns one connection per server and reconnects if it closes, since the server may have restarted.
-// Unanswered requests are then resent; the server applies each push only once. Also owns the
+// Owns one connection per server. If a connection closes, reconnects (the server may have
+// restarted) and resends unanswered requests; the server applies each push only once. Also owns the
 // error-feedback residuals of the codecs. Calls block. Not thread-safe. Errors name the server, or
 // the workers that stall the others.
 class ParameterClient {

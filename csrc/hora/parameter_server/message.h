@@ -1,5 +1,5 @@
-// The messages between a worker and a parameter server. A message is its index in ServerMessage,
-// followed by its little-endian fields in the order of ForEachField.
+// The messages between a worker and a parameter server. A message is encoded as the index of its
+// type in ServerMessage, followed by its little-endian fields in the order of ForEachField.
 #pragma once
 
 #include <cstddef>
@@ -28,7 +28,7 @@ struct JoinMessage {
   std::uint32_t worker = 0;
   std::uint32_t workers = 0;
   std::uint32_t staleness = 0;
-  std::uint32_t damps = 1;
+  std::uint32_t damps = 1;       // nonzero: stale pushes are scaled down
   std::uint32_t timeout_ms = 0;  // how long to wait for the other workers' pushes
 
   static void ForEachField(auto& self, auto&& visit) {
@@ -36,8 +36,8 @@ struct JoinMessage {
   }
 };
 
-// A gradient or delta for one shard. The reply is a ShardMessage, once the staleness bound allows,
-// or an immediate MissingMessage.
+// A gradient or delta for one shard. The server replies with a ShardMessage once the worker is
+// within the staleness bound, or at once with a MissingMessage if it lacks the shard.
 struct PushMessage {
   std::uint64_t key = 0;
   std::uint64_t step = 0;
@@ -45,7 +45,7 @@ struct PushMessage {
   UpdateRule rule;
   std::span<const float> data;  // empty for zeros, or if `encoded` is set
   std::uint32_t codec = 0;      // a Codec
-  float share = 0;              // for kTopK
+  float share = 0;              // kTopK: the fraction of elements that is sent
   std::string_view encoded;     // see encoded_tensor.h
 
   Compression compression() const { return {.codec = static_cast<Codec>(codec), .share = share}; }
@@ -58,7 +58,7 @@ struct PushMessage {
 };
 
 // The current state of a shard: the reply to a read, or (without moments) to a push. A worker also
-// sends it to seed a missing shard; the server keeps the first one.
+// sends this message to seed (initialize) a missing shard; the server keeps the first seed.
 struct ShardMessage {
   std::uint64_t key = 0;
   std::uint64_t updates = 0;
@@ -71,14 +71,14 @@ struct ShardMessage {
   }
 };
 
-// The reply is a ShardMessage with moments, or a MissingMessage.
+// Requests a shard. The reply is a ShardMessage with moments, or a MissingMessage.
 struct ReadMessage {
   std::uint64_t key = 0;
 
   static void ForEachField(auto& self, auto&& visit) { visit(self.key); }
 };
 
-// The other workers need not wait for the sender until it pushes again. Has no reply.
+// Lets the other workers proceed without the sender until it pushes again. Has no reply.
 struct PauseMessage {
   static void ForEachField(auto&, auto&&) {}
 };

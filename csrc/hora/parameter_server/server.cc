@@ -17,7 +17,7 @@
 namespace hora {
 namespace {
 
-// How long the other workers wait for one that has never connected, and for one that disconnected.
+// How long the others wait for a worker that has never connected, and for one that disconnected.
 constexpr Duration kJoinTimeout = std::chrono::seconds(30);
 constexpr Duration kRejoinTimeout = std::chrono::seconds(3);
 constexpr Duration kEmptyGroupLifetime = std::chrono::seconds(60);
@@ -47,7 +47,7 @@ class ParameterServer::Impl final : public FrameServer::Handler {
   using ClientId = FrameServer::ClientId;
   using Key = WorkerGroup::Key;
 
-  // Encoded only when it is sent, so a slow reader gets the latest values and costs little memory.
+  // Replies are encoded only when sent, which saves memory and gives slow workers fresh values.
   struct QueuedReply {
     enum class Kind : std::uint8_t { kValues, kFullState, kMissing };
     Kind kind;
@@ -94,8 +94,8 @@ class ParameterServer::Impl final : public FrameServer::Handler {
   Group& GroupOf(const JoinMessage& config);
 
   void Restore();
-  void SaveNext(
-      TimePoint now);  // writes one shard, so that clients never wait for a whole snapshot
+  // Writes only one shard, so that clients never wait for a whole snapshot.
+  void SaveNext(TimePoint now);
 
   const std::string snapshot_;
   const Duration save_every_;
@@ -253,7 +253,7 @@ void ParameterServer::Impl::DropAbsentWorkers(TimePoint now) {
       if (until > now) continue;
       group.absent.erase(index);
       const auto replies = group.shards.Release(index);
-      if (replies.empty()) continue;  // no worker was waiting for it
+      if (replies.empty()) continue;  // nobody was waiting for the absent worker
       Log(LogLevel::kWarning, -1,
           fmt::format(
               "parameter server: worker {} is not connected; the others continue without it",

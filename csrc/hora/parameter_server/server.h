@@ -22,7 +22,7 @@ inline SecurityMode DefaultSecurityMode(const SocketAddress& address) {
 class ParameterServer {
  public:
   struct Options {
-    SocketAddress address;  // port 0: any
+    SocketAddress address;  // port 0 selects a free port
     JobCredentials credentials;
     SecurityMode security_mode = SecurityMode::kTls;
     std::string snapshot;  // the file to restore from and save to; empty disables snapshots

@@ -14,7 +14,7 @@ namespace hora {
 // The staleness at which workers never wait for each other.
 inline constexpr std::uint32_t kUnbounded = std::numeric_limits<std::uint32_t>::max();
 
-// The state of the workers that all shards of a group share.
+// The per-worker state that is shared by all shards of a group.
 struct WorkerSet {
   WorkerSet(std::uint32_t count, std::uint32_t steps, bool damps_late_pushes)
       : staleness(steps), damps(damps_late_pushes), is_awaited(count, true), weights(count, -1) {}
@@ -29,7 +29,7 @@ struct WorkerSet {
 struct Push {
   std::uint32_t worker = 0;
   std::uint64_t step = 0;
-  double weight = 1;  // in the average; 0 if the worker had no data
+  double weight = 1;  // weight in the average; 0 if the worker had no data
   UpdateRule rule;
   std::span<const float> data;  // as long as the shard, or empty for zeros
 };
@@ -53,7 +53,7 @@ class Shard {
   Shard(RuleState state, Clocks clocks);
 
   const RuleState& state() const { return state_; }
-  // Returns the clocks to save. They exclude pushes not yet applied, which the workers will resend.
+  // Returns the clocks for a snapshot. They exclude unapplied pushes, which the workers resend.
   Clocks clocks() const;
   std::uint64_t Slowest(const WorkerSet& workers) const;
   // Returns the workers that delay the reply to a push of `step`.

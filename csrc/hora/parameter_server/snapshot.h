@@ -29,8 +29,8 @@ class SnapshotWriter {
   UniqueFd file_;
 };
 
-// Calls `visit` for each shard; its data is valid only during the call. A missing file is an empty
-// snapshot. For a corrupted file, visits the shards before the corruption and returns kInternal.
+// Calls `visit` for each shard, whose data is valid only during the call. A missing file counts as
+// empty. For a corrupted file, visits the shards before the corruption and returns kInternal.
 Status ReadSnapshot(const std::string& path, const std::function<void(const SavedMessage&)>& visit);
 
 }  // namespace hora

@@ -27,18 +27,18 @@ class WorkerGroup {
   // Describes how the settings of `joining` differ from the group's; nullopt if they match.
   std::optional<std::string> DescribeMismatch(const JoinMessage& joining) const;
 
-  // AddPush and Release return the replies that are now due. AddPush requires a known shard and
-  // returns kMismatch if the length differs.
+  // AddPush and Release return the replies that can now be sent. AddPush requires an existing shard
+  // and returns kMismatch if the length of the push differs from the shard's.
   Result<std::vector<Reply>> AddPush(std::uint32_t worker, const PushMessage& push);
   // Stops waiting for `worker` until it pushes again.
   std::vector<Reply> Release(std::uint32_t worker);
-  // Drops the pending replies of a worker that disconnected or reconnected; it will resend.
+  // Drops the pending replies to a worker that disconnected or reconnected; it resends its pushes.
   void CancelWaits(std::uint32_t worker);
 
   bool Has(Key key) const { return shards_.contains(key); }
   void Seed(const ShardMessage& shard);  // ignored if the shard exists
-  // Encode a known shard. EncodeReply sends the values and records that the worker has them;
-  // EncodeState includes the moments.
+  // Both methods require an existing shard. EncodeReply encodes the values and records that the
+  // worker has received them; EncodeState also encodes the moments.
   Frame EncodeReply(const Reply& reply);
   Frame EncodeState(Key key) const;
 
@@ -46,7 +46,7 @@ class WorkerGroup {
   Frame Save(Key key) const;
   void Restore(const SavedMessage& saved);
 
-  // Returns the workers that delay the reply to a push of `step` for a known shard.
+  // Returns the workers that delay the reply to a push of `step`. Requires an existing shard.
   std::vector<std::uint32_t> Behind(Key key, std::uint64_t step) const {
     return shards_.at(key).Behind(workers_, step);
   }
