@@ -15,7 +15,7 @@ Status FrameTooLargeError(std::span<const std::byte> frame, int neighbor) {
 }
 
 void UnsentBytes::Append(std::span<const std::byte> bytes) {
-  // Compaction moves fewer bytes than were sent since the last one, so its cost is amortized.
+  // A compaction moves fewer bytes than were sent since the previous one, so its cost is amortized.
   if (head_ > bytes_.size() / 2) {
     bytes_.erase(bytes_.begin(), bytes_.begin() + static_cast<std::ptrdiff_t>(head_));
     head_ = 0;

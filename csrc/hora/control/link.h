@@ -33,7 +33,7 @@ class Link {
   // whose neighbor rings the doorbell itself.
   virtual void Arm() {}
 
-  // Returns an error once the neighbor has violated the framing. Nothing is received after that.
+  // Returns an error once the neighbor has sent an invalid frame. Nothing is received after that.
   virtual const Status& status() const = 0;
 };
 

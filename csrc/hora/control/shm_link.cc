@@ -47,7 +47,7 @@ Status ShmLink::Send(std::span<const std::byte> frame, bool urgent) {
     unsent_urgent_ = unsent_urgent_ || urgent;
     has_unsent_.store(true);
   }
-  // Ring even if nothing was written: the neighbor must drain the ring.
+  // Ring the doorbell even if nothing was written: the neighbor must drain the full buffer.
   board_->flags(neighbor_).doorbell.Ring(urgent);
   return Status::Ok();
 }

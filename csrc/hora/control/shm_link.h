@@ -16,8 +16,8 @@ namespace hora {
 // Keeps the board alive. Buffers are reused, so the steady state does not allocate.
 class ShmLink final : public Link {
  public:
-  // A rank writes its up ring, and its parent reads it; the down ring goes the other way. `ranks`
-  // maps the board's ranks to global ranks for error messages.
+  // A rank sends to its parent through its up ring and receives through its down ring. `ranks` maps
+  // the board's ranks to global ranks for error messages.
   static std::unique_ptr<ShmLink> ToParent(std::shared_ptr<Board> board, int self, int parent,
                                            const RankMap& ranks = {});
   static std::unique_ptr<ShmLink> ToChild(std::shared_ptr<Board> board, int self, int child,

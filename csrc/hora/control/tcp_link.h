@@ -15,7 +15,7 @@
 namespace hora {
 
 // Owns the channel. A closed connection is not an error here: the neighbor may have shut down
-// cleanly, and Heartbeats detects whether it died.
+// cleanly, and Heartbeats detects a neighbor that has died.
 class TcpLink final : public Link {
  public:
   // `neighbor` is a global rank, for error messages. After Arm, `wake` runs on the network thread.
