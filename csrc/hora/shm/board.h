@@ -36,7 +36,7 @@ struct alignas(64) InlineLine {
 
 // One rank writes these flags and all others poll them, so each counter has its own cache line.
 struct LaneFlags {
-  // Counts of the steps for which this rank has filled its window, and has reduced its slice.
+  // The number of steps in which this rank has filled its window (copied) or reduced its slice.
   alignas(64) std::atomic<std::uint64_t> copied;
   std::atomic<std::int32_t> core;  // 1 + the core that runs this lane; 0: unknown
   alignas(64) std::atomic<std::uint64_t> reduced;
@@ -67,10 +67,10 @@ class Board {
   // Takes ownership of `fd`. Checks magic, version, sizes and generation before anything else.
   static Result<std::shared_ptr<Board>> Attach(int fd, const BoardOptions& expected);
 
-  // Create or attach a process set's board at the page-aligned `offset` of `host`'s segment. One
-  // rank creates the board, and the others attach afterwards. The memory is freed when the last
-  // process exits, or earlier by FreeWithin once no rank uses it. Such a board may outlive `host`
-  // and has no descriptor.
+  // Both functions place a process set's board at the page-aligned `offset` of `host`'s segment.
+  // One rank creates the board, and the others attach afterwards. The memory is freed when the last
+  // process exits, or earlier by FreeWithin once no rank uses the board. Such a board may outlive
+  // `host` and has no descriptor.
   static Result<std::shared_ptr<Board>> CreateWithin(const Board& host, std::size_t offset,
                                                      const BoardOptions& options);
   static Result<std::shared_ptr<Board>> AttachWithin(const Board& host, std::size_t offset,

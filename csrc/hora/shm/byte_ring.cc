@@ -10,7 +10,7 @@ static_assert(std::atomic<std::uint64_t>::is_always_lock_free);
 // Returns false if the ring is corrupt.
 bool ByteRing::LoadPositions() {
   if (broken_) return false;
-  // This side is the only writer of one position, so two separate loads are consistent.
+  // Only this side changes one of the two positions, so two separate loads are consistent.
   const std::uint64_t read = state_->read.load();
   const std::uint64_t written = state_->written.load();
   if (written < written_ || read < read_ || written < read || written - read > storage_.size()) {
@@ -22,7 +22,7 @@ bool ByteRing::LoadPositions() {
   return true;
 }
 
-// Avoids loading the reader's position, which would cost both cores a cache miss.
+// Uses the cached read position, because loading the shared one costs both cores a cache miss.
 bool ByteRing::IsKnownToFit(std::size_t bytes) const {
   return !broken_ && written_ != 0 && written_ == state_->written.load() &&
          written_ - read_ + bytes <= storage_.size();

@@ -28,11 +28,11 @@ class ByteRing {
   ByteRing(ByteRingState& state, std::span<std::byte> storage)
       : state_(&state), storage_(storage) {}
 
-  // Writes as much of `head` and then `body` as fits, published with one store. Returns the count.
+  // Publishes as much of `head` and then `body` as fits, with one store. Returns the byte count.
   std::size_t Write(std::span<const std::byte> head, std::span<const std::byte> body = {});
-  std::size_t Read(std::span<std::byte> to);  // returns the count; 0 if empty
+  std::size_t Read(std::span<std::byte> to);  // returns the byte count; 0 if the ring is empty
 
-  // Prefetches the first cache lines of any data, because the caller usually reads them next.
+  // If the ring has data, prefetches its first cache lines, which the caller usually reads next.
   bool empty() const {
     const std::uint64_t read = state_->read.load();
     const std::uint64_t written = state_->written.load();
@@ -49,7 +49,7 @@ class ByteRing {
   void Close() { state_->closed.store(1); }
   bool closed() const { return state_->closed.load() != 0; }
 
-  // True after a Read if the writer may be asleep on a full ring. The caller must then wake it.
+  // After a Read, returns true if the caller must wake a writer that may sleep on a full ring.
   bool writer_may_wait() const { return writer_may_wait_; }
 
  private:

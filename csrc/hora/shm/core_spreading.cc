@@ -20,7 +20,7 @@ std::optional<int> CoreTable::MoveToFreeCore(std::optional<int> preferred) const
 }
 
 void SpreadAcrossCores(const Board& board, int self) {
-  // Stored per thread, not per board: two process sets would otherwise move the thread in turn.
+  // Stored per thread, not per board, or two process sets would move the thread back and forth.
   thread_local int own_core = -1;
   const CoreTable cores(board, self);
   if (const int current = CurrentCore(); current != own_core) {

@@ -26,7 +26,7 @@ class CoreTable {
     own_entry_.store(core + 1, std::memory_order_relaxed);
   }
 
-  // Returns whether another rank has recorded `core`. The overload checks only ranks [first, last).
+  // Returns whether another rank (among [first, last), if given) has recorded `core`.
   bool IsTaken(int core) const { return IsTaken(core, 0, board_.size()); }
   bool IsTaken(int core, int first, int last) const;
 

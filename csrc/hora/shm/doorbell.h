@@ -1,4 +1,4 @@
-// Notification between ranks: free while the receiver polls, a futex wake while it sleeps.
+// Notification between ranks. It needs a system call (futex wake) only if the receiver sleeps.
 #pragma once
 
 #include <atomic>
@@ -28,8 +28,8 @@ class alignas(64) Doorbell {
                       (sleepers(Sleep::kBackup) != 0 && (urgent || pollers_.load() == 0)) ||
                       (urgent && sleepers(Sleep::kIdle) != 0);
     if (!wake) return;
-    // A woken thread counts as a sleeper until it is scheduled, which can take hundreds of rings,
-    // so skip repeated wakes. Record the wake afterwards, in case this rank is stopped in between.
+    // A woken thread counts as a sleeper until it runs, possibly hundreds of rings later, so skip
+    // repeated wakes. Record the wake only after Wake(), since this rank may be stopped before it.
     const std::uint64_t sleeps = sleeps_.load();
     if (sleeps == sleeps_ended_.load()) return;
     Wake();
@@ -42,7 +42,7 @@ class alignas(64) Doorbell {
   void EndPolling() { pollers_.fetch_sub(1); }
   bool is_polled() const { return pollers_.load() != 0; }
 
-  // Sleeps until rung or the deadline; returns at once when `ready()` is true after registering.
+  // Registers as a sleeper and, unless `ready()` is then true, sleeps until a ring or the deadline.
   template <class Ready>
   WakeReason SleepUnless(Ready&& ready, Sleep depth, TimePoint deadline) {
     std::atomic<std::uint32_t>& registered = sleepers_[static_cast<int>(depth)];
@@ -67,8 +67,8 @@ class alignas(64) Doorbell {
   std::atomic<std::uint32_t> rings_{0};
   std::atomic<std::uint32_t> sleepers_[3]{};
   std::atomic<std::uint64_t> sleeps_{0};        // number of sleeps started
-  std::atomic<std::uint64_t> sleeps_ended_{0};  // this many sleeps have already been woken
-  // Changes with every operation, so it has its own cache line to keep Ring() cheap.
+  std::atomic<std::uint64_t> sleeps_ended_{0};  // the value of sleeps_ at the last wake
+  // Changes with every operation, so this counter has its own cache line to keep Ring() cheap.
   alignas(64) std::atomic<std::uint32_t> pollers_{0};
 };
 

@@ -19,7 +19,7 @@
 namespace hora {
 namespace {
 
-// A signal undoes the fallocate(2) that it interrupts, so reserve in chunks to keep the progress.
+// A signal undoes the fallocate(2) that it interrupts. Reserving in chunks limits the lost work.
 constexpr std::size_t kReserveChunkBytes = 16u << 20;
 // Larger mappings are faulted in on use, because prefaulting them costs more than it saves.
 constexpr std::size_t kPopulateLimit = 64u << 20;

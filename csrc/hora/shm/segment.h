@@ -8,28 +8,28 @@
 
 namespace hora {
 
-// Owns a mapping and, unless it is a part, the close-on-exec memfd behind it. A part maps a range
-// of another segment's memfd. Move-only and thread-safe.
+// Owns a mapping and its close-on-exec memfd. A "part" is a segment that maps a range of another
+// segment's memfd and does not own that memfd. Move-only and thread-safe.
 class Segment {
  public:
-  // Reserves the memory up front, so that no later access raises SIGBUS. Returns kResource with the
-  // needed and available sizes otherwise. The memfd can grow but is sealed against shrinking.
+  // Reserves the memory up front, so that no later access raises SIGBUS. On failure, returns
+  // kResource with the needed and available sizes. The memfd can grow but cannot shrink (sealed).
   static Result<Segment> Create(std::size_t bytes);
   // Takes ownership of a memfd from another process and maps it. Rejects an unsealed memfd.
   static Result<Segment> Attach(int fd);
 
-  // Map a part. The caller keeps ownership of `fd` and may close it; the part's fd() is -1.
-  // `offset` must be page-aligned. CreatePart checks the available memory and grows the memfd if
-  // needed; the pages are zero and are allocated on first access. AttachPart rejects a range beyond
-  // the end.
+  // Both functions map a part. The caller keeps ownership of `fd` and may close it; the part's fd()
+  // is -1. `offset` must be page-aligned. CreatePart checks the available memory and grows the
+  // memfd if needed; the pages are zero and are allocated on first access. AttachPart rejects a
+  // range beyond the end of the memfd.
   static Result<Segment> CreatePart(int fd, std::size_t offset, std::size_t bytes);
   static Result<Segment> AttachPart(int fd, std::size_t offset, std::size_t bytes);
   // Returns kResource unless `bytes` of memory can be reserved at `offset`.
   static Status CheckCapacity(std::size_t offset, std::size_t bytes);
   // Reserves a range and grows the memfd if needed. Existing contents are preserved.
   static Status ReservePart(int fd, std::size_t offset, std::size_t bytes);
-  // Maps a part that several processes reserve together, aligned for huge pages and with a request
-  // for them. Accessing a range that no process has reserved yet may raise SIGBUS.
+  // Maps a part that several processes reserve together. Aligns a large part and requests huge
+  // pages for it. Accessing a range that no process has reserved yet may raise SIGBUS.
   static Result<Segment> MapPart(int fd, std::size_t offset, std::size_t bytes);
   // Releases the memory of a part. Remaining mappings read zeros.
   static void FreePart(int fd, std::size_t offset, std::size_t bytes);

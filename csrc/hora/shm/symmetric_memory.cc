@@ -14,8 +14,8 @@
 namespace hora {
 namespace {
 
-// The offset range of one set. Offsets are never reused, because no rank knows when the last rank
-// has released a region. The memfd is sparse, so unused offsets cost nothing.
+// The size of a process set's offset range. Offsets are never reused, because no rank knows when
+// the last rank has released a region. The memfd is sparse, so unused offsets cost nothing.
 constexpr std::size_t kOffsetsPerSet = std::size_t{1} << 42;
 constexpr int kMaxSet = (1 << 20) - 2;
 

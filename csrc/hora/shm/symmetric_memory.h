@@ -1,5 +1,5 @@
-// Symmetric memory: one equal slice per rank of a process set, with all slices mapped by every
-// rank.
+// Symmetric memory: a region with one equal slice per rank of a process set. Every rank maps all
+// slices.
 #pragma once
 
 #include <sys/types.h>
@@ -59,12 +59,12 @@ class SymmetricMemory {
   const pid_t owner_;        // the process that holds the reference; not a forked child
 };
 
-// One rank's view of the allocator for a process set's regions. Regions are parts of the host's
-// memfd, in an offset range beyond the boards that is exclusive to the set. Owns a duplicate of the
-// descriptor. Thread-safe.
+// One rank's view of the allocator for a process set's regions. Regions are parts (see Segment) of
+// the host's memfd. Each set has its own range of offsets, which lies after the boards. Owns a
+// duplicate of the descriptor. Thread-safe.
 class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
  public:
-  // The caller keeps ownership of `fd`. Returns kResource if it cannot be duplicated.
+  // The caller keeps ownership of `fd`. Returns kResource if `fd` cannot be duplicated.
   static Result<std::shared_ptr<SymmetricHeap>> Create(int fd, int set, int rank, int size);
   ~SymmetricHeap();
   SymmetricHeap(const SymmetricHeap&) = delete;
