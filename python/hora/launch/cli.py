@@ -53,7 +53,7 @@ EXIT_USAGE = 2
 def parse(argv: Sequence[str], program: str = "horarun") -> JobSpec | None:
     """Returns the job to run, or None after printing information such as the version.
 
-    Raises UsageError, also for a job that srun or mpirun would run.
+    Raises UsageError for invalid options, and for a job that would run under srun or mpirun.
     """
     parsed = parse_command_line(argv, program)
     if isinstance(parsed, ExecCommand):
@@ -180,7 +180,7 @@ def _read_config(path: str | None, parser: OptionParser) -> list[str]:
 def _settings(
     args: argparse.Namespace, flags: Mapping[str, str], from_file: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Returns the ranks' variables, and warnings. Priority: flags, environment, config file."""
+    """Returns the ranks' variables and any warnings. Priority: flags, environment, config file."""
     variables = _variables(args.variables)
     variables.update(normalized_env(variables))
     environ = {**os.environ, **variables}

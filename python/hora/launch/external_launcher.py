@@ -18,7 +18,7 @@ from hora.launch.options.hosts import Host
 from hora.launch.options.slurm_allocation import slurm_program
 from hora.launch.ranks.environment import forwarded_environment
 
-# Options that work only if horarun supervises the ranks, by destination.
+# Options that work only if horarun supervises the ranks, keyed by argparse destination.
 _SUPERVISED_ONLY = {
     "directory": "--output-dir", "quiet": "--quiet", "prefix_timestamp": "--prefix-timestamp",
     "standalone": "--standalone", "nnodes": "--nnodes", "node_rank": "--node-rank",

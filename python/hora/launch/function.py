@@ -196,7 +196,7 @@ def _launch(argv: Sequence[str]) -> int:
                 launcher.wait(_SHUTDOWN_TIMEOUT_S)
                 break
             except (subprocess.TimeoutExpired, KeyboardInterrupt):
-                continue  # the second signal makes the launcher kill at once
+                continue  # a second signal makes horarun kill the ranks at once
         else:
             launcher.kill()
             launcher.wait(_SHUTDOWN_TIMEOUT_S)

@@ -41,7 +41,7 @@ def call(folder: Path, rank: int) -> None:
     """
     try:
         python, search_path, pickled_call = pickle.loads((folder / "call").read_bytes())
-        # Import the same modules as the caller, unless another Python has its own standard library.
+        # The caller's sys.path takes priority, unless the rank runs a different interpreter.
         first = search_path if python == sys.executable else []
         sys.path[:] = dict.fromkeys([*first, *sys.path, *search_path])
         func, args, kwargs = pickle.loads(pickled_call)

@@ -58,7 +58,7 @@ class Job:
         self._spec = spec
         self._selector = selectors.DefaultSelector()
         self._signals = SignalPipe()
-        self._size = spec.size  # of the current generation
+        self._size = spec.size  # the size of the current generation
         self._terminal = Terminal(self._selector, self._on_output_closed)
         style = replace(spec.style, append=memory is not None and memory.is_used)
         self._outputs = RankOutputs(spec.size, style, self._selector, self._terminal)
@@ -195,7 +195,7 @@ class Job:
             self._schedule.plan(*self._terminate_after(0))
 
     def _record_failures(self, failed: Sequence[Rank]) -> None:
-        """Reports the root cause now, or schedules that for when more ranks may have exited."""
+        """Reports the root cause, now or after a delay in which more ranks may exit."""
         if all(rank.exit_report.is_secondary for rank in self._failed):
             if not all(rank.exit_report.is_secondary for rank in failed):
                 self._schedule.plan((_ROOT_CAUSE_DELAY_S, Step.REPORT_ROOT_CAUSE))
@@ -231,7 +231,7 @@ class Job:
         return shell_code(rank.exit_code or 0)
 
     def _on_root_cause_exited(self, rank: Rank) -> None:
-        """Adopts the rank's exit code, unless it announced one and then had to be killed."""
+        """Uses the rank's exit code for the job, unless the rank announced one and was killed."""
         self._running_root_cause = None
         if rank.exit_code and (rank.exit_code > 0 or rank.exit_report.exit_code is None):
             self._exit_code = self._report_failure(rank)

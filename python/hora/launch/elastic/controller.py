@@ -21,7 +21,7 @@ class ElasticController:
 
     The transport reports every start, message and exit, and carries out the decisions. ``elastic``
     is None if the first failure ends the job. ``sees_all_ranks`` is False if other launchers start
-    some of the ranks; then the same ranks always rendezvous again. Main thread only; does no I/O.
+    some of the ranks; in that case membership never changes. Main thread only; does no I/O.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class ElasticController:
                     report.reason = ErrorReason(reason)
 
     def on_ranks_exited(self, ranks: Iterable[Rank]) -> None:
-        """Removes processes that exited or were lost. ``generations.advance`` must follow."""
+        """Removes exited or lost processes. The caller must then call ``generations.advance``."""
         for rank in ranks:
             if rank.slot in self.generations.members and (
                 rank.exit_code != 0 or not rank.has_joined
@@ -82,10 +82,10 @@ class ElasticController:
         event = f"({rank.full_location}) {describe_exit(rank.exit_code)}"
         notification = peer_exited(self.generations.rank_of(rank.slot), event)
         if not rank.sent_signal:
-            # Only the endpoint reaches the ranks of other launchers.
+            # Ranks of other launchers can be reached only through the rendezvous endpoint.
             self._transport.abort_rendezvous(notification)
         if self._is_elastic and rank.exit_code != 0 and not self.generations.has_ended:
-            # The survivors must not lose time, even if they are already connecting to each other.
+            # Also notify the survivors directly: they may already be connecting to each other.
             for slot in sorted(self.generations.members - {rank.slot}):
                 self._transport.send(slot, notification)
 
@@ -103,7 +103,7 @@ class ElasticController:
 
     @property
     def can_continue(self) -> bool:
-        """Whether there is a member, a checkpoint or a prospect of hosts to continue from."""
+        """Whether the job has a member left, can resume from a checkpoint, or awaits new hosts."""
         if self.generations.members or self._transport.is_waiting_for_hosts:
             return True
         return bool(self._policy and self._policy.was_killed and self._transport.has_checkpoint)

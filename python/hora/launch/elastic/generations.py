@@ -45,7 +45,7 @@ class Generation:
 
 
 class RankTransport(Protocol):
-    """The means by which decisions reach the processes: one host, several hosts or Ray."""
+    """The interface that applies decisions to the ranks, on one host, several hosts or Ray."""
 
     @property
     def ranks(self) -> Sequence[Rank]:
@@ -76,7 +76,7 @@ class RankTransport(Protocol):
 
 
 def peer_exited(rank: int, event: str) -> protocol.PeerExited:
-    """Returns the notification for a rank to which ``event`` happened, such as "left the group"."""
+    """Returns the notification that ``rank`` is gone. ``event`` is e.g. "left the group"."""
     return protocol.PeerExited(rank, f"rank {rank} {event} before the rendezvous completed")
 
 
@@ -85,7 +85,7 @@ class Generations:
 
     ``min_size`` is the smallest size of an elastic job, or None if a failure ends the job. In an
     elastic job, a member is evicted if it has not asked to join ``timeout_s`` after the first
-    member did. Pending joins are admitted together, or after ``timeout_s``.
+    member did. Pending joins wait up to ``timeout_s`` for other starting processes.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Generations:
         self._discard({rank.slot})
 
     def place(self, slots: Iterable[int], host: int) -> None:
-        """Records the host from which ``slots`` will ask to join. The next index adds a host."""
+        """Records the host of ``slots``. A ``host`` index one past the last adds a new host."""
         self._host_of |= dict.fromkeys(slots, host)
         if host == len(self._current.hosts):
             self._current = Generation(self._current.number, (*self._current.hosts, ()))
@@ -267,7 +267,7 @@ class Generations:
             self._notify_members()
 
     def _dismiss_released(self) -> None:
-        """Removes the released processes, unless the job needs them for its size or its state."""
+        """Removes released processes, unless needed for the minimum size or to pass on state."""
         leaving = self._released & self._candidates
         remaining = self._candidates - leaving
         if remaining & self._waiting and len(remaining) >= (self._min_size or 0):

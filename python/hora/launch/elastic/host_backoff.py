@@ -1,4 +1,4 @@
-"""The policy that decides which hosts a job may use, and how long it waits without any."""
+"""The policy that decides which hosts a job may use, and how long it waits for new hosts."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ _MAX_DELAY_S = 60.0
 class HostBackoff:
     """Tracks the failures of hosts by name. The delay before a retry doubles with every loss.
 
-    A host is excluded for the rest of the job after ``max_failures`` failed ranks, unless that is
-    None. ``timeout_s`` limits the wait for new hosts once no rank is left.
+    A host is excluded for the rest of the job after ``max_failures`` failed ranks (None: never).
+    ``timeout_s`` limits the wait for new hosts once no rank is left.
     """
 
     def __init__(self, timeout_s: float, max_failures: int | None = None) -> None:

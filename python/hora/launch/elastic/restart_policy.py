@@ -9,11 +9,11 @@ from hora.launch.options.job_spec import ElasticSpec
 from hora.launch.ranks.worker_group import Rank
 
 _MAX_EARLY_EXITS = 3
-_EARLY_EXIT_S = 60.0  # after the start of a process
+_EARLY_EXIT_S = 60.0  # an exit this soon after the start counts as early
 
 
 class RestartPolicy:
-    """Tracks failures and resets. Main thread only.
+    """Tracks failures and resets (starts of a new generation). Main thread only.
 
     A slot stays empty once its processes repeatedly fail early and without making progress.
     """
@@ -52,7 +52,7 @@ class RestartPolicy:
 
     @property
     def was_killed(self) -> bool:
-        """Whether a signal killed an unrecovered member. An error of the script would recur."""
+        """Whether a signal killed an unrecovered member. A script error would only recur."""
         return any(rank.was_killed for rank in self._unrecovered)
 
     def is_enough(self, size: int) -> bool:

@@ -61,8 +61,8 @@ def config_argv(
     """Returns the file's entries as command-line arguments.
 
     ``options`` maps every flag to its number of values. ``destinations`` maps single-valued flags
-    to what they set; only one key may set each destination. ``check`` parses the arguments of one
-    flag and raises UsageError. Raises UsageError with the file name and the line number.
+    to their argparse destinations, each of which only one key may set. ``check`` validates the
+    arguments of one flag. Raises UsageError with the file name and the line number.
     """
     yaml: Any = importlib.import_module("yaml")
     try:
@@ -95,7 +95,7 @@ def config_argv(
 
 
 def _hint(description: str) -> str:
-    """Returns the likely fix for a PyYAML error, which has no code other than its text."""
+    """Returns the likely fix for a PyYAML error. Matches text, as PyYAML has no error codes."""
     if "'\\t'" in description:
         return "; put spaces in place of tabs"
     if "mapping values" in description:

@@ -10,7 +10,7 @@ from hora.launch.options.job_spec import JobSpec, MultiHostSpec, NodeSpec
 
 
 def format_dry_run(spec: JobSpec) -> str:
-    """Describes the job. Shows only the names of non-hora variables, whose values may be secret."""
+    """Describes the job. Omits the values of non-hora variables, because they may be secret."""
     lines = [f"command: {shlex.join(spec.command)}"]
     for node, count in enumerate(spec.layout.sizes):
         ranks = spec.layout.ranks_of(node)

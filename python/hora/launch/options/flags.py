@@ -194,7 +194,7 @@ def add_settings(group: argparse._ArgumentGroup, settings: Sequence[Setting]) ->
 
 
 def add_horovod_flags(parser: argparse.ArgumentParser) -> None:
-    """Adds the flags of horovodrun that no other group has."""
+    """Adds the horovodrun flags that belong to no other option group."""
     group = parser.add_argument_group("Horovod's options")
     add_settings(group, HOROVOD_SETTINGS)
     for toggle in SWITCHES:
@@ -233,7 +233,7 @@ def settings_from_args(args: argparse.Namespace) -> dict[str, str]:
 
 
 def ignored_flag_warnings(args: argparse.Namespace) -> list[str]:
-    """Returns one warning for each reason why given flags have no effect."""
+    """Returns warnings about the ignored flags in ``args``, one per distinct reason."""
     by_reason: dict[str, list[str]] = {}
     for flag, reason in dict(args.ignored or ()).items():
         by_reason.setdefault(reason, []).append(flag)

@@ -53,8 +53,8 @@ def gpu_environments(environ: Mapping[str, str], local_size: int) -> list[dict[s
 def visible_gpus(environ: Mapping[str, str]) -> list[str]:
     """Returns the indices or UUIDs of the GPUs that a process with this environment sees.
 
-    Like CUDA, it ignores everything from the first invalid entry on. If the variable is not set, it
-    returns UUIDs, because nvidia-smi and CUDA may number the devices differently.
+    As in CUDA, CUDA_VISIBLE_DEVICES is read up to its first invalid entry. If it is not set, the
+    result holds UUIDs, because nvidia-smi and CUDA may number the devices differently.
     """
     value = environ.get(_VISIBLE)
     if value is None:

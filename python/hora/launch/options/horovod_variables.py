@@ -11,14 +11,14 @@ from hora.config.horovod_env_vars import COUNTERPARTS
 from hora.config.parsers import STALL_CHECKS_DISABLED, ValueParser, switch
 from hora.errors import UsageError
 
-# Defaults that give Horovod scripts Horovod's behavior where hora's differs on purpose.
+# Defaults that restore Horovod's behavior where hora deliberately differs.
 HOROVOD_DEFAULTS: Mapping[str, str] = {
     "HORA_JOIN_DIVIDES_BY_SIZE": "1",
     "HORA_STALL_ABORT_SECONDS": "0",  # a rank may work without its peers for any length of time
 }
 
-# The launcher sets the topology variables. The other two ask for what hora always does: process
-# sets can be added at any time, and log lines have no timestamp.
+# The launcher sets the topology variables (PLACE). The other two in FULFILLED ask for what hora
+# always does: process sets can be added at any time, and log lines have no timestamp.
 PLACE = ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE", "CROSS_RANK", "CROSS_SIZE", "HOSTNAME")
 FULFILLED = ("DYNAMIC_PROCESS_SETS", "LOG_HIDE_TIME", *PLACE)
 

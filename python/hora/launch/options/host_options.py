@@ -31,7 +31,7 @@ _SECRET = (
             "file with the job key: 64 hexadecimal digits, mode 0600, the same on all nodes",
             "FILE"),
 )  # fmt: skip
-# The flags that have no effect on a single host, by destination.
+# The flags that have no effect on a single host, keyed by argparse destination.
 _MULTI_HOST_ONLY = {
     "ssh_port": "--ssh-port", "ssh_identity_file": "--ssh-identity-file", INTERFACES:
     "--network-interfaces", "ssh_options": "--ssh-option", "remote_python": "--remote-python",
@@ -145,7 +145,7 @@ def place_ranks(
 
 
 def hosts_and_size(args: argparse.Namespace) -> tuple[tuple[Host, ...], int]:
-    """Returns the listed hosts, which are none for a local job, and the number of ranks.
+    """Returns the listed hosts (empty for a local job) and the number of ranks.
 
     Raises UsageError if the options are incomplete or contradictory.
     """

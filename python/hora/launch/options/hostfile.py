@@ -177,7 +177,7 @@ def _is_sum(cells: Sequence[str], slots: int) -> bool:
 
 
 def _host_column(location: str, heading: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
-    """Returns the column with a usual title for hosts, or else the only non-numeric column."""
+    """Returns the index of the host column: found by title, or else the only non-numeric one."""
     titles = {}
     for column, title in enumerate(heading):
         cells = [row[column] for row in rows if row[column]]

@@ -180,6 +180,6 @@ def _is_local_address(address: str) -> bool:
     if ip_address(bare).is_loopback:
         return True
     psutil: Any = importlib.import_module("psutil")
-    # A test bind would be wrong: some machines allow binding addresses that they do not have.
+    # Do not test with bind(): some machines allow binding addresses that they do not have.
     own = (info.address for infos in psutil.net_if_addrs().values() for info in infos)
     return bare in {name.partition("%")[0] for name in own}

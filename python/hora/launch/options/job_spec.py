@@ -32,7 +32,7 @@ class SshOptions:
 
     @property
     def hello_timeout_s(self) -> float:
-        """The time for an agent to report, including the login, the shell and Python's startup."""
+        """The timeout for an agent's "hello", including login, shell and Python startup."""
         return self.connect_timeout_s + LOGIN_TIMEOUT_S
 
 
@@ -62,8 +62,8 @@ class NodeSpec:
 class ElasticSpec:
     """The limits of an elastic job, in which failed ranks are restarted. None means no limit."""
 
-    min_size: int  # with fewer ranks, the remaining ones wait
-    reset_limit: int | None = None  # the number of new generations
+    min_size: int  # below this size, the remaining ranks wait for more
+    reset_limit: int | None = None  # the maximum number of new generations
     script: HostScript | None = None  # None: the hosts never change
     max_size: int | None = None
     host_failures: int | None = None  # the number of failed ranks at which a host is excluded
@@ -85,7 +85,7 @@ class JobSpec:
     cluster: MultiHostSpec | NodeSpec | None = None  # None: all ranks run on this host
     elastic: ElasticSpec | None = None  # None: the first rank that fails ends the job
     job_id: str = field(default_factory=new_job_id)
-    # Under hora.run, holds the function and its results. It is the last argument of ``command``.
+    # Under hora.run, the directory of the function and its results; the last item of ``command``.
     function_dir: Path | None = None
     adoption_timeout_s: float | None = None  # how long the job survives its launcher
 
@@ -97,7 +97,7 @@ class JobSpec:
     def servers_on_host(self, host: int) -> int:
         """Returns the number of parameter servers that the agent on ``host`` starts.
 
-        It is 0 in an elastic job, which must survive the loss of a host: the launcher runs them.
+        Returns 0 in an elastic job: the launcher runs the servers, so that they survive host loss.
         """
         if not isinstance(self.cluster, MultiHostSpec) or self.elastic:
             return 0

@@ -41,7 +41,7 @@ def slurm_program(name: str, environ: Mapping[str, str]) -> str:
 
 
 def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple[Host, ...]:
-    """Returns the live nodes, which run as independent Slurm job steps. Raises UsageError."""
+    """Returns the live nodes. Each node's agent gets its own job step. Raises UsageError."""
     srun = slurm_program("srun", environ)
     one_task = (srun, "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--overlap", "--mpi=none")
     if "SLURM_LABELIO" in environ or {"-l", "--label"} & set(options):

@@ -31,7 +31,7 @@ class OutputStyle:
     timestamp: bool = False
     quiet: bool = False
     directory: Path | None = None
-    append: bool = False  # to existing files
+    append: bool = False  # append to existing files
 
 
 @dataclass(frozen=True)

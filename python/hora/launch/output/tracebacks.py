@@ -15,7 +15,7 @@ _MAX_TRACEBACKS = 200  # bounds memory, because a job may log errors for weeks
 
 
 class Tracebacks:
-    """The ranks that have printed each traceback. Repetitions by one rank are all shown."""
+    """Records which ranks have printed each traceback. A rank's own repeats are all shown."""
 
     def __init__(self) -> None:
         self._ranks: dict[tuple[bytes, ...], list[int]] = {}
@@ -32,7 +32,7 @@ class Tracebacks:
         return len(ranks) == 1
 
     def continuation(self, lines: tuple[bytes, ...]) -> list[bytes]:
-        """Returns the further lines of a multi-line message, as the first rank printed them."""
+        """Returns the continuation lines of the exception message, as first printed by any rank."""
         return self._continuations.setdefault(lines, []) if lines in self._ranks else []
 
     def repeated(self) -> Iterator[tuple[list[int], str]]:
@@ -51,10 +51,10 @@ class TracebackFilter:
         self._buffer: list[bytes] = []
         self._has_dropped = False
         self._separators: list[bytes] = []  # buffered in case a chained traceback follows
-        # the further lines of the message, while more may follow
+        # The continuation lines of a multi-line exception message, or None outside of one.
         self._continuation: list[bytes] | None = None
         self._position = 0
-        self._indent = b""  # of those lines
+        self._indent = b""  # the indentation of the continuation lines
 
     def feed(self, line: bytes) -> list[bytes]:
         """Returns the lines to show now."""
@@ -64,7 +64,7 @@ class TracebackFilter:
                 return []
             lines = self.flush()
             self._has_dropped = not self._known.is_new(self._rank, tuple(lines))
-            # Without the colon, the indented lines that follow may be unrelated output.
+            # Unless the exception line ends in a colon, indented lines after it may be unrelated.
             self._continuation = (
                 self._known.continuation(tuple(lines)) if lines[-1].endswith(b":") else None
             )
@@ -86,7 +86,7 @@ class TracebackFilter:
         return [] if any(separators) else separators
 
     def _filter_continuation(self, continuation: list[bytes], line: bytes) -> list[bytes]:
-        """Filters a further line of the message, dropping it if the first rank printed it too."""
+        """Drops a continuation line that the first rank with this traceback also printed."""
         if not self._has_dropped:
             continuation.append(line)
             return [line]

@@ -27,7 +27,7 @@ _ENTRY_CODE = (
 )
 _SAVE_EVERY_S = 5
 _EARLY_EXIT_S = 1.0
-_MAX_EARLY_EXITS = 5  # consecutive, after which a server is not restarted
+_MAX_EARLY_EXITS = 5  # a server is not restarted after this many in a row
 
 
 class ServerMonitor:
@@ -54,7 +54,7 @@ class ServerMonitor:
             os.close(log_write_end)
 
     def start(self, addresses: Sequence[str], settings: Mapping[str, str]) -> None:
-        """Starts a server on each address. Call it at most once; a fork may make the call."""
+        """Starts a server on each address. Call it at most once, here or in a forked child."""
         with open(self._write_end, "w", closefd=False) as file:
             json.dump([list(addresses), dict(settings)], file)
             file.write("\n")
@@ -145,7 +145,7 @@ def _restart_loop(servers: Sequence[Server], parent_fd: int) -> None:
     def start(server: Server) -> None:
         pipe = server.start()
         running[pipe.fileno()] = server, pipe
-        poller.register(pipe, 0)  # POLLERR is always reported, and means that it exited
+        poller.register(pipe, 0)  # POLLERR, which is always reported, means the server exited
 
     for server in servers:
         start(server)

@@ -34,8 +34,8 @@ def start_parameter_servers(spec: JobSpec) -> Iterator[JobSpec]:
 
     The servers stop at the end of the context, or once this process and its children have exited.
     With one launcher per host, node 0 runs them. If agents run them (``JobSpec.servers_on_host``),
-    the job gets only their key. Call it while the process has one thread. Raises HoraError or
-    OSError.
+    only the servers' key is added to the settings. The calling process must be single-threaded.
+    Raises HoraError or OSError.
     """
     if spec.servers == 0:
         yield spec

@@ -183,7 +183,8 @@ class LocalRanks:
         if self._stopped_ranks:
             self._stopped_ranks.update(self.ranks)
         if self._is_killing and self._has_children:
-            signal_processes(descendants(os.getpid()), signal.SIGKILL)  # forked since the last kill
+            # Kill the descendants that were forked since the last SIGKILL.
+            signal_processes(descendants(os.getpid()), signal.SIGKILL)
         return exited
 
     def evict(self, slot: int, reason: str) -> None:

@@ -11,7 +11,7 @@ from hora.membership.launcher_protocol import PeerExited, RendezvousEndpoint
 from hora.membership.store import notify_waiting_ranks
 
 _JOIN_TIMEOUT_S = 3.0
-# Ranks that fail together, for example on the same timeout, each have a more precise error.
+# Lets ranks that fail together, such as on one timeout, report their more precise errors first.
 _DELAY_S = 1.0
 
 
@@ -42,7 +42,7 @@ class PeerFailureNotifier:
         self._skip_delay.set()
 
     def close(self) -> None:
-        """Sends a pending report now. Waits for a store, which may serve other launchers' ranks."""
+        """Sends a pending report now. Waits for delivery to a store, which other nodes may use."""
         self._skip_delay.set()
         if self._thread and self._endpoint.store:
             self._thread.join(_JOIN_TIMEOUT_S)

@@ -1,7 +1,7 @@
 """Tracking and killing descendants on Linux: subreaper, parent-death signal and /proc.
 
-A subreaper becomes the parent of every orphaned descendant. For it, "no child is left" (ECHILD)
-therefore means "no descendant is left", whatever sessions or process groups they created.
+A subreaper becomes the parent of every orphaned descendant. In a subreaper, ECHILD therefore means
+that no descendant is left, even if descendants created their own sessions or process groups.
 """
 
 from __future__ import annotations
@@ -38,8 +38,7 @@ def descendants(root: int, excluded: Collection[int] = ()) -> list[int]:
         if entry.isdigit():
             try:
                 with open(f"/proc/{entry}/stat", "rb") as file:
-                    # The command name may contain spaces and ")"; ppid is the second field after
-                    # it.
+                    # ppid is the second field after the command name, which may contain ")".
                     parent = int(file.read().rpartition(b")")[2].split()[1])
             except (OSError, IndexError, ValueError):
                 continue  # the process has just exited

@@ -99,7 +99,7 @@ class RankProcess(Rank):
         self.exit_code = self._process.returncode = os.waitstatus_to_exitcode(wait_status)
 
     def signal_group(self, signum: int) -> None:
-        """Signals the process group of the rank, unless it was reaped and its pid may be reused."""
+        """Signals the rank's process group. Skips a reaped rank, whose pid may have been reused."""
         if self.is_running:
             try:
                 os.killpg(self.pid, signum)

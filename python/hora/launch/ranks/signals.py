@@ -8,12 +8,12 @@ from types import FrameType
 
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
-# Maps Ctrl-Z and fg to the ranks' signals. SIGTSTP has no effect on a rank in its own session.
+# The signals that the ranks get for Ctrl-Z and fg. SIGTSTP cannot stop a rank in its own session.
 JOB_CONTROL = {signal.SIGTSTP: signal.SIGSTOP, signal.SIGCONT: signal.SIGCONT}
 
 
 def launcher_signals() -> set[signal.Signals]:
-    """Returns the signals to handle, except those that nohup or a background shell ignores."""
+    """Returns the signals to handle, except those inherited as ignored, such as under nohup."""
     wanted = {*TERMINATION_SIGNALS, *FORWARDED_SIGNALS, *JOB_CONTROL}
     return {s for s in wanted if signal.getsignal(s) is not signal.SIG_IGN} | {signal.SIGCHLD}
 

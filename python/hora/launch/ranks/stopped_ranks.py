@@ -10,7 +10,7 @@ from hora.launch.ranks.rank_process import RankProcess
 
 
 class StoppedRankDetector:
-    """Tracks since when each rank has been stopped. Main thread only; no method blocks."""
+    """Tracks how long each rank has been stopped. Main thread only; no method blocks."""
 
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s

@@ -14,8 +14,8 @@ from hora.launch.ranks.exit_report import ExitReport
 class Rank:
     """The launcher's record of one started process.
 
-    ``slot`` is the rank with which the process, or the one that it replaces, was started. It never
-    changes and labels the output, whereas every generation assigns its own ranks.
+    ``slot`` is the initial rank of the process; a replacement inherits it. The slot never changes
+    and labels the output, whereas every generation assigns its own ranks.
     """
 
     slot: int
@@ -26,7 +26,7 @@ class Rank:
     sent_signal: signal.Signals | None = None  # the launcher's last signal to terminate it
     is_lost: bool = False  # its host is gone, so its exit status will never be known
     is_cancelled: bool = False  # it is lost because a scheduler terminated its host's agent
-    oom_kills: int | None = None  # on its host since the job started; None for the launcher's host
+    oom_kills: int | None = None  # OOM kills on its host during the job; None if the host is local
     exit_report: ExitReport = field(default_factory=ExitReport)
 
     @property

@@ -68,7 +68,7 @@ def main() -> None:
 
 
 def _host_info() -> dict[str, str]:
-    """Returns this host's identity and an address on the route between it and the launcher."""
+    """Returns this host's identity, and an address that helps the launcher choose a network."""
     if SRUN_FLAG in sys.argv:  # Slurm lists each node once, so no identity is needed
         return {"identity": "", "address": os.environ.get("SLURM_LAUNCH_NODE_IPADDR", "")}
     connection = os.environ.get("SSH_CONNECTION", "").split()  # client, port, server, port
@@ -96,7 +96,7 @@ class Agent:
         self._function: FunctionTransfer | None = None  # only under hora.run
         self._grace_s = 0.0
         self._host_index = 0
-        self._heartbeat_timeout_s = DEFAULT_HEARTBEAT_TIMEOUT_S  # until the "check" message
+        self._heartbeat_timeout_s = DEFAULT_HEARTBEAT_TIMEOUT_S  # until "check" sets it
         self._oom_kills_at_start = count_oom_kills()
         self._has_started = self._has_terminated = False
         self._is_launcher_lost = self._is_abandoned = False

@@ -36,12 +36,12 @@ class AgentHost:
         self.stage = Stage.CONNECTING
         self.link: AgentLink | None = None
         self.ranks: dict[int, Rank] = {}  # by slot
-        self.errors: list[str] = []  # that prevent its use
+        self.errors: list[str] = []  # the errors that make the host unusable
         self.start_failed = False  # the agent could not start a rank
         self.has_checkpoint = False
         self.survivors = ""  # the processes that the agent could not kill
         self.identity = ""  # equal for two names of the same host
-        self.address = ""  # the address that ssh reached; after the checks, the one the job uses
+        self.address = ""  # the address that ssh reached; after the checks, the job's address
         self.port = 0  # reserved for MASTER_PORT
         self.servers: list[str] = []  # addresses reserved for parameter servers
         self._deadline: float | None = None

@@ -49,7 +49,7 @@ class ProtocolError(Exception):
 
 
 def heartbeat_timeout(environ: Mapping[str, str]) -> float:
-    """Returns the silence after which the launcher and an agent consider each other lost.
+    """Returns the seconds without a message after which the launcher or an agent counts as lost.
 
     It is ten times the ranks' heartbeat timeout, because ssh and a busy launcher are slower than
     the ranks' own connections. An invalid setting counts as the default; the ranks reject it.

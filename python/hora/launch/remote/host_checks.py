@@ -93,7 +93,7 @@ def _check_command(fields: Mapping[str, Any], errors: list[str]) -> None:
 
 
 def _check_network(interfaces: list[str], store: str, result: HostCheckResult) -> None:
-    """Selects the local address and connects to the store. Raises HoraError without one."""
+    """Selects the local address and connects to the store. Raises HoraError if no address fits."""
     address, port = split_endpoint(store)
     result.address = choose_address(interfaces, address)
     try:

@@ -287,7 +287,7 @@ class MultiHostGroup:
             total = self._backoff.failures[agent.name]
             self._exclude(agent, f"{total} ranks have failed there (--host-failures)")
         self._listener.on_ranks_exited(exited)
-        if not agent.unfinished_ranks:  # none was restarted
+        if not agent.unfinished_ranks:  # no rank was restarted
             agent.send("shut_down")
 
     def _on_partition(self, agent: AgentHost, peer: Rank | None) -> None:

@@ -79,7 +79,7 @@ class Preflight:
         agent.set_timeout(None)
 
     def _reject_duplicate_host(self, agent: AgentHost) -> None:
-        """Rejects a second name for one host, whose ranks would communicate over the network."""
+        """Rejects a host listed under two names, whose ranks would not share memory."""
         identified = [other for other in self._agents if other.identity and other.is_running]
         same = [other for other in identified if other.identity == agent.identity]
         if len(same) > 1:

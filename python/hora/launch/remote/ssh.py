@@ -10,8 +10,8 @@ from hora.launch.options.job_spec import SshOptions
 from hora.launch.remote.agent_protocol import SRUN_FLAG
 from hora.version import IMPORTED_FROM
 
-# Prefers the launcher's copy of hora if the host has it, as on a shared file system, over the
-# installed one. The directory is then removed from sys.path, so that it shadows no other package.
+# The agent imports hora from the launcher's directory if that exists, as on a shared file system.
+# The directory is then removed from sys.path, so that it shadows no other package.
 _ENTRY_CODE = (
     "import sys; sys.path.insert(0, sys.argv.pop(1)); import hora; del sys.path[0]; "
     "from hora.launch.remote.agent import main; main()"

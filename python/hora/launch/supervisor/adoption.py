@@ -42,7 +42,7 @@ def open_adoption_socket(command: Sequence[str]) -> socket.socket | None:
 
 
 def is_same_user(connection: socket.socket) -> bool:
-    """Returns whether the peer is this user. Any user can connect to or bind an abstract name."""
+    """Returns whether the peer runs as this user. Abstract sockets have no access control."""
     peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return bool(_CREDENTIALS.unpack(peer)[1] == os.geteuid())
 

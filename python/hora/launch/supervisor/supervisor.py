@@ -23,13 +23,13 @@ from hora.launch.ranks.signals import launcher_signals
 _CLEANUP_TIMEOUT_S = 10.0
 _EXIT_SOFTWARE = 70  # EX_SOFTWARE in sysexits.h: a bug in the launcher
 _MAX_EARLY_EXITS = 3
-_EARLY_EXIT_S = 60.0  # after the start of a child
+_EARLY_EXIT_S = 60.0  # an exit this soon after the start counts as early
 
 
 def run_supervised(work: Callable[[int], int], *, restart: bool = False) -> int:
     """Runs ``work(parent_fd)`` in a child and returns its exit code, or 128 + n for signal n.
 
-    With ``restart``, a child that is killed by a signal is restarted, unless that keeps happening.
+    With ``restart``, a child killed by a signal is restarted, unless it repeatedly dies early.
     SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SIGTSTP and SIGCONT are forwarded. The child has its
     own session, so that it receives a terminal's Ctrl-C only once, from the supervisor.
     """

@@ -24,7 +24,7 @@ def wait_for_assignment() -> None:
     if not packet:
         os._exit(0)
     changes = json.loads(packet)
-    count = len(changes["HORA_MEMORY_FD"].split(","))  # these are the launcher's numbers
+    count = len(changes["HORA_MEMORY_FD"].split(","))  # the launcher's fds; only the count is used
     memory, standard_input = descriptors[:count], descriptors[count:]
     for descriptor in standard_input:
         os.dup2(descriptor, 0)
