@@ -52,8 +52,8 @@ class Session:
     """The membership of this process in its job, across ``init`` and ``shutdown``. Thread-safe."""
 
     def __init__(self) -> None:
-        self._launchers: dict[tuple[object, ...], Launcher] = {}  # Connected ones, by _job_key().
-        self._lock = threading.RLock()  # A signal handler may call in during a wait.
+        self._launchers: dict[tuple[object, ...], Launcher] = {}  # Connected; keyed by _job_key().
+        self._lock = threading.RLock()  # Reentrant: a signal handler may run during a wait.
 
     def bootstrap(self, environ: Mapping[str, str], timeout: float) -> Bootstrap:
         """Returns the bootstrap for the next ``init``. See ``detect``."""
@@ -66,7 +66,7 @@ class Session:
                     launcher.current_assignment()
                 else:
                     launcher.connect(timeout)
-                # Close the old ones only now: rank 0 may host the TCPStore of the last rendezvous.
+                # Close old launchers last: rank 0 may host the TCPStore of the previous rendezvous.
                 for other_key, other in list(self._launchers.items()):
                     is_finished = other.has_joined and other.has_left and other_key[0] == key[0]
                     if other is old or is_finished:
@@ -75,7 +75,7 @@ class Session:
             return self._launchers[key].connect(timeout)
 
     def horarun_assignment(self, environ: Mapping[str, str] = os.environ) -> Bootstrap | None:
-        """Returns horarun's latest bootstrap, or None if this is not its rank. Never blocks."""
+        """Returns the latest bootstrap, or None if this is not a horarun rank. Never blocks."""
         if horarun.VARIABLE not in environ:
             return None
         with self._lock:
@@ -115,7 +115,7 @@ class Session:
         with contextlib.suppress(OSError, RuntimeError, ImportError):
             if bootstrap is None and horarun.VARIABLE in os.environ:
                 if any(launcher.has_joined for launcher in self._launchers.values()):
-                    return  # The peers are waiting for horarun, which will name this process.
+                    return  # The peers wait for horarun, which will report this process.
                 bootstrap = self.bootstrap(os.environ, timeout=0)
             owners = (each for each in self._launchers.values() if each.bootstrap is bootstrap)
             (next(owners, None) or _find_launcher(os.environ)).report_init_failure(cause)
@@ -135,7 +135,7 @@ class Session:
     def checkpoint_memory_fds(self) -> list[int]:
         """Returns new descriptors of the memory that horarun keeps after this process exits.
 
-        The first is private to this rank; the others are shared by the host. May be empty.
+        The first descriptor is private to this rank; the host shares the rest. May return [].
         """
         with self._lock:
             is_forked = self._launchers and all(key[0] != os.getpid() for key in self._launchers)
@@ -163,13 +163,13 @@ class Session:
                 launcher.count_commit()
 
     def report_preload_modules(self) -> None:
-        """Tells horarun that a spare can replace this process, and what it may import early."""
+        """Tells horarun that a spare can replace this process, and which modules to preload."""
         if is_elastic() and (modules := preloadable_modules()) is not None:
             with contextlib.suppress(HoraError):
                 self.send_to_launcher(protocol.PreloadModules(modules, os.getpid()))
 
     def send_to_launcher(self, message: protocol.Message) -> None:
-        """Sends ``message`` to horarun, if this is its rank. Raises HoraError if it has exited."""
+        """Sends ``message`` if this is a horarun rank. Raises HoraError if horarun has exited."""
         for launcher in self._horarun():
             launcher.send(message)
 
@@ -203,6 +203,6 @@ def _find_launcher(environ: Mapping[str, str]) -> Launcher:
 
 
 def _job_key(environ: Mapping[str, str]) -> tuple[object, ...]:
-    """Returns the process id, which sets a forked child apart, and the job's variables."""
+    """Returns a key of the job's variables and the pid, so a forked child gets its own key."""
     names = (horarun.VARIABLE,) if horarun.VARIABLE in environ else _JOB_VARIABLES
     return os.getpid(), *(environ.get(name) for name in names)

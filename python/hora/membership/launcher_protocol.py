@@ -51,7 +51,7 @@ class RendezvousEndpoint:
 
     @classmethod
     def for_late_join(cls) -> RendezvousEndpoint:
-        """Returns generation 0, which makes a late process ask to join the next generation."""
+        """Returns an endpoint of generation 0, which tells a late process to request a join."""
         return cls(new_job_id(), new_job_key(), generation=0)
 
     def closing(self) -> AbstractContextManager[Any]:
@@ -107,7 +107,7 @@ class CancelJoin:
 
 @dataclass(frozen=True)
 class RendezvousComplete:
-    """The sender completed the rendezvous, so no peer waits for it there."""
+    """The sender completed the rendezvous, so no peer is still waiting for the sender."""
 
 
 @dataclass(frozen=True)
@@ -132,14 +132,14 @@ class PeerUnreachable:
 
 @dataclass(frozen=True)
 class Failure:
-    """The sender failed by its own error and exits with ``exit_code`` once its threads finish."""
+    """The sender is itself at fault, and exits with ``exit_code`` once its threads finish."""
 
     exit_code: int
 
 
 @dataclass(frozen=True)
 class SecondaryFailure:
-    """The sender fails because of ``ranks`` of its generation, which is empty if they are unknown.
+    """The sender fails because of other ``ranks`` of its generation (empty if unknown).
 
     ``reason`` is the ``ErrorReason`` of the sender's exception.
     """

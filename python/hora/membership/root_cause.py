@@ -51,7 +51,7 @@ def classify_error(error: BaseException | None, rank: int) -> FailureInfo:
 def root_cause(failures: Mapping[_Key, FailureInfo]) -> _Key:
     """Returns the key of the failure that best explains the others. Ties go to the first key.
 
-    The order of preference is: killed by a signal, failed by its own error, timed out, secondary.
+    The order of preference is: killed by a signal, own error, timed out, secondary failure.
     """
 
     def priority(key: _Key) -> int:

@@ -14,10 +14,10 @@ _IMPORT_TIME_PREFIXES = ("OMP_", "GOMP_", "MKL_", "OPENBLAS_", "PYTORCH_", "TORC
 
 
 def preloadable_modules() -> str | None:
-    """Returns the modules that a spare may import, comma-separated, or None if it cannot be used.
+    """Returns the modules that a spare may import, comma-separated, or None if no spare can work.
 
-    A spare needs ``sitecustomize``. It would also miss variables that the script sets before it
-    imports torch.
+    A spare relies on ``sitecustomize``. It also imports torch before the script runs, so variables
+    that the script sets for torch would have no effect.
     """
     if sys.flags.ignore_environment or sys.flags.no_site:
         return None

@@ -88,7 +88,7 @@ def choose_address(interfaces: Sequence[str], towards: str) -> str:
 
 
 def listen_on(address: str, count: int) -> socket.socket:
-    """Returns a listener on a free port that ``count`` hosts can connect to without an accept."""
+    """Returns a listener on a free port, with a backlog large enough for ``count`` hosts."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     return socket.create_server((address, 0), family=family, backlog=count + 16)
 

@@ -17,8 +17,8 @@ MAX_SIZE = 1 << 20
 class RankTopology:
     """The position of one rank in the job.
 
-    ``cross_rank`` and ``cross_size`` count the hosts that have a rank with this ``local_rank``. A
-    size of 0 means that it, and the corresponding rank, are unknown until the rendezvous.
+    ``cross_rank`` and ``cross_size`` count the hosts that have a rank with this ``local_rank``. If
+    ``local_size`` or ``cross_size`` is 0, that size and its rank are unknown until the rendezvous.
     """
 
     rank: int
@@ -121,7 +121,7 @@ class Bootstrap(RankTopology):
 
         Blocks for a second or two. Unreachable ranks are skipped.
         """
-        core = importlib.import_module("hora._core")  # The launcher imports this module without it.
+        core = importlib.import_module("hora._core")  # Lazy: the launcher does not need the core.
         key = bytes(self.key)
         core.report_init_failure(self.store, self.rendezvous, self.job_id, key, rank, message)
 
@@ -134,7 +134,7 @@ def single_rank_bootstrap(launcher: str) -> Bootstrap:
 def protect_key(key: bytes) -> memoryview:
     """Copies ``key`` to a page that is excluded from core dumps and lives as long as the view.
 
-    The original bytes stay in memory until Python reuses it.
+    The original ``key`` stays in memory until Python reuses that memory.
     """
     page = mmap.mmap(-1, mmap.PAGESIZE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     page.madvise(mmap.MADV_DONTDUMP)

@@ -34,7 +34,7 @@ class ClusterTaskLauncher(Launcher):
         return VARIABLE in environ and not is_under_torchrun(environ)
 
     def report_init_failure(self, cause: object) -> None:
-        """Connects first, because the peers can be reached only at the endpoint."""
+        """Connects and then reports ``cause``. The peers can be reached only at the endpoint."""
         with contextlib.suppress(OSError, RuntimeError):
             self.connect(timeout=0)
         super().report_init_failure(cause)

@@ -36,11 +36,11 @@ class FileLauncher(Launcher):
         """Returns a name that is unique to the job. Raises UsageError if there is none."""
 
     def _fallback_environ(self) -> Mapping[str, str]:
-        """Returns the variables with the job's id taken from a second source, to report errors."""
+        """Returns the environment with the job id from a fallback variable, for error reports."""
         return self.environ
 
     def _check_job(self, job: str, local_errors: LocalErrorStore) -> None:
-        """Raises UsageError if ``job`` cannot be the job of this rank's siblings."""
+        """Raises UsageError if other local ranks of this launcher use a different ``job``."""
 
     def _check_numbering(self, topology: RankTopology) -> None:
         """Raises UsageError if the variables show that ranks are not numbered host by host."""
@@ -73,7 +73,7 @@ class FileLauncher(Launcher):
     def _publish_error(self, message: str) -> None:
         LocalErrorStore.for_daemon().publish_error(message)
         for environ in map(dict, (self.environ, self._fallback_environ())):
-            if not is_job_id(environ.get(JOB_ID, "-")):  # The peers use the launcher's job id.
+            if not is_job_id(environ.get(JOB_ID, "-")):  # Invalid; try the launcher's job id.
                 del environ[JOB_ID]
             with contextlib.suppress(OSError, RuntimeError):
                 store = FileStore(self._store_name(environ), environ, 0)

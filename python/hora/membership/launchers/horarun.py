@@ -27,7 +27,7 @@ LAUNCHER = "HORA_LAUNCHER"
 ELASTIC_TIMEOUT = "HORA_ELASTIC_TIMEOUT_SECONDS"
 _REPLY_TIMEOUT_S = 5.0
 _SYS_PIDFD_GETFD = 438  # Python has no wrapper for this system call.
-_rank_pid: int | None = None  # The process that has read the socket. A forked child inherits both.
+_rank_pid: int | None = None  # The pid that has read the socket; detects forked children.
 
 
 class NoNextGroupError(PeerFailedError):
@@ -39,7 +39,7 @@ class ReleasedError(HoraError):
 
 
 class HorarunLauncher(Launcher):
-    """horarun. Owns the rank's end of the socket.
+    """A rank's connection to horarun. Owns the rank's end of the socket.
 
     The first assignment is in the socket before the rank starts. The next one arrives after a rank
     has left the group and all running ranks have asked to join again. A process that replaces a
@@ -132,12 +132,12 @@ class HorarunLauncher(Launcher):
         self._socket.setblocking(False)
         self._socket.set_inheritable(False)
         if (first := self._receive()) is None:
-            self._socket.detach()  # It belongs to another process.
+            self._socket.detach()  # The socket belongs to another process.
             raise UsageError(
                 f"{VARIABLE}={value} was already read: only one process per rank can initialize "
                 f"hora; {hint}"
             )
-        atexit.register(self._socket.detach)  # It must stay open until the process is gone.
+        atexit.register(self._socket.detach)  # Keep the socket open until the process exits.
         _rank_pid = os.getpid()
         if not isinstance(first, protocol.Assignment):
             raise _protocol_mismatch()

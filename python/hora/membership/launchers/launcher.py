@@ -93,7 +93,8 @@ class NoLauncher(Launcher):
         return single_rank_bootstrap(self.name)
 
     def _publish_error(self, message: str) -> None:
-        LocalErrorStore.for_daemon().publish_error(message)  # It may have lost its variables.
+        # This process may be a rank whose launcher variables were removed.
+        LocalErrorStore.for_daemon().publish_error(message)
 
 
 def require_all(environ: Mapping[str, str], names: Sequence[str], launcher: str) -> None:

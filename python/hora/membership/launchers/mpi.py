@@ -18,7 +18,7 @@ from hora.membership.topology import RankTopology
 _OPEN_MPI = tuple(f"OMPI_COMM_WORLD_{key}" for key in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"))
 _NAMESPACE, _JOB_ID = "PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid"
 _OPEN_MPI_JOB = (_NAMESPACE, _JOB_ID, "OMPI_MCA_orte_precondition_transports")
-# Variables that Open MPI 4, and Open MPI 5, set to the same value.
+# Pairs of variables that should have equal values, for Open MPI 4 and for Open MPI 5.
 _DUPLICATES = (
     {"OMPI_COMM_WORLD_SIZE": "OMPI_MCA_orte_ess_num_procs", _NAMESPACE: _JOB_ID},
     {"OMPI_COMM_WORLD_SIZE": "OMPI_WORLD_SIZE",
@@ -116,7 +116,7 @@ class MpichLauncher(FileLauncher):
 
 
 def _job_family(namespace: str) -> str:
-    """Returns the part of "prterun-host-1@2", or of a numeric id, that one mpirun's jobs share."""
+    """Returns the part of a namespace, such as "prterun-host-1@2", that identifies the mpirun."""
     if namespace.isdecimal() and len(namespace) < 12:
         return str(int(namespace) >> 16)
     return namespace.partition("@")[0]

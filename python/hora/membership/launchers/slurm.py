@@ -92,12 +92,12 @@ class SlurmLauncher(FileLauncher):
         return parse_int(_STEP_ID, step, 0, _MAX_ID) < _FIRST_RESERVED_STEP
 
     def _require_task_variables(self) -> None:
-        # The error lists these too, because a user must unset them all to get a single process.
+        # Include the srun-only variables, so that the error lists every variable to unset.
         srun_only = [name for name in _SRUN_ONLY if name in self.environ]
         require_all(self.environ, (*_TASK, *srun_only), "srun")
 
     def _check_job(self, job: str, local_errors: LocalErrorStore) -> None:
-        if JOB_ID not in self.environ:  # A step then runs exactly one job.
+        if JOB_ID not in self.environ:  # Without an explicit id, a step runs exactly one job.
             directory = self.environ.get(RENDEZVOUS_DIR, "the home directory")
             local_errors.check_same_job(f"job {job} in {directory}")
 
@@ -114,7 +114,7 @@ class SlurmLauncher(FileLauncher):
     def _fallback_environ(self) -> Mapping[str, str]:
         environ = dict(self.environ)
         environ |= {name: environ[old] for name, old in _LEGACY_NAMES.items() if old in environ}
-        if not environ.get(_RESTART_COUNT, "0").isdecimal():  # It has no duplicate; assume 0.
+        if not environ.get(_RESTART_COUNT, "0").isdecimal():  # No fallback exists; assume 0.
             del environ[_RESTART_COUNT]
         return environ
 

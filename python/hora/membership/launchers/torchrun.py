@@ -24,7 +24,7 @@ _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 _NUMBERING_HINT = "start one torchrun on each host"
 _WARN_AFTER_S = 2.0
-# The agent opens its store before it starts the ranks, so a refused connection is final.
+# torchrun opens its store before it starts the ranks, so a refused connection is final.
 _AGENT_TIMEOUT_S = 3.0
 _CONNECT_TIMEOUT_S = 3.0
 _RETRY_S = 0.1
@@ -73,7 +73,7 @@ class TorchrunLauncher(Launcher):
         if present == {"WORLD_SIZE": "1"} or (
             present == {"RANK": "0", "WORLD_SIZE": "1"} and not has_master
         ):
-            return single_rank_bootstrap("none")  # Left over from another job.
+            return single_rank_bootstrap("none")  # The variables are left over from another job.
         # A plain env:// launcher, such as PyTorchJob, does not set the LOCAL_* variables.
         has_local = any(name in environ for name in TOPOLOGY_VARIABLES[2:])
         names = TOPOLOGY_VARIABLES if has_local else TOPOLOGY_VARIABLES[:2]

@@ -1,4 +1,4 @@
-"""The key-value store through which ranks agree on an endpoint, and the host exchange above it."""
+"""The key-value store through which ranks agree on an endpoint and exchange host information."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class BootstrapStore(ABC):
 
     @abstractmethod
     def records(self, key: str) -> list[dict[str, Any]]:
-        """Returns the records added so far. Of two records of one rank, the later is current."""
+        """Returns the records added so far. A rank's later record supersedes its earlier one."""
 
     @abstractmethod
     def publish_error(self, message: str) -> None:
@@ -78,7 +78,7 @@ class BootstrapStore(ABC):
 
     @abstractmethod
     def _timeout_error(self, pending: str) -> Exception:
-        """Returns the exception for a wait that timed out while ``pending`` was still true."""
+        """Returns the exception for a timed-out wait. ``pending`` describes what is missing."""
 
     def _on_waiting(self, pending: Callable[[], str], remaining_s: float) -> None:  # noqa: B027
         """Called after each unsuccessful poll."""

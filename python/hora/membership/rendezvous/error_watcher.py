@@ -23,8 +23,8 @@ class ErrorWatcher:
 
     ``read_error`` returns "" if there is no error; polling stops if it raises. After an error, the
     watcher calls ``unpublish`` so that no more ranks find the endpoint, then repeats the broadcast
-    for a few seconds. A late rank either receives it or is disconnected, and then reads the error
-    from the store. For the same reason, rank 0 delays its exit by up to a second.
+    for a few seconds. A late rank either receives the broadcast, or is disconnected and reads the
+    error from the store. To give late ranks time, rank 0 delays its exit by up to a second.
     """
 
     def __init__(

@@ -157,7 +157,7 @@ class Rendezvous:
                 f"MASTER_PORT can read it; set {SECRET_FILE} on all hosts to use your own key",
                 file=sys.stderr, flush=True,
             )  # fmt: skip
-        if self.launcher != "c10d":  # A script may create many groups.
+        if self.launcher != "c10d":  # Stay quiet for c10d, where a script may create many groups.
             where = f"{topology.size} ranks on {len(hosts)} hosts" if len(hosts) > 1 else "one host"
             print(
                 f"hora: {where}; the store listens on {job['store']}", file=sys.stderr, flush=True

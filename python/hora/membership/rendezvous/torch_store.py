@@ -23,7 +23,7 @@ class TorchStore(BootstrapStore):
     - Records and errors belong to a *round*. A rank that arrives for the second time in one round
       starts the next round.
     - A reader of a value takes a *ticket* from a counter and accepts only a value that was written
-      after that. The writer rewrites its values whenever ``error`` finds new tickets.
+      after it took the ticket. The writer rewrites its values whenever ``error`` finds new tickets.
     """
 
     _FIRST_POLL_S = 0.005
