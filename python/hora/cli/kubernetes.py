@@ -129,13 +129,11 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
 
 
 def _parse_variables(settings: Sequence[str]) -> dict[str, str]:
-    """Parses NAME=VALUE strings."""
     parts = (setting.partition("=") for setting in settings)
     return {name: value for name, _, value in parts}
 
 
 def _claims_by_path(args: argparse.Namespace) -> dict[str, str]:
-    """Returns the claim for each mount path."""
     parts = (volume.partition("=") for volume in args.volume)
     return {path: claim for claim, _, path in parts}
 

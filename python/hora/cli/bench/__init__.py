@@ -106,7 +106,6 @@ def _all_metrics(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _summary(rows: Sequence[dict[str, Any]]) -> str:
-    """Returns the two summary lines of nccl-tests."""
     wrong = sum(metrics["wrong"] for metrics in _all_metrics(rows))
     hora_metrics = _all_metrics([row for row in rows if row["library"] == "hora"])
     average = sum(metrics["busbw_GBps"] for metrics in hora_metrics) / max(1, len(hora_metrics))

@@ -109,7 +109,7 @@ class Library(Protocol):
     def call(
         self, collective: Collective, source: torch.Tensor, target: torch.Tensor, in_place: bool
     ) -> Call | None:
-        """Returns a call that returns the result or fills ``target``, or None if unsupported."""
+        """Returns a callable that returns the result or fills ``target``; None if unsupported."""
 
 
 class HoraLibrary:

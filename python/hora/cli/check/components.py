@@ -170,7 +170,6 @@ def _check_mpirun(
 
 
 def _version_result(code: int, path: str, text: str) -> tuple[str, str]:
-    """Returns the state and detail for a program's version output."""
     if code:
         return "warning", f"{path} does not work: {first_line(text)}"
     version = re.search(r"\d+(\.\d+)+\w*", text)

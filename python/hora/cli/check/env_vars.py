@@ -1,4 +1,4 @@
-"""Checks the HORA_* variables that are set for invalid values and misspelled names."""
+"""Checks the HORA_* environment variables for invalid values and misspelled names."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _finding(name: str, value: str) -> Finding:
         state = "warning" if name in _NON_FATAL else "failed"
         return Finding(name, name, state, str(error), advice)
     if name == "HORA_BACKEND" and not _has_backend(value):
-        # A single host does not use the plugin.
+        # A single-host job needs the plugin only for the flat-* backends.
         state = "failed" if value.startswith("flat-") else "warning"
         detail = f"{value}: its plugin cannot be used here"
         return Finding(

@@ -84,7 +84,7 @@ def _advice_for_devices(info: GpuInfo) -> str:
 
 
 def _check_devices(info: GpuInfo, has_driver: bool) -> list[Finding]:
-    """Returns a summary and one finding per visible device. Only one MIG slice is visible."""
+    """Returns a summary and one finding per visible GPU or MIG slice."""
     if info.problem or not has_cuda_plugin():
         detail = "cannot be used without the CUDA plugin"
         if has_cuda_plugin():
@@ -104,7 +104,7 @@ def _check_devices(info: GpuInfo, has_driver: bool) -> list[Finding]:
 
 
 def _check_torch(info: GpuInfo, has_driver: bool) -> Finding:
-    """Checks that PyTorch has CUDA and the driver supports it. hora's version may differ."""
+    """Checks that the driver supports PyTorch's CUDA version, which may differ from hora's."""
     key, part = "torch_cuda", "PyTorch's CUDA"
     version = torch_cuda_version()
     if version is None:

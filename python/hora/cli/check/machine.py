@@ -26,7 +26,7 @@ _STRICT_OVERCOMMIT = "2"
 
 
 def machine_findings() -> list[Finding]:
-    """Runs all checks of this module except for the network."""
+    """Runs all checks of this module except the network check."""
     return [
         _check_cores(),
         _check_simd(),

@@ -117,7 +117,6 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _flags(args: argparse.Namespace, others: Sequence[str]) -> list[str]:
-    """Returns the flags for horarun."""
     flags = [] if others[:1] == ["--"] else list(others)
     for flag in ("hosts", "hostfile"):
         if getattr(args, flag) is not None:

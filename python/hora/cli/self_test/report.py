@@ -40,7 +40,7 @@ class _PartResults:
 
 
 class Report:
-    """Collects the ranks' messages, and decides a part when all have reported. Not thread-safe.
+    """Collects messages and gives a part its verdict once all ranks report. Not thread-safe.
 
     An invalid message raises LookupError, TypeError or ValueError.
     """

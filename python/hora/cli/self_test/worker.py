@@ -46,7 +46,7 @@ class CheckCounts:
         self._details: list[str] = []
 
     def check(self, label: object, failure: str) -> None:
-        """Counts a check. A non-empty ``failure`` fails it, and the first few are reported."""
+        """Counts a check, which fails if ``failure`` is not empty. Reports the first failures."""
         self._checks += 1
         if failure:
             self._wrong += 1
