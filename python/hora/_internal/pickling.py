@@ -37,7 +37,7 @@ def _restored(
 ) -> CodeType:
     if text:
         size = sum(map(len, text))
-        # An mtime of None disables the check on disk.
+        # With an mtime of None, linecache does not check the file on disk.
         linecache.cache.setdefault(name, (size, None, text, name))
     return make(*arguments).replace(co_filename=name)
 

@@ -26,8 +26,8 @@ def decode(data: bytes, *, with_unknown: bool = False) -> str:
     """Decodes ``data`` and normalizes its line endings.
 
     A byte order mark selects UTF-8, UTF-16 or UTF-32. Without one, tries UTF-8, UTF-16 and
-    Windows-1252. With ``with_unknown``, other code pages are accepted and undecodable characters
-    become ``UNKNOWN``. Otherwise raises ValueError, which never quotes the data.
+    Windows-1252. If these fail, raises ValueError, which never quotes the data. With
+    ``with_unknown``, other code pages are accepted and undecodable characters become ``UNKNOWN``.
     """
     for encoding in _encodings(data):
         try:

@@ -18,6 +18,6 @@ def init(*args: Any, **kwargs: Any) -> None:
     """
     import hora.torch
 
-    # Only for this call, because a script may change the variables before its next init.
+    # Apply the settings only during this call: the script may change HOROVOD_* before another init.
     with env(**translate(os.environ).settings):
         hora.torch.init(*args, **kwargs)

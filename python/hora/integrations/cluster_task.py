@@ -51,7 +51,7 @@ class ClusterTask:
     def run_with_env(self, variables: Mapping[str, str]) -> Any:
         """Calls the function with additional environment variables and returns its result.
 
-        Then it shuts hora down and restores the environment, because the process will be reused.
+        Afterward, shuts hora down and restores the environment, because the process is reused.
         """
         saved_environ = dict(os.environ)
         os.environ.update(variables)

@@ -38,7 +38,7 @@ class LaunchedStrategy:
 
     @property
     def root_device(self) -> torch.device:
-        """The device of this rank, even if ``Trainer`` has fewer devices, as by default on CPUs."""
+        """The device of this rank. Works even if ``Trainer`` has fewer devices than local ranks."""
         if self.local_rank < len(self.parallel_devices):
             return self.parallel_devices[self.local_rank]
         kind = self.parallel_devices[0].type

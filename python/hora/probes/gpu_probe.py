@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-_ABI = 2  # HORA_CUDA_ABI. It and the structures mirror csrc/hora/cuda/cuda_abi.h.
+_ABI = 2  # HORA_CUDA_ABI. This value and the structures mirror csrc/hora/cuda/cuda_abi.h.
 
 
 class _Error(ctypes.Structure):
@@ -54,7 +54,7 @@ def probe_cuda(plugin: str) -> dict[str, Any]:
 
 
 def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
-    """Fills in ``cuda`` and ``gpus``, or raises the reason why it cannot."""
+    """Fills in ``cuda`` and ``gpus`` of ``result``. Raises if the plugin or a GPU is unusable."""
     if not Path(plugin).exists():
         raise RuntimeError(f"{plugin} does not exist")
     get = ctypes.CDLL(plugin).hora_cuda_get

@@ -1,7 +1,7 @@
 """Detection of this host's GPUs, driver and NCCL.
 
-CUDA is never initialized in the calling process, which would then hold GPU memory and could no
-longer fork.
+CUDA is never initialized in the calling process, because that process would then hold GPU memory
+and could no longer fork.
 """
 
 from __future__ import annotations

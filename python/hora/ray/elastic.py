@@ -35,7 +35,7 @@ from hora.membership.store import StoreHost, endpoint
 from hora.membership.topology import HostLayout, RankTopology
 from hora.ray.resources import wait_for_resources
 
-_EXTRA_ACTORS_TIMEOUT_S = 30.0  # after the minimum number of actors has started
+_EXTRA_ACTORS_TIMEOUT_S = 30.0  # the wait for more actors once the minimum has started
 _ELASTIC_TIMEOUT_S = "600"
 _ROOT_CAUSE_TIMEOUT_S = 5.0
 _CONCURRENCY_GROUPS = {"receive": 1, "send": 1}  # threads in addition to the one for ``call``
@@ -75,7 +75,7 @@ class _ElasticActor:
         protocol.send_message(self._channel, message)
 
     def assign(self, rendezvous: RendezvousEndpoint, topology: RankTopology) -> None:
-        """Sends an ``Assignment``. It is built here because its key cannot be pickled."""
+        """Sends an ``Assignment``. The actor builds it, because the job key cannot be pickled."""
         self.send(protocol.Assignment(rendezvous.bootstrap_for(topology)))
 
     def open_store(self, job_id: str, key: str) -> str:
@@ -92,7 +92,7 @@ class _Worker(Rank):
 
     actor: Any = None
     result: Any = None  # the ObjectRef of ``call``
-    group_rank: int = 0  # in its latest generation
+    group_rank: int = 0  # the rank in its latest generation
 
     @classmethod
     def for_actor(cls, slot: int, actor: Any) -> _Worker:
@@ -107,7 +107,7 @@ class _Worker(Rank):
 class ElasticWorkers:
     """The ``RankTransport`` that owns up to ``max_size`` actors. Not thread-safe.
 
-    A function continues while ``min_size`` actors are left. ``ranks`` lists the scheduled actors.
+    The job continues while ``min_size`` actors are left. ``ranks`` lists the scheduled actors.
     """
 
     has_checkpoint = False
@@ -138,7 +138,7 @@ class ElasticWorkers:
         self._task = task
         self._controller = ElasticController(HostLayout(()), self, ElasticSpec(self._min_size))
         self._nodes: list[str] = []
-        self._results: list[tuple[int, Any]] = []  # with the rank in the last generation
+        self._results: list[tuple[int, Any]] = []  # (rank in the last generation, result)
         self._notifier: PeerFailureNotifier | None = None  # None before the first generation
         for worker in self._starting.values():
             self._controller.on_rank_started(worker)
