@@ -1,4 +1,4 @@
-// Shutdown, with a timeout, of an engine or process set that a stuck thread may still use.
+// Shutdown with a timeout, for an engine or process set that a stuck thread may still use.
 #pragma once
 
 #include <functional>

@@ -51,7 +51,7 @@ Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::st
 
 Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& local,
                        Duration timeout) {
-  // One byte for the code, then the text.
+  // The payload is one byte for the status code, followed by the message.
   const std::string payload = static_cast<char>(local.code()) + local.message();
   const Result<std::vector<std::string>> all = AllgatherStrings(set, name, payload, timeout);
   if (!all) return all.error();

@@ -19,8 +19,8 @@ Result<std::vector<std::string>> AllgatherStrings(ProcessSet& set, const std::st
 Status AllgatherStatus(ProcessSet& set, const std::string& name, const Status& local,
                        Duration timeout);
 
-// Submits `entry` with `handle` and waits for it. The entry's memory must stay valid only during
-// the call. Times out like AllgatherStrings.
+// Submits `entry` with `handle` and waits for the operation. The entry's memory is not used after
+// the call returns. Times out like AllgatherStrings.
 Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<Handle>& handle,
                      Duration timeout);
 

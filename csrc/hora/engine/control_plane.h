@@ -31,7 +31,7 @@ class ControlPlane {
 
   // Returns true if Receive or Flush has work to do. Thread-safe.
   bool NeedsAttention() const;
-  // Called before sleeping, so that a message from another host wakes the thread. Thread-safe.
+  // Makes the next message from another host wake the caller; call before sleeping. Thread-safe.
   void Arm();
 
   // Passes all received messages to the negotiator. Fails on an invalid message or a broken link.

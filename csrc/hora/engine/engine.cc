@@ -203,7 +203,7 @@ Result<int> Engine::AddProcessSet(const std::vector<int>& ranks) {
     const std::lock_guard lock(sets_mutex_);
     sets_[id] = std::move(entry);
   }
-  // An earlier abort of the job did not reach this set.
+  // If the job was aborted before this set was added, abort the set too.
   if (added != nullptr && board_->aborted()) added->Abort(board_->abort_status());
   return id;
 }
@@ -280,7 +280,7 @@ void Engine::Abort(const Status& cause) { FailAll(cause); }
 
 int Engine::failed_rank() const {
   const StatusCode cause = board_->abort_status().code();
-  // No rank has failed in a stall; Status::ranks() holds the late ranks.
+  // A stall has no failed rank; Status::ranks() lists the late ranks instead.
   if (cause != StatusCode::kOk && cause != StatusCode::kStalled) return board_->abort_origin();
   for (const auto& set : Sets()) {
     if (set->shut_down_peer() >= 0) return set->shut_down_peer();

@@ -70,7 +70,7 @@ class Engine {
   Result<std::shared_ptr<SymmetricMemory>> AllocateSymmetric(int id, std::size_t bytes,
                                                              std::string_view description);
 
-  // Overrides config.stall_abort, the time that this rank waits for other ranks.
+  // Overrides config.stall_abort, which limits how long this rank waits for other ranks.
   void SetTimeout(Duration limit) { config_.stall_abort.Set(limit); }
 
   // Aborts the job on all ranks with `cause`.
@@ -91,7 +91,7 @@ class Engine {
   struct Entry {
     std::vector<int> ranks;
     std::vector<int> local_ranks;     // the members on this host
-    std::size_t offset = 0;           // of their board in the shared-memory segment
+    std::size_t offset = 0;           // segment offset of the local members' board
     std::shared_ptr<ProcessSet> set;  // null, like `symmetric`, on a non-member
     std::shared_ptr<SymmetricAllocator> symmetric;
   };
@@ -117,7 +117,7 @@ class Engine {
 
   const Topology topology_;
   const Config config_;
-  const std::shared_ptr<Board> board_;         // of the global set
+  const std::shared_ptr<Board> board_;         // the global set's board
   const std::unique_ptr<JobNetwork> network_;  // null on a single host
   Liveness liveness_;
   const Tunables tunables_;
@@ -128,15 +128,15 @@ class Engine {
   ObserverList observers_;              // metrics_ and timeline_
   std::unique_ptr<Autotune> autotune_;  // only on rank 0, if enabled
 
-  // Serializes adding and removing sets. The two fields are equal on all ranks.
+  // Serializes adding and removing sets. The two fields below are equal on all ranks.
   std::mutex change_mutex_;
   int next_id_ HORA_GUARDED_BY(change_mutex_) = 1;
-  std::size_t next_offset_ HORA_GUARDED_BY(change_mutex_) = 0;  // of the next set's board
+  std::size_t next_offset_ HORA_GUARDED_BY(change_mutex_) = 0;  // the next set's board offset
 
   mutable std::mutex sets_mutex_;
   std::map<int, Entry> sets_ HORA_GUARDED_BY(sets_mutex_);
   bool is_shut_down_ = false;
-  std::shared_ptr<ProcessSet> global_;  // last: its threads use all of the above
+  std::shared_ptr<ProcessSet> global_;  // declared last: its threads use all fields above
 };
 
 }  // namespace hora

@@ -12,7 +12,7 @@
 
 namespace hora {
 
-// Rank 0's tunables are sent to all ranks during the rendezvous.
+// Returns this rank's tunables. The rendezvous sends those of rank 0 to all ranks.
 Tunables TunablesOf(const Config& config);
 
 // Returns the options for forming a multi-host job. `store` is the rendezvous endpoint ("ip:port").

@@ -28,7 +28,7 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   std::unique_ptr<JobNetwork> network(new JobNetwork(rank, config, std::move(group)));
   Status status;
   if (config.network.library() != "tcp") {
-    // Compare libraries first: ranks would wait forever for a peer with a missing or different one.
+    // Compare plugins first: ranks would wait forever for a peer that lacks the same plugin.
     status = network->OpenLibrary();
     status = network->SyncStatus(status, status.ok() ? PluginId(*network->plugin_) : "");
     if (!status.ok()) return Fail(std::move(status));
@@ -38,7 +38,7 @@ Result<std::unique_ptr<JobNetwork>> JobNetwork::Open(int rank, const Config& con
   return network;
 }
 
-// A rank that fails publishes its error in the store, which the ranks that wait for it poll.
+// A rank that fails publishes its error in the store. The other ranks poll the store as they wait.
 Status JobNetwork::ConnectAll() {
   bool peer_failed = false;
   group_.network->SetAbortCheck([&] {
@@ -49,7 +49,7 @@ Status JobNetwork::ConnectAll() {
   });
   Status status = StartHeartbeats();
   if (status.ok()) status = ConnectGlobalSet();
-  group_.network->SetAbortCheck([board = group_.host.board] {  // for process sets
+  group_.network->SetAbortCheck([board = group_.host.board] {  // for later process sets
     return board->abort_status();
   });
   if (status.ok() || peer_failed) return status;

@@ -34,7 +34,7 @@ class JobNetwork {
   // Returns the subset of `ranks` that is on this host.
   std::vector<int> OnThisHost(const std::vector<int>& ranks) const;
 
-  // Collective over the set.
+  // Connects this rank to the set's members on other hosts. Collective over the set.
   Result<std::shared_ptr<ProcessSetNetwork>> Connect(int set, int rank, const RankMap& names,
                                                      const HostLayout& layout) const;
 

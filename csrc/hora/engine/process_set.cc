@@ -26,7 +26,7 @@ namespace {
 constexpr Duration kMaxSleep = std::chrono::minutes(1);
 // Asynchronous submissions do not wake the background thread one by one. They accumulate for
 // `time`, or until they reach `bytes` or a thread waits. The delay is longer without spare cores,
-// where an early start only takes the core from a computing rank.
+// because starting early would then take a core from a rank that is computing.
 struct BatchingDelay {
   std::size_t bytes;
   Duration time;
@@ -146,8 +146,8 @@ Status ProcessSet::Receive(int from, std::int32_t tag, std::span<std::byte> into
   return ScheduleP2pProgress(p2p_.Receive(from, tag, into, std::move(handle)));
 }
 
-// Leaves an unfinished transfer to the next waiter or to the background thread. An idle background
-// thread must be woken first, so that it goes into a sleep from which the peer can wake it.
+// Leaves an unfinished transfer to the next waiter or to the background thread. A transfer does not
+// wake a thread in Sleep::kIdle, so wake the background thread to make it sleep in Sleep::kBackup.
 Status ProcessSet::ScheduleP2pProgress(Status submitted) {
   if (!submitted.ok()) return InProcessSet(options_.id, std::move(submitted));
   WakeWaiters();  // the call may have completed other threads' transfers
@@ -198,13 +198,13 @@ WakeReason ProcessSet::Wait(const Handle& handle, TimePoint deadline) {
   return handle.done() ? WakeReason::kWoken : reason;
 }
 
-// One step of work by a thread that waits for `awaited`.
+// Does one step of work on a thread that waits for `awaited`.
 void ProcessSet::Work(const Handle& awaited) {
   TryProgress();
   if (awaited.is_bulk()) {
     RunBulk([&] { return awaited.done(); });
   } else if (NeedsBulkRunner()) {
-    bell().Wake();  // the background thread
+    bell().Wake();  // wakes the background thread
   }
   CloseIfFailed();
 }
@@ -307,9 +307,9 @@ bool ProcessSet::AbortArrivesSoon() const {
   return status.code() != StatusCode::kTimeout;
 }
 
-// Handles one agreement at a time: a rank may receive two agreements in one Progress call and
-// another rank in two, yet both must form the same batches with the same tuning. Messages that
-// follow an agreement are sent after its operations, because children do not read until then.
+// Handles one agreement at a time, so that all ranks form the same batches with the same tuning,
+// however many agreements each receives per Progress call. Messages that follow an agreement are
+// sent after its operations have run, because children read no messages until then.
 Status ProcessSet::SendAndExecute() {
   const auto& ends = actions_.agreement_ends;
   std::span<const NegotiatorActions::Outgoing> unsent = actions_.send;
@@ -379,10 +379,10 @@ Status ProcessSet::ExecuteLanes(std::span<ReadyOp> agreed) {
   return status;
 }
 
-// A collective waits for this rank's children, so the whole agreement must be sent to them first;
-// data that did not fit into a ring would otherwise wait for that same collective. This cannot
-// deadlock: every collective that a child is running was already sent to all ranks. Messages to the
-// parent may stay queued.
+// Sends the whole agreement to the children before its collectives start. Otherwise a collective
+// would wait for a child whose copy of the agreement is still queued here. Blocking cannot
+// deadlock, because all ranks were already sent every collective that a child is running. Messages
+// to the parent may stay queued.
 Status ProcessSet::FlushResponsesToChildren() {
   if (control_.FlushToChildren()) return Status::Ok();
   const TimePoint began = Now();
@@ -450,7 +450,7 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
     if (worked || runs) continue;
     const bool is_pending = queue_.pending() != 0 || p2p_.is_pending();
     depth = is_pending ? Sleep::kBackup : Sleep::kIdle;
-    // A polling thread reads the network itself; waking for each message would only take its core.
+    // A polling waiter reads the network itself, so do not wake this thread for each message.
     unarmed_.store(options_.network != nullptr);
     if (!bell().is_polled()) {
       Arm();
@@ -464,8 +464,8 @@ void ProcessSet::RunInBackground(std::stop_token stop) {
   }
 }
 
-// The batching delay. A backward pass submits gradients one by one, and waking for each would take
-// its core, so submissions during the delay do not wake this thread.
+// Sleeps for the batching delay. Submissions do not wake this thread meanwhile, because a wakeup
+// for each gradient would take CPU time from the backward pass.
 void ProcessSet::CollectSubmissions(const std::stop_token& stop) {
   const auto should_stop = [&] {
     return stop.stop_requested() || bell().is_polled() || board_->aborted() || flushed_.load() ||

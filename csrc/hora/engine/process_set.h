@@ -30,7 +30,7 @@ namespace hora {
 // its own locks, so overlapping sets may run their collectives in different orders on different
 // ranks. Public methods are thread-safe unless noted. Ranks are group ranks, except in messages.
 //
-// The thread that waits does the work: Wait takes the progress lock, negotiates, and runs urgent
+// Waiting threads do the work: Wait takes the progress lock, negotiates, and runs urgent (non-bulk)
 // operations. A thread that waits for a bulk operation also runs the bulk lane. The background
 // thread only handles asynchronous work that has no waiter, and sleeps while nothing is pending.
 class ProcessSet {
@@ -53,28 +53,27 @@ class ProcessSet {
   Tuning tuning() const;  // the current tuning
 
   // Validates and enqueues the entry. The first GPU entry selects the rank's GPU. `will_wait` means
-  // that the caller calls Wait next, so no thread is woken. A broadcast's root_rank is a group
-  // rank.
+  // that the caller calls Wait next, so no thread is woken. A broadcast's root is a group rank.
   Status Submit(TensorEntry&& entry, bool will_wait);
 
-  // Skips the batching delay for what has been submitted. Does nothing if no core is idle, where
-  // the next waiting thread does the work more cheaply.
+  // Ends the batching delay, so that submitted operations start at once. Does nothing if no core is
+  // idle, because the next waiting thread then does the work more cheaply.
   void Flush();
 
-  // Makes progress until the handle is done (kWoken), the deadline, or a signal (kInterrupted;
-  // retry).
+  // Makes progress until the handle is done (kWoken), the deadline passes (kDeadline), or a signal
+  // arrives (kInterrupted). The caller may retry after a signal.
   WakeReason Wait(const Handle& handle, TimePoint deadline);
 
-  // Start a point-to-point transfer of host memory, which is in use until the handle is done. The
-  // n-th send with a tag matches the n-th receive. `from` may be Mailbox::kAnyRank. On error,
-  // nothing starts.
+  // Send and Receive start a point-to-point transfer of host memory, which is in use until the
+  // handle is done. The n-th send with a tag matches the n-th receive. `from` may be
+  // Mailbox::kAnyRank. On error, no transfer starts.
   Status Send(int to, std::int32_t tag, std::span<const std::byte> bytes,
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle);
 
-  // Enables in-place allreduce of tensors in `heap`, from the same operation on every rank.
-  // Collective, and called once. Blocks and fails like SubmitAndWait.
+  // Enables in-place allreduce of tensors in `heap`, starting at the same operation on every rank.
+  // Collective; must be called only once. Blocks and fails like SubmitAndWait.
   Status EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap, Duration timeout);
 
   // Aborts the set on all of its ranks.
@@ -94,7 +93,7 @@ class ProcessSet {
  private:
   static constexpr Duration kDevicePollInterval = std::chrono::milliseconds(100);
 
-  // The state only moves forward.
+  // Transitions go only to a later state in this list.
   enum class State {
     kRunning,
     kFailing,  // aborted, and the other ranks are notified
@@ -152,7 +151,7 @@ class ProcessSet {
       std::make_shared<ErrorFeedbackStore>();
 
   std::mutex progress_mutex_;
-  ControlPlane control_;  // guarded too, except for NeedsAttention and Arm
+  ControlPlane control_;  // guarded by progress_mutex_, except for NeedsAttention and Arm
   Negotiator negotiator_ HORA_GUARDED_BY(progress_mutex_);
   Executor urgent_ HORA_GUARDED_BY(progress_mutex_);
   std::vector<TensorEntry*> fresh_ HORA_GUARDED_BY(progress_mutex_);
@@ -163,7 +162,7 @@ class ProcessSet {
   P2pLane p2p_;
 
   std::shared_ptr<const SymmetricHeap> symmetric_;  // constant while symmetric_is_new_
-  std::atomic<bool> symmetric_is_new_{false};       // not yet passed to the lanes
+  std::atomic<bool> symmetric_is_new_{false};       // the lanes do not have symmetric_ yet
 
   mutable std::mutex tuning_mutex_;
   Tuning tuning_;  // written with both progress_mutex_ and tuning_mutex_; read with either
@@ -180,7 +179,7 @@ class ProcessSet {
   std::atomic<bool> backed_up_{false};    // the control plane has unsent data
   std::atomic<Duration::rep> next_tick_;  // since the clock's epoch
   TimePoint next_device_poll_{};          // background thread only
-  std::jthread background_;               // last: uses all of the above
+  std::jthread background_;               // declared last: uses all fields above
 };
 
 }  // namespace hora

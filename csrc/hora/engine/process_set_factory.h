@@ -15,15 +15,15 @@
 
 namespace hora {
 
-// Creates the links to this rank's control tree neighbors. Takes the control channels of
-// options.network.
+// Creates the links to this rank's control tree neighbors. Takes ownership of the control channels
+// of options.network.
 ControlPlane Connect(const ProcessSetOptions& options);
 
 NegotiatorOptions MakeNegotiatorOptions(const ProcessSetOptions& options);
 ExecutorOptions MakeExecutorOptions(const ProcessSetOptions& options, Lane lane,
                                     std::shared_ptr<ErrorFeedbackStore> residuals);
 
-// Creates a lane's host-memory backend over the whole set. Takes that lane of options.network.
+// Creates a lane's host-memory backend for the set. Takes the lane's channels from options.network.
 std::unique_ptr<CollectiveBackend> MakeBackend(const ProcessSetOptions& options, Lane lane,
                                                const WaitPolicy& wait,
                                                PreemptionHooks preemption = {});

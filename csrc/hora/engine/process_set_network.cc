@@ -21,8 +21,8 @@ namespace {
 constexpr auto kP2pLane = static_cast<Lane>(3);
 static_assert(static_cast<int>(kP2pLane) >= kLaneCount);
 
-// Shares a backend with ProcessSetNetwork::Abort. A library knows only that a connection broke, so
-// its error is replaced by the abort reason, which names the failed rank.
+// A plugin backend that ProcessSetNetwork::Abort also references. A plugin library reports only a
+// broken connection, so Execute returns the abort reason instead, which names the failed rank.
 class SharedBackend final : public CollectiveBackend {
  public:
   SharedBackend(std::shared_ptr<CollectiveBackend> backend, std::function<Status()> abort_reason)
@@ -157,7 +157,7 @@ Result<std::unique_ptr<MessageStream>> ProcessSetNetwork::ConnectP2p(
   if (!channel) {
     if (options_.names.global_ranks() == options_.peer_ranks.global_ranks())
       return Fail(channel.error());
-    // The network knows group ranks only.
+    // The network's error names group ranks, so add the global rank.
     const int global_rank = options_.names.Of(peer);
     return Fail(Error(channel.error(), "cannot connect to global rank {}; in group ranks: {}",
                       global_rank, channel.error().message())

@@ -23,11 +23,11 @@
 namespace hora {
 
 struct ProcessSetNetworkOptions {
-  int id = 0;          // of the set
+  int id = 0;          // process set id
   int rank = 0;        // group rank
-  RankMap peer_ranks;  // the ranks in the job's PeerNetwork
-  RankMap names;       // the ranks that errors show; differ only in a torch.distributed subgroup
-  HostLayout layout;   // of the set's ranks
+  RankMap peer_ranks;  // maps group ranks to ranks in the job's PeerNetwork
+  RankMap names;       // ranks for errors; equals peer_ranks except in a torch.distributed subgroup
+  HostLayout layout;
   int tree_fan_out = 8;
   NetworkConfig config;
   const Plugin* plugin = nullptr;  // null selects TCP
@@ -53,7 +53,7 @@ class ProcessSetNetwork {
                                                  TcpBackendOptions options);
 
   // Returns the cross-host part of the lane's backend. Null if the backend is not hierarchical or
-  // this rank takes no part in it.
+  // this rank does not use the cross-host part.
   CollectiveBackend* across(Lane lane) const {
     return lanes_[static_cast<std::size_t>(lane)].across;
   }
@@ -65,9 +65,9 @@ class ProcessSetNetwork {
                                                     std::function<void()> wake) const;
 
   const std::shared_ptr<Store>& store() const { return store_; }
-  std::uint64_t generation() const { return generation_; }  // of the job
+  std::uint64_t generation() const { return generation_; }  // the job's generation
 
-  // Aborts plugin libraries, which do not watch the board. Thread-safe.
+  // Aborts the plugin libraries, which cannot see an abort on the board. Thread-safe.
   void Abort() const noexcept;
 
  private:
@@ -83,7 +83,7 @@ class ProcessSetNetwork {
   Status ConnectControl(TimePoint deadline);
   Status ConnectLane(Lane lane, TimePoint deadline);
   Status CreateGroup(LaneState& state, Lane lane);
-  // the group ranks that exchange data with this rank, including it
+  // Returns the group ranks that exchange data with this rank, including this rank.
   std::vector<int> Group() const;
   int IndexInGroup() const;
 

@@ -20,7 +20,7 @@ namespace hora {
 
 // Resources that all process sets of a rank share.
 struct RankResources {
-  std::shared_ptr<OutputPool> result_memory;  // null allocates new memory for each output
+  std::shared_ptr<OutputPool> result_memory;  // if null, each output gets new memory
   std::shared_ptr<DeviceContext> device;
 };
 
@@ -31,7 +31,7 @@ struct ProcessSetOptions {
   HostLayout layout;
   std::shared_ptr<Board> board;                // shared by this set's ranks on this host
   std::shared_ptr<ProcessSetNetwork> network;  // null on a single host
-  int ranks_on_host = 1;                       // the job's ranks that share this host's cores
+  int ranks_on_host = 1;                       // number of the job's ranks on this host
   Tunables tunables;
   Config config;
   RankResources resources;

@@ -31,8 +31,8 @@ void ProcessSet::Fail(const Status& cause) {
   bulk_.device().Abort(cause);  // its stream would wait for the failed rank
 }
 
-// Handles may be failed only when no lane uses their memory, which the abort soon ensures. Every
-// thread calls this after it leaves a lane.
+// Fails the pending handles once no lane uses their memory; an abort makes threads leave the lanes
+// soon. Every thread calls this function after leaving a lane.
 void ProcessSet::CloseIfFailed() {
   if (state_.load() != State::kFailing) return;
   const std::unique_lock progress(progress_mutex_, std::try_to_lock);

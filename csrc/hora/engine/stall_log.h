@@ -9,13 +9,13 @@
 
 namespace hora {
 
-// Logs the stalls on global rank `rank`. Only the first few are listed, because a rank that skips a
-// step leaves hundreds. `abort` is the stall timeout.
+// Logs the stalls on global rank `rank`. Lists only the first few, because a rank that skips a step
+// stalls hundreds of operations. `abort` is the stall timeout.
 void LogStalls(int process_set, int rank, const RankMap& names, const Config& config,
                std::span<const StallSummary> stalls);
 
-// Sets a process-wide callback, or null, that a rank calls after warnings that list it as missing,
-// to log its stack trace. The callback must not block.
+// Sets the process-wide callback that logs a rank's stack trace; null removes it. A rank calls the
+// callback after a stall warning lists that rank as missing. The callback must not block.
 void SetStallCallback(void (*callback)(int rank));
 
 }  // namespace hora

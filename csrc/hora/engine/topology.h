@@ -3,7 +3,7 @@
 
 namespace hora {
 
-// "Local" counts the ranks on this host; "cross" counts the ranks with the same local rank.
+// "Local" refers to the ranks on this host, and "cross" to the ranks with the same local rank.
 struct Topology {
   int rank = 0;
   int size = 1;

@@ -132,7 +132,7 @@ Status CheckReduction(const TensorEntry& entry) {
   return CheckCompression(request);
 }
 
-// An output of the wrong size would be overrun.
+// Checks the output's size, because the operation would write past the end of a smaller output.
 Status CheckOutput(const TensorEntry& entry, std::size_t tensor, const Shape& expected) {
   const Request& request = entry.request;
   const TensorView& output = OutputOf(entry, tensor);

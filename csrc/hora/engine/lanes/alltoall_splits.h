@@ -21,8 +21,8 @@ class SplitTable {
   }
   // Returns the rows that `rank` receives from each rank.
   std::vector<std::int64_t> ReceivedBy(int rank) const;
-  // Returns the table in bytes, for CollectiveCall::bytes_per_rank. Fails with kMismatch on
-  // overflow.
+  // Returns the table converted from rows to bytes, for CollectiveCall::bytes_per_rank. Fails with
+  // kMismatch on overflow.
   Result<std::vector<std::uint64_t>> Bytes(std::uint64_t bytes_per_row) const;
 
   std::span<std::int64_t> RowsFrom(int source) {
@@ -34,8 +34,8 @@ class SplitTable {
   std::vector<std::int64_t> rows_;  // indexed by source * size + destination
 };
 
-// Allgathers each rank's `splits` (one per rank) with `params`, an int64 allgather. Collective;
-// blocks and fails like CollectiveBackend::Execute.
+// Allgathers every rank's `splits`, which has one entry per destination. `params` must describe an
+// int64 allgather. Collective; blocks and fails like CollectiveBackend::Execute.
 Result<SplitTable> ExchangeSplits(CollectiveBackend& backend, const OpParams& params,
                                   std::span<std::int64_t> splits);
 

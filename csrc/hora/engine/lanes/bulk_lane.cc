@@ -91,7 +91,7 @@ Status BulkLane::Execute(Work& work) {
   if (work.tuning) executor_->Retune(*work.tuning);
   if (work.symmetric != nullptr) executor_->EnableSymmetricMemory(work.symmetric);
   if (work.agreed.empty()) return Status::Ok();
-  // GPU operations are not timed: this would only measure enqueuing them on a stream.
+  // GPU operations are not timed, because the timer would measure only the time to enqueue them.
   const auto is_on_device = [](const ReadyOp& each) { return IsOnDevice(each->params); };
   const bool timed = timed_ && std::ranges::none_of(work.agreed, is_on_device);
   const TimePoint began = timed ? Now() : TimePoint{};

@@ -21,8 +21,8 @@
 namespace hora {
 
 // Returns true if an operation takes the bulk lane: it is large, of unknown size, of negative
-// priority, or on a GPU, which has a single order. Uses only agreed data, so all ranks get the same
-// answer.
+// priority, or on a GPU, where all operations must run in one order. The result depends only on
+// agreed data, so it is the same on all ranks.
 bool IsBulk(const Response& response, int size, const Tuning& tuning);
 // Predicts IsBulk from a local submission.
 bool WillBeBulk(const OpParams& params, std::uint64_t bytes, const Tuning& tuning);
@@ -54,8 +54,8 @@ class BulkLane {
   bool needs_runner() const { return pending_.load() != 0 && !running_.load(); }
   bool idle() const { return pending_.load() == 0; }
 
-  // Runs work until `should_stop()` or none is left. Returns at once if another thread is running.
-  // Calls `notify` after each item, and when it returns with work left. An error means that the
+  // Runs work until `should_stop()` or none is left; returns at once if another thread is in Run.
+  // Calls `notify` after each item, and before returning with work left. An error means that the
   // data plane has failed; the handles are then still pending.
   Status Run(const std::function<bool()>& should_stop, const std::function<void()>& notify);
 
@@ -64,13 +64,13 @@ class BulkLane {
     return std::unique_lock(running_mutex_, std::try_to_lock);
   }
 
-  // Discards the queued work, so that its entries may be destroyed. Requires the lock.
+  // Discards the queued work, so that its entries may be destroyed. Requires TryLock's lock.
   void Drop();
 
   std::vector<Timing> TakeTimings();  // since the last call; excludes GPU operations
 
   DeviceLane& device() const { return *executor_->device(); }
-  void CloseDevice() { executor_->CloseDevice(); }  // requires the lock
+  void CloseDevice() { executor_->CloseDevice(); }  // requires TryLock's lock
 
  private:
   std::optional<Work> Next();

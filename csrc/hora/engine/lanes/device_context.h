@@ -47,7 +47,7 @@ class DeviceContext {
   using EmptyCacheFn = std::function<void(int device)>;
   void SetAllocator(Allocate allocate, EmptyCacheFn empty_cache = {});
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes, DeviceStream stream);
-  // Calls `empty_cache`, when the device is out of memory. May wait for the device.
+  // Calls `empty_cache` to recover from an out-of-memory error. May wait for the device.
   void EmptyAllocatorCache();
 
  private:

@@ -21,7 +21,7 @@ namespace {
 constexpr Duration kMaxShutdownTimeout = std::chrono::seconds(5);
 
 Result<std::shared_ptr<const NcclLibrary>> OpenNccl(const std::string& file) {
-  // An explicitly configured file has no fallback.
+  // Do not fall back to another library if the user has configured a file.
   return file.empty() ? NcclLibrary::Open({"libnccl.so.2"}) : NcclLibrary::Open({file}, file);
 }
 
@@ -150,7 +150,7 @@ Status DeviceLane::Open() {
     const std::lock_guard lock(mutex_);
     opened_ = std::move(opening.opened);
   }
-  // An Abort that raced with Open found nothing to abort.
+  // An Abort that ran during Open had no communicator to abort, so check for an abort again.
   const Status abort_reason = options_.abort_reason ? options_.abort_reason() : Status::Ok();
   if (!abort_reason.ok()) Abort(abort_reason);
   return abort_reason;
@@ -197,7 +197,7 @@ std::unique_ptr<StagedBackend> DeviceLane::MakeStagedBackend(Opened& opened,
                                          std::move(options));
 }
 
-// Errors go into the result, because the other ranks wait for this rank's capabilities.
+// Reports errors in the result, because the other ranks wait for this rank's capabilities.
 GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   GpuCapabilities caps{.requested = options_.config.backend};
   const Result<int> index = device_->SelectedOrDefault();
@@ -208,7 +208,7 @@ GpuCapabilities DeviceLane::Prepare(Opening& opening) {
   const std::shared_ptr<DeviceRuntime> runtime = device_->runtime().value();
   const Result<DeviceProperties> properties = runtime->GetProperties(*index);
   Result<OwnedStream> stream = OwnedStream::Create(runtime, *index, /*urgent=*/true);
-  const Status current = DeviceGuard(*runtime, *index).status();  // NCCL will need this too
+  const Status current = DeviceGuard(*runtime, *index).status();  // NCCL also sets the device
   if (!properties || !stream || !current.ok()) {
     caps.error = (!properties ? properties.error() : !stream ? stream.error() : current).message();
     return caps;
@@ -236,13 +236,13 @@ Status DeviceLane::CreateNccl(Opening& opening) {
       .device = opening.opened->index,
       .names = options_.names,
       .name = options_.name,
-      // Half the timeout, because a rank that fails early waits for the others to report as well.
+      // Half the timeout: a rank that fails early must still wait for the others' results.
       .timeout = options_.timeout / 2,
       .abort_reason = options_.abort_reason,
       .set_device =
           [runtime = opening.opened->runtime, index = opening.opened->index] {
             static_cast<void>(runtime->MakeCurrent(index));
-            // The thread belongs to NCCL, so the mode is never restored.
+            // NCCL owns this thread, so the capture mode need not be restored.
             runtime->ExchangeCaptureMode(CaptureMode::kRelaxed);
           },
       .shutdown_timeout = shutdown_timeout() / 2};
@@ -331,7 +331,7 @@ Status DeviceLane::StartAfter(const EventPool::Lease& ready) {
 }
 
 CollectiveBackend& DeviceLane::BackendFor(const OpParams& params) {
-  // Codecs run on the host, which the hierarchical backend passes through but plain NCCL does not.
+  // Codecs run on the CPU. The hierarchical backend uses host memory, but plain NCCL does not.
   const Compression& compression = params.compression;
   const bool is_compressed =
       compression.is_on() && (compression.inside_hosts || options_.layout.hosts() > 1);
@@ -352,7 +352,7 @@ Result<EventPool::Lease> DeviceLane::Mark() {
   return mark;
 }
 
-// If recording fails, the device has failed and runs nothing.
+// If recording the event fails, the device has failed and has no work to wait for.
 EventPool::Lease DeviceLane::MarkPending() {
   if (opened_ == nullptr) return nullptr;
   return device_->Mark(stream()).value_or(nullptr);

@@ -50,13 +50,13 @@ struct DeviceLaneOptions {
   PreemptionHooks preemption;
   std::shared_ptr<Store> store;  // null on one host, where NCCL's id is sent through `host`
   bool flat = false;             // HORA_BACKEND disables hierarchical collectives
-  // The cross-host backend for host memory. Null on a rank that takes no part in it.
+  // The cross-host backend for host memory. Null if this rank does not use that backend.
   CollectiveBackend* across = nullptr;
 };
 
 // Owns a stream and the GPU backends: NCCL, within each host or across all ranks, and the staged
 // backend, which goes through host memory when NCCL is unavailable or lacks an operation. The first
-// agreed GPU operation opens the lane, so CPU-only jobs pay nothing.
+// agreed GPU operation opens the lane, so CPU-only jobs have no overhead.
 //
 // Check, Abort and is_busy are thread-safe. All other methods are called by the thread that runs
 // the lane, and wait for the device only in staged operations and in Close.
@@ -80,15 +80,15 @@ class DeviceLane {
   DeviceStream stream() const;
   // Makes the stream wait for `ready`, which may be null.
   Status StartAfter(const EventPool::Lease& ready);
-  CollectiveBackend& BackendFor(const OpParams& params);  // also for Adasum
+  CollectiveBackend& BackendFor(const OpParams& params);  // also used for Adasum
   // Records an event on the stream, which Check monitors until it completes.
   Result<EventPool::Lease> Mark();
-  // Returns a reused, growing buffer for a joined rank, which has no tensors.
+  // Returns a reusable buffer for a rank that has called join() and therefore has no tensors.
   Result<std::span<std::byte>> Scratch(std::size_t bytes);
   Result<std::shared_ptr<std::byte>> AllocateResult(std::size_t bytes);
 
-  // Returns an event after the work that failed operations may have enqueued, or null if there is
-  // none.
+  // Records an event that completes after any work that failed operations have enqueued. Returns
+  // null if there is no such work.
   EventPool::Lease MarkPending();
 
   // Returns true if an event from Mark was incomplete at the last Mark or Check.
@@ -100,8 +100,8 @@ class DeviceLane {
   void Abort(const Status& cause);
 
   // Waits for the device for at most shutdown_timeout(), aborting NCCL after half of that, and
-  // frees the stream, buffers and communicator. Returns false, logs a warning and leaks them if the
-  // device is still running. Afterwards Open and the methods that need it fail with kShutDown.
+  // frees the stream, buffers and communicator. If the device is still running, leaks them, logs a
+  // warning and returns false. Afterwards, Open and methods that require Open fail with kShutDown.
   bool Close();
 
  private:

@@ -16,7 +16,7 @@ std::span<float> ErrorFeedbackStore::Of(std::string_view name, std::uint32_t ten
   Residual& residual = found->second[tensor];
   if (residual.elements != elements || residual.memory == nullptr) {
     residual.elements = 0;
-    // calloc's zero pages cost nothing until they are written.
+    // calloc's zero pages use no physical memory until they are written.
     residual.memory.reset(static_cast<float*>(std::calloc(elements + 1, sizeof(float))));
     if (residual.memory == nullptr) throw std::bad_alloc();
     residual.elements = elements;

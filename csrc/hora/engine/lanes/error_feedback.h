@@ -1,4 +1,4 @@
-// Error feedback: the compression residual of each tensor, kept for the next operation of its name.
+// Error feedback: keeps each tensor's compression residual for the next operation with that name.
 #pragma once
 
 #include <cstddef>
@@ -15,12 +15,12 @@
 #include "hora/base/thread_annotations.h"
 namespace hora {
 
-// Owns the residuals; untouched pages use no memory. Thread-safe. A span from Of belongs to the one
-// pending operation with that name.
+// Owns the residuals; untouched pages use no memory. Thread-safe. Only the pending operation with
+// the given name may use a span that Of() returns.
 class ErrorFeedbackStore {
  public:
-  // Returns the residual of one tensor of an operation. It is zero at first. A call with a
-  // different `elements` resets it and invalidates earlier spans.
+  // Returns the residual of one tensor of an operation, initially zero. A call with a different
+  // `elements` resets the residual and invalidates earlier spans.
   std::span<float> Of(std::string_view name, std::uint32_t tensor, std::size_t elements);
 
   // Calls visit(name, tensor, residual) for every residual.

@@ -173,13 +173,13 @@ ByteStream Executor::ResidualsOf(const Batch& batch) const {
   return ByteStream(std::move(residuals));
 }
 
-// Uses only agreed data, because all ranks must then synchronize to compare their plans.
+// All ranks must get the same answer, because they synchronize to compare their in-place plans.
 bool Executor::ShouldPlanInPlace(const CollectiveCall& call) const {
   return call.params.kind == OpKind::kAllreduce && !IsOnDevice(call.params) &&
          call.absent.empty() && call.bytes_per_rank[0] > options_.tuning.small_allreduce_bytes;
 }
 
-// Sets `rejected` on all ranks if the set cannot use GPU tensors. That fails only this batch.
+// If the set cannot use GPU tensors, sets `rejected` on all ranks, which fails only this batch.
 Status Executor::OpenDevice(const Batch& batch, bool& rejected) {
   Check(device_ != nullptr, "GPU operations run on the lane that has a device");
   if (Status status = device_->Open(); !status.ok()) return status;
@@ -328,8 +328,8 @@ Status Executor::Dispatch(CollectiveCall& call) {
   return Status::Ok();
 }
 
-// Completes the operations whose last tensors were in this batch. Their names are released first,
-// so that a waiter can reuse them at once.
+// Completes the operations whose last tensors were in this batch. Releases their names first, so
+// that a waiter can reuse a name as soon as its handle is done.
 void Executor::BatchDone(const Batch& batch) {
   done_.clear();
   entries_.clear();

@@ -31,10 +31,10 @@ struct ExecutorOptions {
   RankMap names;
   Tuning tuning;
   bool join_divides_by_size = false;
-  bool bulk = false;                              // the lane, for the observer
+  bool bulk = false;                              // true on the bulk lane; for the observer
   std::shared_ptr<OutputPool> result_memory;      // may be null
   std::shared_ptr<ErrorFeedbackStore> residuals;  // null disables error feedback
-  bool over_network = false;                      // codecs then apply even without inside_hosts
+  bool over_network = false;                      // if true, codecs apply without inside_hosts
 };
 
 // Owns the backends; the queue and the observer must outlive it. Used by one thread at a time.
@@ -42,7 +42,7 @@ struct ExecutorOptions {
 // stream. A cached allreduce reuses its buffers in the steady state.
 class Executor {
  public:
-  // `device` runs GPU operations and may use the backends. It is null on a lane without them.
+  // `device` runs GPU operations and may use the backends. Null if the lane runs no GPU operations.
   Executor(ExecutorOptions options, std::vector<std::unique_ptr<CollectiveBackend>> backends,
            std::unique_ptr<DeviceLane> device, TensorQueue& queue, Observer& observer);
 
@@ -53,8 +53,8 @@ class Executor {
   // Completes the handle of `entry`, which may be null, with an error.
   void Reject(TensorEntry* entry, const Status& error);
 
-  // Set the tuning, and enable in-place allreduce of tensors in `heap`. Both take effect with the
-  // next Execute and must be called before the same operation on all ranks.
+  // Both methods take effect with the next Execute and must be called before the same operation on
+  // all ranks. EnableSymmetricMemory enables in-place allreduce of tensors in `heap`.
   void Retune(const Tuning& tuning);
   void EnableSymmetricMemory(std::shared_ptr<const SymmetricHeap> heap);
 
@@ -101,7 +101,7 @@ class Executor {
   std::vector<SharedResponse> agreed_;  // of the current Execute call
   std::vector<InFlight> in_flight_;     // indexed by response
   std::vector<MemberBuffers> buffers_;  // indexed by member of the current batch
-  std::vector<std::byte> scratch_;      // a joined rank's buffer, kept while it is joined
+  std::vector<std::byte> scratch_;      // replaces the tensors while this rank is joined
   EventPool::Lease mark_;               // the event after the current GPU batch
   std::optional<InPlacePlanner> in_place_planner_;  // set once the set has symmetric memory
   std::uint64_t moved_bytes_ = 0;
@@ -109,7 +109,7 @@ class Executor {
   std::vector<std::uint32_t> done_;  // response indices
   std::vector<TensorEntry*> entries_;
   std::vector<std::shared_ptr<Handle>> handles_;
-  const std::unique_ptr<DeviceLane> device_;  // last: its streams may still use all of the above
+  const std::unique_ptr<DeviceLane> device_;  // declared last: its streams use the fields above
 };
 
 }  // namespace hora

@@ -13,7 +13,7 @@
 
 namespace hora {
 
-// Shares the heap and reuses the plan's memory across calls. Not thread-safe.
+// Shares ownership of the heap and reuses the plan's memory across calls. Not thread-safe.
 class InPlacePlanner {
  public:
   explicit InPlacePlanner(std::shared_ptr<const SymmetricHeap> heap) : heap_(std::move(heap)) {}

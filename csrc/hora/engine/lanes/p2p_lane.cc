@@ -10,7 +10,7 @@
 namespace hora {
 namespace {
 
-// The higher rank dials, which needs only network time. The lower rank waits for it with backoff.
+// Timeout for the higher rank, which opens the connection. The lower rank waits with backoff.
 constexpr Duration kDialTimeout = std::chrono::seconds(3);
 constexpr Duration kMinBackoff = std::chrono::milliseconds(1);
 constexpr Duration kMaxBackoff = std::chrono::milliseconds(100);
@@ -113,7 +113,7 @@ void P2pLane::Leave(int rank) {
     if (network_ == nullptr || rank == rank_ || !closed_peers_.insert(rank).second) return;
   }
   mailbox_.BeginShutdown();
-  // Otherwise TryToConnect does this, after picking up any messages that the rank sent earlier.
+  // If the rank is not connected, TryToConnect marks it after receiving its earlier messages.
   if (mailbox_.is_connected(rank)) mailbox_.MarkPeerLeft(rank);
 }
 

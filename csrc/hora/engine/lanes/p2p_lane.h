@@ -56,9 +56,9 @@ class P2pLane {
   Mailbox mailbox_;
 
   std::mutex mutex_;
-  std::set<int> pending_peers_ HORA_GUARDED_BY(mutex_);  // not connected yet
-  std::set<int> closed_peers_ HORA_GUARDED_BY(mutex_);   // have left the set
-  bool is_connecting_ HORA_GUARDED_BY(mutex_) = false;   // the thread is running
+  std::set<int> pending_peers_ HORA_GUARDED_BY(mutex_);  // peers not yet connected
+  std::set<int> closed_peers_ HORA_GUARDED_BY(mutex_);   // peers that have left the set
+  bool is_connecting_ HORA_GUARDED_BY(mutex_) = false;   // the connecting thread is running
   std::jthread connecting_ HORA_GUARDED_BY(mutex_);
 };
 
