@@ -73,8 +73,8 @@ Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-// Blocks until the rendezvous completes. A standalone group passes its timeout in seconds, which
-// overrides the configured start and stall timeouts, and its global ranks.
+// Blocks until the rendezvous completes. A standalone group passes its global ranks and a timeout
+// in seconds, which overrides the configured start and stall timeouts.
 Engine::Owner Start(const Topology& topology, const RendezvousArgs& args,
                     std::optional<double> timeout, std::vector<int> global_ranks = {}) {
   Result<Config> config = Config::FromEnvironment();

@@ -28,7 +28,7 @@ std::string_view TextOf(PyObject* name, OpKind kind) {
   Py_ssize_t size = 0;
   const char* text = PyUnicode_Check(name) ? PyUnicode_AsUTF8AndSize(name, &size) : nullptr;
   if (text != nullptr) return {text, static_cast<std::size_t>(size)};
-  PyErr_Clear();  // lone surrogates
+  PyErr_Clear();  // an error is set if the string has lone surrogates
   Raise(Error(StatusCode::kInvalidArgument,
               "{}: name={} is not a string (with None, operations match in submission order)",
               ToString(kind), static_cast<std::string>(py::repr(name))));
@@ -123,7 +123,7 @@ PyObject* Submit(PyObject*, PyObject* const* args, Py_ssize_t count) {
   });
 }
 
-// Avoids the cost of creating a Python handle.
+// Submits an operation and waits for it, without the cost of creating a Python handle.
 PyObject* Run(PyObject*, PyObject* const* args, Py_ssize_t count) {
   return Guarded([&]() -> PyObject* {
     const Arguments call = ReadArguments(args, count, /*will_wait=*/true);

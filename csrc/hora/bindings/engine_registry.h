@@ -12,7 +12,7 @@ namespace hora::bindings {
 inline constexpr Duration kSignalCheckInterval = std::chrono::milliseconds(100);
 
 bool HasEngine();
-// Raises NotInitializedError. Copy the pointer before releasing the GIL.
+// Returns the job's engine, or raises NotInitializedError. Copy it before releasing the GIL.
 const std::shared_ptr<Engine>& CurrentEngine();
 void InstallEngine(std::shared_ptr<Engine> engine);
 std::shared_ptr<Engine> RemoveEngine();  // null if there is none, or in a forked child
@@ -22,7 +22,7 @@ std::shared_ptr<Engine> RemoveEngine();  // null if there is none, or in a forke
 inline constexpr int kFirstGroup = 1 << 20;
 int InstallGroup(std::shared_ptr<Engine> engine);  // returns the group's id
 std::shared_ptr<Engine> RemoveGroup(int id);       // null if there is none, or in a forked child
-// Returns the engine of a process set or standalone group. Otherwise like CurrentEngine.
+// Like CurrentEngine, but returns the engine of a process set or standalone group.
 const std::shared_ptr<Engine>& EngineOf(int process_set);
 // Returns the process set with this id. Fails like Engine::Find.
 Result<std::shared_ptr<ProcessSet>> FindSet(int process_set);

@@ -14,7 +14,7 @@ namespace {
 
 constexpr Duration kReportTimeout = std::chrono::seconds(1);
 
-// The failure may be an invalid variable; in that case, read only HORA_CONTROL_PLANE.
+// Reads only HORA_CONTROL_PLANE if the configuration is invalid, which may be the reported error.
 SecurityMode ControlModeFromEnvironment() {
   if (const Result<Config> config = Config::FromEnvironment()) return ControlSecurityMode(*config);
   const char* const value = std::getenv("HORA_CONTROL_PLANE");

@@ -14,8 +14,8 @@ struct NameRing;
 
 // Reserves a name such as "allreduce.noname.3", so that the n-th unnamed operation of a kind and
 // process set matches the n-th one on every other rank. Names repeat after 256, which lets unnamed
-// operations hit the response cache. Two pending operations must not share a name, so reusing one
-// waits for its previous operation; otherwise the n-th could match the (n+256)-th.
+// operations hit the response cache. Pending operations must have distinct names, so reusing a name
+// waits for its previous operation; otherwise operation n could match another rank's n + 256.
 //
 // Requires the GIL. The order among racing threads is unspecified.
 class AutoName {
@@ -39,8 +39,8 @@ class AutoName {
   bool is_committed_ = false;
 };
 
-// Restarts the counters of one process set, or of all. Every rank calls this at the same point:
-// when it joins a group, and after join(), before which ranks may have submitted different counts.
+// Restarts the counters of one process set, or of all sets. Every rank calls this at the same
+// point: when it enters a group, and after join(), when the ranks' counters may differ.
 void ResetAutoNames(std::optional<int> process_set);
 
 }  // namespace hora::bindings

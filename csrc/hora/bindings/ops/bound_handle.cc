@@ -94,7 +94,7 @@ void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> de
 }
 
 void ReleaseFinishedOrphans() {
-  // Destroy them last: freeing a tensor may run Python code that re-enters this function.
+  // Destroyed last, because freeing a tensor may run Python code that re-enters this function.
   std::vector<Orphan> finished;
   auto& orphans = Orphans();
   bool device_is_busy = false;  // the GPU runs roughly in order: stop at the first busy event

@@ -38,8 +38,8 @@ class BoundHandle {
   // signal handler.
   void Wait(std::optional<double> timeout_seconds);
 
-  // The stream synchronization of Wait, for a handle that is done. Returns the operation's event,
-  // which is null on the CPU. `known` is an event that the current stream already waits for.
+  // Makes the current stream wait for the operation, whose handle must be done. Returns the
+  // operation's event, or null on the CPU. `known` is an event that the stream already waits for.
   DeviceEvent FollowOnStream(DeviceEvent known = {});
 
  private:
@@ -57,7 +57,7 @@ bool UsesOperands(const Handle& handle, const StreamSync* device);
 // Keeps `operands` alive for as long as UsesOperands is true.
 void KeepOperands(std::shared_ptr<Handle> handle, std::shared_ptr<StreamSync> device,
                   pybind11::object operands);
-// Releases the tensors of dropped operations that have finished.
+// Releases the tensors of finished operations whose handles Python has dropped.
 void ReleaseFinishedOrphans();
 
 }  // namespace hora::bindings

@@ -264,7 +264,7 @@ void GradientCollector::Expect(std::size_t index, py::object gradient, py::objec
   SetState(external, State::kExternal);
 }
 
-// Checks all gradients before the caller waits for any: a wait may modify others of the same group.
+// Checks all gradients first, because waiting for one reduction may modify others in its group.
 py::list GradientCollector::Reclaim(const std::optional<std::vector<std::size_t>>& indices) {
   py::list reclaimed;
   const std::size_t count = indices ? indices->size() : slots_.size();

@@ -21,7 +21,7 @@ struct CollectorOptions {
   Options op;                   // kind, reduce op, scale factors and process set
   int passes = 1;               // backward passes per optimizer step
   pybind11::object on_ready;    // a gradient is ready and Python must submit it
-  pybind11::object on_overrun;  // a gradient got more than `passes` backward passes; raises
+  pybind11::object on_overrun;  // raises: a gradient got more than `passes` backward passes
   pybind11::object on_foreign;  // a gradient cannot be copied into the parameter's view
 };
 
@@ -31,15 +31,15 @@ struct CollectorOptions {
 // OnGradient or Expect until Forget. All methods require the GIL; Wait releases it while blocking.
 //
 // With `early`, a gradient is submitted as soon as autograd produces it. Otherwise Submit submits
-// all of them and the next waiting thread does the work, which is faster when no core is idle.
+// all gradients and the next waiting thread does the work, which is faster when no core is idle.
 class GradientCollector {
  public:
   explicit GradientCollector(CollectorOptions options) : options_(std::move(options)) {}
   GradientCollector(const GradientCollector&) = delete;
   GradientCollector& operator=(const GradientCollector&) = delete;
 
-  // `direct` means that the gradient is reduced unmodified and ungrouped, so this class may submit
-  // it.
+  // Adds a parameter. If `direct`, its gradient is reduced unmodified and ungrouped, so this class
+  // may submit the gradient.
   void Add(pybind11::object parameter, bool direct);
   // Replaces the parameter at `index` and resets its state.
   void Exchange(std::size_t index, pybind11::object parameter);
@@ -55,8 +55,8 @@ class GradientCollector {
 
   void OnGradient(std::size_t index);  // called after autograd accumulates the gradient
 
-  // Submits the ready gradients and returns the number in flight, including the caller's. A
-  // gradient that cannot be submitted is reset to not ready.
+  // Submits the ready gradients and returns the number in flight, including those registered with
+  // Expect. A gradient that cannot be submitted is reset to kNotReady.
   std::size_t Submit();
   // Blocks until all operations submitted by this class are done, and makes the current CUDA stream
   // wait for them. Propagates exceptions from signal handlers.
@@ -69,7 +69,7 @@ class GradientCollector {
   pybind11::list Failures() const;
   void MarkReduced() const;  // bumps the version counters of the submitted gradients
 
-  // Records that the caller started reducing this gradient and needs `reduction` to finish.
+  // Records that the caller is reducing this gradient. Stores `reduction` for Reclaim to return.
   void Expect(std::size_t index, pybind11::object gradient, pybind11::object reduction);
   // Returns (index, gradient is unmodified, reduction) for each Expect on these parameters, or on
   // all if `indices` is None. Each reduction is returned once.
@@ -82,7 +82,7 @@ class GradientCollector {
 
   bool reduced = false;  // set by the caller after a reduction; cleared by the next gradient
   bool early = false;
-  bool accumulates_only = false;  // backward passes are not counted
+  bool accumulates_only = false;  // if true, backward passes are not counted
 
  private:
   enum class State : std::uint8_t { kNotReady, kReady, kInFlight, kExternal };

@@ -42,8 +42,8 @@ void Destroy(PyObject* self) {
 py::object Make(PyTypeObject* type, BoundHandle&& bound, py::object result, bool is_profiled) {
   PyObject* self = type->tp_alloc(type, 0);
   if (self == nullptr) throw py::error_already_set();
-  // A handle exposes no references to the garbage collector, and a backward pass creates hundreds,
-  // so untrack it unless a subclass has added members.
+  // A handle exposes no references to the garbage collector, and a backward pass creates hundreds
+  // of handles, so untrack the handle unless a subclass has added members.
   if (PyType_IS_GC(type) && type->tp_basicsize == handle_type->tp_basicsize) {
     PyObject_GC_UnTrack(self);
   }

@@ -18,8 +18,8 @@ namespace hora::bindings {
 
 struct SubmitArgs {
   const Options& options;
-  // A tensor or tuple of tensors. Its class provides the current CUDA stream; if it is null,
-  // torch.Tensor does.
+  // A tensor or tuple of tensors, whose class is used to query the current CUDA stream. If
+  // `operand` is null, torch.Tensor is used.
   pybind11::handle operand;
   bool has_input = true;           // if false, the output defines dtype, device and shape
   bool will_wait = false;          // see ProcessSet::Submit
@@ -32,10 +32,10 @@ struct Submission {
   std::shared_ptr<StreamSync> stream_sync;  // null for CPU tensors
 };
 
-// Completes the request in `entry`, orders it after the current CUDA stream, and submits it to
-// `set`. `entry` must hold the tensors, the parameters from the options and, unless it is
-// generated, the name. Nothing is submitted on failure. Requires the GIL, and releases it while a
-// generated name is still in use. Propagates exceptions from signal handlers and PyTorch.
+// Fills in the request in `entry`, orders it after the current CUDA stream, and submits it to
+// `set`. `entry` must hold the tensors, the parameters from the options, and any explicit name.
+// Nothing is submitted on failure. Requires the GIL, and releases it while waiting for a generated
+// name to become free. Propagates exceptions from signal handlers and PyTorch.
 Result<Submission> SubmitOperation(ProcessSet& set, TensorEntry&& entry, const SubmitArgs& args);
 
 }  // namespace hora::bindings

@@ -11,8 +11,8 @@ namespace hora::bindings {
 // exception stays set, and Raise throws it. Acquires the GIL; callable from any thread.
 Status CheckPythonSignals(pybind11::handle check);
 
-// Throws the pending Python exception, or else the hora.errors class for the code. Requires the
-// GIL.
+// Throws the pending Python exception, or else the hora.errors exception for the status code.
+// Requires the GIL.
 [[noreturn]] void Raise(const Status& status);
 
 inline void RaiseIfError(const Status& status) {

@@ -14,7 +14,7 @@ namespace {
 
 namespace py = pybind11;
 
-// holders may be in PyTorch's allocator
+// How long exit waits for GilAcquire holders, which may be blocked in PyTorch's allocator.
 constexpr Duration kExitTimeout = std::chrono::seconds(10);
 constexpr std::uint32_t kClosed = 1u << 31;
 

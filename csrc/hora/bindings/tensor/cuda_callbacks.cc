@@ -14,8 +14,7 @@ namespace {
 
 namespace py = pybind11;
 
-// Deleter that releases the tensor behind the memory, from any thread. Leaks it during Python's
-// exit.
+// Releases the tensor that owns the memory, from any thread. Leaks the tensor if Python is exiting.
 struct DropTensor {
   PyObject* tensor;
   void operator()(std::byte*) const noexcept {

@@ -26,8 +26,8 @@ CudaCallbacks& GetCudaCallbacks();
 // Requires the GIL; raises on failure.
 DeviceStream CurrentStream(StreamQuery query, int device);
 
-// Returns an allocator that creates outputs as PyTorch tensors. Engine threads call it without
-// holding locks, and it takes the GIL for a few microseconds. It fails with kResource.
+// Returns an allocator that creates outputs as PyTorch tensors, or fails with kResource. The
+// allocator takes the GIL for a few microseconds, so engine threads call it without holding locks.
 DeviceContext::Allocate ResultAllocator();
 
 // Makes PyTorch's allocator release its cached memory, and logs a failure. Takes the GIL and may

@@ -14,7 +14,7 @@ namespace {
 
 namespace py = pybind11;
 
-// Checked first, because a CUDA call that fails during a capture also invalidates the capture.
+// Call before other CUDA calls: a call that fails during graph capture invalidates the capture.
 Status CheckNotCapturing(DeviceRuntime& runtime, DeviceStream stream, std::string_view reason) {
   const Result<bool> capturing = runtime.IsCapturing(stream);
   if (!capturing) return capturing.error();

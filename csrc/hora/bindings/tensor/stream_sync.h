@@ -26,9 +26,8 @@ class StreamSync {
       : runtime_(std::move(runtime)), index_(index), query_(query), submitted_on_(stream) {}
 
   enum class Order { kOnSubmitter, kElsewhere };
-  // Makes the current stream wait for `event`, unless it is null or equals `known`, which the
-  // stream already waits for. Fails with kInvalidArgument if the stream is being captured into a
-  // graph.
+  // Makes the current stream wait for `event`, unless `event` is null or equals `known`, an event
+  // that the stream already waits for. Fails with kInvalidArgument during graph capture.
   Result<Order> Follow(const EventPool::Lease& event, DeviceEvent known = {});
   // Returns true once Follow has been called on the submitting stream.
   bool is_followed() const { return is_followed_; }

@@ -33,6 +33,6 @@ void SetTensorTypes(pybind11::handle types);
 // tensor's class has none (before PyTorch 2.11).
 using StreamQuery = int (*)(std::int32_t device_type, std::int32_t device_index, void** stream);
 StreamQuery StreamQueryOf(pybind11::handle tensor);
-StreamQuery StreamQueryOfPyTorch();  // for the first registered class
+StreamQuery StreamQueryOfPyTorch();  // returns the query of the first registered class
 
 }  // namespace hora::bindings
