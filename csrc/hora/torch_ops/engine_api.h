@@ -19,8 +19,8 @@ struct HoraTensor {
   const int64_t* dims;
 };
 
-// One blocking operation; for GPU tensors it is ordered on the current stream. The caller owns all
-// memory, which must last for the call. Tensors may need to last longer: see HoraResult::in_use.
+// One blocking operation, ordered on the current stream for GPU tensors. The caller owns all memory
+// and keeps it valid during the call. Tensors may be needed for longer: see HoraResult::in_use.
 struct HoraCall {
   const char* name;
   int32_t kind;       // hora/tensor/op_kind.h
@@ -40,7 +40,7 @@ struct HoraCall {
 struct HoraResult {
   void* owner;
   const char* error;    // null on success
-  bool in_use;          // the wait was interrupted or the group failed: `keep` the tensors
+  bool in_use;          // interrupted or failed: pass the tensors to HoraEngineApi::keep
   size_t bytes;         // allgather, alltoall: size of the first output; see `fetch`
   const int64_t* rows;  // allgather, alltoall: rows from each rank of the set
   size_t row_count;

@@ -45,7 +45,7 @@ std::vector<Tensor> RunInto(const OpArgs& args, std::vector<Tensor> inputs,
 
 struct Gathered {
   Tensor tensor;
-  std::vector<std::int64_t> rows;  // from each rank
+  std::vector<std::int64_t> rows;  // number of rows from each rank
 };
 
 // Runs an allgather, or an alltoall with `splits`.

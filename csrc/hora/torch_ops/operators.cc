@@ -3,8 +3,8 @@
 // only from PyTorch 2.12.
 //
 // Every value that differs between ranks or jobs and affects an output's shape or gradient is an
-// argument. Compilers cache compiled graphs across processes and jobs, so equal graphs must mean
-// the same computation.
+// argument. Compilers cache graphs across processes and jobs, so equal graphs must compute the same
+// function.
 #include <torch/csrc/stable/library.h>
 #include <torch/csrc/stable/ops.h>
 
@@ -107,8 +107,8 @@ Tensor Reducescatter(Tensor input, std::int64_t rows, std::int64_t size, std::st
   return RunInto(args, {input}, {EmptyRows(input, rows)}).front();
 }
 
-// A negative `rows` accepts any number of rows. `fill` pads the output with zeros to `rows`, for
-// the gradient of input rows that were not sent because the splits summed to less.
+// A negative `rows` accepts any number of rows. `fill` pads the output with zeros to `rows`. The
+// backward pass needs the padding if the forward splits did not cover all input rows.
 std::tuple<Tensor, Tensor> Alltoall(Tensor input, Tensor splits, std::int64_t rows, bool fill,
                                     std::string name, std::int64_t process_set) {
   const OpArgs args{.kind = OpKind::kAlltoall, .name = std::move(name), .process_set = process_set};
