@@ -16,8 +16,8 @@ namespace hora {
 // One tensor of a submission.
 struct TensorPair {
   TensorView input;  // data is null for barrier, join, and broadcast on non-root ranks
-  // Data is null for barrier and join. Optional for allgather and alltoall: if the result fits, it
-  // is written here and their Gathered is empty.
+  // Data is null for barrier and join. Optional for allgather and alltoall: a result that fits is
+  // written here, and the tensor's Gathered in the Outcome is then empty.
   TensorView output;
 };
 
@@ -25,7 +25,7 @@ struct TensorPair {
 // device has reached Outcome::on_device.
 struct TensorEntry {
   Request request;
-  TensorView input;  // of the first tensor, as in TensorPair
+  TensorView input;  // the first tensor's input; see TensorPair
   TensorView output;
   std::vector<TensorPair> rest;      // the remaining tensors of a group
   std::vector<std::int64_t> splits;  // alltoall: rows for each rank of the set

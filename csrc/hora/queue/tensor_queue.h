@@ -66,7 +66,7 @@ class TensorQueue {
   TimePoint newest_ HORA_GUARDED_BY(mutex_) = {};  // last submission time; strictly increasing
   Status closed_ HORA_GUARDED_BY(mutex_);
 
-  // Written under mutex_. fresh_count_ is written last and publishes the other two.
+  // Written under mutex_. fresh_count_ is written last and publishes the two fields below it.
   std::atomic<std::size_t> fresh_count_{0};
   std::atomic<std::size_t> fresh_bytes_{0};
   std::atomic<std::size_t> pending_count_{0};
