@@ -174,7 +174,7 @@ class Planner {
 
 RowRange RowsOfRank(std::int64_t rows, int rank, int size) {
   const std::int64_t share = rows / size;
-  const std::int64_t longer = rows % size;  // ranks that get one more
+  const std::int64_t longer = rows % size;  // number of ranks that get an extra row
   return {rank * share + std::min<std::int64_t>(rank, longer), share + (rank < longer ? 1 : 0)};
 }
 

@@ -19,7 +19,7 @@ struct Batch {
     friend bool operator==(const Member&, const Member&) = default;
   };
 
-  OpParams params;              // of the first member; `shape` and `rest` are unused
+  OpParams params;              // the first member's; `shape` and `rest` are unused
   std::vector<Member> members;  // ascending
   // Allgather: the bytes that each rank sends. Reducescatter: the bytes that each rank receives.
   // Alltoall: empty, because the sizes are known only at execution. Otherwise one entry, the total.
@@ -37,9 +37,9 @@ RowRange RowsOfRank(std::int64_t rows, int rank, int size);
 // Groups tensors into batches, ordered by their first member. Skips responses with an error.
 //
 // The members of a batch have the same absent ranks and the same parameters, except for the shape
-// and, in a broadcast, the dtype. A batch holds at most `threshold_bytes` (0 disables fusion), but
-// a tensor, or a group's tensors of one dtype, is never split. Barrier, join and alltoall never
-// fuse.
+// and, in a broadcast, the dtype. A batch holds at most `threshold_bytes` (0 disables fusion),
+// unless a single unit is larger. A unit is a tensor, or a group's tensors of one dtype, and is
+// never split. Barrier, join and alltoall never fuse.
 std::vector<Batch> PlanFusion(std::span<const SharedResponse> agreed, int size,
                               std::size_t threshold_bytes);
 

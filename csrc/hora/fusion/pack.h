@@ -16,13 +16,13 @@ struct MemberBuffers {
   TensorView output;
 };
 
-// `buffers` are in the order of batch.members. reducescatter: one stream per destination rank, over
-// the rows that it receives of each member; otherwise one over the inputs. Not for alltoall.
+// Returns one stream over the inputs or, for reducescatter, one stream per destination rank over
+// that rank's rows of each member. `buffers` is in the order of batch.members. Not for alltoall.
 std::vector<ByteStream> InputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                      std::span<const MemberBuffers> buffers, int size);
 
-// allgather: one stream per source rank, over the rows that it contributes to each member's output;
-// otherwise one stream over the outputs. Not for alltoall.
+// Returns one stream over the outputs or, for allgather, one stream per source rank over that
+// rank's rows of each member's output. Not for alltoall.
 std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers, int size);
 
