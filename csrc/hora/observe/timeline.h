@@ -15,10 +15,10 @@
 
 namespace hora {
 
-// Off until Start; an event then costs one relaxed load. While the timeline is on, events pass
-// through a bounded queue to a writer thread, so the engine never waits for the disk. Events that
-// do not fit are dropped and counted in the file. The writer flushes every 20 ms, so the trace of a
-// killed process is readable. Thread-safe.
+// The timeline is off until Start. While it is off, an event costs one relaxed load. While it is
+// on, events pass through a bounded queue to a writer thread, so the engine never waits for the
+// disk. Events that do not fit are dropped and counted in the file. The writer flushes every 20 ms,
+// so the trace of a killed process is readable. Thread-safe.
 class Timeline final : public Observer {
  public:
   // `clock` must outlive the timeline.

@@ -18,8 +18,8 @@ struct WallClockAnchor {
   std::int64_t since_epoch_ns = 0;
 };
 
-// Each rank is a process, with one track per tensor for the phases of its operations and one track
-// of batches per process set and lane. Begin and end events stay balanced even if events are
+// Each rank is a trace process, with one track per tensor for the phases of its operations, and one
+// track per process set and lane for batches. Begin and end events stay balanced even if events are
 // missing because the trace started late or the queue dropped some.
 //
 // Performs no I/O. Not thread-safe. Keeps every tensor name that it has seen.
@@ -40,7 +40,7 @@ class TimelineFormat {
   };
   struct Set {
     Track batches;
-    Track bulk_batches;     // id 0 until the first bulk batch
+    Track bulk_batches;     // its id is 0 until the first bulk batch
     bool agreeing = false;  // the last event was an operation of the current agreement
   };
   using TrackKey = std::tuple<std::int32_t, OpKind, std::string>;
