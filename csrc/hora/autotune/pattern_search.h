@@ -14,11 +14,11 @@ namespace hora {
 // Hooke and Jeeves' pattern search (J. ACM 8, 1961) on a grid of powers of two. It varies one
 // parameter at a time, first by factors of four and then of two, and keeps a direction that helped.
 //
-// Scores are noisy, so a candidate must pass two tests. Screen: its first score must beat the
-// median of the best tuning's recent scores. Duel: both are measured five times, alternately to
-// cancel drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance; Mann and Whitney,
-// Ann. Math. Stat. 18, 1947). This test needs no noise estimate and tolerates one outlier. A final
-// duel compares the best tuning with the initial tuning, which is kept unless it loses.
+// Scores are noisy, so a candidate must pass two tests. In the screen, its first score must beat
+// the median of the best tuning's recent scores. In the duel, both tunings are measured five times,
+// alternately to cancel drift, and the candidate must win 20 of the 25 pairs (1 in 13 by chance;
+// Mann and Whitney, Ann. Math. Stat. 18, 1947). The duel needs no noise estimate and tolerates one
+// outlier. Finally, the initial tuning is kept unless the best tuning beats it in another duel.
 //
 // Performs no I/O. Not thread-safe.
 class PatternSearch {
@@ -62,7 +62,7 @@ class PatternSearch {
   std::set<std::array<std::uint64_t, kParameters>> tried_;
 
   Scores latest_;       // recent scores of the best tuning, from any phase
-  Scores best_scores_;  // in the current duel or check
+  Scores best_scores_;  // the best tuning's scores in the current duel or final check
   Scores candidate_scores_;
 
   std::size_t parameter_ = 0;

@@ -16,7 +16,7 @@ namespace hora {
 struct TunerOptions {
   Tuning start;
   std::uint64_t window_bytes = 0;         // the largest chunk
-  std::uint64_t min_chunk_bytes = 16384;  // the smallest one to try
+  std::uint64_t min_chunk_bytes = 16384;  // the smallest chunk to try
   int warmup_samples = 3;
   int steps_per_sample = 10;
   int max_samples = 60;
@@ -26,8 +26,8 @@ struct TunerOptions {
 // has settled, the tuning is fixed and Step does nothing.
 //
 // A sample's score is its throughput during execution, relative to the mean throughput of all steps
-// in the same power-of-two size class. Large steps are faster than small ones under any tuning, and
-// the mix of sizes differs between samples.
+// in the same power-of-two size class. Raw throughput is not comparable, because large steps reach
+// a higher throughput under any tuning and the mix of sizes differs between samples.
 //
 // Every chunk synchronizes all ranks, which is slow when they share cores. The caller bounds the
 // chunk size from below, because a sample with tiny chunks would stall the job.
@@ -70,7 +70,7 @@ class Tuner {
   Tuning current_;
   bool changed_ = false;
   int warmup_left_;
-  int samples_ = 0;  // in the log
+  int samples_ = 0;  // number of samples logged
   int steps_to_skip_ = 0;
   Sample sample_;
   std::array<Totals, 65> by_size_;  // totals of all steps, by the bit width of their size
