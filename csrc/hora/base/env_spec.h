@@ -10,7 +10,7 @@ namespace hora::env {
 struct IntegerSpec {
   const char* name;
   long long default_value, low, high;
-  long long step;  // valid values are multiples of it
+  long long step;  // valid values are multiples of `step`
 };
 
 struct SecondsSpec {

@@ -19,7 +19,7 @@ Status Error(StatusCode code, fmt::format_string<Args...> format, Args&&... args
   return Status(code, fmt::format(format, std::forward<Args>(args)...));
 }
 
-// Returns `cause` with a new message. The code, reason and ranks stay.
+// Returns `cause` with a new message and the same code, reason and ranks.
 template <class... Args>
 Status Error(const Status& cause, fmt::format_string<Args...> format, Args&&... args) {
   return cause.WithMessage(fmt::format(format, std::forward<Args>(args)...));

@@ -26,7 +26,7 @@ enum class StatusCode : std::uint8_t {
   kInternal = 9,         // a violated invariant of hora itself
 };
 
-// The specific cause of an error, which defines Status::ranks(). Mirrored in python/hora/errors.py.
+// The specific cause of an error. "The ranks" below are Status::ranks(). Mirrored in errors.py.
 enum class ErrorReason : std::uint8_t {
   kUnspecified = 0,
   kNeverSubmitted = 1,       // the ranks did not submit an operation
@@ -39,7 +39,7 @@ enum class ErrorReason : std::uint8_t {
 
 std::string_view ToString(StatusCode code);
 
-// Validate a value that came from another process.
+// These functions validate a value that came from another process.
 constexpr bool IsErrorCode(unsigned value) {
   return value != 0 && value <= static_cast<unsigned>(StatusCode::kInternal);
 }
@@ -63,7 +63,7 @@ class [[nodiscard]] Status {
   const RankSet& ranks() const { return details().ranks; }  // global ranks
   const std::string& message() const { return details().message; }
 
-  // Return a copy in which only the given fields differ.
+  // These methods return a copy in which only the given fields differ.
   Status WithMessage(std::string message) const;
   Status WithReason(ErrorReason reason, RankSet ranks = {}) const;
 

@@ -14,7 +14,7 @@ namespace hora {
 
 struct WaitPolicy {
   int spins = 2000;                                     // rounds of `pause` before yielding
-  Duration yield_for = std::chrono::microseconds(100);  // then sched_yield for this long
+  Duration yield_for = std::chrono::microseconds(100);  // duration of the yield phase
 
   // A rank that sleeps is late for the next step, which makes its peers sleep too. Yielding for
   // this long is faster if the core is not shared, or if the steps cross a network.
@@ -34,7 +34,7 @@ inline void CpuRelax() {
 #endif
 }
 
-// interrupted by a signal
+// kInterrupted means that a signal interrupted the wait.
 enum class WakeReason : std::uint8_t { kWoken, kDeadline, kInterrupted };
 
 // Sleeps while *word == expected, until woken or the deadline. Works across processes.
@@ -50,9 +50,9 @@ class YieldBackoff {
       : end_(now + policy.yield_for), last_(now) {}
 
   // Yields the core and returns true. Returns false without yielding if the caller should sleep:
-  // the yield phase is over, or the last yield took so long that a compute-bound thread must share
-  // this core. Every yield would give that thread a whole time slice, whereas a sleeping thread
-  // gets the core back as soon as it is woken.
+  // the yield phase is over, or a slow yield has shown that a compute-bound thread shares this
+  // core. Every yield would give that thread a whole time slice, whereas a sleeping thread gets the
+  // core back as soon as it is woken.
   bool Take(TimePoint now) {
     if (now >= end_ || now - last_ > kSlowYield) return false;
     last_ = now;
