@@ -37,7 +37,7 @@ class HostLayout {
     for (int host = 0; host < hosts(); ++host) column.push_back(first_of(host) + local);
     return column;
   }
-  // Returns the size of the smallest host. Columns can transfer data between hosts in parallel.
+  // Returns the smallest host's rank count. Each column can transfer between hosts in parallel.
   int columns() const { return *std::min_element(sizes_.begin(), sizes_.end()); }
 
   friend bool operator==(const HostLayout&, const HostLayout&) = default;

@@ -78,8 +78,7 @@ std::size_t OutputPool::kept_bytes() const {
 }
 
 // Removes and returns the smallest cached mapping that fits and wastes at most a quarter of
-// `bytes`.
-// Ties go to the newest mapping, which is most likely to be in a CPU cache.
+// `bytes`. Ties go to the newest mapping, which is most likely to be in a CPU cache.
 OutputPool::Mapping OutputPool::Take(std::size_t bytes) noexcept {
   const std::unique_lock lock(mutex_, std::try_to_lock);
   if (!lock.owns_lock()) return {};
