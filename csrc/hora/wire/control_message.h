@@ -69,15 +69,15 @@ struct StallSummary {
   friend bool operator==(const StallSummary&, const StallSummary&) = default;
 };
 
-// Up, without batching: `rank` has no more data. Later allreduces run without that rank until all
-// ranks have joined and the join's own response arrives.
+// Up, without batching: `rank` has called join() because it has no more data. Later allreduces run
+// without that rank until all ranks have joined and the response to the join arrives.
 struct Joined {
   std::int32_t rank = 0;
 
   friend bool operator==(const Joined&, const Joined&) = default;
 };
 
-// Up to the root, then down in order with the agreements: `rank` has shut down, so no later
+// Up to the root, then down, ordered with the agreements: `rank` has shut down, so no later
 // operation can be agreed.
 struct Leave {
   std::int32_t rank = 0;

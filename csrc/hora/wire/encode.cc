@@ -23,7 +23,7 @@ Offset<wire::RequestVariant> Write(FlatBufferBuilder& to, const RequestVariant& 
 Offset<wire::SubtreeRequest> Write(FlatBufferBuilder& to, const SubtreeRequest& request);
 Offset<wire::Response> Write(FlatBufferBuilder& to, const Response& response);
 
-// An empty set is omitted and takes no bytes.
+// Serializes a set. An empty set is omitted from the frame.
 Items<std::uint64_t> Words(FlatBufferBuilder& to, const RankSet& set) {
   return set.empty() ? 0 : to.CreateVector(set.words());
 }

@@ -23,7 +23,7 @@ struct TensorSpec {
   friend bool operator==(const TensorSpec&, const TensorSpec&) = default;
 };
 
-// The reserved name of every join, so a rank has at most one pending join.
+// Every join uses this reserved name, so a rank has at most one pending join.
 inline constexpr std::string_view kJoinName = "join.noname";
 
 // The parameters that must match on all ranks. The first dimension of an allgather or alltoall may

@@ -20,8 +20,8 @@ struct Response {
   // Allgather: the row counts, indexed by rank * tensor_count + tensor.
   std::vector<std::int64_t> first_dims;
   // Ranks that have joined and did not submit the operation. They contribute nothing to an
-  // allreduce, and ignore the error for any other kind. If such a rank has a pending request of
-  // this name, the request came too late and belongs to the next response.
+  // allreduce; any other kind of operation fails, and they ignore that error. A pending request of
+  // this name on such a rank came too late and belongs to the next response.
   RankSet absent;
   Status error;
 
