@@ -16,7 +16,7 @@ std::string Quoted(std::string_view name);                            // 'grad.w
 std::string OpText(OpKind kind, std::string_view name);               // allreduce 'grad.w'
 std::string RanksText(const RankSet& ranks);                          // rank 1; ranks 0, 2-3
 
-// Translate group ranks to global ranks. An out-of-range rank from a faulty peer is left as it is.
+// These functions translate group ranks to global ranks, and leave out-of-range ranks unchanged.
 std::string RanksText(const RankSet& group_ranks, const RankMap& names);
 int ToGlobalRank(int group_rank, const RankMap& names);
 

@@ -366,7 +366,7 @@ Status Negotiator::Apply(Response response) {
   if (joins) {
     EndJoin();
   } else if (!shared->absent.empty()) {
-    // A response without some ranks will not repeat, so it leaves the cache unchanged.
+    // A response with absent ranks is not cached, because it will not repeat.
   } else if (shared->error.ok()) {
     CacheResponse(shared);
   } else if (slot >= 0) {
@@ -381,8 +381,8 @@ void Negotiator::CacheResponse(const SharedResponse& response) {
   if (slot < 0) return;
   history_.Changed(slot, sequence_);
   if (evicted == nullptr) return;
-  // Convert the evicted name's bits to requests, both those already received and those that
-  // children still send, so that no rank has to submit again.
+  // Convert the evicted name's cache bits to requests, so that no rank has to submit again. This
+  // covers the bits already received and those that children have yet to deliver.
   table_.Expand(slot, *evicted);
   table_.ForgetSlot(slot);
   pending_.SlotEvicted(slot);

@@ -31,8 +31,8 @@ struct NegotiatorOptions {
   std::string stall_advice = "increase HORA_STALL_ABORT_SECONDS";  // the remedy in stall errors
 };
 
-// The output of the negotiator. For each agreement in turn, the caller sends its messages and then
-// executes its operations. Afterwards it sends the remaining messages and reports errors.
+// The output of the negotiator. For each agreement in turn, the caller sends the messages and then
+// executes the operations. The caller then sends the remaining messages and reports errors.
 struct NegotiatorActions {
   struct Outgoing {
     int neighbor = -1;  // parent or child rank
@@ -50,7 +50,7 @@ struct NegotiatorActions {
     std::size_t send = 0;
   };
   std::vector<AgreementEnd> agreement_ends;
-  // Applies from execute[first] on, on every rank.
+  // A tuning that every rank applies starting with execute[first].
   struct NewTuning {
     std::size_t first = 0;
     Tuning tuning;
@@ -74,9 +74,9 @@ struct NegotiatorActions {
 // thread, socket or clock and never blocks: equal inputs give equal outputs. Not thread-safe. A
 // protocol violation by a neighbor sets `failure` and aborts all ranks.
 //
-// A rank reports a name to its parent once its whole subtree has submitted it. A node therefore
-// handles O(fan-out) messages per round, and has no urgent work while it has submitted nothing
-// itself. The root agrees on a name when it has submitted it and all its children have reported it.
+// A rank reports a name to its parent once its whole subtree has submitted the name. A rank thus
+// handles O(fan-out) messages per round, and has no urgent work while it has submitted nothing. The
+// root agrees on a name once the root has submitted it and every child has reported it.
 class Negotiator {
  public:
   explicit Negotiator(NegotiatorOptions options);
@@ -101,8 +101,8 @@ class Negotiator {
   // Starts the shutdown of this rank. With nothing pending, the negotiator closes immediately.
   // Otherwise pending operations may still be agreed: keep passing events until closed().
   void Leave();
-  // True once any rank's shutdown has taken effect here. All pending operations have been executed
-  // or rejected, and so is every later Submit. The rank may exit once its messages are sent.
+  // True once any rank's shutdown has taken effect here. No operation is pending then, and every
+  // later Submit is rejected. The rank may exit once its messages are sent.
   bool closed() const { return closed_by_ >= 0; }
   int closed_by() const { return closed_by_; }  // the first rank that shut down, or -1
 
@@ -130,7 +130,7 @@ class Negotiator {
   void On(int neighbor, Abort abort, TimePoint now);
   void On(int child, Joined joined, TimePoint now);
 
-  // Add a contribution to the table, translating cache slots that have changed since it was sent.
+  // These methods add a contribution to the table, translating cache slots that were reassigned.
   Status CollectSlots(int contributor, const SlotSet& slots, std::uint64_t agreements_seen);
   Status CollectSlot(int contributor, int slot, std::uint64_t agreements_seen);
   Status CollectRequest(int contributor, SubtreeRequest request);

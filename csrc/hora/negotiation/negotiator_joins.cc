@@ -21,8 +21,8 @@ void Negotiator::On(int child, Joined joined, TimePoint) {
   AddJoined(joined.rank);
 }
 
-// The Joined message precedes, on the same link, the first request that omits the rank. The join
-// itself is an ordinary request, which follows everything that the subtree has submitted.
+// On each link, the Joined message precedes the first request that omits the rank. The join itself
+// is an ordinary request, which follows everything that the subtree has submitted.
 void Negotiator::AddJoined(int rank) {
   if (table_.joined().empty()) {
     for (const int slot : table_.open_slots().ranks()) table_.Expand(slot, cache_.at(slot));

@@ -33,7 +33,7 @@ class PendingSubmissions {
 
   void Add(const std::string& name, OpKind kind, int slot, TimePoint now,
            TensorEntry* entry = nullptr);  // slot is -1 if the name is not cached
-  // Remove a record and return its entry, or null if there is none.
+  // TakeSlot and Take remove a record and return its entry, or null if there is no record.
   TensorEntry* TakeSlot(int slot);
   TensorEntry* Take(const std::string& name, int slot);  // slot: current cache slot, or -1
   void SlotEvicted(int slot);                            // indexes the record by name instead
@@ -46,7 +46,7 @@ class PendingSubmissions {
   const Record* oldest() const { return At(oldest_); }
   const Record* NewerThan(const Record& record) const { return At(record.newer); }
 
-  // A cursor that moves from oldest to newest. Older records have been reported as stalled.
+  // Returns the oldest record that has not been reported as stalled. All older records have been.
   const Record* oldest_unreported() const { return At(unreported_); }
   void MarkReported() { unreported_ = records_[Index(unreported_)].newer; }
 

@@ -164,7 +164,7 @@ void ReadinessTable::Excuse(int contributor) {
   for (auto* named : complete) Ready(*named);
 }
 
-// Defers to the next round a contribution from an excused contributor to a name already taken.
+// Defers an excused contributor's submission to the next round, because the name is already taken.
 Status ReadinessTable::AddLate(Named::value_type& named, int contributor, Variants variants) {
   auto& [name, collected] = named;
   const bool is_duplicate =

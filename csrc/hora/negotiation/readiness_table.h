@@ -17,15 +17,15 @@ namespace hora {
 
 // A contributor is the node itself (index 0) or the subtree of one child. A name passes through the
 // stages collecting, ready (all contributors have it), taken (reported to the parent, or decided)
-// and agreed, and is then removed. The contributions to one name are either all bits of a cache
-// slot or all full requests; Expand converts bits to requests. An invalid contribution returns
-// kInternal, after which the table must not be used. Not thread-safe.
+// and agreed, and is then removed. The contributions to one name are either all cache bits (one bit
+// for the name's cache slot) or all full requests; Expand converts bits to requests. An invalid
+// contribution returns kInternal, after which the table must not be used. Not thread-safe.
 //
-// Join: a contributor that has contributed the join is excused: it counts as having every name that
-// another contributor has. Links are ordered, so all its earlier submissions have arrived by then.
-// A later submission counts for the current round if the name is not taken, and otherwise for the
-// next round. EndJoin withdraws names that were taken without some ranks but not agreed, so that
-// child and parent are left with the same contributions.
+// A contributor whose ranks have all joined is "excused": it counts as having submitted every name
+// that another contributor has. Links are ordered, so its earlier submissions have all arrived. A
+// later submission counts for the name's current round if the name is not taken, and otherwise for
+// the next round. EndJoin withdraws names that were taken without some ranks but not yet agreed, so
+// that child and parent keep the same contributions.
 class ReadinessTable {
  public:
   explicit ReadinessTable(std::vector<RankRange> contributors);  // adjacent and ascending
@@ -42,13 +42,13 @@ class ReadinessTable {
   // Call when the join is agreed. From then on every rank must contribute again.
   void EndJoin();
 
-  // Counts the name in `slot` by full requests from now on. `cached` is the slot's response.
+  // Switches the name in `slot` from cache bits to full requests. `cached` is the slot's response.
   void Expand(int slot, const Response& cached);
   bool IsExpanded(int slot) const { return Has(expanded_, slot); }
   const std::vector<std::uint64_t>& expanded() const { return expanded_; }
   void ForgetSlot(int slot);  // call when the slot holds another name
 
-  // Returns the full request for which a contributor's cache bit stands.
+  // Returns the full request that a contributor's cache bit represents.
   SubtreeRequest Repeat(int contributor, const Response& cached) const;
 
   bool has_ready() const {
@@ -60,9 +60,9 @@ class ReadinessTable {
 
   // Removes the slots. Returns false, and changes nothing, unless all of them were taken.
   bool AgreeSlots(const SlotSet& slots);
-  // Removes an agreed name; `slot` is its cache slot or -1. Returns false unless the `absent` ranks
-  // of this subtree have joined and exactly the others were taken. Absent ranks' contributions
-  // stay.
+  // Removes an agreed name; `slot` is its cache slot or -1. Returns false unless this subtree's
+  // `absent` ranks have joined and the name was taken with exactly the remaining ranks. Keeps the
+  // contributions of absent ranks.
   bool AgreeName(const std::string& name, int slot, const RankSet& absent);
 
   // Ranks that are known to have submitted a name.
@@ -74,7 +74,7 @@ class ReadinessTable {
   enum class Stage : std::uint8_t { kCollecting, kReady, kTaken };
   using Variants = std::vector<RequestVariant>;
   struct Collected {
-    Variants variants;  // empty once taken with all ranks present
+    Variants variants;  // empty once the name is taken with all ranks present
     RankSet contributors;
     std::size_t count = 0;
     Stage stage = Stage::kCollecting;

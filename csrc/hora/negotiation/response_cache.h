@@ -40,7 +40,7 @@ class ResponseCache {
 
   void Touch(int slot);  // marks the slot as the most recently used
 
-  // Uses the slot of the same name, else the lowest free slot, else the least recently used one.
+  // Stores the response in its name's slot, else the lowest free slot, else the LRU slot.
   Insertion Insert(SharedResponse response);
   void Erase(int slot);
 
@@ -49,7 +49,7 @@ class ResponseCache {
     SharedResponse response;
     int older = -1;  // links of the LRU list
     int newer = -1;
-    int next = -1;  // the slot that FindNext returned after this one last time
+    int next = -1;  // the slot that FindNext last returned right after this slot
   };
 
   Entry& entry(int slot) { return entries_[static_cast<std::size_t>(slot)]; }

@@ -9,10 +9,10 @@
 
 namespace hora {
 
-// A child's bit refers to the cache as of the last agreement that the child has seen. If the slot
-// has been reassigned since, the evicted response is kept here, so the child need not send it
-// again. An entry is dropped once every child has seen the eviction, which bounds the size by the
-// number of names that a child had pending. Not thread-safe.
+// A child's cache bit refers to the cache as of the last agreement that the child has seen. If the
+// slot has been reassigned since, this class keeps the evicted response, so the child need not
+// resend its request. An entry is dropped once every child has seen the eviction, which bounds the
+// size by the number of names that a child had pending. Not thread-safe.
 class SlotHistory {
  public:
   enum class Meaning : std::uint8_t { kCurrent, kEvicted, kNone };
@@ -26,7 +26,7 @@ class SlotHistory {
   // Records the response that the change evicted.
   void Evicted(int slot, std::uint64_t sequence, SharedResponse response);
 
-  // The last agreement that changed any slot. A child that has seen it needs no lookup.
+  // Returns the last agreement that changed a slot. A child that has seen it needs no lookup.
   std::uint64_t last_change() const { return last_change_; }
   Lookup Find(int slot, std::uint64_t agreements_seen) const;
 

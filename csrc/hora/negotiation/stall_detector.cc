@@ -20,7 +20,7 @@ std::uint32_t Milliseconds(Duration waited) {
 
 }  // namespace
 
-// The root needs two probes between the first report and the abort. If they ended later, a waiting
+// Leaves time for the root's two probes between the first report and the abort. Otherwise a waiting
 // rank would time out first and report the root as unresponsive.
 Duration StallLimits::warning() const { return std::min(warning_, abort() - 2 * grace()); }
 Duration StallLimits::abort() const { return std::min<Duration>(abort_, kLongest); }
@@ -31,7 +31,7 @@ Duration StallLimits::grace() const {
 std::optional<StallProbe> StallDetector::HandleReport(const StallReport& report, TimePoint now) {
   const auto known = cases_.find(report.name);
   if (known == cases_.end()) {
-    // A probe reply without a case arrived after the case was closed.
+    // Ignore a probe reply that has no case: the reply arrived after its case was closed.
     if (report.probe != 0 || cases_.size() == kMaxCases) return std::nullopt;
     cases_[report.name] = {
         .kind = report.kind, .probe = ++probes_, .since = now, .due = now + limits_.grace()};

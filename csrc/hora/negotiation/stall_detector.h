@@ -31,9 +31,9 @@ class StallLimits {
   SharedTimeout abort_;
 };
 
-// Keeps one case per stalled name, with the stages probing, reported (a warning was sent) and
-// confirming (before the abort). A case ends when its name is agreed or no rank is missing. Only
-// replies to the current probe count, since an older reply may refer to a finished round of the
+// Keeps one record ("case") per stalled name, in the stage probing, reported (a warning was sent)
+// or confirming (before the abort). A case ends when its name is agreed or no rank is missing. Only
+// replies to the current probe count, since an older reply may refer to a finished operation of the
 // same name. The caller sends the probes and supplies the time. Not thread-safe.
 class StallDetector {
  public:
@@ -57,7 +57,7 @@ class StallDetector {
   // kNothing means that the case was closed: no rank is missing, or none has waited long enough.
   struct Verdict {
     Step step = Step::kNothing;
-    StallProbe probe;      // kConfirm: to be sent
+    StallProbe probe;      // kConfirm: the probe to send
     StallSummary summary;  // kSummarize, kAbort
   };
   Verdict Advance(const std::string& name, const RankSet& submitted, const RankSet& all,
@@ -79,7 +79,7 @@ class StallDetector {
   std::map<std::string, Case> cases_;  // ordered, so that the output is deterministic
 };
 
-// "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
+// Returns "rank 2 never submitted allreduce 'x', for which ranks 0-1 have waited 300 s. …"
 std::string StallAbortText(const StallSummary& summary, std::size_t other_cases,
                            const RankMap& names, std::string_view advice);
 
