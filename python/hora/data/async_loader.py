@@ -145,7 +145,6 @@ class _Prefetcher:
             self._changed.notify_all()
 
     def close(self, timeout: float = 10.0) -> None:
-        """Calls ``stop`` and waits for the thread to exit."""
         self.stop()
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)

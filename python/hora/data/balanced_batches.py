@@ -35,7 +35,7 @@ class _Pass:
 
 
 class BalancedBatches(Sampler[list[int]]):
-    """A batch sampler that yields this rank's part of each global batch, sized by ``measured``.
+    """A batch sampler that yields this rank's part of each global batch, sized by its speed.
 
     The ranks periodically exchange their throughput in samples per second, excluding time spent
     waiting for other ranks. Only the iterator may be used outside the main thread.
@@ -47,7 +47,7 @@ class BalancedBatches(Sampler[list[int]]):
         ahead: Maximum number of batches that the loader prefetches.
     """
 
-    _found: tuple[int, Sequence[float]] = 0, ()  # (group of the measurement, speed by rank)
+    _found: tuple[int, Sequence[float]] = 0, ()  # (reset count when measured, speed by rank)
 
     def __init__(
         self, order: DistributedSampler, batch_size: int, drop_last: bool, ahead: int
@@ -115,7 +115,7 @@ class BalancedBatches(Sampler[list[int]]):
             stopwatch.is_running = False
 
     def _exchange_speeds(self, state: _Pass, done: int, speed: float) -> None:
-        """Exchanges speeds after ``done`` steps. They apply after all prefetched batches."""
+        """Exchanges speeds after step ``done``. New sizes start after the prefetched batches."""
         local = torch.tensor([[speed, self._ahead]], dtype=torch.float64, device="cpu")
         speeds, ahead = allgather(local, name="hora.data.speeds").T.tolist()
         self._found = _groups.reset_count, speeds

@@ -29,8 +29,8 @@ class DistributedDataLoader(DataLoader[T_co]):
     batch is full and no sample repeats. See ``DistributedSampler``.
 
     ``state_dict`` records the batches yielded so far in the epoch, also after a ``break``. A loader
-    that loads it resumes there, even with a different number of ranks or batch size. A loader that
-    was left with ``break`` itself starts the next epoch.
+    that loads this state resumes there, even with a different number of ranks or batch size.
+    Without ``load_state_dict``, the pass after a ``break`` starts the next epoch.
 
     Args:
         dataset: A map-style dataset, the same on all ranks.
@@ -38,13 +38,13 @@ class DistributedDataLoader(DataLoader[T_co]):
         shuffle: Use a different order in each epoch. The order is the same on all ranks.
         seed: Seed of the order.
         drop_last: Drop the samples that do not fill a batch on every rank.
-        weights: Sampling weight of each sample. See ``DistributedSampler``, also for the next four.
+        weights: Sampling weights. See ``DistributedSampler`` for this and the next four arguments.
         replacement: Whether a sample may be drawn more than once per epoch.
         num_samples: Number of samples to draw per epoch, over all ranks.
         exact: Draw each sample exactly as often as its weight implies.
         stratify: Class label of each sample, for stratified batches.
         read_ahead: Number of batches that a background thread, or each worker, prefetches. Without
-            workers, a dataset that draws random numbers then does so concurrently with the model.
+            workers, the dataset and the model then draw any random numbers concurrently.
         balance: Give faster ranks a larger part of each global batch, based on measured speed. Call
             ``optimizer.set_weight(len(batch))`` in each step. The global batches are unchanged. All
             ranks must iterate together.
@@ -149,7 +149,7 @@ class DistributedDataLoader(DataLoader[T_co]):
         return True
 
     def set_epoch(self, epoch: int) -> None:
-        """Sets the epoch of the next pass, for example on resuming. Later passes count up."""
+        """Sets the epoch of the next pass, for example on resuming. Each later pass adds one."""
         self._next_epoch = epoch
         if epoch != self._order.epoch:
             self._order.set_epoch(epoch)

@@ -33,8 +33,8 @@ class DistributedSampler(Sampler[int]):
     Args:
         dataset: Any object with a length.
         num_replicas: Number of ranks. Defaults to ``hvd.size()``.
-        rank: This sampler's rank. Defaults to ``hvd.rank()``. If both are None, the sampler follows
-            changes of an elastic group.
+        rank: This sampler's rank. Defaults to ``hvd.rank()``. If ``rank`` and ``num_replicas`` are
+            both None, the sampler follows changes of an elastic group.
         shuffle: Use a different order in each epoch; see ``set_epoch``.
         seed: Seed of the order. Must be the same on all ranks.
         drop_last: Drop the last samples of the epoch instead of repeating the first.
@@ -147,7 +147,7 @@ class DistributedSampler(Sampler[int]):
     def set_epoch(self, epoch: int) -> None:
         """Selects the order of the next pass. Pass the same ``epoch`` on all ranks.
 
-        The epoch of a loaded state resumes where it stopped; any other starts at its first sample.
+        The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """
         if epoch != self.epoch:
             self.epoch = epoch

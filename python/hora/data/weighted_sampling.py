@@ -12,9 +12,9 @@ import torch
 
 from hora.errors import UsageError
 
-# Step of a low-discrepancy sequence on the unit circle. Every n-th element is also evenly spread,
-# for n up to 16 and common rank counts up to 1024; this was the best of 1500 candidates. The golden
-# ratio is unsuitable, because 8 steps of it nearly return to the start.
+# Step of a low-discrepancy sequence on the unit circle, the best of 1500 candidates. Every n-th
+# element is also evenly spread, for n up to 16 and for common rank counts up to 1024. The golden
+# ratio is unsuitable, because 8 such steps nearly return to the start.
 _STEP = 0.7061082223134817
 
 
