@@ -22,8 +22,8 @@ class DeltaCodec:
     """One end of a channel between two ranks. Without a codec, vectors are sent unchanged.
 
     Both ends hold the same estimate of the sender's vector. The sender quantizes the difference
-    from that estimate, and both ends add it. The quantization error is part of the next difference,
-    so it vanishes as the vector converges. The first vector is sent uncompressed.
+    from that estimate, and both ends add it to the estimate. The quantization error is part of the
+    next difference, so it vanishes as the vector converges. The first vector is sent uncompressed.
 
     Attributes:
         estimate: The sender's vector as both ends know it after the last message.
@@ -45,7 +45,7 @@ class DeltaCodec:
         return message
 
     def buffer_for(self, like: torch.Tensor) -> torch.Tensor:
-        """Returns the buffer for a message about a vector like this one."""
+        """Returns the buffer for a message that encodes a vector shaped like ``like``."""
         shape, dtype = like.shape, like.dtype
         if self.codec is not None and not self._uncompressed_left:
             shape = torch.Size([_core.encoded_bytes(self.codec.terms, len(like))])
@@ -55,7 +55,7 @@ class DeltaCodec:
         return self._buffer
 
     def apply(self, message: torch.Tensor) -> torch.Tensor:
-        """Updates the estimate with a message and returns it. Both ends call this."""
+        """Applies a message to the estimate and returns the estimate. Both ends call this."""
         if self.codec is None:
             self.estimate = message
         elif self._uncompressed_left:

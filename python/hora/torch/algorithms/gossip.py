@@ -41,7 +41,7 @@ class Gossip(Strategy):
             the sender's parameters at the receiver; a sender keeps the weight that it does not
             send. The weights at a receiver need not sum to 1, because push-sum corrects for that.
         every: The number of steps between rounds.
-        overlap: Run each round during the following steps, and apply it just before the next one.
+        overlap: Run each round during the following steps; apply its result before the next round.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Gossip(Strategy):
         self._steps, self._rounds = state["steps"], state["rounds"]
 
     def _track_parameters(self) -> None:
-        """Averages the previous parameters over all ranks if the set of parameters has changed."""
+        """If the set of parameters has changed, averages the previous set over all ranks."""
         named = sorted(self.reducer.named_parameters(), key=itemgetter(0))
         if self._named and [id(p) for _, p in named] != [id(p) for _, p in self._named]:
             self._average()

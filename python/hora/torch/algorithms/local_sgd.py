@@ -23,9 +23,9 @@ _TINY_WEIGHT = 1e-30  # replaces 0, so that ranks count equally if all weights a
 class LocalSGD(Strategy):
     """Averages the ranks' parameters every ``every`` steps and sends nothing in between.
 
-    The ranks' updates since the last exchange are averaged (with weights, after ``set_weight``),
-    and all continue from the same parameters. With an ``outer`` optimizer this is DiLoCo: the mean
-    update is its gradient. The wrapped optimizer's state, such as momentum, stays local.
+    The ranks average their updates since the last exchange (weighted, after ``set_weight``) and
+    continue from the same parameters. With an ``outer`` optimizer, which takes the mean update as
+    its gradient, this is DiLoCo. The wrapped optimizer's state, such as momentum, stays local.
 
     All ranks must start from the same parameters (``broadcast_parameters``). Call ``flush()``
     before evaluating or saving the model. Needs memory for one copy of the parameters (two with
@@ -37,8 +37,8 @@ class LocalSGD(Strategy):
             DiLoCo: ``lambda params: torch.optim.SGD(params, lr=0.7, momentum=0.9, nesterov=True)``.
         overlap: The number of steps that run during an exchange; their updates are added to its
             result. Must be less than ``every``.
-        fragments: The number of parts, at most ``every``, that are exchanged at different steps to
-            spread the network load.
+        fragments: The number of parts, at most ``every``, into which the parameters are split. The
+            parts are exchanged at different steps to spread the network load.
         warmup: The number of initial steps that each end in a full exchange, without ``outer``.
     """
 
@@ -79,7 +79,7 @@ class LocalSGD(Strategy):
         self._steps = 0
         self._synced = SyncedParameters(reducer, self.outer)
         self._weights = [0.0] * self.fragments  # summed since each fragment's last exchange
-        self._in_flight: deque[tuple[int, Exchange]] = deque()  # each with its final step
+        self._in_flight: deque[tuple[int, Exchange]] = deque()  # (step at which it ends, exchange)
 
     def parameters_exchanged(self, _: Sequence[int]) -> None:
         """Drops the copies of the replaced parameters."""
@@ -107,7 +107,7 @@ class LocalSGD(Strategy):
     def flush(self) -> None:
         """Averages the updates since the last exchange, without compression.
 
-        A codec's residuals are not sent: they largely repeat updates that were made again.
+        A codec's residuals are not sent, because later local steps have largely made up for them.
         """
         while self._in_flight:
             self._synced.finish(self._in_flight.popleft()[1])
@@ -115,7 +115,7 @@ class LocalSGD(Strategy):
         self._synced.average_frozen(self._process_set)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the state as of the last completed exchange. One in flight is sent again."""
+        """Returns the state as of the last completed exchange; pending updates are sent again."""
         state = {"steps": self._steps, "weights": self._weights, **self._synced.state_dict()}
         return state if self._steps else {}
 

@@ -32,9 +32,9 @@ class _Incoming(NamedTuple):
 class NeighborExchange:
     """Averages this rank's flattened parameters with those of its neighbors, one round at a time.
 
-    Push-sum preserves the global mean when a rank sends more weight than it receives: a scalar
-    mass is mixed like the vectors, and the parameters are the vector divided by it. Local updates
-    are added to the undivided vector, so that they are not scaled by the mass.
+    Push-sum preserves the global mean when a rank sends more weight than it receives. Each rank
+    mixes a scalar mass in the same way as its vector, and its parameters are the vector divided by
+    the mass. Local updates are added to the undivided vector, so the mass does not scale them.
     """
 
     def __init__(self, process_set: ProcessSet) -> None:
@@ -51,7 +51,7 @@ class NeighborExchange:
         self._average: torch.Tensor | None = None  # of the last round; None if the mass is 1
 
     def biased(self, values: torch.Tensor) -> torch.Tensor:
-        """Returns the undivided push-sum vector for this rank's parameters."""
+        """Returns the push-sum vector, not yet divided by the mass, for these parameters."""
         if self._average is None:
             return values
         return values.add(self._average, alpha=self._mass - 1).to(values.dtype)

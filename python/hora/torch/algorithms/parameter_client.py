@@ -40,7 +40,7 @@ class ParameterDelta(NamedTuple):
 
 
 class ParameterClient:
-    """Owns the connections. Construction is collective and starts a new group on the servers.
+    """A rank's server connections. Construction is collective and starts a new worker group.
 
     The servers initialize the group from ``server_state`` and the parameters of the first rank to
     push. ``encoding`` selects the codecs for pushes.

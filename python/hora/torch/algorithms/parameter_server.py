@@ -41,7 +41,7 @@ class ParameterServer(Strategy):
         push: With "grad", ranks push gradients, and the servers run the wrapped optimizer (SGD,
             Adam or AdamW) and keep its state. With "delta", ranks run any optimizer locally and
             push the change in the parameters.
-        damp: Scale a push down if more updates preceded it than there are other ranks.
+        damp: Scale a push down if its rank has missed more updates than there are other ranks.
     """
 
     takes_gradients = True

@@ -18,8 +18,8 @@ from hora.torch.optimizer.strategy import Strategy, refuse_gradient_options
 class _Factored(NamedTuple):
     """A gradient whose mean over the ranks is approximated by left · rightᵀ."""
 
-    name: str  # of its operations
-    key: str  # of its state
+    name: str  # the name of its operations
+    key: str  # its key in the saved factors and residuals
     gradient: torch.Tensor
     matrix: torch.Tensor  # the local gradient plus its residual
     left: torch.Tensor
@@ -33,7 +33,7 @@ class PowerSGD(Strategy):
 
     Between ``backward()`` and ``step()``, ``.grad`` is local. Parameters stay identical on all
     ranks, bitwise if their processors are the same. Needs memory for a copy of the gradients. Call
-    ``flush()`` before a checkpoint so that one rank's state is enough to resume all.
+    ``flush()`` before a checkpoint so that all ranks can resume from the state of one rank.
 
     Args:
         rank: The rank of the approximation.
@@ -81,7 +81,7 @@ class PowerSGD(Strategy):
         factored: list[_Factored] = []
         plain: list[tuple[str, torch.Tensor]] = []
         for name, parameter in self.reducer.named_parameters():
-            if parameter.grad is None:  # another rank may have used it
+            if parameter.grad is None:  # another rank may have a gradient
                 parameter.grad = torch.zeros_like(parameter)
             if parameter.grad.is_sparse:
                 raise UsageError(f"PowerSGD needs dense gradients; that of '{name}' is sparse")

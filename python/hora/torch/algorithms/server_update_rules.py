@@ -31,7 +31,7 @@ def check_server_settings(settings: OptimizerSettings) -> None:
 
 
 def rules_of(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Rule]:
-    """Returns each parameter's rule with current hyperparameters; UsageError if unsupported."""
+    """Returns each parameter's current update rule. Raises UsageError if it is unsupported."""
     make = _RULE_BUILDERS.get(type(optimizer))
     if make is None:
         known = ", ".join(kind.__name__ for kind in _RULE_BUILDERS)

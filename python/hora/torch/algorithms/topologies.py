@@ -12,7 +12,7 @@ Topology = Callable[[int, int, int], tuple[Mapping[int, float], Mapping[int, flo
 
 
 def _by_distance(distances: Callable[[int, int], Collection[int]]) -> Topology:
-    """Returns a topology that sends to these distances on a ring, with uniform weights."""
+    """Returns a topology that sends to the ranks at these ring distances, with uniform weights."""
 
     def topology(
         rank: int, size: int, round_index: int
