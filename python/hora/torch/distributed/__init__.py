@@ -1,8 +1,8 @@
 """hora as a backend of ``torch.distributed``: ``init_process_group("hora")``.
 
-Scripts do not need to import this package. DDP, FSDP and everything else built on process groups
-then run on hora's engine. Each process group is a separate group of the engine, whose ranks
-rendezvous through the store that PyTorch provides.
+With this backend, DDP, FSDP and everything else built on process groups run on hora's engine.
+Scripts do not need to import this package. Each process group is a separate group of the engine,
+whose ranks rendezvous through the store that PyTorch provides.
 """
 
 from hora.torch.distributed.ddp_hooks import compress_gradients as compress_gradients

@@ -31,7 +31,7 @@ class GroupSpec:
     ranks: tuple[int, ...]  # global ranks, in group order
     store: Any
     timeout_s: float  # for the rendezvous and for operations; may change
-    key: memoryview | None = field(default=None, repr=False)  # None: rank 0 puts one in the store
+    key: memoryview | None = field(default=None, repr=False)  # None: rank 0 creates the key
 
     @property
     def size(self) -> int:
@@ -55,7 +55,7 @@ def derive_key(key: memoryview, label: str) -> memoryview:
 
 
 class Communicator:
-    """This rank's membership in an engine group. ``number`` is its process set in ``Options``."""
+    """This rank's membership in an engine group, whose ID for ``Options`` is ``number``."""
 
     _active: ClassVar[weakref.WeakSet[Communicator]] = weakref.WeakSet()
 
@@ -139,7 +139,6 @@ def _abort_on_uncaught_exception() -> None:
 
 
 def _leave_all() -> None:
-    """Shuts down all groups at exit."""
     for communicator in list(Communicator._active):
         try:
             communicator.leave()

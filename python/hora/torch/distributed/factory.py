@@ -43,7 +43,7 @@ def join(options: Any, more: Any = None) -> Collectives:
 
 
 def _needs_torch_group(group: Any) -> bool:
-    """Returns whether PyTorch's wrapper group, which slows each call, has work of its own to do."""
+    """Returns whether other backends or debug checks need PyTorch's slower wrapper group."""
     has_others = group._get_backend_name() != "custom" or group._device_types
     has_hooks = os.environ.get("TORCH_DIST_NAN_CHECK") == "1"
     return bool(has_others or has_hooks or get_debug_level() == DebugLevel.DETAIL)

@@ -22,7 +22,7 @@ from hora.torch.distributed.communicator import Communicator, GroupSpec
 from hora.torch.distributed.work import CompletionThread, Work
 from hora.torch.operations.submission import Options, start_in_place
 
-# Names repeat so that they hit the response cache. This limits the messages in flight per tag.
+# Names are reused to hit the response cache, so at most this many messages per tag are in flight.
 _NAMES_PER_TAG = 1024
 
 
@@ -69,7 +69,7 @@ class _Pair:
         self._communicator: Communicator | None = None
         self._failure: Exception | None = None
         self._lock = threading.Lock()
-        self._deferred: list[_DeferredOperation] = []  # deferred until the group has formed
+        self._deferred: list[_DeferredOperation] = []  # submitted once the group has formed
         self._thread = threading.Thread(target=self._connect, name="hora-messages", daemon=True)
         self._thread.start()
 

@@ -32,7 +32,7 @@ _BITWISE: dict[Any, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
 def fast_path_options(group: int) -> dict[int, Options]:
     """Returns the options for SUM and AVG allreduces, keyed by the hash of PyTorch's ``ReduceOp``.
 
-    The hash is the operator's number, and the fastest way to obtain it.
+    The hash equals the operator's number, and ``hash`` is the fastest way to obtain that number.
     """
     return {
         hash(op): reduction_options(_core.ALLREDUCE, op, group) for op in (TorchOp.SUM, TorchOp.AVG)

@@ -116,7 +116,7 @@ class Work(TorchWork):
         """Returns whether the operation has completed. If so, the outputs are ready."""
         is_done = all(handle.completed() for handle in self._handles)
         if is_done:
-            with suppress(RuntimeError):  # wait() raises it later
+            with suppress(RuntimeError):  # wait() raises the error later
                 self._wait_and_finish(None)
         return is_done
 
@@ -127,7 +127,7 @@ class Work(TorchWork):
                 handle.wait(seconds)
         except WaitTimeoutError:
             return False
-        except HoraError:  # wait() raises it later
+        except HoraError:  # wait() raises the error later
             pass
         return True
 
@@ -197,14 +197,14 @@ class CompletionThread:
             self.prefers_inline or sum(output.numel() for output in outputs) <= _MAX_INLINE_NUMEL
         )
         is_next = self._tasks.empty() and not self._is_busy
-        # a callback may wait for this future
+        # A callback on the completion thread may wait for this future.
         in_callback = threading.current_thread() is self._thread
         if not (in_callback or (is_next and is_quick and work.is_done_within(_INLINE_WAIT_S))):
             self._enqueue(work, future)
         elif _complete(work, future):
             return future
-        # C++ treats an exception set from Python as a result, and DDP crashes on it. An exception
-        # raised by a callback is propagated correctly.
+        # PyTorch's C++ code treats an exception set from Python as a result, which crashes DDP. An
+        # exception raised by a callback is propagated correctly.
         return future.then(lambda done: done.value()) if is_in_backward() else future
 
     def _enqueue(self, work: Work, future: torch.futures.Future[Any]) -> None:
