@@ -60,7 +60,7 @@ class State:
     The arguments are accepted for compatibility with Horovod and ignored.
     """
 
-    _has_diverged = False  # the warning was issued in this group
+    _has_diverged = False  # whether DivergenceWarning was issued in this group
 
     def __init__(self, bcast_object: Any = None, get_rank: Any = None) -> None:
         del bcast_object, get_rank
@@ -115,7 +115,7 @@ class State:
         return 0
 
     def newest_rank(self) -> int:
-        """Returns the lowest rank with the most commits; others may have missed the last one."""
+        """Returns the lowest rank with the most commits; some ranks may lack the last commit."""
         commits = allgather_object(self._commits, name="hora.elastic.commits", allow_pickle=False)
         self._commits = max(commits)
         return commits.index(self._commits)
@@ -193,7 +193,7 @@ class TorchState(ObjectState):
     ) -> None:
         given = {"model": model, "optimizer": optimizer, **kwargs}
         stateful = {name: value for name, value in given.items() if _has_state(value)}
-        # _group numbers the group that made a commit; two groups can reach the same commit count.
+        # _group identifies the group that made a commit; two groups can have equal commit counts.
         super().__init__(**{name: given[name] for name in given if name not in stateful}, _group=0)
         self._stateful = list(stateful)
         for name, value in stateful.items():
@@ -321,9 +321,9 @@ class TorchState(ObjectState):
         self._load({"_group": 0} | data | copy.deepcopy(self._opaque_copies.get(number, {})))
 
     def _read_last_complete(self) -> dict[str, Any]:
-        """Returns a copy of the last state whose shared part all ranks of the host have written.
+        """Returns a copy of the last state whose shared tensors all local ranks have written.
 
-        Returns an empty dict if the other ranks have since overwritten that part.
+        Returns an empty dict if the other ranks have since overwritten those tensors.
         """
         for _ in range(2):
             data = self._snapshot.read()

@@ -1,7 +1,7 @@
 """Checkpoints of the elastic state on disk, which survive the loss of all hosts.
 
-Each is a safetensors file: a JSON header that locates the tensors, followed by their bytes. Values
-other than tensors are stored in the header. Loading never executes code.
+Each checkpoint is a safetensors file: a JSON header that locates the tensors, followed by their
+bytes. Values other than tensors are stored in the header. Loading never executes code.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _DTYPES = {
 
 
 class DiskCheckpoint:
-    """Writes one checkpoint at a time on a background thread. One rank writes to a directory."""
+    """Writes one checkpoint at a time on a background thread. A directory has one writer rank."""
 
     def __init__(self, directory: str | os.PathLike[str], every: int) -> None:
         self._directory = Path(directory)
@@ -57,7 +57,7 @@ class DiskCheckpoint:
         return None
 
     def maybe_write(self, number: int, data: dict[str, Any]) -> None:
-        """Copies the state and starts writing it if due. A failure causes a warning later."""
+        """Starts writing a copy of the state if it is due. A failed write causes a warning."""
         if self._writer is not None and self._writer.is_alive():
             return
         if self._error is not None:

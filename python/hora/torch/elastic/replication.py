@@ -27,7 +27,7 @@ def adopt_replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
     """Assigns the replicas of lost ranks to ranks that have no state. Collective.
 
     ``replicas`` is the result of ``replicate_state`` at the commit being resumed, or None if this
-    rank did not take part in it. Returns the adopted state, or an empty dict.
+    rank did not take part in that commit. Returns the adopted state, or an empty dict.
     """
     held = replicas["of"] if replicas else {}
     local = replicas and [replicas["rank"], list(held)]
@@ -41,10 +41,10 @@ def adopt_replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def match_state_to_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
-    """Returns the state last held under this rank number; ``own`` if any is missing. Collective.
+    """Returns the state that belonged to this rank number in the previous group. Collective.
 
     New processes get the highest ranks and the others shift down, but data shards and neighbors
-    depend on the rank number.
+    depend on the rank number. Returns ``own`` if the state of any rank number is missing.
     """
     before = allgather_object(rank_before, "hora.mirror.ranks", allow_pickle=False)
     ranks = list(range(runtime.size()))

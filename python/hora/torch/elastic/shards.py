@@ -60,7 +60,7 @@ class Shards:
         self._model = model
         self._count, self._batch_size = count, batch_size
         self._sampler = DistributedSampler(dataset, 1, 0, **options)  # the global sample order
-        self._step = 0  # of the epoch
+        self._step = 0  # within the epoch
         self._given: list[TensorWeakRef] = []  # the gradients of the last step
 
     def set_epoch(self, epoch: int) -> None:
@@ -98,7 +98,7 @@ class Shards:
         """Resets the step in progress, which a change of the group may have interrupted."""
         self._size, self._rank = _size_and_rank()
         self._shards = _shards_of(self._count, self._size, self._rank)
-        self._done = 0  # shards of this step
+        self._done = 0  # shards completed in this step
         self._sums: _Sums[torch.Tensor] = {}
         self._initial_buffers = [buffer.clone() for buffer in self._buffers()]
         self._model.zero_grad()
@@ -167,7 +167,7 @@ class Shards:
         self._initial_buffers = [buffer.clone() for buffer in self._buffers()]
 
     def _sum_over_ranks(self) -> torch.Tensor:
-        """Returns the sum over all shards. Each rank sums one slice, and all gather the slices."""
+        """Returns the sum over all shards. Each rank sums one slice, and the ranks gather them."""
         if self._size == 1:
             return _root_sum(self._sums, self._count)
         rows = torch.stack(list(self._sums.values()))
@@ -193,7 +193,6 @@ def _size_and_rank() -> tuple[int, int]:
 
 
 def _shards_of(count: int, size: int, rank: int) -> range:
-    """Returns the shards of a rank."""
     if size > count:
         raise UsageError(f"{count} shards are too few for {size} ranks. Pass --max-np {count}")
     return range(count * rank // size, count * (rank + 1) // size)

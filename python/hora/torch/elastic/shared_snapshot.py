@@ -1,7 +1,7 @@
 """One shared-memory copy per host of the tensors that are identical on all ranks.
 
-Each rank copies a part and then records which state it belongs to. A state is complete when all
-records agree. There are two buffers, so one state stays complete while the next is written.
+Each rank copies a part of the tensors and then records the ``StateKey``. A state is complete when
+all records agree. There are two buffers, so one state stays complete while the next is written.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class SharedSnapshot:
         return found if self._is_complete(key, layout) else None
 
     def _memory(self, key: StateKey) -> MappedMemory:
-        """Returns a state's buffer. Buffers alternate, as each save increments one of the two."""
+        """Returns a state's buffer. Each save increments group or number, so buffers alternate."""
         return self._memories[(key.group + key.number) % 2]
 
     def _is_complete(self, key: StateKey, layout: int) -> bool:
@@ -143,7 +143,7 @@ def _compute_layout(specs: _Specs) -> tuple[int, dict[str, int], int]:
 
 
 class _Plan(NamedTuple):
-    """One rank's copies: each part is a tensor name, its rows (None for all) and a destination."""
+    """The copies that one rank makes. A part is (tensor name, rows or None for all, target)."""
 
     specs: _Specs
     rank: int

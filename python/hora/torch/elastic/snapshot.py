@@ -37,13 +37,13 @@ class Snapshot:
         return self._record(self._memory.bytes[_SELECTOR])[0]
 
     def write(self, number: int, data: dict[str, Any]) -> None:
-        """Writes plain data and tensors (else UsageError). Raises OSError if out of memory."""
+        """Writes plain data and tensors. Raises UsageError for other data, OSError if no memory."""
         structure, tensors = encode(data, "the state")
         sizes = [aligned(tensor.nbytes) for tensor in tensors]
         size = aligned(len(structure)) + sum(sizes)
         current = self._memory.bytes[_SELECTOR]
         _, begin, _, length = self._record(current)
-        # Write before the last state if there is space, otherwise after it.
+        # Place the new state in front of the last one if there is space, otherwise behind it.
         start = _HEADER if not length or _HEADER + size <= begin else begin + length
         self._memory.reserve(0, start + size)
         self._memory.bytes[start : start + len(structure)] = structure
