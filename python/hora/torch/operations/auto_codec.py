@@ -18,9 +18,9 @@ from hora.torch.operations.validation import ALLREDUCE, Options, with_codec
 _logger = logging.getLogger("hora.torch")
 
 _CODECS = Int8(), Int4()  # most accurate first
-_MIN_SPEEDUP = 1.1  # that a less accurate codec must achieve
+_MIN_SPEEDUP = 1.1  # a less accurate codec must be faster by this factor
 _PROBE_NUMEL = 1 << 18
-_ROUNDS = 4  # the fastest round counts
+_ROUNDS = 4  # only the fastest round is used
 
 
 def fastest_codec(options: Options) -> Codec | None:

@@ -1,9 +1,9 @@
 """Autograd support for the blocking collectives.
 
-The gradient of a collective is itself a collective, so every rank must run the backward pass. Its
-name is that of the forward operation plus ".grad", so the ranks may compute gradients in any order.
-The formulas follow Horovod. The gradient of a ``Sum`` is the sum of all ranks' gradients, as if the
-losses were added. The gradients of allgather and broadcast are averaged, as if the losses were.
+The gradient of a collective is itself a collective, so every rank must run the backward pass. That
+collective has the forward operation's name plus ".grad", so ranks may compute gradients in any
+order. As in Horovod, the gradient of a ``Sum`` is the sum of all ranks' gradients, as if the losses
+were added. The gradients of allgather and broadcast are averaged, as if the losses were averaged.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def broadcast(
 ) -> torch.Tensor:
     """Returns a copy of the root's tensor on every rank. See ``broadcast_`` for the arguments.
 
-    Differentiable: the root's gradient is the mean of all ranks' gradients; the others get zeros.
+    Differentiable: the root's gradient is the mean of all ranks' gradients; other ranks get zeros.
     """
     if is_dynamo_compiling():
         from hora.torch.operations import compiled

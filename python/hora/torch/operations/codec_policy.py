@@ -1,4 +1,4 @@
-"""Decides which gradients a codec compresses, and keeps its residuals at the loss scale."""
+"""Selects the gradients that a codec compresses, and rescales residuals with the loss scale."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class LossScale:
     """Rescales error-feedback residuals when a ``GradScaler`` changes the loss scale."""
 
     def __init__(self, scaler: torch.amp.GradScaler, process_set: int, prefix: str) -> None:
-        """Covers the operations named ``prefix*``, whose residuals must have the current scale."""
+        """Tracks the operations named ``prefix*``, whose residuals must have the current scale."""
         self._scaler, self._scale = scaler, scaler.get_scale()
         self._operations = process_set, prefix
 

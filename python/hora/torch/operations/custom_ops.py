@@ -114,8 +114,8 @@ def _grouped_gradient(ctx: Any, gradients: list[torch.Tensor]) -> tuple[Any, ...
 
 
 def _broadcast_gradient(ctx: Any, gradient: torch.Tensor) -> tuple[Any, ...]:
-    # One operator on all ranks: only the root uses the mean, so the other ranks' compilers would
-    # remove a separate allreduce as dead code.
+    # Every rank runs this one operator. Only the root uses the mean, so on the other ranks the
+    # compiler would remove a separate allreduce as dead code.
     root_rank, name, process_set = ctx.args
     mean = torch.ops.hora.broadcast_gradient(gradient, root_rank, _grad_name(name), process_set)
     return mean, None, None, None

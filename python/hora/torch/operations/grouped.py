@@ -304,7 +304,7 @@ def _reducescatter_group(
     def forward() -> tuple[list[torch.Tensor], Gradient]:
         handle = start_group(name, group, options, blocking=True)
         grad_name = f"{handle.name}.grad"
-        # As in Horovod: Average passes each row's gradient back unscaled, Sum times the size.
+        # As in Horovod: Average passes each row's gradient back unscaled; Sum scales it by size.
         factor = options.prescale * options.postscale
         if options.reduce_op == ReduceOp.SUM:
             factor *= size

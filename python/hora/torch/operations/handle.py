@@ -33,7 +33,7 @@ class Handle(_core.Handle, Generic[T]):
     their memory is not reused until the GPU has finished the operation.
     """
 
-    # The common methods are in C++, because a handle must cost less than a small operation.
+    # The common methods are in C++, so that a handle adds little time to a small operation.
     __slots__ = ()
 
     if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def poll(handle: Handle[Any]) -> bool:
 def synchronize(handle: Handle[T]) -> T:
     """Waits for an asynchronous operation, and returns its result or raises its error.
 
-    For CUDA tensors, the current stream waits for the GPU, not the host. See ``Handle``.
+    For CUDA tensors, the current stream waits for the operation; the host does not. See ``Handle``.
     """
     return handle.wait() if isinstance(handle, Handle) else _require_handle(handle).wait()
 

@@ -40,7 +40,7 @@ class _Borrow:
             raise self._error(f"shares memory with {other._operation}", "wait for that one first")
 
     def release(self) -> None:
-        """Copies an in-place result to the tensor. Raises ``UsageError`` if it was modified."""
+        """Copies an in-place result to the tensor. Raises ``UsageError`` if the tensor changed."""
         tensor, advice = self._tensor, "wait for the handle first"
         if _memory_of(tensor) != self._memory or tensor.shape != self._before.shape:
             raise self._error("was resized or reallocated during the operation", advice)
@@ -140,7 +140,7 @@ def _submit(  # noqa: PLR0917 - the core's signature
     borrows = [_Borrow(tensor, operation, in_place) for tensor in tensors]
     with _lock:
         others = list(_in_use)
-    # a broadcast of tied weights overlaps harmlessly
+    # Broadcasts may overlap: tied weights receive the same values.
     for borrow in borrows if options.kind != BROADCAST else ():
         for other in others:
             borrow.check_no_overlap(other)

@@ -138,7 +138,7 @@ def gathered_tensor(
     if memory is None:
         memory = from_dlpack(gathered)
     else:
-        record_current_stream(memory)  # it was allocated on the engine's stream
+        record_current_stream(memory)  # the memory was allocated on the engine's stream
     # set_() instead of view(): autograd forbids in-place changes to a view that a Function returns.
     result.set_(memory.untyped_storage())
     return result.resize_(shape)  # the storage has this size, so nothing is copied
@@ -191,7 +191,6 @@ def _submit_prepared(
     options: Options,
     blocking: bool,
 ) -> Handle[Any]:
-    """Submits a group of prepared tensors."""
     handle = _try_submit(name, sources, targets, options, blocking)
     if handle is None:
         raise UsageError(f"{op_label(options.kind, name)}: a tensor has no memory that can be read")
