@@ -48,7 +48,7 @@ __all__ = ["DistributedOptimizer"]
 # Numbers the optimizers of each process set in order of construction, which is the same on all
 # ranks. Two optimizers (of a GAN, for example) can therefore have parameters of the same name.
 _constructed = SequenceCounter()
-_verified = SequenceCounter()  # numbers them in the order of their first steps
+_verified = SequenceCounter()  # numbers the optimizers in the order of their first steps
 
 
 class DistributedOptimizer(WrappedOptimizer):
@@ -59,11 +59,11 @@ class DistributedOptimizer(WrappedOptimizer):
     ``param_groups`` are tracked from the next step on.
 
     A parameter that requires grad but has no gradient on this rank contributes zeros, because
-    another rank may have used it. It has a gradient afterwards, so weight decay applies to it, as
-    in Horovod.
+    another rank may have used it. As in Horovod, the parameter has a gradient afterwards, so weight
+    decay applies to it.
 
-    CUDA gradients are submitted in the order of the stream that computed them; ``step`` and
-    ``synchronize`` make the current stream wait for them, not the host. Not thread-safe.
+    CUDA gradients are ordered on the stream that computed them. ``step`` and ``synchronize`` make
+    the current stream wait for the reductions; the host does not wait. Not thread-safe.
 
     Args:
         optimizer: The optimizer to wrap. Its state is kept.
@@ -81,8 +81,8 @@ class DistributedOptimizer(WrappedOptimizer):
         gradient_predivide_factor: With Average, gradients are divided by this factor before the sum
             and by size / factor after it, which avoids overflow in 16-bit sums.
         num_groups: Deprecated; use ``groups``.
-        groups: A number of groups of consecutive parameters, or lists of parameters. Each group is
-            reduced as one operation once its last gradient is ready; others are reduced separately.
+        groups: A number of groups of consecutive parameters, or lists of parameters. A group is one
+            operation, started when its last gradient is ready. Other gradients are reduced singly.
         sparse_as_dense: Reduce sparse gradients as dense tensors instead of gathering their rows.
         process_set: The ranks that train together. On other ranks, ``step`` is local.
         gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
@@ -250,9 +250,9 @@ class DistributedOptimizer(WrappedOptimizer):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        # GradScaler reads this before each step. If True, it sets grad_scale and found_inf on this
-        # wrapper, where a fused optimizer would not see them, so GradScaler must unscale reduced
-        # gradients itself. With local gradients, step() must run on every rank even after overflow.
+        # If True, GradScaler sets grad_scale and found_inf on this wrapper, where a fused optimizer
+        # cannot see them. Reduced gradients thus need False, so that GradScaler unscales them.
+        # Local gradients need True, so that step() runs on every rank even after an overflow.
         self._require_gradients("GradScaler")
         if self._strategy.reduces_gradients:
             self._reducer.feedback.find_scaler()
@@ -491,7 +491,7 @@ class DistributedOptimizer(WrappedOptimizer):
         self._strategy.set_weight(weight)
 
     def flush(self) -> None:
-        """Makes the parameters identical on all ranks, for strategies whose steps do not.
+        """Makes the parameters identical on all ranks, if the strategy lets them differ.
 
         With compression, also averages the error-feedback residuals, so that the ``state_dict`` of
         one rank can resume training on any number of ranks. Collective.

@@ -23,9 +23,9 @@ class InBackward(Strategy):
     """The strategy behind ``DistributedOptimizer(..., step_in_backward=True)``.
 
     Parameters form buckets of a few MiB, in reverse order. A bucket is reduced once its gradients
-    are ready. When the next bucket is in flight, the wrapped optimizer updates the previous one and
-    its gradients are freed, so about two buckets of gradients exist at a time. ``step()`` handles
-    the rest. With ``backward_passes_per_step=n``, this happens in the last backward pass.
+    are ready. When the next bucket is in flight, the previous one is updated and its gradients are
+    freed, so about two buckets of gradients exist at a time. ``step()`` updates the remaining
+    buckets. With ``backward_passes_per_step=n``, only the last backward pass makes updates.
 
     All ranks submit the buckets in the same order and wait for a bucket only after submitting the
     next one, so waiting in a hook cannot deadlock.
@@ -106,7 +106,7 @@ class InBackward(Strategy):
         try:
             self.reducer.submit_group(bucket)
         except HoraError:
-            if not self.reducer.pending:  # the group has failed, and all operations with it
+            if not self.reducer.pending:  # the process group and all its operations have failed
                 self._reset()
             raise
         self._in_flight.append(bucket)

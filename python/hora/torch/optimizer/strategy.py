@@ -41,18 +41,18 @@ class Strategy:
 
     In each step, the optimizer calls ``grad_ready`` during the backward pass. Its ``step()`` then
     calls ``before_step``, the wrapped optimizer's step, and ``after_step``. These hooks run only on
-    ranks of the process set, which must name their collectives or start them in the same order. The
-    optimizer attaches a shallow copy of the instance, and pickles the original and ``state_dict``.
+    ranks of the process set, and must name their collectives or start them in the same order. The
+    optimizer attaches a shallow copy of the strategy. A pickle holds the original and its state.
 
     Attributes:
         reduces_gradients: If True, the optimizer reduces ``.grad`` over the ranks before the step
             and in ``synchronize()``.
         takes_gradients: If True, ``before_step`` or ``after_step`` reads the local gradients, so a
             closure is called before them. Ignored with ``reduces_gradients``.
-        frees_gradients: If not empty, the strategy frees gradients before ``step()``. The value is
-            the option that errors name when a feature needs all gradients.
+        frees_gradients: If not empty, the strategy frees gradients before ``step()``. Features that
+            need all gradients then raise an error that quotes this string as the cause.
         trains_apart: If True, parameters or optimizer state differ between ranks after a step, so
-            the surviving ranks of an elastic job keep their own.
+            each surviving rank of an elastic job keeps its own values.
         own: The rank-local keys of ``state_dict``. A joining rank starts without them.
         optimizer: The wrapped optimizer.
         reducer: Reduces tensors with the optimizer's op, compression and process set (``combine``),
@@ -96,7 +96,7 @@ class Strategy:
         return True
 
     def after_step(self) -> None:
-        """Runs after the wrapped optimizer's step, even if ``before_step`` skipped that."""
+        """Runs after the wrapped optimizer's step, even if ``before_step`` returned False."""
 
     def undo_step(self) -> None:
         """Cleans up when the wrapped step or ``after_step`` raises. The exception propagates."""
@@ -106,7 +106,7 @@ class Strategy:
         self.reducer.set_weight(weight)
 
     def flush(self) -> None:
-        """Makes the parameters identical on all ranks, if a step does not."""
+        """Makes the parameters identical on all ranks, if they can differ after a step."""
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the strategy's state, as plain data and tensors, to save with the optimizer."""

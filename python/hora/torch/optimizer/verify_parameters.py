@@ -34,7 +34,7 @@ _REMEDY = (
 def drain_on_peer_failure(reducer: GradientReducer) -> Iterator[None]:
     """Completes all pending reductions if a peer fails in this context.
 
-    Otherwise the code that restores the optimizer would wait for them and fail again.
+    Otherwise the code that restores the optimizer would wait for those reductions and fail again.
     """
     try:
         yield

@@ -10,7 +10,7 @@ from hora.process_sets import ProcessSet
 from hora.torch.operations.symmetric_memory import symmetric_empty
 from hora.torch.optimizer.reducer.parameter_state import ParameterState
 
-_ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same one
+_ALIGNMENT_BYTES = 64  # a cache line, so that two ranks never write to the same line
 
 
 def allocate_gradient_views(

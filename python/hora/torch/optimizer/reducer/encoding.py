@@ -120,7 +120,7 @@ class GradientEncoding:
         return start_group_in_place(name, payloads, self.options_for(name, payloads)), restore
 
     def pack(self, gradient: torch.Tensor) -> tuple[list[torch.Tensor], Restore | None]:
-        """Returns the tensors to allreduce in place and their ``Restore``; None if not needed."""
+        """Returns the tensors to allreduce in place, and their ``Restore`` if they need one."""
         payload, context = gradient.to_dense() if gradient.is_sparse else gradient, None
         unpruned = self._unpruned()
         if unpruned is not None:

@@ -22,7 +22,7 @@ _MAX_STACK_DEPTH = 6  # training frameworks add wrappers between a scaler and it
 class ErrorFeedback:
     """The error-feedback residuals of one optimizer: the gradient parts not yet sent.
 
-    The engine stores them by operation name; an optimizer has its names from the first step on.
+    The engine stores the residuals by operation name, and the first step assigns those names.
     ``sent``, the count of uncompressed warmup gradients, is also part of the state.
     """
 
@@ -31,9 +31,9 @@ class ErrorFeedback:
         self._sent = sent
         self._prefix: str | None = None
         self._loaded: dict[str, Any] = {}
-        self._has_sent = False  # gradients that can leave residuals
+        self._has_sent = False  # whether gradients that can leave residuals were sent
         self._scale: LossScale | None = None
-        self._is_relative = True  # False for older checkpoints, scaled by the mean weight
+        self._is_relative = True  # False if loaded residuals still include the mean weight
 
     def set_prefix(self, prefix: str) -> None:
         """Sets the prefix of the operation names and passes loaded residuals to the engine."""
@@ -48,7 +48,7 @@ class ErrorFeedback:
                 self._sent[f"{prefix}{name}"] = count
 
     def find_scaler(self) -> None:
-        """Finds the GradScaler on the call stack; it does not pass its next scale to optimizers."""
+        """Finds the GradScaler on the call stack, because optimizers are not told its new scale."""
         if self._scale is not None or not self._has_sent:
             return
         for frame, _ in islice(traceback.walk_stack(sys._getframe()), _MAX_STACK_DEPTH):

@@ -12,7 +12,7 @@ from hora.torch.optimizer.reducer.encoding import GradientEncoding
 
 
 class ParameterState:
-    """One parameter. The C++ collector tracks its gradient's progress under ``index``."""
+    """The state of one parameter. The C++ collector tracks its gradient under ``index``."""
 
     __slots__ = ("encoding", "group", "index", "name", "parameter", "sparse_dim")
 
@@ -80,7 +80,7 @@ class ParameterState:
             torch.empty((self.sparse_dim, 0), dtype=torch.int64, device=parameter.device),
             parameter.new_empty((0, *parameter.shape[self.sparse_dim :])),
             parameter.shape,
-            check_invariants=False,  # or PyTorch warns that it is off by default
+            check_invariants=False,  # explicit, to avoid PyTorch's warning about the default
         )
 
 

@@ -57,9 +57,9 @@ class GradientReducer:
 
     A gradient is reduced in place after autograd has accumulated it ``passes`` times: immediately
     if ``SendPolicy`` overlaps, otherwise in ``finish``. ``finish`` also submits zeros for missing
-    gradients, which another rank may have, and waits for all. Hooks run on autograd's threads and
-    everything else on the caller's; backward passes of one model must not overlap. The hooks are
-    removed when the reducer is destroyed. An inactive reducer has no hooks and reduces nothing.
+    gradients, which another rank may have, and waits for all reductions. Hooks run on autograd's
+    threads and other methods on the caller's thread; backward passes of one model must not overlap.
+    Destroying the reducer removes the hooks. An inactive reducer has no hooks and reduces nothing.
 
     The hooks are C++ (``_core.GradientCollector``) and submit plain dense gradients directly.
     Python handles the rest: sparse, compressed, grouped and missing gradients, among others.
@@ -96,7 +96,7 @@ class GradientReducer:
         self._listener = None if listener is None else _weak_callback(listener)
         self._all_direct = listener is None  # the collector may submit every gradient itself
         self.weight: float | None = None
-        self._without_view: list[ParameterState] = []  # whose gradient views are not allocated yet
+        self._without_view: list[ParameterState] = []  # gradient views not yet allocated
         self._states: list[ParameterState] = []
         self._send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
@@ -160,7 +160,7 @@ class GradientReducer:
     def add(self, name: str, parameter: torch.Tensor, sparse_dim: int = 0) -> None:
         """Adds a parameter under a name that is unique in this reducer.
 
-        ``sparse_dim`` is that of its gradients if known in advance; 0 means dense or unknown.
+        ``sparse_dim`` is the sparse dimension count of its gradients; 0 means dense or unknown.
         """
         encoding = self._encoding.for_parameter(name, parameter)
         state = ParameterState(len(self._states), name, parameter, sparse_dim, encoding)
@@ -286,7 +286,7 @@ class GradientReducer:
             collector.accumulates_only = before
 
     def finish(self) -> None:
-        """Blocks until all gradients are reduced. Raises the first error once all have ended."""
+        """Blocks until all reductions have ended, then raises the first error, if any."""
         collector = self._collector
         if collector.reduced or not self._active:
             return
@@ -323,7 +323,7 @@ class GradientReducer:
         self, tensors: Iterable[tuple[str, torch.Tensor]], weight: float | None = None,
         exact: bool = False,
     ) -> Callable[[], None]:  # fmt: skip
-        """Starts ``combine``; call the result once to wait. ``exact`` disables compression."""
+        """Starts ``combine`` and returns a function that waits. ``exact`` disables compression."""
         self.assign_names()
         weight = self._send_policy.factor(self._prefix, self.weight if weight is None else weight)
         if exact:
@@ -447,7 +447,7 @@ class GradientReducer:
             alias = with_own_version_counter(gradient)
             reduction = start_one(self._key(state), alias, state.encoding, factor)
         except (PeerFailedError, ShutDownError, NotInitializedError):
-            self._reset()  # the group has failed, and all operations with it
+            self._reset()  # the process group and all its operations have failed
             raise
         self._collector.expect(state.index, gradient, reduction)
 
@@ -523,7 +523,7 @@ class SendPolicy:
         """Returns whether the hooks submit gradients during the backward pass.
 
         A background thread then reduces them. If all cores are busy, that thread would compete with
-        the backward pass for cores and caches, and one submission of all in step() is cheaper.
+        the backward pass for cores and caches, so submitting all gradients in step() is cheaper.
         """
         if weight is not None and self._needs_normalization():
             return False  # a hook must not wait for the other ranks' weights
@@ -535,7 +535,7 @@ class SendPolicy:
         return len(os.sched_getaffinity(0)) > ranks * torch.get_num_threads()
 
     def factor(self, prefix: str, weight: float | None) -> float | None:
-        """Returns the factor for tensors of this weight, or None. May wait for other ranks."""
+        """Returns the multiplier for this weight, or None if unweighted. May wait for peers."""
         if not self._needs_normalization():
             return weight
         mean = 1.0 if weight is None else mean_weight(prefix, weight, self.op_options)
@@ -556,7 +556,7 @@ class SendPolicy:
 
 
 def _weak_callback(method: Callable[..., None]) -> Callable[..., None]:
-    """Wraps a bound method without keeping its object alive. Later calls then do nothing."""
+    """Wraps a bound method weakly. The wrapper does nothing once the object is destroyed."""
     reference = weakref.WeakMethod(method)
 
     def call(*args: Any) -> None:

@@ -1,8 +1,8 @@
 """Weighted averages of gradients: Σ wᵢgᵢ / Σ wᵢ.
 
 The weights are sent in the gradient's own operation, as an extra tensor with one element per rank.
-They need no separate collective, every rank sees which weight is invalid, and a rank without a
-weight causes a tensor-count mismatch at once. Only ``mean_weight`` exchanges them in advance.
+No separate collective is needed, every rank sees which weight is invalid, and a rank without a
+weight causes a tensor-count mismatch at once. Only ``mean_weight`` exchanges weights in advance.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ def start_each(
 def mean_weight(prefix: str, weight: float, op_options: Options) -> float:
     """Returns the mean weight of all ranks. Collective; raises UsageError for invalid weights.
 
-    Dividing weights by their mean preserves the magnitude of gradients. They then fit in 16 bits,
-    and a codec's residual has the same scale in steps with different numbers of samples.
+    Dividing weights by their mean preserves the magnitude of gradients. The gradients then fit in
+    16 bits, and a codec's residual has the same scale in steps with different numbers of samples.
     """
     weights = _Weights(weight, op_options)
     name = f"{prefix}set_weight()"
@@ -212,6 +212,6 @@ def multiply(tensor: torch.Tensor, weight: float) -> None:
     """Multiplies in place."""
     with torch.no_grad():
         if weight == 0:
-            tensor.zero_()  # also clears NaN, which the loss of an empty batch can be
+            tensor.zero_()  # also clears NaN, which an empty batch can produce
         elif weight != 1:
             tensor.mul_(weight)
