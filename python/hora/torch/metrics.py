@@ -36,7 +36,7 @@ class DistributedLossReducer:
             optimizer.step()  # DistributedOptimizer averages them
             log(mean_loss(loss))  # the mean over all ranks
 
-    All ranks must call it equally often, except those that have called ``join()``. Not thread-safe.
+    All ranks that have not called ``join()`` must make the same number of calls. Not thread-safe.
 
     Args:
         op: ``Average`` (the default), ``Sum``, ``Min`` or ``Max``.

@@ -21,7 +21,7 @@ from hora.torch.batch_statistics import sync_normalize
 
 __all__ = ["SyncBatchNorm", "convert_sync_batchnorm"]
 
-# Instances are named by the order of their first forward pass in a group, the same on all ranks.
+# Instances are numbered in the order of their first forward pass, which is the same on all ranks.
 _counter = SequenceCounter()
 
 
@@ -227,7 +227,7 @@ def _convert_layer(module: _BatchNorm, process_set: ProcessSet) -> SyncBatchNorm
     result.__dict__.update(module.__dict__)
     for attribute in ("_parameters", "_buffers", "_modules"):
         result.__dict__[attribute] = module.__dict__[attribute].copy()
-    result._compiled_call_impl = None  # was bound to the original; compile() may be called again
+    result._compiled_call_impl = None  # bound to the original; the user may compile() again
     for name, value in module.__dict__.items():
         if (rebound := _rebind(value, module, result)) is not value:
             result.__dict__[name] = rebound
