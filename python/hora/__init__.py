@@ -47,7 +47,7 @@ def _check_main_interpreter() -> None:
 _check_main_interpreter()
 sys.meta_path.append(Finder)
 
-# The module of each public name. It is imported on first access.
+# The public names by module. Each module is imported on first access to one of its names.
 _MODULES = {
     "hora.arrays": (
         "allgather", "allreduce", "alltoall", "barrier", "broadcast", "grouped_allreduce",

@@ -42,7 +42,7 @@ class Options:
     """
 
     kind: int
-    reduce_op: int  # allreduce and reducescatter, like the scale factors; None means average
+    reduce_op: int  # for allreduce and reducescatter, as are the scale factors; None: average
     root_rank: int  # broadcast; a global rank
     prescale: float
     postscale: float
@@ -95,7 +95,7 @@ class Handle:
         """Returns the peer's group rank for a finished send or receive, else -1."""
 
 class Gathered:
-    """The bytes of all ranks in rank order, which live as long as any tensor over them."""
+    """The gathered bytes in rank order. They stay valid while any tensor refers to them."""
 
     first_dims: list[int]  # rows from each rank of the set; for an alltoall, the received splits
     nbytes: int  # 0 if the result was written to the caller's output
@@ -105,7 +105,7 @@ class Gathered:
     def __dlpack_device__(self) -> tuple[int, int]: ...
 
 class SymmetricMemory:
-    """This rank's slice of memory that all ranks of a set map; lives as long as its tensors."""
+    """This rank's slice of memory that all ranks of a set map. Its tensors keep it alive."""
 
     nbytes: int
     def __dlpack__(self, **kwargs: Any) -> Any:
@@ -234,7 +234,7 @@ def decode(codec: CodecParams, message: Any, values: Any) -> None:
     """Decodes ``message`` into ``values``. Raises ValueError for an invalid message."""
 
 def copy_nontemporal(to: Any, source: Any) -> bool:
-    """Copies past the CPU cache. Returns False unless both are dense CPU tensors of equal size."""
+    """Copies without caching. Returns False unless both are same-size dense CPU tensors."""
 
 def checksum(tensors: Sequence[Any]) -> int:
     """Returns the sum of the CRC-32C checksums of the dense CPU tensors."""
@@ -294,7 +294,7 @@ def failed_rank() -> int:
 
 def is_initialized() -> bool: ...
 def topology() -> Topology:
-    """Raises ``NotInitializedError``."""
+    """Returns this rank's position in the group. Raises ``NotInitializedError``."""
 
 def choose_device(index: int) -> None:
     """Selects this rank's GPU; ``submit`` also selects the GPU of its tensors.
@@ -379,7 +379,7 @@ def submit(
     itself, so no other thread is woken.
 
     All tensors are on the CPU or on one GPU, where the operation is ordered after the current
-    stream. They are kept alive until the operation has finished, also on the GPU.
+    stream. The engine keeps the tensors alive until the operation has finished, also on the GPU.
 
     Raises ``UsageError`` for invalid arguments, and ``NotInitializedError``.
     """
@@ -396,8 +396,8 @@ def can_read(tensor: Any) -> bool:
 def forget_names(process_set: int | None = None) -> None:
     """Restarts the counters of unnamed operations, in one process set or in all.
 
-    Every rank calls this at the same point: when it joins a group, and after ``join()``, before
-    which ranks may have submitted different counts.
+    Every rank calls this at the same point: when it joins a group, and after ``join()``, because
+    ranks may have submitted different numbers of operations before that call.
     """
 
 def set_tensor_types(*types: type) -> None:
@@ -471,7 +471,7 @@ class GradientCollector:
     def hook(self, index: int) -> Callable[[Any], None]:
         """Returns the hook for ``register_post_accumulate_grad_hook``."""
     def exchange(self, index: int, parameter: Any) -> None: ...  # replaces the parameter
-    def holds(self, groups: Any) -> bool: ...  # these param_groups have our parameters, in order
+    def holds(self, groups: Any) -> bool: ...  # whether the param_groups match ours, in order
     def set_key(self, index: int, key: str) -> None: ...
     def set_direct(self, index: int, direct: bool) -> None: ...
     def set_view(self, index: int, view: Any) -> None:
@@ -483,14 +483,14 @@ class GradientCollector:
     def wait(self) -> None:
         """Blocks until all submitted operations complete, and makes the current stream wait."""
     def reduce_all(self) -> bool:
-        """Submits, waits and resets. Returns False if the caller must finish those steps."""
+        """Submits, waits and resets. Returns False early if the caller must handle a gradient."""
     def failures(self) -> list[tuple[int, HoraError | None]]:
-        """Returns (index, error) per failed gradient; the error is None if it was modified."""
+        """Returns (index, error) per failed gradient; None if it was modified in flight."""
     def mark_changed(self) -> None: ...  # bumps the versions of the submitted gradients
     def expect(self, index: int, gradient: Any, reduction: Any) -> None:
         """Records that the caller is reducing this gradient and needs ``reduction`` to finish."""
     def reclaim(self, indices: Sequence[int] | None = None) -> list[tuple[int, bool, Any]]:
-        """Returns (index, is unmodified, reduction) once for each ``expect`` of these or all."""
+        """Removes and returns the ``expect`` records as (index, is unmodified, reduction)."""
     def is_in_flight(self, index: int) -> bool: ...
     def passes_left(self, index: int) -> int: ...
     def forget(self) -> None: ...  # resets all gradients for the next step

@@ -13,7 +13,7 @@ NAME = "hora"
 
 
 def register() -> None:
-    """Registers the backend with PyTorch. Never raises, because that would fail the import."""
+    """Registers the backend with PyTorch. Never raises, so that ``import torch`` cannot fail."""
     with contextlib.suppress(Exception):  # PyTorch may be built without torch.distributed
         backends: Any = importlib.import_module("torch.distributed").Backend
         if not hasattr(backends, NAME.upper()):

@@ -108,7 +108,7 @@ def _init() -> None:
 def _form_new_group(sets: list[list[ProcessSet]]) -> None:
     """Leaves the group and forms a new one with the ranks that are still running.
 
-    Registers ``sets`` again, because a new process also registers them before it starts training.
+    Registers ``sets`` again, to match the calls that a new process makes before it starts training.
     """
 
     def rejoin() -> None:

@@ -43,10 +43,10 @@ def core_import_message(error: ImportError) -> str:
 
 # The values are those of ErrorReason in csrc/hora/base/status.h.
 class ErrorReason(enum.IntEnum):
-    """The specific cause of a ``HoraError``. It defines what ``HoraError.ranks`` lists."""
+    """The specific cause of a ``HoraError``, which defines the meaning of ``HoraError.ranks``."""
 
     UNSPECIFIED = 0
-    """The exception class is all that is known."""
+    """No cause is known beyond the exception class."""
     NEVER_SUBMITTED = 1
     """``ranks`` did not submit an operation before the stall timeout."""
     UNREACHABLE = 2

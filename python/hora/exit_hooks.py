@@ -69,7 +69,7 @@ def install_exit_hooks() -> None:
     # Python has no hook for an uncaught SystemExit, so the functions that raise it are wrapped.
     sys.exit = recording_exit  # type: ignore[assignment]
     Quitter.__call__ = recording_quit  # type: ignore[assignment,method-assign]
-    script = vars(sys.modules["__main__"])  # it may have run "from sys import exit"
+    script = vars(sys.modules["__main__"])  # the script may have run "from sys import exit"
     script.update(
         {name: recording_exit for name, value in script.items() if value is original_exit}
     )
@@ -78,7 +78,7 @@ def install_exit_hooks() -> None:
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:
-    """Calls ``call`` before Python joins other threads. Does nothing if that time has passed."""
+    """Calls ``call`` at exit, before Python joins other threads. Ignored once exit has begun."""
     with contextlib.suppress(RuntimeError):
         threading._register_atexit(call)  # type: ignore[attr-defined]
 
@@ -109,12 +109,12 @@ def report_failure(owner_pid: int) -> None:
     if os.getpid() != owner_pid:
         return
     failure = _abnormal_exit()
-    # A "raise SystemExit(3)" is not recorded, but the engine still knows of a failed peer.
+    # "raise SystemExit(3)" bypasses the hooks, so ask the engine whether a peer has failed.
     if secondary := failure.secondary if failure else _failed_peer():
-        with contextlib.suppress(HoraError):  # horarun has exited, which will kill this process
+        with contextlib.suppress(HoraError):  # horarun has exited; this process will be killed
             session.send_to_launcher(secondary)
     elif failure:
-        with contextlib.suppress(HoraError):  # before the abort, which may end the peers at once
+        with contextlib.suppress(HoraError):  # report first: the abort may end the peers at once
             session.send_to_launcher(Failure(failure.exit_code))
         with contextlib.suppress(HoraError):
             _core.abort(f"rank {_rank} ended with {failure.description}")
@@ -163,7 +163,7 @@ def _record_exit(status: Any) -> None:
 
 
 def _failed_peer() -> SecondaryFailure | None:
-    """Returns a report about the peer whose exit has failed this rank's operations, or None."""
+    """Returns a report about the peer whose exit made this rank's operations fail, or None."""
     rank = _core.failed_rank()
     return None if rank in (_NO_RANK, _rank) else SecondaryFailure((rank,), ErrorReason.PEER_EXITED)
 

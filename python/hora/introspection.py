@@ -60,7 +60,7 @@ def debug_state() -> DebugState:
 
     The key ``initialized`` is always present. After ``init`` there are also ``rank``, ``size``,
     ``local_rank``, ``local_size``, ``process_sets`` (global ranks by id), ``metrics``, ``tuning``
-    and ``pending``. The last lists the unfinished operations, oldest first, as dicts with
+    and ``pending``. ``pending`` lists the unfinished operations, oldest first, as dicts with
     ``process_set``, ``kind``, ``name`` and the age in ``seconds``.
     """
     if not _core.is_initialized():

@@ -47,7 +47,7 @@ Product = ReduceOp.PRODUCT
 
 
 class SequenceCounter:
-    """Numbers objects, such as optimizers, in creation order, so that all ranks name them equally.
+    """Numbers objects, such as optimizers, in creation order, so their names match on all ranks.
 
     Each process set has its own sequence. When the process leaves its group, every counter is reset
     to its saved value (initially 0), which is where a new rank of the next group starts.
@@ -94,7 +94,7 @@ def forget_names(process_set: int | None = None) -> None:
 
     All ranks must call this at the same point, for example after ``init()`` or ``join()``.
     """
-    # If hora.compat.name_rings is loaded, its forget_names resets both its names and the engine's.
+    # If hora.compat.name_rings is loaded, it resets its own counters and those of the engine.
     rings = sys.modules.get("hora.compat.name_rings")
     getattr(rings, "forget_names", _core.forget_names)(process_set)
 

@@ -123,7 +123,7 @@ class ProcessSet:
 
 class _Registration(NamedTuple):
     batch: object  # identical for the sets that one add_process_sets call registered
-    objects: list[ProcessSet]  # every object that refers to the set; the first was registered
+    objects: list[ProcessSet]  # all objects for the set, starting with the registered one
 
 
 global_process_set = ProcessSet._make_global()
@@ -140,7 +140,7 @@ def add_process_set(process_set: ProcessSet | Iterable[int]) -> ProcessSet:
     until all ranks have made it. The job can continue after either error below.
 
     Raises:
-        MismatchError: The ranks passed different sets. Raised on every rank; lists each rank's set.
+        MismatchError: Raised on every rank if the ranks pass different sets. Lists those sets.
         UsageError: A rank does not exist, or a set with the same ranks is already registered.
     """
     requested = process_set if isinstance(process_set, ProcessSet) else ProcessSet(process_set)

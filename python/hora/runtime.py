@@ -30,7 +30,7 @@ try:
 except ImportError as error:
     raise ImportError(core_import_message(error)) from error
 
-# These import _core too, and would fail with a less helpful message.
+# These modules also import _core; imported earlier, they would fail with a less helpful message.
 from hora.exit_hooks import install_exit_hooks
 from hora.process_sets import (
     ProcessSet,
@@ -61,7 +61,7 @@ __all__ = [
 _START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS"
 
 _lock = threading.RLock()  # A signal handler may call shutdown() while init() waits.
-_last_topology: tuple[int, ...] = ()  # In the most recent group; empty before the first one.
+_last_topology: tuple[int, ...] = ()  # The most recent group's topology; initially empty.
 
 
 def init(
@@ -160,7 +160,7 @@ def _is_peer_loss(error: HoraError, generation: int) -> bool:
 
 
 def _warn_about_unknown_variables() -> None:
-    if rank() == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # horarun warns itself.
+    if rank() == 0 and os.environ.get("HORA_LAUNCHER") != "horarun":  # horarun has its own warning.
         for message in unknown_variable_warnings(os.environ):
             warnings.warn(message, stacklevel=3)
 
@@ -240,7 +240,7 @@ def local_size() -> int:
 
 
 def cross_rank() -> int:
-    """Returns this host's index among those with this local rank.
+    """Returns this host's index among the hosts that have a process with this local rank.
 
     Raises ``NotInitializedError``.
     """

@@ -1,8 +1,8 @@
 """Makes a rank's topology available to its worker processes, such as DataLoader workers.
 
 The rank writes its topology to shared memory. A forked worker inherits the mapping; a spawned
-worker finds it among the descriptors of its ancestors. A worker may therefore be older than the
-group, and it sees the new topology after the rank has joined another group.
+worker finds it among the file descriptors of its ancestors. A worker may therefore start before the
+group forms, and it sees the new topology after the rank has joined another group.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LAYOUT = struct.Struct("6i")  # The topology; all zeros while the rank is in no
 # Matches the command line of a worker of multiprocessing, multiprocess or joblib.
 _WORKER_COMMAND = re.compile(r"from multiprocess(ing)?\.|([\w.]+\.)?loky\.backend\.")
 
-_writer_pid = 0  # The rank that owns `_memory`.
+_writer_pid = 0  # The PID of the rank that owns `_memory`.
 _memory: mmap.mmap | None = None
 _cached: _core.Topology | None = None  # The last topology in `_memory` that was not all zeros.
 
@@ -89,7 +89,7 @@ def _parent_topology() -> _core.Topology | None:
 def _new_memory() -> mmap.mmap:
     # Not every Python build has os.memfd_create.
     file = ctypes.CDLL(None).memfd_create(_MEMFD_NAME.encode(), _MFD_CLOEXEC)
-    if file < 0:  # A sandbox forbids it. Only forked workers will see the topology.
+    if file < 0:  # A sandbox forbids memfd_create. Only forked workers will see the topology.
         return mmap.mmap(-1, _LAYOUT.size)
     try:
         os.ftruncate(file, _LAYOUT.size)
@@ -115,7 +115,7 @@ def _memory_of_parent() -> mmap.mmap | None:
         except (FileNotFoundError, ProcessLookupError):  # The process has exited.
             break
         for name in files:
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Or closed the file.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The fd was closed.
                 if os.readlink(f"{directory}/{name}").startswith(f"/memfd:{_MEMFD_NAME} "):
                     with open(f"{directory}/{name}", "rb") as file:
                         return mmap.mmap(file.fileno(), _LAYOUT.size, access=mmap.ACCESS_READ)
@@ -125,5 +125,4 @@ def _memory_of_parent() -> mmap.mmap | None:
 
 
 def _is_worker_command(argv: Iterable[str]) -> bool:
-    """Returns whether ``argv`` is the command line of a pool worker."""
     return any(map(_WORKER_COMMAND.match, argv))
