@@ -18,8 +18,10 @@ Status SubmitAndWait(ProcessSet& set, TensorEntry entry, const std::shared_ptr<H
   const TimePoint deadline = SteadyClock::Instance().Now() + 2 * timeout;
   while (!handle->done()) {
     if (set.Wait(*handle, deadline) != WakeReason::kDeadline) continue;
-    set.Abort(Error(StatusCode::kStalled, "rank {} timed out in '{}'", set.names().Of(set.rank()),
-                    handle->name()));
+    set.Abort(Error(StatusCode::kStalled,
+                    "rank {} timed out waiting for the other ranks in '{}'. Make the same calls in "
+                    "the same order on every rank",
+                    set.names().Of(set.rank()), handle->name()));
   }
   return handle->status();
 }

@@ -378,7 +378,7 @@ def test_backend_inside_a_pytorch_group(rank, size, monkeypatch):
 
 
 def test_size_mismatch_is_reported(size):
-    with pytest.raises(ValueError, match=r"mismatch: 5 x .* is not \d+ times 2 x "):
+    with pytest.raises(ValueError, match=r"mismatch: .* has 5 elements .* \d+ ranks with 2 elem"):
         dist.all_gather_into_tensor(torch.empty(5), torch.ones(2))
 
 

@@ -448,8 +448,9 @@ class Collectives:
     def _check_parts(self, whole: torch.Tensor, part: torch.Tensor, op_name: str) -> None:
         if whole.numel() != part.numel() * self.size() or whole.dtype != part.dtype:
             raise UsageError(
-                f"{op_name}: size or dtype mismatch: {whole.numel()} x {whole.dtype} is not "
-                f"{self.size()} times {part.numel()} x {part.dtype}"
+                f"{op_name}: size or dtype mismatch: the full tensor has {whole.numel()} elements "
+                f"of {whole.dtype}, but {self.size()} ranks with {part.numel()} elements each need "
+                f"{part.numel() * self.size()} elements of {part.dtype}"
             )
 
 
