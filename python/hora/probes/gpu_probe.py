@@ -61,7 +61,7 @@ def _query_plugin(plugin: str, result: dict[str, Any]) -> None:
     get.restype = ctypes.POINTER(_Table)
     table = get().contents
     if table.abi != _ABI:
-        raise RuntimeError(f"{plugin} belongs to another version of hora; reinstall hora")
+        raise RuntimeError(f"{plugin} belongs to another version of hora")
     error, text, count = _Error(), ctypes.create_string_buffer(256), ctypes.c_int32()
     failed = table.describe(text, len(text), ctypes.byref(count), ctypes.byref(error))
     result["cuda"] = text.value.decode(errors="replace")
