@@ -10,19 +10,19 @@
 
 namespace hora {
 
-// One member's memory on this rank. `output` may be the input's memory.
+// The input and output of one tensor of a batch on this rank. They may be the same memory.
 struct MemberBuffers {
   TensorView input;
   TensorView output;
 };
 
-// Returns one stream over the inputs or, for reducescatter, one stream per destination rank over
-// that rank's rows of each member. `buffers` is in the order of batch.members. Not for alltoall.
+// Returns one stream that covers all inputs. For reducescatter, stream r covers rank r's rows of
+// every tensor instead. `buffers` is in the order of batch.members. Not for alltoall.
 std::vector<ByteStream> InputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                      std::span<const MemberBuffers> buffers, int size);
 
-// Returns one stream over the outputs or, for allgather, one stream per source rank over that
-// rank's rows of each member's output. Not for alltoall.
+// Returns one stream that covers all outputs. For allgather, stream r covers the rows that rank r
+// contributes to every output instead. Not for alltoall.
 std::vector<ByteStream> OutputStreams(const Batch& batch, std::span<const SharedResponse> agreed,
                                       std::span<const MemberBuffers> buffers, int size);
 

@@ -59,8 +59,8 @@ class SymmetricMemory {
   const pid_t owner_;        // the process that holds the reference; not a forked child
 };
 
-// One rank's view of the allocator for a process set's regions. Regions are parts (see Segment) of
-// the host's memfd. Each set has its own range of offsets, which lies after the boards. Owns a
+// Allocates the regions of one process set on this rank. Each region is a range of the host's memfd
+// (see Segment). Each set has its own range of offsets, after those of the Board objects. Owns a
 // duplicate of the descriptor. Thread-safe.
 class SymmetricHeap : public std::enable_shared_from_this<SymmetricHeap> {
  public:

@@ -1,6 +1,6 @@
-"""Horovod's ``_DistributedOptimizer``, whose methods libraries copy into an optimizer subclass.
+"""Horovod's ``_DistributedOptimizer``. Some libraries copy its methods into their own subclass.
 
-    methods = dict(_DistributedOptimizer.__dict__)   # or those of a subclass, added to them
+    methods = dict(_DistributedOptimizer.__dict__)   # a library may add its own methods
     kind = type(inner.__class__.__name__, (inner.__class__,), methods)
     optimizer = kind(inner.param_groups, model.named_parameters())
 

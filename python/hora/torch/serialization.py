@@ -89,7 +89,9 @@ def _encode(data: Any, where: str, tensors: list[torch.Tensor]) -> Any:
     if isinstance(data, dict):
         for key in data:
             if type(key) not in _SCALARS:
-                raise UsageError(f"{where} has a key of type {type(key).__name__}: {key!r}")
+                raise UsageError(
+                    f"{where} has a key of unsupported type {type(key).__name__}: {key!r}"
+                )
         return {
             "counter" if isinstance(data, Counter) else "dict": [
                 [key, _encode(value, f"{where}[{key!r}]", tensors)] for key, value in data.items()

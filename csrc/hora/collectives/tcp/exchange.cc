@@ -200,11 +200,10 @@ Status TcpExchange::FailWithPeer(int peer, const Status& cause) {
     if (other.channel) other.channel->Abort();
   }
   if (Status reason = WaitForAbortReason(options_.abort_reason); !reason.ok()) return reason;
-  return Error(
-      StatusCode::kPeerFailed,
-      "{}: rank {} has lost its connection with rank {}: {}. Check the logs of that rank and its "
-      "host",
-      op_name_, options_.names.Of(rank()), options_.names.Of(peer), cause.message());
+  return Error(StatusCode::kPeerFailed,
+               "{}: rank {} has lost its connection with rank {}: {}. Check the logs and the host "
+               "of the second rank",
+               op_name_, options_.names.Of(rank()), options_.names.Of(peer), cause.message());
 }
 
 Status TcpExchange::StallError() const {

@@ -46,7 +46,7 @@ Status SendMessage(int fd, std::span<const std::byte> message, int passed_fd) {
   if (sent == static_cast<ssize_t>(message.size())) return Status::Ok();
   const char* const reason = sent < 0 ? std::strerror(errno) : "short write";
   shutdown(fd, SHUT_WR);  // otherwise the peer would wait for the rest of the message
-  return Error(StatusCode::kPeerFailed, "send: {}", reason);
+  return Error(StatusCode::kPeerFailed, "cannot send a rendezvous message: {}", reason);
 }
 
 Progress MessageReader::Read(int fd, std::span<std::byte> message) {

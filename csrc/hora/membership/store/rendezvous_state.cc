@@ -78,7 +78,7 @@ RendezvousState::Outcome RendezvousState::FailAll(MemberId member, int rank, Sta
   return outcome;
 }
 
-// Every rank of an incompatible host causes a new failure; ranks already notified stay notified.
+// The set outlasts one failure, because each rank of an incompatible host fails separately.
 RankSet RendezvousState::NotifiedRanks(TimePoint now) const {
   return failure_ && now < failure_->until ? failure_->notified : RankSet();
 }

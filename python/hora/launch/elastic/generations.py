@@ -125,7 +125,7 @@ class Generations:
             notification = peer_exited(self.rank_of(slot), "left the group")
             for member in sorted(self._retrying & self.members - {slot}):
                 self._transport.send(member, notification)
-        if self.has_ended:  # even if this member's rendezvous failed: its peers will not retry it
+        if self.has_ended:  # also after a failed rendezvous, which the peers will not retry
             if self._min_size is not None and not self._waiting:
                 self._waiting_since = time.monotonic()
             self._waiting.add(slot)
@@ -267,7 +267,7 @@ class Generations:
             self._notify_members()
 
     def _dismiss_released(self) -> None:
-        """Removes released processes, unless needed for the minimum size or to pass on state."""
+        """Removes released processes, unless the job would become too small or lose its state."""
         leaving = self._released & self._candidates
         remaining = self._candidates - leaving
         if remaining & self._waiting and len(remaining) >= (self._min_size or 0):

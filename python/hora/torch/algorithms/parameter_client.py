@@ -31,7 +31,7 @@ ServerState = dict[str, tuple[int, list[torch.Tensor]]]
 
 
 class ParameterDelta(NamedTuple):
-    """One parameter's push. ``before`` and ``push`` are results of ``as_float32``."""
+    """The update of one parameter. ``before`` and ``push`` are float32 tensors on the CPU."""
 
     parameter: torch.Tensor
     before: torch.Tensor
@@ -42,8 +42,8 @@ class ParameterDelta(NamedTuple):
 class ParameterClient:
     """A rank's server connections. Construction is collective and starts a new worker group.
 
-    The servers initialize the group from ``server_state`` and the parameters of the first rank to
-    push. ``encoding`` selects the codecs for pushes.
+    The first rank that pushes supplies the group's initial parameters and ``server_state``.
+    ``encoding`` selects the codecs for pushes.
     """
 
     def __init__(

@@ -6,8 +6,9 @@ from collections.abc import Callable, Collection, Mapping
 
 from hora.errors import UsageError
 
-# Maps (rank in the set, size, round) to the ranks to send to and to receive from, each with the
-# weight of the sender's parameters at the receiver. A rank keeps the weight that it does not send.
+# A function (rank in the set, size, round) -> (send, receive). Both results map a peer to the
+# weight that the receiver gives to the sender's parameters. A rank's own weight is 1 minus its send
+# weights.
 Topology = Callable[[int, int, int], tuple[Mapping[int, float], Mapping[int, float]]]
 
 

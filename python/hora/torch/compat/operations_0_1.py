@@ -158,7 +158,7 @@ def mark_changed(tensor: torch.Tensor) -> None:
 
 
 class PreparedHandle(Handle[Any]):
-    """Factory of a handle whose result ``finish`` computes when the operation completes."""
+    """Creates a ``Handle``. On completion it calls ``finish``, if given, for the result."""
 
     def __new__(  # type: ignore[misc]  # noqa: D102
         cls,
