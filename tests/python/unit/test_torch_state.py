@@ -122,7 +122,7 @@ def test_plain_data_round_trips(hvd):
     assert back == data or repr(back) == repr(data)
     assert type(back["betas"]) is tuple
     assert type(back[0]["on"]) is bool
-    with pytest.raises(UsageError, match="key of type tuple"):
+    with pytest.raises(UsageError, match="key of unsupported type tuple"):
         encode({(1, 2): 3}, "data")
 
 
