@@ -214,7 +214,7 @@ except OSError:
         """
 import resource
 with open("/proc/self/statm") as file:
-    limit = int(file.read().split()[0]) * resource.getpagesize() + (20 << 20)
+    limit = int(file.read().split()[0]) * resource.getpagesize() + (14 << 20)
 resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 """
         + WORK,
