@@ -405,6 +405,7 @@ TEST(HostGroup, OutOfDescriptorsIsAnError) {
     if (!FormHostGroup({.rank = 0, .size = 1, .tunables = endpoint.OptionsOf(0).tunables}))
       return 4;
     [[maybe_unused]] const TimePoint warm_up = SteadyClock::Instance().Now();
+    static_cast<void>(Status(StatusCode::kResource, "warm-up"));
     const rlimit limit{.rlim_cur = 64, .rlim_max = 64};
     if (setrlimit(RLIMIT_NOFILE, &limit) != 0) return 1;
     int lowest = dup(0);
