@@ -253,7 +253,7 @@ void ParameterServer::Impl::DropAbsentWorkers(TimePoint now) {
       if (until > now) continue;
       group.absent.erase(index);
       const auto replies = group.shards.Release(index);
-      if (replies.empty()) continue;  // nobody was waiting for the absent worker
+      if (replies.empty()) continue;  // no request waited for the absent worker
       Log(LogLevel::kWarning, -1,
           fmt::format(
               "parameter server: worker {} is not connected; the others continue without it",
