@@ -1,25 +1,45 @@
-"""Entry point that lets ``init_process_group("hora")`` work without importing hora first.
+"""Entry point that connects hora to ``torch.distributed`` without an import in the script.
 
-PyTorch calls ``register`` on ``import torch``, or when the backend name is first used.
+PyTorch calls ``register`` on ``import torch``, or when the backend name is first used. This module
+therefore runs in every PyTorch program, and imports the engine only when a group needs it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import importlib
+import os
 from typing import Any
 
 NAME = "hora"
 
 
 def register() -> None:
-    """Registers the backend with PyTorch. Never raises, so that ``import torch`` cannot fail."""
+    """Registers the backend, and replaces Gloo if ``HORA_REPLACE_GLOO`` is set.
+
+    Idempotent. Never raises, so that ``import torch`` cannot fail.
+    """
     with contextlib.suppress(Exception):  # PyTorch may be built without torch.distributed
         backends: Any = importlib.import_module("torch.distributed").Backend
         if not hasattr(backends, NAME.upper()):
+            if not hasattr(backends, "_ensure_backend_registered"):  # before PyTorch 2.14
+                backends._plugins = _PluginTable(backends._plugins)
             backends.register_backend(
                 NAME, _create_group, extended_api=True, devices=["cpu", "cuda"]
             )
+        if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:
+            importlib.import_module("hora.replace_gloo").install()
+
+
+class _PluginTable(dict[str, Any]):
+    """PyTorch's table of third-party backends, whose ``keys`` leaves out hora's entries.
+
+    If ``keys`` is not empty, PyTorch gives a group such as "cpu:gloo" no default backend.
+    """
+
+    def keys(self) -> Any:
+        """Returns the names of the other plugins."""
+        return {name: None for name in self if not name.startswith(NAME.upper())}.keys()
 
 
 def _create_group(options: Any, backend_options: Any) -> Any:

@@ -39,6 +39,7 @@ from hora.membership.store import (
 )
 
 __all__ = [
+    "REPLACE_GLOO",
     "TOPICS",
     "VARIABLES",
     "Variable",
@@ -241,6 +242,15 @@ def _log_level(text: str) -> str:
     return "off" if text.strip().lower() == "fatal" else one_of(*_LOG_LEVELS)(text)
 
 
+def _backend(text: str) -> str:
+    if text.strip().lower() == "hora":
+        raise ValueError(
+            f"{text!r} is not a transport between hosts ({', '.join(_BACKENDS)}). To run a "
+            f"torch.distributed program on hora, use horarun --replace-gloo or {REPLACE_GLOO}=1"
+        )
+    return one_of(*_BACKENDS)(text)
+
+
 def _timeline(text: str) -> str:
     return "DYNAMIC" if text.strip().upper() == "DYNAMIC" else output_file(text)
 
@@ -301,10 +311,16 @@ def _check_secret_file(text: str) -> str:
     return text
 
 
+REPLACE_GLOO = "HORA_REPLACE_GLOO"
 _MILLION = 1_000_000
+_BACKENDS = ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi")
 _LOG_LEVELS = ("trace", "debug", "info", "warning", "error", "off")
 
 TOPICS: Mapping[str, tuple[Variable, ...]] = {
+    "torch.distributed": (
+        _switch(REPLACE_GLOO, "hora serves the process groups that would use Gloo; set it before "
+                "`import torch`"),
+    ),
     "Timeouts and join": (
         _engine(_seconds("HORA_START_TIMEOUT_SECONDS", SecondsSpec(30, 0.01, 86400),
                          "how long `init` waits for the other ranks")),
@@ -332,13 +348,14 @@ TOPICS: Mapping[str, tuple[Variable, ...]] = {
                  "names or networks, as in `eth0,10.0.0.0/8`",
                  "the job uses the first interface that is up", parse_interfaces,
                  _check_interfaces),
-        _engine(_choice("HORA_BACKEND", "tcp",
-                        ("tcp", "gloo", "mpi", "flat-tcp", "flat-gloo", "flat-mpi"),
-                        "the backend between hosts; with `flat-`, between all ranks")),
+        _engine(_choice("HORA_BACKEND", "tcp", _BACKENDS,
+                        "the backend between hosts; with `flat-`, between all ranks")
+                ._replace(read=_backend)),
         _engine(_choice("HORA_DATA_PLANE", "", ("tls", "auth"),
                         "security of tensor data between hosts: encrypted, or authenticated on "
                         "connection and then sent in plaintext with checksums")
-                ._replace(default="tls; auth if all traffic stays on the loopback interface")),
+                ._replace(default="tls; auth if all traffic stays on the loopback interface, and "
+                          "in groups that replace Gloo")),
         _engine(_choice("HORA_CONTROL_PLANE", "tls", ("tls", "mac"), "security of negotiation and "
                         "heartbeats: encrypted, or authenticated but not encrypted")),
         _switch("HORA_NO_PICKLE", "send objects and elastic state without pickle, unless a call "

@@ -11,6 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from hora.config.env_vars import (
+    REPLACE_GLOO,
+    first_invalid_variable,
     get_seconds,
     normalize_env,
     normalized_env,
@@ -48,6 +50,7 @@ from hora.membership.topology import HostLayout
 from hora.version import __version__
 
 EXIT_USAGE = 2
+_AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 
 def parse(argv: Sequence[str], program: str = "horarun") -> JobSpec | None:
@@ -160,7 +163,9 @@ def main(
 
 
 def _validate_backend(backend: str, size: int, has_several_hosts: bool) -> None:
-    """Rejects the MPI backends, which need ranks that an MPI launcher has started."""
+    """Rejects "hora", and the MPI backends for ranks that no MPI launcher has started."""
+    if backend.strip().lower() == "hora":
+        raise UsageError(first_invalid_variable({"HORA_BACKEND": backend}))
     is_used = backend == "flat-mpi" or (backend == "mpi" and has_several_hosts)
     if is_used and size > 1:
         raise UsageError(
@@ -186,6 +191,12 @@ def _settings(
     environ = {**os.environ, **variables}
     settings = {name: value for name, value in from_file.items() if name not in environ}
     warnings = unknown_variable_warnings(environ)
+    is_replaced = {**settings, **environ, **flags, **variables}.get(REPLACE_GLOO) == "1"
+    if is_replaced and environ.get(_AUTOLOAD, "1") != "1":
+        raise UsageError(
+            f"--replace-gloo ({REPLACE_GLOO}): {_AUTOLOAD}={environ[_AUTOLOAD]} prevents PyTorch "
+            f"from loading hora. Unset {_AUTOLOAD}"
+        )
     if args.horovod:
         from hora.launch.options.horovod_variables import ALIAS_FOLDER, translate
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from hora.config.env_vars import REPLACE_GLOO
 from hora.config.parsers import did_you_mean, expanded_path, int_in_range, seconds
 from hora.errors import UsageError
 from hora.launch.options.elastic_options import add_elastic_options
@@ -119,6 +120,10 @@ def _add_job_options(group: argparse._ArgumentGroup) -> None:
         "-x", "--env", dest="variables", action="append", default=[], metavar="NAME[=VALUE]",
         help="set an environment variable for the ranks; without VALUE, pass on its current value "
         "(repeatable)",
+    )  # fmt: skip
+    group.add_argument(
+        "--replace-gloo", dest=REPLACE_GLOO, action="store_const", const="1",
+        help=f"serve the torch.distributed groups that would use Gloo with hora [{REPLACE_GLOO}]",
     )  # fmt: skip
     group.add_argument(
         "--horovod", action="store_true",

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import inspect
+import types
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -23,21 +25,27 @@ def _hora_group(group: Any) -> HoraProcessGroup | None:
 def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
     for patch in (monitored_barrier, _set_pg_timeout, split_group):
-        original = getattr(distributed_c10d, patch.__name__, None)
-        if original is not None:
-            patched = _with_fallback(patch, original)
-            setattr(distributed_c10d, patch.__name__, patched)
-            if hasattr(dist, patch.__name__):
-                setattr(dist, patch.__name__, patched)
+        if function := getattr(distributed_c10d, patch.__name__, None):
+            _patch_in_place(inspect.unwrap(function), patch)
 
 
-def _with_fallback(patch: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:
-        result = patch(*args, **kwargs)
-        return original(*args, **kwargs) if result is NotImplemented else result
+def _patch_in_place(function: Any, patch: Callable[..., Any]) -> None:
+    """Makes ``function`` call ``patch``, and its own code if that returns ``NotImplemented``.
 
-    return patched
+    The function keeps its identity, so the patch also reaches modules that imported it by name.
+    """
+    original = types.FunctionType(function.__code__, function.__globals__)
+    original.__defaults__, original.__kwdefaults__ = function.__defaults__, function.__kwdefaults__
+    function.__code__ = _call_with_fallback.__code__
+    function.__defaults__ = None
+    function.__kwdefaults__ = {"_patch": patch, "_original": original}
+    function.__wrapped__ = original  # for inspect.signature
+
+
+def _call_with_fallback(*args: Any, _patch: Any, _original: Any, **kwargs: Any) -> Any:
+    """The code of a patched function. It runs with PyTorch's globals, so it must use none."""
+    result = _patch(*args, **kwargs)
+    return _original(*args, **kwargs) if result is NotImplemented else result
 
 
 def monitored_barrier(

@@ -1,0 +1,157 @@
+"""``HORA_REPLACE_GLOO=1``: hora serves the process groups that PyTorch would create with Gloo.
+
+PyTorch creates every group in ``_new_process_group_helper``. A wrapper passes that function a
+plugin in place of "gloo", and afterwards restores the backend names that the program asked for.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from hora.config.env_vars import REPLACE_GLOO, first_invalid_variable, get_value
+from hora.errors import UsageError
+
+# This module is imported while ``import torch`` is still running.
+_c10d: Any = importlib.import_module("torch.distributed.distributed_c10d")
+
+_PLUGIN = "hora_for_gloo"
+_is_in_torch = contextvars.ContextVar("is_in_torch", default=False)  # PyTorch is creating a group
+
+
+class _StayOnGloo(Exception):
+    """hora cannot serve the group. The message gives the reason."""
+
+    def __init__(self, reason: str, is_logged_here: bool) -> None:
+        super().__init__(reason)
+        self.is_logged_here = is_logged_here
+
+
+@functools.cache
+def install() -> None:
+    """Patches PyTorch, once. Each new group reads ``HORA_REPLACE_GLOO`` again."""
+    create_in_torch = _c10d._new_process_group_helper
+    signature = inspect.signature(create_in_torch)
+
+    @functools.wraps(create_in_torch)
+    def create(*args: Any, **kwargs: Any) -> Any:
+        token = _is_in_torch.set(True)
+        try:
+            return _GroupRequest(create_in_torch, signature.bind(*args, **kwargs).arguments).serve()
+        finally:
+            _is_in_torch.reset(token)
+
+    _c10d.Backend._plugins[_PLUGIN.upper()] = _c10d.Backend._BackendPlugin(
+        lambda options, request: request.join(options), True
+    )
+    _c10d._new_process_group_helper = create
+    if _c10d.is_gloo_available():
+        _log_direct_construction(_c10d.ProcessGroupGloo)
+
+
+def replaces_all_of(backend: str | None) -> bool:
+    """Returns whether the switch is on, and a group with ``backend`` would use nothing but Gloo."""
+    config = _c10d.BackendConfig(_c10d.Backend(backend or "undefined"))
+    backends = config.get_device_backend_map()
+    return _is_enabled() and "cpu" in backends and set(backends.values()) == {"gloo"}
+
+
+class _GroupRequest:
+    """One call of ``_new_process_group_helper``."""
+
+    def __init__(self, create_in_torch: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
+        self._create_in_torch = functools.partial(create_in_torch, **arguments)
+        self._arguments = arguments
+        self._config = _c10d.BackendConfig(arguments["backend"])
+        self._backends: dict[str, str] = self._config.get_device_backend_map()  # by device type
+        self._gloo_devices = tuple(d for d, name in self._backends.items() if name == "gloo")
+        self._group: Any = None
+
+    def serve(self) -> Any:
+        """Returns PyTorch's result, the group and its store. The group is hora's if possible."""
+        if not _is_enabled() or not self._gloo_devices:
+            return self._create_in_torch()
+        try:
+            group, store = self._create_in_torch(backend=f"cpu:{_PLUGIN}", backend_options=self)
+        except _StayOnGloo as error:
+            if error.is_logged_here:
+                _log_once(f"a process group stays on Gloo because {error}")
+        else:
+            if group is self._group:  # not on non-members, or if PyTorch reuses a group
+                _c10d._world.pg_map[group] = (self._arguments["backend"], store)
+                _c10d._world.pg_backend_config[group] = str(self._config)
+            is_world = not _c10d.is_initialized()
+            if (self._arguments["group_rank"] if is_world else _c10d.get_rank()) == 0:
+                _log_once(f"torch.distributed uses hora in place of Gloo ({REPLACE_GLOO}=1)")
+            return group, store
+        return self._create_in_torch()
+
+    def join(self, options: Any) -> Any:
+        """Creates hora's group. PyTorch calls this on the members, after validating the arguments.
+
+        A rank that raises ``_StayOnGloo`` starts Gloo's rendezvous, which the other ranks detect.
+        """
+        if reason := self._unsupported_feature():
+            raise _StayOnGloo(reason, is_logged_here=options.group_rank == 0)
+        try:
+            backend = importlib.import_module("hora.torch.distributed")
+            peers = importlib.import_module("hora.torch.distributed.gloo_peers")
+        except (ImportError, UsageError) as error:
+            raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
+        is_formed_later = self._arguments.get("enable_reconfigure", False)
+        if not is_formed_later and (obstacle := peers.find_obstacle(options)):
+            raise _StayOnGloo(obstacle.reason, obstacle.reporting_rank == options.group_rank)
+        self._group = backend.join(options)
+        self._group.bound_device_id = self._arguments.get("device_id")
+        return self._group
+
+    def _unsupported_feature(self) -> str:
+        """Returns why this process needs Gloo for the group, or ""."""
+        if "cpu" not in self._gloo_devices:
+            return f'its backend "{self._config}" does not use Gloo for CPU tensors'
+        if len(self._gloo_devices) < len(self._backends):
+            return "it has another backend"
+        if getattr(_c10d, "_use_torchcomms_enabled", bool)():
+            return "the program has enabled torchcomms"
+        if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(_c10d, "NanCheckHook"):
+            return "hora does not call the hooks that TORCH_DIST_NAN_CHECK=1 needs"
+        return ""
+
+
+def _is_enabled() -> bool:
+    """Returns the value of the variable. Raises ``UsageError`` if it is invalid."""
+    value = os.environ.get(REPLACE_GLOO) or "0"
+    if message := first_invalid_variable({REPLACE_GLOO: value}):
+        raise UsageError(message)
+    is_enabled = get_value(REPLACE_GLOO, os.environ) == "1"
+    if not is_enabled and os.environ.get("HORA_BACKEND") == "hora":
+        _log_once(first_invalid_variable({"HORA_BACKEND": "hora"}))
+    return is_enabled
+
+
+def _log_direct_construction(gloo_class: Any) -> None:
+    """Logs when the program calls ``ProcessGroupGloo`` itself, as RPC and vLLM do.
+
+    Such a program needs a C++ backend object, which hora does not have.
+    """
+    initialize = gloo_class.__init__
+
+    def initialize_and_log(self: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(self, *args, **kwargs)
+        if not _is_in_torch.get() and self.rank() == 0 and _is_enabled():
+            _log_once("a process group stays on Gloo because it was created as ProcessGroupGloo(…)")
+
+    gloo_class.__init__ = initialize_and_log
+
+
+@functools.cache
+def _log_once(message: str) -> None:
+    if get_value("HORA_LOG_LEVEL", os.environ) not in ("error", "off"):
+        sys.stderr.write(f"hora: {message}\n")  # one write, so that ranks do not interleave
+        sys.stderr.flush()

@@ -1,0 +1,82 @@
+"""The members of a "gloo" group find out whether hora can serve all of them."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch._C._distributed_c10d import PrefixStore
+
+from hora.errors import PeerFailedError
+from hora.membership.rendezvous.rendezvous import host_identity
+from hora.membership.rendezvous.torch_store import TorchStore
+
+_HOSTS = "host"
+
+
+class Obstacle(NamedTuple):
+    """Why a group needs Gloo, and the group rank that logs it."""
+
+    reason: str
+    reporting_rank: int
+
+
+def find_obstacle(options: Any) -> Obstacle | None:
+    """Blocks until every member has called this or one has started Gloo's rendezvous.
+
+    All callers get an obstacle, or none does. ``options`` is ``_DistributedBackendOptions``.
+
+    Raises:
+        PeerFailedError: A rank did not arrive within the group's timeout, or the store failed.
+    """
+    rank, size = options.group_rank, options.group_size
+    if size == 1:
+        return None
+    global_ranks = options.global_ranks_in_group or range(size)
+    hosts: dict[int, str] = {}  # by group rank
+
+    def missing() -> list[int]:
+        return [peer for peer in range(size) if peer not in hosts]
+
+    def poll() -> list[int] | None:
+        """Returns the ranks that use Gloo, or None while that is unknown."""
+        hosts.update((record["rank"], record["host"]) for record in store.records(_HOSTS))
+        # One key per poll bounds the load on the store. Every missing rank arrives or uses Gloo.
+        first = missing()[:1]
+        if first and (has_stale_keys or not _has_started_gloo(options.store, first[0])):
+            return None
+        return first
+
+    def pending() -> str:
+        absent = [global_ranks[peer] for peer in missing()]
+        return f"only {len(hosts)} of {size} ranks have arrived; missing ranks: {absent}"
+
+    environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
+    try:
+        has_stale_keys = _has_started_gloo(options.store, rank)  # from an earlier group
+        own_keys = PrefixStore("replace_gloo", options.store)
+        store = TorchStore(own_keys, environ, options.timeout.total_seconds())
+        store.add_record(_HOSTS, rank, {"rank": rank, "host": host_identity()})
+        on_gloo = store.wait_until(poll, pending)
+    except RuntimeError as error:
+        raise PeerFailedError(
+            f"rank {rank} of {size}: rendezvous through the torch.distributed store failed: "
+            f"{str(error).splitlines()[0]}"
+        ) from error
+    if on_gloo:
+        reason = f"rank {global_ranks[on_gloo[0]]} uses Gloo. Set HORA_REPLACE_GLOO=1 on all ranks"
+        return Obstacle(reason, rank)
+    if not _are_consecutive([hosts[peer] for peer in range(size)]):
+        return Obstacle("the ranks of one of its hosts do not have consecutive numbers", 0)
+    return None
+
+
+def _has_started_gloo(store: Any, rank: int) -> bool:
+    """Returns whether ``rank`` has published the address of its first Gloo device."""
+    return bool(store.check([f"0/{rank}"]))
+
+
+def _are_consecutive(hosts: Sequence[str]) -> bool:
+    return sum(1 for _ in itertools.groupby(hosts)) == len(set(hosts))

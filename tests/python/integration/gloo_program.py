@@ -1,0 +1,78 @@
+"""A program written for Gloo, for 3 ranks. Each rank writes what it observes to FOLDER/RANK.json.
+
+Usage: gloo_program.py FOLDER
+"""
+
+import json
+import os
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.distributed import monitored_barrier
+from torch.distributed.device_mesh import init_device_mesh
+
+FOLDER, RANK = Path(sys.argv[1]), int(os.environ["RANK"])
+TIMEOUT = timedelta(seconds=120)
+observed = {}
+
+
+def observe(case, group):
+    if group == dist.GroupMember.NON_GROUP_MEMBER:
+        return
+    total = torch.tensor([RANK + 1.0])
+    dist.all_reduce(total, group=group)
+    observed[case] = {
+        "implementation": "hora" if type(group).__module__.startswith("hora.") else "torch",
+        "sum": total.item(),
+        "names": [dist.get_backend(group), dist.get_backend_config(group), group.name()],
+        "devices": sorted(device.type for device in group._device_types),
+    }
+
+
+def initialize(case, backend):
+    store = dist.FileStore(str(FOLDER / f"store.{len(observed)}"))
+    dist.init_process_group(backend, store=store, rank=RANK, world_size=3, timeout=TIMEOUT)
+    observe(case, dist.group.WORLD)
+
+
+def destroy():
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+initialize("cpu:gloo", "cpu:gloo")
+monitored_barrier()
+destroy()
+if torch.accelerator.current_accelerator() is None:  # a CUDA build would choose NCCL
+    initialize("no backend", None)
+    destroy()
+
+dist.init_process_group("gloo", timeout=TIMEOUT)
+observe("gloo", dist.group.WORLD)
+observe("subgroup", dist.new_group([1, 2]))
+observe("subgroup by name", dist.new_group([0, 2], backend=dist.Backend.GLOO))
+mesh = init_device_mesh("cpu", (3, 1), mesh_dim_names=("data", "model"))
+observe("mesh data", mesh.get_group("data"))
+observe("mesh model", mesh.get_group("model"))
+
+# vLLM and torch.distributed.rpc create their groups like this.
+direct = dist.ProcessGroupGloo(dist.FileStore(str(FOLDER / "direct")), RANK, 3, TIMEOUT)
+total = torch.tensor([RANK + 1.0])
+direct.allreduce([total]).wait()
+observed["direct"] = {"sum": total.item(), "is_gloo": isinstance(direct, dist.ProcessGroupGloo)}
+
+cuda_only = dist.new_group(backend="cuda:gloo")
+observed["cuda:gloo"] = {"class": type(cuda_only._get_backend(torch.device("cuda"))).__name__}
+
+for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
+    os.environ["HORA_REPLACE_GLOO"] = "0" if without_switch == RANK else "1"
+    observe(case, dist.new_group(timeout=TIMEOUT))
+
+os.environ["HORA_REPLACE_GLOO"] = "0"
+observe("reference gloo", dist.new_group(backend="gloo"))
+observe("reference cpu:gloo", dist.new_group(backend="cpu:gloo"))
+destroy()
+(FOLDER / f"{RANK}.json").write_text(json.dumps(observed))
