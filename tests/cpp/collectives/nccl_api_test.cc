@@ -115,7 +115,6 @@ HORA_CHECK_SIGNATURE(broadcast, ncclBroadcast);
 HORA_CHECK_SIGNATURE(send, ncclSend);
 HORA_CHECK_SIGNATURE(recv, ncclRecv);
 #if NCCL_VERSION_CODE >= NCCL_VERSION(2, 18, 0)
-HORA_CHECK_SIGNATURE(split, ncclCommSplit);
 #endif
 #if NCCL_VERSION_CODE >= NCCL_VERSION(2, 19, 0)
 HORA_CHECK_SIGNATURE(mem_alloc, ncclMemAlloc);

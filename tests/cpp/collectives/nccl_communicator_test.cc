@@ -107,7 +107,6 @@ TEST_F(NcclGroupTest, ImmediateErrorIsPermanent) {
   control_.faults.Clear();
   EXPECT_EQ(EnqueueSum(0), status);
   EXPECT_EQ(ranks_[0]->Check(), status);
-  EXPECT_EQ(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), status);
   EXPECT_EQ(ranks_[0]->Register(nullptr, 1).error(), status);
   EXPECT_TRUE(HaveAborted(1));
 }
@@ -185,61 +184,6 @@ TEST_F(NcclGroupTest, InProgressCallTimesOut) {
   ExpectError(EnqueueSum(0), StatusCode::kTimeout,
               {"rank 7 ", "allreduce: timed out after 0.03 s"});
   EXPECT_TRUE(HaveAborted(1));
-}
-
-// --- Splits --------------------------------------------------------------------------------------
-
-TEST_F(NcclGroupTest, SplitGroupsByColorAndOrdersByNewRank) {
-  control_.polls = 3;
-  CreateGroup(4);
-  std::vector<std::future<CreateResult>> futures;
-  for (int rank = 0; rank < 4; ++rank) {
-    futures.push_back(std::async(std::launch::async, [&, rank] {
-      return ranks_[rank]->Split(rank % 2, OptionsOf(1 - rank / 2, 2));  // reverses the order
-    }));
-  }
-  std::vector<std::unique_ptr<NcclCommunicator>> children;
-  for (auto& future : futures) {
-    CreateResult created = future.get();
-    ASSERT_TRUE(created) << created.error().ToString();
-    children.push_back(std::move(*created));
-  }
-  values_ = {1, 20, 300, 4000};
-  for (int rank = 0; rank < 4; ++rank) {
-    const Status enqueued = children[rank]->Enqueue("broadcast", [&](const Api& api, Comm comm) {
-      return api.broadcast(&values_[rank], &values_[rank], 1, DataType::kFloat32, 0, comm,
-                           streams_[rank].get().native);
-    });
-    EXPECT_TRUE(enqueued.ok()) << enqueued.ToString();
-  }
-  children.clear();
-  EXPECT_EQ(values_, (std::vector<float>{300, 4000, 300, 4000}));
-  for (int rank = 0; rank < 4; ++rank) EXPECT_TRUE(EnqueueSum(rank).ok());
-  ranks_.clear();
-  EXPECT_EQ(values_[0], 8600) << "the parent communicator still works";
-  EXPECT_EQ(aborts(), 0);
-}
-
-TEST_F(NcclGroupTest, SplitFailureOnOneRankAbortsParent) {
-  CreateGroup(2);
-  auto futures =
-      std::async(std::launch::async, [&] { return ranks_[0]->Split(0, OptionsOf(0, 2)); });
-  control_.faults.rank = 1;
-  control_.faults.splitting = nccl::Result::kSystemError;
-  ExpectError(ranks_[1]->Split(0, OptionsOf(1, 2)).error(), StatusCode::kPeerFailed,
-              {"rank 9 ", "cannot split the communicator: system error"});
-  peer_died_ = true;
-  ExpectError(futures.get().error(), StatusCode::kPeerFailed, {"rank 7 ", "rank 13 has died"});
-  EXPECT_TRUE(HaveAborted(2));
-}
-
-TEST_F(NcclGroupTest, HungSplitTimesOut) {
-  call_timeout_ = kShort;
-  CreateGroup(1);
-  control_.polls = kForever;
-  ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout,
-              {"cannot split", "0.03 s"});
-  EXPECT_TRUE(HaveAborted(1)) << "only the parent; the child was never created";
 }
 
 // --- Registrations -------------------------------------------------------------------------------

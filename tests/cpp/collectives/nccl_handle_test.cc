@@ -140,15 +140,6 @@ TEST_F(NcclHungTeardownTest, CreateTimesOutDespiteHungAbort) {
   ExpectError(Create(options).error(), StatusCode::kTimeout, {"cannot create a communicator"});
 }
 
-// The memory that NCCL writes during the split must outlive the timeout.
-TEST_F(NcclHungTeardownTest, SplitTimesOutDespiteHungAbort) {
-  call_timeout_ = kShort;
-  CreateGroup(1);
-  control_.polls = kForever;
-  control_.faults.end.abort_hangs = true;
-  ExpectError(ranks_[0]->Split(0, OptionsOf(0, 1)).error(), StatusCode::kTimeout, {"cannot split"});
-}
-
 // ncclCommAbort must not overlap another call, but the failure must be visible immediately.
 TEST_F(NcclHungTeardownTest, AbortWaitsForRunningCall) {
   CreateGroup(1);

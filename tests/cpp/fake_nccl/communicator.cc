@@ -80,8 +80,6 @@ NcclResult Communicator::Poll() {
       return NcclResult::kInProgress;
     }
     if (on_created_) std::exchange(on_created_, nullptr)();
-    if (pending_split_ && !pending_split_()) return NcclResult::kInProgress;
-    pending_split_ = {};
     if (finalizing_ && on_streams_ != 0) return NcclResult::kInProgress;
     due = std::exchange(due_, {});
   }
@@ -139,7 +137,6 @@ void Communicator::Abort() {
   region_.Wake();
   const std::lock_guard lock(mutex_);
   due_ = {};
-  pending_split_ = {};
   if (on_created_) std::exchange(on_created_, nullptr)();
 }
 
@@ -174,39 +171,6 @@ bool Communicator::Deregister(void* handle) {
 void Communicator::OnCreated(std::function<void()> done) {
   const std::lock_guard lock(mutex_);
   on_created_ = std::move(done);
-}
-
-void Communicator::BeginSplit(std::function<bool()> make) {
-  const std::lock_guard lock(mutex_);
-  pending_split_ = std::move(make);
-  polls_left_ = Control().polls;
-}
-
-std::uint32_t Communicator::Vote(int color, int key) {
-  const std::lock_guard lock(mutex_);
-  ++split_round_;
-  SplitVote& vote = region_.vote(rank(), split_round_);
-  vote.color = color;
-  vote.key = key;
-  vote.round = split_round_;
-  return split_round_;
-}
-
-bool Communicator::TrySplit(std::uint32_t round, int color, std::shared_ptr<Communicator>& part) {
-  std::vector<std::pair<int, int>> members;  // key, rank
-  for (int other = 0; other < size(); ++other) {
-    SplitVote& vote = region_.vote(other, round);
-    if (vote.round != round) return false;
-    if (vote.color == color) members.emplace_back(vote.key, other);
-  }
-  if (color < 0) return true;
-  std::sort(members.begin(), members.end());
-  const auto own = std::find_if(members.begin(), members.end(),
-                                [&](const auto& entry) { return entry.second == rank(); });
-  part = std::make_shared<Communicator>(
-      name() + "-" + std::to_string(round) + "-" + std::to_string(color),
-      static_cast<int>(own - members.begin()), static_cast<int>(members.size()), blocking_);
-  return true;
 }
 
 // Like NCCL, runs collectives sequentially and all sends and receives concurrently.

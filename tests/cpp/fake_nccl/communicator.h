@@ -69,12 +69,6 @@ class Communicator : public std::enable_shared_from_this<Communicator> {
 
   // Sets a callback for when creation completes or is aborted, to mimic NCCL's late writes.
   void OnCreated(std::function<void()> done);
-  // Starts a split. Poll calls `make` until it returns true.
-  void BeginSplit(std::function<bool()> make);
-  // Vote publishes this rank's color and returns the round. TrySplit returns false until all ranks
-  // have voted, then sets `part`, unless the color is negative.
-  std::uint32_t Vote(int color, int key);
-  bool TrySplit(std::uint32_t round, int color, std::shared_ptr<Communicator>& part);
 
   void* Register(const void* memory, std::size_t bytes);
   bool Deregister(void* handle);
@@ -101,8 +95,6 @@ class Communicator : public std::enable_shared_from_this<Communicator> {
   bool finalizing_ HORA_GUARDED_BY(mutex_) = false;
   // Keyed by registration handle.
   std::map<void*, std::pair<const std::byte*, std::size_t>> registered_ HORA_GUARDED_BY(mutex_);
-  std::uint32_t split_round_ HORA_GUARDED_BY(mutex_) = 0;
-  std::function<bool()> pending_split_ HORA_GUARDED_BY(mutex_);
   std::function<void()> on_created_ HORA_GUARDED_BY(mutex_);
 };
 

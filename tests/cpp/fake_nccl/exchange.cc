@@ -18,7 +18,6 @@ namespace hora::fake_nccl {
 struct SharedRegion::Area {
   std::atomic<int> joined;
   std::atomic<std::uint32_t> bell;  // incremented on every change
-  std::array<std::array<SplitVote, kMaxRanks>, 2> votes;
 
   Ring* rings() { return reinterpret_cast<Ring*>(this + 1); }
 };
@@ -140,10 +139,6 @@ SharedRegion::~SharedRegion() {
 }
 
 bool SharedRegion::complete() const { return area_->joined.load() == size_; }
-
-SplitVote& SharedRegion::vote(int rank, std::uint32_t round) {
-  return area_->votes[round % 2][static_cast<std::size_t>(rank)];
-}
 
 Ring& SharedRegion::ring(int from, int to) {
   return area_->rings()[static_cast<std::size_t>(from * size_ + to)];

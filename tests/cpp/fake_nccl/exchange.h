@@ -41,13 +41,6 @@ struct Ring {
   std::array<std::byte, kBytes> data;
 };
 
-// A rank's color and key in a split. Even and odd rounds use separate slots.
-struct SplitVote {
-  std::atomic<std::uint32_t> round;
-  std::atomic<std::int32_t> color;
-  std::atomic<std::int32_t> key;
-};
-
 // The shared memory of a communicator, for threads or processes. The first rank creates it, and the
 // last rank to join unlinks it.
 class SharedRegion {
@@ -63,7 +56,6 @@ class SharedRegion {
   int rank() const { return rank_; }
   int size() const { return size_; }
   bool complete() const;
-  SplitVote& vote(int rank, std::uint32_t round);
 
   // Transfers all messages, in order per peer. Returns false once `is_aborted` returns true. After
   // a header mismatch, blocks until then.

@@ -198,22 +198,6 @@ Result ncclRecv(void* to, std::size_t count, DataType type, int peer, Comm comm,
   return Call(comm, stream, {Kind::kRecv, nullptr, to, count, type, RedOp::kSum, peer});
 }
 
-// Like NCCL, writes `*part` only once the parent communicator is ready.
-Result ncclCommSplit(Comm comm, int color, int key, Comm* part, Config*) {
-  *part = nullptr;
-  const Result fault = Control().faults.splitting;
-  if (fault != Result::kSuccess && hora::fake_nccl::IsFaulty(comm->own->rank())) return fault;
-  Communicator* const parent = comm->own.get();
-  const std::uint32_t round = parent->Vote(color, key);
-  parent->BeginSplit([=] {
-    std::shared_ptr<Communicator> made;
-    if (!parent->TrySplit(round, color, made)) return false;
-    if (made != nullptr) *part = new hora::nccl::CommOpaque{std::move(made)};
-    return true;
-  });
-  return hora::fake_nccl::Accept(comm);
-}
-
 Result ncclMemAlloc(void** memory, std::size_t bytes) {
   if (const Result fault = Control().faults.allocation; fault != Result::kSuccess) return fault;
   if (!simulated_memory_permits(bytes)) return Result::kUnhandledCudaError;

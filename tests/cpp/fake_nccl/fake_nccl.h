@@ -18,7 +18,6 @@ struct FakeNcclFaults {
   // The results of these calls; kSuccess disables the fault.
   std::atomic<nccl::Result> unique_id{nccl::Result::kSuccess};
   std::atomic<nccl::Result> creation{nccl::Result::kSuccess};
-  std::atomic<nccl::Result> splitting{nccl::Result::kSuccess};
   std::atomic<nccl::Result> allocation{nccl::Result::kSuccess};
   std::atomic<bool> creation_hangs{false};  // until aborted
   struct End {                              // these hang until cleared
@@ -31,7 +30,7 @@ struct FakeNcclFaults {
     rank = -1;
     hang_at = fail_at = fail_async_at = 0;
     failure = nccl::Result::kSystemError;
-    unique_id = creation = splitting = allocation = nccl::Result::kSuccess;
+    unique_id = creation = allocation = nccl::Result::kSuccess;
     creation_hangs = end.abort_hangs = end.finalize_hangs = registration = false;
   }
 };

@@ -90,9 +90,8 @@ struct Api {
                  void* stream) = nullptr;
 
   // Null in NCCL versions older than the one noted.
-  Result (*split)(Comm comm, int color, int key, Comm* parts, Config* config) = nullptr;  // 2.18
-  Result (*mem_alloc)(void** memory, std::size_t bytes) = nullptr;                        // 2.19
-  Result (*mem_free)(void* memory) = nullptr;                                             // 2.19
+  Result (*mem_alloc)(void** memory, std::size_t bytes) = nullptr;  // 2.19
+  Result (*mem_free)(void* memory) = nullptr;                       // 2.19
   Result (*register_buffer)(Comm comm, void* buffer, std::size_t bytes, void** handle) = nullptr;
   Result (*deregister_buffer)(Comm comm, void* handle) = nullptr;  // 2.19
 };

@@ -83,7 +83,7 @@ Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Create(
   std::unique_ptr<NcclCommunicator> created(
       new NcclCommunicator(std::move(library), std::move(options)));
   constexpr std::string_view kErrorContext = "cannot create a communicator";
-  const TimePoint deadline = created->Deadline();
+  const TimePoint deadline = SteadyClock::Instance().Now() + created->options_.timeout;
   const NcclCommunicatorOptions& own_options = created->options_;
   const nccl::Api& api = created->library_->api();
   const Result<std::string> message =
@@ -201,11 +201,6 @@ Status NcclCommunicator::AwaitReady(std::string_view op_name, Duration timeout,
   }
 }
 
-Status NcclCommunicator::AwaitCall(std::string_view op_name) {
-  const Duration timeout = options_.call_timeout.value_or(options_.timeout);
-  return AwaitReady(op_name, timeout, SteadyClock::Instance().Now() + timeout);
-}
-
 Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
   {
     const NcclHandle::CallLock call_lock = comm_->LockForCall();
@@ -222,7 +217,8 @@ Status NcclCommunicator::Enqueue(std::string_view op_name, const Start& start) {
     if (result == nccl::Result::kSuccess) return Status::Ok();
     if (result != nccl::Result::kInProgress) return AbortWithError(op_name, result);
   }
-  return AwaitCall(op_name);
+  const Duration timeout = options_.call_timeout.value_or(options_.timeout);
+  return AwaitReady(op_name, timeout, SteadyClock::Instance().Now() + timeout);
 }
 
 Status NcclCommunicator::Check() {
@@ -256,40 +252,6 @@ Result<std::shared_ptr<void>> NcclCommunicator::Register(std::byte* memory, std:
     const NcclHandle::CallLock lock = handle->LockForCall();
     if (handle->get() != nullptr) handle->api().deregister_buffer(handle->get(), nccl_registration);
   });
-}
-
-Result<std::unique_ptr<NcclCommunicator>> NcclCommunicator::Split(int color,
-                                                                  NcclCommunicatorOptions options) {
-  constexpr std::string_view kErrorContext = "cannot split the communicator";
-  const auto init_state = std::make_shared<NcclInitState>();
-  {
-    const NcclHandle::CallLock call_lock = comm_->LockForCall();
-    const nccl::Comm comm = comm_->get();
-    if (comm == nullptr) return Fail(comm_->failure());
-    comm_->SetPendingSplit(init_state);
-    const nccl::Result result =
-        library_->api().split(comm, color, options.rank, &init_state->comm, &init_state->config);
-    if (!IsAccepted(result)) return Fail(AbortWithError(kErrorContext, result));
-  }
-  // NCCL may write to init_state until the parent is ready or has been aborted.
-  if (Status status = AwaitCall(kErrorContext); !status.ok()) return Fail(status);
-  std::unique_ptr<NcclCommunicator> created(new NcclCommunicator(library_, std::move(options)));
-  {
-    const NcclHandle::CallLock call_lock = comm_->LockForCall();
-    if (comm_->get() == nullptr) return Fail(comm_->failure());
-    comm_->SetPendingSplit(nullptr);
-    if (init_state->comm == nullptr) {
-      return Fail(
-          Error(StatusCode::kInternal, "{} {}: NCCL returned null", ErrorPrefix(), kErrorContext));
-    }
-    created->comm_->Adopt(init_state);
-  }
-  const Duration timeout = created->options_.timeout;
-  if (Status status = created->AwaitReady(kErrorContext, timeout, created->Deadline());
-      !status.ok()) {
-    return Fail(status);
-  }
-  return created;
 }
 
 }  // namespace hora

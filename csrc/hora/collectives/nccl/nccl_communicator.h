@@ -74,15 +74,9 @@ class NcclCommunicator {
   // registered; a rank may then use the unregistered buffer only if all ranks do the same.
   Result<std::shared_ptr<void>> Register(std::byte* memory, std::size_t bytes);
 
-  // Collective. Returns a communicator of the ranks with the same `color` (≥ 0), ordered by
-  // options.rank. A failure also aborts this communicator.
-  Result<std::unique_ptr<NcclCommunicator>> Split(int color, NcclCommunicatorOptions options);
-
  private:
   NcclCommunicator(std::shared_ptr<const NcclLibrary> library, NcclCommunicatorOptions options);
   Status AwaitReady(std::string_view op_name, Duration timeout, TimePoint deadline);
-  Status AwaitCall(std::string_view op_name);
-  TimePoint Deadline() const { return SteadyClock::Instance().Now() + options_.timeout; }
   Status AbortWithError(std::string_view op_name, nccl::Result result);  // requires the call lock
   std::string ErrorPrefix() const;
 

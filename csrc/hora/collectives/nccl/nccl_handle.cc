@@ -1,6 +1,5 @@
 #include "hora/collectives/nccl/nccl_handle.h"
 
-#include <chrono>
 #include <system_error>
 #include <thread>
 #include <utility>
@@ -96,24 +95,19 @@ void NcclHandle::ExitTeardownThread() {
   FutexWakeAll(teardown_done_);
 }
 
-void NcclHandle::MarkDestroyed() {
-  const std::lock_guard lock(teardown_mutex_);
-  is_destroyed_ = true;
-}
-
-void NcclHandle::RunAbort() {
+void NcclHandle::Destroy(nccl::Result (*destroy)(nccl::Comm)) {
   nccl::Comm comm = nullptr;
-  std::shared_ptr<NcclInitState> child;
   {
     const CallLock call_lock = LockForCall();  // NCCL requires that no other call is running
     if (std::exchange(is_claimed_, true)) return;
     comm = std::exchange(comm_, nullptr);
-    child = std::exchange(pending_split_, nullptr);
   }
-  if (comm != nullptr) api().abort(comm);
-  if (child != nullptr && child->comm != nullptr) api().abort(child->comm);
-  MarkDestroyed();
+  if (comm != nullptr) destroy(comm);
+  const std::lock_guard lock(teardown_mutex_);
+  is_destroyed_ = true;
 }
+
+void NcclHandle::RunAbort() { Destroy(api().abort); }
 
 void NcclHandle::RunFinalize() {
   nccl::Result state = nccl::Result::kInProgress;
@@ -134,14 +128,7 @@ void NcclHandle::RunFinalize() {
     return BeginAbort(
         Error(StatusCode::kInternal, "ncclCommFinalize failed: {}", api().get_error_string(state)));
   }
-  nccl::Comm comm = nullptr;
-  {
-    const CallLock call_lock = LockForCall();
-    if (std::exchange(is_claimed_, true)) return;
-    comm = std::exchange(comm_, nullptr);
-  }
-  api().destroy(comm);
-  MarkDestroyed();
+  Destroy(api().destroy);
 }
 
 }  // namespace hora

@@ -41,14 +41,10 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   CallLock LockForCall() { return CallLock(call_mutex_); }
   CallLock TryLockForCall() { return CallLock(call_mutex_, std::try_to_lock); }
 
-  // The next three methods require the call lock.
+  // The next two methods require the call lock.
   nccl::Comm get() const { return is_closed() ? nullptr : comm_; }  // null once closed
   // Takes ownership of a communicator that NCCL has started to create.
   void Adopt(std::shared_ptr<NcclInitState> init_state);
-  // Sets the child of a running split, which an abort also tears down. Null clears it.
-  void SetPendingSplit(std::shared_ptr<NcclInitState> init_state) {
-    pending_split_ = std::move(init_state);
-  }
 
   // Closes the handle and aborts the communicator, if it still exists. Keeps the first cause.
   void BeginAbort(const Status& cause);
@@ -66,7 +62,7 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   void StartTeardownThread(void (NcclHandle::*teardown)());
   void RunFinalize();
   void RunAbort();
-  void MarkDestroyed();  // the last teardown thread to exit then signals completion
+  void Destroy(nccl::Result (*destroy)(nccl::Comm));  // only the first call has an effect
   void ExitTeardownThread();
 
   // These two fields are released after teardown. A thread may use them only if it is a teardown
@@ -82,7 +78,6 @@ class NcclHandle : public std::enable_shared_from_this<NcclHandle> {
   nccl::Comm comm_ HORA_GUARDED_BY(call_mutex_) = nullptr;
   bool is_claimed_ HORA_GUARDED_BY(call_mutex_) = false;  // by a teardown thread
   std::shared_ptr<NcclInitState> init_state_ HORA_GUARDED_BY(call_mutex_);
-  std::shared_ptr<NcclInitState> pending_split_ HORA_GUARDED_BY(call_mutex_);
 
   mutable std::mutex failure_mutex_;
   Status failure_ HORA_GUARDED_BY(failure_mutex_);

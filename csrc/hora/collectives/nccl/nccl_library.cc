@@ -7,7 +7,7 @@
 namespace hora {
 namespace {
 
-constexpr int kMinVersion = 21800;  // ncclConfig_t as it is used here, and ncclCommSplit
+constexpr int kMinVersion = 21800;  // for this layout of ncclConfig_t
 
 // Looks up `name` and returns whether it exists.
 template <class Function>
@@ -40,7 +40,6 @@ const char* LoadSymbols(void* library, nccl::Api& api) {
   require("ncclBroadcast", api.broadcast);
   require("ncclSend", api.send);
   require("ncclRecv", api.recv);
-  require("ncclCommSplit", api.split);
   LoadSymbol(library, "ncclMemAlloc", api.mem_alloc);
   LoadSymbol(library, "ncclMemFree", api.mem_free);
   LoadSymbol(library, "ncclCommRegister", api.register_buffer);

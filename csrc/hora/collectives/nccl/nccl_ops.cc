@@ -1,7 +1,6 @@
 #include "hora/collectives/nccl/nccl_ops.h"
 
 #include <algorithm>
-#include <functional>
 #include <numeric>
 #include <utility>
 
