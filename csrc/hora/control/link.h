@@ -9,8 +9,8 @@
 
 namespace hora {
 
-// Delivers frames in order, exactly once. No call blocks. Only the thread that holds the progress
-// context may use a link, except for NeedsAttention.
+// Delivers frames in order, exactly once. No call blocks. Only the thread that holds the process
+// set's progress lock may use a link, except for NeedsAttention.
 class Link {
  public:
   virtual ~Link() = default;

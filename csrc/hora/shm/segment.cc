@@ -100,7 +100,8 @@ Result<std::size_t> SealedSize(int fd) {
   }
   if ((seals & F_SEAL_SHRINK) == 0 || info.st_size <= 0) {
     return Fail(Error(StatusCode::kInternal,
-                      "shared memory: invalid segment of {} bytes that is {} against shrinking",
+                      "shared memory: invalid segment: it must be non-empty and have "
+                      "F_SEAL_SHRINK, but has {} bytes and is {}",
                       info.st_size, (seals & F_SEAL_SHRINK) != 0 ? "sealed" : "not sealed"));
   }
   return static_cast<std::size_t>(info.st_size);

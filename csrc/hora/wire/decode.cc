@@ -112,7 +112,8 @@ class Reader {
                          .feedback = from->feedback(),
                          .inside_hosts = from->inside_hosts(),
                          .share = from->share()};
-    if (!IsValid(to)) Fail("codec", fmt::format("is {}, its share {}", from->codec(), to.share));
+    if (!IsValid(to))
+      Fail("codec", fmt::format("{} with a share of {} is invalid", from->codec(), to.share));
     return to;
   }
 
@@ -166,13 +167,13 @@ class Reader {
 
   std::int32_t Rank(std::int32_t value, const char* field) {
     if (value < 0 || static_cast<std::size_t>(value) >= kMaxSetWords * 64) {
-      Fail(field, fmt::format("names rank {}", value));
+      Fail(field, fmt::format("is {}, which is not a valid rank", value));
     }
     return value;
   }
 
   std::int64_t Extent(std::int64_t value, const char* field) {
-    if (value < 0) Fail(field, fmt::format("holds the extent {}", value));
+    if (value < 0) Fail(field, fmt::format("has the negative size {}", value));
     return value;
   }
 

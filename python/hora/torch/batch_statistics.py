@@ -103,7 +103,7 @@ def _gather_statistics(
     count = int(counts.sum())
     if count < 2:
         raise ValueError(
-            f"SyncBatchNorm: a variance needs more than {count} value per channel over all ranks; "
+            f"SyncBatchNorm: expected more than 1 value per channel over all ranks, got {count}; "
             "use a larger batch, or eval()"
         )
     mean = (means * counts).sum(0) / count

@@ -109,7 +109,7 @@ TEST(Serialization, NamesTheFieldThatIsOutOfRange) {
             "malformed frame: prescale or postscale is not finite");
   params = SampleParams();
   params.shape = {2, -1};
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape holds the extent -1");
+  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape has the negative size -1");
   params.shape = Shape(std::vector<std::int64_t>(kMaxDimensions + 1, 1));
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape has 65 items, at most 64");
 }
@@ -126,9 +126,11 @@ TEST(Serialization, CompressionRoundTripsAndIsValidated) {
     EXPECT_EQ(*decoded, message);
   }
   params.compression.share = 2;
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: codec is 6, its share 2");
+  EXPECT_EQ(DecodeError(WithParams(params)),
+            "malformed frame: codec 6 with a share of 2 is invalid");
   params.compression = {.codec = static_cast<Codec>(kCodecCount)};
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: codec is 7, its share 0");
+  EXPECT_EQ(DecodeError(WithParams(params)),
+            "malformed frame: codec 7 with a share of 0 is invalid");
 }
 
 TEST(Serialization, BoundsGroups) {
@@ -137,7 +139,7 @@ TEST(Serialization, BoundsGroups) {
   EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: dtype is 21");
   params = SampleGroupParams();
   params.rest[0].shape = {-3};
-  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape holds the extent -3");
+  EXPECT_EQ(DecodeError(WithParams(params)), "malformed frame: shape has the negative size -3");
   params.rest.assign(kMaxGroupTensors - 1, {DType::kInt8, {7}});
   EXPECT_EQ(DecodeError(WithParams(params)), "");
   params.rest.push_back({});
@@ -161,9 +163,12 @@ TEST(Serialization, BoundsNamesRanksAndStatus) {
   EXPECT_EQ(DecodeError(StallProbe{.name = std::string(kMaxNameBytes, 'x')}), "");
   EXPECT_EQ(DecodeError(StallProbe{.name = std::string(kMaxNameBytes + 1, 'x')}),
             "malformed frame: name has 4097 items, at most 4096");
-  EXPECT_EQ(DecodeError(Leave{.rank = -1}), "malformed frame: rank names rank -1");
-  EXPECT_EQ(DecodeError(Leave{.rank = 1 << 20}), "malformed frame: rank names rank 1048576");
-  EXPECT_EQ(DecodeError(Joined{.rank = -1}), "malformed frame: rank names rank -1");
+  EXPECT_EQ(DecodeError(Leave{.rank = -1}),
+            "malformed frame: rank is -1, which is not a valid rank");
+  EXPECT_EQ(DecodeError(Leave{.rank = 1 << 20}),
+            "malformed frame: rank is 1048576, which is not a valid rank");
+  EXPECT_EQ(DecodeError(Joined{.rank = -1}),
+            "malformed frame: rank is -1, which is not a valid rank");
   EXPECT_EQ(DecodeError(StallReport{.name = "x", .ranks = RankSet::Of(1 << 20)}),
             "malformed frame: ranks has 16385 items, at most 16384");
   EXPECT_EQ(DecodeError(Abort{.origin = 0, .status = Status::Ok()}),

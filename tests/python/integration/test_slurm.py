@@ -195,7 +195,7 @@ def test_an_elastic_job_begins_without_a_node_that_has_failed(tmp_path):
 @pytest.mark.parametrize(
     ("option", "expected"),
     [("--slurm-options=--bogus", "'--bogus'"), ("--slurm-options=-l", "labels the output itself"),
-     ("--host-discovery-script=/bin/true", "--slurm with --host-discovery-script")],
+     ("--host-discovery-script=/bin/true", "cannot be combined with --host-discovery-script")],
 )  # fmt: skip
 def test_unsupported_elastic_option_is_named(slurm, option, expected):
     code, _, err = slurm.run(*ELASTIC, "sh", "-c", f"{_LAUNCHER} {option} true")

@@ -105,7 +105,7 @@ def test_invalid_use_is_rejected(core, hvd):
     with pytest.raises(UsageError, match=r"not \[3\]"):
         layer(torch.randn(3))
     core.gather = lambda rows, size: [rows * 0, rows * 0]
-    with pytest.raises(ValueError, match="more than 0 value per channel"):
+    with pytest.raises(ValueError, match="more than 1 value per channel over all ranks, got 0"):
         layer(torch.randn(0, 3))
     x = torch.randn(4, 3, requires_grad=True)
     core.gather = None

@@ -22,22 +22,28 @@ _INCOMPATIBLE_FLAGS = {
 def validate_slurm_options(args: argparse.Namespace) -> None:
     """Raises UsageError if ``--slurm`` is combined with another way to find or reach hosts."""
     if args.slurm and (args.hosts or args.hostfile):
-        raise UsageError("--slurm with --hosts or --hostfile: the allocation determines the hosts")
+        raise UsageError(
+            "--slurm cannot be combined with --hosts or --hostfile; Slurm sets the hosts"
+        )
     given = [flag for name, flag in _INCOMPATIBLE_FLAGS.items() if getattr(args, name)]
     if args.slurm and args.min_size and given:
-        raise UsageError(f"--slurm with {', '.join(given)}: srun reaches the allocation's nodes")
+        raise UsageError(
+            f"--slurm cannot be combined with {', '.join(given)}; srun starts the ranks"
+        )
 
 
 def slurm_program(name: str, environ: Mapping[str, str]) -> str:
     """Returns a Slurm program's path. Raises UsageError if not found or not in an allocation."""
     if "SLURM_JOB_ID" not in environ:
         raise UsageError(
-            "--slurm needs an allocation (SLURM_JOB_ID is not set): run horarun in a script of "
-            "sbatch, or as salloc -n 4 horarun --slurm …"
+            "--slurm needs an allocation (SLURM_JOB_ID is not set): run horarun in an sbatch "
+            "script, or as salloc -n 4 horarun --slurm …"
         )
     if path := shutil.which(name):
         return path
-    raise UsageError(f"--slurm: there is no {name} on PATH (Debian: apt-get install slurm-client)")
+    raise UsageError(
+        f"--slurm: {name} was not found on PATH (Debian: apt-get install slurm-client)"
+    )
 
 
 def allocated_hosts(environ: Mapping[str, str], options: Sequence[str]) -> tuple[Host, ...]:
