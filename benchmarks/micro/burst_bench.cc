@@ -11,7 +11,7 @@
 #include "hora/base/check.h"
 #include "hora/engine/engine.h"
 #include "hora/engine/job_config.h"
-#include "hora/membership/local/thread_group.h"
+#include "hora/membership/local/host_group.h"
 
 namespace hora {
 namespace {
@@ -81,7 +81,10 @@ class Rank {
 // Arguments: tensor count, elements per tensor, all_wait. Rank 0 is timed; rank 1 runs on another
 // thread until rank 0 shuts down.
 void Burst(benchmark::State& state) {
-  auto groups = MakeThreadGroup(kRanks, TunablesOf({}));
+  const Tunables tunables = TunablesOf({});
+  const auto board =
+      Board::Create({.size = kRanks, .window_bytes = tunables.window_bytes, .generation = 1});
+  std::vector<HostGroup> groups(kRanks, {board.value(), tunables, {}});
   auto first = std::make_unique<Rank>(0, std::move(groups[0]), state.range(0), state.range(1));
   std::thread second([&, group = std::move(groups[1])]() mutable {
     Rank rank(1, std::move(group), state.range(0), state.range(1));

@@ -5,7 +5,6 @@
 #include <cstdint>
 #include <optional>
 #include <string>
-#include <vector>
 
 #include "hora/autotune/pattern_search.h"
 #include "hora/base/clock.h"

@@ -4,6 +4,8 @@
 #include <string>
 #include <vector>
 
+#include "hora/base/utf8.h"
+
 namespace hora {
 namespace {
 
@@ -13,18 +15,15 @@ constexpr std::int32_t kRankLimit = 1 << 20;
 }  // namespace
 
 StatusRecord StatusRecord::From(const Status& error) {
-  const std::string& message = error.message();
-  std::size_t length = std::min(message.size(), kMaxTextBytes);
-  // A byte of the form 10xxxxxx continues a UTF-8 character.
-  while (length > 0 && (static_cast<unsigned char>(message[length]) & 0xc0u) == 0x80u) --length;
+  const std::string_view message = Utf8Prefix(error.message(), kMaxTextBytes);
   const std::vector<int> all_ranks = error.ranks().ranks();
   StatusRecord record{
       .code = static_cast<std::uint8_t>(error.ok() ? StatusCode::kInternal : error.code()),
       .reason = static_cast<std::uint8_t>(error.reason()),
-      .text_bytes = static_cast<std::uint16_t>(length),
+      .text_bytes = static_cast<std::uint16_t>(message.size()),
       .rank_count = static_cast<std::uint32_t>(std::min(all_ranks.size(), kMaxRanks))};
   std::copy_n(all_ranks.begin(), record.rank_count, record.ranks.begin());
-  std::copy_n(message.begin(), length, record.text.begin());
+  std::copy(message.begin(), message.end(), record.text.begin());
   return record;
 }
 

@@ -1,7 +1,6 @@
 // Bindings that select the rank's GPU and install PyTorch's CUDA callbacks.
 #include <pybind11/stl.h>
 
-#include <optional>
 #include <utility>
 
 #include "hora/bindings/bind.h"

@@ -6,7 +6,6 @@
 #include <memory>
 #include <string>
 #include <utility>
-#include <vector>
 
 #include "hora/base/format.h"
 #include "hora/bindings/bind.h"
@@ -15,7 +14,6 @@
 #include "hora/bindings/ops/submit.h"
 #include "hora/bindings/tensor/cuda_callbacks.h"
 #include "hora/bindings/tensor/stream_sync.h"
-#include "hora/bindings/tensor/tensor_access.h"
 #include "hora/torch_ops/engine_api.h"
 
 namespace hora::bindings {

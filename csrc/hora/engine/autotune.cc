@@ -5,7 +5,6 @@
 
 #include <cerrno>
 #include <cstring>
-#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"

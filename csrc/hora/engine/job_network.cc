@@ -133,7 +133,7 @@ Status JobNetwork::StartHeartbeats() {
     neighbors.push_back(
         {rank, group_.host_names[static_cast<std::size_t>(other)], std::move(*channel)});
   }
-  heartbeats_ = std::make_unique<Heartbeats>(rank_, config_.network.heartbeat, std::move(neighbors),
+  heartbeats_ = std::make_unique<Heartbeats>(config_.network.heartbeat, std::move(neighbors),
                                              group_.host.board, *group_.network,
                                              RankMap(config_.group.global_ranks));
   return Status::Ok();

@@ -1,7 +1,6 @@
 // The failure and shutdown paths of ProcessSet.
 #include <algorithm>
 #include <mutex>
-#include <string>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"

@@ -1,6 +1,7 @@
 #include "hora/negotiation/error_format.h"
 
 #include "hora/base/format.h"
+#include "hora/base/utf8.h"
 
 namespace hora {
 namespace {
@@ -11,11 +12,7 @@ constexpr std::size_t kMaxRanksText = 96;
 }  // namespace
 
 std::string Shortened(std::string_view text, std::size_t max_bytes) {
-  if (text.size() <= max_bytes) return std::string(text);
-  std::size_t end = max_bytes;
-  // Do not cut in the middle of a UTF-8 character.
-  while (end > 0 && (static_cast<unsigned char>(text[end]) & 0xC0) == 0x80) --end;
-  return std::string(text.substr(0, end)) + "…";
+  return fmt::format("{}{}", Utf8Prefix(text, max_bytes), text.size() > max_bytes ? "…" : "");
 }
 
 std::string Quoted(std::string_view name) {

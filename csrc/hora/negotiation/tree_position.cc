@@ -1,7 +1,6 @@
 #include "hora/negotiation/tree_position.h"
 
 #include <algorithm>
-#include <cstdint>
 
 #include "hora/base/check.h"
 

@@ -6,7 +6,6 @@
 #include <array>
 #include <mutex>
 #include <optional>
-#include <span>
 #include <string>
 #include <utility>
 

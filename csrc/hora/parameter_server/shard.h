@@ -1,7 +1,6 @@
 // One shard of a parameter on a server: its values and each worker's progress.
 #pragma once
 
-#include <cstddef>
 #include <cstdint>
 #include <limits>
 #include <span>

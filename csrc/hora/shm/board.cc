@@ -4,8 +4,6 @@
 
 #include <algorithm>
 #include <bit>
-#include <cstring>
-#include <string_view>
 #include <utility>
 
 #include "hora/base/format.h"

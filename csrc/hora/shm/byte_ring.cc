@@ -1,7 +1,6 @@
 #include "hora/shm/byte_ring.h"
 
 #include <algorithm>
-#include <cstring>
 
 namespace hora {
 

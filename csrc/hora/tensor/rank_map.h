@@ -1,7 +1,6 @@
 // The mapping between the group ranks of a process set and global ranks.
 #pragma once
 
-#include <string>
 #include <utility>
 #include <vector>
 

@@ -21,7 +21,7 @@ class HeartbeatsOfTwo {
     connected.arrive_and_wait();  // neither rank may exit before both are connected
     std::vector<Heartbeats::Neighbor> neighbors;
     neighbors.push_back({1 - self.rank, "remote", std::move(channel)});
-    beats = std::make_unique<Heartbeats>(self.rank, timeout, std::move(neighbors), board, *network);
+    beats = std::make_unique<Heartbeats>(timeout, std::move(neighbors), board, *network);
   }
 
   Status AwaitAbort() const {

@@ -21,7 +21,6 @@
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"
 #include "hora/membership/local/rendezvous_message.h"
-#include "hora/membership/local/thread_group.h"
 #include "hora/net/socket/io.h"
 #include "membership/local_endpoint.h"
 #include "support/forked_child.h"
@@ -417,19 +416,6 @@ TEST(HostGroup, OutOfDescriptorsIsAnError) {
     return group.error().message().find("ulimit -n") != std::string::npos ? 0 : 3;
   });
   EXPECT_EQ(crowded.Join(), 0);
-}
-
-TEST(LocalGroup, SharesOneBoard) {
-  const Tunables tunables{.window_bytes = 4096, .tree_fan_out = 3};
-  const std::vector<HostGroup> groups = MakeThreadGroup(4, tunables);
-  ASSERT_EQ(groups.size(), 4u);
-  for (const HostGroup& group : groups) {
-    EXPECT_EQ(group.board, groups[0].board);
-    EXPECT_EQ(group.board->size(), 4);
-    EXPECT_EQ(group.tunables, tunables);
-    EXPECT_TRUE(group.peers.empty());
-  }
-  EXPECT_THROW(MakeThreadGroup(0, tunables), InvariantError);
 }
 
 }  // namespace

@@ -11,7 +11,6 @@
 #include "hora/engine/job_config.h"
 #include "hora/fusion/fusion_plan.h"
 #include "hora/membership/job_group.h"
-#include "hora/membership/local/thread_group.h"
 #include "hora/membership/store/server.h"
 #include "hora/net/socket/address.h"
 #include "hora/tensor/host_layout.h"
@@ -244,7 +243,11 @@ void RunRanks(const RankGroupOptions& options, const std::function<void(RankCont
   std::unique_ptr<StoreServer> store;
   const JobCredentials credentials{.job_id = "test"};
   if (options.hosts.empty()) {
-    groups = MakeThreadGroup(options.size, TunablesOf(options.config));
+    // The ranks share one Board object and need no peer sockets: threads cannot die separately.
+    const Tunables tunables = TunablesOf(options.config);
+    const auto board = Board::Create(
+        {.size = options.size, .window_bytes = tunables.window_bytes, .generation = 1});
+    groups.assign(static_cast<std::size_t>(options.size), {board.value(), tunables, {}});
   } else {
     store = StoreServer::Start(SocketAddress::Parse("127.0.0.1:0").value(), credentials,
                                ControlSecurityMode(options.config))

@@ -1,7 +1,6 @@
 #include "hora/bindings/tensor/cuda_callbacks.h"
 
 #include <cstdint>
-#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/base/logging.h"

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cstring>
-#include <utility>
 
 #include "hora/base/cancellation.h"
 #include "hora/base/format.h"

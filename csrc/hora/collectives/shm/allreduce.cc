@@ -1,6 +1,5 @@
 // Allreduce over shared memory.
 #include <span>
-#include <vector>
 
 #include "hora/collectives/byte_stream_ops.h"
 #include "hora/collectives/chunks.h"

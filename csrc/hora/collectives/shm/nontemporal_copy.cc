@@ -1,6 +1,5 @@
 #include "hora/collectives/shm/nontemporal_copy.h"
 
-#include <algorithm>
 #include <cstdint>
 #include <memory>
 

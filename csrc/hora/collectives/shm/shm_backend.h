@@ -1,7 +1,6 @@
 // Single-host collectives over one lane of the shared-memory board.
 #pragma once
 
-#include <cstdint>
 #include <memory>
 
 #include "hora/collectives/collective_backend.h"

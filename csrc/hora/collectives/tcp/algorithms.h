@@ -3,7 +3,6 @@
 // algorithm finishes the exchange before it returns.
 #pragma once
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <span>

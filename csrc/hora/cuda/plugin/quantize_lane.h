@@ -2,7 +2,6 @@
 // block of 256 elements takes one warp and a block of 64 a quarter of a warp.
 #pragma once
 
-#include <cstddef>
 #include <cstdint>
 
 #include "hora/cuda/plugin/copy_table.h"

@@ -4,7 +4,6 @@
 #include <span>
 #include <string>
 #include <string_view>
-#include <vector>
 
 #include "hora/base/result.h"
 #include "hora/tensor/host_layout.h"

@@ -2,7 +2,6 @@
 #include "hora/kernels/float8.h"
 
 #include <algorithm>
-#include <limits>
 
 #include "hora/base/check.h"
 #include "hora/kernels/reduce/dispatch_table.h"

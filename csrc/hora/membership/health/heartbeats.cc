@@ -23,13 +23,9 @@ struct Heartbeats::Connection {
   bool closed = false;
 };
 
-Heartbeats::Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
+Heartbeats::Heartbeats(Duration timeout, std::vector<Neighbor> neighbors,
                        std::shared_ptr<Board> board, PeerNetwork& network, RankMap names)
-    : rank_(first_rank),
-      names_(std::move(names)),
-      timeout_(timeout),
-      board_(std::move(board)),
-      network_(network) {
+    : names_(std::move(names)), timeout_(timeout), board_(std::move(board)), network_(network) {
   for (Neighbor& each : neighbors) {
     connections_.push_back(std::make_unique<Connection>(std::move(each)));
   }

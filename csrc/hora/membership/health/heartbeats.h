@@ -1,8 +1,6 @@
 // Detects failed hosts with heartbeats, and propagates aborts between hosts.
 #pragma once
 
-#include <cstddef>
-#include <cstdint>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -33,9 +31,9 @@ class Heartbeats {
     Channel channel;
   };
 
-  // `first_rank` is the caller's global rank. `network` must outlive this object.
-  Heartbeats(int first_rank, Duration timeout, std::vector<Neighbor> neighbors,
-             std::shared_ptr<Board> board, PeerNetwork& network, RankMap names = {});
+  // `network` must outlive this object.
+  Heartbeats(Duration timeout, std::vector<Neighbor> neighbors, std::shared_ptr<Board> board,
+             PeerNetwork& network, RankMap names = {});
   ~Heartbeats();
 
   // Sends the board's abort status to the neighbors. Only the first call has an effect.
@@ -52,7 +50,6 @@ class Heartbeats {
   void FailNeighbor(Connection& connection, const std::string& symptom);
   void Send(Connection& connection, const HeartbeatMessage& message);  // requires mutex_
 
-  const int rank_;
   const RankMap names_;  // global ranks, for errors
   const Duration timeout_;
   const std::shared_ptr<Board> board_;

@@ -2,8 +2,6 @@
 // sockets, which then stay open for liveness detection.
 #pragma once
 
-#include <cstddef>
-#include <cstdint>
 #include <memory>
 #include <string>
 #include <vector>

@@ -2,11 +2,9 @@
 // sockets; a version number detects incompatible builds.
 #pragma once
 
-#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <span>
-#include <string>
 
 #include "hora/base/result.h"
 #include "hora/base/status_record.h"

@@ -1,6 +1,5 @@
 #include "hora/membership/store/message.h"
 
-#include <algorithm>
 #include <string_view>
 #include <utility>
 

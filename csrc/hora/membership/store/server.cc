@@ -7,7 +7,6 @@
 #include <unordered_map>
 #include <utility>
 #include <variant>
-#include <vector>
 
 #include "hora/base/clock.h"
 #include "hora/base/format.h"

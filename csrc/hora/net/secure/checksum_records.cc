@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <array>
-#include <utility>
 
 #include "hora/base/format.h"
 #include "hora/kernels/crc32c.h"

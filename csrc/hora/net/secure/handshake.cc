@@ -2,7 +2,6 @@
 
 #include <poll.h>
 
-#include <optional>
 #include <utility>
 #include <vector>
 

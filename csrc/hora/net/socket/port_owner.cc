@@ -1,6 +1,5 @@
 #include "hora/net/socket/port_owner.h"
 
-#include <cstdio>
 #include <filesystem>
 #include <fstream>
 #include <optional>

@@ -1,8 +1,6 @@
 // TCP listeners and connections. All sockets are non-blocking, close-on-exec and TCP_NODELAY.
 #pragma once
 
-#include <optional>
-
 #include "hora/base/clock.h"
 #include "hora/base/result.h"
 #include "hora/base/unique_fd.h"

@@ -73,13 +73,8 @@ def grouped_allreduce(  # noqa: PLR0917 - Horovod's signature
         return compiled.grouped_allreduce(
             tensors, average, name, compression, op, prescale_factor, postscale_factor, process_set
         )
-    options = Options(
-        ALLREDUCE,
-        reduce_op=op if average is None else resolve_op(op, average),
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
+    options = _allreduce_options(
+        op, average, prescale_factor, postscale_factor, process_set, priority
     )
     if isinstance(compression, Codec):
         options, compression = with_codec(options, compression, name), Compression.none
@@ -103,13 +98,8 @@ def grouped_allreduce_async(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allreduce``. The handle's result is the list of new, detached tensors."""
-    options = Options(
-        ALLREDUCE,
-        reduce_op=op if average is None else resolve_op(op, average),
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
+    options = _allreduce_options(
+        op, average, prescale_factor, postscale_factor, process_set, priority
     )
     group = as_group(tensors, "grouped_allreduce")
     return start_group(name, group, options)
@@ -127,13 +117,8 @@ def grouped_allreduce_(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> list[torch.Tensor]:
     """Runs ``allreduce_`` on a list of tensors and returns the same tensors."""
-    options = Options(
-        ALLREDUCE,
-        reduce_op=op if average is None else resolve_op(op, average),
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
+    options = _allreduce_options(
+        op, average, prescale_factor, postscale_factor, process_set, priority
     )
     group = as_group(tensors, "grouped_allreduce_")
     return start_group_in_place(name, group, options, blocking=True).wait()
@@ -151,13 +136,8 @@ def grouped_allreduce_async_(  # noqa: PLR0917 - Horovod's signature
     priority: int = 0,
 ) -> Handle[list[torch.Tensor]]:
     """Starts ``grouped_allreduce_``. The handle's result is the list of input tensors."""
-    options = Options(
-        ALLREDUCE,
-        reduce_op=op if average is None else resolve_op(op, average),
-        prescale=prescale_factor,
-        postscale=postscale_factor,
-        process_set=process_set,
-        priority=priority,
+    options = _allreduce_options(
+        op, average, prescale_factor, postscale_factor, process_set, priority
     )
     group = as_group(tensors, "grouped_allreduce_")
     return start_group_in_place(name, group, options)
@@ -262,6 +242,15 @@ def grouped_reducescatter_async(  # noqa: PLR0917 - Horovod's signature
     group = as_group(tensors, "grouped_reducescatter")
     rank_in_set(process_set)  # raises on a non-member
     return start_group(name, group, options)
+
+
+def _allreduce_options(  # noqa: PLR0917 - the order of Horovod's signatures
+    op: int | None, average: bool | None, pre: float, post: float, group: ProcessSet, priority: int
+) -> Options:
+    op = op if average is None else resolve_op(op, average)
+    return Options(
+        ALLREDUCE, reduce_op=op, prescale=pre, postscale=post, process_set=group, priority=priority
+    )
 
 
 def _allreduce_group(
