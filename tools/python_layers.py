@@ -35,7 +35,8 @@ TABLE = {
     "ops": "compat",
     "process_sets": "ops worker_topology",
     "runtime": "config exit_hooks process_sets",
-    "elastic": "runtime",
+    "elastic_state": "runtime",
+    "elastic": "elastic_state",
     # The API of a training script.
     "codecs": "errors",
     "torch.compression": "",
