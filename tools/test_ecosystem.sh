@@ -14,7 +14,7 @@ if ! cmp --quiet "$pins" "$own/pins.txt"; then
   packages='import sysconfig; print(sysconfig.get_path("purelib"))'
   "$python" -c "$packages" >"$("$own/bin/python" -c "$packages")/hora.pth"
   "$own/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile --no-deps \
-    --requirement "$pins"
+    --use-pep517 --requirement "$pins"
   cp "$pins" "$own/pins.txt"
 fi
 

@@ -77,8 +77,7 @@ def keep(model: nn.Module, folder: str) -> None:
     torch.save(model.state_dict(), Path(folder, f"{dist.get_rank()}.pt"))
 
 
-def check_ranks(folder: Path) -> None:
-    """Asserts that both ranks saved the model that single-process training produces."""
+def single_process_weights() -> dict[str, torch.Tensor]:
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     inputs, targets = make_data().tensors
@@ -86,7 +85,12 @@ def check_ranks(folder: Path) -> None:
         optimizer.zero_grad()
         nn.functional.mse_loss(model(inputs), targets).backward()
         optimizer.step()
+    return dict(model.state_dict())
+
+
+def check_ranks(folder: Path) -> None:
+    """Asserts that both ranks saved the model that single-process training produces."""
     assert sorted(path.name for path in folder.glob("*.pt")) == ["0.pt", "1.pt"]
     for rank in range(2):
         trained = torch.load(folder / f"{rank}.pt")
-        torch.testing.assert_close(trained, dict(model.state_dict()), rtol=0, atol=1e-6)
+        torch.testing.assert_close(trained, single_process_weights(), rtol=0, atol=1e-6)
