@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""Runs PyTorch's process group tests on Gloo and on hora, and compares the results.
+"""Checks that PyTorch's process group tests pass with HORA_REPLACE_GLOO=1 if they pass on Gloo.
 
+The tests ask for "gloo". All of them run on hora, and those that do not pass run again on Gloo.
 By default these are the tests in torch.testing._internal.distributed.distributed_test. With
 --shared, they are the backend-independent tests in a copy of PyTorch's test/distributed. PyTorch
 starts new processes for each test; this script reuses the ranks and creates a new group instead.
 
 Usage: tools/torch_suite.py [--ranks N | --shared FOLDER] [WORD...]
 
-If WORDs are given, only the tests whose names contain one of them run.
+If WORDs are given, only the tests whose names contain one of them run. "$" matches the name's end.
 """
 
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import datetime
 import functools
 import importlib
@@ -28,64 +28,63 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-BACKENDS = ("gloo", "hora")
 LIMIT_S = 16  # for one test
 # These tests exit or hang on purpose.
 EXCLUDED = ("test_ddp_has_finalized", "test_monitored_barrier_allreduce_hang")
-# These tests build their model only for backend names that they know, but work with any group.
-ASK_FOR_GLOO = "test_accumulate_gradients_no_sync"
-# Capability flags of the backend-independent tests that hora has and Gloo lacks.
-EXTRA_CAPABILITIES = {"supports_gather_single": True, "supports_dropped_p2p_work": True}
-PASSED, SKIPPED = "passed", "skipped"
+PASSED, SKIPPED, NOT_RUN = "passed", "skipped", "did not run"
 Test = Callable[[str], None]  # takes the path of a new file for the rendezvous
 
 
 def compare(ranks: int, shared: Path | None, words: list[str]) -> int:
     """Prints the tests that pass on Gloo but not on hora, and returns their number."""
-    found = {backend: run_on(backend, ranks, shared, words) for backend in BACKENDS}
-    gloo, hora = found["gloo"], found["hora"]
-    passed = [name for name, outcome in gloo.items() if outcome == PASSED]
-    missing = [name for name in passed if hora.get(name) != PASSED]
+    hora = run_on("hora", ranks, shared, words)
+    others = [name for name, outcome in hora.items() if outcome != PASSED]
+    gloo = run_on("gloo", ranks, shared, [f"{name}$" for name in others]) if others else {}
+    missing = [name for name in others if gloo.get(name, NOT_RUN) in (PASSED, NOT_RUN)]
     for name in missing:
-        print(f"{name}: {hora.get(name, 'did not run')}")
-    more = sum(outcome == PASSED and name not in passed for name, outcome in hora.items())
+        print(f"{name}: on Gloo: {gloo.get(name, NOT_RUN)}; on hora: {hora[name]}")
     print(
-        f"{ranks} ranks, {len(gloo)} tests: {len(passed)} pass on Gloo; of these "
-        f"{len(passed) - len(missing)} on hora, and {more} others"
+        f"{ranks} ranks, {len(hora)} tests: {len(hora) - len(others)} pass on hora, "
+        f"{len(others) - len(missing)} are skipped or fail on Gloo too, {len(missing)} differ"
     )
     return len(missing)
 
 
 def run_on(backend: str, ranks: int, shared: Path | None, words: list[str]) -> dict[str, str]:
     """Returns the worst outcome across the ranks for each test name."""
-    print(f"{backend}: running on {ranks} ranks, which takes a few minutes", flush=True)
+    print(f"{backend}: running on {ranks} ranks", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         for part in ("barrier", "test_dir", "init_dir"):
             Path(folder, part).mkdir()
         launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
-        environ = os.environ | {"BACKEND": backend, "TEMP_DIR": folder, "OMP_NUM_THREADS": "1"}
+        environ = os.environ | {"BACKEND": "gloo", "TEMP_DIR": folder, "OMP_NUM_THREADS": "1"}
+        environ["HORA_REPLACE_GLOO"] = "1" if backend == "hora" else ""
         if shared:
             words = ["--shared", str(shared), *words]
         words = [sys.executable, *launcher, __file__, "--as-rank", folder, *words]
-        with Path(folder, "log").open("w") as log:
-            subprocess.run(words, env=environ, stdout=log, stderr=log, check=False)
+        with Path(folder, "log").open("w") as file:
+            subprocess.run(words, env=environ, stdout=file, stderr=file, check=False)
+        log = Path(folder, "log").read_text(errors="replace")
         outcomes = [json.loads(path.read_text()) for path in Path(folder).glob("outcome.*")]
         if not outcomes:
             raise SystemExit(
-                f"{Path(folder, 'log').read_text()}\n{backend}: no test ran. Check the name "
-                "filter. PyTorch's tests also need: pip install expecttest"
+                f"{log}\n{backend}: no test ran. Check the name filter. PyTorch's tests also need: "
+                "pip install expecttest"
             )
-    return {
-        name: max((item.get(name, "did not run") for item in outcomes), key=_severity)
-        for name in outcomes[0]
-    }
+    if backend == "hora" and "hora in place of Gloo" not in log:
+        raise SystemExit(f"{log}\nhora did not replace Gloo. Install it for {sys.executable}")
+    for line in sorted({line for line in log.splitlines() if "stays on Gloo" in line}):
+        print(line)
+    if len(outcomes) < ranks:
+        raise SystemExit(f"{log}\n{backend}: a rank exited during the first test")
+    return {name: max((item[name] for item in outcomes), key=_severity) for name in outcomes[0]}
 
 
 def _severity(outcome: str) -> int:
     return (PASSED, SKIPPED).index(outcome) if outcome in (PASSED, SKIPPED) else 2
 
 
-def run_as_rank(folder: Path, shared: Path | None, words: list[str]) -> Iterator[tuple[str, str]]:
+def run_as_rank(folder: Path, tests: dict[str, Test]) -> Iterator[tuple[str, str]]:
     """Yields each test's name and outcome on this rank."""
     torch: Any = importlib.import_module("torch")
     dist: Any = importlib.import_module("torch.distributed")
@@ -93,9 +92,7 @@ def run_as_rank(folder: Path, shared: Path | None, words: list[str]) -> Iterator
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = dist.TCPStore(*address, size, is_master=False)
     signal.signal(signal.SIGALRM, _raise_timeout)
-    for name, run in _tests_of_folder(shared) if shared else _tests_of_package():
-        if words and not any(word in name for word in words):
-            continue
+    for name, run in tests.items():
         # A barrier through the store, which works even if the previous test broke the group.
         if store.add(f"hora-suite/{name}", 1) == size:
             store.set(f"hora-suite/{name}/all", "")
@@ -128,14 +125,13 @@ def _tests_of_package() -> Iterator[tuple[str, Test]]:
 
     def run(name: str, file: str) -> None:
         dist.init_process_group(
-            os.environ["BACKEND"],
+            "gloo",
             init_method=f"file://{file}",
             rank=int(os.environ["RANK"]),
             world_size=int(os.environ["WORLD_SIZE"]),
             timeout=datetime.timedelta(seconds=LIMIT_S / 2),
         )
         dist.barrier()  # otherwise a rank that skips could destroy the group too early
-        tests.BACKEND = "gloo" if name.startswith(ASK_FOR_GLOO) else os.environ["BACKEND"]
         _run_test(kind, name, file)
 
     for name in sorted(dir(kind)):
@@ -146,11 +142,6 @@ def _tests_of_package() -> Iterator[tuple[str, Test]]:
 def _tests_of_folder(folder: Path) -> Iterator[tuple[str, Test]]:
     """Yields the backend-independent tests, which create their own group of 2 ranks."""
     sys.path.insert(0, str(folder))
-    common: Any = importlib.import_module("c10d_backend_common")
-    backend = os.environ["BACKEND"]
-    (gloo,) = (item for item in common.C10D_BACKENDS if item.name == "gloo")
-    capabilities = EXTRA_CAPABILITIES if backend == "hora" else {}
-    common.C10D_BACKENDS = (dataclasses.replace(gloo, name=backend, **capabilities),)
 
     def run(kind: Any, name: str, file: str) -> None:
         if hasattr(kind, "backend_str"):  # PyTorch's harness would initialize the group
@@ -161,7 +152,7 @@ def _tests_of_folder(folder: Path) -> Iterator[tuple[str, Test]]:
         if "from c10d_backend_common import" not in path.read_text():
             continue
         for kind in list(vars(importlib.import_module(path.stem)).values()):
-            if getattr(kind, "backend_name", None) == backend:
+            if getattr(kind, "backend_name", None) == "gloo":
                 for name in sorted(name for name in dir(kind) if name.startswith("test_")):
                     yield f"{path.stem}.{name}", functools.partial(run, kind, name)
 
@@ -185,9 +176,14 @@ def main() -> int:
     args = parser.parse_args()
     if args.as_rank is None:
         return 1 if compare(args.ranks, args.shared, args.words) else 0
-    outcomes: dict[str, str] = {}
+    tests = {
+        name: test
+        for name, test in (_tests_of_folder(args.shared) if args.shared else _tests_of_package())
+        if not args.words or any(word in f"{name}$" for word in args.words)
+    }
+    outcomes = dict.fromkeys(tests, NOT_RUN)  # a crash must not hide the remaining tests
     target = args.as_rank / f"outcome.{os.environ['RANK']}"
-    for name, outcome in run_as_rank(args.as_rank, args.shared, args.words):
+    for name, outcome in run_as_rank(args.as_rank, tests):
         outcomes[name] = outcome
         target.write_text(json.dumps(outcomes))
     os._exit(0)  # tests leave threads behind
