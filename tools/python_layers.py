@@ -33,8 +33,11 @@ TABLE = {
     "exit_hooks": "worker_topology",
     "introspection": "config.parsers probes worker_topology",
     "ops": "compat",
-    "process_sets": "ops worker_topology",
+    "numpy_ops": "ops",
+    "plain_data": "errors",
+    "process_sets": "numpy_ops worker_topology",
     "runtime": "config exit_hooks process_sets",
+    "objects": "plain_data runtime",
     "elastic_state": "runtime",
     "elastic": "elastic_state",
     # The API of a training script.
@@ -49,7 +52,7 @@ TABLE = {
     "torch.distributed": "torch.operations",
     "replace_gloo": "torch.distributed",
     "c10d_backend": "replace_gloo",
-    "torch": "data elastic introspection torch.algorithms",
+    "torch": "data elastic introspection objects torch.algorithms",
     "torch.elastic": "torch",
     "arrays": "torch",
     # The launcher.

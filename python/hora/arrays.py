@@ -18,10 +18,9 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from importlib import import_module
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, cast
 
-from hora import _core
+from hora import _core, numpy_ops
 from hora.errors import UsageError
 from hora.ops import ReduceOp
 from hora.process_sets import ProcessSet, global_process_set, rank_in_set
@@ -37,24 +36,6 @@ __all__ = [
 P = ParamSpec("P")
 
 _DLPACK_CPU = 1
-
-
-class _TensorView:
-    """A contiguous NumPy array with the tensor attributes that the engine reads."""
-
-    layout = "torch.strided"
-    device = SimpleNamespace(type="cpu", index=None)
-
-    def __init__(self, array: numpy.ndarray[Any, Any]) -> None:
-        self._array = array
-        self.dtype = f"torch.{array.dtype.name}"
-        self.shape = array.shape
-
-    def data_ptr(self) -> int:
-        return int(self._array.ctypes.data)
-
-    def is_contiguous(self) -> bool:
-        return True
 
 
 def _accepts_any_array(
@@ -108,7 +89,7 @@ def allreduce(
         process_set=process_set,
     )  # fmt: skip
     result = numpy.empty_like(array)
-    _run("allreduce", name, array, result, options)
+    numpy_ops.run("allreduce", name, array, result, options)
     return result
 
 
@@ -123,7 +104,7 @@ def broadcast(
     """Returns a copy of the array of ``root_rank``, a global rank. Shapes must match."""
     options = _core.Options(_core.BROADCAST, root_rank=root_rank, process_set=process_set)
     result = array.copy()
-    _run("broadcast", name, result, result, options)
+    numpy_ops.run("broadcast", name, result, result, options)
     return result
 
 
@@ -136,15 +117,9 @@ def reducescatter(
     process_set: ProcessSet = global_process_set,
 ) -> Any:
     """Reduces ``array`` over all ranks and returns this rank's block of rows, in rank order."""
-    import numpy
-
-    if array.ndim == 0:
-        raise UsageError("reducescatter: a 0-dim array has no rows; use allreduce")
-    rank, size = rank_in_set(process_set)
-    rows, remainder = divmod(len(array), size)
-    result = numpy.empty((rows + (rank < remainder), *array.shape[1:]), array.dtype)
+    result = numpy_ops.reducescatter_target(array, *rank_in_set(process_set))
     options = _core.Options(_core.REDUCESCATTER, reduce_op=op, process_set=process_set)
-    _run("reducescatter", name, array, result, options)
+    numpy_ops.run("reducescatter", name, array, result, options)
     return result
 
 
@@ -202,10 +177,7 @@ def grouped_allreduce(
     sources = [_as_numpy(array, "grouped_allreduce") for array in arrays]
     results = [numpy.empty_like(source) for source in sources]
     options = _core.Options(_core.ALLREDUCE, reduce_op=op, process_set=process_set)
-    inputs, outputs = ([_TensorView(array) for array in group] for group in (sources, results))
-    if (handle := _core.submit(name, inputs, outputs, options, True, True)) is None:
-        _raise_unsupported_dtype("grouped_allreduce", options, *sources)
-    handle.wait()
+    numpy_ops.submit("grouped_allreduce", name, options, sources, results).wait()
     return [_to_library_of(*pair) for pair in zip(results, arrays, strict=True)]
 
 
@@ -214,33 +186,10 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
     _core.run(None, None, None, _core.Options(_core.BARRIER, process_set=process_set))
 
 
-def _run(op_name: str, name: str | None, source: Any, target: Any, options: _core.Options) -> None:
-    if _core.run(name, _TensorView(source), _TensorView(target), options) is None:
-        _raise_unsupported_dtype(op_name, options, source)
-
-
 def _run_gather(
     op_name: str, name: str | None, array: Any, options: _core.Options
 ) -> tuple[Any, list[int]]:
-    import numpy
-
-    handle = _core.submit(name, _TensorView(array), None, options, False, True)
-    if handle is None:
-        _raise_unsupported_dtype(op_name, options, array)
-    handle.wait()
-    (gathered,) = handle.gathered()
-    rows = sum(gathered.first_dims)
-    result = numpy.empty((rows, *array.shape[1:]), array.dtype)
-    if gathered.nbytes:
-        result.reshape(-1).view(numpy.uint8)[:] = numpy.from_dlpack(gathered)
-    return result, gathered.first_dims
-
-
-def _raise_unsupported_dtype(op_name: str, options: _core.Options, *arrays: Any) -> NoReturn:
-    dtypes = " and ".join(sorted({str(array.dtype) for array in arrays}))
-    reduces = options.kind in (_core.ALLREDUCE, _core.REDUCESCATTER)
-    op = f" with op={ReduceOp(options.reduce_op).name.capitalize()}" if reduces else ""
-    raise UsageError(f"{op_name}{op}: dtype {dtypes} is not supported; convert it with astype()")
+    return numpy_ops.wait_gathered(numpy_ops.submit(op_name, name, options, [array]), [array])[0]
 
 
 def _as_numpy(array: Any, op_name: str) -> numpy.ndarray[Any, Any]:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from hora import _core
 from hora.errors import MismatchError, NotInitializedError, UsageError
+from hora.numpy_ops import allgather_bytes
 from hora.ops import forget_names
 from hora.worker_topology import current_topology, has_topology
 
@@ -113,6 +114,10 @@ class ProcessSet:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _restored, (None if self.process_set_id == _GLOBAL else self._ranks,)
+
+    def __str__(self) -> str:  # Horovod's format
+        set_id = self.process_set_id
+        return f"ProcessSet(process_set_id={set_id}, ranks={self.ranks}, mpi_comm=None)"
 
     def __repr__(self) -> str:
         if self.process_set_id == _GLOBAL:
@@ -309,20 +314,9 @@ def _check_new(item: ProcessSet, taken: dict[tuple[int, ...], int]) -> None:
 
 def _verify_same_request(request: list[list[Any]]) -> None:
     """Raises ``MismatchError`` on every rank unless all ranks request the same changes."""
-    import torch
-    from torch.utils.dlpack import from_dlpack
-
     text = json.dumps(request)
-    payload = torch.tensor(list(text.encode()), dtype=torch.uint8)
-    options = _core.Options(_core.ALLGATHER)
-    handle = _core.submit("process_sets.agree", payload, None, options, False, True)
-    handle.wait()
-    (gathered,) = handle.gathered()
-    joined = bytes(from_dlpack(gathered).tolist()).decode()
-    requests, start = [], 0
-    for length in gathered.first_dims:
-        requests.append(joined[start : start + length])
-        start += length
+    parts = allgather_bytes(text.encode(), "process_sets.agree", _core.Options(_core.ALLGATHER))
+    requests = [part.decode() for part in parts]
     if any(other != text for other in requests):
         per_rank = "; ".join(
             f"rank {rank}: {_format_request(other)}" for rank, other in enumerate(requests)

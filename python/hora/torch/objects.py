@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import os
-import pickle
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 
-from hora import runtime
-from hora.config.env_vars import get_value
-from hora.errors import UsageError
-from hora.process_sets import ProcessSet, global_process_set, rank_in_set
+from hora import objects, runtime
+from hora.objects import broadcast_bytes
+from hora.process_sets import ProcessSet, global_process_set
 from hora.torch.operations.allreduces import allreduce
-from hora.torch.operations.broadcasts import broadcast_, broadcast_async_
+from hora.torch.operations.broadcasts import broadcast_async_
 from hora.torch.operations.handle import wait_all
-from hora.torch.operations.submission import start_gathering
 from hora.torch.operations.tensors import dense
-from hora.torch.operations.validation import ALLGATHER, Options
 from hora.torch.serialization import check_plain_types, decode, encode, fill
 
 __all__ = [
@@ -30,8 +25,6 @@ __all__ = [
     "mean_over_ranks",
     "metric_average",
 ]
-
-_OK, _FAILED = b"+", b"-"
 
 
 def broadcast_object(
@@ -61,11 +54,10 @@ def broadcast_object(
     Raises:
         UsageError: The object cannot be serialized. Raised on every rank.
     """
-    if not _may_pickle(allow_pickle):
+    if not objects.may_pickle(allow_pickle):
         make = partial(_check_implicit_plain, obj, allow_pickle)
         return broadcast_plain(make, root_rank, "the object", name, process_set)
-    payload = broadcast_bytes(lambda: _pickle(obj), root_rank, name, process_set)
-    return obj if runtime.rank() == root_rank else pickle.loads(payload)
+    return objects.broadcast_object(obj, root_rank, name, process_set, allow_pickle=True)
 
 
 def allgather_object(
@@ -81,61 +73,13 @@ def allgather_object(
     ``allow_pickle``. If an object cannot be serialized, every rank raises a ``UsageError`` that
     names the ranks concerned.
     """
-    use_pickle = _may_pickle(allow_pickle)
-    try:
-        payload = _OK + (
-            _pickle(obj) if use_pickle else _pack_plain(_check_implicit_plain(obj, allow_pickle))
-        )
-    except Exception as error:  # report any failure, or the other ranks would hang
-        payload = _FAILED + f"{type(error).__name__}: {error}".encode()
-    parts = _allgather_bytes(payload, name, process_set)
-    failed = [
-        f"rank {rank} ({part[1:].decode(errors='replace')})"
-        for rank, part in zip(process_set.ranks, parts, strict=True)
-        if part[:1] == _FAILED
-    ]
-    if failed:
-        raise UsageError(f"cannot serialize the object of {', '.join(failed)}")
-    rank_index, _ = rank_in_set(process_set)
-    read: Callable[[bytes], Any] = pickle.loads if use_pickle else _unpack_plain
-    return [obj if index == rank_index else read(part[1:]) for index, part in enumerate(parts)]
+    if objects.may_pickle(allow_pickle):
+        return objects.allgather_object(obj, name, process_set, allow_pickle=True)
 
+    def pack(value: Any) -> bytes:
+        return _pack_plain(_check_implicit_plain(value, allow_pickle))
 
-def broadcast_bytes(
-    make: Callable[[], bytes],
-    root_rank: int,
-    name: str | None = None,
-    process_set: ProcessSet = global_process_set,
-) -> bytes:
-    """Calls ``make`` on the root and returns its bytes on every rank.
-
-    If ``make`` raises, every rank raises a ``UsageError`` that quotes the error.
-    """
-    failure: Exception | None = None
-    payload = b""
-    if runtime.rank() == root_rank:
-        try:
-            payload = _OK + make()
-        except Exception as error:  # report any failure, or the other ranks would hang
-            failure = error
-            payload = _FAILED + f"{type(error).__name__}: {error}".encode()
-    length = torch.tensor(len(payload), dtype=torch.int64, device="cpu")
-    broadcast_(length, root_rank, None if name is None else f"{name}.length", process_set)
-    buffer = torch.empty(int(length), dtype=torch.uint8, device="cpu")
-    if payload:
-        buffer.copy_(_as_tensor(payload))
-    broadcast_(buffer, root_rank, name, process_set)
-    if failure is not None:
-        if isinstance(failure, UsageError):
-            raise failure
-        raise UsageError(
-            f"this rank cannot serialize the broadcast data: {type(failure).__name__}: {failure}"
-        ) from failure
-    content = buffer.numpy().tobytes()
-    if content[:1] == _FAILED:
-        reason = content[1:].decode(errors="replace")
-        raise UsageError(f"rank {root_rank} cannot serialize the broadcast data: {reason}")
-    return content[1:]
+    return objects.allgather_serialized(obj, pack, _unpack_plain, name, process_set)
 
 
 def broadcast_plain(
@@ -197,21 +141,9 @@ def mean_over_ranks(loss: Any, process_set: ProcessSet = global_process_set) -> 
     return metric_average(loss, process_set=process_set)
 
 
-def _may_pickle(allowed: bool | None) -> bool:
-    return get_value("HORA_NO_PICKLE", os.environ) == "0" if allowed is None else allowed
-
-
 def _check_implicit_plain(obj: Any, allowed: bool | None) -> Any:
     """Rejects types that serialization would change, unless the caller disabled pickle itself."""
     return check_plain_types(obj) if allowed is None else obj
-
-
-def _pickle(obj: Any) -> bytes:
-    try:
-        from hora._internal.pickling import dumps
-    except ImportError:
-        return pickle.dumps(obj, protocol=pickle.HIGHEST_PROTOCOL)
-    return dumps(obj)
 
 
 def _pack_plain(obj: Any) -> bytes:
@@ -245,14 +177,3 @@ def _bytes_of(tensor: torch.Tensor) -> bytes:
 
 def _as_tensor(content: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)
-
-
-def _allgather_bytes(payload: bytes, name: str | None, process_set: ProcessSet) -> list[bytes]:
-    options = Options(ALLGATHER, process_set=process_set)
-    (gathered,) = start_gathering(name, [_as_tensor(payload)], options, blocking=True).wait()
-    content = gathered.tensor.numpy()
-    parts, start = [], 0
-    for length in gathered.rows:
-        parts.append(content[start : start + length].tobytes())
-        start += length
-    return parts

@@ -1,23 +1,13 @@
-"""Serializes plain data as JSON plus a list of tensors, without pickle.
-
-Plain data is None, bool, int, float, str, tensors, and lists, tuples and dicts of these, with
-scalar keys. Tuples, integer keys, ``Counter`` and every bit of a float are preserved. Other
-subclasses become their base class.
-"""
+"""Serializes plain data (see ``hora.plain_data``) as JSON plus a list of PyTorch tensors."""
 
 from __future__ import annotations
 
-import json
-from collections import Counter, OrderedDict
 from typing import Any
 
 import torch
 
-from hora.errors import UsageError
+from hora import plain_data
 from hora.torch.operations.tensors import MOVABLE, check_tensor
-
-_SCALARS = (bool, int, float, str, type(None))
-_EXACT = (*_SCALARS, dict, OrderedDict, Counter, list, tuple)
 
 
 class TensorSpec:
@@ -42,13 +32,27 @@ def encode(data: Any, where: str) -> tuple[bytes, list[torch.Tensor]]:
     Raises ``UsageError`` with the path (``where['state'][0]…``) and type of an unsupported value.
     """
     tensors: list[torch.Tensor] = []
-    return json.dumps(_encode(data, where, tensors)).encode(), tensors
+
+    def describe(value: Any, path: str) -> list[Any] | None:
+        if not isinstance(value, torch.Tensor):
+            return None
+        check_tensor(value, path, MOVABLE)
+        tensors.append(value)
+        return [str(value.dtype).removeprefix("torch."), list(value.shape), value.is_cuda]
+
+    return plain_data.encode(data, where, describe), tensors
 
 
 def decode(text: bytes) -> tuple[Any, list[TensorSpec]]:
     """Returns the data with a ``TensorSpec`` for each tensor, and the list of those specs."""
     specs: list[TensorSpec] = []
-    return _decode(json.loads(text), specs), specs
+
+    def add_spec(description: list[Any]) -> TensorSpec:
+        dtype, shape, on_gpu = description
+        specs.append(TensorSpec(len(specs), getattr(torch, dtype), tuple(shape), on_gpu))
+        return specs[-1]
+
+    return plain_data.decode(text, add_spec), specs
 
 
 def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
@@ -68,55 +72,4 @@ def fill(data: Any, tensors: list[torch.Tensor]) -> Any:
 
 def check_plain_types(data: Any, where: str = "the object") -> Any:
     """Returns ``data``. Raises ``UsageError`` for types that need pickle, such as named tuples."""
-    if type(data) not in _EXACT and not isinstance(data, torch.Tensor):
-        raise UsageError(
-            f"{where} is of type {type(data).__name__}, which needs pickle: with HORA_NO_PICKLE=1, "
-            "objects and elastic states hold numbers, strings, lists, tuples, dicts and tensors"
-        )
-    if isinstance(data, (dict, list, tuple)):
-        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
-            check_plain_types(value, f"{where}[{key!r}]")
-    return data
-
-
-def _encode(data: Any, where: str, tensors: list[torch.Tensor]) -> Any:
-    # Every non-scalar becomes {"<tag>": …}, so user data cannot be mistaken for a tag.
-    if isinstance(data, torch.Tensor):
-        check_tensor(data, where, MOVABLE)
-        tensors.append(data)
-        dtype = str(data.dtype).removeprefix("torch.")
-        return {"tensor": [dtype, list(data.shape), data.is_cuda]}
-    if isinstance(data, dict):
-        for key in data:
-            if type(key) not in _SCALARS:
-                raise UsageError(
-                    f"{where} has a key of unsupported type {type(key).__name__}: {key!r}"
-                )
-        return {
-            "counter" if isinstance(data, Counter) else "dict": [
-                [key, _encode(value, f"{where}[{key!r}]", tensors)] for key, value in data.items()
-            ]
-        }
-    if isinstance(data, (list, tuple)):
-        items = [_encode(value, f"{where}[{index}]", tensors) for index, value in enumerate(data)]
-        return {"tuple" if isinstance(data, tuple) else "list": items}
-    if isinstance(data, _SCALARS):
-        return data
-    raise UsageError(
-        f"{where} is of type {type(data).__name__}, which is neither plain data nor a tensor"
-    )
-
-
-def _decode(node: Any, specs: list[TensorSpec]) -> Any:
-    if not isinstance(node, dict):
-        return node
-    ((tag, content),) = node.items()
-    if tag == "tensor":
-        dtype = getattr(torch, content[0])
-        specs.append(TensorSpec(len(specs), dtype, tuple(content[1]), content[2]))
-        return specs[-1]
-    if tag in ("dict", "counter"):
-        found = {key: _decode(value, specs) for key, value in content}
-        return Counter(found) if tag == "counter" else found
-    items = [_decode(value, specs) for value in content]
-    return tuple(items) if tag == "tuple" else items
+    return plain_data.check_types(data, where, (torch.Tensor,))

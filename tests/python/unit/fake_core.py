@@ -32,6 +32,11 @@ def listed(tensors):
     return tensors if isinstance(tensors, list) else [tensors]
 
 
+def as_tensor(operand):
+    """Returns a tensor for a view of a NumPy array, and any other operand unchanged."""
+    return torch.from_numpy(operand.array) if hasattr(operand, "array") else operand
+
+
 @dataclass
 class Topology:
     rank: int
@@ -268,6 +273,7 @@ class FakeCore:
         self.timeline = None
 
     def submit(self, name, input, output, options, grouped=False, will_wait=False, /):
+        input, output = as_tensor(input), as_tensor(output)
         handle = self.start(name, input, output, options, grouped, will_wait)
         if handle is not None and input is output and input is not None:
             self.torch_calls[2](tuple(listed(input)))
@@ -410,7 +416,9 @@ _REIMPORTED = (
     "hora.compat.name_rings",
     "hora.ops",
     "hora.worker_topology",
+    "hora.numpy_ops",
     "hora.process_sets",
+    "hora.objects",
     "hora.introspection",
     "hora.torch",
     "hora.data",
