@@ -150,6 +150,7 @@ def join_group(
     interfaces: list[str],
     timeout: float,
     global_ranks: Sequence[int],  # by group rank; errors and logs use them
+    defaults: dict[str, str] = ...,  # for HORA_ variables that are not set
 ) -> int:
     """Starts an engine for a standalone group, like ``init``, and returns the group's id.
 
@@ -161,6 +162,12 @@ def set_group_timeout(group: int, seconds: float) -> None:
     """Sets a standalone group's timeout on this rank, for operations submitted afterwards.
 
     Raises ``NotInitializedError``.
+    """
+
+def wait_for_gpu(group: int, seconds: float) -> bool:
+    """Waits for the operations of a standalone group that has used a GPU; False on a timeout.
+
+    Raises the group's error if the group fails during the wait.
     """
 
 def leave_group(group: int) -> None:
@@ -248,6 +255,18 @@ def send(tensor: Any, to: int, tag: int, process_set: int = 0) -> Handle:
 
 def receive(tensor: Any, source: int, tag: int, process_set: int = 0) -> Handle:
     """Starts receiving into a tensor; ``source`` -1 accepts any rank."""
+
+def cancel_send(to: int, message: str, process_set: int) -> None:
+    """Closes the connection to ``to``. Pending and later transfers raise ``StallError``."""
+
+def cancel_receives(source: int, tag: int, message: str, process_set: int) -> None:
+    """Fails the receives that match ``source`` and ``tag`` with ``StallError(message)``.
+
+    A later receive gets their message. If that message has begun to arrive, the connection closes.
+    """
+
+def log_staging_between_hosts(rank: int) -> None:
+    """Warns that GPU data is staged between hosts, on the first call with the global rank 0."""
 
 def config_error() -> str:
     """Returns the error that ``init`` would raise for the HORA_ variables, or "" if valid."""

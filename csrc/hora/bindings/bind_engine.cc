@@ -3,7 +3,9 @@
 #include <pybind11/stl.h>
 
 #include <chrono>
+#include <cstdlib>
 #include <filesystem>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -38,6 +40,13 @@ struct RendezvousArgs {
   py::handle check;  // called while waiting; raises to cancel the rendezvous
 };
 
+// The parameters of a standalone group.
+struct GroupArgs {
+  double timeout_seconds = 0;  // overrides the configured start and stall timeouts
+  std::vector<int> global_ranks;
+  std::map<std::string, std::string> defaults;  // for environment variables that are not set
+};
+
 // Plugins are installed in this directory.
 std::string DirectoryOfThisModule() {
   Dl_info info;
@@ -47,14 +56,14 @@ std::string DirectoryOfThisModule() {
 
 // Ranks of one host rendezvous at a Unix socket, ranks of several hosts at a store.
 Result<JobGroup> FormGroup(const Topology& topology, const Config& config,
-                           const RendezvousArgs& args) {
+                           const RendezvousArgs& args, Commit commit) {
   const JobKey key = KeyFrom(args.key);
   if (!args.store.empty()) {
     JobGroupOptions options = JobGroupOptionsOf(topology, config, args.store);
     options.credentials = {.job_id = args.job_id, .key = key};
     options.interfaces = args.interfaces;
     const GilRelease release;
-    return FormJobGroup(options);
+    return FormJobGroup(options, commit);
   }
   const HostGroupOptions options{.rank = topology.rank,
                                  .size = topology.size,
@@ -62,7 +71,8 @@ Result<JobGroup> FormGroup(const Topology& topology, const Config& config,
                                  .key = key,
                                  .listen_fd = args.listen_fd,
                                  .tunables = TunablesOf(config),
-                                 .timeout = config.start_timeout};
+                                 .timeout = config.start_timeout,
+                                 .commit = commit};
   const GilRelease release;
   Result<HostGroup> group = FormHostGroup(options);
   if (!group) return Fail(std::move(group.error()));
@@ -73,21 +83,31 @@ Duration FromSeconds(double seconds) {
   return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
 }
 
-// Blocks until the rendezvous completes. A standalone group passes its global ranks and a timeout
-// in seconds, which overrides the configured start and stall timeouts.
-Engine::Owner Start(const Topology& topology, const RendezvousArgs& args,
-                    std::optional<double> timeout, std::vector<int> global_ranks = {}) {
-  Result<Config> config = Config::FromEnvironment();
+Result<Config> ConfigOfGroup(GroupArgs group) {
+  Result<Config> config = Config::From([&](const char* name) -> std::optional<std::string> {
+    if (const char* value = std::getenv(name); value != nullptr && *value != '\0') return value;
+    const auto found = group.defaults.find(name);
+    if (found == group.defaults.end()) return std::nullopt;
+    return found->second;
+  });
+  if (!config) return config;
+  config->stall_abort = config->start_timeout = FromSeconds(group.timeout_seconds);
+  std::vector<int>& ranks = group.global_ranks;
+  if (ranks == RankSet::AllOf(static_cast<int>(ranks.size())).ranks()) ranks.clear();
+  config->group = {.global_ranks = std::move(ranks), .has_own_timeout = true};
+  return config;
+}
+
+// Blocks until the rendezvous completes.
+Engine::Owner Start(const Topology& topology, const RendezvousArgs& args, Result<Config> config,
+                    Commit commit) {
   if (!config) Raise(config.error());
   if (config->network.plugin_directory.empty()) {
     config->network.plugin_directory = DirectoryOfThisModule();
   }
-  if (timeout) config->stall_abort = config->start_timeout = FromSeconds(*timeout);
-  if (global_ranks == RankSet::AllOf(topology.size).ranks()) global_ranks.clear();
-  config->group = {.global_ranks = std::move(global_ranks), .has_own_timeout = timeout.has_value()};
   SetLogLevel(config->log_level);
   const CancellationScope cancellation([&] { return CheckPythonSignals(args.check); });
-  Result<JobGroup> group = FormGroup(topology, *config, args);
+  Result<JobGroup> group = FormGroup(topology, *config, args, commit);
   if (!group) Raise(group.error());
   Result<Engine::Owner> engine = Fail(Status());
   {
@@ -101,7 +121,8 @@ Engine::Owner Start(const Topology& topology, const RendezvousArgs& args,
 }
 
 void Init(const Topology& topology, const RendezvousArgs& args) {
-  if (!HasEngine()) InstallEngine(Start(topology, args, std::nullopt));
+  if (!HasEngine())
+    InstallEngine(Start(topology, args, Config::FromEnvironment(), Commit::kUpFront));
 }
 
 void ShutDown(std::shared_ptr<Engine> engine) {
@@ -120,12 +141,26 @@ void Abort(std::shared_ptr<Engine> engine, const std::string& message) {
   engine->Abort(Status(StatusCode::kPeerFailed, message));
 }
 
+// Returns false if operations are still pending after `seconds`.
+bool WaitForGpu(int group, double seconds) {
+  const std::shared_ptr<Engine> engine = EngineOf(group);
+  if (!engine->device().index()) return true;
+  Status status;
+  {
+    const GilRelease release;
+    status = engine->Find(0).value()->WaitUntilIdle(Now() + FromSeconds(seconds));
+  }
+  if (status.code() == StatusCode::kTimeout) return false;
+  RaiseIfError(status);
+  return true;
+}
+
 void BindGroups(py::module_& module) {
   module.def(
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces, double timeout,
-         std::vector<int> global_ranks) {
+         std::vector<int> global_ranks, std::map<std::string, std::string> defaults) {
         if (std::ssize(global_ranks) != topology.size)
           throw py::value_error("join_group: global_ranks needs one entry per rank");
         const RendezvousArgs args{.rendezvous = std::move(rendezvous),
@@ -134,11 +169,16 @@ void BindGroups(py::module_& module) {
                                   .store = std::move(store),
                                   .job_id = std::move(job_id),
                                   .interfaces = std::move(interfaces)};
-        return InstallGroup(Start(topology, args, timeout, std::move(global_ranks)));
+        Result<Config> config = ConfigOfGroup({.timeout_seconds = timeout,
+                                               .global_ranks = std::move(global_ranks),
+                                               .defaults = std::move(defaults)});
+        // Programs create many groups that carry little or no data.
+        return InstallGroup(Start(topology, args, std::move(config), Commit::kOnAccess));
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
-      py::arg("global_ranks"));
+      py::arg("global_ranks"), py::arg("defaults") = std::map<std::string, std::string>());
+  module.def("wait_for_gpu", &WaitForGpu, py::arg("group"), py::arg("seconds"));
   module.def(
       "set_group_timeout",
       [](int group, double seconds) { EngineOf(group)->SetTimeout(FromSeconds(seconds)); },

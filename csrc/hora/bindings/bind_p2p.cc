@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <string>
 #include <string_view>
 #include <utility>
 
@@ -12,11 +13,18 @@
 #include "hora/bindings/ops/handle_object.h"
 #include "hora/bindings/python/exceptions.h"
 #include "hora/bindings/tensor/tensor_access.h"
+#include "hora/engine/lanes/gpu_backend_selection.h"
 
 namespace hora::bindings {
 namespace {
 
 namespace py = pybind11;
+
+std::shared_ptr<ProcessSet> SetOrRaise(int process_set) {
+  Result<std::shared_ptr<ProcessSet>> set = FindSet(process_set);
+  if (!set) Raise(set.error());
+  return std::move(*set);
+}
 
 template <class Submit>
 py::object SubmitP2p(std::string_view label, const py::object& tensor, int peer, std::int32_t tag,
@@ -25,11 +33,10 @@ py::object SubmitP2p(std::string_view label, const py::object& tensor, int peer,
   if (!ReadTensor(tensor, view) || view.device.type != DeviceType::kCpu) {
     throw py::type_error("send and receive require a dense CPU tensor");
   }
-  Result<std::shared_ptr<ProcessSet>> set = FindSet(process_set);
-  if (!set) Raise(set.error());
+  std::shared_ptr<ProcessSet> set = SetOrRaise(process_set);
   auto handle = std::make_shared<Handle>(fmt::format("{} {}, tag {}", label, peer, tag));
-  RaiseIfError(submit(**set, view, handle));
-  return MakeHandle(BoundHandle(std::move(*set), std::move(handle), tensor, py::none()), py::none(),
+  RaiseIfError(submit(*set, view, handle));
+  return MakeHandle(BoundHandle(std::move(set), std::move(handle), tensor, py::none()), py::none(),
                     /*is_profiled=*/false);
 }
 
@@ -47,6 +54,15 @@ py::object Receive(const py::object& tensor, int from, std::int32_t tag, int pro
                    });
 }
 
+void CancelSend(int to, const std::string& message, int process_set) {
+  RaiseIfError(SetOrRaise(process_set)->CancelSend(to, Status(StatusCode::kStalled, message)));
+}
+
+void CancelReceives(int from, std::int32_t tag, const std::string& message, int process_set) {
+  const Status cause(StatusCode::kStalled, message);
+  RaiseIfError(SetOrRaise(process_set)->CancelReceives(from, tag, cause));
+}
+
 }  // namespace
 
 void BindP2p(py::module_& module) {
@@ -54,6 +70,10 @@ void BindP2p(py::module_& module) {
              py::arg("process_set") = 0);
   module.def("receive", &Receive, py::arg("tensor"), py::arg("source"), py::arg("tag"),
              py::arg("process_set") = 0);
+  module.def("cancel_send", &CancelSend, py::arg("to"), py::arg("message"), py::arg("process_set"));
+  module.def("cancel_receives", &CancelReceives, py::arg("source"), py::arg("tag"),
+             py::arg("message"), py::arg("process_set"));
+  module.def("log_staging_between_hosts", &LogStagingBetweenHosts, py::arg("rank"));
 }
 
 }  // namespace hora::bindings

@@ -22,13 +22,19 @@ std::map<int, std::shared_ptr<Engine>>& Groups() {
   return *groups;
 }
 
-std::atomic<bool> forked{false};
+std::atomic<bool> forked{false};  // the job's engine belongs to the parent process
+int next_group = kFirstGroup;
+int first_own_group = kFirstGroup;  // groups with a lower id belong to the parent process
 
 void AfterForkInChild() {
-  if (Slot() == nullptr && Groups().empty()) return;
-  forked.store(true);
-  if (Slot() != nullptr) Slot()->CloseInForkedChild();
-  for (const auto& [id, engine] : Groups()) engine->CloseInForkedChild();
+  if (Slot() != nullptr) {
+    forked.store(true);
+    Slot()->CloseInForkedChild();
+  }
+  for (const auto& [id, engine] : Groups()) {
+    if (id >= first_own_group) engine->CloseInForkedChild();
+  }
+  first_own_group = next_group;
 }
 
 void RegisterForkHandler() {
@@ -62,13 +68,12 @@ std::shared_ptr<Engine> RemoveEngine() {
 
 int InstallGroup(std::shared_ptr<Engine> engine) {
   RegisterForkHandler();
-  static int next = kFirstGroup;
-  Groups()[next] = std::move(engine);
-  return next++;
+  Groups()[next_group] = std::move(engine);
+  return next_group++;
 }
 
 std::shared_ptr<Engine> RemoveGroup(int id) {
-  if (forked.load()) return nullptr;
+  if (id < first_own_group) return nullptr;
   const auto found = Groups().extract(id);
   return found.empty() ? nullptr : found.mapped();
 }
@@ -76,12 +81,13 @@ std::shared_ptr<Engine> RemoveGroup(int id) {
 const std::shared_ptr<Engine>& EngineOf(int process_set) {
   if (process_set < kFirstGroup) return CurrentEngine();
   const auto found = Groups().find(process_set);
-  if (found != Groups().end() && !forked.load()) return found->second;
+  const bool is_inherited = process_set < first_own_group;
+  if (found != Groups().end() && !is_inherited) return found->second;
   Raise(Status(StatusCode::kNotInitialized,
-               forked.load() ? "this process was forked after the group had formed; only the "
-                               "parent may use it"
-                             : "this process is not in the group: it has left the group, or the "
-                               "group has not formed yet"));
+               is_inherited ? "this process was forked after the group had formed; only the "
+                              "parent may use it"
+                            : "this process is not in the group: it has left the group, or the "
+                              "group has not formed yet"));
 }
 
 Result<std::shared_ptr<ProcessSet>> FindSet(int process_set) {

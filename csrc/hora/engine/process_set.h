@@ -71,6 +71,14 @@ class ProcessSet {
               std::shared_ptr<Handle> handle);
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle);
+  // Both methods fail pending transfers with `cause`, which releases their memory. CancelSend also
+  // closes the connection to `to`; see Mailbox for the details.
+  Status CancelSend(int to, const Status& cause) {
+    return ScheduleP2pProgress(p2p_.CancelSend(to, cause));
+  }
+  Status CancelReceives(int from, std::int32_t tag, const Status& cause) {
+    return ScheduleP2pProgress(p2p_.CancelReceives(from, tag, cause));
+  }
 
   // Enables in-place allreduce of tensors in `heap`, starting at the same operation on every rank.
   // Collective; must be called only once. Blocks and fails like SubmitAndWait.
@@ -80,6 +88,10 @@ class ProcessSet {
   void Abort(const Status& cause);
   // Returns the global rank that shut down while this rank waited for it, or -1.
   int shut_down_peer() const { return shut_down_peer_.load(); }
+
+  // Waits until this rank's operations have finished, also on the GPU. Returns kTimeout at the
+  // deadline, and the cause if the set fails meanwhile. A set that has already failed returns OK.
+  Status WaitUntilIdle(TimePoint deadline);
 
   // Leaves the set. Running operations finish first; those not agreed within `timeout` fail with
   // kShutDown on all ranks. Afterwards the set uses neither the board nor the GPU. Idempotent, but

@@ -62,6 +62,13 @@ void ProcessSet::Abort(const Status& cause) {
   bell().Wake();
 }
 
+Status ProcessSet::WaitUntilIdle(TimePoint deadline) {
+  if (board_->aborted() || !IsBusy()) return Status::Ok();
+  FinishWork(deadline);
+  if (board_->aborted()) return board_->abort_status();
+  return IsBusy() ? Status(StatusCode::kTimeout, "") : Status::Ok();
+}
+
 Status ProcessSet::Leave(Duration timeout) {
   if (state_.load() == State::kLeft) return Status::Ok();
   if (Status status = LeaveGroup(timeout); !status.ok()) return status;

@@ -134,8 +134,8 @@ Result<std::vector<RankInfo>> DecodeRankInfos(const RendezvousResult& result) {
 
 class GroupBuilder {
  public:
-  explicit GroupBuilder(const JobGroupOptions& options)
-      : options_(options), deadline_(Now() + options.timeout) {}
+  GroupBuilder(const JobGroupOptions& options, Commit commit)
+      : options_(options), commit_(commit), deadline_(Now() + options.timeout) {}
 
   Result<JobGroup> Run() {
     const Result<SocketAddress> store = SocketAddress::Parse(options_.store);
@@ -221,7 +221,8 @@ class GroupBuilder {
                           .key = options_.credentials.key,
                           .listen_fd = endpoint_.fd.get(),
                           .tunables = infos_[0].tunables,
-                          .timeout = deadline_ - Now()};
+                          .timeout = deadline_ - Now(),
+                          .commit = commit_};
     Result<HostGroup> formed = FormHostGroup(host);
     if (!formed) {
       return Error(formed.error(), "on host {}, whose first rank is {}: {}",
@@ -234,6 +235,7 @@ class GroupBuilder {
   }
 
   const JobGroupOptions& options_;
+  const Commit commit_;
   const TimePoint deadline_;
   SecurityMode data_ = SecurityMode::kTls;
   LocalEndpoint endpoint_;
@@ -250,8 +252,8 @@ JobGroup JobGroup::OnOneHost(HostGroup group) {
   return job;
 }
 
-Result<JobGroup> FormJobGroup(const JobGroupOptions& options) {
-  return GroupBuilder(options).Run();
+Result<JobGroup> FormJobGroup(const JobGroupOptions& options, Commit commit) {
+  return GroupBuilder(options, commit).Run();
 }
 
 }  // namespace hora

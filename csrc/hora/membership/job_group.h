@@ -50,7 +50,7 @@ struct JobGroup {
 // until all ranks have arrived or the timeout expires. May be retried after a failure. Errors name
 // the ranks involved. They are kTimeout; kMismatch if versions, backends or security modes differ,
 // or the ranks of a host are not consecutive; kInvalidArgument if the backend lacks the requested
-// security mode; and the errors of FormHostGroup.
-Result<JobGroup> FormJobGroup(const JobGroupOptions& options);
+// security mode; and the errors of FormHostGroup. `commit` applies to the board of this host.
+Result<JobGroup> FormJobGroup(const JobGroupOptions& options, Commit commit = Commit::kUpFront);
 
 }  // namespace hora

@@ -111,7 +111,7 @@ Board::Board(Segment segment, const BoardOptions& options)
 
 Result<std::shared_ptr<Board>> Board::Create(const BoardOptions& options) {
   if (Status status = CheckOptions(options); !status.ok()) return Fail(std::move(status));
-  Result<Segment> segment = Segment::Create(Layout(options).total);
+  Result<Segment> segment = Segment::Create(Layout(options).total, options.commit);
   if (!segment) return Fail(std::move(segment.error()));
   return Initialize(std::move(*segment), options);
 }
@@ -139,7 +139,7 @@ std::shared_ptr<Board> Board::Initialize(Segment segment, const BoardOptions& op
 }
 
 Result<std::shared_ptr<Board>> Board::Attach(int fd, const BoardOptions& expected) {
-  Result<Segment> segment = Segment::Attach(fd);
+  Result<Segment> segment = Segment::Attach(fd, expected.commit);
   if (!segment) return Fail(std::move(segment.error()));
   return Validate(std::move(*segment), expected);
 }

@@ -55,6 +55,7 @@ struct BoardOptions {
   int size = 1;                           // ranks on this host
   std::size_t window_bytes = 256u << 10;  // the urgent lane's windows may be smaller
   std::uint64_t generation = 0;           // membership generation; each has its own board
+  Commit commit = Commit::kUpFront;       // ignored by CreateWithin and AttachWithin
 };
 
 // Owns the segment, whose layout depends only on size and window_bytes. Const methods and Abort are

@@ -83,10 +83,10 @@ Result<std::span<std::byte>> MapAt(void* address, int fd, std::size_t offset, st
   return std::span<std::byte>(static_cast<std::byte*>(start), bytes);
 }
 
-// Maps the whole memfd and prefaults it, which speeds up the first collective.
-Result<std::span<std::byte>> Map(int fd, std::size_t bytes) {
+// Maps the whole memfd. Prefaulting it speeds up the first collective.
+Result<std::span<std::byte>> Map(int fd, std::size_t bytes, Commit commit) {
   Result<std::span<std::byte>> mapped = MapAt(nullptr, fd, 0, bytes);
-  if (mapped && bytes <= kPopulateLimit) Segment::Populate(*mapped);
+  if (mapped && commit == Commit::kUpFront && bytes <= kPopulateLimit) Segment::Populate(*mapped);
   return mapped;
 }
 
@@ -109,7 +109,7 @@ Result<std::size_t> SealedSize(int fd) {
 
 }  // namespace
 
-Result<Segment> Segment::Create(std::size_t bytes) {
+Result<Segment> Segment::Create(std::size_t bytes, Commit commit) {
   if (bytes == 0 || bytes > kMaxOffset) {
     return Fail(
         Error(StatusCode::kInvalidArgument, "shared memory: invalid size of {} bytes", bytes));
@@ -121,23 +121,25 @@ Result<Segment> Segment::Create(std::size_t bytes) {
   }
   Segment segment(fd, {});
   Status reserved = CheckCapacity(0, bytes);
-  if (reserved.ok()) reserved = Allocate(fd, 0, bytes);
+  if (reserved.ok()) {
+    reserved = commit == Commit::kUpFront ? Allocate(fd, 0, bytes) : Extend(fd, bytes);
+  }
   if (!reserved.ok()) return Fail(std::move(reserved));
   if (fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK) != 0) {
     return Fail(
         Error(StatusCode::kResource, "shared memory: cannot seal: {}", std::strerror(errno)));
   }
-  Result<std::span<std::byte>> mapped = Map(fd, bytes);
+  Result<std::span<std::byte>> mapped = Map(fd, bytes, commit);
   if (!mapped) return Fail(std::move(mapped.error()));
   segment.bytes_ = *mapped;
   return segment;
 }
 
-Result<Segment> Segment::Attach(int fd) {
+Result<Segment> Segment::Attach(int fd, Commit commit) {
   Segment segment(fd, {});
   const Result<std::size_t> size = SealedSize(fd);
   if (!size) return Fail(size.error());
-  Result<std::span<std::byte>> mapped = Map(fd, *size);
+  Result<std::span<std::byte>> mapped = Map(fd, *size, commit);
   if (!mapped) return Fail(std::move(mapped.error()));
   segment.bytes_ = *mapped;
   return segment;

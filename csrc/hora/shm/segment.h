@@ -2,21 +2,28 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <span>
 
 #include "hora/base/result.h"
 
 namespace hora {
 
+// When the pages of a segment are allocated.
+enum class Commit : std::uint8_t {
+  kUpFront,   // at creation, so that no later access fails or takes a page fault
+  kOnAccess,  // on first access, so that unused pages cost no memory
+};
+
 // Owns a mapping and its close-on-exec memfd. A "part" is a segment that maps a range of another
 // segment's memfd and does not own that memfd. Move-only and thread-safe.
 class Segment {
  public:
-  // Reserves the memory up front, so that no later access raises SIGBUS. On failure, returns
-  // kResource with the needed and available sizes. The memfd can grow but cannot shrink (sealed).
-  static Result<Segment> Create(std::size_t bytes);
+  // Returns kResource, with the needed and available sizes, if the memory is not available. The
+  // memfd can grow but cannot shrink (sealed).
+  static Result<Segment> Create(std::size_t bytes, Commit commit = Commit::kUpFront);
   // Takes ownership of a memfd from another process and maps it. Rejects an unsealed memfd.
-  static Result<Segment> Attach(int fd);
+  static Result<Segment> Attach(int fd, Commit commit = Commit::kUpFront);
 
   // Both functions map a part. The caller keeps ownership of `fd` and may close it; the part's fd()
   // is -1. `offset` must be page-aligned. CreatePart checks the available memory and grows the

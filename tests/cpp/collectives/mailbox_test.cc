@@ -69,6 +69,56 @@ class Mailboxes {
   std::vector<std::unique_ptr<Mailbox>> boxes_;
 };
 
+TEST(Mailbox, CanceledReceivesLeaveTheirMessageToTheNextReceive) {
+  Mailboxes mailboxes(2);
+  std::vector<std::byte> abandoned(4), again(4), other_tag(4);
+  Completion first, from_any, unrelated, send, retry;
+  mailboxes[1].Receive(0, 7, abandoned, first.Callback());
+  mailboxes[1].Receive(Mailbox::kAnyRank, 7, abandoned, from_any.Callback());
+  mailboxes[1].Receive(0, 8, other_tag, unrelated.Callback());
+  mailboxes[1].CancelReceives(0, 7, Status(StatusCode::kStalled, "late"));
+  EXPECT_EQ(first.status.code(), StatusCode::kStalled);
+  EXPECT_EQ(from_any.status.code(), StatusCode::kStalled);
+  EXPECT_FALSE(unrelated.is_done);
+  const std::vector<std::byte> sent = Sample(4, 1);
+  mailboxes[0].Send(1, 7, sent, send.Callback());
+  mailboxes[1].Receive(0, 7, again, retry.Callback());
+  mailboxes.ProgressUntilIdle();
+  EXPECT_EQ(again, sent);
+  EXPECT_EQ(abandoned, std::vector<std::byte>(4));
+}
+
+TEST(Mailbox, CancelingAPartlyReceivedMessageFailsLaterReceives) {
+  Mailboxes mailboxes(2);
+  const std::vector<std::byte> sent = Sample(1'000'000);
+  std::vector<std::byte> into(sent.size());
+  Completion send, receive, retry;
+  mailboxes[0].Send(1, 0, sent, send.Callback());
+  mailboxes[1].Receive(0, 0, into, receive.Callback());
+  mailboxes[1].CancelReceives(0, 0, Status(StatusCode::kStalled, "late"));
+  mailboxes[1].Receive(0, 0, into, retry.Callback());
+  mailboxes.ProgressUntilIdle();
+  EXPECT_EQ(receive.status.code(), StatusCode::kStalled);
+  EXPECT_EQ(retry.status.code(), StatusCode::kStalled);
+  EXPECT_EQ(send.status.code(), StatusCode::kShutDown);
+}
+
+TEST(Mailbox, DisconnectFailsAPartlyWrittenMessageOnBothRanks) {
+  Mailboxes mailboxes(2);
+  const std::vector<std::byte> sent = Sample(1'000'000);
+  std::vector<std::byte> into(sent.size());
+  Completion send, retry, receive;
+  mailboxes[0].Send(1, 0, sent, send.Callback());
+  mailboxes[0].Disconnect(1, Status(StatusCode::kStalled, "late"));
+  mailboxes[0].Send(1, 0, sent, retry.Callback());
+  mailboxes[1].Receive(0, 0, into, receive.Callback());
+  mailboxes.ProgressUntilIdle();
+  EXPECT_EQ(send.status.code(), StatusCode::kStalled);
+  EXPECT_EQ(retry.status.code(), StatusCode::kStalled);
+  EXPECT_EQ(receive.status.code(), StatusCode::kShutDown);
+  EXPECT_EQ(mailboxes[0].pending() + mailboxes[1].pending(), 0u);
+}
+
 TEST(Mailbox, TransfersMessagesOfEverySize) {
   Mailboxes mailboxes(2);
   for (const std::size_t count : {0u, 1u, 4096u, 65'520u, 65'536u, 3'000'000u}) {

@@ -56,6 +56,42 @@ void Mailbox::Receive(int from, std::int32_t tag, std::span<std::byte> into, Don
   }
 }
 
+void Mailbox::CancelReceives(int from, std::int32_t tag, const Status& cause) {
+  const std::lock_guard lock(mutex_);
+  std::deque<PostedReceive> remaining;
+  for (PostedReceive& op : posted_) {
+    if (op.tag == tag && (op.from == from || op.from == kAnyRank || from == kAnyRank)) {
+      Complete(op.done, cause, op.from);
+    } else {
+      remaining.push_back(std::move(op));
+    }
+  }
+  posted_ = std::move(remaining);
+  for (int peer = 0; peer < static_cast<int>(peers_.size()); ++peer) {
+    std::optional<PostedReceive>& begun = At(peer).incoming.receive;
+    if (begun && begun->from == from && begun->tag == tag) {
+      Complete(std::exchange(begun, std::nullopt)->done, cause, peer);
+      DisconnectLocked(peer, cause);
+    }
+    UpdatePollFlags(peer);
+  }
+}
+
+void Mailbox::Disconnect(int peer, const Status& cause) {
+  const std::lock_guard lock(mutex_);
+  DisconnectLocked(peer, cause);
+  UpdatePollFlags(peer);
+}
+
+void Mailbox::DisconnectLocked(int rank, const Status& cause) {
+  Peer& peer = At(rank);
+  if (peer.disconnect_cause.ok()) peer.disconnect_cause = cause;
+  if (peer.stream != nullptr) peer.stream->Close();
+  peer.is_closed = peer.has_left = true;
+  FailSends(rank);
+  FailReceives(rank);
+}
+
 // Matches `posted` with the oldest unexpected message of its source and tag; false if none exists.
 bool Mailbox::MatchUnexpected(PostedReceive& posted) {
   int from = kAnyRank;
@@ -252,6 +288,10 @@ void Mailbox::FailReceives(int rank) {
 }
 
 Status Mailbox::PeerLeftError(std::string_view action, std::int32_t tag, int rank) const {
+  if (const Status& cause = At(rank).disconnect_cause; !cause.ok()) {
+    return Error(cause, "{}. Rank {} has closed its connection to rank {}; create a new group",
+                 cause.message(), names_.Of(rank_), names_.Of(rank));
+  }
   return Error(StatusCode::kShutDown, "rank {} has left before rank {} could {} with tag {}",
                names_.Of(rank), names_.Of(rank_), action, tag);
 }

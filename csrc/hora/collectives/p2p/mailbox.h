@@ -39,6 +39,13 @@ class Mailbox {
   void Send(int to, std::int32_t tag, std::span<const std::byte> bytes, Done done);
   void Receive(int from, std::int32_t tag, std::span<std::byte> into, Done done);
 
+  // Fails the posted receives that could match a message with `tag` from `from` (or kAnyRank), so
+  // that a later receive gets that message. If the message has begun to arrive, calls Disconnect.
+  void CancelReceives(int from, std::int32_t tag, const Status& cause);
+  // Closes the stream of `peer` and fails the pending and future transfers that need that stream.
+  // This is the only way to cancel a send, because a part of its message may have been written.
+  void Disconnect(int peer, const Status& cause);
+
   // Transfers pending data. A non-OK status means that a stream is corrupt, which is fatal.
   Status Progress();
   // Returns whether Progress has work to do. Cheap enough for waiters to poll.
@@ -96,7 +103,8 @@ class Mailbox {
     Incoming incoming;
     std::deque<UnexpectedMessage> unexpected;
     bool has_left = false;
-    bool is_closed = false;  // its stream has closed
+    bool is_closed = false;   // its stream has closed
+    Status disconnect_cause;  // not OK after Disconnect
     // Readable without the mutex:
     std::atomic<bool> is_connected{false};
     std::atomic<bool> sends{false};
@@ -115,6 +123,7 @@ class Mailbox {
   bool MatchPostedReceive(int peer);
   bool MatchUnexpected(PostedReceive& posted);
   void Deliver(const PostedReceive& receive, const Header& header, int peer);
+  void DisconnectLocked(int peer, const Status& cause);
   void FailSends(int peer);
   void FailReceives(int peer);
   Status PeerLeftError(std::string_view action, std::int32_t tag, int peer) const;

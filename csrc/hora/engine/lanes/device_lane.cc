@@ -292,10 +292,13 @@ Status DeviceLane::CheckNcclOnAllRanks(Opening& opening, const Status& local) {
 }
 
 void DeviceLane::LogSelection(const Opening& opening) const {
-  if (options_.rank != 0) return;
-  const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
   const int rank = options_.names.Of(options_.rank);
   const std::string& fallback_reason = opening.selection.fallback_reason;
+  if (options_.config.backend == "auto" && options_.layout.hosts() > 1 && fallback_reason.empty()) {
+    LogStagingBetweenHosts(rank);
+  }
+  if (options_.rank != 0) return;
+  const std::string what = fmt::format("GPU tensors of {} use ", options_.name);
   if (opening.selection.backend == GpuBackend::kNccl) {
     Log(LogLevel::kInfo, rank, what + opening.library->description());
   } else if (opening.selection.backend == GpuBackend::kHierarchical) {

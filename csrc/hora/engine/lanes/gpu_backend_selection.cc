@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <charconv>
 #include <utility>
 
 #include "hora/base/format.h"
+#include "hora/base/logging.h"
 #include "hora/collectives/nccl/nccl_library.h"
 #include "hora/negotiation/error_format.h"
 
@@ -138,17 +140,20 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
   if (fallback_reason.empty() && layout.hosts() > 1 && has_local_peers && !flat) {
     return GpuBackendSelection{.backend = GpuBackend::kHierarchical, .fallback_reason = {}};
   }
-  if (fallback_reason.empty() && layout.hosts() > 1) {
-    fallback_reason = fmt::format(
-        "the ranks are on {} hosts, and NCCL neither authenticates nor encrypts; on a trusted "
-        "network, set HORA_GPU_BACKEND=nccl to use it",
-        layout.hosts());
-  }
-  if (!fallback_reason.empty()) {
+  if (!fallback_reason.empty() || layout.hosts() > 1) {
     return GpuBackendSelection{.backend = GpuBackend::kStaged,
                                .fallback_reason = std::move(fallback_reason)};
   }
   return GpuBackendSelection{.backend = GpuBackend::kNccl, .fallback_reason = {}};
+}
+
+void LogStagingBetweenHosts(int global_rank) {
+  static std::atomic<bool> has_logged{false};
+  if (global_rank != 0 || has_logged.exchange(true)) return;
+  Log(LogLevel::kWarning, global_rank,
+      "GPU data between hosts is staged through host memory for encryption, because NCCL neither "
+      "authenticates nor encrypts. On a trusted network, pass --gpu-backend nccl to horarun or set "
+      "HORA_GPU_BACKEND=nccl");
 }
 
 }  // namespace hora

@@ -46,4 +46,8 @@ Result<GpuBackendSelection> SelectGpuBackend(std::span<const GpuCapabilities> al
                                              const RankMap& names, const HostLayout& layout,
                                              bool flat);
 
+// Warns that "auto" stages GPU data between hosts. Only the first call on global rank 0 logs, so
+// that a job with many groups prints one line. Thread-safe.
+void LogStagingBetweenHosts(int global_rank);
+
 }  // namespace hora

@@ -67,6 +67,18 @@ Status P2pLane::Receive(int from, std::int32_t tag, std::span<std::byte> into,
   return Status::Ok();
 }
 
+Status P2pLane::CancelSend(int to, const Status& cause) {
+  Status status = CheckPeer(to);
+  if (status.ok()) mailbox_.Disconnect(to, cause);
+  return status;
+}
+
+Status P2pLane::CancelReceives(int from, std::int32_t tag, const Status& cause) {
+  Status status = from == Mailbox::kAnyRank ? Status::Ok() : CheckPeer(from);
+  if (status.ok()) mailbox_.CancelReceives(from, tag, cause);
+  return status;
+}
+
 void P2pLane::EnsureConnecting(int peer) {
   if (network_ == nullptr || peer == rank_ || mailbox_.is_connected(peer)) return;
   const std::lock_guard lock(mutex_);

@@ -33,6 +33,9 @@ class P2pLane {
   Status Receive(int from, std::int32_t tag, std::span<std::byte> into,
                  std::shared_ptr<Handle> handle);
 
+  Status CancelSend(int to, const Status& cause);  // see Mailbox::Disconnect
+  Status CancelReceives(int from, std::int32_t tag, const Status& cause);
+
   Status Progress() { return mailbox_.Progress(); }
   bool NeedsAttention() const { return mailbox_.NeedsAttention(); }
   void Arm() const { mailbox_.Arm(); }

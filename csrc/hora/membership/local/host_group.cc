@@ -57,8 +57,11 @@ Status CheckOptions(const HostGroupOptions& options) {
 }
 
 Result<HostGroup> FormSingleRank(const HostGroupOptions& options) {
-  Result<std::shared_ptr<Board>> board = Board::Create(
-      {.size = 1, .window_bytes = options.tunables.window_bytes, .generation = NextGeneration()});
+  Result<std::shared_ptr<Board>> board =
+      Board::Create({.size = 1,
+                     .window_bytes = options.tunables.window_bytes,
+                     .generation = NextGeneration(),
+                     .commit = options.commit});
   if (!board) return Fail(std::move(board.error()));
   return HostGroup{.board = std::move(*board), .tunables = options.tunables, .peers = {}};
 }

@@ -178,7 +178,8 @@ Result<std::shared_ptr<Board>> RendezvousClient::AttachBoard(
   }
   return Board::Attach(passed.Release(), {.size = options_.size,
                                           .window_bytes = welcome.tunables.window_bytes,
-                                          .generation = welcome.generation});
+                                          .generation = welcome.generation,
+                                          .commit = options_.commit});
 }
 
 Status RendezvousClient::TimeoutError() const {

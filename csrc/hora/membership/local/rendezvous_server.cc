@@ -30,7 +30,8 @@ RendezvousServer::RendezvousServer(const HostGroupOptions& options, std::uint64_
 Result<HostGroup> RendezvousServer::Form(TimePoint deadline) {
   const BoardOptions board_options{.size = options_.size,
                                    .window_bytes = options_.tunables.window_bytes,
-                                   .generation = generation_};
+                                   .generation = generation_,
+                                   .commit = options_.commit};
   Result<std::shared_ptr<Board>> board = Board::Create(board_options);
   if (!board) return Fail(std::move(board.error()));
   board_ = std::move(*board);
