@@ -122,6 +122,7 @@ class HostEntry:
     size: int
     name: str
     address: str = ""  # For rank 0, which may be unable to resolve the name.
+    key_check: str = ""  # Under RANKS: the fingerprint of the rank's job key, if it has one.
 
 
 def publish_host(store: BootstrapStore, entry: HostEntry, key: str = HOSTS) -> None:

@@ -38,16 +38,17 @@ class ErrorWatcher:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="hora-error-watcher", daemon=True)
         self._thread.start()
-        atexit.register(self._close_at_exit)
+        atexit.register(self.close_after_failure)
 
     def close(self) -> None:
         """Stops the thread. Safe in a forked child, which has no such thread."""
-        atexit.unregister(self._close_at_exit)
+        atexit.unregister(self.close_after_failure)
         self._closed.set()
         if os.getpid() == self._owner_pid:
             self._thread.join(_JOIN_TIMEOUT_S)
 
-    def _close_at_exit(self) -> None:
+    def close_after_failure(self) -> None:
+        """Stops the thread. After a broadcast, rank 0 first gives late ranks time to read it."""
         if self._error_time and self._bootstrap.rank == 0 and os.getpid() == self._owner_pid:
             time.sleep(max(0.0, self._error_time + _LINGER_S - time.monotonic()))
         self.close()

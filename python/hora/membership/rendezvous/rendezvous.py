@@ -79,7 +79,9 @@ class Rendezvous:
         Raises UsageError on every rank if the ranks are not numbered host by host or one of them
         cannot join, and the store's timeout error if a rank does not arrive.
         """
-        topology = find_local_ranks(topology, self.store)
+        topology = find_local_ranks(topology, self.store, key)
+        if self._may_drop_key(topology, key):
+            key = None
         with self.publishing_errors(topology.rank):
             if path := self.environ.get(SECRET_FILE):
                 key = bytes.fromhex(read_secret(Path(path)).key)
@@ -112,6 +114,29 @@ class Rendezvous:
         """Stops the store server. Call it after the group has shut down."""
         if self._server:
             self._server.close()
+
+    def close_listener(self) -> None:
+        """Closes ``Bootstrap.listen_fd``, for a caller that does not close it itself."""
+        if self._listen_fd is not None:
+            os.close(self._listen_fd)
+            self._listen_fd = None
+
+    def abandon(self) -> None:
+        """Releases everything, including the listener, after the group has failed to form."""
+        if self._watcher:
+            self._watcher.close_after_failure()
+        self.store.clear()
+        self.close_listener()
+        self.close()
+
+    def _may_drop_key(self, topology: RankTopology, key: bytes | None) -> bool:
+        """Returns whether ranks of different jobs can use a key that rank 0 publishes instead.
+
+        That is safe on one host, whose Unix socket admits only processes of the same user.
+        """
+        if key is None or not topology.is_single_host or needs_store(self.environ):
+            return False
+        return any(entry["key_check"] != _fingerprint(key) for entry in self.store.records(RANKS))
 
     @contextlib.contextmanager
     def publishing_errors(self, rank: int) -> Iterator[None]:
@@ -221,12 +246,15 @@ def host_identity() -> str:
     return f"{machine_id()}/{os.stat('/proc/self/ns/net').st_ino}"
 
 
-def find_local_ranks(topology: RankTopology, store: BootstrapStore) -> RankTopology:
+def find_local_ranks(
+    topology: RankTopology, store: BootstrapStore, key: bytes | None = None
+) -> RankTopology:
     """Fills in ``local_rank`` and ``local_size`` if the launcher has not provided them."""
     if topology.local_size:
         return topology
     identity = host_identity()
-    publish_host(store, HostEntry(topology.rank, 1, identity), RANKS)
+    key_check = "" if key is None else _fingerprint(key)
+    publish_host(store, HostEntry(topology.rank, 1, identity, key_check=key_check), RANKS)
     entries = gather_hosts(store, topology.size, RANKS)
     local = [entry.rank for entry in entries if entry.name == identity]
     return replace(topology, local_rank=local.index(topology.rank), local_size=len(local))

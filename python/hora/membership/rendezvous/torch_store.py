@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import socket
 from collections.abc import Callable, Mapping
@@ -24,6 +25,9 @@ class TorchStore(BootstrapStore):
       starts the next round.
     - A reader of a value takes a *ticket* from a counter and accepts only a value that was written
       after it took the ticket. The writer rewrites its values whenever ``error`` finds new tickets.
+
+    A custom store needs only ``set``, ``get`` and ``add``. If it has no ``check``, a counter beside
+    each key records that the key exists, because ``get`` blocks on a missing key.
     """
 
     _FIRST_POLL_S = 0.005
@@ -46,6 +50,7 @@ class TorchStore(BootstrapStore):
         self._tickets: dict[str, int] = {}  # Taken by this rank, by key.
         self._own_records: list[tuple[str, dict[str, Any]]] = []
         self._read_records: dict[str, list[dict[str, Any]]] = {}  # By "prefix/round/key".
+        self._has_check = has_check(store)
         self._round = self._enter_round(environ.get("RANK", ""))
         super().__init__(timeout, local_error)
 
@@ -77,7 +82,7 @@ class TorchStore(BootstrapStore):
 
     def publish_error(self, message: str) -> None:
         """Publishes the error for the current round."""
-        self._store.set(f"{self._prefix}/{self._round}/problem", message)
+        self._write(f"{self._prefix}/{self._round}/problem", message)
 
     def clear(self) -> None:
         """On rank 0, removes the data of all ranks, because the values may contain the job key."""
@@ -87,8 +92,10 @@ class TorchStore(BootstrapStore):
         paths = [f"{self._prefix}/{key}" for key in values]
         for path, records in self._read_records.items():
             paths += [f"{path}s", *(f"{path}/{index + 1}" for index in range(len(records)))]
-        with contextlib.suppress(RuntimeError):  # The store has shut down.
-            for path in paths:
+        with contextlib.suppress(RuntimeError):  # The store has shut down, or has no delete_key.
+            for key in values:
+                self._write(f"{self._prefix}/{key}", "")
+            for path in paths if self._has_check else ():
                 self._store.delete_key(path)
 
     def local_address(self) -> str:
@@ -109,27 +116,32 @@ class TorchStore(BootstrapStore):
     def _timeout_error(self, pending: str) -> Exception:
         return RuntimeError(pending)  # Callers treat it like an error of torch's store.
 
-    def _enter_round(self, rank: str) -> str:
+    def _enter_round(self, rank: str) -> int:
         """Returns the round that this rank takes part in."""
-        counter, last_round = f"{self._prefix}/round", f"{self._prefix}/came/{rank}"
-        self._store.compare_set(counter, "", "0")
-        current = self._read(counter)
-        if self._read(last_round) == current:  # If several ranks race here, one succeeds.
-            self._store.compare_set(counter, current, str(int(current) + 1))
-            current = self._read(counter)
-        self._store.set(last_round, current)
+        path = f"{self._prefix}/came/{rank}"
+        last = self._read(path)
+        current = self._first_open_round(int(last or 0))
+        if last == str(current):  # Several ranks may race here; they write the same key.
+            self._write(f"{self._prefix}/{current}/ended", "1")
+            current += 1
+        self._write(path, str(current))
         return current
+
+    def _first_open_round(self, first: int) -> int:
+        return next(
+            n for n in itertools.count(first) if not self._exists(f"{self._prefix}/{n}/ended")
+        )
 
     def _follow_round(self) -> None:
         """Moves to a newer round. Needed if this rank arrived first or missed the last round."""
-        if (current := self._read(f"{self._prefix}/round")) != self._round:
+        if (current := self._first_open_round(self._round)) != self._round:
             self._round = current
             for key, record in self._own_records:
                 self._append(key, record)
 
     def _append(self, key: str, record: dict[str, Any]) -> None:
         path = f"{self._prefix}/{self._round}/{key}"
-        self._store.set(f"{path}/{self._store.add(f'{path}s', 1)}", json.dumps(record))
+        self._write(f"{path}/{self._store.add(f'{path}s', 1)}", json.dumps(record))
 
     def _serve_values(self) -> None:
         """Rewrites this rank's values if readers have taken tickets since the last write."""
@@ -139,7 +151,26 @@ class TorchStore(BootstrapStore):
         ):
             self._served_ticket = ticket
             for key, value in self._values.items():
-                self._store.set(f"{self._prefix}/{key}", f"{ticket} {value}")
+                self._write(f"{self._prefix}/{key}", f"{ticket} {value}")
+
+    def _write(self, path: str, value: str) -> None:
+        self._store.set(path, value)
+        if not self._has_check:
+            self._store.add(f"{path}/exists", 1)
+
+    def _exists(self, path: str) -> bool:
+        if self._has_check:
+            return bool(self._store.check([path]))
+        return bool(self._store.add(f"{path}/exists", 0))
 
     def _read(self, path: str) -> str:
-        return bytes(self._store.get(path)).decode() if self._store.check([path]) else ""
+        return bytes(self._store.get(path)).decode() if self._exists(path) else ""
+
+
+def has_check(store: Any) -> bool:
+    """Returns whether torch's ``store`` implements ``check``, which a Python subclass may omit."""
+    try:
+        store.check(["hora"])
+    except RuntimeError:  # A lost connection fails the next call too.
+        return False
+    return True
