@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 import torch
 from torch.utils._pytree import tree_map
 
@@ -274,4 +275,53 @@ def torch_class(gpu: Gpu) -> type[torch.Tensor]:
             result = function(*inner, **own)
             return tree_map(lambda e: cls(e) if isinstance(e, torch.Tensor) else e, result)
 
+    def on_the_cpu(method):
+        return lambda *args, **kwargs: TorchGpuTensor.__torch_dispatch__(method, (), args, kwargs)
+
+    # These methods select the device before they dispatch, which fails without a driver.
+    for name in ("copy_", "contiguous", "__getitem__", "set_", "resize_", "untyped_storage"):
+        setattr(TorchGpuTensor, name, on_the_cpu(getattr(torch.Tensor, name)))
     return TorchGpuTensor
+
+
+@contextlib.contextmanager
+def cuda_tensors(rank: int) -> Iterator[tuple[Gpu, type[torch.Tensor]]]:
+    """Gives each rank its own GPU in the process groups created meanwhile, or skips the test."""
+    from hora import _core
+    from hora.torch.operations.tensors import PLAIN_TYPES
+
+    folder, nccl = plugin_folder(), fake_nccl()
+    if folder is None or nccl is None:
+        pytest.skip("no simulated hora_cuda.so: build the C++ tests (make build)")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HORA_PLUGIN_DIRECTORY", str(folder))
+        patch.setenv("HORA_NCCL_LIBRARY", str(nccl))
+        patch.setenv("SIMULATED_DEVICES", "2")
+        patch.setenv("SIMULATED_BOARD", f" of {rank}")
+        gpu = Gpu(folder)
+        tensor_class = torch_class(gpu)
+        empty = torch.empty
+
+        def empty_anywhere(*args, device=None, **kwargs):
+            if device is None or torch.device(device).type != "cuda":
+                return empty(*args, device=device, **kwargs)
+            return tensor_class(empty(*args, **kwargs))
+
+        def allocate(device, nbytes, stream):
+            return tensor_class(empty(nbytes, dtype=torch.uint8))
+
+        patch.setattr(torch, "empty", empty_anywhere)
+        patch.setattr(torch.cuda, "current_stream", lambda device=None: gpu.current())
+        tensor_class.record_stream = lambda tensor, stream: None
+        _core.set_cuda_callbacks(gpu.current, allocate, gpu.record)
+        _core.set_tensor_types(tensor_class, *PLAIN_TYPES)
+        yield gpu, tensor_class
+        _core.set_tensor_types(*PLAIN_TYPES)
+
+
+def place_on_hosts(patch: pytest.MonkeyPatch, rank: int, size: int) -> None:
+    """Makes new process groups treat each half of the ranks as a host. They use the loopback."""
+    patch.setattr(
+        "hora.membership.rendezvous.rendezvous.host_identity", lambda: f"{2 * rank // size}"
+    )
+    patch.setenv("HORA_NETWORK_INTERFACES", "lo")

@@ -84,8 +84,10 @@ _OLD_PATHS = {
     "hora.torch.distributed.communicator": "torch.distributed.members",
     "hora.torch.distributed.ddp_hooks": "torch.distributed.compressed_gradients",
     "hora.torch.distributed.factory": "torch.distributed.joining",
-    "hora.torch.distributed.p2p": "torch.distributed.messages torch.distributed.monitored",
-    "hora.torch.distributed.p2p_cuda": "torch.distributed.device_messages",
+    "hora.torch.distributed.p2p": (
+        "torch.distributed.device_messages torch.distributed.messages torch.distributed.monitored "
+        "torch.distributed.p2p_cuda"
+    ),
     "hora.torch.distributed.reconfigurable_group": "torch.distributed.reconfiguring",
     "hora.torch.distributed.torch_patches": "torch.distributed.offered",
     "hora.torch.elastic.disk_checkpoint": "torch.state_files",

@@ -117,15 +117,15 @@ class Collectives:
         self._spec.timeout_s = timeout.total_seconds()
         if self._communicator is not None:
             self._communicator.apply_timeout()
-        self._p2p.apply_timeout()
 
     def shutdown(self) -> None:
         """Leaves the group. Called by ``destroy_process_group``."""
-        self._p2p.close()
-        if self._communicator is not None:
-            self._communicator.leave()
-        self._completions.close()
-        self._p2p_completions.close()
+        try:
+            if self._communicator is not None:
+                self._communicator.leave()
+        finally:
+            self._completions.close()
+            self._p2p_completions.close()
 
     def abort(self) -> None:
         """Fails the pending operations on all ranks and shuts the group down."""

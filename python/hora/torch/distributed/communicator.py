@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import hmac
 import os
 import sys
+import time
 import weakref
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
 
 from hora import _core
-from hora.errors import HoraError, PeerFailedError, ShutDownError, UsageError
+from hora.config.env_vars import get_value
+from hora.errors import HoraError, PeerFailedError, ShutDownError, StallError, UsageError
 from hora.exit_hooks import describe_exception, uncaught_exception, when_main_thread_ends
 from hora.membership.rendezvous.rendezvous import Rendezvous
-from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.rendezvous.torch_store import NUM_NODES, RUN_ID, TorchStore
 from hora.membership.topology import Bootstrap, RankTopology, protect_key, single_rank_bootstrap
 
 _RANK_ORDER_HINT = "give the ranks of each host consecutive numbers"
+_SIGNAL_CHECK_S = 0.1
 
 
 @dataclass
@@ -32,11 +36,18 @@ class GroupSpec:
     store: Any
     timeout_s: float  # for the rendezvous and for operations; may change
     key: memoryview | None = field(default=None, repr=False)  # None: rank 0 creates the key
+    backend: str = "hora"  # the name that the group reports
+    devices: tuple[str, ...] = ("cpu", "cuda")  # the device types that the program gave to hora
+    defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
 
     @property
     def size(self) -> int:
         """The number of members."""
         return len(self.ranks)
+
+    def setting(self, name: str) -> str:
+        """Returns the value of a HORA_ variable for this group."""
+        return get_value(name, {name: os.environ.get(name) or self.defaults.get(name, "")})
 
     def subgroup(self, ranks: Sequence[int], store: Any, timeout: timedelta) -> GroupSpec | None:
         """Returns the spec of the subgroup of group ranks ``ranks``, or None on a non-member."""
@@ -44,9 +55,13 @@ class GroupSpec:
             raise UsageError(f"ranks {list(ranks)} are not all in the group of size {self.size}")
         if self.rank not in ranks:
             return None
-        global_ranks = tuple(self.ranks[rank] for rank in ranks)
-        index = list(ranks).index(self.rank)
-        return GroupSpec(index, global_ranks, store, timeout.total_seconds(), self.key)
+        return replace(
+            self,
+            rank=list(ranks).index(self.rank),
+            ranks=tuple(self.ranks[rank] for rank in ranks),
+            store=store,
+            timeout_s=timeout.total_seconds(),
+        )
 
 
 def derive_key(key: memoryview, label: str) -> memoryview:
@@ -64,29 +79,56 @@ class Communicator:
         self._pid = os.getpid()
         self._spec = spec
         bootstrap, rendezvous = _rendezvous(spec)
-        self.number = _core.join_group(
-            _core.Topology(*bootstrap.as_tuple()),
-            *bootstrap.rendezvous_args(),
-            spec.timeout_s,
-            spec.ranks,
-        )
+        try:
+            self.number = _core.join_group(
+                _core.Topology(*bootstrap.as_tuple()),
+                *bootstrap.rendezvous_args(),
+                spec.timeout_s,
+                spec.ranks,
+                dict(spec.defaults),
+            )
+        except BaseException:
+            if rendezvous is not None:
+                rendezvous.abandon()
+            raise
         self.is_on_one_host = bootstrap.is_single_host
         if rendezvous is not None:
             rendezvous.on_complete()
+            rendezvous.close_listener()
         self._rendezvous = rendezvous
         self._active.add(self)
+        _leave_on_os_exit()
 
     def apply_timeout(self) -> None:
         """Applies the spec's current timeout to operations submitted from now on."""
         _core.set_group_timeout(self.number, self._spec.timeout_s)
 
     def leave(self) -> None:
-        """Leaves the group, which fails pending operations on all ranks. Idempotent."""
-        if self in self._active and os.getpid() == self._pid:
-            self._active.discard(self)
+        """Leaves the group, which fails pending operations on all ranks. Idempotent.
+
+        A group that has used a GPU first waits for its operations, because the program cannot tell
+        from a finished ``wait()`` that the GPU is done. Raises ``HoraError`` if they fail.
+        """
+        if self not in self._active or os.getpid() != self._pid:
+            return
+        self._active.discard(self)
+        try:
+            self._wait_for_gpu()
+        finally:
             _core.leave_group(self.number)
             if self._rendezvous is not None:
                 self._rendezvous.close()
+
+    def _wait_for_gpu(self) -> None:
+        deadline = time.monotonic() + self._spec.timeout_s
+        while not _core.wait_for_gpu(self.number, _SIGNAL_CHECK_S):
+            if time.monotonic() > deadline:
+                raise StallError(
+                    f"destroy_process_group: the GPU operations of rank "
+                    f"{self._spec.ranks[self._spec.rank]} have not finished within "
+                    f"{self._spec.timeout_s:g} s and are aborted. Check that all ranks have "
+                    "started them, or pass a longer timeout="
+                )
 
     def abort(self, event: str) -> None:
         """Fails the group on all ranks with the error "rank <global rank> <event>"."""
@@ -101,7 +143,7 @@ class Communicator:
 def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
-    environ = _environ(spec)
+    environ = group_environ(spec.store, spec.rank, spec.size)
     try:
         store = TorchStore(spec.store, environ, spec.timeout_s)
         rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
@@ -116,10 +158,11 @@ def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
         ) from error
 
 
-def _environ(spec: GroupSpec) -> Mapping[str, str]:
-    """Returns torchrun's variables for this group, and Gloo's choice of network interface."""
-    environ = dict(os.environ, RANK=str(spec.rank), WORLD_SIZE=str(spec.size))
-    store = spec.store
+def group_environ(store: Any, rank: int, size: int) -> Mapping[str, str]:
+    """Returns torchrun's variables for a group, and Gloo's choice of network interface."""
+    environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
+    for name in (RUN_ID, NUM_NODES):  # the members may come from different launchers
+        environ.pop(name, None)
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     environ["MASTER_ADDR"] = getattr(store, "host", "")
@@ -144,6 +187,25 @@ def _leave_all() -> None:
             communicator.leave()
         except HoraError as error:
             print(f"hora: while leaving a process group: {error}", file=sys.stderr)
+
+
+@functools.cache
+def _leave_on_os_exit() -> None:
+    """Makes ``os._exit(0)`` leave the groups. Otherwise the peers would report this rank as dead.
+
+    A forked child of ``multiprocessing`` ends with that call, which runs no ``atexit`` hook.
+    """
+    exit_at_once = os._exit
+
+    @functools.wraps(exit_at_once)
+    def leave_and_exit(status: int) -> NoReturn:
+        try:
+            if status == 0:
+                _leave_all()
+        finally:
+            exit_at_once(status)
+
+    os._exit = leave_and_exit
 
 
 when_main_thread_ends(_abort_on_uncaught_exception)

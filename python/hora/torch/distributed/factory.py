@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch.distributed as dist
@@ -12,9 +13,24 @@ from hora.membership.detect import session
 from hora.torch.distributed.backend import backend_class
 from hora.torch.distributed.collectives import Collectives
 from hora.torch.distributed.communicator import GroupSpec, derive_key
+from hora.torch.distributed.mixed_group import MixedProcessGroup
+from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 from hora.torch.distributed.torch_patches import patch_torch_distributed
+
+
+@dataclass(frozen=True)
+class GlooReplacement:
+    """The ``pg_options`` of a group that hora serves in place of Gloo.
+
+    Attributes:
+        devices: The device types that Gloo would have served.
+        other_devices: The ``ProcessGroup`` that PyTorch has built for the other devices, or None.
+    """
+
+    devices: tuple[str, ...]
+    other_devices: Any = None
 
 
 def join(options: Any, more: Any = None) -> Collectives:
@@ -22,7 +38,7 @@ def join(options: Any, more: Any = None) -> Collectives:
 
     Args:
         options: PyTorch's ``_DistributedBackendOptions``.
-        more: The user's ``pg_options``.
+        more: The user's ``pg_options``, or a ``GlooReplacement``.
 
     Raises:
         HoraError: The rendezvous failed. The message names any missing ranks.
@@ -35,11 +51,28 @@ def join(options: Any, more: Any = None) -> Collectives:
         key=_group_key(options),
     )
     patch_torch_distributed()
+    if isinstance(more, GlooReplacement):
+        spec = replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
+        if more.other_devices is not None:
+            return MixedProcessGroup(spec, more.other_devices)
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
         return ReconfigurableProcessGroup(spec)
-    if hasattr(dist, "BackendBase") and _needs_torch_group(options.process_group):
-        return backend_class(dist.BackendBase)(spec)
-    return HoraProcessGroup(spec)
+    base = getattr(dist, "BackendBase", None)
+    if base is not None and spec.backend == "hora" and _needs_torch_group(options.process_group):
+        return backend_class(base)(spec)
+    if not dist.is_nccl_available():
+        return HoraProcessGroup(spec)
+    group = NcclProcessGroup(spec)
+    group.nccl_options = more
+    return group
+
+
+def _gloo_defaults() -> dict[str, str]:
+    """Returns the settings that match Gloo, which encrypts nothing and stages CUDA tensors."""
+    defaults = {"HORA_GPU_BACKEND": "staged"}
+    if not os.environ.get("HORA_BACKEND", "").endswith("mpi"):  # MPI has no security mode
+        defaults["HORA_DATA_PLANE"] = "auth"
+    return defaults
 
 
 def _needs_torch_group(group: Any) -> bool:
@@ -52,7 +85,8 @@ def _needs_torch_group(group: Any) -> bool:
 def _group_key(options: Any) -> memoryview | None:
     """Derives the group's key from the job key; None unless one horarun started all ranks."""
     launcher_info = session.horarun_assignment()
-    size = dist.get_world_size() if dist.is_initialized() else options.group_size
+    is_subgroup = options.global_ranks_in_group and dist.is_initialized()
+    size = dist.get_world_size() if is_subgroup else options.group_size
     if launcher_info is None or launcher_info.size != size:  # the world may include other processes
         return None
     return derive_key(launcher_info.key, f"process group {options.group_id}")

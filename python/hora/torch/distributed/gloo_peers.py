@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -11,7 +10,8 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError
 from hora.membership.rendezvous.rendezvous import host_identity
-from hora.membership.rendezvous.torch_store import TorchStore
+from hora.membership.rendezvous.torch_store import TorchStore, has_check
+from hora.torch.distributed.communicator import group_environ
 
 _HOSTS = "host"
 
@@ -45,7 +45,7 @@ def find_obstacle(options: Any) -> Obstacle | None:
         hosts.update((record["rank"], record["host"]) for record in store.records(_HOSTS))
         # One key per poll bounds the load on the store. Every missing rank arrives or uses Gloo.
         first = missing()[:1]
-        if first and (has_stale_keys or not _has_started_gloo(options.store, first[0])):
+        if first and (ignores_gloo or not _has_started_gloo(options.store, first[0])):
             return None
         return first
 
@@ -53,9 +53,10 @@ def find_obstacle(options: Any) -> Obstacle | None:
         absent = [global_ranks[peer] for peer in missing()]
         return f"only {len(hosts)} of {size} ranks have arrived; missing ranks: {absent}"
 
-    environ = dict(os.environ, RANK=str(rank), WORLD_SIZE=str(size))
+    environ = group_environ(options.store, rank, size)
     try:
-        has_stale_keys = _has_started_gloo(options.store, rank)  # from an earlier group
+        # Gloo's keys prove nothing if an earlier group has left them.
+        ignores_gloo = not has_check(options.store) or _has_started_gloo(options.store, rank)
         own_keys = PrefixStore("replace_gloo", options.store)
         store = TorchStore(own_keys, environ, options.timeout.total_seconds())
         store.add_record(_HOSTS, rank, {"rank": rank, "host": host_identity()})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -11,87 +12,94 @@ import torch
 from hora import _core
 from hora.errors import ShutDownError, StallError, UsageError, WaitTimeoutError
 from hora.torch.distributed.communicator import GroupSpec
-from hora.torch.distributed.p2p_cuda import CudaPointToPoint
 from hora.torch.distributed.work import CompletionThread, Work
 
 ANY_RANK = -1
-_BARRIER_TAG = -(2**31)  # reserved for monitored_barrier
+# Tags that are reserved for hora's own messages.
+_BARRIER_TAG = -(2**31)
+GPU_IDENTITY_TAG = _BARRIER_TAG + 1
 
 
 class PointToPoint:
-    """The sends and receives of one rank in one process group."""
+    """The sends and receives of one rank in one process group.
+
+    CUDA tensors are staged through host memory. The group's timeout cancels an operation, whereas
+    the timeout of ``Work.wait`` leaves it pending.
+    """
 
     def __init__(self, spec: GroupSpec, group: int, completions: CompletionThread) -> None:
         """``group`` is the ID of the engine's group."""
         self._spec = spec
         self._group = group
         self._completions = completions
-        self._cuda = CudaPointToPoint(spec)
 
     def send(self, tensor: torch.Tensor, to: int, tag: int) -> Work:
         """Starts a send. Sends and receives with the same tag match in call order."""
-        self._check_peer(to)
-        if tensor.is_cuda:
-            return self._cuda.exchange(tensor, to, tag, is_send=True)
-        dense = tensor if _core.can_read(tensor) else _empty_contiguous(tensor).copy_(tensor)
+        self._check("send", tensor, to)
+        # The copy from a GPU waits for the current stream.
+        dense = tensor if _is_direct(tensor) else _host_buffer(tensor).copy_(tensor)
         handle = _core.send(dense, to, tag, self._group)
-        timeout_message = f"rank {self._spec.ranks[to]} has not received a message with tag {tag}"
-        return self._work(handle, tensor, timeout_message)
+
+        def cancel(seconds: float) -> None:
+            fault = f"rank {self._spec.ranks[to]} has not received a message with tag {tag}"
+            _core.cancel_send(to, f"send timed out: {fault} for {seconds:g} s", self._group)
+
+        return Work(self._completions, [_Message(handle, self._spec.timeout_s, cancel)], [tensor])
 
     def receive(self, tensor: torch.Tensor, source: int, tag: int) -> Work:
         """Starts a receive. ``source`` may be ``ANY_RANK``."""
-        self._check_peer(source)
-        if tensor.is_cuda:
-            if source == ANY_RANK:
-                raise UsageError("recv: CUDA tensors need an explicit source; pass src=RANK")
-            return self._cuda.exchange(tensor, source, tag, is_send=False)
-        buffer = tensor if _core.can_read(tensor) else _empty_contiguous(tensor)
+        self._check("recv", tensor, source)
+        buffer = tensor if _is_direct(tensor) else _host_buffer(tensor)
         handle = _core.receive(buffer, source, tag, self._group)
-        sender = "any rank" if source == ANY_RANK else f"rank {self._spec.ranks[source]}"
-        work = self._work(handle, tensor, f"no message with tag {tag} has arrived from {sender}")
+
+        def cancel(seconds: float) -> None:
+            self.cancel_receives(source, tag, seconds)
+
+        work = Work(self._completions, [_Message(handle, self._spec.timeout_s, cancel)], [tensor])
         return work if buffer is tensor else work.into(tensor, buffer)
 
-    def apply_timeout(self) -> None:
-        """Applies the group's current timeout."""
-        self._cuda.apply_timeout()
+    def cancel_receives(self, source: int, tag: int, waited_s: float) -> None:
+        """Fails the receives for ``source`` and ``tag``, so that they take no later message."""
+        sender = "any rank" if source == ANY_RANK else f"rank {self._spec.ranks[source]}"
+        fault = f"no message with tag {tag} has arrived from {sender} for {waited_s:g} s"
+        _core.cancel_receives(source, tag, f"recv timed out: {fault}", self._group)
 
-    def close(self) -> None:
-        """Fails the pending CUDA operations and leaves their groups."""
-        self._cuda.close()
-
-    def _check_peer(self, peer: int) -> None:
+    def _check(self, call: str, tensor: torch.Tensor, peer: int) -> None:
         if peer == self._spec.rank:
-            raise UsageError(f"rank {peer} cannot send messages to itself")
-
-    def _work(self, handle: _core.Handle, tensor: torch.Tensor, timeout_message: str) -> Work:
-        message = _TimedOperation(handle, self._spec.timeout_s, timeout_message)
-        return Work(self._completions, [message], [tensor])
+            raise UsageError(f"{call}: rank {peer} cannot send messages to itself")
+        if tensor.layout is not torch.strided:
+            raise UsageError(f"{call}: the layout {tensor.layout} is unsupported. Call to_dense()")
 
 
-class _TimedOperation:
-    """A send or receive that raises ``StallError`` after the group's timeout."""
+class _Message:
+    """A send or receive that is canceled after the group's timeout."""
 
-    def __init__(self, handle: _core.Handle, timeout_s: float, timeout_message: str) -> None:
+    def __init__(
+        self, handle: _core.Handle, timeout_s: float, cancel: Callable[[float], None]
+    ) -> None:
         self._handle = handle
         self._timeout_s = timeout_s
-        self._timeout_message = timeout_message
-        self.completed = handle.completed
+        self._cancel = cancel
+        self.completed = self.done = handle.completed
         self.source = handle.source
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Waits for ``timeout`` seconds, or for the group's timeout if None."""
+        """Waits for ``timeout`` seconds. If None, raises ``StallError`` at the group's timeout."""
         try:
             return self._handle.wait(self._timeout_s if timeout is None else timeout)
         except WaitTimeoutError:
             if timeout is not None:
                 raise
-            raise StallError(
-                f"timed out: {self._timeout_message} for {self._timeout_s:g} s"
-            ) from None
+        self._cancel(self._timeout_s)
+        return self._handle.wait()
 
 
-def _empty_contiguous(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.empty(tensor.shape, dtype=tensor.dtype)
+def _is_direct(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and _core.can_read(tensor)
+
+
+def _host_buffer(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
 
 
 def monitored_barrier(
@@ -110,6 +118,7 @@ def monitored_barrier(
         try:
             return p2p.receive(empty, peer, _BARRIER_TAG).wait(timedelta(seconds=remaining_s))
         except (WaitTimeoutError, ShutDownError):
+            p2p.cancel_receives(peer, _BARRIER_TAG, timeout_s)
             return False
 
     if rank != 0:

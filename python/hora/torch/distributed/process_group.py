@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
-from torch._C._distributed_c10d import PrefixStore
+from torch._C._distributed_c10d import Backend, PrefixStore
 from torch.distributed import ProcessGroup
 
 from hora.errors import UsageError
@@ -30,7 +30,7 @@ def _unsupported(limitation: str) -> Any:
 class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
     """The process group that ``init_process_group("hora")`` and ``new_group`` create."""
 
-    _device_types = (torch.device("cpu"), torch.device("cuda"))
+    device_group: Any = None  # PyTorch's group for the tensors that hora does not serve
 
     def __init__(self, membership: GroupSpec) -> None:
         """Blocks until all ranks have joined. Raises ``HoraError`` on failure."""
@@ -41,6 +41,19 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
 
     def _initialize(self, membership: GroupSpec) -> None:
         self._connect(membership)
+
+    def getBackendName(self) -> str:
+        """Returns "hora", or "gloo" if the group replaces a Gloo group."""
+        return self._spec.backend
+
+    @property
+    def options(self) -> Backend.Options:
+        """The options for creating another group like this one."""
+        return Backend.Options(self._spec.backend, timedelta(seconds=self._spec.timeout_s))
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device(device) for device in self._spec.devices]
 
     def setGroupName(self, name: str) -> None:
         """Sets the group's name. PyTorch calls this once."""
@@ -65,11 +78,12 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
         """Returns the store used for rendezvous."""
         return self._spec.store
 
-    def get_backend(self, device: torch.device | str) -> HoraProcessGroup:
+    def get_backend(self, device: torch.device | str) -> Any:
         """Returns the backend for ``device``, which is the group itself."""
         return self
 
-    _get_backend = get_backend
+    def _get_backend(self, device: torch.device | str) -> Any:
+        return self.get_backend(device)
 
     # --- Unsupported features --------------------------------------------------------------------
 
@@ -105,13 +119,27 @@ class HoraProcessGroup(Collectives, _Base):  # type: ignore[misc]
 
         Every rank must call this, each with the ranks of its own subgroup.
         """
-        self._splits += 1
-        name = group_name or f"{self.getGroupName()}:split:{self._splits}"
-        store = PrefixStore(f"{name}/", self._spec.store)
-        spec = self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout)
+        name, description = self._labels_of_split(group_name, group_desc)
+        spec = self._spec_of_split(ranks, name, timeout, opts)
         if spec is None:
             return None
-        group = HoraProcessGroup(spec)
+        group = self._create_subgroup(spec)
         group.setGroupName(name)
-        group.setGroupDesc(group_desc or f"{self.getGroupDesc()}:split:{self._splits}")
+        group.setGroupDesc(description)
         return group
+
+    def _labels_of_split(self, name: str | None, description: str | None) -> tuple[str, str]:
+        """Counts a split and returns the name and the description of its subgroup."""
+        self._splits += 1
+        suffix = f":split:{self._splits}"
+        return name or self.getGroupName() + suffix, description or self.getGroupDesc() + suffix
+
+    def _spec_of_split(
+        self, ranks: Sequence[int], name: str, timeout: timedelta | None, opts: Any
+    ) -> GroupSpec | None:
+        # The disjoint subgroups of one split may have the same name.
+        store = PrefixStore(f"{name}/{min(ranks, default=0)}/", self._spec.store)
+        return self._spec.subgroup(ranks, store, timeout or (opts or self.options)._timeout)
+
+    def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
+        return HoraProcessGroup(spec)

@@ -8,6 +8,7 @@ a handle, the script collects the handles of the live ranks, and those ranks cal
 from __future__ import annotations
 
 import secrets
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -15,13 +16,13 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hora.errors import PeerFailedError, UsageError
 from hora.torch.distributed.communicator import GroupSpec, derive_key
-from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.work import Work
 
 _NO_GROUP = 2**31 - 1  # an ID that no engine group has
 
 
-class ReconfigurableProcessGroup(HoraProcessGroup):
+class ReconfigurableProcessGroup(NcclProcessGroup):
     """A process group that is not connected until the first ``reconfigure``."""
 
     supports_reconfigure = True
@@ -60,7 +61,8 @@ class ReconfigurableProcessGroup(HoraProcessGroup):
         self._claim_uuid(store, opts.uuid)
         self.shutdown()
         key, timeout_s = self._initial_spec.key, self._spec.timeout_s
-        spec = GroupSpec(
+        spec = replace(
+            self._initial_spec,
             rank=handles.index(self._handle),
             ranks=tuple(range(len(handles))),
             store=store,

@@ -5,14 +5,16 @@ from __future__ import annotations
 import functools
 import inspect
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from hora.torch.distributed.mixed_group import RoutingProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.split import split_group
 
 
 def _hora_group(group: Any) -> HoraProcessGroup | None:
@@ -24,7 +26,7 @@ def _hora_group(group: Any) -> HoraProcessGroup | None:
 @functools.cache
 def patch_torch_distributed() -> None:
     """Installs the patches, once. They call the original function for other backends."""
-    for patch in (monitored_barrier, _set_pg_timeout, split_group):
+    for patch in (monitored_barrier, _set_pg_timeout, split_group, batch_isend_irecv):
         if function := getattr(distributed_c10d, patch.__name__, None):
             _patch_in_place(inspect.unwrap(function), patch)
 
@@ -66,19 +68,10 @@ def _set_pg_timeout(timeout: timedelta, group: Any = None) -> Any:
     return resolved.set_timeout(timeout)
 
 
-def split_group(  # noqa: PLR0917 - PyTorch's signature
-    parent_pg: Any = None,
-    split_ranks: Sequence[Sequence[int]] | None = None,
-    timeout: timedelta | None = None,
-    pg_options: Any = None,
-    group_desc: str | None = None,
-    backend: str | None = None,
-) -> Any:
-    """Replaces PyTorch's function, which requires a GPU."""
-    if not split_ranks or _hora_group(parent_pg) is None:
+def batch_isend_irecv(p2p_op_list: list[dist.P2POp]) -> Any:
+    """Replaces PyTorch's function, which passes a batch to NCCL only for its own group class."""
+    distributed_c10d._check_p2p_op_list(p2p_op_list)
+    group = _hora_group(p2p_op_list[0].group)
+    if not isinstance(group, RoutingProcessGroup) or p2p_op_list[0].tensor.is_cpu:
         return NotImplemented
-    parent = dist.get_process_group_ranks(parent_pg)
-    rank = parent.index(dist.get_rank())
-    split = next((ranks for ranks in split_ranks if rank in ranks), split_ranks[0])
-    members = [parent[index] for index in split]  # may not include this rank
-    return dist.new_group(members, timeout, use_local_synchronization=True, group_desc=group_desc)
+    return group.batch_isend_irecv(p2p_op_list)

@@ -1,0 +1,210 @@
+"""The process group that hands CUDA tensors to PyTorch's NCCL backend where NCCL can be used.
+
+The choice depends on the GPU of each rank, which is known only at its first CUDA operation. The
+rules are those of the engine's ``SelectGpuBackend``. In all other cases the engine runs the
+operation, and it reports why it does not use NCCL.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, ProcessGroup
+
+from hora.errors import StallError
+from hora.torch.distributed.communicator import GroupSpec
+from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_p2p
+from hora.torch.distributed.p2p import GPU_IDENTITY_TAG, PointToPoint
+from hora.torch.distributed.process_group import HoraProcessGroup
+from hora.torch.distributed.reductions import bitwise_function, op_of
+from hora.torch.distributed.work import Work
+
+_REDUCTIONS = ("allreduce", "reduce", "_reduce")  # prefixes of method names
+_DIGEST_BYTES = 16
+
+
+class NcclProcessGroup(RoutingProcessGroup):
+    """A "hora" group in a PyTorch build with NCCL."""
+
+    nccl_options: Any = None  # the program's ``pg_options``, if they are NCCL's
+
+    def _attach(self, spec: GroupSpec, number: int) -> None:
+        super()._attach(spec, number)
+        is_on_one_host = self._communicator is not None and self._communicator.is_on_one_host
+        self._selection = _Selection(spec, self._p2p, is_on_one_host)
+        self._nccl_lock = threading.Lock()
+        # This rank's GPU, once the collectives use NCCL. All ranks set it in the same call.
+        self._nccl_device: torch.device | None = None
+        self._is_coalescing = False
+        self.device_group = None
+
+    def _route(self, method: str, tensor: torch.Tensor, arguments: Sequence[Any]) -> Any:
+        """Keeps the calls that NCCL lacks: sparse and bitwise reductions, and tagged messages."""
+        if not tensor.is_cuda or tensor.is_sparse or method == "recv_anysource":
+            return None
+        if self._is_coalescing:
+            return self.device_group
+        if method in ("send", "recv"):
+            peer, tag = (*arguments, 0)[1:3]
+            if tag != 0 or not self._selection.allows_nccl(tensor.device, [peer]):
+                return None
+            return self._nccl_group()
+        if method.startswith(_REDUCTIONS) and any(map(_is_bitwise, arguments)):
+            return None
+        return self._route_coalesced(tensor.device)
+
+    def _route_coalesced(self, device: torch.device) -> Any:
+        if device.type != "cuda":
+            return None
+        if self._nccl_device is None and self._selection.allows_nccl(device, range(self.size())):
+            self._nccl_device = device
+        return None if self._nccl_device is None else self._nccl_group()
+
+    def _nccl_group(self) -> Any:
+        """Returns the device group. Creating it does not communicate: NCCL connects on use."""
+        with self._nccl_lock:
+            if self.device_group is None:
+                self._adopt(self._create_nccl_group())
+            return self.device_group
+
+    def _create_nccl_group(self) -> Any:
+        """Creates the group as PyTorch's ``_new_process_group_helper`` does for "nccl"."""
+        spec, nccl = self._spec, dist.ProcessGroupNCCL
+        is_given = isinstance(self.nccl_options, nccl.Options)
+        options = self.nccl_options if is_given else nccl.Options()
+        options._timeout = timedelta(seconds=spec.timeout_s)
+        options.global_ranks_in_group = list(spec.ranks)
+        options.group_name = self.group_name
+        store = PrefixStore("nccl/", spec.store)
+        backend = nccl(store, spec.rank, spec.size, options)
+        group = ProcessGroup(store, spec.rank, spec.size)
+        group._set_default_backend(dist.ProcessGroup.BackendType.NCCL)
+        group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
+        group._set_group_name(self.group_name)
+        group._set_group_desc(self.group_desc)
+        return group
+
+    def get_backend(self, device: torch.device | str) -> Any:
+        """Returns NCCL's backend once the group has selected it for ``device``, else the group."""
+        # PyTorch would split the NCCL communicator of a bound group on the non-members of each new
+        # group, and these would wait for the members, which create a communicator of their own.
+        return super().get_backend(device) if self.bound_device_id is None else self
+
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        """Selects the backend and connects NCCL. PyTorch calls this for ``device_id=``."""
+        if group := self._route_coalesced(device):
+            group._get_backend(device).eager_connect_single_device(device)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        super()._start_coalescing(device)
+        self._is_coalescing = self._route_coalesced(device) is not None
+
+    def _end_coalescing(self, device: torch.device) -> Any:
+        self._is_coalescing = False
+        return super()._end_coalescing(device)
+
+    def batch_isend_irecv(self, operations: Sequence[dist.P2POp]) -> list[Any]:
+        """Starts the untagged operations as one NCCL batch, if possible, and stages the others."""
+        device = operations[0].tensor.device
+        untagged = [operation for operation in operations if operation.tag == 0]
+        peers = [operation.group_peer for operation in untagged]
+        # Asking the peers first avoids waiting for other ranks if the answer is no anyway.
+        is_possible = device.type == "cuda" and peers and self._selection.allows_nccl(device, peers)
+        works = []
+        if is_possible and self._route_coalesced(device):
+            self._start_coalescing(device)
+            for operation in untagged:
+                start_p2p(self, operation)
+            works.append(self._end_coalescing(device))
+            operations = [operation for operation in operations if operation.tag != 0]
+        return works + [start_p2p(super(RoutingProcessGroup, self), each) for each in operations]
+
+    def barrier(self, *args: Any, **kwargs: Any) -> Any:
+        """Completes once all ranks have arrived and all earlier collectives are done."""
+        if self._nccl_device is None or self.device_group is None:
+            return super().barrier(*args, **kwargs)
+        options = dist.distributed_c10d.BarrierOptions()
+        options.asyncOp, options.device = True, self._nccl_device
+        on_gpu = self.device_group.barrier(options)
+        on_cpu = super().barrier(*args, **kwargs)
+
+        def finish() -> None:
+            on_gpu.wait()  # blocks the host, unlike the wait for other NCCL operations
+
+        return Work.combine(self._completions, [on_cpu, Work(self._completions, [], [], finish)])
+
+    def _create_subgroup(self, spec: GroupSpec) -> HoraProcessGroup:
+        return NcclProcessGroup(spec)
+
+
+class _Selection:
+    """Decides whether this rank and some peers can use NCCL. Thread-safe.
+
+    On one host, each rank sends the identity of its GPU to all peers at its first CUDA operation,
+    and receives only the identities that it needs. A send therefore waits for no third rank.
+    """
+
+    def __init__(self, spec: GroupSpec, p2p: PointToPoint, is_on_one_host: bool) -> None:
+        self._spec = spec
+        self._p2p = p2p
+        self._is_on_one_host = is_on_one_host
+        self._requested = spec.setting("HORA_GPU_BACKEND") if dist.is_nccl_available() else "staged"
+        self._lock = threading.Lock()
+        self._identities: dict[int, bytes] = {}  # by group rank: digests of the GPU and the setup
+
+    def allows_nccl(self, device: torch.device, peers: Iterable[int]) -> bool:
+        """Blocks until ``peers`` have started a CUDA operation, unless the settings decide."""
+        if not self._is_on_one_host:
+            return self._requested == "nccl"
+        with self._lock:
+            own = self._identities.get(self._spec.rank) or self._announce(device)
+        if self._requested == "staged":
+            return False
+        gpus = {own[:_DIGEST_BYTES]}
+        for peer in set(peers) - {self._spec.rank}:
+            identity = self._identities.get(peer) or self._receive(peer)
+            if identity[:_DIGEST_BYTES] in gpus or identity[_DIGEST_BYTES:] != own[_DIGEST_BYTES:]:
+                return False
+            gpus.add(identity[:_DIGEST_BYTES])
+        return True
+
+    def _announce(self, device: torch.device) -> bytes:
+        gpu, setup = "", self._requested
+        if self._requested != "staged":
+            gpu = str(torch.cuda.get_device_properties(device).uuid)
+            setup += f" {torch.cuda.nccl.version()}"  # type: ignore[no-untyped-call]
+        identity = self._identities[self._spec.rank] = _digest(gpu) + _digest(setup)
+        message = torch.tensor(list(identity), dtype=torch.uint8, device="cpu")
+        for peer in set(range(self._spec.size)) - {self._spec.rank}:
+            self._p2p.send(message, peer, GPU_IDENTITY_TAG)
+        return identity
+
+    def _receive(self, peer: int) -> bytes:
+        with self._lock:
+            if peer not in self._identities:
+                message = torch.empty(2 * _DIGEST_BYTES, dtype=torch.uint8, device="cpu")
+                try:
+                    self._p2p.receive(message, peer, GPU_IDENTITY_TAG).wait()
+                except StallError:
+                    raise StallError(
+                        f"timed out: rank {self._spec.ranks[peer]} has not started a CUDA "
+                        f"operation in this group for {self._spec.timeout_s:g} s. Check that it "
+                        "makes the same calls, or pass a longer timeout="
+                    ) from None
+                self._identities[peer] = bytes(message.tolist())
+            return self._identities[peer]
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()[:_DIGEST_BYTES]
+
+
+def _is_bitwise(argument: Any) -> bool:
+    is_op = isinstance(argument, (dist.ReduceOp, dist.ReduceOp.RedOpType))
+    return (is_op or hasattr(argument, "reduceOp")) and bool(bitwise_function(op_of(argument)))
