@@ -53,7 +53,7 @@ TABLE = {
     "replace_gloo": "torch.distributed",
     "c10d_backend": "replace_gloo",
     "torch": "data elastic introspection objects torch.algorithms",
-    "torch.elastic": "torch",
+    "torch.elastic": "torch torch.distributed",
     "arrays": "torch",
     # The launcher.
     "launch.output": "",

@@ -151,6 +151,7 @@ def join_group(
     timeout: float,
     global_ranks: Sequence[int],  # by group rank; errors and logs use them
     defaults: dict[str, str] = ...,  # for HORA_ variables that are not set
+    check: Callable[[], None] | None = None,
 ) -> int:
     """Starts an engine for a standalone group, like ``init``, and returns the group's id.
 

@@ -7,8 +7,10 @@ therefore runs in every PyTorch program, and imports the engine only when a grou
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import os
+import sys
 from typing import Any
 
 NAME = "hora"
@@ -29,6 +31,26 @@ def register() -> None:
             )
         if os.environ.get("HORA_REPLACE_GLOO") or os.environ.get("HORA_BACKEND") == NAME:
             importlib.import_module("hora.replace_gloo").install()
+        if "HORA_ELASTIC_TIMEOUT_SECONDS" in os.environ:  # set by horarun --min-np
+            _patch_init_process_group()
+
+
+@functools.cache
+def _patch_init_process_group() -> None:
+    """Lets hora run the rendezvous, in which a replacement rank would wait for all other ranks."""
+    original = sys.modules["torch.distributed"].init_process_group
+
+    @functools.wraps(original)
+    def init_process_group(backend: Any = None, *args: Any, **kwargs: Any) -> Any:
+        switch = sys.modules.get("hora.replace_gloo")
+        if str(backend).lower() != NAME and not (switch and switch.replaces_all_of(backend)):
+            return original(backend, *args, **kwargs)
+        groups = importlib.import_module("hora.torch.elastic.process_groups")
+        return groups.init_process_group(original, backend, *args, **kwargs)
+
+    for name in ("", ".distributed_c10d", ".device_mesh"):
+        module = importlib.import_module(f"torch.distributed{name}")
+        vars(module)["init_process_group"] = init_process_group
 
 
 class _PluginTable(dict[str, Any]):

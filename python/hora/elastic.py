@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
-from typing import Concatenate, ParamSpec, Protocol, TypeVar, cast
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
 from hora.errors import (
@@ -47,6 +48,40 @@ class Recoverable(Protocol):
         """Adapts the state after a new group has formed."""
 
 
+class Attempts:
+    """The contexts that enclose each attempt: one synchronization and one call of the function.
+
+    They recover what a state does not hold, such as the process groups of ``torch.distributed``. A
+    context may replace an exception with the ``HoraError`` that caused it.
+    """
+
+    def __init__(self) -> None:
+        self._contexts: list[Callable[[Any], AbstractContextManager[None]]] = []
+        self._current: tuple[ExitStack, Recoverable] | None = None
+
+    def add_context(self, context: Callable[[Any], AbstractContextManager[None]]) -> None:
+        """Enters ``context(state)`` in each attempt, starting with the one in progress, if any."""
+        self._contexts.append(context)
+        if self._current is not None:
+            stack, state = self._current
+            stack.enter_context(context(state))
+
+    @contextmanager
+    def enter(self, state: Recoverable) -> Iterator[None]:
+        """Runs the enclosed block as an attempt."""
+        with ExitStack() as stack:
+            for context in self._contexts:
+                stack.enter_context(context(state))
+            outer, self._current = self._current, (stack, state)
+            try:
+                yield
+            finally:
+                self._current = outer
+
+
+attempts = Attempts()
+
+
 def run(
     func: Callable[Concatenate[_State, _Params], _Result],
 ) -> Callable[Concatenate[_State, _Params], _Result]:
@@ -71,10 +106,11 @@ def run(
         is_new_group = False
         while True:
             try:
-                if is_new_group:
-                    state.on_reset()
-                state.sync()
-                return func(state, *args, **kwargs)
+                with attempts.enter(state):
+                    if is_new_group:
+                        state.on_reset()
+                    state.sync()
+                    return func(state, *args, **kwargs)
             except HostsUpdatedInterrupt:
                 pass
             except HoraError as error:

@@ -160,7 +160,8 @@ void BindGroups(py::module_& module) {
       "join_group",
       [](const Topology& topology, std::string rendezvous, py::bytes key, int listen_fd,
          std::string store, std::string job_id, std::vector<std::string> interfaces, double timeout,
-         std::vector<int> global_ranks, std::map<std::string, std::string> defaults) {
+         std::vector<int> global_ranks, std::map<std::string, std::string> defaults,
+         py::object check) {
         if (std::ssize(global_ranks) != topology.size)
           throw py::value_error("join_group: global_ranks needs one entry per rank");
         const RendezvousArgs args{.rendezvous = std::move(rendezvous),
@@ -168,7 +169,8 @@ void BindGroups(py::module_& module) {
                                   .listen_fd = listen_fd,
                                   .store = std::move(store),
                                   .job_id = std::move(job_id),
-                                  .interfaces = std::move(interfaces)};
+                                  .interfaces = std::move(interfaces),
+                                  .check = check};
         Result<Config> config = ConfigOfGroup({.timeout_seconds = timeout,
                                                .global_ranks = std::move(global_ranks),
                                                .defaults = std::move(defaults)});
@@ -177,7 +179,8 @@ void BindGroups(py::module_& module) {
       },
       py::arg("topology"), py::arg("rendezvous"), py::arg("key"), py::arg("listen_fd"),
       py::arg("store"), py::arg("job_id"), py::arg("interfaces"), py::arg("timeout"),
-      py::arg("global_ranks"), py::arg("defaults") = std::map<std::string, std::string>());
+      py::arg("global_ranks"), py::arg("defaults") = std::map<std::string, std::string>(),
+      py::arg("check") = py::none());
   module.def("wait_for_gpu", &WaitForGpu, py::arg("group"), py::arg("seconds"));
   module.def(
       "set_group_timeout",

@@ -116,6 +116,11 @@ class MadeProgress:
 
 
 @dataclass(frozen=True)
+class OrderBySlot:
+    """Later generations must number the ranks of a host by slot, not with the survivors first."""
+
+
+@dataclass(frozen=True)
 class PreloadModules:
     """A spare for process ``pid`` may import these comma-separated modules in advance."""
 
@@ -204,9 +209,9 @@ class PeerExited:
 
 
 Message = (
-    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | PreloadModules | PeerUnreachable
-    | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released | JobFailed
-    | RanksMissing | TooFewRanks | MembershipChanged | PeerExited
+    JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | OrderBySlot | PreloadModules
+    | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
+    | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited
 )  # fmt: skip
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}

@@ -96,6 +96,18 @@ def test_ranks_are_numbered_host_by_host():
     assert topologies == {1: (0, 3, 0, 1, 0), 3: (1, 3, 0, 2, 1), 4: (2, 3, 1, 2, 0)}
 
 
+@pytest.mark.parametrize(("by_slot", "slots"), [(False, (1, 2, 0)), (True, (0, 1, 2))])
+def test_replacement_gets_its_previous_rank_only_on_request(by_slot, slots):
+    job = FakeTransport(3, min_size=3)
+    if by_slot:
+        job.receive(1, protocol.OrderBySlot())
+    job.exit(0, code=-9)
+    job.restart(0)
+    job.join(0, generation=0, joined=False)
+    job.join(1, 2)
+    assert job.started == [Generation(2, (slots,))]
+
+
 def test_failed_rendezvous_is_retried_until_a_member_has_left():
     job = FakeTransport(2)
     job.join(0, joined=False)

@@ -57,6 +57,8 @@ class ElasticController:
                 self._transport.send(rank.slot, protocol.RetryRendezvous())
             case protocol.CancelJoin():
                 self.generations.cancel_join(rank.slot)
+            case protocol.OrderBySlot():
+                self.generations.orders_by_slot = True
             case protocol.RendezvousComplete():
                 rank.has_joined = True
             case protocol.MadeProgress():

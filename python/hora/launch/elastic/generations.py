@@ -100,6 +100,7 @@ class Generations:
         self._host_of = {slot: host for host, slots in enumerate(hosts) for slot in slots}
         self.members = set(self._host_of)  # the running slots of the current generation
         self.has_ended = False  # a member has left the current generation
+        self.orders_by_slot = False  # a replacement gets the rank of the process that it replaces
         self._waiting: set[int] = set()  # members that asked to join the next generation
         self._retrying: set[int] = set()  # members that retry the current rendezvous
         self._pending_joins: set[int] = set()  # non-members that asked to join
@@ -209,9 +210,11 @@ class Generations:
                 self._start_next()
 
     def _start_next(self) -> None:
-        # New members come last, so that local rank 0 of each host already has the state.
+        # By default new members come last, so that local rank 0 of each host has the state.
         slots = [slot for slot in self._current.slots if slot in self.members]
         slots += sorted(self._pending_joins)
+        if self.orders_by_slot:
+            slots.sort()
         hosts = tuple(
             tuple(slot for slot in slots if self._host_of[slot] == host)
             for host in range(len(self._current.hosts))

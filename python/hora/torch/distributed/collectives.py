@@ -77,6 +77,11 @@ class Collectives:
         self._done = Work(self._completions, [], [])
         self._sequence_number = 0  # collectives started so far
 
+    @property
+    def last_error(self) -> Exception | None:
+        """The last error of a future. PyTorch's C++ code reraises it as a plain RuntimeError."""
+        return self._completions.last_error
+
     # --- Backend interface -----------------------------------------------------------------------
 
     def getBackendName(self) -> str:

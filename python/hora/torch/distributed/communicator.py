@@ -10,7 +10,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, ClassVar, NoReturn
@@ -39,6 +39,7 @@ class GroupSpec:
     backend: str = "hora"  # the name that the group reports
     devices: tuple[str, ...] = ("cpu", "cuda")  # the device types that the program gave to hora
     defaults: Mapping[str, str] = field(default_factory=dict)  # for unset HORA_ variables
+    check: Callable[[], None] | None = None  # polled during the rendezvous; raises to cancel it
 
     @property
     def size(self) -> int:
@@ -86,6 +87,7 @@ class Communicator:
                 spec.timeout_s,
                 spec.ranks,
                 dict(spec.defaults),
+                spec.check,
             )
         except BaseException:
             if rendezvous is not None:
@@ -144,8 +146,14 @@ def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
     if spec.size == 1:
         return single_rank_bootstrap("c10d"), None
     environ = group_environ(spec.store, spec.rank, spec.size)
+
+    def local_error() -> str:
+        if spec.check is not None:
+            spec.check()
+        return ""
+
     try:
-        store = TorchStore(spec.store, environ, spec.timeout_s)
+        store = TorchStore(spec.store, environ, spec.timeout_s, local_error)
         rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
         key = None if spec.key is None else bytes(spec.key)
         return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous

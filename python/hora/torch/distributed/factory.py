@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,6 +19,9 @@ from hora.torch.distributed.nccl_group import NcclProcessGroup
 from hora.torch.distributed.process_group import HoraProcessGroup
 from hora.torch.distributed.reconfigurable_group import ReconfigurableProcessGroup
 from hora.torch.distributed.torch_patches import patch_torch_distributed
+
+# Creates the groups of an elastic job, or returns None for a group that cannot be recovered.
+group_override: Callable[[GroupSpec], HoraProcessGroup | None] | None = None
 
 
 @dataclass(frozen=True)
@@ -55,6 +59,8 @@ def join(options: Any, more: Any = None) -> Collectives:
         spec = replace(spec, backend="gloo", devices=more.devices, defaults=_gloo_defaults())
         if more.other_devices is not None:
             return MixedProcessGroup(spec, more.other_devices)
+    if group_override is not None and (elastic_group := group_override(spec)) is not None:
+        return elastic_group
     if any(getattr(source, "enable_reconfigure", False) for source in (options, more)):
         return ReconfigurableProcessGroup(spec)
     base = getattr(dist, "BackendBase", None)

@@ -175,6 +175,7 @@ class CompletionThread:
         )
         self._thread: threading.Thread | None = None
         self._is_busy = False
+        self.last_error: Exception | None = None  # the last error that was set on a future
         self.pending: dict[int, Work] = {}  # collectives not yet waited for, by id(), oldest first
 
     def track(self, work: Work) -> None:
@@ -239,6 +240,7 @@ def _complete(work: Work, future: torch.futures.Future[Any]) -> bool:
     try:
         work.wait()
     except Exception as error:
+        work._completions.last_error = error
         future.set_exception(error)
         return False
     future.set_result(work.result())

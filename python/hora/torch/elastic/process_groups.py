@@ -1,0 +1,307 @@
+"""Recovery of the ``torch.distributed`` process groups of an elastic job.
+
+The script keeps its group objects, and each generation connects them again through a new store on
+rank 0. A process has the same rank in the default group as in hora.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
+from torch.distributed.distributed_c10d import _world
+
+from hora import _core, runtime
+from hora.elastic import attempts
+from hora.errors import (
+    ErrorReason,
+    HoraError,
+    HostsUpdatedInterrupt,
+    MismatchError,
+    PeerFailedError,
+    ShutDownError,
+    StallError,
+    UsageError,
+)
+from hora.membership import detect, launcher_protocol
+from hora.membership.store import LOOPBACK, choose_address, listen_on, split_endpoint
+from hora.membership.topology import Bootstrap
+from hora.torch.distributed import factory
+from hora.torch.distributed.communicator import GroupSpec, derive_key
+from hora.torch.elastic import ddp, fsdp
+from hora.torch.elastic.elastic_group import ElasticProcessGroup
+from hora.torch.objects import allgather_object, broadcast_object
+
+_RANK_LOST = (PeerFailedError, ShutDownError, StallError)
+# Rank 0 listens before it sends the address, so a connection fails only if rank 0 has failed.
+_STORE_CONNECT_TIMEOUT = timedelta(seconds=5)
+
+
+def init_process_group(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Calls PyTorch's ``init_process_group`` so that the group can be recovered.
+
+    A group with its own store, or with other ranks than those of the job, is created unchanged.
+    """
+    arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+    if dist.is_initialized() or not _spans_job(arguments):
+        original(**arguments)
+        return
+    arguments.pop("init_method", None)
+    _recovery().init_default_group(original, arguments)
+
+
+def _spans_job(arguments: dict[str, Any]) -> bool:
+    if not detect.is_elastic() or detect.session.horarun_assignment() is None:
+        return False
+    rank, size = arguments.get("rank", -1), arguments.get("world_size", -1)
+    current = _assignment().rank, _assignment().size
+    is_job = any(rank in (-1, r) and size in (-1, n) for r, n in (current, _initial_position()))
+    return is_job and arguments.get("store") is None and not arguments.get("enable_reconfigure")
+
+
+@functools.cache
+def _recovery() -> GroupRecovery:
+    recovery = GroupRecovery()
+    factory.group_override = recovery.create_group
+    ddp.patch_constructor()
+    attempts.add_context(recovery.attempt)
+    return recovery
+
+
+class GroupRecovery:
+    """Connects the process groups before each attempt, and disconnects them after a failure.
+
+    Groups that the training function has created are destroyed instead, because its next call
+    creates them again. Main thread only.
+    """
+
+    def __init__(self) -> None:
+        self._generation: int | None = None  # the one in which the groups are connected
+        self._is_in_setup = True  # the training function has not been entered yet
+        self._is_initializing = False
+
+    def init_default_group(self, original: Callable[..., None], arguments: dict[str, Any]) -> None:
+        """Creates the default group, which is disconnected unless all ranks run this call."""
+        store = None
+        if self._is_in_setup and _assignment().generation == 1:
+            runtime.init()  # forms a later generation if a rank fails
+        if not self._is_in_setup or _assignment().generation == 1:
+            with self._tolerating_failure_in_setup():
+                store = _open_store(arguments.get("timeout") or default_pg_timeout)
+                self._generation = _assignment().generation
+        if store is None:
+            store, (rank, size) = dist.HashStore(), _initial_position()
+        else:
+            rank, size = runtime.rank(), runtime.size()
+        self._is_initializing = True
+        try:
+            original(**arguments | {"store": store, "rank": rank, "world_size": size})
+        finally:
+            self._is_initializing = False
+
+    def create_group(self, spec: GroupSpec) -> ElasticProcessGroup | None:
+        """Creates a group, or returns None if the default group is not elastic."""
+        if not self._is_initializing and not _is_default_group_elastic():
+            return None
+        group = ElasticProcessGroup(spec)
+        group.is_in_setup = self._is_in_setup
+        if self._generation is not None:
+            with self._tolerating_failure_in_setup():
+                group.connect(dataclasses.replace(spec, check=_raise_if_rank_lost))
+        return group
+
+    @contextmanager
+    def _tolerating_failure_in_setup(self) -> Iterator[None]:
+        try:
+            yield
+        except _RANK_LOST:
+            if not self._is_in_setup:
+                raise
+            self._disconnect()
+
+    @contextmanager
+    def attempt(self, state: object) -> Iterator[None]:
+        """Encloses one call of the training function."""
+        self._is_in_setup = False
+        existing, group_count = list(_world.pg_map), _world.group_count
+        values = list(getattr(state, "__dict__", {}).values())
+        try:
+            if _is_default_group_elastic():
+                self._prepare(state, values)
+            yield
+        except RuntimeError as error:
+            cause = _cause_of(error)
+            is_fatal = isinstance(cause, (UsageError, MismatchError))
+            if isinstance(cause, (HoraError, HostsUpdatedInterrupt)) and not is_fatal:
+                self._disconnect()
+                _destroy_groups_except(existing)
+                _world.group_count = group_count
+                fsdp.abandon_step(values)
+            if cause is error:
+                raise
+            raise cause from error
+
+    def _prepare(self, state: object, values: list[Any]) -> None:
+        """Rejects what cannot be recovered, and connects the groups if necessary. Collective."""
+        _reject_other_backends()
+        ddp.reject_unrecoverable()
+        fsdp.reject_unrecoverable(values)
+        for group in _groups():
+            group.is_in_setup = False
+        # A script's own sync may broadcast from rank 0, which must then be a surviving process.
+        by_slot = type(state).sync.__module__.startswith("hora.")  # type: ignore[attr-defined]
+        if by_slot:
+            detect.session.send_to_launcher(launcher_protocol.OrderBySlot())
+        is_connected = all(group.is_connected for group in _groups())
+        if is_connected and self._generation == _assignment().generation:
+            return
+        _verify_ranks(_reason_for_fixed_ranks(values), by_slot)
+        self._connect()
+        ddp.rebuild_reducers()
+
+    def _connect(self) -> None:
+        self._disconnect()
+        world = _groups()[0].spec
+        store = _open_store(timedelta(seconds=world.timeout_s))
+        for group in _groups():
+            ranks = tuple(range(runtime.size())) if group.spec.ranks == world.ranks else None
+            ranks = ranks or group.spec.ranks
+            spec = dataclasses.replace(
+                group.spec,
+                rank=ranks.index(runtime.rank()),
+                ranks=ranks,
+                store=dist.PrefixStore(f"{group.group_name}/", store),
+                key=derive_key(_assignment().key, f"process group {group.group_name}"),
+                check=_raise_if_rank_lost,
+            )
+            group.connect(spec)
+            _world.pg_map[group] = _world.pg_map[group][0], spec.store
+            _world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
+        self._generation = _assignment().generation
+
+    def _disconnect(self) -> None:
+        self._generation = None
+        for group in _groups():
+            group.disconnect()
+            _world.pg_map[group] = _world.pg_map[group][0], group.spec.store
+
+
+def _groups() -> list[ElasticProcessGroup]:
+    """Returns this rank's elastic groups in order of creation, starting with the default group."""
+    return [group for group in _world.pg_map if isinstance(group, ElasticProcessGroup)]
+
+
+def _is_default_group_elastic() -> bool:
+    return isinstance(dist.group.WORLD, ElasticProcessGroup)
+
+
+def _assignment() -> Bootstrap:
+    assignment = detect.session.horarun_assignment()
+    assert assignment is not None
+    return assignment
+
+
+def _initial_position() -> tuple[int, int]:
+    """Returns the rank and the size with which this process was started. The rank is its slot."""
+    slot = int(os.environ["RANK"])
+    return slot, max(slot + 1, int(os.environ["WORLD_SIZE"]))
+
+
+def _open_store(timeout: timedelta) -> dist.Store:
+    """Starts a store on rank 0 and connects all ranks to it. Collective."""
+    name, assignment = "hora.elastic.store", _assignment()
+    if runtime.rank() == 0:
+        address = LOOPBACK
+        if assignment.store:
+            address = choose_address(assignment.interfaces, split_endpoint(assignment.store)[0])
+        listener = listen_on(address, runtime.size())
+        port = listener.getsockname()[1]
+        store = dist.TCPStore(
+            address, port, None, True, timeout, master_listen_fd=listener.detach()
+        )
+        broadcast_object([address, port], 0, name, allow_pickle=False)
+        return store
+    address, port = broadcast_object(None, 0, name, allow_pickle=False)
+    try:
+        store = dist.TCPStore(address, port, timeout=_STORE_CONNECT_TIMEOUT)
+    except dist.DistError as error:
+        raise PeerFailedError(
+            f"cannot connect to the torch.distributed store of rank 0 at {address}, port {port}",
+            reason=ErrorReason.UNREACHABLE,
+            ranks=[0],
+        ) from error
+    store.set_timeout(timeout)
+    return store
+
+
+def _raise_if_rank_lost() -> None:
+    if (rank := _core.failed_rank()) >= 0:
+        raise PeerFailedError(
+            f"rank {rank} left the job during the rendezvous of a process group",
+            reason=ErrorReason.PEER_EXITED,
+            ranks=[rank],
+        )
+
+
+def _cause_of(error: RuntimeError) -> BaseException:
+    """Returns the loss of a rank that PyTorch has reraised as ``error``, or else ``error``."""
+    if isinstance(error, (HoraError, HostsUpdatedInterrupt)):
+        return error
+    errors = (group.last_error for group in _groups())
+    return next((cause for cause in errors if isinstance(cause, _RANK_LOST)), error)
+
+
+def _destroy_groups_except(kept: list[dist.ProcessGroup]) -> None:
+    for group in reversed(list(_world.pg_map)):
+        if group not in kept:
+            dist.destroy_process_group(group)
+
+
+def _reject_other_backends() -> None:
+    for group, (backend, _) in _world.pg_map.items():
+        if not isinstance(group, ElasticProcessGroup):
+            raise UsageError(
+                f"hvd.elastic.run: cannot recover the process group on backend {backend!r} with "
+                f"ranks {list(_world.pg_group_ranks[group])}. Create it inside the training "
+                'function, or on backend "hora"'
+            )
+
+
+def _reason_for_fixed_ranks(values: list[Any]) -> str:
+    """Returns the object that depends on this process's rank and size, or "" if there is none."""
+    if any(map(fsdp.is_sharded, values)):
+        return "a sharded model (FSDP2 or DTensor)"
+    world, *others = (group.spec.ranks for group in _groups())
+    return next((f"the subgroup of ranks {list(ranks)}" for ranks in others if ranks != world), "")
+
+
+def _verify_ranks(reason: str, by_slot: bool) -> None:
+    """Checks that the ranks of this generation suit the script. Collective.
+
+    Raises:
+        HostsUpdatedInterrupt: The generation was formed before the launcher received
+            ``OrderBySlot``, so a new one is needed.
+        UsageError: Some rank has a ``reason`` to need its initial rank and size, and they changed.
+    """
+    slot, size = _initial_position()
+    local = [runtime.rank() - runtime.local_rank(), slot], size, reason
+    positions, sizes, reasons = zip(
+        *allgather_object(local, "hora.elastic.slots", allow_pickle=False), strict=True
+    )
+    if by_slot and list(positions) != sorted(positions):
+        raise HostsUpdatedInterrupt
+    slots = [slot for _, slot in positions]
+    if any(reasons) and slots != list(range(max(sizes))):
+        raise UsageError(
+            f"hvd.elastic.run: {max(reasons)} needs the {max(sizes)} ranks with which the job "
+            f"started, in the same order, but the job continues with ranks {slots}. Use "
+            f"TorchState, and --min-np {max(sizes)} so that the job waits for a replacement"
+        )
