@@ -69,16 +69,20 @@ class _GroupRequest:
         self._create_in_torch = functools.partial(create_in_torch, **arguments)
         self._arguments = arguments
         self._config = _c10d.BackendConfig(arguments["backend"])
-        self._backends: dict[str, str] = self._config.get_device_backend_map()  # by device type
-        self._gloo_devices = tuple(d for d, name in self._backends.items() if name == "gloo")
+        backends = self._config.get_device_backend_map().items()
+        self._gloo_devices = tuple(device for device, name in backends if name == "gloo")
+        self._others = ",".join(f"{device}:{name}" for device, name in backends if name != "gloo")
         self._group: Any = None
 
     def serve(self) -> Any:
         """Returns PyTorch's result, the group and its store. The group is hora's if possible."""
         if not _is_enabled() or not self._gloo_devices:
             return self._create_in_torch()
+        changes = {"backend": f"cpu:{_PLUGIN}", "backend_options": self}
+        if self._others:
+            changes["device_id"] = None  # otherwise PyTorch would connect the other backend twice
         try:
-            group, store = self._create_in_torch(backend=f"cpu:{_PLUGIN}", backend_options=self)
+            group, store = self._create_in_torch(**changes)
         except _StayOnGloo as error:
             if error.is_logged_here:
                 _log_once(f"a process group stays on Gloo because {error}")
@@ -100,7 +104,7 @@ class _GroupRequest:
         if reason := self._unsupported_feature():
             raise _StayOnGloo(reason, is_logged_here=options.group_rank == 0)
         try:
-            backend = importlib.import_module("hora.torch.distributed")
+            factory = importlib.import_module("hora.torch.distributed.factory")
             peers = importlib.import_module("hora.torch.distributed.gloo_peers")
         except (ImportError, UsageError) as error:
             raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
@@ -108,16 +112,31 @@ class _GroupRequest:
         is_formed_later = is_elastic or self._arguments.get("enable_reconfigure", False)
         if not is_formed_later and (obstacle := peers.find_obstacle(options)):
             raise _StayOnGloo(obstacle.reason, obstacle.reporting_rank == options.group_rank)
-        self._group = backend.join(options)
+        others = self._create_other_backends() if self._others else None
+        self._group = factory.join(options, factory.GlooReplacement(self._gloo_devices, others))
         self._group.bound_device_id = self._arguments.get("device_id")
         return self._group
+
+    def _create_other_backends(self) -> Any:
+        """Returns PyTorch's own group for the devices that do not use Gloo, unregistered."""
+        group, _ = self._create_in_torch(backend=self._others)
+        world = _c10d._world
+        _c10d._unregister_process_group(world.pg_names.pop(group))
+        for table in (world.pg_map, world.pg_backend_config, world.pg_to_tag):
+            del table[group]
+        for groups in world.tags_to_pg.values():
+            if group in groups:
+                groups.remove(group)
+        return group
 
     def _unsupported_feature(self) -> str:
         """Returns why this process needs Gloo for the group, or ""."""
         if "cpu" not in self._gloo_devices:
             return f'its backend "{self._config}" does not use Gloo for CPU tensors'
-        if len(self._gloo_devices) < len(self._backends):
-            return "it has another backend"
+        if unknown := sorted(set(self._gloo_devices) - {"cpu", "cuda"}):
+            return f"hora does not support tensors on {', '.join(unknown)}"
+        if self._others and self._arguments.get("enable_reconfigure"):
+            return f'hora cannot reconfigure a group together with "{self._others}"'
         if getattr(_c10d, "_use_torchcomms_enabled", bool)():
             return "the program has enabled torchcomms"
         if os.environ.get("TORCH_DIST_NAN_CHECK") == "1" and hasattr(_c10d, "NanCheckHook"):

@@ -46,17 +46,44 @@ def destroy():
 initialize("cpu:gloo", "cpu:gloo")
 monitored_barrier()
 destroy()
-if torch.accelerator.current_accelerator() is None:  # a CUDA build would choose NCCL
+if not torch.accelerator.is_available():  # otherwise PyTorch chooses NCCL
     initialize("no backend", None)
     destroy()
 
 dist.init_process_group("gloo", timeout=TIMEOUT)
 observe("gloo", dist.group.WORLD)
+os.environ["HORA_REPLACE_GLOO"] = "0"
+observe("reference gloo", dist.new_group(backend="gloo"))
+observe("reference cpu:gloo", dist.new_group(backend="cpu:gloo"))
+os.environ["HORA_REPLACE_GLOO"] = "1"
 observe("subgroup", dist.new_group([1, 2]))
 observe("subgroup by name", dist.new_group([0, 2], backend=dist.Backend.GLOO))
 mesh = init_device_mesh("cpu", (3, 1), mesh_dim_names=("data", "model"))
 observe("mesh data", mesh.get_group("data"))
 observe("mesh model", mesh.get_group("model"))
+
+# The CPU build of PyTorch has no NCCL. This stand-in records how PyTorch creates it.
+created = []
+
+
+def create_stand_in(options, pg_options):
+    rank, size = options.group_rank, options.group_size
+    created.append((pg_options, dist.ProcessGroupGloo(options.store, rank, size, TIMEOUT)))
+    return created[-1][1]
+
+
+dist.Backend.register_backend("stand_in", create_stand_in, extended_api=True, devices=["cuda"])
+mixed = dist.new_group([0, 1], backend="cpu:gloo,cuda:stand_in", pg_options="for the stand-in")
+observe("mixed", mixed)
+if RANK < 2:
+    ((pg_options, stand_in),) = created
+    observed["mixed"] |= {
+        "pg_options": pg_options,
+        "has_stand_in": mixed._get_backend(torch.device("cuda")) is stand_in,
+        "stand_in_collectives": stand_in._get_sequence_number_for_group(),
+        "is_registered": dist.distributed_c10d._resolve_process_group(mixed.group_name) is mixed,
+    }
+    dist.destroy_process_group(mixed)
 
 # vLLM and torch.distributed.rpc create their groups like this.
 direct = dist.ProcessGroupGloo(dist.FileStore(str(FOLDER / "direct")), RANK, 3, TIMEOUT)
@@ -71,8 +98,5 @@ for case, without_switch in (("rank 0 on Gloo", 0), ("rank 2 on Gloo", 2)):
     os.environ["HORA_REPLACE_GLOO"] = "0" if without_switch == RANK else "1"
     observe(case, dist.new_group(timeout=TIMEOUT))
 
-os.environ["HORA_REPLACE_GLOO"] = "0"
-observe("reference gloo", dist.new_group(backend="gloo"))
-observe("reference cpu:gloo", dist.new_group(backend="cpu:gloo"))
 destroy()
 (FOLDER / f"{RANK}.json").write_text(json.dumps(observed))

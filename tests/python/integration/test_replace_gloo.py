@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 pytest.importorskip("hora._core")
 
 DEADLINE_S = 300
@@ -56,7 +56,7 @@ def test_hora_serves_every_way_to_ask_for_gloo(job):
 def test_hora_serves_a_group_without_a_backend_name(job):
     for observed in job[0]:
         if "no backend" not in observed:
-            pytest.skip("this build of PyTorch chooses NCCL")
+            pytest.skip("PyTorch chooses NCCL on this host")
         assert observed["no backend"]["implementation"] == "hora"
         assert observed["no backend"]["sum"] == 6
 
@@ -66,8 +66,19 @@ def test_group_reports_the_names_that_gloo_reports(job, backend):
     for observed in job[0]:
         reference = observed[f"reference {backend}"]
         assert reference["implementation"] == "torch"
-        assert observed[backend]["names"][:2] == reference["names"][:2]
+        assert observed[backend]["names"] == reference["names"]
+        assert observed[backend]["devices"] == reference["devices"]
         assert observed[backend]["names"][0] == backend
+
+
+def test_hora_serves_the_cpu_half_and_leaves_the_cuda_backend_untouched(job):
+    for observed in job[0][:2]:
+        assert observed["mixed"].pop("names")[:2] == ["cpu:gloo,cuda:stand_in"] * 2
+        assert observed["mixed"] == {
+            "implementation": "hora", "sum": 3, "devices": ["cpu", "cuda"], "is_registered": True,
+            "has_stand_in": True, "pg_options": "for the stand-in", "stand_in_collectives": 0,
+        }  # fmt: skip
+    assert "mixed" not in job[0][2]
 
 
 def test_rank_0_logs_one_line(job):
@@ -106,3 +117,136 @@ def test_horarun_rejects_the_switch_if_pytorch_would_not_load_hora():
     done = run(*HORARUN, "-np", "1", "--replace-gloo", "true", TORCH_DEVICE_BACKEND_AUTOLOAD="0")
     assert done.returncode == 2
     assert "Unset TORCH_DEVICE_BACKEND_AUTOLOAD" in done.stderr
+
+
+_ON_TWO_HOSTS = """
+import os, torch, torch.distributed as dist
+
+def report(case, group):
+    total = torch.ones(100_000)
+    dist.all_reduce(total, group=group)
+    print(case, type(group).__module__.partition(".")[0], int(total.min()))
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+report("world", dist.group.WORLD)
+# Ranks with different security modes cannot form a group, and the error shows both modes.
+for backend, mode in (("gloo", "auth"), ("gloo", "tls"), ("hora", "auth")):
+    if rank == 1:
+        os.environ["HORA_DATA_PLANE"] = mode
+    try:
+        group = dist.new_group([0, 1], backend=backend)
+        if rank < 2:
+            report(f"{backend} {mode}", group)
+    except RuntimeError as error:
+        print(backend, mode, error)
+os.environ.pop("HORA_DATA_PLANE", None)
+dist.barrier()
+"""
+
+
+@pytest.fixture(scope="module")
+def on_two_hosts(two):
+    """The output lines and the log of rank 0. Ranks 0 and 2 share a host."""
+    environ = {
+        "HORA_REPLACE_GLOO": "1", "MASTER_ADDR": two.address("h1"), "MASTER_PORT": "29500",
+        "WORLD_SIZE": "3", "GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1",
+    }  # fmt: skip
+    ranks = [
+        two.start(host, [sys.executable, "-c", _ON_TWO_HOSTS], environ | {"RANK": str(rank)})
+        for rank, host in enumerate(("h1", "h2", "h1"))
+    ]
+    outputs = [rank.communicate(timeout=DEADLINE_S) for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [0, 0, 0], outputs
+    return outputs[0][0].splitlines(), outputs[0][1]
+
+
+def test_group_stays_on_gloo_if_the_ranks_of_a_host_are_not_consecutive(on_two_hosts):
+    printed, log = on_two_hosts
+    assert printed[0] == "world torch 3"
+    assert f"{STAYS} the ranks of one of its hosts do not have consecutive numbers" in log
+
+
+def test_data_plane_defaults_to_auth_only_in_groups_that_replace_gloo(on_two_hosts):
+    _, same, different, named_hora = on_two_hosts[0]
+    assert same == "gloo auth hora 2"
+    assert "HORA_DATA_PLANE=tls, rank 0 on h1 with auth" in different
+    assert "HORA_DATA_PLANE=auth, rank 0 on h1 with tls" in named_hora
+
+
+_ONE_RANK = """
+import os, sys, torch, torch.distributed as dist
+
+def initialize(backend="gloo"):
+    try:
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    except ValueError as error:
+        print(error)
+        return
+    print(type(dist.group.WORLD).__module__.partition(".")[0])
+    dist.destroy_process_group()
+"""
+
+
+def run_one_rank(text, **environ):
+    done = run(sys.executable, "-c", _ONE_RANK + text, GLOO_SOCKET_IFNAME="lo", **environ)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines(), done.stderr
+
+
+def test_installing_hora_changes_nothing_without_the_switch():
+    text = """
+dist.init_process_group("cpu:gloo", store=dist.HashStore(), rank=0, world_size=1)
+dist.barrier()
+print(dist.group.WORLD.name(), dist.group.WORLD._get_sequence_number_for_group())
+c10d = dist.distributed_c10d
+for function in (c10d._new_process_group_helper, c10d.monitored_barrier, c10d.batch_isend_irecv):
+    print(function.__code__.co_filename)
+print(dist.ProcessGroupGloo.__init__.__name__, "hora._core" in sys.modules)
+"""
+    installed, log = run_one_rank(text, HORA_REPLACE_GLOO="")
+    assert installed == run_one_rank(text, TORCH_DEVICE_BACKEND_AUTOLOAD="0")[0]
+    assert installed[0] == "gloo 1"
+    assert "hora: " not in log
+
+
+def test_misconfigured_process_gets_a_message_that_names_the_fix():
+    text = """
+initialize()  # HORA_BACKEND=hora
+del os.environ["HORA_BACKEND"]
+os.environ["HORA_REPLACE_GLOO"] = "please"
+initialize()
+os.environ["HORA_REPLACE_GLOO"] = "true"
+version, torch.__version__ = torch.__version__, "2.10.0+cpu"
+initialize()
+initialize("hora")
+torch.__version__ = version
+dist.distributed_c10d._world.group_count = 0
+initialize()
+"""
+    printed, log = run_one_rank(text, HORA_BACKEND="hora")
+    too_old = (
+        "hora's torch.distributed backend needs PyTorch 2.11 or newer, but this is PyTorch "
+        "2.10.0+cpu. Upgrade it with: pip install --upgrade torch"
+    )
+    invalid = "HORA_REPLACE_GLOO='please' is neither 1 nor 0"
+    assert printed == ["torch", invalid, "torch", too_old, "hora"]
+    assert "use horarun --replace-gloo or HORA_REPLACE_GLOO=1" in log
+    assert f"{STAYS} hora cannot be loaded: {too_old}" in log
+
+
+@pytest.mark.skipif(torch.__version__ < "2.14", reason="needs PyTorch 2.14")
+def test_options_of_pytorch_2_14():
+    text = """
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1,
+                        enable_reconfigure=True)
+dist._reconfigure(1, [dist._get_reconfigure_handle()]).wait()
+dist.all_reduce(torch.ones(1))
+print(type(dist.group.WORLD).__name__, dist.get_backend())
+dist.destroy_process_group()
+os.environ["TORCH_DIST_NAN_CHECK"] = "1"
+initialize()
+"""
+    printed, log = run_one_rank(text, HORA_REPLACE_GLOO="1")
+    assert printed == ["ReconfigurableProcessGroup gloo", "torch"]
+    assert f"{STAYS} hora does not call the hooks that TORCH_DIST_NAN_CHECK=1 needs" in log
