@@ -108,7 +108,7 @@ class _GroupRequest:
             peers = importlib.import_module("hora.torch.distributed.gloo_peers")
         except (ImportError, UsageError) as error:
             raise _StayOnGloo(f"hora cannot be loaded: {error}", is_logged_here=True) from error
-        is_elastic = backend.factory.group_override is not None
+        is_elastic = factory.group_override is not None
         is_formed_later = is_elastic or self._arguments.get("enable_reconfigure", False)
         if not is_formed_later and (obstacle := peers.find_obstacle(options)):
             raise _StayOnGloo(obstacle.reason, obstacle.reporting_rank == options.group_rank)
