@@ -10,7 +10,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, ClassVar, NoReturn
@@ -80,7 +80,7 @@ class Communicator:
         self._pid = os.getpid()
         self._spec = spec
         bootstrap, rendezvous = _rendezvous(spec)
-        try:
+        with _abandoning_on_error(rendezvous):
             self.number = _core.join_group(
                 _core.Topology(*bootstrap.as_tuple()),
                 *bootstrap.rendezvous_args(),
@@ -89,10 +89,6 @@ class Communicator:
                 dict(spec.defaults),
                 spec.check,
             )
-        except BaseException:
-            if rendezvous is not None:
-                rendezvous.abandon()
-            raise
         self.is_on_one_host = bootstrap.is_single_host
         if rendezvous is not None:
             rendezvous.on_complete()
@@ -156,7 +152,8 @@ def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
         store = TorchStore(spec.store, environ, spec.timeout_s, local_error)
         rendezvous = Rendezvous(store, environ, "c10d", _RANK_ORDER_HINT)
         key = None if spec.key is None else bytes(spec.key)
-        return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
+        with _abandoning_on_error(rendezvous):
+            return rendezvous.run(RankTopology.partial(spec.rank, spec.size), key), rendezvous
     except HoraError:
         raise
     except RuntimeError as error:
@@ -164,6 +161,16 @@ def _rendezvous(spec: GroupSpec) -> tuple[Bootstrap, Rendezvous | None]:
             f"rank {spec.rank} of {spec.size}: rendezvous through the "
             f"torch.distributed store failed: {str(error).splitlines()[0]}"
         ) from error
+
+
+@contextlib.contextmanager
+def _abandoning_on_error(rendezvous: Rendezvous | None) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        if rendezvous is not None:
+            rendezvous.abandon()
+        raise
 
 
 def group_environ(store: Any, rank: int, size: int) -> Mapping[str, str]:

@@ -98,10 +98,11 @@ class RoutingProcessGroup(HoraProcessGroup):
 
     def abort(self) -> None:
         """Fails the pending operations of all devices and shuts the group down."""
-        device_group, self.device_group = self.device_group, None
+        device_group, self.device_group = self.device_group, None  # its shutdown could block
         try:
             super().abort()
         finally:
+            self.device_group = device_group
             if device_group is not None:
                 device_group.abort()
 

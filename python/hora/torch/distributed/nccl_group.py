@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, ProcessGroup
 
+from hora import _core
 from hora.errors import StallError
 from hora.torch.distributed.communicator import GroupSpec
 from hora.torch.distributed.mixed_group import RoutingProcessGroup, start_p2p
@@ -161,6 +162,8 @@ class _Selection:
     def allows_nccl(self, device: torch.device, peers: Iterable[int]) -> bool:
         """Blocks until ``peers`` have started a CUDA operation, unless the settings decide."""
         if not self._is_on_one_host:
+            if self._requested == "auto":
+                _core.log_staging_between_hosts(self._spec.ranks[self._spec.rank])
             return self._requested == "nccl"
         with self._lock:
             own = self._identities.get(self._spec.rank) or self._announce(device)

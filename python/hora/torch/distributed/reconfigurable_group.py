@@ -59,6 +59,9 @@ class ReconfigurableProcessGroup(NcclProcessGroup):
             )
         store = PrefixStore(f"reconfigured/{opts.uuid}", self._initial_spec.store)
         self._claim_uuid(store, opts.uuid)
+        if self.device_group is not None:
+            self.device_group.abort()  # a shutdown would wait for lost ranks
+            self.device_group = None
         self.shutdown()
         key, timeout_s = self._initial_spec.key, self._spec.timeout_s
         spec = replace(
