@@ -55,6 +55,22 @@ def world(group, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
+def gloo(world):
+    """A group of all ranks on PyTorch's Gloo backend, as a reference."""
+    from process_groups import new_gloo_group
+
+    return new_gloo_group()
+
+
+@pytest.fixture(scope="module")
+def switched(world):
+    """A group of all ranks that hora serves in place of Gloo."""
+    from process_groups import new_switched_group
+
+    return new_switched_group()
+
+
+@pytest.fixture(scope="module")
 def servers(group, tmp_path_factory):
     """Three parameter servers that run as threads of rank 0."""
     from hora import _core

@@ -15,30 +15,11 @@ import random
 import sys
 import time
 import warnings
-from datetime import timedelta
-from unittest import mock
 
 import torch
 import torch.distributed as dist
-from hora.torch.distributed import HoraProcessGroup
+from process_groups import TIMEOUT, new_gloo_group, new_hora_group
 from random_calls import OPERATIONS, Call
-
-TIMEOUT = timedelta(seconds=60)
-
-
-def new_gloo_group(ranks=None):
-    """Returns a group of PyTorch's own Gloo backend, also under ``--replace-gloo``."""
-    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="0", GLOO_SOCKET_IFNAME="lo"):
-        group = dist.new_group(ranks, TIMEOUT, "gloo")
-    assert not isinstance(group, HoraProcessGroup)
-    return group
-
-
-def new_hora_group(ranks=None):
-    """Returns a group of the default group's backend, which must be hora."""
-    group = dist.new_group(ranks, TIMEOUT)
-    assert group is dist.GroupMember.NON_GROUP_MEMBER or isinstance(group, HoraProcessGroup)
-    return group
 
 
 @contextlib.contextmanager

@@ -1,0 +1,51 @@
+"""Process groups on Gloo and on hora in one process, for tests that compare the two."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from unittest import mock
+
+import torch.distributed as dist
+from hora import replace_gloo
+from hora.torch.distributed import HoraProcessGroup
+from torch.utils._python_dispatch import TorchDispatchMode
+
+TIMEOUT = timedelta(seconds=60)
+
+
+def new_gloo_group(ranks=None):
+    """Returns a group of PyTorch's own Gloo backend, also under ``--replace-gloo``."""
+    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="0", GLOO_SOCKET_IFNAME="lo"):
+        group = dist.new_group(ranks, TIMEOUT, "gloo")
+    assert not isinstance(group, HoraProcessGroup)
+    return group
+
+
+def new_hora_group(ranks=None):
+    """Returns a group of the default group's backend, which must be hora."""
+    group = dist.new_group(ranks, TIMEOUT)
+    assert group is dist.GroupMember.NON_GROUP_MEMBER or isinstance(group, HoraProcessGroup)
+    return group
+
+
+def new_switched_group():
+    """Returns the group that a program gets for "gloo" under ``--replace-gloo``."""
+    replace_gloo.install()
+    with mock.patch.dict(os.environ, HORA_REPLACE_GLOO="1"):
+        group = dist.new_group(timeout=TIMEOUT, backend="gloo")
+    assert isinstance(group, HoraProcessGroup)
+    assert dist.get_backend(group) == "gloo"
+    return group
+
+
+class Recorder(TorchDispatchMode):
+    """Records the operators that pass through the dispatcher."""
+
+    def __init__(self):
+        super().__init__()
+        self.operators = []
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.operators.append(func)
+        return func(*args, **(kwargs or {}))
