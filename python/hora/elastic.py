@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from hora import _core, runtime
+from hora.elastic_state import BaseState
 from hora.errors import (
     HoraError,
     HostsUpdatedInterrupt,
@@ -104,24 +105,41 @@ def run(
         detect.session.report_preload_modules()
         save_sequence_counters()
         is_new_group = False
-        while True:
-            try:
-                with attempts.enter(state):
-                    if is_new_group:
-                        state.on_reset()
-                    state.sync()
-                    return func(state, *args, **kwargs)
-            except HostsUpdatedInterrupt:
-                pass
-            except HoraError as error:
-                if _is_fatal(error):
-                    raise
-                state.restore()
-            _form_new_group(sets)
-            is_new_group = True
+        with ExitStack() as stack:
+            if isinstance(state, BaseState):
+                stack.callback(state._on_exit)
+            while True:
+                try:
+                    with attempts.enter(state), _synchronized(state, is_new_group):
+                        return func(state, *args, **kwargs)
+                except HostsUpdatedInterrupt:
+                    pass
+                except HoraError as error:
+                    if _is_fatal(error):
+                        raise
+                    state.restore()
+                _form_new_group(sets)
+                is_new_group = True
 
     functools.update_wrapper(call, func)
     return cast("Callable[Concatenate[_State, _Params], _Result]", call)
+
+
+@contextmanager
+def _synchronized(state: Recoverable, is_new_group: bool) -> Iterator[None]:
+    """Synchronizes the state, and notifies it if the enclosed block is interrupted."""
+    if is_new_group:
+        state.on_reset()
+    elif isinstance(state, BaseState):
+        state._before_sync()
+    state.sync()
+    detect.session.on_state_synchronized()
+    try:
+        yield
+    except HostsUpdatedInterrupt:
+        if isinstance(state, BaseState):
+            state._on_interrupt()
+        raise
 
 
 def _is_fatal(error: HoraError) -> bool:

@@ -12,10 +12,18 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from hora import runtime
-from hora.errors import DivergenceWarning, HostsUpdatedInterrupt
+from hora.errors import DivergenceWarning, HostsUpdatedInterrupt, UsageError
 from hora.membership import detect
 
-__all__ = ["BaseObjectState", "BaseState"]
+__all__ = ["BaseObjectState", "BaseState", "commits_lost_error"]
+
+
+def commits_lost_error() -> UsageError:
+    """Returns the error for a job that would have to start over."""
+    return UsageError(
+        "cannot resume: the job has made commits, but all ranks and hosts that held them were "
+        "lost. Use a TorchState with keep_in() to resume from disk"
+    )
 
 
 class BaseState:
@@ -31,7 +39,8 @@ class BaseState:
     def register_reset_callbacks(self, callbacks: Sequence[Callable[[], Any]]) -> None:
         """Registers functions to call after a new group has formed, before ``sync``.
 
-        Use them to update values that depend on ``hvd.size()``, such as the learning rate.
+        A ``TorchState`` also calls them when it resumes with another number of ranks after a
+        restart. Use them to update values that depend on ``hvd.size()``, such as the learning rate.
         """
         self._reset_callbacks.extend(callbacks)
 
@@ -72,8 +81,15 @@ class BaseState:
             raise HostsUpdatedInterrupt
 
     def newest_rank(self) -> int:
-        """Returns the lowest rank with the most commits; some ranks may lack the last commit."""
-        commits = self._allgather_object(self._commits, "hora.elastic.commits")
+        """Returns the lowest rank with the most commits; some ranks may lack the last commit.
+
+        Raises:
+            UsageError: The job has made commits, but all processes that held them have died.
+        """
+        own = [self._commits, detect.session.follows_commits()]
+        commits, follows = zip(*self._allgather_object(own, "hora.elastic.commits"), strict=True)
+        if all(follows) and not any(commits):
+            raise commits_lost_error()
         self._commits = max(commits)
         return commits.index(self._commits)
 
@@ -88,6 +104,15 @@ class BaseState:
     def sync(self) -> None:
         """Makes the state identical on all ranks and saves it. Collective."""
         raise NotImplementedError
+
+    def _before_sync(self) -> None:
+        """Runs on a new process where the surviving ranks run ``on_reset``."""
+
+    def _on_interrupt(self) -> None:
+        """Runs after ``HostsUpdatedInterrupt``, before the rank leaves its group."""
+
+    def _on_exit(self) -> None:
+        """Runs when ``run`` returns or raises."""
 
     def _digest(self) -> int:
         """Returns a checksum of the committed data that must be identical on all ranks."""

@@ -56,6 +56,9 @@ class DistributedSampler(Sampler[int]):
     _place: tuple[int, int] | None = None  # last (size, rank) of the group; None if set explicitly
     _draw: WeightedDraw | None = None
     _classes: torch.Tensor | None = None
+    # For elastic states: whether a pass is in progress, and what to call when the next one starts.
+    _is_in_pass = False
+    _on_next_pass: Callable[[], None] | None = None
 
     def __init__(  # noqa: PLR0917 - the order of torch's DistributedSampler
         self,
@@ -116,11 +119,27 @@ class DistributedSampler(Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         self._follow_group()
+        callback, self._on_next_pass = self._on_next_pass, None
+        if callback is not None:
+            callback()
         order = self._shuffled() if self.shuffle else range(len(self.dataset))
         # Wrap around to pad the epoch; len() is the number of samples for this rank.
         first = self._first + self.rank
-        for step in range(len(self)):
-            yield order[(first + step * self.num_replicas) % len(order)]
+        self._is_in_pass = True
+        try:
+            for step in range(len(self)):
+                yield order[(first + step * self.num_replicas) % len(order)]
+        finally:
+            self._is_in_pass = False
+
+    def _has_started_pass(self) -> bool:
+        """Returns whether a pass has started. A loader may exhaust the iterator in advance."""
+        return self._is_in_pass or self.processed_num > self._first
+
+    def _select_epoch(self, epoch: int) -> None:
+        if epoch != self.epoch:
+            self.epoch, self._first = epoch, 0
+            self._is_in_pass, self._on_next_pass = False, None
 
     def _follow_group(self) -> None:
         if self._place and runtime.is_initialized():
@@ -149,9 +168,7 @@ class DistributedSampler(Sampler[int]):
 
         The epoch of a loaded state resumes where it stopped; other epochs start from the beginning.
         """
-        if epoch != self.epoch:
-            self.epoch = epoch
-            self._first = 0
+        self._select_epoch(epoch)
         self.processed_num = self._first
 
     def record(self, samples: int) -> None:
@@ -178,7 +195,7 @@ class DistributedSampler(Sampler[int]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a saved state, which may come from a different number of ranks."""
-        self.epoch = state["epoch"]
+        self._select_epoch(state["epoch"])
         self.seed = state.get("seed", self.seed)
         self._first = min(state.get("processed_num", 0), self._epoch_length())
         self.processed_num = self._first

@@ -162,6 +162,15 @@ class Session:
             for launcher in self._horarun() if is_elastic() else ():
                 launcher.count_commit()
 
+    def follows_commits(self) -> bool:
+        """Returns whether the job has commits that this process has not loaded yet."""
+        return any(launcher.follows_commits for launcher in self._horarun())
+
+    def on_state_synchronized(self) -> None:
+        """Records that this process has loaded the job's last commit, if there is one."""
+        for launcher in self._horarun():
+            launcher.follows_commits = False
+
     def report_preload_modules(self) -> None:
         """Tells horarun that a spare can replace this process, and which modules to preload."""
         if is_elastic() and (modules := preloadable_modules()) is not None:

@@ -111,6 +111,11 @@ class RendezvousComplete:
 
 
 @dataclass(frozen=True)
+class Committed:
+    """The job has made a commit. The launcher repeats this to each process that waits to join."""
+
+
+@dataclass(frozen=True)
 class MadeProgress:
     """The sender committed twice in one generation, so a restart would resume at a later step."""
 
@@ -211,7 +216,7 @@ class PeerExited:
 Message = (
     JoinRequest | CancelJoin | RendezvousComplete | MadeProgress | OrderBySlot | PreloadModules
     | PeerUnreachable | Failure | SecondaryFailure | Assignment | RetryRendezvous | Released
-    | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited
+    | JobFailed | RanksMissing | TooFewRanks | MembershipChanged | PeerExited | Committed
 )  # fmt: skip
 
 _CLASSES = {cls.__name__: cls for cls in Message.__args__}

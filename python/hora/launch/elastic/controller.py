@@ -38,6 +38,7 @@ class ElasticController:
         self._transport = transport
         self._is_elastic = elastic is not None
         self._sees_all_ranks = sees_all_ranks
+        self._has_commits = False
         self._policy = RestartPolicy(elastic) if elastic else None  # None once recovery has failed
 
     # --- events from the transport ---------------------------------------------------------------
@@ -52,6 +53,8 @@ class ElasticController:
         report = rank.exit_report
         match message:
             case protocol.JoinRequest() if self._sees_all_ranks:
+                if self._has_commits and not rank.is_member:
+                    self._transport.send(rank.slot, protocol.Committed())
                 self.generations.request_join(rank.slot, message)
             case protocol.JoinRequest():
                 self._transport.send(rank.slot, protocol.RetryRendezvous())
@@ -61,6 +64,11 @@ class ElasticController:
                 self.generations.orders_by_slot = True
             case protocol.RendezvousComplete():
                 rank.has_joined = True
+            case protocol.Committed() if not self._has_commits:
+                self._has_commits = True
+                for other in self._transport.ranks:
+                    if other.is_running and not other.is_member:
+                        self._transport.send(other.slot, protocol.Committed())
             case protocol.MadeProgress():
                 report.made_progress = True
             case protocol.Failure(exit_code):

@@ -56,6 +56,7 @@ class HorarunLauncher(Launcher):
         self._membership_changed = False
         self._exited_peer: protocol.PeerExited | None = None
         self._commits = 0  # In the current generation.
+        self.follows_commits = False  # The job has commits that this process has not loaded.
 
     @classmethod
     def matches(cls, environ: Mapping[str, str]) -> bool:
@@ -98,9 +99,11 @@ class HorarunLauncher(Launcher):
         return self._exited_peer
 
     def count_commit(self) -> None:
-        """Counts a commit, and reports progress at the second one of a generation."""
+        """Counts a commit, and reports the first and the second one of a generation."""
         self._commits += 1
-        if self._commits == 2:
+        if self._commits == 1:
+            self.send(protocol.Committed())
+        elif self._commits == 2:
             self.send(protocol.MadeProgress())
 
     def send(self, message: protocol.Message) -> None:
@@ -149,6 +152,7 @@ class HorarunLauncher(Launcher):
         while message := self._receive():  # Replies to a call that was interrupted.
             if isinstance(message, protocol.Assignment):
                 current = self._assign(message)
+            self.follows_commits |= isinstance(message, protocol.Committed)
         self._membership_changed, self._commits = False, 0
         self.send(protocol.JoinRequest(current.generation, joined=self.has_joined))
         match reply := self._wait_for_reply(timeout):
@@ -207,6 +211,8 @@ class HorarunLauncher(Launcher):
             self._exited_peer = message
         elif isinstance(message, protocol.MembershipChanged):
             self._membership_changed = True
+        elif isinstance(message, protocol.Committed):
+            self.follows_commits = True
         else:
             return False
         return True

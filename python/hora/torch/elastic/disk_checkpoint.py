@@ -1,20 +1,23 @@
 """Checkpoints of the elastic state on disk, which survive the loss of all hosts.
 
 Each checkpoint is a safetensors file: a JSON header that locates the tensors, followed by their
-bytes. Values other than tensors are stored in the header. Loading never executes code.
+bytes. Values other than tensors are stored in the header. A SHA-256 digest of both marks the file
+as complete. Loading never executes code.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import mmap
 import os
+import re
 import threading
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -22,6 +25,10 @@ from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
 _CHECKPOINTS_KEPT = 2
+_FILE_NAME = re.compile(r"commit-(0|[1-9][0-9]*)\.safetensors")
+_TEMPORARY_FILES = "commit-*.safetensors." + "[0-9a-f]" * 8
+_HEADER_START = b'{"__metadata__"'
+_DAMAGE = (ValueError, KeyError, TypeError)
 _DTYPES = {
     torch.bool: "BOOL", torch.uint8: "U8", torch.int8: "I8", torch.int16: "I16",
     torch.int32: "I32", torch.int64: "I64", torch.float16: "F16", torch.bfloat16: "BF16",
@@ -30,93 +37,168 @@ _DTYPES = {
 
 
 class DiskCheckpoint:
-    """Writes one checkpoint at a time on a background thread. A directory has one writer rank."""
+    """Reads, writes and rotates the checkpoints of a directory, which has one writer rank.
+
+    A background thread writes one checkpoint at a time. If several become due meanwhile, it writes
+    the newest of them next. Call all methods from one thread.
+
+    Attributes:
+        damaged: The checkpoints that the last call of ``newest`` skipped as damaged, without files
+            that do not even start like a checkpoint.
+    """
 
     def __init__(self, directory: str | os.PathLike[str], every: int) -> None:
-        self._directory = Path(directory)
-        self._directory.mkdir(parents=True, exist_ok=True)
+        self.directory = Path(directory).resolve()
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self.damaged: list[Path] = []
         self._every = every
         self._last = max(self._numbers(), default=0)
+        self._is_loadable: dict[int, bool] = {}  # for the files that were written or checked
+        self._lock = threading.Lock()  # guards _pending and _writer
+        self._pending: _Content | None = None
         self._writer: threading.Thread | None = None
-        self._error: OSError | None = None
+        self._errors: list[str] = []
 
     def newest(self, after: int) -> tuple[int, dict[str, Any]] | None:
-        """Returns the number and data of the newest intact checkpoint above ``after``, or None."""
+        """Returns the number and data of the newest intact checkpoint above ``after``, or None.
+
+        Raises OSError if a file cannot be read: it may be intact, so it must not be skipped.
+        """
+        self.damaged = []
         for number in sorted(self._numbers(), reverse=True):
             if number <= after:
                 break
-            path = self._path(number)
+            path = self.path(number)
             try:
                 state = _read(path)
-            except (OSError, ValueError, KeyError) as error:
+            except _DAMAGE as error:
                 warnings.warn(f"{path} is damaged and was skipped: {error}", stacklevel=2)
+                self._is_loadable[number] = False
+                self.damaged += [path] if _starts_like_checkpoint(path) else []
                 continue
+            self._is_loadable[number] = True
             self._last = number
             return number, state
         self._last = after
         return None
 
+    def resume_at(self, number: int) -> None:
+        """Schedules the next checkpoint for a job that continues from commit ``number``."""
+        self._last = max((item for item in self._numbers() if item <= number), default=0)
+
+    def protect_existing(self) -> None:
+        """Excludes all present checkpoints from rotation, because the job failed to load one."""
+        self._is_loadable = dict.fromkeys(self._numbers(), False)
+
+    def is_due(self, number: int) -> bool:
+        """Returns whether ``maybe_write`` would write this commit."""
+        return number // self._every > self._last // self._every
+
     def maybe_write(self, number: int, data: dict[str, Any]) -> None:
-        """Starts writing a copy of the state if it is due. A failed write causes a warning."""
-        if self._writer is not None and self._writer.is_alive():
-            return
-        if self._error is not None:
-            warnings.warn(f"cannot write a checkpoint: {self._error}", stacklevel=2)
-            self._error = None
-        if number - self._last < self._every:
+        """Starts writing a copy of plain data if it is due. Warns of earlier failed writes."""
+        self.report_errors()
+        if not self.is_due(number):
             return
         structure, tensors = encode(data, "the state")
-        sources = map(dense, tensors)
-        copies = [torch.empty_like(tensor, device="cpu").copy_(tensor) for tensor in sources]
-        names = list(_tensor_names(data))
+        copies = [torch.empty_like(item, device="cpu").copy_(item) for item in map(dense, tensors)]
         self._last = number
-        self._writer = threading.Thread(target=self._write, args=(number, structure, names, copies))
-        self._writer.start()
+        with self._lock:
+            self._pending = _Content(number, structure, list(_tensor_names(data)), copies)
+            if self._writer is None:
+                self._writer = threading.Thread(target=self._write_pending, daemon=False)
+                self._writer.start()
+
+    def report_errors(self) -> None:
+        """Issues a warning for each write that has failed since the last call."""
+        while self._errors:
+            warnings.warn(f"cannot write a checkpoint: {self._errors.pop(0)}", stacklevel=2)
 
     def wait(self) -> None:
-        """Blocks until the write in progress has finished."""
-        if self._writer is not None:
-            self._writer.join()
+        """Blocks until all started writes have finished."""
+        if (writer := self._writer) is not None:
+            writer.join()
 
-    def _write(
-        self, number: int, structure: bytes, names: list[str], tensors: list[torch.Tensor]
-    ) -> None:
-        path = self._path(number)
+    def _write_pending(self) -> None:
+        while True:
+            with self._lock:
+                content, self._pending = self._pending, None
+                if content is None:
+                    self._writer = None
+                    return
+            try:
+                self._write(content)
+                self._remove_old(content.number)
+            except Exception as error:  # the thread must stay able to write later checkpoints
+                self._errors.append(f"{self.path(content.number)}: {error}")
+
+    def _write(self, content: _Content) -> None:
+        for partial in self.directory.glob(_TEMPORARY_FILES):  # of writers that were killed
+            partial.unlink(missing_ok=True)
+        path = self.path(content.number)
         temporary = Path(f"{path}.{os.urandom(4).hex()}")
         try:
             with temporary.open("wb") as file:
-                file.write(_header(structure, names, tensors))
-                for tensor in tensors:
+                file.write(_header(content.structure, content.names, content.tensors))
+                for tensor in content.tensors:
                     file.write(_bytes_view(tensor))
                 file.flush()
                 os.fsync(file.fileno())
+            if path.exists() and not self._check(content.number):
+                path.replace(f"{path}.unloadable-{os.urandom(4).hex()}")
             temporary.replace(path)
-            directory_fd = os.open(self._directory, os.O_RDONLY)
-            try:
-                os.fsync(directory_fd)
-            finally:
-                os.close(directory_fd)
-            self._remove_old()
-        except OSError as error:
-            self._error = error
+        finally:
+            temporary.unlink(missing_ok=True)
+        _sync_directory(self.directory)
+        with contextlib.suppress(PermissionError):  # the directory itself may be new
+            _sync_directory(self.directory.parent)
+        self._is_loadable[content.number] = True
 
-    def _remove_old(self) -> None:
-        """Removes all but the newest checkpoints, including older incomplete files."""
-        oldest = sorted(self._numbers())[-_CHECKPOINTS_KEPT:][0]
-        for path in self._directory.glob("commit-*.safetensors*"):
-            if _number(path) < oldest:
-                path.unlink(missing_ok=True)
+    def _remove_old(self, newest: int) -> None:
+        """Removes the loadable checkpoints before ``newest``, except for the last of them."""
+        numbers = sorted((item for item in self._numbers() if item < newest), reverse=True)
+        for number in list(filter(self._check, numbers))[_CHECKPOINTS_KEPT - 1 :]:
+            self.path(number).unlink(missing_ok=True)
+            del self._is_loadable[number]
+
+    def _check(self, number: int) -> bool:
+        """Returns whether a checkpoint can be loaded. Reads each file at most once."""
+        if number not in self._is_loadable:
+            self._is_loadable[number] = False
+            with contextlib.suppress(OSError, *_DAMAGE):
+                _verify(self.path(number))
+                self._is_loadable[number] = True
+        return self._is_loadable[number]
 
     def _numbers(self) -> list[int]:
-        return [_number(path) for path in self._directory.glob("commit-*.safetensors")]
+        try:
+            names = os.listdir(self.directory)
+        except FileNotFoundError:
+            return []
+        return [int(match[1]) for match in map(_FILE_NAME.fullmatch, names) if match]
 
-    def _path(self, number: int) -> Path:
-        return self._directory / f"commit-{number}.safetensors"
+    def path(self, number: int) -> Path:
+        """Returns the file of a commit."""
+        return self.directory / f"commit-{number}.safetensors"
 
 
-def _number(path: Path) -> int:
-    digits = path.name.removeprefix("commit-").partition(".")[0]
-    return int(digits) if digits.isdecimal() else 0
+class _Content(NamedTuple):
+    number: int
+    structure: bytes
+    names: list[str]
+    tensors: list[torch.Tensor]
+
+
+def _sync_directory(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def _starts_like_checkpoint(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(8 + len(_HEADER_START))[8:] == _HEADER_START
 
 
 def _tensor_names(data: Any, *path: str) -> Iterator[str]:
@@ -158,8 +240,8 @@ def _header(structure: bytes, names: list[str], tensors: list[torch.Tensor]) -> 
     return len(packed).to_bytes(8, "little") + packed
 
 
-def _read(path: Path) -> dict[str, Any]:
-    """Reads a checkpoint. Raises ValueError or KeyError if the file is damaged."""
+def _verify(path: Path) -> tuple[bytes, memoryview]:
+    """Returns a checkpoint's structure and tensor bytes. Raises one of ``_DAMAGE`` if damaged."""
     with path.open("rb") as file:
         content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     begin = 8 + int.from_bytes(content[:8], "little")
@@ -167,6 +249,12 @@ def _read(path: Path) -> dict[str, Any]:
     structure = metadata["hora"].encode()
     if _digest(structure, [content[begin:]]) != metadata["sha256"]:
         raise ValueError("checksum mismatch")
+    return structure, content[begin:]
+
+
+def _read(path: Path) -> dict[str, Any]:
+    structure, content = _verify(path)
+    begin = 0
     data, specs = decode(structure)
     tensors = [spec.allocate() for spec in specs]
     for tensor in tensors:

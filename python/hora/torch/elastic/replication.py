@@ -1,56 +1,91 @@
-"""Replication of rank-local state to the next host, and its adoption after a failure."""
+"""Transfer of the ranks' states: to the next host, to the checkpoint writer and to new owners.
+
+Most of a state is equal on all ranks, so only the difference is sent and stored. Any complete state
+of the same commit supplies the rest. All states here are plain data.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
 
-from hora import runtime
-from hora.torch.objects import allgather_object
+from hora import _core, runtime
+from hora.torch.objects import allgather_object, broadcast_plain
+from hora.torch.operations.allreduces import Min, allreduce_
 from hora.torch.operations.gather_scatter import alltoall
+from hora.torch.operations.tensors import dense
 from hora.torch.serialization import decode, encode, fill
 
 _EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
+_COMMON = "\0hora: equal on all ranks"  # no user string starts like this
 
 
-def replicate_state(own: Mapping[str, Any]) -> dict[str, Any]:
-    """Sends this rank's state to the next host and returns the replicas received. Collective."""
-    local_ranks = allgather_object(runtime.local_rank(), "hora.mirror.hosts", allow_pickle=False)
+def difference(state: Any, root: int = 0) -> Any:
+    """Returns the state with a placeholder for each part that is equal on all ranks. Collective.
+
+    A rank that has no state passes None; rank ``root`` must have one.
+    """
+    digests: dict[str, str] = {}
+    _digest(state, "", digests)
+    expected = broadcast_plain(lambda: digests, root, "digests", "hora.elastic.parts")
+    matches = [state is None or digests.get(path) == item for path, item in expected.items()]
+    flags = torch.tensor(matches, dtype=torch.uint8, device="cpu")
+    allreduce_(flags, op=Min, name="hora.elastic.common")
+    common = {path for path, flag in zip(expected, flags.tolist(), strict=True) if flag}
+    return None if state is None else _strip(state, "", common)
+
+
+def complete(part: Any, other: Any) -> Any:
+    """Returns the state of which ``part`` is the ``difference``. ``other`` is a complete state."""
+    if isinstance(part, str) and part == _COMMON:
+        return other
+    if isinstance(part, dict) and isinstance(other, dict):
+        return {key: complete(item, other.get(key)) for key, item in part.items()}
+    if isinstance(part, (list, tuple)) and isinstance(other, (list, tuple)):
+        return type(part)([*map(complete, part, other), *part[len(other) :]])
+    return part
+
+
+def _digest(node: Any, path: str, found: dict[str, str]) -> str:
+    """Returns a digest of ``node``, and records those of all containers and tensors by path."""
+    if isinstance(node, torch.Tensor):
+        text = repr((node.dtype, node.shape, _core.checksum([dense(node).cpu()])))
+    elif isinstance(node, (dict, list, tuple)):
+        items = node.items() if isinstance(node, dict) else enumerate(node)
+        children = [(key, _digest(item, f"{path}/{key!r}", found)) for key, item in items]
+        text = repr((type(node), children))
+    else:
+        return repr(node)
+    found[path] = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+    return found[path]
+
+
+def _strip(node: Any, path: str, common: Collection[str]) -> Any:
+    if path in common:
+        return _COMMON
+    if isinstance(node, dict):
+        return {key: _strip(item, f"{path}/{key!r}", common) for key, item in node.items()}
+    if isinstance(node, (list, tuple)):
+        return type(node)(_strip(item, f"{path}/{key}", common) for key, item in enumerate(node))
+    return node
+
+
+def replicate_state(state: Any) -> dict[int, Any]:
+    """Sends this rank's difference to the next host; returns those received by rank. Collective."""
+    local_ranks = allgather_object(runtime.local_rank(), "hora.elastic.hosts", allow_pickle=False)
     target = replica_rank(runtime.rank(), local_ranks)
-    sent = {} if target is None else {target: _pack(own)}
-    return {"rank": runtime.rank(), "of": _exchange(sent)}
+    return {} if target is None else exchange({target: difference(state)})
 
 
-def adopt_replicas(replicas: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Assigns the replicas of lost ranks to ranks that have no state. Collective.
-
-    ``replicas`` is the result of ``replicate_state`` at the commit being resumed, or None if this
-    rank did not take part in that commit. Returns the adopted state, or an empty dict.
-    """
-    held = replicas["of"] if replicas else {}
-    local = replicas and [replicas["rank"], list(held)]
-    reports = allgather_object(local, "hora.mirror.kept", allow_pickle=False)
-    survivors = {report[0] for report in reports if report}
-    lost = {rank for report in reports if report for rank in report[1]} - survivors
-    new_ranks = [rank for rank, report in enumerate(reports) if not report]
-    adoptions = zip(new_ranks, sorted(lost), strict=False)
-    received = _exchange({adopter: held[rank] for adopter, rank in adoptions if rank in held})
-    return _unpack(*received.values()) if received else {}
-
-
-def match_state_to_rank(own: dict[str, Any], rank_before: int) -> dict[str, Any]:
-    """Returns the state that belonged to this rank number in the previous group. Collective.
-
-    New processes get the highest ranks and the others shift down, but data shards and neighbors
-    depend on the rank number. Returns ``own`` if the state of any rank number is missing.
-    """
-    before = allgather_object(rank_before, "hora.mirror.ranks", allow_pickle=False)
-    ranks = list(range(runtime.size()))
-    if before == ranks or sorted(before) != ranks:
-        return own
-    return _unpack(*_exchange({rank_before: _pack(own)}).values())
+def gather_states(state: Any) -> dict[int, Any]:
+    """Returns the other ranks' differences on rank 0, and an empty dict elsewhere. Collective."""
+    if runtime.size() == 1:
+        return {}
+    part = difference(state)
+    return exchange({0: part} if runtime.rank() else {})
 
 
 def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
@@ -63,29 +98,30 @@ def replica_rank(rank: int, local_ranks: list[int]) -> int | None:
     return begin + local_ranks[rank] % (end - begin)
 
 
-def _exchange(sent: Mapping[int, torch.Tensor]) -> dict[int, torch.Tensor]:
-    """Sends byte tensors by destination rank and returns those received by source rank."""
-    parts = [sent.get(rank, _EMPTY) for rank in range(runtime.size())]
-    data, sizes = alltoall(torch.cat(parts), [len(part) for part in parts], "hora.mirror.states")
-    return {rank: part for rank, part in enumerate(torch.split(data, sizes.tolist())) if len(part)}
+def exchange(sent: Mapping[int, Any]) -> dict[int, Any]:
+    """Sends plain data by destination rank, and returns the data received by source. Collective."""
+    parts = [_pack(sent[rank]) if rank in sent else _EMPTY for rank in range(runtime.size())]
+    data, sizes = alltoall(torch.cat(parts), [len(part) for part in parts], "hora.elastic.states")
+    received = enumerate(torch.split(data, sizes.tolist()))
+    return {rank: _unpack(part) for rank, part in received if len(part)}
 
 
-def _pack(state: Mapping[str, Any]) -> torch.Tensor:
+def _pack(state: Any) -> torch.Tensor:
     """Serializes a state as the length of its structure, the structure, and the tensors."""
-    structure, tensors = encode(state, "the state to replicate")
+    structure, tensors = encode(state, "the state")
     prefix = bytearray(len(structure).to_bytes(8, "little") + structure)
-    contents = [_bytes_of(tensor.detach().cpu().contiguous()) for tensor in tensors]
+    contents = [_bytes_of(dense(tensor).cpu()) for tensor in tensors]
     return torch.cat([torch.frombuffer(prefix, dtype=torch.uint8), *contents])
 
 
-def _unpack(packed: torch.Tensor) -> dict[str, Any]:
+def _unpack(packed: torch.Tensor) -> Any:
     end = 8 + int.from_bytes(packed[:8].tolist(), "little")
-    data, specs = decode(bytes(packed[8:end].tolist()))
+    data, specs = decode(packed[8:end].numpy().tobytes())
     tensors = [spec.allocate() for spec in specs]
     for tensor in tensors:
         _bytes_of(tensor).copy_(packed[end : end + tensor.nbytes])
         end += tensor.nbytes
-    return dict(fill(data, tensors))
+    return fill(data, tensors)
 
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:

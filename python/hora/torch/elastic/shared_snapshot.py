@@ -64,8 +64,12 @@ class SharedSnapshot:
         found = {name: memory.view(at, *specs[name]).clone() for name, at in offsets.items()}
         return found if self._is_complete(key, layout) else None
 
+    def has(self, key: StateKey, specs: _Specs) -> bool:
+        """Returns whether all ranks have written their parts of a state."""
+        return self._is_complete(key, _compute_layout(specs)[0])
+
     def _memory(self, key: StateKey) -> MappedMemory:
-        """Returns a state's buffer. Each save increments group or number, so buffers alternate."""
+        """Returns a state's buffer. Consecutive numbers of a group use different buffers."""
         return self._memories[(key.group + key.number) % 2]
 
     def _is_complete(self, key: StateKey, layout: int) -> bool:
@@ -91,11 +95,15 @@ def extract_tensors(data: Any, addresses: Collection[int]) -> tuple[Any, dict[st
     return replace(data, ""), found
 
 
+def has_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> bool:
+    """Returns whether ``restore_tensors`` can replace the placeholders in ``data``."""
+    return snapshot.has(key, _specs_of(data))
+
+
 def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
     """Replaces the placeholders with their tensors. Returns None if the state is incomplete."""
     entries = dict(_find_placeholders(data))
-    specs = {name: (getattr(torch, dtype), shape) for name, dtype, shape, _ in entries.values()}
-    found = snapshot.read(key, specs)
+    found = snapshot.read(key, _specs_of(data))
     if found is None:
         return None
 
@@ -108,6 +116,11 @@ def restore_tensors(data: Any, key: StateKey, snapshot: SharedSnapshot) -> Any:
         return found[name].to("cuda") if on_gpu and torch.cuda.is_available() else found[name]
 
     return restore(data)
+
+
+def _specs_of(data: Any) -> _Specs:
+    entries = (entry for _, entry in _find_placeholders(data))
+    return {name: (getattr(torch, dtype), shape) for name, dtype, shape, _ in entries}
 
 
 def _placeholder_for(name: str, tensor: torch.Tensor) -> str:

@@ -11,7 +11,7 @@ import struct
 from typing import Any
 
 from hora.torch.elastic.mapped_memory import MappedMemory, aligned, copy_nontemporal
-from hora.torch.serialization import decode, encode, fill
+from hora.torch.serialization import TensorSpec, decode, encode, fill
 
 # The file starts with two records and a byte that selects the current one. That byte is written
 # last, so a process that is killed during a write leaves the previous state intact.
@@ -46,12 +46,13 @@ class Snapshot:
         # Place the new state in front of the last one if there is space, otherwise behind it.
         start = _HEADER if not length or _HEADER + size <= begin else begin + length
         self._memory.reserve(0, start + size)
+        other = 1 - current
+        self._clear_record(other)
         self._memory.bytes[start : start + len(structure)] = structure
         position = start + aligned(len(structure))
         for tensor, tensor_size in zip(tensors, sizes, strict=True):
             copy_nontemporal(self._memory.view(position, tensor.dtype, tensor.shape), tensor)
             position += tensor_size
-        other = 1 - current
         record = number, start, len(structure), size
         _RECORD.pack_into(self._memory.bytes, other * _RECORD.size, *record)
         self._memory.bytes[_SELECTOR] = other
@@ -60,22 +61,34 @@ class Snapshot:
             self._memory.truncate(used)
 
     def undo(self) -> None:
-        """Reverts to the previous state. Valid only directly after ``write``."""
-        self._memory.bytes[_SELECTOR] = 1 - self._memory.bytes[_SELECTOR]
+        """Discards the last state and makes the previous one the last."""
+        current = self._memory.bytes[_SELECTOR]
+        self._memory.bytes[_SELECTOR] = 1 - current
+        self._clear_record(current)
 
-    def read(self) -> dict[str, Any]:
-        """Returns a copy of the last state, or an empty dict if there is none."""
-        number, start, length, _ = self._record(self._memory.bytes[_SELECTOR])
-        if not number:
-            return {}
-        data, specs = decode(self._memory.bytes[start : start + length])
-        position = start + aligned(length)
+    def peek(self, *, previous: bool = False) -> dict[str, Any]:
+        """Returns the result of ``read`` with a ``TensorSpec`` in place of each tensor."""
+        return self._decode(previous)[0]
+
+    def read(self, *, previous: bool = False) -> dict[str, Any]:
+        """Returns a copy of the last or the previous state, or an empty dict if there is none."""
+        data, specs, position = self._decode(previous)
         tensors = []
         for spec in specs:
             tensors.append(self._memory.view(position, spec.dtype, spec.shape).clone())
             position += aligned(tensors[-1].nbytes)
         state: dict[str, Any] = fill(data, tensors)
         return state
+
+    def _decode(self, previous: bool) -> tuple[dict[str, Any], list[TensorSpec], int]:
+        """Returns the structure of a state, its tensor specs and the offset of the first tensor."""
+        number, start, length, _ = self._record(self._memory.bytes[_SELECTOR] ^ previous)
+        if not number:
+            return {}, [], 0
+        return *decode(self._memory.bytes[start : start + length]), start + aligned(length)
+
+    def _clear_record(self, index: int) -> None:
+        _RECORD.pack_into(self._memory.bytes, index * _RECORD.size, 0, 0, 0, 0)
 
     def _record(self, index: int) -> tuple[int, int, int, int]:
         number, start, length, size = _RECORD.unpack_from(self._memory.bytes, index * _RECORD.size)

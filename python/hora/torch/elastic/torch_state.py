@@ -2,37 +2,49 @@
 
 from __future__ import annotations
 
-import copy
 import os
-from typing import Any
+import warnings
+from typing import Any, NamedTuple
 
 import torch
 
 from hora import _core, runtime
 from hora.errors import UsageError
 from hora.membership import detect
+from hora.ops import SequenceCounter
+from hora.torch.elastic.broadcasts import broadcast_state, complete_state, has_subsets
+from hora.torch.elastic.commit_memory import CommitMemory
+from hora.torch.elastic.contents import Contents
+from hora.torch.elastic.directory_lock import directory_locks
 from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
-from hora.torch.elastic.object_state import ObjectState, State
-from hora.torch.elastic.replication import adopt_replicas, match_state_to_rank, replicate_state
-from hora.torch.elastic.shards import Shards
-from hora.torch.elastic.shared_snapshot import (
-    SharedSnapshot,
-    StateKey,
-    extract_tensors,
-    restore_tensors,
+from hora.torch.elastic.object_state import ObjectState
+from hora.torch.elastic.replication import gather_states, replicate_state
+from hora.torch.elastic.resume import (
+    COMMIT,
+    RANKS,
+    REPLICAS,
+    Resumed,
+    Status,
+    resume,
+    warn_of_lost_states,
 )
-from hora.torch.elastic.snapshot import Snapshot
-from hora.torch.objects import allgather_object, broadcast_object
+from hora.torch.elastic.resume_plan import Commit
+from hora.torch.elastic.shards import Shards
 from hora.torch.operations.barriers import barrier
 from hora.torch.optimizer import DistributedOptimizer
 from hora.torch.optimizer.parameter_names import parameters_of
-from hora.torch.optimizer_state import has_rank_local_state, load_optimizer_state, resume_optimizer
-from hora.torch.serialization import encode
-from hora.torch.state import broadcast_optimizer_state, broadcast_parameters
+from hora.torch.optimizer_state import has_rank_local_state
 
-_SHARED = "_shared"  # snapshot key: the StateKey of the tensors in the SharedSnapshot
-_REPLICAS = "_mirrored"  # snapshot key: the replicas of ranks on another host
-_RANK = "_rank"  # snapshot key: the owner's rank, if the state is rank-local
+_groups = SequenceCounter()  # only its reset_count is used, to detect a new group
+_SAMPLED_PARAMETERS = 4  # the number of parameters whose optimizer state the ranks compare
+
+
+class _Agreement(NamedTuple):
+    """What the ranks have agreed on before they all save the same commit."""
+
+    digest: int  # this rank's checksum of the parameters
+    identical: set[int] | None  # the addresses of the tensors that are equal on all ranks
+    writes_checkpoint: bool
 
 
 class TorchState(ObjectState):
@@ -41,14 +53,16 @@ class TorchState(ObjectState):
         state = TorchState(model, optimizer, scheduler=scheduler, sampler=sampler, epoch=0)
         state.epoch += 1
 
-    Objects with ``state_dict`` and ``load_state_dict`` are saved through these methods, and others
-    as in ``ObjectState``. Under ``horarun --min-np``, the plain data and tensors committed by the
-    first ``TorchState`` of a process survive the death of that process.
+    Modules, optimizers, generators and other objects with ``state_dict`` and ``load_state_dict``
+    are restored in place. Other values are copied. A commit also covers gradients, training modes,
+    ``requires_grad``, all buffers and the global random number generators, for each rank. Under
+    ``horarun --min-np``, the commits of the first ``TorchState`` of a process survive its death.
+
+    Raises:
+        UsageError: A value could not be restored. ``commit`` raises it for later values.
     """
 
     _memory_in_use = False
-    _is_replicated = False
-    _group: int
 
     def __init__(
         self,
@@ -56,261 +70,284 @@ class TorchState(ObjectState):
         optimizer: torch.optim.Optimizer | None = None,
         **kwargs: Any,
     ) -> None:
+        super().__init__()
         given = {"model": model, "optimizer": optimizer, **kwargs}
-        stateful = {name: value for name, value in given.items() if _has_state(value)}
-        # _group identifies the group that made a commit; two groups can have equal commit counts.
-        super().__init__(**{name: given[name] for name in given if name not in stateful}, _group=0)
-        self._stateful = list(stateful)
-        for name, value in stateful.items():
+        for name, value in given.items():
             setattr(self, name, value)
-        self._opaque: set[str] = set()  # the names of values that a snapshot cannot encode
-        self._opaque_copies: dict[int, dict[str, Any]] = {}  # their copies, by snapshot number
-        memory = [] if TorchState._memory_in_use else detect.session.checkpoint_memory_fds()
-        self._snapshot = Snapshot(*memory[:1])
-        self._shm = SharedSnapshot(memory[1:]) if memory[1:] else None  # shared by the host
-        self._is_collective = False  # all ranks save the same commit and then synchronize
+        self._contents = Contents(self, given)
+        descriptors = [] if TorchState._memory_in_use else detect.session.checkpoint_memory_fds()
         TorchState._memory_in_use = True
+        self._snapshot = CommitMemory(descriptors)
         self._checkpoint: DiskCheckpoint | None = None
-        self._is_new = True
-        self._has_local_state = False  # this rank holds a state from the previous group
-        if not self._snapshot.number:
-            self.save()
+        self._is_strict = True
+        self._any_checkpoint = False  # some rank has called keep_in
+        self._is_replicated = False
+        self._group = self._serial = 0  # identify the last commit
+        self._resumed_in: int | None = None  # the group in which _resume last started
+        self._resumed: Resumed | None = None  # set between _resume and the end of sync
+        self._needs_reset = False  # sync has to run the reset callbacks
+        self._is_survivor = False  # this process has completed a sync
+        self._is_saved = False  # commit raised an exception after it had saved
+        self._agreement: _Agreement | None = None  # set while all ranks save together
+        self.save()
 
-    def keep_in(self, directory: str | os.PathLike[str], every: int = 100) -> None:
+    def keep_in(
+        self, directory: str | os.PathLike[str], every: int = 100, *, strict: bool = True
+    ) -> None:
         """Also writes commits to disk, and resumes from the newest checkpoint found there.
 
-        Call it on all ranks before the training function. Rank 0 writes in the background. A
-        restarted job may have a different number of ranks.
+        Call it on all ranks before the training function. Rank 0 writes the states of all ranks in
+        the background. A restarted job may have a different number of ranks. The job stops with
+        ``UsageError`` if another job uses the directory, or if it cannot load the checkpoint.
 
         Args:
             directory: The checkpoint directory. It is created if necessary.
             every: The number of commits between checkpoints.
+            strict: If False, attributes that are missing in the checkpoint or in the state cause a
+                warning instead of an error.
 
         Raises:
-            UsageError: The state holds a value that is neither plain data nor a tensor.
+            UsageError: The state holds a value that only pickle can store.
         """
         if every < 1:
             raise UsageError(f"keep_in(every={every!r}): expected a positive integer")
-        encode(self._data(), "the state")
-        self._checkpoint = DiskCheckpoint(directory, every)
+        self._contents.is_on_disk = True
+        try:
+            self._contents.capture()
+            self._checkpoint = DiskCheckpoint(directory, every)
+        finally:
+            self._contents.is_on_disk = self._checkpoint is not None
+        self._is_strict = strict
 
     def keep_on_another_host(self) -> None:
         """Replicates each rank's local state to the next host at every commit.
 
         When a host is lost, ranks that join the next group adopt its replicas. Call it on all ranks
-        before the training function. Nothing is sent if all ranks have the same state.
+        before the training function. Parts that are equal on all ranks are not sent.
         """
         self._is_replicated = True
 
+    # --- saving ----------------------------------------------------------------------------------
+
     def commit(self) -> None:
-        """Saves a commit. The ranks of a host each copy a part of the data that they share."""
-        # The default check_host_updates is a barrier: when it returns, all ranks have saved.
-        self._is_collective = type(self).check_host_updates is State.check_host_updates
+        """Saves the state as the point to resume from, and admits waiting ranks.
+
+        All ranks must call it after the same steps. While a rank of an elastic job waits in
+        ``hvd.join()``, the other ranks' commits have no effect.
+
+        Raises:
+            HostsUpdatedInterrupt: A process is waiting to join. ``run`` handles this exception.
+            UsageError: A value could not be restored.
+        """
+        self._agreement = self._agree(new_commits=1)
+        if self._agreement is None and detect.is_elastic():
+            return
+        self._is_saved = True
         try:
             super().commit()
         finally:
-            self._is_collective = False
+            self._agreement = None
+        self._is_saved = False
 
-    def save(self) -> None:
-        """Writes the state to the snapshot and, if enabled, to replicas and to disk."""
-        data = self._data()
-        number = self._commits + 1
-        own = self._write_shared(number, data)
-        if self._is_collective and self._is_rank_local():
-            own[_RANK] = runtime.rank()
-            if self._is_replicated:
-                own[_REPLICAS] = replicate_state(self._rank_local_entries(own))
-        self._write(number, own)
+    def _agree(self, new_commits: int) -> _Agreement | None:
+        """Prepares a save on all ranks. Returns None if they save separately, as during a join."""
+        has_checkpoint = self._checkpoint is not None or self._any_checkpoint
+        if not (detect.is_elastic() or has_checkpoint or self._is_replicated):
+            return None
+        is_due = False
         if self._checkpoint is not None and runtime.rank() == 0:
-            self._checkpoint.maybe_write(self._commits, data)
+            directory_locks.acquire(self._checkpoint.directory)
+            self._checkpoint.report_errors()
+            is_due = self._checkpoint.is_due(self._commits + new_commits)
+        for entry in self._contents.entries():
+            entry.before_capture()
+        digest, sample, addresses = self._replicated_tensors()
+        present = [rank == runtime.rank() for rank in range(runtime.size())]
+        values = [self._commits, self._serial, is_due, digest + sample, -digest - sample, *present]
+        commits, serial, due, high, low, *ranks = self._allreduce_max(values, "hora.elastic.commit")
+        if not all(ranks):
+            return None
+        self._commits, self._serial = commits, serial
+        # After a sync, the previous commit may still occupy either shared buffer.
+        is_shared = high == -low and new_commits and self._group and addresses
+        return _Agreement(digest, addresses if is_shared else None, bool(due))
 
-    def _rank_local_entries(self, data: dict[str, Any]) -> dict[str, Any]:
-        """Returns the entries of a snapshot that can differ between ranks."""
-        local_types = (torch.nn.Module, DistributedOptimizer)
-        names = [name for name in self._stateful if isinstance(getattr(self, name), local_types)]
-        return {name: data[name] for name in (*names, _RANK) if name in data}
+    def _replicated_tensors(self) -> tuple[int, int, set[int]]:
+        """Returns checksums and addresses of the tensors that should be equal on all ranks.
 
-    def _write(self, number: int, data: dict[str, Any]) -> None:
-        own = dict(data)
-        opaque = {name: copy.deepcopy(own.pop(name)) for name in self._opaque & own.keys()}
-        try:
-            self._snapshot.write(number, own)
-        except UsageError:
-            if self._checkpoint is not None:
-                raise
-            self._opaque |= {name for name, value in own.items() if not _is_plain(value)}
-            self._write(number, data)
-            return
-        self._opaque_copies = {number: opaque, number - 1: self._opaque_copies.get(number - 1, {})}
-
-    def _write_shared(self, number: int, data: dict[str, Any]) -> dict[str, Any]:
-        """Writes this rank's part of the shared tensors and returns the remaining data."""
-        if self._shm is None or not self._is_collective or runtime.local_size() == 1:
-            return dict(data)
-        if not (addresses := self._identical_tensors()):
-            return dict(data)
-        key = StateKey(self._group, number, runtime.local_size())
-        own, tensors = extract_tensors(data, addresses)
-        self._shm.write(key, runtime.local_rank(), tensors)
-        return {**own, _SHARED: tuple(key)}
-
-    def _identical_tensors(self) -> set[int]:
-        """Returns the addresses of the tensors that are identical on all ranks."""
-        found: list[Any] = []
-        for optimizer in self._synchronous_optimizers():
-            found += parameters_of(optimizer)
-            found += [item for state in optimizer.state.values() for item in state.values()]
-        return {item.data_ptr() for item in found if isinstance(item, torch.Tensor)} - {0}
-
-    def _digest(self) -> int:
-        optimizers = self._synchronous_optimizers() if self._is_collective else []
-        return _core.checksum([item for each in optimizers for item in parameters_of(each)])
+        The first checksum covers the parameters. The second covers a sample of the optimizer
+        state, which can differ although the parameters are equal, for example after a join.
+        """
+        parameters: list[torch.Tensor] = []
+        states: list[list[torch.Tensor]] = []
+        for optimizer in self._synchronous_optimizers() if detect.is_elastic() else ():
+            parameters += parameters_of(optimizer)
+            found = (optimizer.state.get(item, {}) for item in parameters_of(optimizer))
+            states += ([v for v in item.values() if isinstance(v, torch.Tensor)] for item in found)
+        states = sorted(filter(None, states), key=lambda state: sum(v.numel() for v in state))
+        sample = [tensor for state in states[:_SAMPLED_PARAMETERS] for tensor in state]
+        tensors = [*parameters, *(tensor for state in states for tensor in state)]
+        addresses = {item.data_ptr() for item in tensors if item.layout is torch.strided} - {0}
+        return _core.checksum(parameters), _core.checksum(sample), addresses
 
     def _synchronous_optimizers(self) -> list[torch.optim.Optimizer]:
         """Returns the optimizers that take the same steps on all ranks."""
         if self._is_rank_local():
             return []
-        values = [getattr(self, name) for name in self._stateful]
+        values = self._contents.objects().values()
         if any(isinstance(value, Shards) for value in values):
             return [value for value in values if isinstance(value, torch.optim.Optimizer)]
         distributed = [value for value in values if isinstance(value, DistributedOptimizer)]
         return [item for item in distributed if item.process_set.size() == runtime.size()]
 
+    def _is_rank_local(self) -> bool:
+        return any(map(has_rank_local_state, self._contents.objects().values()))
+
+    def _digest(self) -> int:
+        return self._agreement.digest if self._agreement else 0
+
+    def save(self) -> None:
+        """Writes the state to memory and, during a commit, to replicas and to disk."""
+        if self._resumed_in is None and self._has_commits():
+            return  # the memory holds the commits of the process that this one replaces
+        data, agreement = self._contents.capture(), self._agreement
+        replicas = replicate_state(data) if agreement and self._is_replicated else {}
+        commit = Commit(self._group, self._serial + 1, self._commits)
+        if self._group:
+            commit = Commit(*commit[:3], runtime.rank(), runtime.size(), tuple(replicas))
+        identical = agreement.identical if agreement else None
+        self._snapshot.store(commit, {**data, REPLICAS: replicas}, identical)
+        self._serial = commit.serial
+        if agreement and agreement.writes_checkpoint:
+            others = gather_states(data)
+            if self._checkpoint is not None and runtime.rank() == 0:
+                stored = Commit(max(commit.group, 1), *commit[1:3], size=runtime.size())
+                self._checkpoint.maybe_write(commit.number, {**data, COMMIT: stored, RANKS: others})
+
+    def _has_commits(self) -> bool:
+        return any(commit.size for commit in self._snapshot.commits())
+
+    def _on_interrupt(self) -> None:
+        if not self._is_saved:  # the next group resumes from memory, so save the steps since then
+            self.save()
+        self._is_saved = False
+
+    def _on_exit(self) -> None:
+        if self._checkpoint is not None:
+            self._checkpoint.wait()
+            directory_locks.release(self._checkpoint.directory)
+            self._checkpoint.report_errors()
+
+    # --- resuming --------------------------------------------------------------------------------
+
     def restore(self) -> None:
         """Restores the last commit that was saved completely."""
-        data = self._read_last_complete()
-        number = self._snapshot.number if data else 1
-        self._commits = number - 1
-        data.pop(_REPLICAS, None)
-        data.pop(_RANK, None)
-        self._load({"_group": 0} | data | copy.deepcopy(self._opaque_copies.get(number, {})))
-
-    def _read_last_complete(self) -> dict[str, Any]:
-        """Returns a copy of the last state whose shared tensors all local ranks have written.
-
-        Returns an empty dict if the other ranks have since overwritten those tensors.
-        """
-        for _ in range(2):
-            data = self._snapshot.read()
-            key = data.pop(_SHARED, None)
-            if key is None:
-                return data
-            assert self._shm
-            complete: dict[str, Any] | None = restore_tensors(data, StateKey(*key), self._shm)
-            if complete is not None:
-                return complete
-            self._snapshot.undo()
-        return {}
+        self._resumed, self._is_saved = None, False
+        for commit in self._snapshot.commits():
+            if (data := self._snapshot.load(commit)) is not None:
+                data.pop(REPLICAS, None)
+                self._contents.load(data, f"commit {commit.number}")
+                self._commits = commit.number
+                return
 
     def on_reset(self) -> None:
-        """Notes that this rank holds a state of the previous group, and runs the callbacks."""
-        self._has_local_state = self._group > 0
+        """Loads the commit to resume from in a new group, and runs the callbacks. Collective."""
+        if self._resumed_in not in (None, _groups.reset_count):
+            self._resume(is_resetting=True)
+        self._needs_reset = False
         super().on_reset()
 
+    def _before_sync(self) -> None:
+        if self._resumed is None and not self._is_survivor:
+            self._resume(is_resetting=False)
+
     def sync(self) -> None:
-        """Loads the newest commit on all ranks, even if the process that made it has died."""
-        if self._is_new:
-            self._load_previous()
-        self._is_new = False
-        self._is_collective = True
+        """Loads the newest commit on all ranks, even if the process that made it has died.
+
+        At the start of training, or when the script calls it later, this method instead copies the
+        state of rank 0 to the other ranks. Collective.
+        """
+        self._before_sync()
         try:
-            super().sync()
+            if self._needs_reset:
+                self.on_reset()
+            self._broadcast_from(self.newest_rank())
+            for entry in self._contents.entries():
+                entry.after_sync()
+            self._contents.prepare_loaders()
+            self._agreement = self._agree(new_commits=0)
+            self.save()
             if detect.is_elastic():
-                barrier()  # all parts must be written before the next commit
+                barrier()  # the next commit may overwrite the shared memory of the previous group
         finally:
-            self._is_collective = False
-        self._has_local_state = False
+            self._agreement = self._resumed = None
+        self._is_survivor = True
 
     def newest_rank(self) -> int:
-        """Returns the lowest rank that holds the newest commit.
-
-        With rank-local state, that is the newest commit that all surviving ranks have completed.
-        """
-        local = [self._commits, self._group, self._has_local_state]
-        content = [*self._names, *self._stateful]
-        gathered = allgather_object([local, content], "hora.elastic.commits", allow_pickle=False)
-        _verify_same_names([names for _, names in gathered])
-        found = [commit for commit, _ in gathered]
-        newest = max(found)
-        self._is_resumed = newest[2]
-        if self._is_resumed and self._is_rank_local():
-            newest = min(item for item in found if item[1:] == newest[1:])
-            if local == [newest[0] + 1, *newest[1:]]:
-                self._snapshot.undo()
-                self.restore()
-                local = newest
-        self._has_local_state = self._is_resumed and local == newest
-        self._commits = newest[0]
-        self._group = 1 + max(group for _, group, _ in found)
-        return found.index(newest)
-
-    def _is_rank_local(self) -> bool:
-        return any(has_rank_local_state(getattr(self, name)) for name in self._stateful)
-
-    def _load_previous(self) -> None:
-        """Loads the checkpoint or snapshot that an earlier process left."""
-        written = None
-        if self._checkpoint is not None and runtime.local_rank() == 0:
-            written = self._checkpoint.newest(after=self._snapshot.number - 1)
-        if written is not None:
-            self._commits, data = written
-            self._load(data)
-        elif self._read_last_complete().get("_group"):
-            self.restore()
-            self._has_local_state = True
-
-    def _data(self) -> dict[str, Any]:
-        data = {name: getattr(self, name).state_dict() for name in self._stateful}
-        return data | {name: getattr(self, name) for name in self._names}
-
-    def _load(self, data: dict[str, Any]) -> None:
-        for name, value in data.items():
-            if name not in self._stateful:
-                setattr(self, name, value)
-            elif isinstance(getattr(self, name), torch.optim.Optimizer):
-                load_optimizer_state(getattr(self, name), value)
-            else:
-                getattr(self, name).load_state_dict(value)
+        """Returns a rank that holds the newest commit. Collective."""
+        return super().newest_rank() if self._resumed is None else self._resumed.root
 
     def _broadcast_from(self, root: int) -> None:
-        own = self._read_last_complete() if self._has_local_state else {}
-        if self._is_resumed and self._is_rank_local():
-            if self._is_replicated:
-                own = adopt_replicas(own.get(_REPLICAS)) | own
-            own = match_state_to_rank(self._rank_local_entries(own), own.get(_RANK, -1))
-        super()._broadcast_from(root)
-        for name in self._stateful:
-            value = getattr(self, name)
-            if isinstance(value, torch.nn.Module):
-                broadcast_parameters(value, root)
-                if name in own and self._is_rank_local():
-                    value.load_state_dict(own[name])
-            elif isinstance(value, DistributedOptimizer) and self._is_resumed:
-                resume_optimizer(value, root, own.get(name))
-            elif isinstance(value, torch.optim.Optimizer):
-                broadcast_optimizer_state(value, root)
-            else:
-                state = broadcast_object(value.state_dict(), root, name=f"hora.elastic.{name}")
-                value.load_state_dict(state)
+        resumed = self._resumed
+        if resumed is None or not resumed.commit.group:
+            broadcast_state(self._contents, root)
+        elif not resumed.plan.is_exact:
+            holders = [rank for rank, old in enumerate(resumed.plan.assigned) if old is not None]
+            complete_state(self._contents, root, holders)
 
+    def _resume(self, *, is_resetting: bool) -> None:
+        """Loads this rank's part of the commit to resume from, if it has one. Collective."""
+        contents, checkpoint = self._contents, self._checkpoint
+        is_fresh = not self._has_commits()
+        if is_fresh:  # the script may have changed the state since the constructor saved it
+            initial = Commit(0, 0, self._commits, runtime.rank(), runtime.size())
+            self._snapshot.store(initial, contents.capture())
+        self._resumed_in = _groups.reset_count
+        if checkpoint is not None:
+            checkpoint.wait()  # another rank may become the writer
+        flags = self._is_survivor, is_resetting, checkpoint is not None, has_subsets(contents)
+        try:
+            resumed = resume(self._snapshot, checkpoint, Status(contents.names, *flags))
+            self._load(resumed, is_fresh=is_fresh)
+        except UsageError:
+            if checkpoint is not None:
+                checkpoint.protect_existing()
+            raise
+        commit, statuses = resumed.commit, resumed.statuses
+        self._group, self._serial, self._commits = resumed.next_group, commit.serial, commit.number
+        self._any_checkpoint = any(item.has_checkpoint for item in statuses)
+        if checkpoint is not None:
+            checkpoint.resume_at(commit.number)
+        is_changed = commit.size != runtime.size() or any(item.is_resetting for item in statuses)
+        self._needs_reset = bool(commit.group) and is_changed and resumed.data is not None
+        self._resumed = resumed._replace(data=None)
 
-def _verify_same_names(names: list[list[str]]) -> None:
-    """Raises ``UsageError`` on all ranks if their states have different attribute names."""
-    for rank, others in enumerate(names):
-        if difference := set(names[0]) ^ set(others):
+    def _load(self, resumed: Resumed, *, is_fresh: bool) -> None:
+        contents, commit = self._contents, resumed.commit
+        sharded = [entry.name for entry in contents.entries() if entry.is_sharded]
+        if sharded and commit.group and not resumed.plan.is_exact:
+            held = sorted(resumed.plan.holders)
             raise UsageError(
-                f"the states of rank 0 and rank {rank} differ: only one of them has "
-                f"{', '.join(sorted(difference))}"
+                f"cannot resume '{sharded[0]}': it is sharded over {commit.size} ranks, but the "
+                f"group has {runtime.size()} ranks and the shards of ranks {held}. Set --min-np to "
+                "the full size, and use keep_in() or keep_on_another_host()"
             )
+        warn_of_lost_states(resumed, is_rank_local=self._is_rank_local())
+        is_current = is_fresh and not commit.group and not resumed.plan.moves
+        if resumed.data is None or is_current:
+            return
+        if resumed.path is not None:
+            self._check_names(resumed.data, str(resumed.path))
+        contents.load(resumed.data, str(resumed.path or f"commit {commit.number}"))
 
-
-def _is_plain(value: Any) -> bool:
-    try:
-        encode(value, "")
-    except UsageError:
-        return False
-    return True
-
-
-def _has_state(value: Any) -> bool:
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    def _check_names(self, data: dict[str, Any], path: str) -> None:
+        missing, unexpected = self._contents.compare_names(data)
+        if not (missing or unexpected):
+            return
+        message = (
+            f"keep_in: {path} does not match the state. Missing in the checkpoint: {missing}. "
+            f"Unexpected in the checkpoint: {unexpected}"
+        )
+        if self._is_strict:
+            raise UsageError(f"{message}. Pass strict=False to load the other attributes")
+        warnings.warn(message, stacklevel=2)

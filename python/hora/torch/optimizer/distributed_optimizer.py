@@ -24,8 +24,9 @@ import torch
 
 from hora._internal.stopwatch import stopwatch
 from hora.errors import UsageError
+from hora.membership import detect
 from hora.ops import ReduceOp, SequenceCounter
-from hora.process_sets import ProcessSet, global_process_set
+from hora.process_sets import ProcessSet, global_process_set, id_of
 from hora.torch.compression import Compression
 from hora.torch.operations.auto_codec import fastest_codec
 from hora.torch.operations.validation import resolve_op
@@ -87,7 +88,7 @@ class DistributedOptimizer(WrappedOptimizer):
         process_set: The ranks that train together. On other ranks, ``step`` is local.
         gradient_as_bucket_view: Store CPU gradients in symmetric memory, where they are reduced
             without a copy. The memory lives as long as the optimizer, and the constructor becomes a
-            collective call. CUDA gradients are not moved.
+            collective call, except in elastic jobs. CUDA gradients are not moved.
         step_in_backward: Update buckets of parameters during the backward pass and free their
             gradients; see ``hora.torch.optimizer.in_backward``.
         overlap: True reduces gradients on a background thread during the backward pass; False
@@ -107,6 +108,9 @@ class DistributedOptimizer(WrappedOptimizer):
     _strategy: Strategy  # the attached copy
     _reducer: GradientReducer
     _is_member: bool
+    _set_id: int  # the ID that the process set had when the reducer was built
+    _initial_groups: int  # the number of parameter groups at that time
+    _views_in: int  # the reset_count of the group that the gradient views belong to
     _step_reduces: bool
     _was_synchronized: bool  # synchronize() was called since the last step
     _verified_in: int  # the reset_count at which the ranks' parameters were last verified
@@ -152,7 +156,8 @@ class DistributedOptimizer(WrappedOptimizer):
             names = names_from_pairs(parameters, named_parameters)
         self._build(names, settings, strategy)
         self._reducer.assign_names()
-        self._reducer.allocate_views()
+        if not detect.is_elastic():  # the other ranks do not construct it again for a new rank
+            self._reducer.allocate_views()
 
     def _select_strategy(
         self, op: int, step_in_backward: bool = False, algorithm: Strategy | None = None
@@ -175,7 +180,9 @@ class DistributedOptimizer(WrappedOptimizer):
             )
         return algorithm
 
-    def _build(self, names: list[str], settings: OptimizerSettings, strategy: Strategy) -> None:
+    def _build(
+        self, names: list[str], settings: OptimizerSettings, strategy: Strategy, prefix: str = ""
+    ) -> None:
         self._settings = settings
         self._strategy_spec = strategy
         self._strategy = copy.copy(strategy)
@@ -185,10 +192,12 @@ class DistributedOptimizer(WrappedOptimizer):
         process_set = settings.process_set
         op_options, encoding = settings.op_options(), settings.encoding(names)
         self._is_member = op_options.process_set == 0 or process_set.included()
+        self._set_id, self._initial_groups = op_options.process_set, len(self._inner.param_groups)
+        self._views_in = _verified.reset_count
         allocate = partial(allocate_gradient_views, process_set=process_set)
         has_listener = type(strategy).grad_ready is not Strategy.grad_ready
         self._reducer = GradientReducer(
-            lambda: f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
+            lambda: prefix or f"DistributedOptimizer.{_constructed.next(op_options.process_set)}.",
             op_options,
             encoding,
             ErrorFeedback(process_set, encoding.sent),
@@ -272,6 +281,7 @@ class DistributedOptimizer(WrappedOptimizer):
         is_new = self._verified_in != _verified.reset_count and not reducer.is_reduced
         is_first = is_new and self._is_member and self.process_set.size() != 1
         if is_first:
+            self._renew_views()
             self._verified_in = _verified.reset_count
             name = f"DistributedOptimizer.{_verified.next(self._settings.op_options().process_set)}"
             parameters = reducer.named_parameters(), reducer.all_parameters()
@@ -529,6 +539,48 @@ class DistributedOptimizer(WrappedOptimizer):
         elif self._strategy.state_dict():
             self._strategy.begin_anew(self._strategy_spec, self._settings)
         self._reducer.feedback.load_state_dict(state_dict.get("hvd_errors", {}))
+
+    # --- for elastic states ----------------------------------------------------------------------
+
+    def _discard_step(self) -> None:
+        """Forgets the step in progress, except for the gradients. Works after a rank has failed."""
+        self._reducer.discard()
+        self._strategy.discard_step()
+        self._was_synchronized = False
+
+    def _step_state(self) -> dict[str, Any]:
+        """Returns the progress within a step, which ``state_dict`` omits."""
+        own = {"passes_per_step": self._settings.passes, "synchronized": self._was_synchronized}
+        return self._reducer.step_state() | own
+
+    def _load_step_state(self, saved: dict[str, Any]) -> None:
+        self.set_backward_passes_per_step(saved["passes_per_step"])
+        self._was_synchronized = saved["synchronized"]
+        self._reducer.load_step_state(saved)
+
+    def _rebuild_for(self, process_set: ProcessSet, group_count: int) -> None:
+        """Rebuilds the reducer if the process set has changed or added groups must be removed.
+
+        The optimizer then has only its initial parameter groups, like that of a new rank.
+        """
+        groups = self._inner.param_groups
+        is_global = process_set == global_process_set
+        is_same_set = self._set_id == id_of(process_set)
+        is_same_set &= self._is_member == (is_global or process_set.included())
+        if is_same_set and len(groups) <= max(group_count, self._initial_groups):
+            return
+        names = self._names()
+        del groups[self._initial_groups :]
+        settings = self._settings._replace(process_set=process_set)
+        count = len(parameters_of(self._inner))
+        self._reducer.feedback.load_state_dict({})
+        self._build(names[:count], settings, self._strategy_spec, self._reducer.close())
+        self._reducer.assign_names()
+
+    def _renew_views(self) -> None:
+        if self._views_in != _verified.reset_count:
+            self._views_in = _verified.reset_count
+            self._reducer.renew_views()
 
     def __getstate__(self) -> dict[str, Any]:
         return {

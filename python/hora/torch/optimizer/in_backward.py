@@ -87,9 +87,13 @@ class InBackward(Strategy):
             while self._in_flight:
                 self._finish_bucket(self._in_flight.popleft())
         finally:
-            self._reset()
-            self._options_before = None
+            self.discard_step()
         return False
+
+    def discard_step(self) -> None:
+        """Restarts at the first bucket."""
+        self._reset()
+        self._options_before = None
 
     def _add_buckets(self, buckets: Sequence[Sequence[int]]) -> None:
         for bucket in self.reducer.group(buckets):

@@ -101,6 +101,9 @@ class Strategy:
     def undo_step(self) -> None:
         """Cleans up when the wrapped step or ``after_step`` raises. The exception propagates."""
 
+    def discard_step(self) -> None:
+        """Forgets the backward passes of a step that an elastic job rolls back."""
+
     def set_weight(self, weight: float) -> None:
         """Sets this rank's weight in subsequent averages; 0 means that it has no data."""
         self.reducer.set_weight(weight)

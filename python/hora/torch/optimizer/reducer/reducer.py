@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
 import torch
@@ -97,6 +97,7 @@ class GradientReducer:
         self._all_direct = listener is None  # the collector may submit every gradient itself
         self.weight: float | None = None
         self._without_view: list[ParameterState] = []  # gradient views not yet allocated
+        self._with_view: list[ParameterState] = []
         self._states: list[ParameterState] = []
         self._send_policy = SendPolicy(self._states, op_options, feedback, overlaps)
         self._without_hook: list[ParameterState] = []  # frozen or lazy so far
@@ -246,6 +247,45 @@ class GradientReducer:
         for state, view in self._allocate(ready):
             self._collector.set_view(state.index, view)
             self._without_view.remove(state)
+            self._with_view.append(state)
+
+    def renew_views(self) -> None:
+        """Makes ``allocate_views`` replace all views; symmetric memory belongs to one group."""
+        states = {state.index: state for state in self._with_view + self._without_view}
+        self._with_view, self._without_view = [], [states[index] for index in sorted(states)]
+
+    def discard(self) -> None:
+        """Waits for the reductions in flight, ignores their errors and starts a new step."""
+        with suppress(HoraError):
+            self._wait()
+        self._overrun.clear()
+        self._reset()
+        self.start_next_step()
+
+    def step_state(self) -> dict[str, Any]:
+        """Returns the progress within a step that has no pending gradients, as plain data."""
+        collector = self._collector
+        done = [collector.passes - collector.passes_left(state.index) for state in self._states]
+        counts = {state.name: n for state, n in zip(self._states, done, strict=True) if n}
+        return {"passes": counts, "is_reduced": collector.reduced, "weight": self.weight}
+
+    def load_step_state(self, saved: Mapping[str, Any]) -> None:
+        """Loads a ``step_state`` after ``discard``, once the parameters have their gradients."""
+        self.register_hooks()
+        if saved["weight"] is not None:
+            self.set_weight(saved["weight"])
+        self.weight = saved["weight"]
+        for state in self._states:
+            for _ in range(saved["passes"].get(state.name, 0)):
+                self._collector.hook(state.index)(state.parameter)
+        self._collector.reduced = saved["is_reduced"]
+
+    def close(self) -> str:
+        """Removes the hooks, and returns the prefix of the operation names for a successor."""
+        self.assign_names()
+        _remove_hooks(self._hooks)
+        self._instances.discard(self)
+        return self._prefix
 
     def set_passes(self, passes: int) -> None:
         """Sets the number of backward passes per reduction, effective immediately."""

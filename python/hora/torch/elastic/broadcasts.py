@@ -1,0 +1,112 @@
+"""Copies an elastic state from one rank to the others, within the process set of each entry.
+
+Models that train on different process sets are different, so their entries stay within their sets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+from hora import runtime
+from hora.errors import UsageError
+from hora.process_sets import ProcessSet, global_process_set
+from hora.torch.elastic.contents import Contents, naming_misfit
+from hora.torch.elastic.entries import Entry, Share
+from hora.torch.objects import broadcast_plain
+from hora.torch.optimizer import DistributedOptimizer
+from hora.torch.state import broadcast_parameters
+
+
+def broadcast_state(contents: Contents, root: int) -> None:
+    """Copies the root's parameters, buffers, ``state_dict`` results and values. Collective."""
+    _broadcast_values(contents, root)
+    for entry, process_set in _entries_with_sets(contents):
+        if process_set is not None:
+            sender = root if root in process_set.ranks else process_set.ranks[0]
+            with naming_misfit(f"the state of rank {sender}", entry):
+                entry.broadcast(sender, process_set, _sharer(contents, sender, process_set))
+    if has_subsets(contents):  # a module may also have parameters that all ranks train
+        for entry in contents.entries():
+            if _trains_on_all_ranks(entry.value):
+                broadcast_parameters(entry.parameters(), root)
+
+
+def complete_state(contents: Contents, root: int, holders: Collection[int]) -> None:
+    """Completes a commit that the ranks ``holders`` have loaded in a changed group. Collective.
+
+    The other ranks copy a holder's state. Holders keep their rank-local entries.
+    """
+    _broadcast_values(contents, root)
+    is_holder = runtime.rank() in holders
+    for entry in () if is_holder else contents.entries():
+        entry.before_load()
+    for entry, process_set in _entries_with_sets(contents):
+        ranks = [runtime.rank()] if process_set is None else process_set.ranks
+        senders = [rank for rank in (root, *ranks) if rank in holders and rank in ranks]
+        if not senders:
+            raise UsageError(
+                f"cannot resume '{entry.name}': it is trained on ranks {ranks}, and none of them "
+                "has the last commit. Use keep_in() or keep_on_another_host(), and set --min-np "
+                "to the full size"
+            )
+        if process_set is None:
+            continue
+        share = _sharer(contents, senders[0], process_set)
+        with naming_misfit(f"the state of rank {senders[0]}", entry):
+            if any(rank not in holders for rank in ranks):
+                state, extra = share(entry.capture)
+                if not is_holder:
+                    entry.adopt(state, extra)
+            entry.align(share)
+
+
+def has_subsets(contents: Contents) -> bool:
+    """Returns whether an optimizer of the state trains on a subset of the ranks."""
+    values = contents.objects().values()
+    return any(isinstance(v, DistributedOptimizer) and not _trains_on_all_ranks(v) for v in values)
+
+
+def _trains_on_all_ranks(value: Any) -> bool:
+    return isinstance(value, DistributedOptimizer) and value.process_set == global_process_set
+
+
+def _broadcast_values(contents: Contents, root: int) -> None:
+    values = _sharer(contents, root, global_process_set)(contents.capture_values)
+    if runtime.rank() != root:
+        contents.load_values(values)
+
+
+def _sharer(contents: Contents, root: int, process_set: ProcessSet) -> Share:
+    encoding = contents.encoding()
+
+    def share(make: Callable[[], Any]) -> Any:
+        def encode() -> Any:
+            return encoding.encode(make(), "the state")
+
+        name = "hora.elastic.state"
+        return encoding.decode(broadcast_plain(encode, root, "the state", name, process_set))
+
+    return share
+
+
+def _entries_with_sets(contents: Contents) -> Iterator[tuple[Entry, ProcessSet | None]]:
+    """Yields each entry with the ranks that share it, or None if it is this rank's own.
+
+    An entry belongs to the smallest process set of the optimizers that it is linked to. One without
+    a link, such as a moving average of a model, belongs to the smallest set of all optimizers. The
+    order is the same on all ranks, whatever the order of the constructor's arguments.
+    """
+    entries = sorted(contents.entries(), key=lambda entry: (entry.order, entry.name))
+    optimizers = [entry for entry in entries if isinstance(entry.value, DistributedOptimizer)]
+    for entry in entries:
+        ids = set(map(id, entry.parameters()))
+        linked = [
+            other
+            for other in optimizers
+            if other.value is getattr(entry.value, "optimizer", None)
+            or not ids.isdisjoint(map(id, other.parameters()))
+        ]
+        sets = [other.value.process_set for other in linked or optimizers] or [global_process_set]
+        included = [item for item in sets if item.included()]
+        yield entry, min(included, key=lambda item: len(item.ranks), default=None)

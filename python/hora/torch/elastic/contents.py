@@ -1,0 +1,212 @@
+"""The attributes of a ``TorchState``, and their conversion to and from plain data.
+
+The data has one key per attribute, and the keys ``EXTRA`` and ``RANDOM`` for what a ``state_dict``
+omits. A checkpoint names its tensors after these keys, such as "model.0.weight".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy
+import torch
+
+from hora.config.env_vars import get_value
+from hora.errors import UsageError
+from hora.torch.elastic.entries import (
+    Entry,
+    GeneratorEntry,
+    ParameterEntry,
+    SamplerEntry,
+    ScalerEntry,
+    can_overwrite,
+)
+from hora.torch.elastic.module_entry import ModuleEntry
+from hora.torch.elastic.optimizer_entry import DistributedOptimizerEntry, OptimizerEntry
+from hora.torch.elastic.random_state import get_random_state, make_seed_undo, set_random_state
+from hora.torch.elastic.value_encoding import ValueEncoding
+
+EXTRA = "_extra"  # the extra values of each entry, by name
+RANDOM = "_random"  # the states of the global random number generators
+_ORIGINAL = "_original"  # the values that are still the objects passed to the constructor
+
+# The first class that accepts an object saves it.
+_ENTRY_TYPES: tuple[type[Entry], ...] = (
+    ModuleEntry, DistributedOptimizerEntry, OptimizerEntry, ScalerEntry, SamplerEntry,
+    GeneratorEntry, ParameterEntry, Entry,
+)  # fmt: skip
+
+
+class Contents:
+    """Reads and writes the attributes of ``owner``. Not thread-safe.
+
+    An attribute is an *object*, which an ``Entry`` restores in place, or else a *value*. Objects
+    inside the lists, tuples and dicts that were passed to the constructor are entries too.
+
+    Attributes:
+        is_on_disk: Whether the data goes to disk, which rules out pickle.
+    """
+
+    def __init__(self, owner: object, given: Mapping[str, Any]) -> None:
+        self.is_on_disk = False
+        self._owner = owner
+        self._object_names = [name for name, value in given.items() if _entry_type(value)]
+        self._originals = {name: given[name] for name in given if name not in self._object_names}
+        self._nested: dict[str, Any] = {}
+        known = {id(given[name]) for name in self._object_names}
+        for name, value in self._originals.items():
+            for path, item in _nested_objects(name, value):
+                if id(item) not in known:
+                    known.add(id(item))
+                    self._nested[path] = item
+        self._verified: set[type] = set()
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all objects and values."""
+        return [*self._object_names, *self._nested, *self._originals]
+
+    def objects(self) -> dict[str, Any]:
+        """Returns the current objects by name; the script may have replaced some."""
+        return {name: getattr(self._owner, name) for name in self._object_names} | self._nested
+
+    def entries(self) -> list[Entry]:
+        """Returns the entries of the objects, in the order in which they are loaded."""
+        objects = self.objects()
+        entries = [
+            (_entry_type(item) or Entry)(name, item, objects) for name, item in objects.items()
+        ]
+        return sorted(entries, key=lambda entry: entry.order)
+
+    def encoding(self) -> ValueEncoding:
+        """Returns the converter for the values of this state."""
+        reason = ""
+        if self.is_on_disk:
+            reason = "keep_in() stores no pickles. Convert it to plain data, arrays or tensors"
+        elif get_value("HORA_NO_PICKLE", os.environ) != "0":
+            reason = "HORA_NO_PICKLE=1 forbids it. Convert it to plain data, arrays or tensors"
+        return ValueEncoding(self.objects(), reason, self._verified)
+
+    def capture(self) -> dict[str, Any]:
+        """Returns plain data that shares tensors with the state.
+
+        Raises ``UsageError`` for anything that could not be restored.
+        """
+        entries = self.entries()
+        for entry in entries:
+            entry.before_capture()
+        data: dict[str, Any] = {**self.capture_values(), EXTRA: {}, RANDOM: get_random_state()}
+        for entry in entries:
+            data[entry.name], data[EXTRA][entry.name] = entry.capture()
+        encoded: dict[str, Any] = self.encoding().encode(data, "the state")
+        return encoded
+
+    def capture_values(self) -> dict[str, Any]:
+        """Returns the values, not encoded, in the form that ``load_values`` takes."""
+        values = {name: getattr(self._owner, name) for name in self._originals}
+        original = [name for name in values if values[name] is self._originals[name]]
+        return {**values, _ORIGINAL: original}
+
+    def load(self, encoded: dict[str, Any], source: str) -> None:
+        """Loads a result of ``capture``. Attributes that it lacks are left unchanged.
+
+        Raises ``UsageError``, which names ``source``, if an object does not fit.
+        """
+        data = self.encoding().decode(encoded)
+        entries = [entry for entry in self.entries() if _holds(data, entry.name)]
+        for entry in entries:
+            entry.before_load()
+        for entry in entries:
+            with naming_misfit(source, entry):
+                entry.load(data[entry.name], data.get(EXTRA, {}).get(entry.name))
+        self.load_values(data)
+        if RANDOM in data:
+            set_random_state(data[RANDOM])
+        self.prepare_loaders()
+
+    def load_values(self, data: Mapping[str, Any]) -> None:
+        """Sets the values. The script may still refer to an original, so that is overwritten."""
+        for name, original in self._originals.items():
+            if _holds(data, name):
+                is_restored = name in data.get(_ORIGINAL, ()) and _overwrite(original, data[name])
+                setattr(self._owner, name, original if is_restored else data[name])
+
+    def prepare_loaders(self) -> None:
+        """Keeps a resumed pass from changing the random numbers that follow it."""
+        samplers = [entry.sampler for entry in self.entries() if isinstance(entry, SamplerEntry)]
+        given = [item for item in self.objects().values() if isinstance(item, torch.Generator)]
+        generators = [torch.default_generator, *(g for g in given if g.device.type == "cpu")]
+        resumed = [sampler for sampler in samplers if sampler._is_in_pass]
+        undo = make_seed_undo(generators, len(resumed))
+        for sampler in samplers:
+            sampler._on_next_pass = undo if sampler._is_in_pass else None
+
+    def compare_names(self, data: Mapping[str, Any]) -> tuple[list[str], list[str]]:
+        """Returns the attributes that ``data`` lacks, and those that only ``data`` has."""
+        current = self.capture_values() | self.objects()
+        names = [name for name in self.names if _holds(current, name)]
+        stored = [name for name in data if _holds(data, name)]
+        if EXTRA not in data:  # release 0.1 had no entries for nested objects
+            stored += self._nested
+        # An attribute that is None at first may have become a value later.
+        unexpected = set(stored) - {*self.names, EXTRA, RANDOM, _ORIGINAL}
+        unexpected |= set(data.get(EXTRA, ())) - set(self.objects())
+        return [name for name in names if name not in stored], sorted(unexpected)
+
+
+@contextlib.contextmanager
+def naming_misfit(source: str, entry: Entry) -> Iterator[None]:
+    """Adds the source of the data and the entry's name to a ``UsageError``."""
+    try:
+        yield
+    except UsageError as error:
+        raise UsageError(f"{source} does not fit '{entry.name}': {error}") from error
+
+
+def _holds(data: Mapping[str, Any], name: str) -> bool:
+    """Returns whether an attribute is present. An omitted model or optimizer is stored as None."""
+    return name in data and not (data[name] is None and name in ("model", "optimizer"))
+
+
+def _entry_type(value: Any) -> type[Entry] | None:
+    return next((kind for kind in _ENTRY_TYPES if kind.accepts(value)), None)
+
+
+def _nested_objects(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, (dict, list, tuple)):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if not isinstance(item, (int, float, str)):
+                yield from _nested_objects(f"{path}[{key!r}]", item)
+    elif _entry_type(value):
+        yield path, value
+
+
+def _overwrite(target: Any, source: Any) -> bool:
+    """Gives ``target`` the content of ``source``. Returns False if that is impossible."""
+    if target is source or type(target) is not type(source):
+        return target is source
+    if isinstance(target, torch.Tensor):
+        if is_possible := can_overwrite(target, source):
+            target.copy_(source)
+        return is_possible
+    if type(target) is numpy.ndarray:
+        is_same_layout = (target.shape, target.dtype) == (source.shape, source.dtype)
+        if is_possible := is_same_layout and target.flags.writeable:
+            target[...] = source
+        return is_possible
+    kind: Any = type(target)
+    is_instance = kind.__new__ is object.__new__ and not hasattr(target, "__slots__")
+    if hasattr(target, "__dict__"):
+        if not (is_instance or isinstance(target, (list, deque, dict, set))):
+            return False
+        vars(target).clear()
+        vars(target).update(vars(source))
+    if isinstance(target, (list, deque, dict, set)):
+        target.clear()
+        (target.update if isinstance(target, (dict, set)) else target.extend)(source)
+        return True
+    return hasattr(target, "__dict__")

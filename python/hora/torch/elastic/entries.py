@@ -1,0 +1,260 @@
+"""How a commit saves and loads each kind of object that is restored in place.
+
+A saved object has two parts: its *state*, which is its ``state_dict``, and the *extra* values that
+a training step also depends on, such as gradients. Checkpoints of release 0.1 have no extra values.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, ClassVar
+
+import numpy
+import torch
+from torch.amp.grad_scaler import OptState
+
+from hora.data import DistributedDataLoader, DistributedSampler
+from hora.errors import UsageError
+from hora.process_sets import ProcessSet
+from hora.torch.operations.broadcasts import broadcast_
+from hora.torch.operations.tensors import may_overlap
+
+Extra = dict[str, Any]
+# Calls a function on the root rank and returns its result on all ranks of the process set.
+Share = Callable[[Callable[[], Any]], Any]
+
+
+class Entry:
+    """Adapts an object with ``state_dict`` and ``load_state_dict``. Holds no state of its own.
+
+    Attributes:
+        name: The object's name in the state.
+        value: The object.
+        objects: All objects of the state, by name.
+        order: Entries are loaded in ascending order.
+        is_sharded: Each rank holds a different part, so no rank can be added or lost.
+    """
+
+    order: ClassVar[int] = 2
+    is_sharded = False
+
+    def __init__(self, name: str, value: Any, objects: Mapping[str, Any]) -> None:
+        self.name = name
+        self.value = value
+        self.objects = objects
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Returns whether this class can save and load the object."""
+        return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+    def before_capture(self) -> None:
+        """Completes background work that changes any object of the state."""
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the state and the extra values. They may share memory with the object."""
+        return self.value.state_dict(), {}
+
+    def before_load(self) -> None:
+        """Discards the step in progress. Must succeed after a rank has failed."""
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads a result of ``capture``. Raises ``UsageError`` if it does not fit the object."""
+        del extra
+        self.value.load_state_dict(state)
+
+    def adopt(self, state: Any, extra: Extra) -> None:
+        """Loads a peer's result of ``capture`` on a rank that has no saved state."""
+        self.load(state, extra)
+
+    def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
+        """Copies the root's state to the other ranks of the set before training. Collective."""
+        del root, process_set
+        self.load(share(lambda: self.capture()[0]), None)
+
+    def align(self, share: Share) -> None:
+        """Copies the root's values that must be equal on all ranks of a resized group."""
+        self.load(*share(self.capture))
+
+    def after_sync(self) -> None:
+        """Prepares the first step in a group. Collective."""
+
+    def parameters(self) -> Iterable[torch.Tensor]:
+        """Returns the trainable tensors that the object owns or updates."""
+        return ()
+
+
+class RankLocalEntry(Entry):
+    """An entry whose value each rank keeps when the group is resized."""
+
+    def align(self, share: Share) -> None:
+        """Keeps this rank's value."""
+
+
+class ParameterEntry(RankLocalEntry):
+    """A trainable tensor outside a module."""
+
+    order = 0
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts parameters and leaf tensors that require grad."""
+        is_trainable = isinstance(value, torch.Tensor) and value.is_leaf and value.requires_grad
+        return is_trainable or isinstance(value, torch.nn.Parameter)
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the values, and the gradient and ``requires_grad``."""
+        return self.value.detach(), capture_gradients({"": self.value})
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Overwrites the tensor."""
+        load_parameter(self.name, self.value, state)
+        if extra:
+            load_gradients({"": self.value}, extra)
+
+    def broadcast(self, root: int, process_set: ProcessSet, share: Share) -> None:
+        """Broadcasts the values in place."""
+        del share
+        broadcast_(self.value.detach(), root, f"hora.elastic.{self.name}", process_set)
+
+    def parameters(self) -> Iterable[torch.Tensor]:
+        """Returns the tensor."""
+        return [self.value]
+
+
+class GeneratorEntry(RankLocalEntry):
+    """A random number generator of PyTorch, NumPy or Python."""
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts generators, except ``random.SystemRandom``, which has no state."""
+        kinds = torch.Generator, numpy.random.Generator, numpy.random.RandomState, random.Random
+        return isinstance(value, kinds) and not isinstance(value, random.SystemRandom)
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the generator's state."""
+        if isinstance(self.value, numpy.random.Generator):
+            return self.value.bit_generator.state, {}
+        if isinstance(self.value, numpy.random.RandomState):
+            return self.value.get_state(legacy=False), {}
+        is_python = isinstance(self.value, random.Random)
+        return self.value.getstate() if is_python else self.value.get_state(), {}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Sets the generator's state."""
+        del extra
+        if isinstance(self.value, numpy.random.Generator):
+            self.value.bit_generator.state = state
+        elif isinstance(self.value, random.Random):
+            self.value.setstate(state)
+        else:
+            self.value.set_state(state)
+
+
+class ScalerEntry(RankLocalEntry):
+    """A ``GradScaler``, which records each optimizer's progress until ``update()``."""
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts enabled scalers; a disabled one has no state."""
+        return isinstance(value, torch.amp.GradScaler) and value.is_enabled()
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the scale, and the overflow flags of the optimizers."""
+        names = {id(value): name for name, value in self.objects.items()}
+        optimizers = {}
+        for key, record in self.value._per_optimizer_states.items():
+            if key not in names:
+                raise UsageError(
+                    f"commit: '{self.name}' has unscaled the gradients of an optimizer that is not "
+                    "in the state. Add that optimizer, or commit after scaler.update()"
+                )
+            flags = list(record["found_inf_per_device"].values())
+            optimizers[names[key]] = record["stage"].value, flags
+        scale = self.value._scale
+        is_cuda = None if scale is None else scale.is_cuda
+        return self.value.state_dict(), {"optimizers": optimizers, "is_cuda": is_cuda}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads the scale and replaces the records of an interrupted step."""
+        scaler = self.value
+        scaler.load_state_dict(state)
+        if extra is None:
+            return
+        if scaler._scale is None and extra["is_cuda"] is not None:  # update() needs the tensor
+            is_cuda = extra["is_cuda"] and torch.cuda.is_available()
+            scaler._lazy_init_scale_growth_tracker(torch.device("cuda" if is_cuda else "cpu"))
+        scaler._per_optimizer_states.clear()
+        for name, (stage, flags) in extra["optimizers"].items():
+            scaler._per_optimizer_states[id(self.objects[name])] = {
+                "stage": OptState(stage),
+                "found_inf_per_device": {flag.device: flag for flag in flags},
+            }
+
+
+class SamplerEntry(Entry):
+    """A sampler or data loader of hora, which can resume a pass."""
+
+    @classmethod
+    def accepts(cls, value: Any) -> bool:
+        """Accepts ``DistributedSampler``, its subclasses and ``DistributedDataLoader``."""
+        return isinstance(value, (DistributedSampler, DistributedDataLoader))
+
+    @property
+    def sampler(self) -> DistributedSampler:
+        """The object itself, or the loader's sampler."""
+        is_loader = isinstance(self.value, DistributedDataLoader)
+        sampler: DistributedSampler = self.value._order if is_loader else self.value
+        return sampler
+
+    def capture(self) -> tuple[Any, Extra]:
+        """Returns the position, and whether a pass has started."""
+        return self.value.state_dict(), {"is_in_pass": self.sampler._has_started_pass()}
+
+    def load(self, state: Any, extra: Extra | None) -> None:
+        """Loads the position."""
+        self.value.load_state_dict(state)
+        if extra is not None:
+            self.sampler._is_in_pass = extra["is_in_pass"]
+
+
+def capture_gradients(parameters: Mapping[str, torch.Tensor]) -> Extra:
+    """Returns the gradients and the names of the frozen parameters."""
+    gradients = {name: item.grad for name, item in parameters.items()}
+    return {
+        "gradients": {name: item.detach() for name, item in gradients.items() if item is not None},
+        "frozen": [name for name, item in parameters.items() if not item.requires_grad],
+    }
+
+
+def load_gradients(parameters: Mapping[str, torch.Tensor], extra: Extra) -> None:
+    """Loads a result of ``capture_gradients``."""
+    frozen = set(extra["frozen"])
+    for name, parameter in parameters.items():
+        parameter.requires_grad_(name not in frozen)
+        saved = extra["gradients"].get(name)
+        if saved is None:
+            parameter.grad = None
+        elif saved.layout is not torch.strided:
+            parameter.grad = saved.to(parameter.device)
+        elif parameter.grad is not None and can_overwrite(parameter.grad, saved):
+            parameter.grad.copy_(saved)  # the gradient may be a view of a bucket
+        else:
+            parameter.grad = torch.empty_like(parameter).copy_(saved)
+
+
+def load_parameter(name: str, parameter: torch.Tensor, saved: Any) -> None:
+    """Overwrites a parameter. Raises ``UsageError`` unless ``saved`` is a tensor of its shape."""
+    shape = list(saved.shape) if isinstance(saved, torch.Tensor) else type(saved).__name__
+    if shape != list(parameter.shape):
+        raise UsageError(f"size mismatch for {name}: {shape}, expected {list(parameter.shape)}")
+    parameter.detach().copy_(saved)
+
+
+def can_overwrite(target: torch.Tensor, source: torch.Tensor) -> bool:
+    """Returns whether ``target.copy_(source)`` succeeds and reproduces ``source``."""
+    if target.layout is not torch.strided or source.layout is not torch.strided:
+        return False
+    is_writable = not (target.requires_grad or target.is_inference() or may_overlap(target))
+    return is_writable and (target.shape, target.dtype) == (source.shape, source.dtype)

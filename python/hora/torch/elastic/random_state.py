@@ -1,0 +1,54 @@
+"""The global random number generators of a process: PyTorch's, Python's and NumPy's."""
+
+from __future__ import annotations
+
+import random
+from array import array
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import numpy
+import torch
+
+
+def get_random_state() -> dict[str, Any]:
+    """Returns the states of the global generators, including that of the current GPU."""
+    version, words, gauss = random.getstate()
+    state = {
+        "torch": torch.get_rng_state(),
+        "python": [version, array("I", words).tobytes(), gauss],
+        "numpy": numpy.random.get_state(legacy=False),
+    }
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def set_random_state(state: dict[str, Any]) -> None:
+    """Loads a result of ``get_random_state``."""
+    version, words, gauss = state["python"]
+    random.setstate((version, tuple(array("I", words)), gauss))
+    torch.set_rng_state(state["torch"])
+    numpy.random.set_state(state["numpy"])
+    if "cuda" in state and torch.cuda.is_available():
+        torch.cuda.set_rng_state(state["cuda"])
+
+
+def make_seed_undo(generators: Sequence[torch.Generator], loaders: int) -> Callable[[], None]:
+    """Returns a function that undoes the seeds that up to ``loaders`` data loaders draw next.
+
+    A ``DataLoader`` draws a seed whenever a pass starts. A resumed pass starts a second time, which
+    would shift all later random numbers. A generator that was used otherwise is left unchanged.
+    """
+    return partial(_undo_seeds, [(item, item.get_state()) for item in generators], loaders)
+
+
+def _undo_seeds(states: list[tuple[torch.Generator, torch.Tensor]], loaders: int) -> None:
+    for generator, state in states:
+        probe = torch.Generator().set_state(state)
+        for _ in range(loaders):
+            torch.empty((), dtype=torch.int64, device="cpu").random_(generator=probe)
+            if torch.equal(probe.get_state(), generator.get_state()):
+                generator.set_state(state)
+                break

@@ -1,0 +1,210 @@
+"""Finds the commit to resume from, in memory or on disk, and gives each rank its part of it."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hora import runtime
+from hora.elastic_state import commits_lost_error
+from hora.errors import UsageError
+from hora.membership import detect
+from hora.torch.elastic.commit_memory import CommitMemory
+from hora.torch.elastic.directory_lock import directory_locks, new_job_offset
+from hora.torch.elastic.disk_checkpoint import DiskCheckpoint
+from hora.torch.elastic.replication import complete, difference, exchange
+from hora.torch.elastic.resume_plan import (
+    Commit,
+    Plan,
+    plan_from_disk,
+    plan_from_memory,
+    select_commit,
+)
+from hora.torch.objects import allgather_object, broadcast_plain
+
+REPLICAS = "_replicas"  # in memory: the differences of the ranks on the previous host
+RANKS = "_ranks"  # on disk: the differences of the ranks other than 0
+COMMIT = "_commit"  # on disk: rank 0's Commit; absent in checkpoints of release 0.1
+_GROUP_RANDOM_BITS = 30
+
+
+class Status(NamedTuple):
+    """What a rank tells the others before they resume."""
+
+    names: list[str]  # of the state's attributes
+    is_survivor: bool  # the rank has completed a sync
+    is_resetting: bool  # the rank is about to run the reset callbacks
+    has_checkpoint: bool
+    has_subsets: bool  # an optimizer trains on a subset of the ranks
+
+
+class Resumed(NamedTuple):
+    """The result of ``resume``."""
+
+    commit: Commit  # the root's part; its group is 0 if the ranks start from their initial states
+    plan: Plan
+    root: int  # a rank that gets a state
+    data: dict[str, Any] | None  # the state for this rank
+    path: Path | None  # the checkpoint that it comes from
+    next_group: int
+    statuses: list[Status]
+
+
+class _Report(NamedTuple):
+    status: Status
+    commits: list[Commit]
+    follows_commits: bool  # the job committed before this process started
+    job: int  # the offset of the directory locks, or 0
+    random: int
+
+
+def resume(memory: CommitMemory, checkpoint: DiskCheckpoint | None, status: Status) -> Resumed:
+    """Agrees on a commit and transfers the ranks' states. Collective.
+
+    Raises ``UsageError`` on all ranks if the job has progress that it cannot resume from.
+    """
+    reports = _gather_reports(memory, status)
+    statuses = [report.status for report in reports]
+    has_survivor = any(item.is_survivor for item in statuses)
+    parts = select_commit([report.commits for report in reports], has_survivor=has_survivor)
+    plan = plan_from_memory(parts, by_number=any(item.has_subsets for item in statuses))
+    commit = next((part for part in parts if part), Commit())
+    groups = [item.group for report in reports for item in report.commits]
+    found = None
+    if any(item.has_checkpoint for item in statuses):
+        directory_locks.job = next((item.job for item in reports if item.job), reports[0].random)
+        if not commit.group:
+            after: int | None = -1
+        elif any(part and item.is_survivor for part, item in zip(parts, statuses, strict=True)):
+            after = None
+        else:  # a checkpoint of the same commit has the states that the memory lacks
+            after = commit.number - (not plan.is_exact)
+        found = _read_checkpoint(checkpoint, after)
+    if found is not None:
+        commit, plan, data, path = found
+    elif not commit.group and (has_survivor or all(item.follows_commits for item in reports)):
+        raise commits_lost_error()
+    else:
+        data, path = _read_memory(memory, parts, plan), None
+    ranks = [rank for rank, state in enumerate(plan.assigned) if state is not None] or [0]
+    # A survivor's reset callbacks know the previous size. The initial state is that of rank 0.
+    root = next((rank for rank in ranks if statuses[rank].is_survivor), ranks[0])
+    # The random bits distinguish the commits of groups that did not know of each other.
+    count = 1 + (max(commit.group, *groups, 0) >> _GROUP_RANDOM_BITS)
+    next_group = (count << _GROUP_RANDOM_BITS) + reports[0].random - 1
+    return Resumed(commit, plan, root if commit.group else 0, data, path, next_group, statuses)
+
+
+def _gather_reports(memory: CommitMemory, status: Status) -> list[_Report]:
+    commits = [commit for commit in memory.commits() if commit.size]
+    follows = detect.session.follows_commits()
+    own = _Report(status, commits, follows, directory_locks.job, new_job_offset())
+    reports = [
+        _Report(Status(*item[0]), [Commit(*commit) for commit in item[1]], *item[2:])
+        for item in allgather_object(own, "hora.elastic.reports", allow_pickle=False)
+    ]
+    for rank, report in enumerate(reports):
+        if names := set(reports[0].status.names) ^ set(report.status.names):
+            raise UsageError(
+                f"the states of rank 0 and rank {rank} differ: only one of them has "
+                f"{', '.join(sorted(names))}"
+            )
+    return reports
+
+
+def _read_memory(
+    memory: CommitMemory, parts: list[Commit | None], plan: Plan
+) -> dict[str, Any] | None:
+    """Returns the state that the plan assigns to this rank. Collective."""
+    own, stored = None, {}
+    if part := parts[runtime.rank()]:
+        memory.return_to(part)
+        own = memory.load(part)
+        assert own is not None  # no rank writes shared memory between two groups
+        stored = own.pop(REPLICAS, {})
+    if not plan.moves:
+        return own if plan.assigned[runtime.rank()] is not None else None
+    root = next(rank for rank, item in enumerate(parts) if item)
+    own_difference = difference(own, root)
+    if part:
+        stored[part.rank] = own_difference
+    # A rank without a state of its own needs the root's, to complete a difference.
+    if any(parts[destination] is None for _, _, destination in plan.moves):
+        base = broadcast_plain(lambda: own, root, "the state", "hora.elastic.base")
+        own = own or base
+    return _distribute(plan, stored, own)
+
+
+def _distribute(plan: Plan, stored: dict[int, Any], base: Any) -> dict[str, Any] | None:
+    """Sends the stored differences to their new owners and completes this rank's. Collective."""
+    rank = runtime.rank()
+    received = exchange({to: stored[state] for state, source, to in plan.moves if source == rank})
+    state = plan.assigned[rank]
+    if state is None:
+        return None
+    source = plan.holders[state]
+    data: dict[str, Any] = complete(stored[state] if source == rank else received[source], base)
+    return data
+
+
+def _read_checkpoint(
+    checkpoint: DiskCheckpoint | None, after: int | None
+) -> tuple[Commit, Plan, dict[str, Any] | None, Path] | None:
+    """Locks the directory and distributes the newest checkpoint above ``after``. Collective.
+
+    Hosts may have separate file systems, so each looks for a checkpoint.
+    """
+    data: dict[str, Any] = {}
+    number, error, damaged = -1, "", []
+    try:
+        if checkpoint is not None:
+            directory_locks.acquire(checkpoint.directory)
+            if after is not None and runtime.local_rank() == 0:
+                number, data = checkpoint.newest(after) or (-1, {})
+                damaged = list(map(str, checkpoint.damaged))
+    except UsageError as failure:
+        error = str(failure)
+    except OSError as failure:
+        error = (
+            f"keep_in: rank {runtime.rank()} cannot read a checkpoint: {failure}. Make it "
+            "readable, or move it away to resume from an older one"
+        )
+    path = str(checkpoint.path(number)) if checkpoint else ""
+    own = number, path, error, damaged
+    gathered = allgather_object(own, "hora.elastic.checkpoints", allow_pickle=False)
+    numbers, paths, errors, all_damaged = zip(*gathered, strict=True)
+    if any(errors):
+        raise UsageError(next(filter(None, errors)))
+    if max(numbers) < 0:
+        if after == -1 and (damaged := next(filter(None, all_damaged), [])):
+            raise UsageError(
+                f"keep_in: all checkpoints are damaged: {', '.join(damaged)}. Restore one from a "
+                "backup, or use an empty directory to start over"
+            )
+        return None
+    reader = numbers.index(max(numbers))
+    stored = data.pop(RANKS, {})
+    base = broadcast_plain(lambda: data, reader, "the checkpoint", "hora.elastic.base")
+    size = runtime.size()
+    if COMMIT not in base:  # release 0.1 stored only the state of rank 0
+        base.pop("_group", None)
+        commit = Commit(group=1, serial=max(numbers), number=max(numbers), size=size)
+        return commit, plan_from_disk(reader, size, size), base, Path(paths[reader])
+    commit = Commit(*base.pop(COMMIT))
+    plan = plan_from_disk(reader, commit.size, size)
+    return commit, plan, _distribute(plan, {0: base, **stored}, base), Path(paths[reader])
+
+
+def warn_of_lost_states(resumed: Resumed, *, is_rank_local: bool) -> None:
+    """Warns on rank 0 if a rank's state is missing, unless a plain resize explains that."""
+    lost = sorted(set(range(resumed.commit.size)) - set(resumed.plan.assigned))
+    is_relevant = is_rank_local or resumed.commit.size == runtime.size()
+    if lost and is_relevant and resumed.commit.group and runtime.rank() == 0:
+        warnings.warn(
+            f"resuming from commit {resumed.commit.number} without the rank-local state (random "
+            f"numbers, buffers, local parameters, residuals) of ranks {lost}, so the result will "
+            "differ from an uninterrupted run. To prevent this, set --min-np to the full size and "
+            "use keep_on_another_host()",
+            stacklevel=2,
+        )
