@@ -54,7 +54,8 @@ TABLE = {
     "c10d_backend": "replace_gloo",
     "torch": "data elastic introspection objects torch.algorithms",
     "torch.elastic": "torch torch.distributed",
-    "arrays": "torch",
+    "jax_collectives": "runtime",
+    "arrays": "jax_collectives torch",
     # The launcher.
     "launch.output": "",
     "launch.options": "config launch.output probes",

@@ -8,7 +8,7 @@
 Each result has the array type of the input, and ranks may use different libraries. Names, reduction
 operators and errors are the same as in ``hora.torch``. This module runs CPU arrays through NumPy.
 It passes tensors and GPU arrays (through DLPack, without a copy) to ``hora.torch``, and imports
-PyTorch only for those.
+PyTorch only for those. Inside ``jax.jit`` and ``jax.grad``, it uses ``hora.jax_collectives``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from hora.process_sets import ProcessSet, global_process_set, rank_in_set
 
 if TYPE_CHECKING:
     import numpy
+
+    from hora.jax_collectives import TracedCollectives
 
 __all__ = [
     "allgather", "allreduce", "alltoall", "barrier", "broadcast", "grouped_allreduce",
@@ -49,6 +51,8 @@ def _accepts_any_array(
 
     @wraps(numpy_op)
     def dispatch(array: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
+        if (traced := _traced_collectives(array)) is not None:
+            return getattr(traced, op_name)(array, *args, **kwargs)
         if (tensor := _as_tensor(array)) is not None:
             if op_name == "broadcast" and not args:
                 kwargs.setdefault("root_rank", 0)  # hora.torch has no default
@@ -60,6 +64,16 @@ def _accepts_any_array(
         return _to_library_of(result, array)
 
     return cast("Callable[Concatenate[Any, P], Any]", dispatch)
+
+
+def _traced_collectives(*arrays: Any) -> TracedCollectives | None:
+    """Returns the collectives for JAX tracers if one of the arrays is a tracer, and else None."""
+    jax = sys.modules.get("jax")
+    if jax is None or not any(isinstance(array, jax.core.Tracer) for array in arrays):
+        return None
+    from hora.jax_collectives import TracedCollectives
+
+    return TracedCollectives(sys.modules[__name__])
 
 
 def _torch_op(op_name: str) -> Any:
@@ -170,6 +184,8 @@ def grouped_allreduce(
     arrays = list(arrays)
     if not arrays:
         raise UsageError("grouped_allreduce: the list of arrays is empty")
+    if (traced := _traced_collectives(*arrays)) is not None:
+        return traced.grouped_allreduce(arrays, name=name, op=op, process_set=process_set)
     tensors = [_as_tensor(array) for array in arrays]
     if None not in tensors:
         results = _torch_op("grouped_allreduce")(tensors, name=name, op=op, process_set=process_set)

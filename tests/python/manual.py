@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[2]
 _NEEDS = {
     "hora.tensorflow": "framework",
     "hora.keras": "framework",
+    "import jax": "framework",
     "hora.ray": "cluster",
     "hora.spark": "cluster",
     "torch.cuda": "gpu",

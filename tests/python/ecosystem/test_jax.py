@@ -1,4 +1,4 @@
-"""Runs the array tests on two ranks and checks that their JAX cases are not skipped."""
+"""Collectives on JAX arrays and tracers, on two ranks."""
 
 from __future__ import annotations
 
@@ -16,3 +16,7 @@ def test_operations(tmp_path):
     )
     printed = run(HORARUN, str(tmp_path / "test.py"), tmp_path)
     assert "skipped" not in printed
+
+
+def test_collectives_under_jit_and_grad(tmp_path):
+    run(HORARUN, str(Path(__file__).with_name("jax_program.py")), tmp_path)

@@ -47,7 +47,7 @@ builder.getOrCreate()
 
 
 @pytest.mark.timeout(300)
-@needs("tensorflow", "keras")
+@needs("jax", "tensorflow", "keras")
 def test_frameworks(tmp_path):
     """Runs all examples in one job, because importing TensorFlow is slow."""
     program = "\n".join(block.text for block in manual.python("framework"))

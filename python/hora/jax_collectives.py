@@ -1,0 +1,202 @@
+"""Collectives on JAX tracers, so that they work in ``jax.jit`` and under ``jax.grad``.
+
+A collective is a linear JAX primitive that lowers to an ordered host callback, so a compiled
+program runs its collectives in program order. As for ``jax.lax.psum`` and ``all_gather``, gradients
+are those of the sum of all ranks' losses. Every rank must differentiate the same program.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import numpy
+from jax.experimental import io_callback
+from jax.extend.core import Primitive
+from jax.interpreters import ad, batching, mlir
+
+from hora import runtime
+from hora.errors import UsageError
+from hora.ops import ReduceOp
+from hora.process_sets import ProcessSet, global_process_set, rank_in_set
+
+_Function = Callable[[list[Any]], Sequence[Any]]
+
+
+@dataclass(frozen=True, eq=False)
+class _Collective:
+    """The parameter of the primitive. ``transpose`` is None if the collective is not linear."""
+
+    label: str
+    run: _Function  # on NumPy arrays
+    shapes: Sequence[tuple[int, ...]]  # of the results
+    transpose: _Function | None
+
+    def __call__(self, *arrays: Any) -> list[Any]:
+        return list(_primitive.bind(*arrays, collective=self))
+
+    def run_on_host(self, *arrays: Any) -> list[Any]:
+        results = list(self.run([numpy.asarray(array) for array in arrays]))
+        for result, shape in zip(results, self.shapes, strict=True):
+            if result.shape != shape:
+                raise UsageError(
+                    f"{self.label}: the result has shape {result.shape}, but JAX traced {shape}. "
+                    "All ranks must pass the same shape; call jax.clear_caches() if the number of "
+                    "ranks has changed."
+                )
+        return results
+
+    def stage(self, *arrays: Any) -> list[Any]:
+        pairs = zip(self.shapes, arrays, strict=True)
+        results = [jax.ShapeDtypeStruct(shape, array.dtype) for shape, array in pairs]
+        return list(io_callback(self.run_on_host, results, *arrays, ordered=True))
+
+
+def _evaluate(*arrays: Any, collective: _Collective) -> list[Any]:
+    jax.effects_barrier()  # compiled programs that were called earlier may still be running
+    return [jax.numpy.asarray(result) for result in collective.run_on_host(*arrays)]
+
+
+def _abstract_eval(*avals: Any, collective: _Collective) -> tuple[Any, Any]:
+    arrays = [jax.ShapeDtypeStruct(aval.shape, aval.dtype) for aval in avals]
+    staged = jax.make_jaxpr(collective.stage)(*arrays)
+    return staged.out_avals, staged.effects
+
+
+def _jvp(primals: Any, tangents: Any, *, collective: _Collective) -> tuple[Any, Any]:
+    if collective.transpose is None:
+        raise UsageError(
+            f"{collective.label}: only op=Sum and op=Average have a gradient; apply "
+            "jax.lax.stop_gradient to the input if none is needed"
+        )
+    if not all(jax.numpy.issubdtype(array.dtype, jax.numpy.inexact) for array in primals):
+        raise UsageError(f"{collective.label}: reduce integer arrays in a group of their own")
+    return collective(*primals), collective(*map(ad.instantiate_zeros, tangents))
+
+
+def _transpose(cotangents: Any, *inputs: Any, collective: _Collective) -> list[Any]:
+    assert collective.transpose
+    results = collective.transpose([ad.instantiate_zeros(each) for each in cotangents])
+    pairs = zip(results, inputs, strict=True)
+    return [result if ad.is_undefined_primal(array) else None for result, array in pairs]
+
+
+def _reject_batching(*_: Any, collective: _Collective) -> Any:
+    raise UsageError(f"{collective.label} does not support jax.vmap; apply it to the whole batch")
+
+
+_primitive = Primitive("hora_collective")
+_primitive.multiple_results = True
+_primitive.def_impl(_evaluate)
+_primitive.def_effectful_abstract_eval(_abstract_eval)
+mlir.register_lowering(
+    _primitive, mlir.lower_fun(lambda *arrays, collective: collective.stage(*arrays))
+)
+ad.primitive_jvps[_primitive] = _jvp
+ad.primitive_transposes[_primitive] = _transpose
+batching.primitive_batchers[_primitive] = _reject_batching
+
+
+def _is_linear(op: int) -> bool:
+    return op in (ReduceOp.SUM, ReduceOp.AVERAGE)
+
+
+class TracedCollectives:
+    """The functions of ``hora.arrays`` for tracers. ``eager`` runs them on NumPy arrays.
+
+    Unnamed collectives share one name, which keeps them apart from the unnamed eager operations
+    that the main thread may run while a compiled program is still running.
+    """
+
+    def __init__(self, eager: Any) -> None:
+        self._eager = eager
+
+    def allreduce(self, array: Any, *, op: int = ReduceOp.AVERAGE, **options: Any) -> Any:
+        """Traces ``hora.allreduce``."""
+
+        def transpose(gradients: list[Any]) -> list[Any]:
+            return [self.allreduce(gradients[0], op=op, **options)]
+
+        linear = transpose if _is_linear(op) else None
+        return self._bind("allreduce", array, array.shape, linear, op=op, **options)
+
+    def grouped_allreduce(
+        self, arrays: Sequence[Any], *, name: str | None, op: int, process_set: ProcessSet
+    ) -> list[Any]:
+        """Traces ``hora.grouped_allreduce``."""
+        options: dict[str, Any] = {"name": name or "jax", "op": op, "process_set": process_set}
+        arrays = [jax.numpy.asarray(array) for array in arrays]
+        return _Collective(
+            "grouped_allreduce",
+            lambda group: self._eager.grouped_allreduce(group, **options),
+            [array.shape for array in arrays],
+            (lambda group: self.grouped_allreduce(group, **options)) if _is_linear(op) else None,
+        )(*arrays)
+
+    def broadcast(self, array: Any, root_rank: int = 0, **options: Any) -> Any:
+        """Traces ``hora.broadcast``."""
+
+        def transpose(gradients: list[Any]) -> list[Any]:
+            total = self.allreduce(gradients[0], op=ReduceOp.SUM, **options)
+            return [total if runtime.rank() == root_rank else jax.numpy.zeros_like(total)]
+
+        return self._bind(
+            "broadcast", array, array.shape, transpose, root_rank=root_rank, **options
+        )
+
+    def allgather(self, array: Any, **options: Any) -> Any:
+        """Traces ``hora.allgather``. All ranks must pass the same number of rows."""
+        _, size = rank_in_set(options.get("process_set", global_process_set))
+        array = jax.numpy.atleast_1d(array)
+        return self._gather(array, len(array) * size, options)
+
+    def reducescatter(self, array: Any, *, op: int = ReduceOp.AVERAGE, **options: Any) -> Any:
+        """Traces ``hora.reducescatter``."""
+        if array.ndim == 0:
+            raise UsageError("reducescatter: a 0-dim array has no rows; use allreduce")
+        rank, size = rank_in_set(options.get("process_set", global_process_set))
+        total = len(array)
+        shape = ((total + size - 1 - rank) // size, *array.shape[1:])
+
+        def transpose(gradients: list[Any]) -> list[Any]:
+            gathered = self._gather(gradients[0], total, options)
+            return [gathered / size if op == ReduceOp.AVERAGE else gathered]
+
+        linear = transpose if _is_linear(op) else None
+        return self._bind("reducescatter", array, shape, linear, op=op, **options)
+
+    def alltoall(self, array: Any, splits: Sequence[int] | None = None, **options: Any) -> Any:
+        """Traces ``hora.alltoall`` with an even split."""
+        if splits is not None:
+            raise UsageError(
+                "alltoall: JAX cannot trace splits, because the shape of the result depends on the "
+                "other ranks; pad the blocks to the same size"
+            )
+
+        def transpose(gradients: list[Any]) -> list[Any]:
+            return [self.alltoall(gradients[0], **options)]
+
+        return self._bind("alltoall", array, array.shape, transpose, **options)
+
+    def _gather(self, array: Any, rows: int, options: dict[str, Any]) -> Any:
+        def transpose(gradients: list[Any]) -> list[Any]:
+            return [self.reducescatter(gradients[0], op=ReduceOp.SUM, **options)]
+
+        return self._bind("allgather", array, (rows, *array.shape[1:]), transpose, **options)
+
+    def _bind(
+        self,
+        op_name: str,
+        array: Any,
+        shape: tuple[int, ...],
+        transpose: _Function | None,
+        *,
+        name: str | None = None,
+        **options: Any,
+    ) -> Any:
+        def run(arrays: list[Any]) -> list[Any]:
+            return [getattr(self._eager, op_name)(arrays[0], name=name or "jax", **options)]
+
+        return _Collective(op_name, run, [shape], transpose)(array)[0]
