@@ -43,30 +43,30 @@ spec:
       restartPolicy: Never
       containers:
       - name: rank
-        image: digits:1
+        image: "digits:1"
         command:
         - python
         - examples/02_mnist_mlp.py
         env:
         - name: HORA_START_TIMEOUT_SECONDS
-          value: '600'
+          value: "600"
         - name: WORLD_SIZE
-          value: '2'
+          value: "2"
         - name: MASTER_ADDR
           value: digits-0.digits
         - name: MASTER_PORT
-          value: '29500'
+          value: "29500"
         - name: RANK
           valueFrom:
             fieldRef:
-              fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
+              fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"
         resources:
           limits:
-            cpu: 1000m
-            memory: 2Gi
+            cpu: "1000m"
+            memory: "2Gi"
           requests:
-            cpu: 1000m
-            memory: 2Gi
+            cpu: "1000m"
+            memory: "2Gi"
         volumeMounts:
         - name: shm
           mountPath: /dev/shm
@@ -74,4 +74,4 @@ spec:
       - name: shm
         emptyDir:
           medium: Memory
-          sizeLimit: 1Gi
+          sizeLimit: "1Gi"

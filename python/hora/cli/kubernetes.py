@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import json
+import importlib
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -23,21 +23,26 @@ mpijob      an MPIJob, whose launcher pod starts the ranks over ssh"""
 _PORT = 29500
 _SHM = "1Gi"
 # Pods start at different times because of image pulls, and a lost pod takes a while to return.
-_START_TIMEOUT = "HORA_START_TIMEOUT_SECONDS=600"
+_START_TIMEOUT_S = "600"
 # Provided by the MPI operator: a list of all pods, and a script that prints the running ones.
 _ALL_HOSTS, _HOSTS = "/etc/mpi/hostfile", "/etc/mpi/discover_hosts.sh"
 _NAME = re.compile(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?")
 _JOB_LABEL = "job-name"
+# PyYAML would also leave "1e-3" and "y" unquoted, which kubectl reads as a number and a boolean.
+_PLAIN_TEXT = re.compile(r"[A-Za-z/][-\w./]*", re.ASCII)
+_YAML_WORDS = ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
 
 Manifest = dict[str, Any]
 
 
 def main(argv: Sequence[str]) -> int:
     """Runs ``hora kubernetes`` and returns the exit status."""
-    import yaml  # type: ignore[import-untyped]
-
     parser = _parser()
-    args = parser.parse_args(argv)
+    try:
+        # Under an ASCII locale, Python represents the bytes of other characters as surrogates.
+        args = parser.parse_args([text.encode(errors="surrogateescape").decode() for text in argv])
+    except UnicodeError:
+        parser.error("an argument is not valid UTF-8, which a manifest requires")
     command = args.command[1:] if args.command[:1] == ["--"] else args.command
     if not command:
         parser.error("the command is missing: hora kubernetes … -- python train.py")
@@ -58,11 +63,27 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"--min-np {args.min_np}: must be from 1 to {args.num_proc} (-np)")
 
     if args.per_pod == 1 and args.kind in ("job", "pytorchjob"):
-        args.env = [_START_TIMEOUT, *args.env]
-    manifests = _WRITERS[args.kind](args, command)
-    copies = json.loads(json.dumps(manifests))  # A deep copy, so that YAML uses no anchors.
-    print(yaml.safe_dump_all(copies, sort_keys=False), end="")
+        args.env = [f"HORA_START_TIMEOUT_SECONDS={_START_TIMEOUT_S}", *args.env]
+    print(_to_yaml(_WRITERS[args.kind](args, command)), end="")
     return 0
+
+
+def _to_yaml(manifests: list[Manifest]) -> str:
+    """Returns ASCII YAML in which every string stays a string, also for kubectl's parser."""
+    yaml: Any = importlib.import_module("yaml")
+
+    def represent(dumper: Any, text: str) -> Any:
+        is_plain = _PLAIN_TEXT.fullmatch(text) and text.lower() not in _YAML_WORDS
+        return dumper.represent_scalar("tag:yaml.org,2002:str", text, None if is_plain else '"')
+
+    dumper = type("Dumper", (yaml.SafeDumper,), {"ignore_aliases": lambda *_: True})
+    yaml.add_representer(str, represent, dumper)
+    return str(yaml.dump_all(manifests, Dumper=dumper, sort_keys=False))
+
+
+def _escape(text: str) -> str:
+    """Keeps the kubelet from expanding ``$(NAME)`` and ``$$`` in a command or a variable."""
+    return text.replace("$", "$$")
 
 
 def _volume_error(args: argparse.Namespace) -> str:
@@ -119,9 +140,10 @@ def _container(args: argparse.Namespace, name: str, command: Sequence[str]) -> M
     return {
         "name": name,
         "image": args.image,
-        "command": list(command),
+        "command": [_escape(argument) for argument in command],
         "env": [
-            {"name": name, "value": value} for name, value in _parse_variables(args.env).items()
+            {"name": name, "value": _escape(value)}
+            for name, value in _parse_variables(args.env).items()
         ],
         "resources": {"limits": resources, "requests": dict(resources)},
         "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}, *mounts],
@@ -145,10 +167,10 @@ def _claims(args: argparse.Namespace) -> list[str]:
 
 def _parse_millicores(cpus: str) -> int:
     """Parses "2", "0.5" or "500m" as millicores."""
-    try:
-        return int(cpus[:-1]) if cpus.endswith("m") else round(1000 * float(cpus))
-    except ValueError:
-        raise argparse.ArgumentTypeError(f"invalid number of CPUs: {cpus}") from None
+    found = re.fullmatch(r"([0-9]{1,9})m|([0-9]{1,6}\.?[0-9]*|\.[0-9]+)", cpus.strip())
+    if not found:
+        raise argparse.ArgumentTypeError(f"invalid number of CPUs: {cpus}; use e.g. 2 or 500m")
+    return int(found[1]) if found[1] else round(1000 * float(found[2]))
 
 
 def _parse_memory(amount: str) -> str:
@@ -262,7 +284,9 @@ def _mpi_job(args: argparse.Namespace, command: Sequence[str]) -> list[Manifest]
         hosts = ["--min-np", str(args.min_np), "--max-np", str(args.num_proc)]
         hosts += ["--host-discovery-script", _HOSTS, "--slots-per-host", str(args.per_pod)]
     # Use horarun: the ranks of mpirun rendezvous in a shared directory, which pods do not have.
-    start = ["horarun", "-np", str(args.num_proc), *hosts, *forwarded, *command]
+    # A pod can be ready before its DNS record exists or its sshd listens.
+    ssh = ["--wait-for-hosts", _START_TIMEOUT_S, "--ssh-option", "StrictHostKeyChecking=accept-new"]
+    start = ["horarun", "-np", str(args.num_proc), *hosts, *ssh, *forwarded, *command]
     launcher = _container(args, "launcher", start)
     launcher["resources"] = {"limits": {"cpu": "1", "memory": "1Gi"}}
     worker = _container(args, "worker", ["/usr/sbin/sshd", "-De"])

@@ -96,7 +96,7 @@ def _parse_event(line: str) -> Event | None:
         return None
     try:
         event = json.loads(text)
-    except ValueError:  # The last line of a killed rank.
+    except (ValueError, RecursionError):  # The last line of a killed rank.
         return None
     return event if isinstance(event, dict) and "ph" in event else None
 
@@ -104,7 +104,7 @@ def _parse_event(line: str) -> Event | None:
 def _read_whole_trace(path: Path) -> Iterator[Event]:
     try:
         trace = json.loads(read_text(path))
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise NotATimelineError(f"{path} is not a timeline: {error}") from None
     events = trace.get("traceEvents") if isinstance(trace, dict) else trace
     if not isinstance(events, list):

@@ -141,6 +141,7 @@ _OLD_PATHS = {
     "hora._internal.stack_trace": "whereabouts",
     "hora._internal.stopwatch": "pace",
     "hora._internal.text_decoding": "saved_text",
+    "hora.cli.bench.plot": "cli.bench_plot",
     "hora.compat.module_aliases": "moved",
     "hora.compat.name_rings": "name_rings",
     "hora.config.env_vars": "cli.variables variables",

@@ -42,6 +42,7 @@ from hora.launch.options.slurm_allocation import validate_slurm_options
 from hora.launch.output.streams import OutputStyle, rank_directory
 from hora.launch.parameter_servers.start import start_parameter_servers
 from hora.launch.ranks.checkpoint_memory import CheckpointMemory
+from hora.launch.remote.ssh import wait_for_hosts
 from hora.launch.supervisor.adoption import adopt, open_adoption_socket
 from hora.launch.supervisor.supervisor import run_supervised
 from hora.membership.detect import ELASTIC_TIMEOUT
@@ -149,6 +150,8 @@ def main(
         return 0
     if isinstance(spec, ExecCommand):
         return spec.run()
+    if isinstance(spec.cluster, MultiHostSpec):
+        wait_for_hosts(spec.cluster)
     try:
         with start_parameter_servers(replace(spec, function_dir=function_dir)) as job:
             can_restart = job.elastic is not None and job.cluster is None

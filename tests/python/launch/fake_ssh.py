@@ -22,6 +22,10 @@ errors = {{
     "unknown": "ssh: Could not resolve hostname unknown: Name or service not known",
     "changed": "Host key verification failed.",
 }}
+if host == "late":  # its name resolves at the second attempt, and its sshd is up at the third
+    with open({log!r}) as log:
+        attempts = sum("late" in json.loads(line) for line in log)
+    host = {{1: "unknown", 2: "refused"}}.get(attempts, host)
 if host in errors:
     sys.exit(print(errors[host], file=sys.stderr) or 255)
 if host == "hangs":  # sshd hangs, and ssh gives up after its ConnectTimeout

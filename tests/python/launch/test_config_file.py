@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 from hora.config.parsers import STALL_CHECKS_DISABLED
 from hora.errors import UsageError
@@ -169,3 +173,23 @@ def test_duplicate_and_malformed_keys_are_rejected(job, text, message):
 def test_switches_accept_all_boolean_spellings(job):
     for value in ("yes", "1", '"true"', "On"):
         assert job(f"np: 1\nautotune: {{enabled: {value}}}\n").settings == {"HORA_AUTOTUNE": "1"}
+
+
+@pytest.mark.parametrize("text", ["[" * 5000 + "]" * 5000, "{a: " * 5000 + "}" * 5000])
+def test_deep_nesting_is_reported_in_one_line(tmp_path, text):
+    (path := tmp_path / "deep.yaml").write_text(f"env: {text}")
+    with pytest.raises(UsageError, match=r"^--config-file \S+: the file is nested too deeply.*$"):
+        parse(["-np", "2", "--config-file", str(path), "true"])
+
+
+def test_accented_values_work_under_an_ascii_locale(tmp_path):
+    (tmp_path / "job.yaml").write_bytes("env: NAME=café\noutput-dir: résultats\n".encode())
+    ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    options = ["-np", "1", "--config-file", "job.yaml"]
+    subprocess.run(
+        [sys.executable, "-m", "hora.launch", *options, "printenv", "NAME"],
+        cwd=tmp_path, env=os.environ | ascii_locale, check=True,
+    )  # fmt: skip
+    output = os.path.join(os.fsencode(tmp_path), "résultats/rank.0/stdout".encode())
+    with open(output, "rb") as file:
+        assert file.read() == "café\n".encode()

@@ -40,6 +40,18 @@ def test_unusable_host_is_reported(ssh, launch, host, tmp_path):
     assert not (tmp_path / "started").exists()
 
 
+def test_wait_for_hosts_tolerates_late_dns_and_sshd(ssh, launch):
+    code, out, err = launch("-H", "one:1,late:1", "--wait-for-hosts", "60", "echo", "started")
+    assert (code, len(out)) == (0, 2), err
+    assert err.count("hora: waiting for late: ssh: Could not resolve hostname") == 1
+
+
+def test_host_that_fails_after_the_wait_is_reported(ssh, launch):
+    code, _, err = launch("-H", "one:1,refused:1", "--wait-for-hosts", "0.2", "true")
+    assert code == 126
+    assert f"hora: {FAILURES['refused']}" in err
+
+
 def test_errors_of_all_hosts_are_reported_together(ssh, launch):
     code, _, err = launch("-H", ",".join(["one", *FAILURES]), "true")
     assert code == 126

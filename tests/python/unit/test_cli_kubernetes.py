@@ -1,6 +1,10 @@
 """The manifests that ``hora kubernetes`` prints, and its validation of options."""
 
+import json
+import os
 import shlex
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -70,7 +74,8 @@ def test_mpijob_gets_its_hosts_from_the_operator(capsys, options, hosts):
     (job,) = manifests(capsys, *argv)
     launcher = job["spec"]["mpiReplicaSpecs"]["Launcher"]["template"]["spec"]["containers"][0]
     assert launcher["command"] == [
-        "horarun", "-np", "6", *hosts.split(), "-x", "A", *COMMAND[1:],
+        "horarun", "-np", "6", *hosts.split(), "--wait-for-hosts", "600",
+        "--ssh-option", "StrictHostKeyChecking=accept-new", "-x", "A", *COMMAND[1:],
     ]  # fmt: skip
 
 
@@ -110,6 +115,9 @@ def test_operators_get_all_pods(capsys, kind, counts):
         (["-np", "2", "--min-np", "1", *COMMAND], "needs --kind mpijob"),
         (["-np", "2", "--min-np", "3", "--kind", "mpijob", *COMMAND], "from 1 to 2"),
         (["-np", "2", "--cpus", "many", *COMMAND], "invalid number of CPUs: many"),
+        (["-np", "2", "--cpus", "1,000m", *COMMAND], "invalid number of CPUs: 1,000m"),
+        (["-np", "2", "--cpus", "inf", *COMMAND], "invalid number of CPUs: inf"),
+        (["-np", "2", "--", "\udce9"], "not valid UTF-8"),
         (["-np", "2", "--memory", "2GB", *COMMAND], "invalid memory size: 2GB"),
         (["-np", "2", "--shm", "lots", *COMMAND], "invalid memory size: lots"),
     ],
@@ -123,3 +131,47 @@ def test_invalid_options_are_rejected(capsys, argv, reason):
 def test_a_pytorchjob_counts_the_restarts_of_all_pods(capsys):
     (job,) = manifests(capsys, "--kind", "pytorchjob", "-np", "4", "--restarts", "2")
     assert job["spec"]["runPolicy"]["backoffLimit"] == 8
+
+
+TEXTS = [
+    "1e-3",
+    "y",
+    "N",
+    "on",
+    "~",
+    "0o17",
+    "0x1F",
+    "1_000",
+    "1:30",
+    "2026-01-02",
+    "",
+    " a",
+    "café",
+]
+
+
+def test_text_that_resembles_another_type_is_quoted(capsys):
+    assert main(["kubernetes", "-np", "2", "--image", "x", "--", *TEXTS]) == 0
+    events = yaml.parse(capsys.readouterr().out)
+    quoted = [event.value for event in events if getattr(event, "style", None) == '"']
+    assert set(TEXTS) <= set(quoted)
+
+
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
+def test_kubectl_reads_arguments_as_text(capsys):
+    assert main(["kubernetes", "-np", "2", "--image", "x", "--name", "y", "--", *TEXTS]) == 0
+    job = capsys.readouterr().out.split("---\n")[-1]
+    printed = subprocess.run(
+        ["kubectl", "set", "env", "--local", "-f", "-", "A=1", "-o", "json"], input=job, text=True,
+        env=os.environ | {"KUBECONFIG": os.devnull}, stdout=subprocess.PIPE, check=True,
+    ).stdout  # fmt: skip
+    assert json.loads(printed)["spec"]["template"]["spec"]["containers"][0]["command"] == TEXTS
+
+
+@pytest.mark.parametrize("kind", ["job", "trainjob", "pytorchjob", "mpijob"])
+def test_dollar_signs_are_escaped_for_the_kubelet(capsys, kind):
+    options = ["-np", "2", "--image", "x", "--kind", kind, "--env", "WORD=pa$$word"]
+    assert main(["kubernetes", *options, "--", "echo", "$(RANK)", "\udcc3\udca9"]) == 0
+    printed = json.dumps(list(yaml.safe_load_all(capsys.readouterr().out)), ensure_ascii=False)
+    assert '"echo", "$$(RANK)", "é"]' in printed
+    assert '{"name": "WORD", "value": "pa$$$$word"}' in printed

@@ -81,6 +81,33 @@ def test_a_log_that_a_spreadsheet_saved(tmp_path, text):
     assert (sample.relative_speed, sample.parameters) == (1.25, (1024, 512, 0, 64))
 
 
+def log_with(tmp_path, seconds, size):
+    header = LOG.splitlines()[0].replace(",", ";")
+    row = f"1;settled;{seconds};1000;1;1;{size};512;0;64"
+    (tmp_path / "log.csv").write_bytes(f"{header}\n{row}\n".encode())
+    return tmp_path / "log.csv"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "size"),
+    [
+        ("0.012", "262,144"), ("0,012", "262.144"), ("0,012", "262\u202f144"), ("0.012", "262'144"),
+        ("0.012", "2,62,144"), ("0.012", "262,144.00"), ("0,012", "262144,000"),
+        ("1,000.5", "262,144"), ("0,012", "2,62144E+05"),
+    ],
+)  # fmt: skip
+def test_one_thousands_separator_is_not_a_decimal_mark(tmp_path, seconds, size):
+    assert bench_plot.read_log(log_with(tmp_path, seconds, size))[0].parameters[0] == 262144
+
+
+@pytest.mark.parametrize(
+    ("seconds", "size"), [("0.012", "262.144"), ("0,012", "4,096"), ("0.1", "26,21")]
+)
+def test_ambiguous_number_is_rejected(tmp_path, seconds, size):
+    with pytest.raises(bench_plot.NotALogError, match=r"log\.csv:2: invalid number"):
+        bench_plot.read_log(log_with(tmp_path, seconds, size))
+
+
 def test_log_with_thousands_separators(tmp_path):
     (tmp_path / "log.csv").write_text(LOG.replace(",", ";").replace(";1024;", ";1.048.576;"))
     (sample,) = bench_plot.read_log(tmp_path / "log.csv")

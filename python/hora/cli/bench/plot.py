@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import csv
 import importlib
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from hora._internal.text_decoding import read_text
 _PARAMETERS = ("fusion_threshold_bytes", "chunk_bytes", "small_allreduce_bytes", "urgent_bytes")
 _MEASURED = ("sample", "phase", "seconds", "bytes", "gigabytes_per_second", "relative_speed")
 _COLUMNS = (*_MEASURED, *_PARAMETERS)
+_GROUPED_DIGITS = re.compile(r"\d+|\d{1,3}([.,'\u2019\s])(\d{2,3}\1)*\d{3}")
 
 
 class NotALogError(ValueError):
@@ -60,22 +62,37 @@ def read_log(path: Path) -> list[Sample]:
 
 
 def _rows(text: str) -> Iterator[tuple[str, ...]]:
-    """Yields the rows. Also accepts a spreadsheet's separators and decimal commas."""
+    """Yields the rows. Also accepts a spreadsheet's separators."""
     separator = next((candidate for candidate in ";\t" if f"phase{candidate}" in text), ",")
     for line in text.split("\n"):
         fields = next(csv.reader([line], delimiter=separator), [])
         while fields and not fields[-1]:  # From a truncated row or a wider sheet.
             fields.pop()
-        yield tuple(field.strip().replace(",", ".") for field in fields)
+        yield tuple(field.strip() for field in fields)
 
 
 def _sample(row: tuple[str, ...]) -> Sample:
-    return Sample(int(row[0]), row[1], float(row[5]), tuple(map(_parse_int, row[6:])))
+    marks = re.findall("[.,]", row[2]) or re.findall("[.,]", row[5]) or ["."]
+    decimal_mark = marks[-1]  # of the seconds, or else of the relative speed
+    number, *parameters = (_parse_int(text, decimal_mark) for text in (row[0], *row[6:]))
+    return Sample(number, row[1], float(row[5].replace(",", ".")), tuple(parameters))
 
 
-def _parse_int(text: str) -> int:
-    """Parses an integer that may have thousands separators, such as 1.048.576."""
-    return int(text.replace(".", "")) if text.count(".") > 1 else int(float(text))
+def _parse_int(text: str, decimal_mark: str) -> int:
+    """Parses an integer as a spreadsheet may format it: 262,144 or 1.048.576 or 4 096,00.
+
+    Raises ValueError for a fraction, which would be a thousands separator of another locale.
+    """
+    if text.count(decimal_mark) == 1:
+        whole, _, fraction = text.partition(decimal_mark)
+    else:
+        whole, fraction = text, ""
+    if not _GROUPED_DIGITS.fullmatch(whole):
+        raise ValueError(text)
+    value = float(re.sub(r"\D", "", whole) + "." + fraction)
+    if not value.is_integer():
+        raise ValueError(text)
+    return int(value)
 
 
 def plot(samples: Sequence[Sample], target: Path) -> None:

@@ -11,6 +11,7 @@ flag's error, prefixed with the file name and the line number.
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,10 @@ def config_argv(
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"--config-file {path}: {reason}") from None
+    except RecursionError:
+        raise UsageError(
+            f"--config-file {path}: the file is nested too deeply; a setting has at most two levels"
+        ) from None
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         location = f"{path}:{mark.line + 1}" if mark else path
@@ -83,7 +88,7 @@ def config_argv(
             first = seen.setdefault(destinations.get(flag, flag), _text(key))
             if flag in destinations and first != _text(key):
                 raise _ConfigError(key, f"{_text(key)} sets the same as {first}: keep one of them")
-            flag_argv = _flag_argv(flag, value, options)
+            flag_argv = [_as_argument(text) for text in _flag_argv(flag, value, options)]
             try:
                 check(flag_argv)
             except UsageError as error:
@@ -182,6 +187,15 @@ def _flag_argv(flag: str, value: Any, options: Mapping[str, int]) -> list[str]:
             return [f"{flag}={','.join(texts)}"]
         return [flag, *texts] if options[flag] > 1 else [f"{flag}={text}" for text in texts]
     return [f"{flag}={_text(value)}"]
+
+
+def _as_argument(text: str) -> str:
+    """Returns ``text`` as if it had been passed in UTF-8, if the locale cannot encode it."""
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:
+        return os.fsdecode(text.encode(errors="surrogatepass"))
+    return text
 
 
 def _text(node: Any) -> str:

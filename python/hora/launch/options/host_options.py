@@ -70,6 +70,10 @@ def _add_ssh_options(group: argparse._ArgumentGroup) -> None:
         help="file with one 'HOST slots=N' or 'HOST:N' per line; # starts a comment",
     )  # fmt: skip
     group.add_argument(
+        "--wait-for-hosts", type=argparse_type(seconds(86400, 0)), metavar="S",
+        help="retry for up to S seconds while a host's name does not resolve or its sshd is not up",
+    )  # fmt: skip
+    group.add_argument(
         "--ssh-port", "-p", type=argparse_type(int_in_range(1, 65535)), metavar="PORT",
         help="ssh port of the hosts",
     )  # fmt: skip
@@ -140,6 +144,7 @@ def place_ranks(
         tuple(args.ssh_options),
         args.remote_python,
         float(args.connect_timeout),
+        float(args.wait_for_hosts or 0),
     )
     return layout, MultiHostSpec(used, ssh)
 

@@ -21,7 +21,8 @@ class SshOptions:
     """Additions to the user's ssh configuration.
 
     ``options`` are ``-o`` values. ``python`` is the remote interpreter, or "" for the same path as
-    the local one. ``connect_timeout_s`` is the time for a host's sshd to answer.
+    the local one. ``connect_timeout_s`` is the time for a host's sshd to answer. ``wait_s``
+    is the time to retry hosts that do not accept a login yet.
     """
 
     port: int | None = None
@@ -29,6 +30,7 @@ class SshOptions:
     options: tuple[str, ...] = ()
     python: str = ""
     connect_timeout_s: float = 4.0
+    wait_s: float = 0.0
 
     @property
     def hello_timeout_s(self) -> float:
