@@ -16,6 +16,8 @@ from importlib.util import spec_from_loader
 from types import ModuleType
 from typing import Any
 
+from hora.launch.options.horovod_variables import ALIAS_FOLDER
+
 HOROVOD_VERSION = "0.28.1"  # The release whose API hora provides.
 
 _SHIMS = "hora.horovod.shims"
@@ -39,7 +41,12 @@ MODULES: Mapping[str, Sequence[str]] = {
     "horovod.keras": ("hora.keras",),
     "horovod.keras.callbacks": ("hora.keras.callbacks",),
     "horovod.ray": ("hora.ray",),
+    "horovod.ray.elastic": ("hora.ray.discovery", "hora.ray"),
+    "horovod.ray.elastic_v2": ("hora.ray.discovery",),
+    "horovod.ray.ray_logger": ("hora.ray.ray_logger",),
+    "horovod.ray.runner": ("hora.ray",),
     "horovod.spark": ("hora.spark",),
+    "horovod.spark.task": ("hora.spark.task",),
     "horovod.data": ("hora.data",),
     "horovod.data.data_loader_base": ("hora.data",),
     "horovod.runner": (_SHIMS,),
@@ -103,7 +110,14 @@ class _View(ModuleType):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Pickle by name, like a real module: functions passed to horovod.run() may refer to it.
-        return importlib.import_module, (self.__name__,)
+        return _import_view, (self.__name__,)
+
+
+def _import_view(name: str) -> ModuleType:
+    """Imports a module of the alias, also in a Ray or Spark worker that lacks its PYTHONPATH."""
+    if str(ALIAS_FOLDER) not in sys.path:
+        sys.path.insert(0, str(ALIAS_FOLDER))
+    return importlib.import_module(name)
 
 
 def submodule(package: str, name: str) -> ModuleType:
@@ -127,6 +141,11 @@ def _not_found_message(name: str) -> str:
     part = name.split(".")[1]
     if part in ABSENT:
         return f"horovod.{part}: hora does not support {part}; use horovod.torch"
+    if part == "spark":
+        return (
+            f"{name}: hora does not support Spark estimators and their stores; train in a function "
+            "and start it with horovod.spark.run"
+        )
     close = difflib.get_close_matches(name, MODULES, n=1, cutoff=0.8)
     hint = f"; did you mean {close[0]}?" if close else f" (it has {', '.join(MODULES)})"
     return f"hora has no module {name}{hint}"

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from hora import _core, runtime
 from hora.errors import HoraError
 from hora.exit_hooks import describe_exception
+from hora.launch.options.horovod_variables import ALIAS_FOLDER
 from hora.launch.ranks.environment import reserve_port
+from hora.membership.detect import ELASTIC_TIMEOUT
 from hora.membership.launcher_protocol import new_job_key
 from hora.membership.launchers.cluster_task import VARIABLE as RENDEZVOUS
 from hora.membership.launchers.cluster_task import encode_endpoint
 from hora.membership.rendezvous.rendezvous import open_store
 from hora.membership.secret_file import VARIABLE as SECRET_FILE
 from hora.membership.secret_file import Secret
+from hora.membership.store import INTERFACES
 from hora.membership.topology import HostLayout
 
 
@@ -42,30 +46,67 @@ class ClusterTask:
 
     def run_as_rank(self, rank: int, variables: Mapping[str, str]) -> Any:
         """Calls the function as ``rank``, with the ``variables`` of a ``RendezvousHost``."""
-        with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
-            file.write(self.key)
-            file.flush()
-            own = {"RANK": str(rank), "WORLD_SIZE": str(self.size), SECRET_FILE: file.name}
-            return self.run_with_env({**own, **variables})
+        with rank_session(self.key, rank, self.size, variables):
+            return call_or_abort(self.function, *self.args, **self.kwargs)
 
-    def run_with_env(self, variables: Mapping[str, str]) -> Any:
-        """Calls the function with additional environment variables and returns its result.
 
-        Afterward, shuts hora down and restores the environment, because the process is reused.
-        """
-        saved_environ = dict(os.environ)
-        os.environ.update(variables)
-        try:
-            return self.function(*self.args, **self.kwargs)
-        except Exception as error:
-            if runtime.is_initialized():  # otherwise the peers would wait for this rank
-                with contextlib.suppress(HoraError):
-                    _core.abort(f"rank {runtime.rank()} ended with {describe_exception(error)}")
-            raise
-        finally:
-            runtime.shutdown()
-            os.environ.clear()
-            os.environ.update(saved_environ)
+def call_or_abort(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Returns the function's result. An exception also aborts the job on the other ranks."""
+    try:
+        return function(*args, **kwargs)
+    except Exception as error:
+        if runtime.is_initialized():  # otherwise the peers would wait for this rank
+            with contextlib.suppress(HoraError):
+                _core.abort(f"rank {runtime.rank()} ended with {describe_exception(error)}")
+        raise
+
+
+@contextlib.contextmanager
+def job_environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Sets environment variables for a job. Ray and Spark reuse the process afterward.
+
+    On exit, shuts hora down and restores the environment. If Horovod is not installed, the function
+    can import it as an alias of hora, although no launcher has set PYTHONPATH on this host.
+    """
+    if str(ALIAS_FOLDER) not in sys.path:
+        sys.path.append(str(ALIAS_FOLDER))
+    saved_environ = dict(os.environ)
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        runtime.shutdown()
+        os.environ.clear()
+        os.environ.update(saved_environ)
+
+
+@contextlib.contextmanager
+def rank_session(key: str, rank: int, size: int, variables: Mapping[str, str]) -> Iterator[None]:
+    """Makes ``hora.init()`` join as ``rank``, at the ``variables`` of a ``RendezvousHost``."""
+    with tempfile.NamedTemporaryFile("w", prefix="hora-") as file:  # mode 0600
+        file.write(key)
+        file.flush()
+        own = {"RANK": str(rank), "WORLD_SIZE": str(size), SECRET_FILE: file.name}
+        with job_environment({**own, **variables}):
+            yield
+
+
+def job_variables(
+    env: Mapping[str, object] | None,
+    nics: str | Iterable[str] | None,
+    start_timeout_s: float | None,
+    elastic_timeout_s: float | None = None,
+    verbose: int = 1,
+) -> dict[str, str]:
+    """Returns the ranks' environment variables for Horovod's options. ``env`` takes precedence."""
+    variables = {
+        INTERFACES: nics if isinstance(nics, str) else ",".join(sorted(nics or ())),
+        "HORA_START_TIMEOUT_SECONDS": start_timeout_s,
+        ELASTIC_TIMEOUT: elastic_timeout_s,
+        "HORA_LOG_LEVEL": "info" if verbose > 1 else None,
+    }
+    given = {name: value for name, value in variables.items() if value}
+    return {name: str(value) for name, value in {**given, **(env or {})}.items()}
 
 
 class RendezvousHost:

@@ -77,3 +77,51 @@ def resume(folder):
     state = hvd.elastic.TorchState(done=0, total=0)
     state.keep_in(folder, every=1)
     return train(state), state.done, state.total
+
+
+class Accumulator:
+    """A Horovod-style executable: it initializes once and keeps its state between calls."""
+
+    def __init__(self, start, *, step):
+        import hora
+
+        hora.init()
+        self.total, self.step = start, step
+
+    def add(self):
+        import hora
+
+        self.total += int(hora.allreduce(self.step * (hora.rank() + 1), op=hora.Sum))
+        return self.total
+
+
+def report(variable):
+    """Writes a line to each stream, and returns the value of an environment variable."""
+    import os
+    import sys
+
+    import hora
+
+    hora.init()
+    print(f"café {hora.rank()}")
+    print(f"warning {hora.rank()}", file=sys.stderr)
+    return os.environ.get(variable)
+
+
+def follow_sizes(sizes):
+    """Commits until the job has had each of ``sizes`` in turn. Rank 0 logs every new size."""
+    import hora.torch as hvd
+    from hora.ray import ray_logger
+
+    @hvd.elastic.run
+    def train(state):
+        state.sizes = [*state.sizes, hvd.size()]
+        state.commit()
+        if hvd.rank() == 0:
+            ray_logger.log({"size": hvd.size()})
+        while state.sizes != sizes:
+            state.commit()
+
+    state = hvd.elastic.ObjectState(sizes=[])
+    train(state)
+    return state.sizes

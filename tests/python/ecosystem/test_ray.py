@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import runpy
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cluster_functions import fail, survive_killed_rank, work
+from cluster_functions import Accumulator, fail, follow_sizes, report, survive_killed_rank, work
 from regression import ALONE, EXAMPLES, needs, run
 
 pytestmark = [needs("ray"), pytest.mark.timeout(300)]
@@ -19,10 +20,13 @@ pytestmark = [needs("ray"), pytest.mark.timeout(300)]
 def start_cluster() -> None:
     import ray
 
+    # Like the nodes of a real cluster, the workers do not have the Horovod alias on their path.
+    paths = [path for path in sys.path if not path.endswith("horovod/path")]
+    os.environ.pop("PYTHONPATH", None)
     ray.init(
-        num_cpus=2, include_dashboard=False, object_store_memory=10**8,
+        num_cpus=2, num_gpus=2, include_dashboard=False, object_store_memory=10**8,
         _node_ip_address="127.0.0.1",
-        runtime_env={"env_vars": {"PYTHONPATH": ":".join(sys.path)}},
+        runtime_env={"env_vars": {"PYTHONPATH": ":".join(paths)}},
     )  # fmt: skip
 
 
@@ -53,6 +57,69 @@ class CpuHolder:
         return True
 
 
+def check_horovod_executor() -> None:
+    import horovod.spark.task as view
+    import ray
+    from horovod.ray import RayExecutor
+
+    settings = RayExecutor.create_settings(timeout_s=60, nics={"lo"})
+    executor = RayExecutor(settings, num_workers=2, use_gpu=True)
+    executor.start(Accumulator, [10], {"step": 2}, extra_env_vars={"FLAVOR": 7})
+    assert executor.execute(lambda worker: worker.add()) == [16, 16]
+    assert executor.execute(lambda worker: worker.add()) == [22, 22]
+    assert executor.execute_single(lambda worker: worker.total) == 22
+    assert ray.get(executor.run_remote(report, args=["FLAVOR"])) == ["7", "7"]
+    assert executor.run(report, ["HORA_NETWORK_INTERFACES"]) == ["lo", "lo"]
+    first, second = executor.run(lambda: os.environ["CUDA_VISIBLE_DEVICES"])
+    assert first == second and sorted(first.split(",")) == ["0", "1"]
+    assert executor.run(lambda: view.__name__) == ["horovod.spark.task"] * 2
+    with pytest.raises(ValueError, match="no more data"):
+        executor.run(fail)
+    assert executor.run(work, kwargs={"scale": 1}) == [(rank, 2, [3.0] * 2) for rank in range(2)]
+    executor.shutdown()
+
+    with RayExecutor(settings=settings, num_hosts=1, num_workers_per_host=2) as executor:
+        assert [size for _, size, _ in executor.run(work, [1])] == [2, 2]
+    impatient = RayExecutor.create_settings(placement_group_timeout_s=0.2)
+    with pytest.raises(TimeoutError, match=r"3 ranks need 3 CPU \(the cluster has 2"):
+        RayExecutor(impatient, num_workers=3).start()
+    with pytest.raises(ValueError, match="pass one of num_workers, num_hosts, min_workers"):
+        RayExecutor(settings, num_workers=2, num_hosts=1)
+    with pytest.raises(ValueError, match="use_gpu=False contradicts"):
+        RayExecutor(settings, num_workers=2, gpus_per_worker=1)
+
+
+def check_discovery() -> None:
+    """Changes the number of slots whenever rank 0 logs that the job has reached a size."""
+    from horovod.ray import ElasticRayExecutor, RayExecutor
+    from horovod.ray.elastic import RayHostDiscovery
+
+    (address,) = RayHostDiscovery().find_available_hosts_and_slots()
+
+    class Discovery:
+        def __init__(self, sizes):
+            self.sizes, self.logged = sizes, []
+
+        def find_available_hosts_and_slots(self):
+            return {address: self.sizes[min(len(self.logged), len(self.sizes) - 1)]}
+
+    settings = ElasticRayExecutor.create_settings(min_np=1)
+    settings.discovery = discovery = Discovery([1, 2, 1])
+    with ElasticRayExecutor(settings, env_vars={"FLAVOR": 7}, override_discovery=False) as executor:
+        results = executor.run(lambda: follow_sizes([1, 2, 1]), callbacks=[discovery.logged.append])
+        assert results == [[1, 2, 1]]
+        assert discovery.logged == [{"size": size} for size in (1, 2, 1)]
+        assert executor.run(report, ["FLAVOR"]) == ["7"]
+
+    settings = RayExecutor.create_settings()
+    settings.discovery = discovery = Discovery([2, 1])
+    limited = RayExecutor(settings, min_workers=1, reset_limit=0, override_discovery=False)
+    with limited, pytest.raises(RuntimeError, match="more than reset_limit=0 times"):
+        limited.run(follow_sizes, [[2, 1]], callbacks=[discovery.logged.append])
+    with RayExecutor(settings, min_workers=1) as executor:  # takes the whole cluster
+        assert [size for _, size, _ in executor.run(work, [1])] == [2, 2]
+
+
 def main(folder: str) -> None:
     import hora.ray
 
@@ -80,6 +147,10 @@ def test_executor_runs_functions_and_survives_a_lost_actor(tmp_path):
     run(ALONE, __file__, tmp_path, deadline_s=280)
 
 
+def test_executors_with_horovods_arguments(tmp_path):
+    run((*ALONE, "-m", "hora.horovod"), __file__, tmp_path, "horovod", deadline_s=280)
+
+
 def test_example(tmp_path):
     pytest.importorskip("sklearn")
     printed = run(ALONE, __file__, tmp_path, str(EXAMPLES / "13_ray.py"), deadline_s=280)
@@ -91,7 +162,10 @@ def test_example(tmp_path):
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parent))
     start_cluster()
-    if len(sys.argv) > 2:
+    if sys.argv[2:] == ["horovod"]:
+        check_horovod_executor()
+        check_discovery()
+    elif len(sys.argv) > 2:
         runpy.run_path(sys.argv[2], run_name="__main__")
     else:
         main(sys.argv[1])

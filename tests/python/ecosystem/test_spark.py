@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import re
 import shutil
 import sys
 from pathlib import Path
 
 import pytest
-from cluster_functions import fail, resume, work
+from cluster_functions import fail, report, resume, survive_killed_rank, work
 from regression import EXAMPLES, needs, run
 
 pytestmark = [
@@ -44,7 +45,43 @@ def main(folder: str) -> None:
     assert 0 < first <= 20
     assert result == [40, 820]
     assert other == (first, *result)
+    check_horovod_arguments()
+    check_elastic(folder)
     session.stop()
+
+
+def check_horovod_arguments() -> None:
+    import hora.spark
+
+    for run_function in (hora.spark.run, hora.spark.run_elastic):
+        out, err = io.StringIO(), io.StringIO()
+        values = run_function(
+            report, args=["FLAVOR"], env={"FLAVOR": "7"}, stdout=out, stderr=err, nics={"lo"},
+            prefix_output_with_timestamp=True, start_timeout=120,
+        )  # fmt: skip
+        assert values == ["7", "7"]
+        for rank in range(2):
+            assert re.search(rf"^[\d-]+ [\d:]+ \[{rank}\] café {rank}$", out.getvalue(), re.M)
+            assert f"[{rank}] warning {rank}\n" in err.getvalue()
+        assert "warning" not in out.getvalue()
+    assert hora.spark.run(report, ["FLAVOR"], use_gloo=True) == [None, None]  # reuses the workers
+
+
+def check_elastic(folder: str) -> None:
+    import hora.spark
+
+    first, second = hora.spark.run_elastic(survive_killed_rank, [folder, 2], min_num_proc=1)
+    assert (first[0], second[0], second[1:]) == (0, 1, first[1:])
+    _, done, total, sizes = first
+    assert total == done * (done + 1) // 2
+    assert sizes[0] == sizes[-1] == 2
+    assert len(list(Path(folder).glob("killed *"))) == 1
+    with pytest.raises(ValueError, match="no more data") as raised:
+        hora.spark.run_elastic(fail)
+    assert "in fail" in str(raised.value.__cause__)
+    for run_function in (hora.spark.run_elastic, hora.spark.run):
+        with pytest.raises(TimeoutError, match="did not start 3 tasks within 1 s"):
+            run_function(work, [1], num_proc=3, start_timeout=1)
 
 
 @pytest.fixture
@@ -60,7 +97,7 @@ def submit(monkeypatch):
     return str(home / "bin" / SUBMIT[0]), *SUBMIT[1:]
 
 
-def test_run_returns_results_raises_errors_and_retries(tmp_path, submit):
+def test_run_and_run_elastic(tmp_path, submit):
     run(submit, __file__, tmp_path, deadline_s=280)
 
 

@@ -1,0 +1,97 @@
+"""The worker side of an elastic job under Ray or Spark: one rank and its launcher socket."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+from hora.integrations.cluster_task import ClusterTask, call_or_abort, job_environment
+from hora.membership import launcher_protocol as protocol
+from hora.membership.detect import ELASTIC_TIMEOUT
+from hora.membership.launcher_protocol import RendezvousEndpoint
+from hora.membership.launchers.horarun import LAUNCHER
+from hora.membership.launchers.horarun import VARIABLE as CHANNEL
+from hora.membership.store import StoreHost, choose_address, configured_interfaces, endpoint
+from hora.membership.topology import HostLayout, RankTopology
+
+_DEFAULT_ELASTIC_TIMEOUT_S = "600"
+
+
+def generation_key(key: str, job_id: str) -> str:
+    """Derives the key of one generation from the job key, so that no message contains a key."""
+    return hmac.new(bytes.fromhex(key), f"generation {job_id}".encode(), "sha256").hexdigest()
+
+
+class ElasticRank:
+    """Runs one rank, and relays the launcher protocol between that rank and the driver.
+
+    ``call`` blocks while the function runs, so the driver invokes the other methods from other
+    threads. Their arguments and results are JSON values.
+    """
+
+    def __init__(self, key: str, address: str) -> None:
+        """``key`` is the job key, and ``address`` is the address of this host."""
+        self._key = key
+        self._address = address
+        self._store: StoreHost | None = None
+
+    def open_channel(self) -> str:
+        """Creates the socket pair for the next ``call``. Returns the address of this host."""
+        self._channel, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._fd = rank_end.detach()  # hora.init() takes ownership
+        self._send_assignment(RendezvousEndpoint.for_late_join(), HostLayout((1,)).place(0))
+        return self._address
+
+    def call(self, task: ClusterTask, slot: int) -> Any:
+        """Returns the result of the task's function, or None if the job has released this rank."""
+        variables = {
+            CHANNEL: str(self._fd), LAUNCHER: "horarun",
+            ELASTIC_TIMEOUT: os.environ.get(ELASTIC_TIMEOUT, _DEFAULT_ELASTIC_TIMEOUT_S),
+            "RANK": str(slot), "WORLD_SIZE": str(max(task.size, slot + 1)),
+        }  # fmt: skip
+        try:
+            with job_environment(variables):
+                return call_or_abort(task.function, *task.args, **task.kwargs)
+        except SystemExit as exit_request:
+            if exit_request.code:
+                raise
+            return None
+        finally:
+            self._channel.shutdown(socket.SHUT_RDWR)
+
+    def receive(self) -> str:
+        """Returns the rank's next encoded message, or "" after the function has finished."""
+        return self._channel.recv(protocol.MESSAGE_LIMIT_BYTES).decode()
+
+    def send(self, packet: str) -> None:
+        """Sends an encoded message to the rank."""
+        self._channel.send(packet.encode())
+
+    def open_store(self, job_id: str) -> str:
+        """Starts the store of a generation and returns its address."""
+        self.close()
+        interfaces = configured_interfaces(os.environ)
+        address = choose_address(interfaces, self._address) if interfaces else self._address
+        self._store = StoreHost(endpoint(address, 0), job_id, generation_key(self._key, job_id))
+        return self._store.address
+
+    def assign(self, job_id: str, store: str, generation: int, topology: Sequence[int]) -> None:
+        """Sends the rank its ``Assignment``. ``topology`` is a ``RankTopology`` as a tuple."""
+        rendezvous = RendezvousEndpoint(
+            job_id, generation_key(self._key, job_id), store=store,
+            interfaces=configured_interfaces(os.environ), generation=generation,
+        )  # fmt: skip
+        self._send_assignment(rendezvous, RankTopology(*topology))
+
+    def close(self) -> None:
+        """Closes the store, if this worker hosts one."""
+        if self._store:
+            self._store.close()
+            self._store = None
+
+    def _send_assignment(self, rendezvous: RendezvousEndpoint, topology: RankTopology) -> None:
+        assignment = protocol.Assignment(rendezvous.bootstrap_for(topology))
+        protocol.send_message(self._channel, assignment)
